@@ -12,7 +12,7 @@ import transformers
 from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers, processors, trainers
 
 from thinwire.cli.train import read_arguments
-from thinwire.tasks.pretrained import exporting
+from thinwire.tasks.pretrained import exporting, kept_files
 from thinwire.tasks.pretrained.model import Pretrained
 
 TEXTS = [
@@ -130,7 +130,7 @@ class Run:
         }
         for tensor in self.weights.values():
             tensor.add_(torch.randn_like(tensor), alpha=0.03)
-        exporting.save_base_files(self.config, (), self.folder)
+        kept_files.save_base_files(self.config, (), self.folder)
 
     def export(self, form: str = "gguf", dtype: str = "f32") -> Path:
         """Return the GGUF file of an export, or else its folder."""

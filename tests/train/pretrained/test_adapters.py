@@ -16,7 +16,7 @@ from tests.models import saved
 from tests.models.families import tokens
 from thinwire.cli.train import read_arguments
 from thinwire.config.config import ConfigError
-from thinwire.tasks.pretrained import exporting
+from thinwire.tasks.pretrained import exporting, kept_files
 from thinwire.tasks.pretrained.adapters import add_adapters
 from thinwire.tasks.pretrained.model import Pretrained
 
@@ -69,7 +69,7 @@ class Run:
             between = stages[0].float().eval()(self.x)
             between = between if isinstance(between, tuple) else (between,)
             self.logits = stages[1].float().eval()(*between)
-        exporting.save_base_files(self.config, classes, home / "run")
+        kept_files.save_base_files(self.config, classes, home / "run")
 
     def export(self, form: str) -> str:
         (out := self.home / form).mkdir()

@@ -6,7 +6,6 @@ import contextlib
 import dataclasses
 import importlib.util
 import sys
-import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -15,7 +14,7 @@ import torch
 from safetensors.torch import load, save_file
 from torch import Tensor
 
-from thinwire.config.config import CAUSAL, CLASSIFIER, KINDS, QUANTIZED, Config, ConfigError
+from thinwire.config.config import CAUSAL, KINDS, QUANTIZED, Config, ConfigError
 from thinwire.config.resumed_settings import KEPT
 from thinwire.data.rules import switches
 from thinwire.models.dequantizing import quantization_of
@@ -31,7 +30,6 @@ from thinwire.tasks.pretrained.model import (
     build_meta_model,
     dropout_rates,
     load_hf_config,
-    untie_head,
 )
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.tasks.pretrained.trained import (
@@ -42,7 +40,6 @@ from thinwire.tasks.pretrained.trained import (
     TrainedModel,
 )
 from thinwire.utils.console.words import one_line
-from thinwire.utils.disk import patiently
 
 _SHARD_BYTES = 5 * 10**9
 
@@ -250,36 +247,6 @@ def _rebuild_for_export(config: Config, weights: Mapping[str, Tensor], folder: P
 
 def _print_note(message: str) -> None:
     print(f"note: {message}", file=sys.stderr)
-
-
-def save_base_files(config: Config, classes: Sequence[str], folder: Path) -> None:
-    """Copy the base's files but its weights into a run's folder, with the run's classes and chat
-    template, so that the run can be exported when the base is gone."""
-    if (folder / KEPT).exists():
-        return
-    source = config.model.source
-    folder.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=folder, prefix=".") as temporary:
-        (staging := Path(temporary, KEPT)).mkdir()
-        base_files.copy_processor_files(source, staging)
-        trained = load_hf_config(config, classes, source)
-        if KINDS[config.model.kind] == CAUSAL:
-            untie_head(model := build_meta_model(config), config)
-            trained = model.config
-        base_files.copy_config(source, trained, staging)
-        if KINDS[config.model.kind] == CLASSIFIER:
-            pad = getattr(trained.get_text_config(), "pad_token_id", None)
-            base_files.write_pad_token(Tokenizer.from_config(config).hf, pad, staging)
-        if config.data.chat_template is not None:
-            tokenizer = Tokenizer.from_config(config)
-            base_files.write_chat_template(tokenizer.hf.chat_template, staging)
-            if tokenizer.end_of_turn is not None:
-                base_files.add_stop_token(tokenizer.end_of_turn, trained, staging)
-        try:
-            patiently(staging.rename, folder / KEPT)
-        except OSError:
-            if not (folder / KEPT).exists():  # else a machine that shares the folder was first
-                raise
 
 
 def _export_config_source(config: Config, folder: Path) -> str:

@@ -248,7 +248,7 @@ class CausalTask(Task):
         return PretrainedGeneration(config, folder, limit)
 
     def save_base_files(self, config: Config, data: Data, folder: Path) -> None:
-        from thinwire.tasks.pretrained.exporting import save_base_files
+        from thinwire.tasks.pretrained.kept_files import save_base_files
 
         save_base_files(config, data.class_names, folder)
 

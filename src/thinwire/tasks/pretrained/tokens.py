@@ -7,6 +7,7 @@ import dataclasses
 import datetime
 import itertools
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -14,6 +15,7 @@ from torch import Tensor
 
 from thinwire.config import chat_template
 from thinwire.config.config import RULES, Config, ConfigError
+from thinwire.config.resumed_settings import KEPT
 from thinwire.data.conversations import ASSISTANT, completion, is_learned, is_pair
 from thinwire.data.record import Record
 from thinwire.data.rows import Field
@@ -92,27 +94,10 @@ class Tokenizer:
     def __init__(
         self, source: str, template: str | None = None, rules: int = RULES, date: str | None = None
     ) -> None:
-        import transformers
-
-        origin = Files(source)
-        fault, files = "", ["tokenizer.json"]  # which is enough, whatever the class names
-        try:
-            self.hf: Any = transformers.AutoTokenizer.from_pretrained(
-                origin.source, revision=origin.revision, trust_remote_code=False
-            )
-            names = self.hf.vocab_files_names.values()
-            files = list(dict.fromkeys([*files, *names])) if names else []
-        except Exception as error:  # noqa: BLE001  whatever is wrong with its files
-            fault = one_line(error)
-            if "trust_remote_code" in fault:
-                fault = "it needs custom code, which is not run"
-        try:  # without them it is made all the same, and knows no word
-            if files and origin.first(*files) is None:
-                fault = fault or f"there is no {' or '.join(files)}"
-        except HubError as error:
-            raise ConfigError(f"--model.path: {error}") from None
-        if fault:
-            raise ConfigError(f"--model.path: {source} has no tokenizer: {fault}")
+        self.hf = _load_tokenizer(source)
+        self.source = source
+        #: The arguments that the chat template has as its defaults.
+        self.arguments: dict[str, Any] = {}
         self.eos_id: int | None = self.hf.eos_token_id
         self._cache: dict[tuple[str, bool, str], tuple[list[int], list[bool]]] | None = None
         self._is_legacy = not switches(rules).fits_chat_template
@@ -136,7 +121,7 @@ class Tokenizer:
                 raise ConfigError(f"--data.chat-template: {error}") from None
         elif not self.hf.chat_template and not self._is_legacy:
             with contextlib.suppress(HubError):  # most models have none, and need no hub for that
-                if (file := origin.find(_PROCESSOR_TEMPLATE)) is not None:
+                if (file := Files(source).find(_PROCESSOR_TEMPLATE)) is not None:
                     self.hf.chat_template = chat_template.of_file(file, "--model.path")
 
     @classmethod
@@ -144,6 +129,16 @@ class Tokenizer:
         """Return the tokenizer that turns the data of a run into tokens."""
         data = config.data
         return cls(config.model.source, data.chat_template, data.rules, data.date)
+
+    @classmethod
+    def of_run(cls, config: Config, folder: Path) -> Tokenizer:
+        """Return the tokenizer that writes prompts as the run in ``folder`` was trained.
+
+        It needs the base model only if the run has not kept its files.
+        """
+        data = config.data
+        source = str(folder / KEPT) if (folder / KEPT).is_dir() else config.model.source
+        return cls(source, data.chat_template, data.rules, data.date)
 
     @property
     def date(self) -> str | None:
@@ -390,6 +385,32 @@ class Tokenizer:
                 "--data.loss assistant, or split the conversation"
             )
         return len(prefix)
+
+
+def _load_tokenizer(source: str) -> Any:
+    """Load the tokenizer of the transformers library. Raises ConfigError."""
+    import transformers
+
+    origin = Files(source)
+    fault, files = "", ["tokenizer.json"]  # which is enough, whatever the class names
+    try:
+        tokenizer = transformers.AutoTokenizer.from_pretrained(
+            origin.source, revision=origin.revision, trust_remote_code=False
+        )
+        names = tokenizer.vocab_files_names.values()
+        files = list(dict.fromkeys([*files, *names])) if names else []
+    except Exception as error:  # noqa: BLE001  whatever is wrong with its files
+        fault = one_line(error)
+        if "trust_remote_code" in fault:
+            fault = "it needs custom code, which is not run"
+    try:  # without them it is made all the same, and knows no word
+        if files and origin.first(*files) is None:
+            fault = fault or f"there is no {' or '.join(files)}"
+    except HubError as error:
+        raise ConfigError(f"--model.path: {error}") from None
+    if fault:
+        raise ConfigError(f"--model.path: {source} has no tokenizer: {fault}")
+    return tokenizer
 
 
 def iter_chunks(records: Sequence[Record]) -> Iterator[Sequence[Record]]:

@@ -1,0 +1,71 @@
+"""The one record of how a run's model is to be asked, for examples, chats and exports."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+from pathlib import Path
+from typing import Any
+
+from thinwire.config.config import Config, ConfigError
+from thinwire.config.resumed_settings import read_run_facts
+from thinwire.models.files import Files
+from thinwire.models.hub import HubError
+from thinwire.tasks.pretrained import texts
+from thinwire.tasks.pretrained.tokens import Tokenizer
+
+
+@dataclasses.dataclass(frozen=True)
+class ChatSetup:
+    """How a model was asked in training.
+
+    Attributes:
+        template: The chat template, or several by name. It has ``arguments`` as its defaults.
+        arguments: The template's arguments, such as ``{"enable_thinking": False}``.
+        system: The system prompt that most training chats share, or "".
+        stop_tokens: The tokens that end an answer, first the one that training ends it with.
+    """
+
+    template: str | dict[str, str] | None
+    arguments: dict[str, Any]
+    system: str
+    stop_tokens: tuple[int, ...]
+
+
+def load_chat_setup(config: Config, folder: Path, tokenizer: Tokenizer | None = None) -> ChatSetup:
+    """Return how the model of the run in ``folder`` is to be asked. Raises ConfigError.
+
+    ``tokenizer`` is the result of ``Tokenizer.of_run``, if the caller has loaded it.
+    """
+    tokenizer = tokenizer or Tokenizer.of_run(config, folder)
+    stops = (tokenizer.end_of_turn, tokenizer.eos_id, *_read_stop_tokens(tokenizer.source))
+    return ChatSetup(
+        tokenizer.hf.chat_template or None,
+        dict(tokenizer.arguments),
+        find_system_prompt(config, folder) or "",
+        tuple(dict.fromkeys(token for token in stops if token is not None)),
+    )
+
+
+def find_system_prompt(config: Config, folder: Path) -> str | None:
+    """Return the system prompt of a run's chats; None if only its data know it, and are gone."""
+    system = read_run_facts(folder).get("system")
+    if isinstance(system, str):
+        return system
+    try:  # Earlier releases did not record it.
+        return texts.common_system_prompt(texts.read_records(config).train)
+    except ConfigError:
+        return None
+
+
+def _read_stop_tokens(source: str) -> list[int]:
+    """Return the tokens at which transformers' ``generate`` stops with the model in ``source``."""
+    # Whoever loads the model reports a damaged file.
+    with contextlib.suppress(HubError, OSError, ValueError, AttributeError):
+        file = Files(source).first("generation_config.json", "config.json")
+        if file is not None:
+            eos = json.loads(file.read_bytes()).get("eos_token_id")
+            tokens = eos if isinstance(eos, list) else [eos]
+            return [token for token in tokens if isinstance(token, int)]
+    return []

@@ -1,0 +1,44 @@
+"""Keeps the base's files in a run's folder, with the changes that the run makes to them."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+
+from thinwire.config.config import CAUSAL, CLASSIFIER, KINDS, Config
+from thinwire.config.resumed_settings import KEPT
+from thinwire.tasks.pretrained import base_files
+from thinwire.tasks.pretrained.model import build_meta_model, load_hf_config, untie_head
+from thinwire.tasks.pretrained.tokens import Tokenizer
+from thinwire.utils.disk import patiently
+
+
+def save_base_files(config: Config, classes: Sequence[str], folder: Path) -> None:
+    """Copy the base's files but its weights into a run's folder, with the run's classes and chat
+    template, so that the run can be exported when the base is gone."""
+    if (folder / KEPT).exists():
+        return
+    source = config.model.source
+    folder.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=folder, prefix=".") as temporary:
+        (staging := Path(temporary, KEPT)).mkdir()
+        base_files.copy_processor_files(source, staging)
+        trained = load_hf_config(config, classes, source)
+        if KINDS[config.model.kind] == CAUSAL:
+            untie_head(model := build_meta_model(config), config)
+            trained = model.config
+        base_files.copy_config(source, trained, staging)
+        if KINDS[config.model.kind] == CLASSIFIER:
+            pad = getattr(trained.get_text_config(), "pad_token_id", None)
+            base_files.write_pad_token(Tokenizer.from_config(config).hf, pad, staging)
+        if config.data.chat_template is not None:
+            tokenizer = Tokenizer.from_config(config)
+            base_files.write_chat_template(tokenizer.hf.chat_template, staging)
+            if tokenizer.end_of_turn is not None:
+                base_files.add_stop_token(tokenizer.end_of_turn, trained, staging)
+        try:
+            patiently(staging.rename, folder / KEPT)
+        except OSError:
+            if not (folder / KEPT).exists():  # else a machine that shares the folder was first
+                raise
