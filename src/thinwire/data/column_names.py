@@ -35,6 +35,7 @@ REJECTED = {"rejected", "non preferred output"}
 CHOICES = {"choices", "options"}
 HISTORIES = {"history"}
 TOOLS = {"tools", "functions"}
+TEMPLATE_ARGUMENTS = {"chat template kwargs"}  # as TRL has them
 FURTHER = {"input", "context"}  # the context of an instruction or a question
 SYSTEMS = {"system", "system prompt", "system message", "system instruction"}
 LABELS = {

@@ -47,6 +47,7 @@ class Columns:
             question (``exchange``), texts or words whose tags are the label (``tags``), or two
             texts that are classified together (``pair``).
         answer: The answer of an exchange, or the last answer of a conversation.
+        template_arguments: The column with each conversation's arguments for the chat template.
         part: The column that names the split.
         good: The column that marks the answers to learn.
         scores: The column that would be the label if it had classes.
@@ -62,12 +63,18 @@ class Columns:
     part: str | None = None
     good: str | None = None
     scores: str | None = None
+    template_arguments: str | None = None
 
     @functools.cached_property
     def used(self) -> frozenset[str | None]:
         """The columns that are read."""
         others = self.answer, self.system, self.history, self.tools, self.label, self.part
-        return frozenset({*self.text, *others, self.good})
+        return frozenset({*self.text, *others, self.good, self.template_arguments})
+
+    @functools.cached_property
+    def frame(self) -> tuple[str, ...]:
+        """The columns that add to a conversation, in the order in which they are applied."""
+        return tuple(filter(None, (self.history, self.system, self.tools, self.template_arguments)))
 
     def why_unused(self, name: str) -> str:
         """Return the reason why a column is left out."""
@@ -81,7 +88,7 @@ class Columns:
     def is_usual(self) -> bool:
         """Whether there are only conversations in the column ``messages``, as most data has."""
         others = (self.answer, self.system, self.history, self.tools, self.label, self.part)
-        has_others = bool(self.good) or any(name is not None for name in others)
+        has_others = any(name is not None for name in (*others, self.good, self.template_arguments))
         return self.kind == "messages" and [*self.text] == ["messages"] and not has_others
 
     @property
@@ -97,6 +104,7 @@ class Columns:
         }[self.kind]
         others = {"last answers": self.answer} if self.kind == "messages" else {}
         others |= {"system": self.system, "history": self.history, "tools": self.tools}
+        others["template arguments"] = self.template_arguments
         found += f", only those that '{self.good}' calls good" if self.good else ""
         for what, name in {**others, "label": self.label, "split": self.part}.items():
             found += "" if name is None else f", {what} in '{name}'"
@@ -460,7 +468,12 @@ class _Finder:
             [*self._called(names), None]
             for names in (column_names.SYSTEMS, column_names.HISTORIES, column_names.TOOLS)
         )
-        return dataclasses.replace(found, system=system, history=history, tools=tools)
+        found = dataclasses.replace(found, system=system, history=history, tools=tools)
+        has_template = not (self.wanted.plain or self.wanted.pairs)
+        if has_template and switches(self.wanted.rules).reads_template_arguments:
+            arguments = next(iter(self._called(column_names.TEMPLATE_ARGUMENTS)), None)
+            found = dataclasses.replace(found, template_arguments=arguments)
+        return found
 
     def _exchange(self, label: str | None, first: str | None = None) -> Columns | None:
         """The columns of questions and answers; ``first``: the question's, if it is known."""

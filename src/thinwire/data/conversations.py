@@ -37,6 +37,8 @@ SAID = ("content", "value", "text", "message", "utterance", "parts", "msg", "bod
 _ORDER = (SYSTEM, USER, TOOL, ASSISTANT)  # of a turn whose keys are roles
 _INSIDE = ("messages", "conversations", "conversation")
 COMPLETION = "completion"
+#: The key under which the first message has its conversation's arguments for the chat template.
+TEMPLATE_ARGUMENTS = "chat_template_kwargs"
 #: The fields that a message may have beside its role and its content.
 FIELDS = ("name", "tool_calls", "tool_call_id", *message_parts.REASONING, *message_parts.MARKS)
 _SAID_BESIDE = ("tools", *message_parts.REASONING)  # Parts can become these instead of a text.
@@ -64,6 +66,8 @@ def read(value: Any, rules: int = RULES) -> list[Message]:
         inner = next((value[name] for name in _INSIDE if name in value), None)
         if inner is not None and switches(rules).converts_chat_forms:
             chat = opened(read(inner, rules), value.get(SYSTEM), rules)
+            if switches(rules).reads_template_arguments:
+                chat = add_template_arguments(chat, value.get(TEMPLATE_ARGUMENTS))
             return equipped(chat, value.get("tools"), rules)
         value = _transposed(value) if inner is None else inner
     if not isinstance(value, Sequence) or isinstance(value, str | bytes) or not value:
@@ -211,6 +215,18 @@ def equipped(messages: list[Message], tools: Any, rules: int = RULES) -> list[Me
         tools = [one for tool in tools for one in _declared(tool)]
     functions = [tool if "function" in tool else _function(tool, rules) for tool in tools]
     return [{**messages[0], "tools": functions}, *messages[1:]] if functions else messages
+
+
+def add_template_arguments(messages: list[Message], arguments: Any) -> list[Message]:
+    """Add arguments for the chat template, an object or its JSON, to the first message."""
+    if isinstance(arguments, str):
+        with contextlib.suppress(ValueError):
+            arguments = _parsed(arguments)
+    if arguments in (None, "", {}):
+        return messages
+    if not isinstance(arguments, Mapping) or not all(isinstance(key, str) for key in arguments):
+        raise ValueError('is not an object of arguments, such as {"enable_thinking": false}')
+    return [{**messages[0], TEMPLATE_ARGUMENTS: dict(arguments)}, *messages[1:]]
 
 
 def _declared(tool: Mapping[str, Any]) -> list[Any]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import json
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -206,7 +207,7 @@ class RowReader:
                 content = conversations.exchange(value, answer, wanted.completions, rules)
                 if not isinstance(answer, str) and found.kind == "exchange":
                     unused |= _not_among(content, {n: row.get(n) for n in found.text})
-            for name in filter(None, (found.history, found.system, found.tools)):
+            for name in found.frame:
                 content = self._framed(content, found, name, row.get(name), unused)
             _check_characters(content)
         except conversations.EmptyError:
@@ -218,7 +219,7 @@ class RowReader:
     def _framed(
         self, chat: list[Message], found: Columns, name: str, value: Any, unused: dict[str, str]
     ) -> list[Message]:
-        """Return a chat with its history, its system message or its tools, which are ``value``."""
+        """Return a chat with the ``value`` of one of the columns in ``found.frame``."""
         rules = self.wanted.rules
         if not value:
             return chat
@@ -228,6 +229,8 @@ class RowReader:
             return [*conversations.read(value, rules), *chat]
         if name == found.tools:
             return conversations.equipped(chat, value, rules)
+        if name == found.template_arguments:
+            return conversations.add_template_arguments(chat, value)
         if chat[0]["role"] == SYSTEM and chat[0]["content"] != value:
             unused[name] = "the conversation has a system message already"
         return conversations.opened(chat, value, rules)
@@ -255,6 +258,13 @@ class RowReader:
             unused[name] = "it has several answers, of which the first is taken"
         return first
 
+    @functools.cached_property
+    def _uncounted_keys(self) -> tuple[str, ...]:
+        """The keys of a message that a chat template is not meant to write."""
+        if switches(self.wanted.rules).reads_template_arguments:
+            return "role", conversations.COMPLETION, conversations.TEMPLATE_ARGUMENTS
+        return "role", conversations.COMPLETION
+
     def _count_fields(self, record: Record) -> None:
         messages, fields = record.content, self.account.fields
         for place, message in enumerate(messages):
@@ -263,7 +273,7 @@ class RowReader:
                 continue
             is_earlier = any(later["role"] == USER for later in messages[place + 1 : place + 9])
             for key in message:
-                if key not in ("role", conversations.COMPLETION, is_usual and "content"):
+                if key not in (*self._uncounted_keys, is_usual and "content"):
                     at = message["role"], key, is_earlier
                     if at not in fields:
                         fields[at] = Field(key, messages, place, record.where, record.exchange)

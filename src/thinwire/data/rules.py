@@ -95,6 +95,8 @@ class Switches:
     #: A system message without content does not drop its row, a refusal is an answer, and a message
     #: with an empty list or only metadata counts as empty.
     reads_empty_messages: bool = _since(5)
+    #: The column ``chat_template_kwargs`` gives each conversation arguments for the chat template.
+    reads_template_arguments: bool = _since(6)
 
     # Tokens and samples
 
