@@ -212,3 +212,43 @@ def test_a_system_column_opens_what_has_no_opening() -> None:
     for said in ({"parts": [{"text": "Be brief."}]}, [{"text": "Be brief."}]):
         assert conversations.opened(HI, said) == [opening, *HI]
     assert conversations.opened(HI, None) == HI
+
+
+CALL = {"name": "fare", "arguments": {"zones": 2}}
+SWIFT_CALL = {"role": "tool_call", "content": json.dumps(CALL)}
+OPENAI_CALL = {"type": "function", "function": CALL}
+
+
+def test_the_text_and_the_calls_of_a_turn_are_one_message():
+    result = {"role": "tool", "content": "3"}
+    assert conversations.read([*HI, SWIFT_CALL, SWIFT_CALL, result, SWIFT_CALL]) == [
+        HI[0],
+        HI[1] | {"tool_calls": [OPENAI_CALL] * 2},
+        result,
+        {"role": "assistant", "content": "", "tool_calls": [OPENAI_CALL]},
+    ]
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [({"loss": False}, {}), ({}, {"loss": False}), ({"thinking": "a"}, {"reasoning": "b"})],
+)
+def test_a_call_stays_apart_if_joining_would_lose_a_mask_or_a_thought(first, second):
+    assert len(conversations.read([HI[0], HI[1] | first, SWIFT_CALL | second])) == 3
+
+
+def test_messages_as_texts_are_not_alternating_turns():
+    chat = [{"role": "system", "content": "Be brief."}, *HI]
+    assert conversations.read([json.dumps(message) for message in chat]) == chat
+
+
+@pytest.mark.parametrize("whole", [[], [json.dumps(HI[0])]])
+def test_a_damaged_message_as_text_is_refused(whole):
+    with pytest.raises(ValueError, match="message"):
+        conversations.read([*whole, json.dumps(HI[1])[:-2]])
+
+
+def test_earlier_rules_keep_calls_apart_and_texts_as_turns():
+    assert len(conversations.read([*HI, SWIFT_CALL], rules=5)) == 3
+    texts = [json.dumps(message) for message in HI]
+    assert [message["content"] for message in conversations.read(texts, rules=5)] == texts

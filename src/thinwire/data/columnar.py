@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from thinwire.data.files import File
@@ -20,8 +21,11 @@ def is_columnar(head: bytes) -> bool:
     return head.startswith((b"PAR1", b"ARROW1", b"FEA1", b"\xff\xff\xff\xff"))
 
 
-def read(file: File, head: bytes) -> Table:
-    """The table in a file with these first bytes."""
+def read(file: File, head: bytes, restores_values: bool = False) -> Table:
+    """Return the table in a file with these first bytes.
+
+    With ``restores_values``, its cells are the JSON values that they were before Arrow typed them.
+    """
     try:
         import pyarrow
     except ImportError:
@@ -45,11 +49,22 @@ def read(file: File, head: bytes) -> Table:
         columns = tuple(name for name in schema.names if not name.startswith(_INDEX))
         known = schema.metadata or {}
 
+    @functools.cache
+    def make_decoders() -> dict[str, Callable[[Any], Any]]:
+        from thinwire.data import arrow_values  # which needs pyarrow
+
+        with opened() as (schema, batches):
+            return arrow_values.make_decoders(schema, batches)
+
     def rows() -> Iterator[Row]:
         number = 0
+        decoders = make_decoders() if restores_values else {}
         with opened() as (_, batches):
             for batch in batches:
                 for row in _texts(batch.select(columns)).to_pylist():
+                    for name, decode in decoders.items():
+                        if row.get(name) is not None:
+                            row[name] = decode(row[name])
                     number += 1
                     yield f"row {number}", row
 

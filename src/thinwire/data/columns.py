@@ -509,9 +509,9 @@ class _Finder:
         """Whether a column is written into the question."""
         if not switches(self.wanted.rules).reads_structured_cells:
             return self._has_texts(name)
-        is_chat = any(
-            conversations.are_messages(conversations.unquoted(x)) for x in self._values(prompt)
-        )
+        values = map(conversations.unquoted, self._values(prompt))
+        decoded = (conversations.decode_messages(x, self.wanted.rules) for x in values)
+        is_chat = any(map(conversations.are_messages, decoded))
         return bool(self._values(name)) and not is_chat
 
     def _pair(self) -> tuple[str, str] | None:

@@ -44,6 +44,9 @@ FIELDS = ("name", "tool_calls", "tool_call_id", *message_parts.REASONING, *messa
 _SAID_BESIDE = ("tools", *message_parts.REASONING)  # Parts can become these instead of a text.
 _ANSWERS = re.compile(r"""\{(["']text["']:.*)?["']answer_start["']:""", re.DOTALL)
 _MESSAGE = re.compile(r"""\{["'](role|from)["']: ["'](assistant|gpt)["']""")
+_ANY_MESSAGE = re.compile(
+    r"""\s*\{\s*["'](role|from)["']\s*:\s*["'](system|user|assistant|tool|human|gpt)["']"""
+)
 _ARRAY = re.compile(r"array\((\[.*?\]),?\s*(dtype=\w+)?\)", re.DOTALL)  # as numpy prints one
 _OF_A_PAIR = ""  # the role of the two texts of a pair, which no message can have
 
@@ -72,7 +75,10 @@ def read(value: Any, rules: int = RULES) -> list[Message]:
         value = _transposed(value) if inner is None else inner
     if not isinstance(value, Sequence) or isinstance(value, str | bytes) or not value:
         raise ValueError("is not a list of messages with role and content")
+    value = decode_messages(value, rules)
     if all(isinstance(entry, str) for entry in value):  # who speaks takes turns
+        if switches(rules).decodes_listed_json and any(map(_ANY_MESSAGE.match, value)):
+            raise ValueError("has a message as a text that is not valid JSON")
         return [
             {"role": ASSISTANT if place % 2 else USER, "content": said}
             for place, said in enumerate(value)
@@ -83,7 +89,50 @@ def read(value: Any, rules: int = RULES) -> list[Message]:
             messages += _messages(one, len(messages) + 1, rules)
     if not messages:
         raise EmptyError("has no messages", "no text")
-    return messages
+    return _join_calls(messages) if switches(rules).joins_calls else messages
+
+
+def decode_messages(value: Any, rules: int) -> Any:
+    """Return a list of messages that are each a JSON text as objects; other values as they are.
+
+    A damaged message stays a text among the objects, so that ``read`` refuses it.
+    """
+    is_listed = isinstance(value, list) and any(isinstance(entry, str) for entry in value)
+    if not is_listed or not switches(rules).decodes_listed_json:
+        return value
+    entries = [_decode_object(entry) for entry in value]
+    return entries if any(map(is_message, entries)) else value
+
+
+def _decode_object(entry: Any) -> Any:
+    """Return the object that a text is the JSON of; anything else as it is."""
+    if isinstance(entry, str) and entry.lstrip().startswith("{"):
+        with contextlib.suppress(ValueError):
+            if isinstance(decoded := _parsed(entry), Mapping):
+                return decoded
+    return entry
+
+
+def _join_calls(messages: list[Message]) -> list[Message]:
+    """Make one message of a turn whose text and calls are several, as ms-swift writes them."""
+    joined = messages[:1]
+    for message in messages[1:]:
+        last = joined[-1]
+        if "tool_calls" in message and _continues_turn(last, message):
+            calls = [*last.get("tool_calls", ()), *message["tool_calls"]]
+            added = {key: value for key, value in message.items() if last.get(key) in (None, "")}
+            joined[-1] = last | added | {"content": last["content"], "tool_calls": calls}
+        else:
+            joined.append(message)
+    return joined
+
+
+def _continues_turn(last: Message, call: Message) -> bool:
+    """Return whether a message with calls can join the last one and lose no text and no mask."""
+    if last["role"] != ASSISTANT or call["role"] != ASSISTANT or call["content"].strip():
+        return False
+    both_think = all(any(map(one.get, message_parts.REASONING)) for one in (last, call))
+    return is_learned(last) == is_learned(call) and not both_think
 
 
 def _rewritten(entry: Any, rules: int) -> list[Any]:
@@ -156,6 +205,7 @@ def is_conversation(value: Any, rules: int = RULES) -> bool:
     """Whether ``read`` takes it."""
     if isinstance(value, str) and value.lstrip()[:1] not in ("[", "{"):
         return False
+    value = decode_messages(value, rules)
     if isinstance(value, list) and all(isinstance(entry, str) for entry in value):
         return False  # words of another kind
     try:
@@ -209,6 +259,8 @@ def equipped(messages: list[Message], tools: Any, rules: int = RULES) -> list[Me
     if not tools:
         return messages
     tools = _parsed(tools) if isinstance(tools, str) else tools
+    if isinstance(tools, list) and switches(rules).decodes_listed_json:
+        tools = [_decode_object(tool) for tool in tools]
     if not isinstance(tools, list) or not all(isinstance(tool, Mapping) for tool in tools):
         raise ValueError("has tools that are not a list of objects")
     if switches(rules).converts_tool_forms:

@@ -167,6 +167,15 @@ def _taken(part: dict[str, Any], keys: tuple[str, ...]) -> Any:
     return next(iter(values or found.values()), None)
 
 
+def is_part(value: Any) -> bool:
+    """Return whether a value is a part of a message, by its type or by the key that wraps it."""
+    if not isinstance(value, Mapping):
+        return False
+    if "type" in value:
+        return value["type"] in (*_TEXT_TYPES, *REASONING, *_CALLS, *_RESULTS, *_MEDIA)
+    return [*value] == ["text"] or any(key in value for key in (*_CALLS, *_RESULTS))
+
+
 def join_text(value: Any) -> str:
     """Return the text of a value that may be a part or a list of parts, as thoughts can be."""
     if isinstance(value, list):

@@ -181,6 +181,9 @@ class RowReader:
                 **row,
                 **{n: conversations.unquoted(row.get(n)) for n in (found.text[0], found.answer)},
             }
+        if found.answer:
+            sides = (found.text[0], found.answer)
+            row = {**row, **{n: conversations.decode_messages(row.get(n), rules) for n in sides}}
         name, value = found.text[0], row.get(found.text[0])
         if found.kind == "exchange":
             value = _prompt([row.get(column) for column in found.text], rules)

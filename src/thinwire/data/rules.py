@@ -48,6 +48,9 @@ class Switches:
     removes_leaks: bool = _since(4)
     #: A valid CSV file is read as it is, without repairs, and cells may have control characters.
     trusts_valid_tables: bool = _since(4)
+    #: The values of parquet and arrow files are read as the JSON that they were made of: Arrow's
+    #: JSON type is decoded, and the nulls with which it pads objects are dropped.
+    restores_arrow_values: bool = _since(6)
 
     # Large data
 
@@ -97,6 +100,10 @@ class Switches:
     reads_empty_messages: bool = _since(5)
     #: The column ``chat_template_kwargs`` gives each conversation arguments for the chat template.
     reads_template_arguments: bool = _since(6)
+    #: In a list of texts, those that are the JSON of messages or of tools are decoded.
+    decodes_listed_json: bool = _since(6)
+    #: Calls of tools that follow a message of the assistant become part of that message.
+    joins_calls: bool = _since(6)
 
     # Tokens and samples
 

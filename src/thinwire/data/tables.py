@@ -260,7 +260,7 @@ def _content(
     if head.startswith(_POINTER):
         raise DataError(f"{file.name} is only a Git LFS pointer: run git lfs pull in its folder")
     if form in ("parquet", "arrow") or (form is None and columnar.is_columnar(head)):
-        return [columnar.read(file, head)]
+        return [columnar.read(file, head, switches(rules).restores_arrow_values)]
     book = workbook.format_of(file, head) if form in (None, "xlsx") else None
     if book is not None or form == "xlsx":
         return workbook.read(file, left_out, book or "xlsx")

@@ -8,7 +8,9 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import json
+import re
 from collections import Counter
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -17,15 +19,16 @@ from rich.text import Text
 
 from thinwire.config import plugins
 from thinwire.config.config import KINDS, PRETRAINED, VISION, Config, ConfigError
-from thinwire.data.conversations import FIELDS, is_pair
+from thinwire.data.conversations import FIELDS, TEMPLATE_ARGUMENTS, Message, is_pair
 from thinwire.data.images import pictures
+from thinwire.data.message_parts import REASONING
 from thinwire.data.record import Record
 from thinwire.data.rows import Field
 from thinwire.data.splits import Part
 from thinwire.data.table import LeftOut
 from thinwire.tasks import reading
 from thinwire.utils.console.screen import console, say
-from thinwire.utils.console.words import counted, listed
+from thinwire.utils.console.words import counted, listed, printable
 from thinwire.utils.errors import DataError
 
 _SECONDS = 1.2  # of reading; starting and the table at the end take the rest of two
@@ -35,6 +38,8 @@ _SHOWN_CHARS = 300  # characters of a sample on the screen
 _CHAT_KEYS = ("content", "tools", *FIELDS)  # the usual keys of a chat message
 _MAX_CHARS = 100_000  # characters of a sample in JSON
 _MAX_ITEMS = 8  # classes, and things that were left out
+_OF_A_CHAT = ("tools", TEMPLATE_ARGUMENTS)  # The first message has these for its conversation.
+_BLANKS = re.compile(r"[^\S\v\f\x1c-\x1f\x85]+")  # without the control characters among them
 
 
 def preview_data(config: Config) -> int:
@@ -171,9 +176,9 @@ def _record_to_dict(record: Record) -> dict[str, Any]:
     first, *later = record.content
     if is_pair(record.content):
         return {"text": first["content"], "text_pair": later[0]["content"], **origin}
-    tools = {"tools": first["tools"]} if "tools" in first else {}
-    plain = {key: value for key, value in first.items() if key != "tools"}
-    return {"messages": [plain, *later], **tools, **origin}
+    of_chat = {key: first[key] for key in _OF_A_CHAT if key in first}
+    plain = {key: value for key, value in first.items() if key not in of_chat}
+    return {"messages": [plain, *later], **of_chat, **origin}
 
 
 def _print_preview(document: dict[str, Any], screen: Console) -> None:
@@ -182,7 +187,7 @@ def _print_preview(document: dict[str, Any], screen: Console) -> None:
     if "share" in document:
         more += f"; {100 * document['share']:.3g} % of the mix"
     rows = counted(document["rows"], "row")
-    screen.print(Text(f"{document['path']}: {document['format']}, {rows}{more}"))
+    screen.print(Text(printable(f"{document['path']}: {document['format']}, {rows}{more}")))
     splits = [f"{count:,} {name}" for name, count in document["splits"].items() if count]
     classes = [f"{name} ({count:,})" for name, count in document["classes"].items()]
     for name, values in (
@@ -192,11 +197,11 @@ def _print_preview(document: dict[str, Any], screen: Console) -> None:
     ):
         if values:
             rest = f", … ({len(values):,})" if len(values) > _MAX_ITEMS else ""
-            say(screen, f"{name}: {', '.join(values[:_MAX_ITEMS])}{rest}")
+            say(screen, printable(f"{name}: {', '.join(values[:_MAX_ITEMS])}{rest}"))
     for note in document["notes"]:
-        say(screen, f"note: {note}")
+        say(screen, printable(f"note: {note}"))
     for item in document["left_out"][:_MAX_ITEMS]:
-        say(screen, f"left out: {LeftOut(**item)}")
+        say(screen, printable(f"left out: {LeftOut(**item)}"))
     remaining = len(document["left_out"]) - _MAX_ITEMS
     if remaining > 0:
         say(screen, f"left out: {remaining:,} more, see --json")
@@ -206,12 +211,12 @@ def _print_preview(document: dict[str, Any], screen: Console) -> None:
 
 def _print_sample(sample: dict[str, Any], screen: Console) -> None:
     label = "" if sample["label"] is None else f"  →  {sample['label']}"
-    screen.print(Text(f"\n{Path(sample['where'])}{label}", style="bold"))
+    screen.print(Text("\n" + printable(f"{Path(sample['where'])}{label}"), style="bold"))
     if "image" in sample:
         return
     if "messages" in sample:
-        for message in sample["messages"]:
-            say(screen, f"  {message['role']}: {_shorten_text(str(message['content']))}")
+        for heading, text in _list_chat_lines(sample):
+            say(screen, f"  {printable(heading)}: {_shorten_text(text)}")
     else:
         tagged = " ".join(f"{word}/{tag}" for word, tag in sample.get("tags", ()))
         say(screen, f"  {_shorten_text(tagged or sample['text'])}")
@@ -225,6 +230,40 @@ def _print_sample(sample: dict[str, Any], screen: Console) -> None:
         say(screen, line)
 
 
+def _list_chat_lines(sample: dict[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield the heading and the text of each line that shows a conversation."""
+    if sample.get("tools"):
+        yield "tools", _name_tools(sample["tools"])
+    if TEMPLATE_ARGUMENTS in sample:
+        yield "template arguments", _format_json(sample[TEMPLATE_ARGUMENTS])
+    for message in sample["messages"]:
+        yield from _list_message_lines(message)
+
+
+def _list_message_lines(message: Message) -> Iterator[tuple[str, str]]:
+    role = message["role"]
+    calls = message.get("tool_calls", ())
+    if thought := next(filter(None, map(message.get, REASONING)), None):
+        yield f"{role} thinks", str(thought)
+    if message["content"] or not calls:
+        yield role, str(message["content"])
+    for call in calls:
+        function = call["function"]
+        yield f"{role} calls", f"{function['name']}({_format_json(function.get('arguments', {}))})"
+
+
+def _name_tools(tools: Any) -> str:
+    try:
+        return ", ".join(tool["function"]["name"] for tool in tools)
+    except (KeyError, TypeError):  # The template may know their form all the same.
+        return _format_json(tools)
+
+
+def _format_json(value: Any) -> str:
+    return json.dumps(value, ensure_ascii=False, default=str)
+
+
 def _shorten_text(text: str) -> str:
-    flat = " ".join(text.split())
-    return flat if len(flat) <= _SHOWN_CHARS else f"{flat[:_SHOWN_CHARS]} …"
+    """Return the beginning of a text as one line, with its control characters as escapes."""
+    flat = _BLANKS.sub(" ", text).strip(" ")
+    return printable(flat if len(flat) <= _SHOWN_CHARS else f"{flat[:_SHOWN_CHARS]} …")
