@@ -66,11 +66,11 @@ def build_parser(
     """Return a parser with the options that ``generate`` and ``chat`` share."""
     nproc = "processes to start, each with a stage (default: as in training)"
     parser = build_run_parser(command, description, examples, nproc)
-    system = "a system prompt; it implies --chat"
-    codec = "as in evaluation, but int8 instead of entropy"
-    if defaults.converses:
-        system = 'the system prompt, or "" for none (default: that of most training chats)'
-        codec = "raw"
+    system = 'the system prompt, or "" for none (default: that of most training chats)'
+    codec = "raw"
+    if not defaults.converses:
+        system += "; it implies --chat"
+        codec = "as in evaluation, but int8 instead of entropy"
     parser.add_argument("--system", metavar="TEXT", help=system)
     parser.add_argument("--base", action="store_true", help="answer without the run's adapters")
     for name, kind, meaning in (

@@ -38,7 +38,7 @@ class GenerateRequest:
         tokens: The most new tokens.
         codec: The codec on the links, or None for the default.
         chat: Whether the prompt is a user's message.
-        system: The system prompt; "" is none. In a conversation, None is that of the training data.
+        system: The system prompt; "" is none. For a message, None is that of the training data.
         base: Whether the base model answers, without the adapters.
         converses: Whether the messages come from stdin, one after the other, instead of ``prompt``.
     """

@@ -319,6 +319,14 @@ class Model(ABC):
         return self.meta_boundary(edge, 1).requires_grad
 
 
+class Reply(NamedTuple):
+    """The text that a model has generated; ``is_thinking`` while its thought is not closed."""
+
+    thought: str
+    answer: str
+    is_thinking: bool = False
+
+
 class GenerationSetup(ABC):
     """A model that generates text, with its tokenizer."""
 
@@ -352,6 +360,15 @@ class GenerationSetup(ABC):
     def encode_chat(self, messages: Sequence[dict[str, str]]) -> Tensor:
         """Return the tokens after which the assistant answers ``messages``. Raises ConfigError."""
         raise ConfigError("this model has no chat template; try it with thinwire generate")
+
+    def find_system_prompt(self) -> str | None:
+        """Return the system prompt of the training chats, "" for none, or None if it is unknown."""
+        return ""
+
+    def parse_reply(self, prompt: Sequence[int], tokens: Sequence[int], is_final: bool) -> Reply:
+        """Return the reply to a message; unless ``is_final``, only what no token can change."""
+        text = self.decode(tokens)
+        return Reply("", text if is_final else text.rstrip("\ufffd"))
 
     @abstractmethod
     def decode(self, tokens: Sequence[int]) -> str:

@@ -15,7 +15,6 @@ from thinwire.models import TextGenerator
 from thinwire.models.tracing.caches import describe_missing_cache
 from thinwire.models.tracing.cut_search import evaluating
 from thinwire.network.tls.group import transport_of
-from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.train.build import Run
 from thinwire.utils.console.screen import say
 from thinwire.utils.console.words import printable
@@ -100,8 +99,3 @@ class Answerer:
     def close(self) -> None:
         """Close the links."""
         self._transport.close()
-
-
-def end_token_ids(tokenizer: Tokenizer) -> set[int]:
-    """Return the tokens with which training ends an answer."""
-    return {end for end in (tokenizer.eos_id, tokenizer.end_of_turn) if end is not None}

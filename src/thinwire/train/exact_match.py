@@ -6,6 +6,7 @@ import contextlib
 import itertools
 import math
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -15,14 +16,10 @@ from thinwire.config.config import ConfigError
 from thinwire.models import TextGenerator
 from thinwire.tasks.base import Data
 from thinwire.tasks.pretrained.prompts import Prompt, extract_prompt
+from thinwire.tasks.pretrained.replies import ReplyParser
 from thinwire.tasks.pretrained.texts import Texts, read_eval_records
 from thinwire.tasks.pretrained.tokens import Tokenizer
-from thinwire.train.answering import (
-    Answerer,
-    end_token_ids,
-    report_missing_cache,
-    why_cannot_generate,
-)
+from thinwire.train.answering import Answerer, report_missing_cache, why_cannot_generate
 from thinwire.train.build import Run
 from thinwire.utils.console.bar import tracked
 from thinwire.utils.console.screen import console
@@ -30,13 +27,16 @@ from thinwire.utils.console.words import counted
 
 _MAX_REASONS = 10  # reasons that are shown
 _EXTRA_TOKENS = 8  # tokens more than the expected answer has, after which an answer is cut
+_EXTRA_THOUGHT_TOKENS = 256  # more than twice the expected tokens, if the model is to think
 _MAX_CHARS = 200  # characters of a text
 _MAX_ROWS = 32  # of a batch of prompts
 _MAX_POSITIONS = 1024  # of a batch of prompts, for all of which logits are computed
 
 
-def score_exact_match(run: Run, split: str, max_prompts: int) -> dict[str, Any]:
+def score_exact_match(run: Run, folder: Path, split: str, max_prompts: int) -> dict[str, Any]:
     """Score greedy answers to at most ``max_prompts`` prompts of a split (collective).
+
+    ``folder`` is the run's. Thoughts are not compared.
 
     Returns:
         On the first rank, the counts and all answers as JSON values. It is empty on the others.
@@ -51,22 +51,25 @@ def score_exact_match(run: Run, split: str, max_prompts: int) -> dict[str, Any]:
     with contextlib.closing(Answerer(run)) as answerer:
         max_length = answerer.max_length
         prompts: list[Prompt] = []
-        tokenizer = None
+        parser = None
         left_out = 0
         fault = None
         try:
             if run.place.rank == 0:
-                tokenizer = Tokenizer.from_config(run.config)
-                prompts, left_out = _load_prompts(run, tokenizer, split, max_prompts, max_length)
+                tokenizer = Tokenizer.of_run(run.config, folder)
+                parser = ReplyParser.of_run(run.config, folder, tokenizer)
+                prompts, left_out = _load_prompts(
+                    run, tokenizer, parser, split, max_prompts, max_length
+                )
         except ConfigError as error:
             fault = str(error)
         fault = ranks.gather_json(fault)[0]  # Only rank 0 reads the prompts, but all must raise.
         if fault:
             raise ConfigError(fault)
         with answerer.open_generator() as generator:
-            if generator is None or tokenizer is None:
+            if generator is None or parser is None:
                 return {}
-            answers = _generate_answers(generator, prompts, tokenizer, max_length)
+            answers = _generate_answers(generator, prompts, parser, max_length)
     matches = sum(answer["exact"] for answer in answers)
     share = matches / len(answers)
     return {
@@ -88,6 +91,11 @@ def format_result(result: dict[str, Any], split: str, data: Data) -> list[str]:
     if wrong:
         prompt, answer, expected = (_quote(wrong[key]) for key in ("prompt", "answer", "expected"))
         lines.append(f"first mismatch: {prompt} gave {answer} instead of {expected}")
+    unfinished = sum(answer["is_cut_in_thought"] for answer in result["answers"])
+    if unfinished:
+        lines.append(
+            f"note: the model was cut off while thinking about {counted(unfinished, 'prompt')}"
+        )
     if result["left_out"]:
         lines.append(
             f"note: left out {counted(result['left_out'], 'row')} without a prompt and an answer "
@@ -104,7 +112,12 @@ def _quote(text: str) -> str:
 
 
 def _load_prompts(
-    run: Run, tokenizer: Tokenizer, split: str, max_prompts: int, max_length: int
+    run: Run,
+    tokenizer: Tokenizer,
+    parser: ReplyParser,
+    split: str,
+    max_prompts: int,
+    max_length: int,
 ) -> tuple[list[Prompt], int]:
     """Return the first prompts of a split, and the number of rows among them that have none."""
     assert isinstance(run.data, Texts)
@@ -114,7 +127,7 @@ def _load_prompts(
         prompt = extract_prompt(record, tokenizer, run.config.data.loss)
         if (
             prompt
-            and _decode_answer(prompt.answer, tokenizer)
+            and parser.parse(prompt.ids, prompt.answer).answer.strip()
             and len(prompt.ids + prompt.answer) <= max_length
         ):
             prompts.append(prompt)
@@ -130,11 +143,13 @@ def _load_prompts(
     return prompts, left_out
 
 
-def _decode_answer(ids: list[int], tokenizer: Tokenizer) -> str:
-    """Return an answer up to its end token, as it is compared."""
-    ends = end_token_ids(tokenizer)
-    answer = [*itertools.takewhile(lambda token: token not in ends, ids)]
-    return str(tokenizer.hf.decode(answer, skip_special_tokens=True)).strip()
+def _limit_tokens(prompt: Prompt, parser: ReplyParser) -> int:
+    """Return the number of tokens after which the reply to a prompt is cut."""
+    is_opened = parser.parse(prompt.ids, []).is_thinking
+    if is_opened or parser.parse(prompt.ids, prompt.answer).thought:
+        # The model may reach the same answer by a longer thought.
+        return 2 * len(prompt.answer) + _EXTRA_THOUGHT_TOKENS
+    return len(prompt.answer) + _EXTRA_TOKENS
 
 
 def _batch_by_length(prompts: Sequence[Prompt]) -> Iterator[list[int]]:
@@ -147,17 +162,28 @@ def _batch_by_length(prompts: Sequence[Prompt]) -> Iterator[list[int]]:
 
 
 def _generate_answers(
-    generator: TextGenerator, prompts: Sequence[Prompt], tokenizer: Tokenizer, max_length: int
+    generator: TextGenerator, prompts: Sequence[Prompt], parser: ReplyParser, max_length: int
 ) -> list[dict[str, Any]]:
-    ends = end_token_ids(tokenizer)
+    limits = [_limit_tokens(prompt, parser) for prompt in prompts]
     batches = list(_batch_by_length(prompts))
     answers = {}
     for batch in tracked("generating", batches, len(batches)):
         ids = torch.tensor([prompts[k].ids for k in batch])
-        max_tokens = min(len(prompts[batch[-1]].answer) + _EXTRA_TOKENS, max_length - ids.shape[1])
-        for k, tokens in zip(batch, generator.answers(ids, max_tokens, ends), strict=True):
-            expected = _decode_answer(prompts[k].answer, tokenizer)
-            answer = _decode_answer(tokens[: len(prompts[k].answer) + _EXTRA_TOKENS], tokenizer)
-            texts = {"prompt": prompts[k].text, "expected": expected, "answer": answer}
-            answers[k] = {**texts, "exact": answer == expected}
+        max_tokens = min(max(limits[k] for k in batch), max_length - ids.shape[1])
+        replies = generator.answers(ids, max_tokens, parser.stop_tokens)
+        for k, tokens in zip(batch, replies, strict=True):
+            answers[k] = _compare_reply(prompts[k], tokens[: limits[k]], parser)
     return [answers[k] for k in range(len(prompts))]
+
+
+def _compare_reply(prompt: Prompt, tokens: list[int], parser: ReplyParser) -> dict[str, Any]:
+    expected = parser.parse(prompt.ids, prompt.answer).answer.strip()
+    reply = parser.parse(prompt.ids, tokens)
+    return {
+        "prompt": prompt.text,
+        "expected": expected,
+        "answer": reply.answer.strip(),
+        "exact": reply.answer.strip() == expected,
+        "thought": reply.thought,
+        "is_cut_in_thought": reply.is_thinking and parser.stop_tokens.isdisjoint(tokens),
+    }

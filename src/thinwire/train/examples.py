@@ -10,16 +10,20 @@ from typing import Any
 import torch
 from rich.console import Console
 
+from thinwire.models import TextGenerator
 from thinwire.models.tracing.caches import describe_missing_cache
+from thinwire.tasks.pretrained.replies import ReplyParser
 from thinwire.tasks.pretrained.texts import Texts
 from thinwire.tasks.pretrained.tokens import Tokenizer
-from thinwire.train.answering import Answerer, end_token_ids, why_cannot_generate
+from thinwire.train.answering import Answerer, why_cannot_generate
 from thinwire.train.build import Run
 from thinwire.train.checkpoint import run_folder
 from thinwire.train.evaluation import evaluate
 from thinwire.utils.console.screen import say, waiting
+from thinwire.utils.console.words import counted
 
 _MAX_TOKENS = 48
+_MAX_THOUGHT_TOKENS = 512  # which do not count as those of the answer
 _TIME_LIMIT_S = 30.0  # for all answers together, since other replicas wait meanwhile
 
 
@@ -77,20 +81,36 @@ class BeforeAfterAnswers:
             if generator is None:
                 return answers
             assert isinstance(run.data, Texts)
-            tokenizer = Tokenizer.from_config(run.config)
+            folder = self._folder.folder
+            parser = ReplyParser.of_run(run.config, folder, Tokenizer.of_run(run.config, folder))
             prompts = run.data.prompts
-            ends = end_token_ids(tokenizer)
             for prompt, ids in prompts:
-                max_tokens = min(_MAX_TOKENS, self._answerer.max_length - len(ids))
-                tokens = []
-                end = time.monotonic() + _TIME_LIMIT_S / len(prompts)
-                stream = generator.tokens(torch.tensor(ids), max_tokens, ends)
-                with contextlib.closing(stream):
-                    for token in stream:
-                        tokens.append(token.id)
-                        if time.monotonic() > end:
-                            break
-                text = tokenizer.hf.decode(tokens, skip_special_tokens=True).strip()
-                has_ended = not ends.isdisjoint(tokens)
-                answers[prompt] = text if has_ended else f"{text} …"
+                room = self._answerer.max_length - len(ids)
+                seconds = _TIME_LIMIT_S / len(prompts)
+                answers[prompt] = _generate_answer(generator, parser, ids, room, seconds)
         return answers
+
+
+def _generate_answer(
+    generator: TextGenerator, parser: ReplyParser, prompt: list[int], room: int, seconds: float
+) -> str:
+    """Return the answer without its thought, or say that the thought has not ended in time."""
+    tokens: list[int] = []
+    thought_tokens = 0
+    deadline = time.monotonic() + seconds
+    max_tokens = min(_MAX_THOUGHT_TOKENS + _MAX_TOKENS, room)
+    stream = generator.tokens(torch.tensor(prompt), max_tokens, parser.stop_tokens)
+    with contextlib.closing(stream):
+        for token in stream:
+            tokens.append(token.id)
+            if parser.parse(prompt, tokens, is_final=False).is_thinking:
+                thought_tokens = len(tokens)
+            if len(tokens) - thought_tokens >= _MAX_TOKENS or time.monotonic() > deadline:
+                break
+    reply = parser.parse(prompt, tokens)
+    has_ended = not parser.stop_tokens.isdisjoint(tokens)
+    text = reply.answer.strip()
+    if not text and (reply.thought or reply.is_thinking):
+        state = "only a thought of" if has_ended else "still thinking after"
+        text = f"({state} {counted(len(tokens), 'token')}) {reply.thought}"
+    return text if has_ended else f"{text} …"

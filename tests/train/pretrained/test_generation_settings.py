@@ -46,7 +46,8 @@ def expected(model: Any) -> list[int]:
 
 def generation_of(folder: Path, model: Any, kind: str = "causal-lm") -> Any:
     model.save_pretrained(folder)
-    config = by_name.build({"model.path": str(folder), "model.kind": kind, "pipeline.stages": 1})
+    settings = {"model.path": str(folder), "model.kind": kind, "pipeline.stages": 1}
+    config = by_name.build(settings | {"data.path": str(folder / "gone.jsonl")})
     return (PretrainedGeneration if kind == "causal-lm" else Seq2SeqGeneration)(
         config, folder / "run", 64
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import warnings
 from collections.abc import Collection, Sequence
 from pathlib import Path
@@ -16,9 +17,11 @@ from thinwire.data.conversations import USER
 from thinwire.models.cutting import base_of
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
-from thinwire.tasks.base import GenerationSetup
+from thinwire.tasks.base import GenerationSetup, Reply
+from thinwire.tasks.pretrained import chat_setup
 from thinwire.tasks.pretrained.chats import TemplateError
 from thinwire.tasks.pretrained.exporting import config_source, rebuild_model
+from thinwire.tasks.pretrained.replies import ReplyParser
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils.console.words import one_line
 
@@ -38,7 +41,9 @@ class PretrainedGeneration(GenerationSetup):
 
     def __init__(self, config: Config, folder: Path, limit: int) -> None:
         source = config_source(config, folder)
-        self._tokenizer = Tokenizer(source, config.data.chat_template)
+        self._config = config
+        self._folder = folder
+        self._tokenizer = Tokenizer.of_run(config, folder)
         self._hf_tokenizer = self._tokenizer.hf
         model = rebuild_model(config, folder, config.num_stages)
         self.model, self.eos_token, self.max_length = model, self._tokenizer.eos_id, limit
@@ -81,13 +86,24 @@ class PretrainedGeneration(GenerationSetup):
         except (ValueError, TypeError) as error:
             raise ConfigError(f"{_GENERATION}: {one_line(error)}") from None
 
+    @functools.cached_property
+    def _parser(self) -> ReplyParser:
+        return ReplyParser.of_run(self._config, self._folder, self._tokenizer)
+
     def stop_tokens(self, as_message: bool) -> Collection[int]:
-        """Return the tokens at which ``generate`` stops, and those that training ends a text or an
-        answer with, which ``Trainer`` and TRL add to them."""
+        """Return the run's stop tokens for a message. A text ends where ``generate`` stops, and at
+        the token that training ends it with, which ``Trainer`` and TRL add to those."""
+        if as_message:
+            return self._parser.stop_tokens
         eos = self._hf_model.generation_config.eos_token_id
         stops = {*(eos if isinstance(eos, list) else [eos]), self.eos_token}
-        stops.add(self._tokenizer.end_of_turn if as_message else None)
         return {token for token in stops if token is not None}
+
+    def find_system_prompt(self) -> str | None:
+        return chat_setup.find_system_prompt(self._config, self._folder)
+
+    def parse_reply(self, prompt: Sequence[int], tokens: Sequence[int], is_final: bool) -> Reply:
+        return self._parser.parse(prompt, tokens, is_final)
 
     def encode(self, text: str, as_message: bool) -> Tensor:
         if not as_message:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import importlib
-import itertools
 import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -16,14 +15,16 @@ from torch import Tensor
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.requests import GenerateRequest
 from thinwire.data.conversations import ASSISTANT, SYSTEM, USER
-from thinwire.train.checkpoint import run_folder
-from thinwire.utils.console import status_line, wrapping
+from thinwire.data.message_parts import REASONING
+from thinwire.tasks.base import GenerationSetup
+from thinwire.utils.console import status_line
+from thinwire.utils.console.reply_printer import ReplyPrinter
 from thinwire.utils.console.screen import console, say
 from thinwire.utils.console.streams import drop
 from thinwire.utils.console.words import FULL_DISK, counted, printable
 
-#: Shows the next piece of an answer, and returns whether the answer is to go on.
-Show = Callable[[str], bool]
+#: Shows the next pieces of a thought and an answer, and returns whether they are to go on.
+Show = Callable[[str, str], bool]
 #: Answers the tokens of a prompt, and returns the text and the figures.
 Answer = Callable[[Tensor, Show], dict[str, Any]]
 
@@ -45,12 +46,36 @@ class ChatModel(NamedTuple):
     switch: Callable[[bool], None]
 
 
-def build_messages(system: str | None, texts: Sequence[str]) -> list[dict[str, str]]:
-    """Return a chat in which the user and the assistant say ``texts`` in turn."""
-    turns = [*zip(itertools.cycle((USER, ASSISTANT)), texts)]
-    if system:
-        turns.insert(0, (SYSTEM, system))
-    return [{"role": role, "content": text} for role, text in turns]
+def build_messages(
+    system: str | None, question: str, history: Sequence[dict[str, str]] = ()
+) -> list[dict[str, str]]:
+    """Return a chat in which the user asks ``question`` after the messages of ``history``."""
+    opening = [{"role": SYSTEM, "content": system}] if system else []
+    return [*opening, *history, {"role": USER, "content": question}]
+
+
+def choose_system_prompt(request: GenerateRequest, generation: GenerationSetup) -> str:
+    """Return the system prompt of a request, or else show and return that of the training chats."""
+    if request.system is not None:
+        return request.system
+    screen = console(to_stderr=True)
+    system = generation.find_system_prompt()
+    if system is None:
+        say(screen, "note: the run's data is gone, so no system prompt is known")
+    elif system:
+        text = printable(" ".join(system.split()))
+        if len(text) > _SHOWN_CHARS:
+            text = f"{text[:_SHOWN_CHARS]} …"
+        say(screen, f"system prompt, as in the training chats: {text}")
+    return system or ""
+
+
+def report_cut_reply(turn: dict[str, Any], max_tokens: int, remedy: str = "") -> None:
+    """Say why a reply has not ended; ``remedy`` helps against a full context."""
+    length = counted(turn["tokens"], "token")
+    hint = f"the model's context is full{remedy}" if turn["tokens"] < max_tokens else "see --tokens"
+    part = "the thought" if turn["is_cut_in_thought"] else "the answer"
+    say(console(to_stderr=True), f"note: {part} was cut off after {length}; {hint}")
 
 
 @contextlib.contextmanager
@@ -90,16 +115,15 @@ class Conversation:
         self._is_tty = sys.stdin.isatty()
         self._marker = marker if self._is_tty else None
         self._screen = console(to_stderr=True)
-        self._system = request.system
+        self._system = ""
         self._is_base = request.base
         self._max_tokens = request.tokens
-        self._texts: list[str] = []
+        self._history: list[dict[str, str]] = []
         self._turns: list[dict[str, Any]] = []
 
-    def run_loop(self, folder: Path) -> dict[str, Any]:
-        """Chat with the model of the run in ``folder`` until the input ends; return all turns."""
-        if self._system is None:
-            self._system = self._load_system_prompt(folder)
+    def run_loop(self, system: str) -> dict[str, Any]:
+        """Chat until the input ends, at first with this system prompt; return all turns."""
+        self._system = system
         if self._is_tty:
             with contextlib.suppress(ImportError):  # It lets ``input`` edit and recall lines.
                 readline = importlib.import_module("readline")
@@ -117,24 +141,6 @@ class Conversation:
                         raise
                     say(self._screen, str(error))
         return {"system": self._system, "turns": self._turns}
-
-    def _load_system_prompt(self, folder: Path) -> str:
-        """Return the system prompt that the training chats share, and show it."""
-        from thinwire.tasks.pretrained import texts
-
-        system: str | None = run_folder.read_run_info(folder).get("system")
-        if system is None:  # Earlier releases did not record it.
-            try:
-                system = texts.common_system_prompt(texts.read_records(self._config).train)
-            except ConfigError:
-                say(self._screen, "note: the run's data is gone, so no system prompt is known")
-                return ""
-        if system:
-            text = printable(" ".join(system.split()))
-            if len(text) > _SHOWN_CHARS:
-                text = f"{text[:_SHOWN_CHARS]} …"
-            say(self._screen, f"system prompt, as in the training chats: {text}")
-        return system
 
     def _read_line(self, prompt: str) -> str:
         """Read a line; raises EOFError."""
@@ -157,9 +163,9 @@ class Conversation:
         if command:
             self._run_command(command[1].lower(), command[2] or "")
         elif line.startswith(_QUOTES):
-            self._stream_answer([*self._texts, self._read_multiline(line.removeprefix(_QUOTES))])
+            self._stream_answer(self._read_multiline(line.removeprefix(_QUOTES)), self._history)
         elif line.strip():
-            self._stream_answer([*self._texts, line])
+            self._stream_answer(line, self._history)
 
     def _read_multiline(self, first_line: str) -> str:
         lines = [first_line]
@@ -174,7 +180,7 @@ class Conversation:
         if command == "system":
             if text.startswith(_QUOTES):
                 text = self._read_multiline(text.removeprefix(_QUOTES))
-            self._model.encode(build_messages(text, ["Hello"]))  # Some templates refuse it.
+            self._model.encode(build_messages(text, "Hello"))  # Some templates refuse it.
             self._system = text
             say(self._screen, "The system prompt is set." if text else "There is no system prompt.")
         elif text:
@@ -184,12 +190,12 @@ class Conversation:
         elif command in ("base", "tuned"):
             self._switch_base_or_tuned(command == "base")
         elif command == "clear":
-            self._texts = []
+            self._history = []
             say(self._screen, "A new conversation begins.")
         elif command == "again":
-            if not self._texts:
+            if not self._history:
                 raise ConfigError("there is no message to answer again")
-            self._stream_answer(self._texts[:-1])
+            self._stream_answer(self._history[-2]["content"], self._history[:-2])
         elif command in ("help", "?"):
             say(self._screen, _HELP)
         else:
@@ -202,22 +208,23 @@ class Conversation:
             self._model.switch(is_base)
             self._is_base = is_base
 
-    def _stream_answer(self, texts: list[str]) -> None:
-        """Answer the last of ``texts``, which become the conversation if that succeeds."""
-        prompt = self._model.encode(build_messages(self._system, texts))
-        stream = wrapping.Stream(sys.stderr if self._config.json else sys.stdout)
+    def _stream_answer(self, question: str, history: list[dict[str, str]]) -> None:
+        """Answer a question after ``history``; they become the conversation if that succeeds."""
+        prompt = self._model.encode(build_messages(self._system, question, history))
+        printer = ReplyPrinter(to_stderr=self._config.json)
         marker = self._marker
 
-        def print_piece(piece: str) -> bool:
-            stream.write(piece)
+        def print_pieces(thought: str, answer: str) -> bool:
+            printer.write(thought, answer)
             return marker is None or marker.exists()
 
         try:
             if marker is not None:
                 marker.touch()
             with _disable_echo():
-                turn = self._model.answer(prompt, print_piece)
-            was_stopped = not print_piece("\n\n" if self._is_tty else "\n")
+                turn = self._model.answer(prompt, print_pieces)
+            printer.finish()
+            was_stopped = not print_pieces("", "\n" if self._is_tty else "")
         except ConfigError as error:  # The conversation has outgrown the model.
             raise ConfigError(f"{error}; /clear begins a new conversation") from None
         except OSError as error:
@@ -229,11 +236,9 @@ class Conversation:
             if marker is not None:
                 marker.unlink(missing_ok=True)
         if not (turn["has_ended"] or was_stopped):
-            length = counted(turn["tokens"], "token")
-            is_full = turn["tokens"] < self._max_tokens
-            hint = (
-                "the model's context is full, and /clear empties it" if is_full else "see --tokens"
-            )
-            say(self._screen, f"note: the answer was cut off after {length}; {hint}")
-        self._texts = [*texts, turn["text"]]
-        self._turns.append({"prompt": texts[-1], "base": self._is_base, **turn})
+            report_cut_reply(turn, self._max_tokens, ", and /clear empties it")
+        reply = {"role": ASSISTANT, "content": turn["text"]}
+        if turn["thought"]:  # The template decides whether it stays, and knows one of these names.
+            reply |= dict.fromkeys(REASONING, turn["thought"])
+        self._history = [*history, {"role": USER, "content": question}, reply]
+        self._turns.append({"prompt": question, "base": self._is_base, **turn})

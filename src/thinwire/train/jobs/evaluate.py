@@ -72,7 +72,9 @@ def evaluate_run(
             _recalibrate_norms(run, run_folder, codec, request, screen)
         if request.generate and len(samples) and not scores:  # first: it may refuse the data
             with run.annotate_oom():
-                generated = exact_match.score_exact_match(run, request.split, request.generate)
+                generated = exact_match.score_exact_match(
+                    run, run_folder.folder, request.split, request.generate
+                )
         with waiting(screen, "validating …"), run.annotate_oom():
             evaluation = evaluate(run, samples, codec=codec != OFF)
         run.pipeline.close()

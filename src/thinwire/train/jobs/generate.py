@@ -16,7 +16,7 @@ from thinwire.codecs.budget import BudgetCodec
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.requests import GenerateRequest
 from thinwire.models import TextGenerator, Token
-from thinwire.tasks.base import GenerationSetup
+from thinwire.tasks.base import GenerationSetup, Reply
 from thinwire.tasks.registry import task_of
 from thinwire.train import out_of_memory
 from thinwire.train.answering import report_missing_cache
@@ -30,6 +30,7 @@ from thinwire.train.jobs.start import ProcessInfo
 from thinwire.train.place import RankPlace
 from thinwire.train.waiting import wait_for_all_ranks
 from thinwire.utils.console import status_line
+from thinwire.utils.console.reply_printer import ReplyPrinter
 from thinwire.utils.console.screen import console, say, say_detail, waiting
 from thinwire.utils.console.words import counted
 
@@ -88,9 +89,13 @@ def run_generation(
             )
             marker = process.answering if process else None
             chat = conversation.Conversation(config, request, model, marker)
-            document = chat.run_loop(run_folder.folder)
+            document = chat.run_loop(conversation.choose_system_prompt(request, generation))
         else:
-            document = _answer_single_prompt(generation, request, answer_prompt, config.json)
+            respond = _answer_message if request.chat else _continue_text
+            document = respond(generation, request, answer_prompt, config.json)
+            document["prompt"] = request.prompt
+            if not config.json:
+                say(console(to_stderr=False), f"\n{_format_timing(document)}")
     generator.close()
     transport.close()
     return document
@@ -100,7 +105,7 @@ def prepare_generation(config: Config, folder: Path, request: GenerateRequest) -
     """Return a run's model without weights. Raises ConfigError if it can't serve ``request``."""
     generation = task_of(config).build_generation(config, folder)
     if request.converses or request.system:
-        generation.encode_chat(conversation.build_messages(request.system, ["Hello"]))
+        generation.encode_chat(conversation.build_messages(request.system, "Hello"))
     return generation
 
 
@@ -140,27 +145,46 @@ def _load_stage(
     return stage.eval(), lambda is_base: weights.copy_values(base if is_base else tuned, tensors)
 
 
-def _answer_single_prompt(
+def _answer_message(
     generation: GenerationSetup, request: GenerateRequest, answer: conversation.Answer, quiet: bool
 ) -> dict[str, Any]:
-    """Answer the one prompt of ``thinwire generate``."""
-    if request.system:
-        messages = conversation.build_messages(request.system, [request.prompt])
-        prompt = generation.encode_chat(messages)
+    """Answer the prompt of ``thinwire generate --chat``, as ``chat`` answers a first message."""
+    system = conversation.choose_system_prompt(request, generation)
+    if system:
+        prompt = generation.encode_chat(conversation.build_messages(system, request.prompt))
     else:
-        prompt = generation.encode(request.prompt, request.chat)
-    unprinted = request.prompt if generation.continues and not request.chat else ""
+        prompt = generation.encode(request.prompt, as_message=True)
+    printer = ReplyPrinter()
 
-    def print_piece(piece: str) -> bool:
+    def print_pieces(thought: str, text: str) -> bool:
+        if not quiet:
+            printer.write(thought, text)
+        return True
+
+    document = answer(prompt, print_pieces)
+    if not quiet:
+        printer.finish()
+    if document["is_cut_in_thought"]:
+        conversation.report_cut_reply(document, request.tokens)
+    return document
+
+
+def _continue_text(
+    generation: GenerationSetup, request: GenerateRequest, answer: conversation.Answer, quiet: bool
+) -> dict[str, Any]:
+    """Continue the prompt of ``thinwire generate``."""
+    unprinted = request.prompt if generation.continues else ""
+
+    def print_piece(thought: str, text: str) -> bool:
         nonlocal unprinted
         if not quiet:
-            print(unprinted + piece, end="", flush=True)
+            print(unprinted + text, end="", flush=True)
         unprinted = ""
         return True
 
-    document = answer(prompt, print_piece) | {"prompt": request.prompt}
+    document = answer(generation.encode(request.prompt, as_message=False), print_piece)
     if not quiet:
-        say(console(to_stderr=False), f"\n\n{_format_timing(document)}")
+        print()
     return document
 
 
@@ -177,25 +201,26 @@ def _choose_codec(forward: str, is_exact: bool = False) -> str:
 
 
 class _Answer:
-    """The text generated so far.
+    """The tokens generated so far, in reply to a message or as the continuation of a text."""
 
-    It is decoded together with the prompt, since some tokenizers drop the first space of a text.
-    """
-
-    def __init__(self, generation: GenerationSetup, prompt: Tensor) -> None:
+    def __init__(self, generation: GenerationSetup, prompt: Tensor, is_message: bool) -> None:
         self._generation = generation
-        self._prompt = prompt.tolist()
-        self._prompt_chars = len(generation.decode(self._prompt))
+        self._is_message = is_message
+        self.prompt: list[int] = prompt.tolist()
         self.tokens: list[Token] = []
-        self.prompt_tokens = 0
         self.has_ended = False
         self.first_bytes = 0  # sent for the first token, including the whole prompt
+        # A text is decoded with its prompt, since some tokenizers drop the first space of a text.
+        self._context = self.prompt if generation.continues else []
+        self._context_chars = len(generation.decode(self._context))
 
-    @property
-    def text(self) -> str:
-        """The text after the prompt."""
-        whole = self._generation.decode(self._prompt + [token.id for token in self.tokens])
-        return whole[self._prompt_chars :]
+    def decode(self, is_final: bool) -> Reply:
+        """Return the text after the prompt; unless ``is_final``, only what no token can change."""
+        ids = [token.id for token in self.tokens]
+        if self._is_message:
+            return self._generation.parse_reply(self.prompt, ids, is_final)
+        text = self._generation.decode(self._context + ids)[self._context_chars :]
+        return Reply("", text if is_final else text.rstrip("\ufffd"))  # half a character
 
 
 def _generate_answer(
@@ -212,23 +237,27 @@ def _generate_answer(
             f"the prompt has {len(prompt)} tokens, but the model takes 1 to "
             f"{generation.max_length - 1}, to leave room for the answer"
         )
-    # A message is decoded alone, as a chat program does it before it sends the message back.
-    is_joined = generation.continues and not request.converses
-    answer = _Answer(generation, prompt if is_joined else prompt[:0])
-    answer.prompt_tokens = len(prompt)
+    answer = _Answer(generation, prompt, request.chat)
     ends = generation.stop_tokens(request.chat)
     generator.sent_bytes = 0
-    shown = 0  # characters
+    shown = Reply("", "")
+
+    def show_new_text(is_final: bool) -> bool:
+        nonlocal shown
+        reply = answer.decode(is_final)
+        thought = reply.thought[len(shown.thought) :]
+        text = reply.answer[len(shown.answer) :]
+        shown = Reply(shown.thought + thought, shown.answer + text)
+        return show(thought, text)
+
     with contextlib.closing(generator.tokens(prompt, min(request.tokens, room), ends)) as tokens:
         for token in tokens:
             answer.tokens.append(token)
             answer.first_bytes = answer.first_bytes or generator.sent_bytes
             answer.has_ended = token.id in ends
-            piece = answer.text.rstrip("\ufffd")[shown:]  # That stands for half a character.
-            shown += len(piece)
-            if not show(piece):
+            if not show_new_text(is_final=False):
                 break
-    show(answer.text[shown:])
+    show_new_text(is_final=True)
     return answer
 
 
@@ -241,11 +270,14 @@ def _summarize_answer(
     if len(tokens) > 1:  # The first token is not typical, since it includes the whole prompt.
         later = tokens[1:]
         sent -= answer.first_bytes
+    reply = answer.decode(is_final=True)
     return {
-        "text": answer.text,
+        "text": reply.answer,
+        "thought": reply.thought,
         "tokens": len(tokens),
         "has_ended": answer.has_ended,
-        "prompt_tokens": answer.prompt_tokens,
+        "is_cut_in_thought": reply.is_thinking and not answer.has_ended,
+        "prompt_tokens": len(answer.prompt),
         "reused_tokens": generator.cached_positions if isinstance(generator, TextGenerator) else 0,
         "sent_bytes": generator.sent_bytes,
         "stages": config.num_stages,

@@ -59,10 +59,14 @@ def wrapped(line: str, columns: int, indent: str = _INDENT) -> list[str]:
 
 
 class Stream:
-    """Prints a text that comes in pieces. A terminal gets whole words, and no control codes."""
+    """Prints a text that comes in pieces. A terminal gets whole words, and no control codes.
 
-    def __init__(self, file: TextIO) -> None:
+    With ``is_dim``, the text is printed in the terminal's faint style.
+    """
+
+    def __init__(self, file: TextIO, is_dim: bool = False) -> None:
         self._file = file
+        self._is_dim = is_dim
         self._columns = columns_of(file)
         self._column = 0
         self._word = ""  # It is held back, with the blanks before it, until it is complete.
@@ -71,6 +75,8 @@ class Stream:
         """Print the next piece; the last one has to end the line."""
         if self._columns is not None:
             piece = "".join(self._take(letter, self._columns) for letter in piece)
+        if self._is_dim and piece.strip():  # Each piece ends the style, since it may be the last.
+            piece = f"\x1b[2m{piece}\x1b[0m"
         print(piece, end="", file=self._file, flush=True)
 
     def _take(self, letter: str, columns: int) -> str:

@@ -1,0 +1,226 @@
+"""A thought and an answer, as a template writes them, are split into these two again."""
+
+import importlib.metadata
+import io
+import os
+import pty
+import re
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import tokenizers
+import transformers
+
+from tests.models import todays
+from thinwire.config import by_name
+from thinwire.config.requests import GenerateRequest
+from thinwire.models import Token
+from thinwire.tasks.base import Reply
+from thinwire.tasks.pretrained.chat_setup import load_chat_setup
+from thinwire.tasks.pretrained.chats import ChatTemplate
+from thinwire.tasks.pretrained.generation import PretrainedGeneration
+from thinwire.tasks.pretrained.prompts import Prompt
+from thinwire.tasks.pretrained.replies import ReplyParser
+from thinwire.train import exact_match, examples
+from thinwire.train.jobs import conversation, generate
+from thinwire.utils.console.reply_printer import ReplyPrinter
+
+TEMPLATES = Path(str(importlib.metadata.distribution("trl").locate_file("trl/chat_templates")))
+NAMES = sorted(path.stem for path in TEMPLATES.glob("*.jinja"))
+QUESTION = {"role": "user", "content": "Where to?"}
+THOUGHT, ANSWER = "Is 3 < 4?\nSí.", "to pier <4> in Århus"
+REASONING = dict.fromkeys(("reasoning_content", "reasoning", "thinking"), THOUGHT)
+ANSWERED = {"role": "assistant", "content": ANSWER}
+
+
+def build_parser(name, are_tags_special=False):
+    """Return a tokenizer of bytes with a template of TRL, and its parser."""
+    letters = sorted(tokenizers.pre_tokenizers.ByteLevel.alphabet())
+    inner = tokenizers.Tokenizer(tokenizers.models.BPE({c: k for k, c in enumerate(letters)}, []))
+    inner.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
+    inner.decoder = tokenizers.decoders.ByteLevel()
+    text = (TEMPLATES / f"{name}.jinja").read_text(encoding="utf-8")
+    if are_tags_special:
+        inner.add_special_tokens(sorted({*re.findall(r"<[^<>\s'\"]+>|\[/?[A-Z]+\]", text)}))
+    tokenizer = transformers.PreTrainedTokenizerFast(
+        tokenizer_object=inner, bos_token="<bos>", eos_token="<eos>", chat_template=text
+    )
+    template = ChatTemplate(tokenizer, with_tools=False, keep_format=False)
+    return tokenizer, template, ReplyParser(tokenizer, template, [tokenizer.eos_token_id])
+
+
+def encode(tokenizer, text):
+    return tokenizer.encode(text, add_special_tokens=False)
+
+
+def parse_as_stream(parser, prompt, tokens):
+    """Return the reply, after checking that nothing else than its beginning was ever shown."""
+    reply = parser.parse(prompt, tokens)
+    for count in range(len(tokens) + 1):
+        shown = parser.parse(prompt, tokens[:count], is_final=False)
+        assert reply.thought.startswith(shown.thought)
+        assert reply.answer.startswith(shown.answer)
+    return reply
+
+
+def write_reply(render, thinks):
+    """Return a prompt, and what the template adds to it for an answer, up to the tag that ends it.
+
+    Returns None if no form of a message continues a prompt in this way.
+    """
+    inline = {"content": f"<think>{THOUGHT}</think>{ANSWER}"}
+    for fields in (REASONING, inline) if thinks else ({},):
+        for arguments in ({}, {"enable_thinking": thinks}):
+            prompt = render([QUESTION], True, arguments)
+            whole = render([QUESTION, ANSWERED | fields], False, arguments)
+            reply = whole.removeprefix(prompt)
+            is_second_thought = fields is inline and "</think>" in reply.partition(THOUGHT)[0]
+            if reply != whole and (THOUGHT in reply) == thinks and not is_second_thought:
+                return prompt, re.match(rf"(?s).*{ANSWER}(\s*<[^<>\s]+>)?", reply)[0]
+    return None
+
+
+@pytest.mark.long_except("special-gptoss", "bytes-qwen3_8", "special-gemma4_v10", "bytes-laguna")
+@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("tags", ["special", "bytes"])
+def test_what_a_template_writes_is_split_back(name, tags):
+    tokenizer, template, parser = build_parser(name, tags == "special")
+
+    def render(messages, is_prompt, arguments):
+        if not any(name in tokenizer.chat_template for name in arguments):
+            return template.render(messages, is_prompt)
+        options = {"tokenize": False, "add_generation_prompt": is_prompt, **arguments}
+        return tokenizer.apply_chat_template(messages, **options)
+
+    checked = 0
+    for thought in (THOUGHT, ""):
+        if written := write_reply(render, bool(thought)):
+            prompt, reply = (encode(tokenizer, text) for text in written)
+            reply.append(tokenizer.eos_token_id)
+            assert parse_as_stream(parser, prompt, reply) == Reply(thought, ANSWER)
+            checked += 1
+    # These open a thought in the prompt that they never write; the next test has such a one.
+    assert checked or template.render([QUESTION], prompt=True).endswith("<think>\n")
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("deepseek_r1_distill", f"{THOUGHT}\n</think>\n\n{ANSWER}"),
+        ("deepseek_r1_distill", f"<think>{THOUGHT}\n</think>\n\n{ANSWER}"),
+        ("gemma4", f"<|channel>thought\n{THOUGHT}<channel|>{ANSWER}"),
+        ("mistral", f"[THINK]{THOUGHT}[/THINK]{ANSWER}"),
+    ],
+)
+def test_a_thought_is_found_although_the_template_writes_none(name, text):
+    tokenizer, template, parser = build_parser(name, are_tags_special=True)
+    prompt = encode(tokenizer, template.render([QUESTION], prompt=True))
+    assert parse_as_stream(parser, prompt, encode(tokenizer, text)) == Reply(THOUGHT, ANSWER)
+
+
+def test_a_reply_that_is_cut_anywhere_shows_no_channel():
+    tokenizer, _, parser = build_parser("gptoss", are_tags_special=True)
+    thought = f"<|channel|>analysis<|message|>{THOUGHT}"
+    tokens = encode(tokenizer, f"{thought}<|end|><|start|>assistant<|channel|>final<|message|>pier")
+    for count in range(1, len(tokens)):
+        reply = parser.parse([], tokens[:count])
+        assert THOUGHT.startswith(reply.thought.rstrip("\ufffd"))
+        assert "pier".startswith(reply.answer)
+        assert reply.is_thinking == (count <= len(encode(tokenizer, thought)))
+
+
+def test_a_model_that_stops_in_the_thought_of_its_prompt_has_answered():
+    tokenizer, template, parser = build_parser("olmo3_think")
+    prompt = encode(tokenizer, template.render([QUESTION], prompt=True))
+    assert parser.parse(prompt, encode(tokenizer, f"{ANSWER}<eos>")) == Reply("", ANSWER)
+    assert parser.parse(prompt, encode(tokenizer, ANSWER)) == Reply(ANSWER, "", is_thinking=True)
+
+
+def script_generator(reply, prompts):
+    """Return a generator that always says the tokens of ``reply``, and notes its prompts."""
+
+    def say_tokens(prompt, most, ends):
+        prompts.append(prompt.tolist())
+        yield from (Token(token, 0.0, 0.0) for token in reply[:most])
+
+    def answer_batch(batch, most, ends):
+        return [reply[:most] for _ in batch]
+
+    return SimpleNamespace(tokens=say_tokens, answers=answer_batch, sent_bytes=0)
+
+
+@pytest.mark.long_except("gpt-oss")
+@pytest.mark.parametrize("family", todays.FAMILIES)
+def test_the_second_prompt_is_that_of_the_template(family, tmp_path, monkeypatch, capsys):
+    tokenizer = todays.tokenizer_of(family)
+    # In this template the model thinks, whatever the family does by default.
+    tokenizer.chat_template = "{%- set enable_thinking = true -%}" + tokenizer.chat_template
+    tokenizer.save_pretrained(todays.save(family, tmp_path))
+    settings = {"model.path": str(tmp_path), "model.kind": "causal-lm", "pipeline.stages": 1}
+    config = by_name.build(settings | {"data.path": todays.write_chats(tmp_path / "chats.jsonl")})
+    generation = PretrainedGeneration(config, tmp_path / "run", 4096)
+
+    def render(*messages, is_prompt=True):
+        return tokenizer.apply_chat_template(
+            list(messages), tokenize=False, add_generation_prompt=is_prompt
+        )
+
+    whole = render(QUESTION, ANSWERED | REASONING, is_prompt=False)
+    reply = encode(tokenizer, whole.removeprefix(render(QUESTION)).partition(ANSWER)[0] + ANSWER)
+    reply.append(load_chat_setup(config, tmp_path / "run").stop_tokens[0])
+    prompts = []
+    generator = script_generator(reply, prompts)
+    request = GenerateRequest("", chat=True, converses=True)
+
+    def answer(prompt, show):
+        result = generate._generate_answer(generator, generation, request, prompt, show)
+        return generate._summarize_answer(result, generator, config, "raw")
+
+    monkeypatch.setattr(sys, "stdin", io.StringIO("Where to?\nWhere to?\n"))
+    model = conversation.ChatModel(generation.encode_chat, answer, print)
+    capsys.readouterr()
+    turns = conversation.Conversation(config, request, model, None).run_loop("")["turns"]
+    assert prompts[1] == encode(tokenizer, render(QUESTION, ANSWERED | REASONING, QUESTION))
+    assert [(turn["thought"], turn["text"]) for turn in turns] == [(THOUGHT, ANSWER)] * 2
+    assert capsys.readouterr() == (f"{ANSWER}\n" * 2, f"{THOUGHT}\n\n" * 2)
+
+
+def test_a_terminal_shows_the_thought_dimmed(monkeypatch):
+    monkeypatch.setenv("TERM", "xterm")
+    screen, terminal = pty.openpty()
+    with os.fdopen(terminal, "w") as stdout, monkeypatch.context() as patch:
+        patch.setattr(sys, "stdout", stdout)
+        printer = ReplyPrinter()
+        printer.write("why", "")
+        printer.write("", "pier")
+        printer.finish()
+        shown = b""
+        while not shown.endswith(b"pier\r\n"):
+            shown += os.read(screen, 100)
+    os.close(screen)
+    assert shown == b"\x1b[2mwhy\r\n\r\n\x1b[0mpier\r\n"
+
+
+def think_and_answer(tokenizer, length):
+    return encode(tokenizer, f"<think>{'a' * length}</think>{ANSWER}<eos>")
+
+
+@pytest.mark.parametrize(
+    ("length", "shown"), [(100, ANSWER), (1000, "(still thinking after 560 tokens) aaa")]
+)
+def test_a_thought_does_not_take_the_tokens_of_an_example_unnoticed(length, shown):
+    tokenizer, _, parser = build_parser("qwen3")
+    generator = script_generator(think_and_answer(tokenizer, length), [])
+    assert examples._generate_answer(generator, parser, [0], 4096, 1000).startswith(shown)
+
+
+@pytest.mark.parametrize(("length", "is_exact"), [(100, True), (1000, False)])
+def test_an_answer_matches_after_another_thought(length, is_exact):
+    tokenizer, _, parser = build_parser("qwen3")
+    generator = script_generator(think_and_answer(tokenizer, length), [])
+    prompt = Prompt("Where to?", [0], think_and_answer(tokenizer, 5))
+    (result,) = exact_match._generate_answers(generator, [prompt], parser, 4096)
+    assert (result["expected"], result["exact"]) == (ANSWER, is_exact)
+    assert result["is_cut_in_thought"] != is_exact
