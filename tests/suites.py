@@ -100,6 +100,11 @@ SUITES = {
         f"{BOTH_CORES} tests/llama_cpp.py",
         is_sampled=True,
     ),
+    "ollama": Suite(
+        "the prompts of GGUF exports in Ollama, which must be on PATH; it needs root",
+        "tests/ollama.py",
+        is_sampled=True,
+    ),
     "combinations": Suite(
         "each allowed pair of distributed features",
         f"{BOTH_CORES} tests/combinations.py",

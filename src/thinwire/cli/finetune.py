@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import datetime
-import functools
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -177,9 +176,17 @@ def _apply_preset(
         consistency.check_out_folder(config)
         processes.preload_modules(preparing.modules_to_preload(config))
         from thinwire.planning.resolve.preset import FEWER_TARGETS, choose_preset
+
+    def choose_and_describe() -> tuple[dict[str, Any], list[str]]:
+        from thinwire.tasks.pretrained.exporting import describe_gguf_export
+
+        defaults, lines = choose_preset(overrides, is_arranged, scratch)
+        if KINDS[config.model.kind] == CAUSAL:
+            lines.append(describe_gguf_export(config))
+        return defaults, lines
+
     with waiting(screen, "reading the data …"):
-        choose = functools.partial(choose_preset, overrides, is_arranged, scratch)
-        defaults, lines = processes.run_in_fork(choose)
+        defaults, lines = processes.run_in_fork(choose_and_describe)
     fewer_targets = defaults.pop(FEWER_TARGETS, None)
     values = defaults | overrides
     if "lora.tokens" in defaults:  # They include those that were given.
@@ -220,6 +227,7 @@ def _print_next_commands(code: int, folder: Path, values: Mapping[str, Any]) -> 
 
 def _suggest_next_commands(folder: Path) -> Iterator[str]:
     from thinwire.tasks.pretrained.gguf import can_export
+    from thinwire.tasks.pretrained.gguf.hf_converter import find_converter
 
     config = by_name.build(spelling.read_toml(folder / spelling.CONFIG_FILE))
     is_causal = KINDS[config.model.kind] == CAUSAL
@@ -233,7 +241,7 @@ def _suggest_next_commands(folder: Path) -> Iterator[str]:
             yield f"to try the model: {line}"
     export = ["thinwire", "export", str(folder)]
     model_type = json.loads((folder / KEPT / "config.json").read_bytes())["model_type"]
-    if is_causal and can_export(model_type):
+    if is_causal and (can_export(model_type) or find_converter()):
         # A model that had to be quantized for training would not fit in 16 bits either.
         dtype = ["--dtype", "q4_0"] if config.model.dtype in ("int8", "nf4") else []
         yield f"for Ollama and llama.cpp: {shell_line(*export, '--to', 'gguf', *dtype)}"

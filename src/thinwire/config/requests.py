@@ -70,6 +70,7 @@ class Reason(enum.StrEnum):
     DATA = "data:"
     STEPS = "steps:"
     RESULT = "result:"
+    EXPORT = "export:"
     ARRANGEMENT = "arrangement:"
 
 

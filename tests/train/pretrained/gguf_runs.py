@@ -131,6 +131,7 @@ class Run:
         for tensor in self.weights.values():
             tensor.add_(torch.randn_like(tensor), alpha=0.03)
         kept_files.save_base_files(self.config, (), self.folder)
+        (self.folder / "run.json").write_text('{"system": ""}')
 
     def export(self, form: str = "gguf", dtype: str = "f32") -> Path:
         """Return the GGUF file of an export, or else its folder."""

@@ -41,7 +41,7 @@ def test_the_runs_template_and_all_stop_tokens_reach_the_files(tmp_path):
     text = path.with_name("Modelfile").read_text()
     assert text.startswith(f"FROM ./{path.name}\nTEMPLATE")
     assert r"Say \x22hi\x22.<|im_start|>user" in text
-    stops = {line for line in text.splitlines() if line.startswith("PARAMETER")}
+    stops = {line for line in text.splitlines() if line.startswith("PARAMETER stop")}
     assert stops == {f'PARAMETER stop "{stop}"' for stop in ("</s>", "<done>", "<halt>")}
 
 
@@ -82,7 +82,7 @@ def test_a_model_that_llama_cpp_would_change_is_refused(model_type, changes, mes
 @pytest.mark.parametrize(
     ("model_type", "words", "form", "dtype", "message"),
     [
-        ("olmo", [], "gguf", None, "does not support olmo models"),
+        ("olmo", ["--lora.rank=2"], "gguf-adapter", None, "does not support olmo models"),
         ("llama", [], "gguf-adapter", None, "no adapter; use --to gguf"),
         ("llama", ["--lora.rank=2", "--lora.modules-to-save=norm"], "gguf-adapter", None, "whole"),
         ("llama", [], "hf", "q8_0", "add --to gguf"),

@@ -10,14 +10,13 @@ import tokenizers
 import torch
 import transformers
 
-from tests.train.pretrained.gguf_runs import CHATML, SPACED
+from tests.train.pretrained.gguf_runs import SPACED
 from thinwire.config.config import ConfigError
 from thinwire.tasks.pretrained.chats import ChatTemplate
 
 gguf = pytest.importorskip("gguf")
 
 from thinwire.tasks.pretrained.gguf.architecture import GgufConverter  # noqa: E402
-from thinwire.tasks.pretrained.gguf.modelfile import missing_feature_notes  # noqa: E402
 from thinwire.tasks.pretrained.gguf.vocabulary import Vocabulary  # noqa: E402
 
 SIZES = {
@@ -229,22 +228,6 @@ def test_the_chat_decides_on_spaces(prepend, template, has_prefix, differs) -> N
 def test_an_adapter_names_the_option_that_its_base_needs() -> None:
     (note,) = sentencepiece("first", template=SPACED["marks"], is_adapter=True).notes
     assert "--override-kv tokenizer.ggml.add_space_prefix=bool:false" in note
-
-
-@pytest.mark.parametrize(
-    ("templates", "beginnings"),
-    [
-        ({"": "{{ 'You think, and have no tools.' }}" + CHATML}, []),
-        ({"": "{%- if tools %}{% endif %}"}, ["for tools, use llama-server, or Ollama 0.30"]),
-        ({"": "<think>"}, ["for thinking, use llama-server, or Ollama 0.30"]),
-        ({"": "{{ tools | tojson }}<think>"}, ["for tools and thinking,"]),
-        ({"": CHATML, ".tool_use": "{{ tools }}"}, ["for tools, use llama-server; Ollama"]),
-    ],
-)
-def test_a_note_names_the_features_that_the_modelfile_lacks(templates, beginnings) -> None:
-    notes = missing_feature_notes({f"tokenizer.chat_template{n}": t for n, t in templates.items()})
-    for note, beginning in zip(notes, beginnings, strict=True):
-        assert note.startswith(beginning)
 
 
 def test_stop_tokens_of_the_embedding_follow_eos_once_each() -> None:

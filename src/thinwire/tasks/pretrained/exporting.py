@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import importlib.util
+import itertools
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -15,6 +16,7 @@ from safetensors.torch import load, save_file
 from torch import Tensor
 
 from thinwire.config.config import CAUSAL, KINDS, QUANTIZED, Config, ConfigError
+from thinwire.config.requests import Reason
 from thinwire.config.resumed_settings import KEPT
 from thinwire.data.rules import switches
 from thinwire.models.dequantizing import quantization_of
@@ -22,9 +24,11 @@ from thinwire.models.files import SHRUNK, WHOLE, Files
 from thinwire.models.loading import classifies
 from thinwire.models.shrinking.layers import LAYOUT
 from thinwire.models.tensor_files import check_space, write_tensors
-from thinwire.tasks.pretrained import base_files, gguf
+from thinwire.tasks.pretrained import base_files, gguf, unloaded
 from thinwire.tasks.pretrained.adapters import find_new_layers, is_within_layers
-from thinwire.tasks.pretrained.gguf import llama_quantize
+from thinwire.tasks.pretrained.chat_setup import load_chat_setup
+from thinwire.tasks.pretrained.gguf import hf_converter, llama_quantize
+from thinwire.tasks.pretrained.gguf.modelfile import write_modelfile
 from thinwire.tasks.pretrained.model import (
     Pretrained,
     build_meta_model,
@@ -39,7 +43,7 @@ from thinwire.tasks.pretrained.trained import (
     SAVED_INFIX,
     TrainedModel,
 )
-from thinwire.utils.console.words import one_line
+from thinwire.utils.console.words import listed, one_line, shell_line
 
 _SHARD_BYTES = 5 * 10**9
 
@@ -81,13 +85,16 @@ def check_gguf_exportable(
             f"{config.model.kind}"
         )
     hf_config = load_hf_config(config, source=config_source(config, folder))
-    if not gguf.can_export(hf_config.model_type):
-        raise ConfigError(
-            f"--to {form} does not support {hf_config.model_type} models, only "
-            f"{', '.join(gguf.ARCHITECTURES)}; use --to hf"
-        )
     if getattr(hf_config, LAYOUT, None):
         raise ConfigError(f"llama.cpp can't run the shrunk model of {folder}; use --to hf")
+    if not gguf.can_export(hf_config.model_type):
+        if form == gguf.ADAPTER:
+            raise ConfigError(
+                f"--to {form} does not support {hf_config.model_type} models; use --to gguf"
+            )
+        model = build_meta_model(config, source=config_source(config, folder))
+        hf_converter.check_converter(type(model).__name__, folder, dtype or "f16")
+        return
     if form == gguf.ADAPTER and config.lora.rank is None:
         raise ConfigError(f"{folder} has trained all weights, no adapter; use --to gguf")
     if form == gguf.ADAPTER and config.lora.modules_to_save:
@@ -107,6 +114,26 @@ def check_gguf_exportable(
         llama_quantize.find_llama_quantize(dtype)
 
 
+def needs_hf_converter(config: Config, folder: Path) -> bool:
+    """Return whether only llama.cpp's converter writes the family of a run as GGUF."""
+    hf_config = load_hf_config(config, source=config_source(config, folder))
+    return not gguf.can_export(hf_config.model_type)
+
+
+def describe_gguf_export(config: Config) -> str:
+    """Return a line on how ``--to gguf`` will write the causal language model of a new run."""
+    hf_config = load_hf_config(config)
+    family = hf_config.model_type
+    if getattr(hf_config, LAYOUT, None):
+        return "note: there will be no GGUF export, since llama.cpp can't run a shrunk model"
+    if gguf.can_export(family):
+        return f"{Reason.EXPORT} thinwire writes {family} models as GGUF itself"
+    script = f"llama.cpp's {hf_converter.SCRIPT}"
+    if hf_converter.find_converter() is None:
+        return f"note: a GGUF export of {family} needs {script}, which is not on PATH"
+    return f"note: a GGUF export of {family} will call {script}"
+
+
 def export_gguf(
     config: Config, weights: Mapping[str, Tensor], form: str, folder: Path, out: Path, dtype: str
 ) -> None:
@@ -117,17 +144,34 @@ def export_gguf(
     """
     from thinwire.tasks.pretrained.gguf.folder import write_gguf_folder
 
-    config, source, data = (
-        _drop_quantization(config),
-        _export_config_source(config, folder),
-        config.data,
-    )
+    config = _drop_quantization(config)
+    source = _export_config_source(config, folder)
     if config.lora.rank is not None:  # A run that goes on may delete its checkpoint during a merge.
         weights = dict(weights)
     trained = TrainedModel(_rebuild_for_export(config, weights, folder), weights)
-    tokenizer = Tokenizer(source, data.chat_template, data.rules, data.date)
+    tokenizer = Tokenizer.of_run(config, folder)
+    setup = load_chat_setup(config, folder, tokenizer)
     alpha = float(config.lora.alpha) if form == gguf.ADAPTER else None
-    for note in write_gguf_folder(trained, tokenizer, source, out, dtype, alpha):
+    for note in write_gguf_folder(trained, tokenizer, setup, source, out, dtype, alpha):
+        _print_note(note)
+
+
+def convert_to_gguf(config: Config, folder: Path, merged: Path, out: Path, dtype: str) -> None:
+    """Write the export ``merged`` of the run in ``folder`` to ``out`` with llama.cpp's converter.
+
+    Raises:
+        ConfigError: A program has failed.
+    """
+    path = out / f"model-{dtype}.gguf"
+    notes = hf_converter.convert(merged, path, dtype)
+    tokenizer = Tokenizer.of_run(config, folder)
+    setup = load_chat_setup(config, folder, tokenizer)
+    has_bos = tokenizer.hf("")["input_ids"][:1] == [tokenizer.hf.bos_token_id]
+    bos = tokenizer.hf.bos_token if has_bos else ""
+    family = load_hf_config(config, source=str(merged)).model_type
+    notes += write_modelfile(path, tokenizer, setup, family, bos)
+    base_files.copy_licences(str(merged), out)
+    for note in notes:
         _print_note(note)
 
 
@@ -148,21 +192,42 @@ def _write_model(
     source = _export_config_source(config, folder)
     trained = TrainedModel(_rebuild_for_export(config, weights, folder), weights)
     model, original = trained.skeleton, load_hf_config(config, source=source)
-    if getattr(model.config, LAYOUT, None):
-        write_tensors(*trained.to_saved_format(), out / SHRUNK, dtype)
+    is_whole = model.config.model_type == original.model_type
+    is_shrunk = bool(getattr(model.config, LAYOUT, None))
+    layout, tensors = trained.to_saved_format()
+    if dtype is not None:
+        layout = {name: x.to(dtype) if x.is_floating_point() else x for name, x in layout.items()}
+    # A classifier has no use for the heads of its base, nor has a part of a model for the rest.
+    others, failure = None, None
+    if is_whole and not is_shrunk and not classifies(model):
+        try:
+            others = unloaded.UnloadedTensors(config, folder, model, dtype)
+        except ConfigError as error:
+            failure = error
+    if others is not None:
+        layout |= others.layout
+        tensors = itertools.chain(tensors, others.iter_tensors())
+    if is_shrunk:
+        write_tensors(layout, tensors, out / SHRUNK)
         _print_note("the model is shrunk; tw.load(folder, 0, 1) reads it, from_pretrained does not")
     else:
-        write_tensors(*trained.to_saved_format(), out / WHOLE, dtype, _SHARD_BYTES)
+        write_tensors(layout, tensors, out / WHOLE, shard_bytes=_SHARD_BYTES)
     for name, rate in dropout_rates(original).items():
         setattr(model.config, name, rate)  # the run's own is no part of the model
     model.config.dtype, model.config.architectures = dtype or model.dtype, [type(model).__name__]
     if model.can_generate():
         model.generation_config.save_pretrained(out)
     base_files.copy_processor_files(source, out)
-    if model.config.model_type == original.model_type:
+    if is_whole:
         base_files.copy_config(source, model.config, out, dtype=model.config.dtype)
     else:  # It is a part of the checkpoint.
         model.config.save_pretrained(out)
+    has_mtp = others is not None and unloaded.has_mtp_layers(others.layout, model.config)
+    if not has_mtp and unloaded.drop_mtp_layers(out / "config.json") and failure is not None:
+        _print_note(
+            "the export has no layers for multi-token prediction, since only the base has them "
+            f"({failure})"
+        )
 
 
 def _write_adapter(config: Config, weights: Mapping[str, Tensor], folder: Path, out: Path) -> None:
@@ -202,6 +267,25 @@ def _write_adapter(config: Config, weights: Mapping[str, Tensor], folder: Path, 
         tensors |= {f"{PEFT_PREFIX}{layer}{ROWS_SUFFIX}": x for layer, x in rows.items()}
         save_file(tensors, out / ADAPTER_FILE, metadata={"format": "pt"})
     base_files.copy_processor_files(source, out)
+    obstacles = _list_vllm_obstacles(peft_model.active_peft_config, weights)
+    if obstacles and KINDS[config.model.kind] == CAUSAL:
+        command = shell_line("thinwire", "export", str(folder), "--to", "hf")
+        _print_note(f"the adapter has {listed(obstacles)}, so merge it for vLLM: {command}")
+
+
+def _list_vllm_obstacles(settings: Any, weights: Mapping[str, Tensor]) -> list[str]:
+    """Return the features of an adapter that vLLM refuses, or applies only to some families."""
+    features = {
+        "trained token rows": settings.trainable_token_indices,
+        "layers that were trained whole": _modules_to_save_names(weights),
+        "factors for fused experts": settings.target_parameters,
+        "factors for the embedding or the head": any(
+            ".lora_embedding_" in name or "lm_head.lora_" in name for name in weights
+        ),
+        # vLLM computes one scale from the rank and alpha of the whole adapter.
+        "several ranks or scales": settings.rank_pattern or settings.alpha_pattern,
+    }
+    return [name for name, is_present in features.items() if is_present]
 
 
 def _needs_own_base(trained: Any, base: Any) -> bool:

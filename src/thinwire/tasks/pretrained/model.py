@@ -98,22 +98,11 @@ def build_meta_model(
 
     Raises ConfigError if the model can't be split into stages.
     """
-    import transformers
-
-    auto_class: Any = {
-        CAUSAL: transformers.AutoModelForCausalLM,
-        CLASSIFIER: transformers.AutoModelForSequenceClassification,
-        SEQ2SEQ: transformers.AutoModelForSeq2SeqLM,
-        TOKEN_CLASSIFIER: transformers.AutoModelForTokenClassification,
-        IMAGE_CLASSIFIER: transformers.AutoModelForImageClassification,
-    }[KINDS[config.model.kind]]
     hf_config = load_hf_config(config, classes, source)
     for section in (hf_config, hf_config.get_text_config()):
         for name in dropout_rates(section):
             setattr(section, name, config.model.dropout)
-    is_multimodal = KINDS[config.model.kind] == CAUSAL and _has_vision_tower(hf_config)
-    if is_multimodal and switches(config.data.rules).handles_multimodal_models:
-        auto_class = transformers.AutoModelForImageTextToText  # the checkpoint's own class
+    auto_class = choose_auto_class(config, hf_config)
     source = source or config.model.source
     with wrap_model_errors(source):
         _check_kind(config.model.kind, hf_config)
@@ -122,6 +111,22 @@ def build_meta_model(
         adapter_of(model, example)
     prefer_fused_kernels()
     return model
+
+
+def choose_auto_class(config: Config, hf_config: Any) -> Any:
+    """Return the auto class of transformers that builds the model of a run."""
+    import transformers
+
+    is_multimodal = KINDS[config.model.kind] == CAUSAL and _has_vision_tower(hf_config)
+    if is_multimodal and switches(config.data.rules).handles_multimodal_models:
+        return transformers.AutoModelForImageTextToText  # the checkpoint's own class
+    return {
+        CAUSAL: transformers.AutoModelForCausalLM,
+        CLASSIFIER: transformers.AutoModelForSequenceClassification,
+        SEQ2SEQ: transformers.AutoModelForSeq2SeqLM,
+        TOKEN_CLASSIFIER: transformers.AutoModelForTokenClassification,
+        IMAGE_CLASSIFIER: transformers.AutoModelForImageClassification,
+    }[KINDS[config.model.kind]]
 
 
 def _has_vision_tower(hf_config: Any) -> bool:

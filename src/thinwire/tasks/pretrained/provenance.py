@@ -119,7 +119,8 @@ def make_card_metadata(run: str, step: int, base: Mapping[str, Any]) -> dict[str
 
 def read_card_metadata(source: str | Path) -> dict[str, Any]:
     """Return the entries of ``make_card_metadata`` that an export has, without their prefix."""
-    card = read_model_file(str(source), CARD) or ""
+    # The text behind the metadata may quote any system prompt.
+    card = (read_model_file(str(source), CARD) or "").partition("\n---\n")[0]
     record = {}
     for name, text in re.findall(rf"^thinwire_({'|'.join(_RECORDED)}): (.{{1,80}})$", card, re.M):
         with contextlib.suppress(ValueError):

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import itertools
 import os
 import re
-import shlex
 import shutil
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 import torch
+from rich.console import Console
 from torch import Tensor
 
 import thinwire as tw
@@ -23,22 +24,24 @@ from thinwire.models.files import Files
 from thinwire.models.tensor_files import TensorFiles, check_space, layout_of, write_tensors
 from thinwire.tasks.pretrained import exporting, gguf, provenance
 from thinwire.tasks.pretrained.base_files import matches_any
+from thinwire.tasks.pretrained.gguf import hf_converter
 from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint import base_model, checkpoint_part, metrics, resume
 from thinwire.train.checkpoint.latest import find_checkpoint
 from thinwire.train.checkpoint.new_folder import atomic_folder
 from thinwire.train.checkpoint.run_folder import RunFolder, read_run_info
 from thinwire.train.checkpoint.weights import MODEL_FILE
-from thinwire.train.jobs import publish, result
+from thinwire.train.jobs import model_usage, publish, result
 from thinwire.train.place import RankPlace
 from thinwire.train.report import loggers
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.errors import NoSpaceError
 from thinwire.utils.console.screen import console, say, say_detail, waiting
-from thinwire.utils.console.words import shell_line
+from thinwire.utils.console.words import printable, shell_line
 from thinwire.utils.signals import clean_up_on_signal
 
 _CHUNK_BYTES = 2**23  # of a file that one rank sends to another
+_SHOWN_CHARACTERS = 100  # of a system prompt
 
 
 def export_run(
@@ -58,6 +61,8 @@ def export_run(
         _check_dtype(dtype, form)
     plugins.load_all(config.plugin)
     if form in gguf.FORMS:
+        short_names = {long: short for short, long in gguf.DTYPES.items()}
+        dtype = short_names.get(dtype, dtype) if dtype else "f16"
         exporting.check_gguf_exportable(config, form, folder, dtype)
     shards = result.find_shards(folder, step)
     check_destinations(config)
@@ -224,8 +229,11 @@ def _write_export(
         if form == "safetensors":
             write_tensors(layout, weights.items(), temporary / MODEL_FILE)
         elif form in gguf.FORMS:
-            short = next((alias for alias, long in gguf.DTYPES.items() if dtype == long), dtype)
-            exporting.export_gguf(config, weights, form, folder, temporary, short or "f16")
+            assert dtype is not None
+            if exporting.needs_hf_converter(config, folder):
+                _merge_and_convert(config, weights, folder, scratch, out, dtype)
+            else:
+                exporting.export_gguf(config, weights, form, folder, temporary, dtype)
         else:
             stored_as = getattr(torch, gguf.DTYPES.get(dtype, dtype)) if dtype else None
             task_of(config).export(config, weights, form, folder, temporary, stored_as)
@@ -233,13 +241,33 @@ def _write_export(
         shutil.rmtree(scratch)
         as_trained = by_name.build(spelling.read_toml(folder / spelling.CONFIG_FILE))
         recorded = provenance.make_card_metadata(run_info["run"], step, run_info.get("base", {}))
-        publish.write_model_card(as_trained, form, step, temporary, recorded)
+        usage = model_usage.describe_usage(config, folder, form, temporary)
+        publish.write_model_card(as_trained, form, step, temporary, recorded, usage.markdown)
     values = sum(tensor.numel() for tensor in layout.values())
     merged = ", merged into their base" if form in ("hf", gguf.MERGED) and config.lora.rank else ""
     content = f"{values:,} values in {len(weights)} tensors{merged}"
     kind = "adapter" if form in ("adapter", gguf.ADAPTER) else "model"
-    brief = f"{kind} of step {step}: {out}"
-    say_detail(screen, f"step {step} of {folder}: {content}, in {out}", brief)
+    say_detail(
+        screen, f"step {step} of {folder}: {content}, in {out}", f"{kind} of step {step}: {out}"
+    )
+    _warn_of_lossy_links(config)
+    if config.push is not None:
+        say(screen, f"uploaded to {publish.push_to_hub(out, config.push)}")
+    if usage.system:
+        say(screen, f"ask it with the system prompt of its training: {_shorten(usage.system)}")
+    if form in gguf.FORMS:
+        _print_gguf_commands(screen, form, folder, out)
+
+
+def _shorten(prompt: str) -> str:
+    line = printable(prompt)
+    if len(line) <= _SHOWN_CHARACTERS:
+        return line
+    return f"{line[:_SHOWN_CHARACTERS]}… (its README.md has the rest)"
+
+
+def _warn_of_lossy_links(config: Config) -> None:
+    """Say if a model may have learned to rely on the compression of its links."""
     plan = config.plan
     if config.num_stages > 1 and (
         plan.merge or (plan.forward != OFF and tw.scheme(plan.forward).sparse)
@@ -249,10 +277,33 @@ def _write_export(
             f"note: it was trained with {forward_text(plan)}, and may do worse without; see "
             "thinwire compensate",
         )
-    if config.push is not None:
-        say(screen, f"uploaded to {publish.push_to_hub(out, config.push)}")
-    if form in gguf.FORMS:
-        say(screen, _format_ollama_hint(form, folder, out))
+
+
+def _merge_and_convert(
+    config: Config,
+    weights: Mapping[str, Tensor],
+    folder: Path,
+    scratch: Path,
+    out: Path,
+    dtype: str,
+) -> None:
+    """Merge a run in ``scratch``, and let llama.cpp's converter write GGUF into the folder above.
+
+    If the converter fails, the merged model is kept beside ``out``, since a merge can take an hour.
+    """
+    merged = scratch / "merged"
+    exporting.export_run(config, weights, "hf", folder, merged)
+    try:
+        with waiting(console(config.json), "converting the model with llama.cpp …"):
+            exporting.convert_to_gguf(config, folder, merged, scratch.parent, dtype)
+    except ConfigError as error:
+        names = (f"{out.name}-merged{number or ''}" for number in itertools.count())
+        rescued = next(path for path in map(out.with_name, names) if not os.path.lexists(path))
+        merged.rename(rescued)
+        raise ConfigError(
+            f"{error}; the merged model is kept in {rescued}, so try again with: "
+            f"{hf_converter.format_commands(rescued, dtype)}"
+        ) from None
 
 
 def _adapter_exports_base(config: Config) -> bool:
@@ -264,16 +315,16 @@ def _adapter_exports_base(config: Config) -> bool:
     return is_classifier and exporting.is_base_readable(Files(config.model.source))
 
 
-def _format_ollama_hint(form: str, folder: Path, out: Path) -> str:
-    """Return how to import a GGUF export into Ollama, under the name of its run."""
+def _print_gguf_commands(screen: Console, form: str, folder: Path, out: Path) -> None:
+    """Print how llama.cpp serves a GGUF export, and how Ollama imports it under its run's name."""
+    say(screen, f"for llama.cpp, run: {model_usage.format_server_command(form, out, out)}")
     if form == gguf.ADAPTER:
-        return (
-            "the adapter is for llama.cpp's --lora; for Ollama, export with --to gguf, since many "
-            "of its releases can't apply adapters"
-        )
+        line = "for Ollama, export with --to gguf, since many of its releases can't apply adapters"
+        say(screen, line)
+        return
     name = "-".join(re.findall(r"[a-z0-9]+", folder.resolve().name.lower()))[:80] or "tuned"
-    command = shlex.join(["ollama", "create", name, "-f", str(out / gguf.MODELFILE)])
-    return f"for Ollama, run: {command}"
+    command = shell_line("ollama", "create", name, "-f", str(out / gguf.MODELFILE))
+    say(screen, f"for Ollama, run: {command}")
 
 
 def open_weights(shards: list[checkpoint_part.Shard]) -> Mapping[str, Tensor]:

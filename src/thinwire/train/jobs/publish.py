@@ -15,14 +15,9 @@ from thinwire.config.plans import forward_text
 from thinwire.models.files import INDEX, SHRUNK, WHOLE, Files
 from thinwire.tasks.pretrained import gguf
 from thinwire.tasks.pretrained.base_files import PROCESSOR_FILES, matches_any
+from thinwire.train.jobs.model_usage import PIPELINE_TAGS
 from thinwire.utils.console.words import one_line, printable
 
-_PIPELINE_TAGS = {
-    "causal-lm": "text-generation",
-    "classifier": "text-classification",
-    "token-classifier": "token-classification",
-    "image-classifier": "image-classification",
-}
 _REPO_ID = r"\w[\w.-]*/\w[\w.-]*"
 _ADAPTER = "adapter_config.json"
 _BASE = "base_model_name_or_path"
@@ -34,9 +29,14 @@ MODEL_PATTERNS = (
 
 
 def write_model_card(
-    config: Config, form: str, step: int, folder: Path, metadata: Mapping[str, Any] | None = None
+    config: Config,
+    form: str,
+    step: int,
+    folder: Path,
+    metadata: Mapping[str, Any] | None = None,
+    usage: str = "",
 ) -> None:
-    """Write the model card ``README.md`` with ``metadata``. It contains no local paths."""
+    """Write the model card ``README.md``, with ``metadata`` and ``usage`` but no local paths."""
     # A local folder has no id, and the hub refuses a path in its place.
     base = _parse_hub_id(config.model.path)[0] if KINDS[config.model.kind] in PRETRAINED else None
     train = config.train
@@ -54,7 +54,7 @@ def write_model_card(
         "base_model": base,
         "base_model_relation": base and ("adapter" if is_adapter else "finetune"),
         "library_name": libraries.get(form),
-        "pipeline_tag": _PIPELINE_TAGS.get(config.model.kind),
+        "pipeline_tag": PIPELINE_TAGS.get(config.model.kind),
         "tags": tags,
         **(metadata or {}),
     }
@@ -70,7 +70,9 @@ def write_model_card(
     lines = ["---", *(f"{name}: {json.dumps(value)}" for name, value in head.items() if value)]
     lines += ["---", "", f"# {title}, trained with thinwire", ""]
     lines += [f"* {name}: {value}" for name, value in facts.items() if value]
-    (folder / "README.md").write_text("\n".join(lines) + "\n", encoding="utf-8")
+    if usage:
+        lines += ["", usage]
+    (folder / "README.md").write_bytes("\n".join([*lines, ""]).encode())
 
 
 def _parse_hub_id(source: str | None) -> tuple[str | None, str | None]:

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from torch import Tensor
 
-from thinwire.models.files import Files
 from thinwire.models.tensor_files import layout_of
 from thinwire.tasks.pretrained import base_files
+from thinwire.tasks.pretrained.chat_setup import ChatSetup
 from thinwire.tasks.pretrained.gguf.architecture import GgufConverter
-from thinwire.tasks.pretrained.gguf.modelfile import missing_feature_notes, write_modelfile
+from thinwire.tasks.pretrained.gguf.modelfile import write_modelfile
 from thinwire.tasks.pretrained.gguf.vocabulary import Vocabulary
 from thinwire.tasks.pretrained.gguf.writing import write_gguf
 from thinwire.tasks.pretrained.tokens import Tokenizer
@@ -23,6 +22,7 @@ from thinwire.tasks.pretrained.trained import TrainedModel
 def write_gguf_folder(
     trained: TrainedModel,
     tokenizer: Tokenizer,
+    setup: ChatSetup,
     source: str,
     out: Path,
     dtype: str,
@@ -33,7 +33,8 @@ def write_gguf_folder(
     Args:
         trained: The model.
         tokenizer: Its tokenizer, with the run's chat template.
-        source: The folder or id that has its generation and licence files.
+        setup: How the model is to be asked.
+        source: The folder or id that has its licence files.
         out: The folder to write to.
         dtype: The type of the matrices, such as f16, q4_0 or q4_k_m.
         alpha: LoRA's alpha, with which only the adapter is written. Default: the merged model.
@@ -44,11 +45,10 @@ def write_gguf_folder(
     config = trained.skeleton.config
     model = GgufConverter(config)
     groups = {name: dict(model.convert_tensor(name, x)) for name, x in trained.layout.items()}
-    stops = [tokenizer.end_of_turn, *_read_stop_tokens(source, config)]
-    templates = _template_metadata(tokenizer.hf.chat_template)
+    templates = _template_metadata(setup.template)
     template = tokenizer.template if templates else None
     size = config.get_text_config().vocab_size
-    vocabulary = Vocabulary(tokenizer.hf, size, stops, template, alpha is not None)
+    vocabulary = Vocabulary(tokenizer.hf, size, setup.stop_tokens, template, alpha is not None)
     if alpha is None:
         path = out / f"model-{dtype}.gguf"
         metadata = {"general.type": "model", **model.metadata, **vocabulary.metadata, **templates}
@@ -62,8 +62,8 @@ def write_gguf_folder(
         tensors = iter(factors.items())
         if default := templates.get("tokenizer.chat_template"):  # llama.cpp takes the base's.
             (out / "chat_template.jinja").write_bytes(default.encode())
-    notes = [*model.notes, *vocabulary.notes, *missing_feature_notes(templates)]
-    notes += write_modelfile(path, alpha is not None, template, vocabulary.bos, vocabulary.stops)
+    notes = [*model.notes, *vocabulary.notes]
+    notes += write_modelfile(path, tokenizer, setup, model.name, vocabulary.bos, alpha is not None)
     base_files.copy_licences(source, out)
     return notes + write_gguf(path, model.name, metadata, layout, tensors, dtype)
 
@@ -87,15 +87,6 @@ def _iter_lora_factors(
             # For an embedding, llama.cpp looks tokens up in the rows of its first factor.
             pair = (rows, a.mT) if gguf_name == "token_embd.weight" else (a, rows)
             yield from zip((f"{gguf_name}.lora_a", f"{gguf_name}.lora_b"), pair, strict=True)
-
-
-def _read_stop_tokens(source: str, config: Any) -> list[int | None]:
-    """Return the tokens at which ``generate`` of transformers stops."""
-    if path := Files(source).find("generation_config.json"):
-        ends = json.loads(path.read_bytes()).get("eos_token_id")
-    else:
-        ends = getattr(config, "eos_token_id", None) or config.get_text_config().eos_token_id
-    return ends if isinstance(ends, list) else [ends]
 
 
 def _template_metadata(template: str | dict[str, str] | None) -> dict[str, Any]:

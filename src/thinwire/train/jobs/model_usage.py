@@ -1,0 +1,118 @@
+"""Writes the section of a model card that shows how an export is loaded and asked."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import NamedTuple
+
+from thinwire.config.config import CAUSAL, IMAGE_CLASSIFIER, KINDS, PRETRAINED, SEQ2SEQ, Config
+from thinwire.models.files import SHRUNK
+from thinwire.tasks.pretrained import gguf
+from thinwire.tasks.pretrained.chat_setup import ChatSetup, load_chat_setup
+from thinwire.tasks.pretrained.exporting import config_source
+from thinwire.tasks.pretrained.model import choose_auto_class, load_hf_config
+from thinwire.utils.console.words import shell_line
+
+#: The tasks of transformers' pipelines, which are also the tags of the hub.
+PIPELINE_TAGS = {
+    "causal-lm": "text-generation",
+    "classifier": "text-classification",
+    "token-classifier": "token-classification",
+    "image-classifier": "image-classification",
+}
+
+
+class Usage(NamedTuple):
+    """The section of a model card, and the system prompt that it names. Either may be empty."""
+
+    markdown: str
+    system: str
+
+
+def describe_usage(config: Config, folder: Path, form: str, export: Path) -> Usage:
+    """Return how the folder ``export``, which holds the run in ``folder`` as ``form``, is used."""
+    if KINDS[config.model.kind] not in PRETRAINED:
+        return Usage("", "")
+    setup = ChatSetup(None, {}, "", ())
+    if KINDS[config.model.kind] == CAUSAL:
+        setup = load_chat_setup(config, folder)
+    paragraphs = []
+    if form in gguf.FORMS:
+        commands = [format_server_command(form, export, Path())]
+        if form == gguf.MERGED:
+            commands.append(f"ollama create tuned -f {gguf.MODELFILE}")
+        paragraphs.append(_fence("\n".join(commands), "sh"))
+    elif form in ("hf", "adapter") and not (export / SHRUNK).exists():
+        paragraphs.append(_fence("\n".join(_write_code(config, folder, form, setup)), "python"))
+    if setup.system:
+        paragraphs.append("The model was trained with this system prompt, so begin chats with it:")
+        paragraphs.append(_fence(setup.system, "text"))
+    return Usage("\n\n".join(["## Usage", *paragraphs]) if paragraphs else "", setup.system)
+
+
+def format_server_command(form: str, export: Path, shown: Path) -> str:
+    """Return the line that serves the GGUF file in ``export``, a folder that is named ``shown``."""
+    path = str(shown / next(export.glob("*.gguf")).name)
+    if form == gguf.MERGED:
+        return shell_line("llama-server", "-m", path)
+    words = ["llama-server", "-m", gguf.BASE, "--lora", path]
+    if (export / "chat_template.jinja").exists():
+        words += ["--chat-template-file", str(shown / "chat_template.jinja")]
+    return shell_line(*words)
+
+
+def _write_code(config: Config, folder: Path, form: str, setup: ChatSetup) -> list[str]:
+    """Return the lines of a program that loads an export, and prints what it makes of an input."""
+    kind = KINDS[config.model.kind]
+    place = f'folder = "{config.push or "."}"  # the folder of this file, or its id on the hub'
+    if kind not in (CAUSAL, SEQ2SEQ):
+        sample = "image.png" if kind == IMAGE_CLASSIFIER else "Hello!"
+        return [
+            *("import transformers", "", place),
+            f'classify = transformers.pipeline("{PIPELINE_TAGS[config.model.kind]}", folder)',
+            f'print(classify("{sample}"))',
+        ]
+    # On another class, the layers of an adapter have other names, and PEFT leaves them out.
+    hf_config = load_hf_config(config, source=config_source(config, folder))
+    load = f"transformers.{choose_auto_class(config, hf_config).__name__}.from_pretrained"
+    lines = ["import transformers", "", place]
+    if form == "adapter":
+        lines = [
+            "import peft",
+            *lines,
+            "adapter = peft.PeftConfig.from_pretrained(folder)",
+            "base = adapter.base_model_name_or_path  # or the folder of your copy of the base",
+            f"model = {load}(base, revision=adapter.revision)",
+            "model = peft.PeftModel.from_pretrained(model, folder)",
+        ]
+    else:
+        lines.append(f"model = {load}(folder)")
+    lines += ["tokenizer = transformers.AutoTokenizer.from_pretrained(folder)", ""]
+    if setup.template and (config.data.loss == "assistant" or setup.system):
+        lines.append("messages = [")
+        if setup.system:
+            lines.append(f'    {{"role": "system", "content": {setup.system!r}}},')
+        lines += [
+            '    {"role": "user", "content": "Hello!"},',
+            "]",
+            "inputs = tokenizer.apply_chat_template(",
+            '    messages, add_generation_prompt=True, return_dict=True, return_tensors="pt"',
+            ")",
+        ]
+    else:
+        lines.append('inputs = tokenizer("Hello!", return_tensors="pt")')
+    # The base of an adapter may not stop at the token with which the trained answers end.
+    stops = f", eos_token_id={list(setup.stop_tokens)}" if setup.stop_tokens else ""
+    answer = '0, inputs["input_ids"].shape[1] :' if kind == CAUSAL else "0"
+    return [
+        *lines,
+        f"output = model.generate(**inputs, max_new_tokens=128{stops})",
+        f"print(tokenizer.decode(output[{answer}], skip_special_tokens=True))",
+    ]
+
+
+def _fence(text: str, language: str) -> str:
+    """Return a code block of Markdown, whose fence is longer than any inside it."""
+    fence = "`" * max([2, *map(len, re.findall(r"^ *(`+)", text, re.MULTILINE))]) + "`"
+    return f"{fence}{language}\n{text}\n{fence}"
