@@ -229,7 +229,9 @@ class Watched(Adapter):
     ) -> Tensor:
         """Run a stage in generation, where all that crosses a cut is joined in one tensor."""
         # In training, blocks with activation checkpointing would drop the cache.
-        drops_cache = stage.training and getattr(stage, "is_gradient_checkpointing", False)
+        drops_cache = stage.training and any(
+            getattr(module, "gradient_checkpointing", False) for module in stage.modules()
+        )
         with evaluating(stage) if drops_cache else contextlib.nullcontext():
             outputs = self._computed(stage, section, _separated(x, section.begin), lengths, cache)
         if section.end is not None and section.end.inputs:
