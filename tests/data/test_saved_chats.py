@@ -253,6 +253,7 @@ def render(tokenizer, path, folder=None):
     ]
 
 
+@pytest.mark.long_except("*calls", "*JSON*", "numbers", "dates")
 @pytest.mark.parametrize("form", FORMS)
 def test_a_chat_is_the_same_after_datasets_has_saved_it(tmp_path, tokenizer, form):
     if form in MIXED and not hasattr(datasets, "Json"):
@@ -275,6 +276,16 @@ def test_a_chat_is_the_same_after_pyarrow_has_padded_it(tmp_path, tokenizer, for
     )
     expected = render(tokenizer, write_lines(tmp_path, rows))
     assert render(tokenizer, tmp_path / "a.parquet") == expected
+
+
+@pytest.mark.parametrize("form", ["encoded", "texts of messages", "completions", "reasoning"])
+def test_messages_of_the_json_type_are_the_same_in_a_csv_file(tmp_path, tokenizer, form):
+    if not hasattr(datasets, "Json"):
+        pytest.skip("this release of datasets has no JSON type")
+    lines = write_lines(tmp_path, FORMS[form])
+    dataset = datasets.Dataset.from_json(str(lines), cache_dir=str(tmp_path / "cache"))
+    dataset.to_csv(tmp_path / "chats.csv")
+    assert render(tokenizer, tmp_path / "chats.csv") == render(tokenizer, lines)
 
 
 def read_cells(folder, column, rules=6):

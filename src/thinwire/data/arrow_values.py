@@ -110,7 +110,7 @@ class _Builder:
 def _is_json(field: Any) -> bool:
     # Before pyarrow 19, the type is only named in the metadata.
     named = (field.metadata or {}).get(b"ARROW:extension:name", b"").decode(errors="replace")
-    return getattr(field.type, "extension_name", named) == "arrow.json"
+    return str(getattr(field.type, "extension_name", named)) == "arrow.json"
 
 
 def _is_list(kind: Any) -> bool:

@@ -47,6 +47,8 @@ _MESSAGE = re.compile(r"""\{["'](role|from)["']: ["'](assistant|gpt)["']""")
 _ANY_MESSAGE = re.compile(
     r"""\s*\{\s*["'](role|from)["']\s*:\s*["'](system|user|assistant|tool|human|gpt)["']"""
 )
+_PRINTED_OBJECT = r"'\{[^'\\]*(?:\\.[^'\\]*)*'"  # a JSON object, as Python quotes its text
+_PRINTED_OBJECTS = re.compile(rf"\[(?:{_PRINTED_OBJECT},?\s*)+\]")
 _ARRAY = re.compile(r"array\((\[.*?\]),?\s*(dtype=\w+)?\)", re.DOTALL)  # as numpy prints one
 _OF_A_PAIR = ""  # the role of the two texts of a pair, which no message can have
 
@@ -64,6 +66,7 @@ def read(value: Any, rules: int = RULES) -> list[Message]:
 
     ``role`` or ``from`` says who speaks, in any usual spelling; other roles stay as they are.
     """
+    value = _split_printed_texts(value, rules)
     value = _parsed(value) if isinstance(value, str) else value
     if isinstance(value, Mapping):
         inner = next((value[name] for name in _INSIDE if name in value), None)
@@ -97,11 +100,22 @@ def decode_messages(value: Any, rules: int) -> Any:
 
     A damaged message stays a text among the objects, so that ``read`` refuses it.
     """
-    is_listed = isinstance(value, list) and any(isinstance(entry, str) for entry in value)
+    texts = _split_printed_texts(value, rules)
+    is_listed = isinstance(texts, list) and any(isinstance(entry, str) for entry in texts)
     if not is_listed or not switches(rules).decodes_listed_json:
         return value
-    entries = [_decode_object(entry) for entry in value]
+    entries = [_decode_object(entry) for entry in texts]
     return entries if any(map(is_message, entries)) else value
+
+
+def _split_printed_texts(value: Any, rules: int) -> Any:
+    """Return the JSON texts of a list that datasets has printed into a CSV cell without commas,
+    which Python would read as one text; other values as they are."""
+    is_printed = isinstance(value, str) and _PRINTED_OBJECTS.fullmatch(value)
+    if is_printed and switches(rules).decodes_listed_json:
+        with contextlib.suppress(ValueError):
+            return [_parsed(text) for text in re.findall(_PRINTED_OBJECT, value)]
+    return value
 
 
 def _decode_object(entry: Any) -> Any:
@@ -258,6 +272,7 @@ def equipped(messages: list[Message], tools: Any, rules: int = RULES) -> list[Me
     message."""
     if not tools:
         return messages
+    tools = _split_printed_texts(tools, rules)
     tools = _parsed(tools) if isinstance(tools, str) else tools
     if isinstance(tools, list) and switches(rules).decodes_listed_json:
         tools = [_decode_object(tool) for tool in tools]
