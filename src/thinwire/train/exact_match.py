@@ -14,7 +14,7 @@ import torch
 from thinwire import ranks
 from thinwire.config.config import ConfigError
 from thinwire.models import TextGenerator
-from thinwire.tasks.base import Data
+from thinwire.tasks.base import Data, Reply
 from thinwire.tasks.pretrained.prompts import Prompt, extract_prompt
 from thinwire.tasks.pretrained.replies import ReplyParser
 from thinwire.tasks.pretrained.texts import Texts, read_eval_records
@@ -127,7 +127,7 @@ def _load_prompts(
         prompt = extract_prompt(record, tokenizer, run.config.data.loss)
         if (
             prompt
-            and parser.parse(prompt.ids, prompt.answer).answer.strip()
+            and _parse_expected(prompt, parser).answer.strip()
             and len(prompt.ids + prompt.answer) <= max_length
         ):
             prompts.append(prompt)
@@ -143,10 +143,15 @@ def _load_prompts(
     return prompts, left_out
 
 
+def _parse_expected(prompt: Prompt, parser: ReplyParser) -> Reply:
+    """Return the reply in the data, which is complete even if no stop token is learned with it."""
+    return parser.parse(prompt.ids, [*prompt.answer, *parser.stop_tokens])
+
+
 def _limit_tokens(prompt: Prompt, parser: ReplyParser) -> int:
     """Return the number of tokens after which the reply to a prompt is cut."""
     is_opened = parser.parse(prompt.ids, []).is_thinking
-    if is_opened or parser.parse(prompt.ids, prompt.answer).thought:
+    if is_opened or _parse_expected(prompt, parser).thought:
         # The model may reach the same answer by a longer thought.
         return 2 * len(prompt.answer) + _EXTRA_THOUGHT_TOKENS
     return len(prompt.answer) + _EXTRA_TOKENS
@@ -177,7 +182,7 @@ def _generate_answers(
 
 
 def _compare_reply(prompt: Prompt, tokens: list[int], parser: ReplyParser) -> dict[str, Any]:
-    expected = parser.parse(prompt.ids, prompt.answer).answer.strip()
+    expected = _parse_expected(prompt, parser).answer.strip()
     reply = parser.parse(prompt.ids, tokens)
     return {
         "prompt": prompt.text,
