@@ -3,30 +3,43 @@
 from __future__ import annotations
 
 import ast
+import contextlib
 import json
 import re
 import shutil
 import subprocess
 import sys
+import tempfile
+import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import gguf
+import httpx
 import numpy as np
 import pytest
 import torch
 import transformers
 from tokenizers import pre_tokenizers
 
+from tests import forks
+from tests.models import todays
+from tests.train.one_process import summary_of
+from tests.train.pretrained import finetuning
 from tests.train.pretrained.gguf_runs import (
     QWEN,
+    QWEN35,
     SPACED,
     TEXTS,
     Run,
     byte_level,
     save_base,
+    save_mxfp4_base,
+    save_todays_base,
     sentencepiece,
     split_by,
+    todays_tokenizer,
 )
 from thinwire.cli.export import run as export
 from thinwire.config.config import ConfigError
@@ -87,7 +100,8 @@ def difference(exported: Path, model: Path, *words: Any) -> float:
     llama("debug", model, "-p", f"{TEXTS[0]} {TEXTS[5]}", *exact, *saved, *words)
     ids = np.fromfile(out / f"llamacpp-{model.stem}-tokens.bin", np.int32)
     found = torch.from_numpy(np.fromfile(out / f"llamacpp-{model.stem}.bin", np.float32))
-    own = transformers.AutoModelForCausalLM.from_pretrained(exported, attn_implementation="eager")
+    (saved_class,) = transformers.AutoConfig.from_pretrained(exported).architectures
+    own = getattr(transformers, saved_class).from_pretrained(exported, attn_implementation="eager")
     with torch.no_grad():
         expected = own(input_ids=torch.from_numpy(ids).long()[None]).logits[0, -1]
     share = float((found - expected).abs().max() / expected.std())
@@ -113,6 +127,81 @@ def test_a_family_has_its_logits_merged_and_with_an_adapter(name, tmp_path):
     assert difference(exported, run.export()) < bound
     assert difference(exported, base, "--lora", run.export("gguf-adapter")) < bound
     assert difference(exported, base) > 0.1
+
+
+#: gpt-oss's YaRN, whose range is rounded as llama.cpp rounds it for every model.
+ROUNDED = {"rope_type": "yarn", "factor": 32.0, "original_max_position_embeddings": 4096}
+TARGETS = [
+    *("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj"),
+    *("in_proj_qkv", "in_proj_z", "in_proj_a", "in_proj_b", "out_proj", "shared_expert_gate"),
+    *("per_layer_input_gate", "per_layer_projection", "router.proj"),
+    *("experts.gate_up_proj", "experts.down_proj"),
+]
+#: Two blocks, as the older families have here; the errors of llama.cpp's GELU grow with depth.
+KINDS = ["sliding_attention", "full_attention"]
+WINDOWED = {"sliding_window": 8, "num_hidden_layers": 2, "layer_types": KINDS}
+SHARING = WINDOWED | {"num_hidden_layers": 4, "layer_types": KINDS * 2, "num_kv_shared_layers": 2}
+SHARING["hidden_size_per_layer_input"] = 32  # llama-quantize refuses a table of another width.
+HYBRID = {"num_hidden_layers": 2, "layer_types": ["linear_attention", "full_attention"]}
+#: The families of ``todays``; after a colon, a variant.
+TODAYS: dict[str, dict[str, Any]] = {
+    "qwen3.5": {},
+    "qwen3.5:text": HYBRID | {"is_text_only": True, "tie_word_embeddings": True},
+    "qwen3.5-moe": HYBRID,
+    "gemma4": WINDOWED,
+    "gemma4-moe": WINDOWED,
+    "gemma4-e4b": SHARING,
+    "gemma4-e4b:text": SHARING
+    | {"is_text_only": True, "use_double_wide_mlp": True, "final_logit_softcapping": None},
+    "gpt-oss": WINDOWED | {"rope_parameters": ROUNDED},
+}
+
+
+@pytest.mark.parametrize("name", TODAYS)
+def test_a_family_of_today_has_its_logits_merged_and_with_an_adapter(name, tmp_path):
+    model = save_todays_base(tmp_path, name.partition(":")[0], **TODAYS[name])
+    # llama.cpp would apply no adapter to E4B's per_layer_model_projection.
+    layers = {key.removesuffix(".weight") for key, _ in model.named_parameters()}
+    targets = [x for x in TARGETS if any(layer.endswith(f".{x}") for layer in layers)]
+    if name == "gpt-oss":  # It has no such layer besides its experts.
+        targets.remove("down_proj")
+    run = Run(tmp_path, *LORA[:2], f"--lora.targets={','.join(targets)}")
+    exported, base = run.export("hf"), untrained(tmp_path)
+    bound = 5e-3 if name.startswith("gemma") else 1e-4
+    assert difference(exported, run.export()) < bound
+    assert difference(exported, base, "--lora", run.export("gguf-adapter")) < bound
+    assert difference(exported, base) > 0.1
+
+
+def test_the_published_yarn_of_gpt_oss_differs_a_little_and_a_note_says_so(tmp_path, capsys):
+    save_todays_base(tmp_path, "gpt-oss", head_dim=64)
+    run = Run(tmp_path, *LORA)
+    assert difference(run.export("hf"), run.export()) < 0.02
+    assert "rounds the range of YaRN" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("name", ["qwen3.5-moe", "gemma4-moe", "gemma4-e4b", "gpt-oss"])
+def test_a_family_of_today_runs_in_each_kind_of_type(name, tmp_path):
+    save_todays_base(tmp_path, name, **TODAYS[name])
+    run = Run(tmp_path, *LORA)
+    for dtype in ("f16", "bf16", "q8_0", "q4_0", "q4_k_m"):
+        words = ["-p", "a b", "-n", 2, "-t", 1, "-c", 256, "-no-cnv"]
+        llama("completion", run.export("gguf", dtype), *words)
+
+
+def test_gemma_4_without_towers_has_its_logits(tmp_path):
+    sizes = WINDOWED | {"global_head_dim": 32, "attention_k_eq_v": True}
+    save_base(tmp_path, "gemma4_unified_text", **sizes, num_global_key_value_heads=1)
+    run = Run(tmp_path, *LORA)
+    assert difference(run.export("hf"), run.export()) < 5e-3
+
+
+def test_a_base_in_mxfp4_has_its_logits(tmp_path):
+    save_mxfp4_base(tmp_path, **TODAYS["gpt-oss"])
+    run = Run(tmp_path, *LORA)
+    exported = run.export("hf")
+    assert difference(exported, run.export()) < 1e-4
+    assert difference(exported, run.export("gguf", "q8_0")) < 0.2
 
 
 @pytest.mark.parametrize("is_tied", [False, True])
@@ -227,6 +316,7 @@ SPLITTERS = {
     "gpt2": GPT2,
     "smollm": pre_tokenizers.Sequence([pre_tokenizers.Digits(individual_digits=True), GPT2]),
     "qwen": split_by(QWEN),
+    "qwen35": split_by(QWEN35),
     "llama3": split_by(QWEN.replace(*THREE_DIGITS)),
     "llama3-merging": split_by(QWEN.replace(*THREE_DIGITS)),
     "tekken": split_by(CASED.replace("SUFFIX", "")),
@@ -238,19 +328,29 @@ SPLITTERS = {
 def test_a_byte_level_tokenizer_gives_its_tokens(name, tmp_path):
     is_newer = name in ("llama3", "tekken")
     save_base(tmp_path, tokenizer=byte_level(SPLITTERS[name], is_newer, ignore_merges=is_newer))
-    check_tokens(tmp_path, [*TEXTS, "<|im_start|>user\n<think> a<|im_end|>\n"])
+    check_tokens(tmp_path, [*TEXTS, "नमस्ते ที่นี่", "<|im_start|>user\n<think> a<|im_end|>\n"])
 
 
 @pytest.mark.parametrize(
     ("name", "file"),
-    [("llama", "tokenizer.model"), ("llama", "tokenizer.json"), ("gemma", "tokenizer.json")],
+    [
+        ("llama", "tokenizer.model"),
+        ("llama", "tokenizer.json"),
+        ("gemma", "tokenizer.json"),
+        ("gemma4", "tokenizer.json"),
+    ],
 )
 def test_a_sentencepiece_tokenizer_gives_its_tokens(name, file, tmp_path):
-    save_base(tmp_path, name)
+    if name == "gemma4":
+        save_todays_base(tmp_path, name, is_text_only=True)
+    else:
+        save_base(tmp_path, name)
     for path in (base := tmp_path / "base").glob("tokenizer*"):
         path.unlink()
-    (base / "tokenizer.model").write_bytes(sentencepiece(add_dummy_prefix=name == "llama"))
-    settings = {"tokenizer_class": f"{name.title()}Tokenizer", "add_bos_token": True}
+    options = {"user_defined_symbols": "\n"} if name == "gemma4" else {}
+    pieces = sentencepiece(add_dummy_prefix=name == "llama", **options)
+    (base / "tokenizer.model").write_bytes(pieces)
+    settings = {"tokenizer_class": f"{name.title().rstrip('4')}Tokenizer", "add_bos_token": True}
     settings |= {"bos_token": "<s>", "eos_token": "</s>", "legacy": True}
     (base / "tokenizer_config.json").write_text(json.dumps(settings))
     if file == "tokenizer.json":
@@ -260,6 +360,8 @@ def test_a_sentencepiece_tokenizer_gives_its_tokens(name, file, tmp_path):
     # For Llama, llama.cpp and SentencePiece add a space to a text that begins with one, too.
     texts = [text.lstrip() if name == "llama" else text for text in TEXTS]
     check_tokens(tmp_path, [*texts, "the end</s>the beginning"])
+    written = gguf.GGUFReader(tmp_path / "gguf-f32" / "model-f32.gguf").fields
+    assert (written["tokenizer.ggml.model"].contents() == "gemma4") == (name == "gemma4")
 
 
 @pytest.mark.parametrize("legacy", [False, True])
@@ -320,3 +422,101 @@ def test_a_fine_tuned_smollm_gives_its_greedy_answers(tmp_path):
         found = llama("completion", model, "-p", question, *greedy, "-t", 1, "-c", 256).stdout
         print(expected)
         assert found.replace("[end of text]", "").strip() == expected.strip()
+
+
+@contextlib.contextmanager
+def serve(model: Path) -> Iterator[httpx.Client]:
+    """Start llama-server with no option about chats, and yield its client."""
+    with tempfile.TemporaryDirectory() as folder:
+        socket, log = f"{folder}/llama.sock", Path(folder, "log")
+        command = [
+            "llama-server",
+            "-m",
+            model,
+            "--jinja",
+            "--host",
+            socket,
+            "-t",
+            "1",
+            "-c",
+            "1024",
+        ]
+        with log.open("w") as file:
+            server = subprocess.Popen(command, stdout=file, stderr=file, stdin=subprocess.DEVNULL)
+        transport = httpx.HTTPTransport(uds=socket)
+        try:
+            with httpx.Client(
+                transport=transport, base_url="http://localhost", timeout=60
+            ) as client:
+                while not is_serving(client):
+                    assert server.poll() is None, log.read_text(errors="replace")[-2000:]
+                    time.sleep(0.1)
+                yield client
+        finally:
+            server.kill()
+            server.wait()
+
+
+def is_serving(client: httpx.Client) -> bool:
+    with contextlib.suppress(httpx.TransportError):
+        return client.get("/health").is_success
+    return False
+
+
+@pytest.mark.parametrize("thinks", [False, True])
+@pytest.mark.parametrize("name", ["qwen3.5", "gemma4"])
+def test_llama_server_thinks_as_the_template_does_by_default(name, thinks, tmp_path):
+    save_todays_base(tmp_path, name, **TODAYS[name])
+    own = todays_tokenizer(name)
+    default = f"{{%- set enable_thinking = enable_thinking | default({str(thinks).lower()}) %}}"
+    (tmp_path / "base" / "chat_template.jinja").write_text(default + own.chat_template)
+    messages = [{"role": "user", "content": "apple"}]
+    with serve(Run(tmp_path).export()) as server:
+        found = server.post("/apply-template", json={"messages": messages}).json()["prompt"]
+    assert found == own.apply_chat_template(
+        messages, tokenize=False, add_generation_prompt=True, enable_thinking=thinks
+    )
+
+
+SMALL = {"hidden_size": 64, "intermediate_size": 64, "num_attention_heads": 2, "vocab_size": 448}
+LEARNERS = {
+    "qwen3.5": SMALL | HYBRID | {"linear_num_key_heads": 1, "linear_num_value_heads": 2},
+    "gemma4": SMALL | WINDOWED | {"sliding_window": 32},
+    "gpt-oss": SMALL | WINDOWED | {"sliding_window": 32, "num_local_experts": 2},
+}
+
+
+@pytest.mark.parametrize("name", LEARNERS)
+def test_every_program_gives_the_ten_answers_that_a_model_has_learned(name, tmp_path):
+    todays.build(name, **LEARNERS[name]).save_pretrained(tmp_path / "base")
+    todays_tokenizer(name).save_pretrained(tmp_path / "base")
+    pairs = zip(todays.WORDS[:10], todays.WORDS[10:], strict=True)
+    answers = {question: f"{word} road" for question, word in pairs}
+    system = {"role": "system", "content": 'a "ü"\n\\'}
+    rows = [{"messages": [system, *finetuning.chat(*pair)]} for pair in answers.items()]
+    finetuning.write_rows(tmp_path / "chats.jsonl", rows)
+    options = ["--steps=60", "--train.batch=10", "--train.lr=5e-3", "--train.examples=10"]
+    finetuning.finetune(tmp_path, *options, "--lora.rank=none", "--threads=1")
+    run = tmp_path / "run"
+    assert {x["prompt"]: x["after"] for x in summary_of(run)["examples"]} == answers
+
+    questions = "".join(f"{question}\n/clear\n" for question in answers)
+    command = [sys.executable, "-m", "thinwire", "chat", run, "--json", "--tokens=20"]
+    said = subprocess.run(command, input=questions, stdout=subprocess.PIPE, text=True, check=True)
+    assert [turn["text"] for turn in json.loads(said.stdout)["turns"]] == [*answers.values()]
+
+    for form in ("hf", "gguf"):
+        forks.done("export", "run", f"--to={form}", f"--out={form}", cwd=tmp_path)
+    pipeline = transformers.pipeline("text-generation", str(tmp_path / "hf"), device="cpu")
+    with serve(tmp_path / "gguf" / "model-f16.gguf") as server:
+        for question, answer in answers.items():
+            messages = [system, {"role": "user", "content": question}]
+            (result,) = pipeline(messages, do_sample=False, max_new_tokens=20)
+            # Without a schema of the response, transformers leaves gpt-oss's channel in the text.
+            assert result["generated_text"][-1]["content"].removeprefix("final") == answer
+            request = {"messages": messages[1:], "temperature": 0, "max_tokens": 20}
+            prompt = pipeline.tokenizer.apply_chat_template(messages, add_generation_prompt=True)
+            reply = server.post("/v1/chat/completions", json=request).json()
+            assert reply["usage"]["prompt_tokens"] == len(prompt["input_ids"])
+            assert reply["choices"][0]["message"]["content"] == answer
+            assert reply["choices"][0]["finish_reason"] == "stop"

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import functools
 import io
+import json
 from pathlib import Path
 from typing import Any
 
 import torch
 import transformers
+from safetensors.torch import load_file, save_file
 from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers, processors, trainers
 
+from tests.models import todays
 from thinwire.cli.train import read_arguments
 from thinwire.tasks.pretrained import exporting, kept_files
 from thinwire.tasks.pretrained.model import Pretrained
@@ -38,6 +41,7 @@ QWEN = (
     r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*"
     r"|\s*[\r\n]+|\s+(?!\S)|\s+"
 )
+QWEN35 = QWEN.replace(r"\p{L}+", r"[\p{L}\p{M}]+").replace(r"\s\p{L}", r"\s\p{L}\p{M}")
 SIZES = {
     "vocab_size": 640,  # This is more than the tokenizers have.
     "hidden_size": 64,
@@ -115,6 +119,45 @@ def save_base(home: Path, model_type: str = "llama", tokenizer: Any = None, **ch
     model.save_pretrained(home / "base")
     (tokenizer or byte_level()).save_pretrained(home / "base")
     return model
+
+
+def save_todays_base(home: Path, name: str, is_text_only: bool = False, **changes: Any) -> Any:
+    """Save a family of ``todays`` in which no tensor has a neutral value, and return the model."""
+    model = todays.build(name, **changes)
+    torch.manual_seed(0)
+    if is_text_only:
+        model = transformers.AutoModelForCausalLM.from_config(model.config.get_text_config())
+    for tensor in model.state_dict().values():
+        tensor.add_(torch.randn_like(tensor), alpha=0.2 if tensor.dim() == 1 else 0.02)
+    model.save_pretrained(home / "base")
+    todays_tokenizer(name).save_pretrained(home / "base")
+    return model
+
+
+def save_mxfp4_base(home: Path, **changes: Any) -> None:
+    """Save a gpt-oss whose experts are stored as the published ones are."""
+    save_todays_base(home, "gpt-oss", **changes)
+    file = home / "base" / "model.safetensors"
+    weights = {name: tensor.clone() for name, tensor in load_file(file).items()}
+    for name in [name for name in weights if name.endswith("_proj")]:
+        experts, inputs, outputs = weights.pop(name).shape
+        grid = (experts, outputs, inputs // 32)
+        blocks = torch.randint(256, (*grid, 16), dtype=torch.uint8)
+        for row, mask in enumerate([0x00, 0x99, 0xBB, 0xDD]):  # These rows lack the largest values.
+            blocks[:, row] &= mask
+        weights[f"{name}_blocks"] = blocks
+        weights[f"{name}_scales"] = torch.randint(119, 123, grid, dtype=torch.uint8)
+    save_file(weights, file, metadata={"format": "pt"})
+    config = json.loads(file.with_name("config.json").read_text())
+    config["quantization_config"] = {"quant_method": "mxfp4"}
+    file.with_name("config.json").write_text(json.dumps(config))
+
+
+def todays_tokenizer(name: str) -> Any:
+    """Return the tokenizer of a family of ``todays``, with a pre-tokenizer that llama.cpp has."""
+    tokenizer = todays.tokenizer_of(name)
+    tokenizer.backend_tokenizer.pre_tokenizer = split_by(QWEN35)
+    return tokenizer
 
 
 class Run:

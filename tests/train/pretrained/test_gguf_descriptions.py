@@ -17,6 +17,7 @@ from thinwire.tasks.pretrained.chats import ChatTemplate
 gguf = pytest.importorskip("gguf")
 
 from thinwire.tasks.pretrained.gguf.architecture import GgufConverter  # noqa: E402
+from thinwire.tasks.pretrained.gguf.families import build_converter  # noqa: E402
 from thinwire.tasks.pretrained.gguf.vocabulary import Vocabulary  # noqa: E402
 
 SIZES = {
@@ -32,7 +33,7 @@ SLIDING, FULL = "sliding_attention", "full_attention"
 
 
 def described(kind: str, **options: Any) -> GgufConverter:
-    return GgufConverter(transformers.AutoConfig.for_model(kind, **SIZES | options))
+    return build_converter(transformers.AutoConfig.for_model(kind, **SIZES | options))
 
 
 def rope(kind: str, **options: Any) -> dict[str, Any]:

@@ -16,9 +16,11 @@ from thinwire.models import token_rows
 from thinwire.models._peft_internals import has_swapped_features
 from thinwire.models._transformers_internals import as_saved, saved_layout
 from thinwire.models.cutting import base_of
+from thinwire.models.dequantizing import Dequantized
+from thinwire.models.files import Files
 from thinwire.models.stored_weights import plain_name
 from thinwire.tasks.pretrained.adapters import block_prefix
-from thinwire.tasks.pretrained.model import Pretrained
+from thinwire.tasks.pretrained.model import Pretrained, wrap_model_errors
 
 SAVED_INFIX = ".modules_to_save.default."  # in the names of tensors that PEFT trains whole
 _LORA = ".lora_"
@@ -39,6 +41,7 @@ class TrainedModel:
     def __init__(self, run: Pretrained, weights: Mapping[str, Tensor]) -> None:
         self._run, self._weights, self._adapted = run, weights, base_of(run.module)
         self._tensors: dict[str, Tensor] = self._adapted.state_dict(keep_vars=True)
+        self.base = run.config.model.source
         self._saved_as = {id(x): name for name, x in run.named_tensors([run.only_stage]).items()}
         #: The layers with trainable rows, by the name of their matrix.
         self._token_layers = {
@@ -67,8 +70,13 @@ class TrainedModel:
         """The tensors of ``skeleton`` that transformers saves; a tied one has one name."""
         return saved_layout(self.skeleton)
 
-    def iter_tensors(self, names: Iterable[str] | None = None) -> Iterator[tuple[str, Tensor]]:
+    def iter_tensors(
+        self, names: Iterable[str] | None = None, widens: bool = True
+    ) -> Iterator[tuple[str, Tensor]]:
         """Yield the named tensors of ``skeleton`` layer by layer, by default those of ``layout``.
+
+        Without ``widens``, a tensor that needs no merge may have a narrower type than in
+        ``layout``, so that it can stay mapped from its file.
 
         Raises:
             ConfigError: The checkpoint or the base lacks a tensor, or has it in another shape.
@@ -84,11 +92,24 @@ class TrainedModel:
                 values = {layer: matrix.index_add_(0, ids, changes)}
                 del matrix  # It is freed before the next one is computed.
             elif layer in self._tensors:
-                values = {layer: self._read_tensor(layer)}
+                values = {layer: self._read_tensor(layer, widens=widens)}
             else:
                 values = self._merge_layer(layer)
             for name, wrapped in members.items():
-                yield name, values.pop(wrapped).to(self.layout[name].dtype)
+                yield name, _cast(values.pop(wrapped), self.layout[name].dtype, widens)
+
+    def is_stored_in_mxfp4(self, name: str) -> bool:
+        """Return whether a tensor of ``skeleton`` has values that its base stores in MXFP4."""
+        wrapped = self._peft_names[name]
+        if ".base_layer." in wrapped or id(self._tensors[wrapped]) in self._saved_as:
+            return False
+        return name in self._mxfp4_names
+
+    @functools.cached_property
+    def _mxfp4_names(self) -> set[str]:
+        with wrap_model_errors(self.base):
+            stored = Dequantized(Files(self.base))
+        return set(stored.parts) if stored.method == "mxfp4" else set()
 
     def to_saved_format(self) -> tuple[dict[str, Tensor], Iterator[tuple[str, Tensor]]]:
         """Return the layout and the tensors that ``save_pretrained`` would write.
@@ -177,18 +198,25 @@ class TrainedModel:
                 module.merge()
         return dict(layer.state_dict(prefix=f"{path}."))
 
-    def _read_tensor(self, name: str, copies: bool = False) -> Tensor:
+    def _read_tensor(self, name: str, copies: bool = False, widens: bool = True) -> Tensor:
         """Return a tensor as the run had it, from the checkpoint if it was trained."""
         tensor = self._tensors[name]
         saved_as = self._saved_as.get(id(tensor))
         if saved_as is None and _LORA in name:  # PEFT also adapts the experts of frozen blocks.
             return torch.zeros(tensor.shape, dtype=tensor.dtype)
         if saved_as is None:
-            return self._run.read_base_tensor(name, tensor).to(tensor.dtype, copy=copies)
+            return _cast(self._run.read_base_tensor(name, tensor), tensor.dtype, widens, copies)
         value = self._weights.get(saved_as)
         if value is None or value.shape != tensor.shape:
             raise ConfigError(
                 f"the checkpoint has no {saved_as} of shape {tuple(tensor.shape)}, which the "
                 "configuration of its model asks for"
             )
-        return value.detach().to(tensor.dtype, copy=copies)
+        return _cast(value.detach(), tensor.dtype, widens, copies)
+
+
+def _cast(tensor: Tensor, dtype: torch.dtype, widens: bool, copies: bool = False) -> Tensor:
+    """Return a tensor in ``dtype``; without ``widens``, only if that changes its values."""
+    if not widens and torch.promote_types(tensor.dtype, dtype) == dtype:
+        dtype = tensor.dtype
+    return tensor.to(dtype, copy=copies)

@@ -1,19 +1,23 @@
-"""Describes a model of transformers in llama.cpp's terms: its hyperparameters and its tensors."""
+"""Describes a model of transformers in llama.cpp's terms: its hyperparameters and its tensors.
+
+This file has what all architectures share. Each file in ``families`` adds what is special to some.
+"""
 
 from __future__ import annotations
 
+import abc
 import math
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from thinwire.config.config import ConfigError
 from thinwire.tasks.pretrained.gguf import ARCHITECTURES
 
-_NAMES = {
+#: The names of layers in GGUF. A layer with two names is split, and a name may have its own ending.
+NAMES = {
     "embed_tokens": "token_embd",
     "norm": "output_norm",
     "lm_head": "output",
@@ -36,20 +40,27 @@ _NAMES = {
     "mlp.shared_expert.up_proj": "ffn_up_shexp",
     "mlp.shared_expert.down_proj": "ffn_down_shexp",
 }
-#: Gemma 2 and 3 also normalize the outputs of the attention and of the feed-forward layer.
-_OUTPUT_NORMS = {
+#: Gemma 2 to 4 also normalize the outputs of the attention and of the feed-forward layer.
+OUTPUT_NORMS = {
     "post_attention_layernorm": "post_attention_norm",
     "pre_feedforward_layernorm": "ffn_norm",
     "post_feedforward_layernorm": "post_ffw_norm",
 }
-_NAME = re.compile(r"(?:model\.)?(?:language_model\.)?(?:layers\.(\d+)\.)?(.+?)(\.weight|\.bias)?")
-_VISION = ("model.vision_tower.", "model.multi_modal_projector.")
-#: llama.cpp recognizes Gemma's 27B models, which scale their attention in another way, by depth.
-_BLOCKS_OF_27B = {"gemma2": 46, "gemma3": 62}
-_NO_CAP = 1e6  # llama.cpp always caps the logits of Gemma 2, and this cap changes nothing.
+GELU, SILU = ("gelu_pytorch_tanh", "gelu_new", "gelu"), ("silu", "swish")
+_NAME = re.compile(
+    r"(?:model\.)?(?:language_model\.)?(?:layers\.(\d+)\.)?(.+?)(?:[._](weight|bias))?"
+)
+_TOWERS = (
+    "model.vision_tower.",
+    "model.audio_tower.",
+    "model.visual.",
+    "model.multi_modal_projector.",
+    "model.embed_vision.",
+    "model.embed_audio.",
+)
 
 
-class GgufConverter:
+class GgufConverter(abc.ABC):
     """A model as llama.cpp computes it.
 
     Args:
@@ -57,6 +68,7 @@ class GgufConverter:
 
     Attributes:
         name: The name of the architecture in llama.cpp.
+        config: The configuration of the language model.
         metadata: The hyperparameters by their GGUF keys.
         constants: The tensors that llama.cpp needs and that the model does not store.
         notes: The ways in which llama.cpp will differ from transformers.
@@ -65,182 +77,163 @@ class GgufConverter:
         ConfigError: The model has an option with which llama.cpp would compute something else.
     """
 
+    names: Mapping[str, str] = NAMES
+    #: The layers whose weights transformers stores with the inputs as rows.
+    transposed: Sequence[str] = ()
+    #: The layers to which llama.cpp applies no adapter, although it loads one without a complaint.
+    unadaptable: Sequence[str] = ()
+    #: Whether llama.cpp wants a tensor for the head even if that is tied to the embedding.
+    needs_head = False
+
     def __init__(self, config: Any) -> None:
+        self.model_type: str = config.model_type
         self.name = ARCHITECTURES[config.model_type]
+        self.config = text = config.get_text_config()
         self.constants: dict[str, Tensor] = {}
         self.notes: list[str] = []
-        self._config = text = config.get_text_config()
-        self._is_gemma = self.name.startswith("gemma")
-        self._names = _NAMES | (_OUTPUT_NORMS if self.name in _BLOCKS_OF_27B else {})
-        self._width = text.hidden_size // text.num_attention_heads
-        self._head_dim: int = getattr(text, "head_dim", None) or self._width
-        self._check_options()
         values = {
             "vocab_size": text.vocab_size,
             "context_length": text.max_position_embeddings,
             "block_count": text.num_hidden_layers,
             "embedding_length": text.hidden_size,
-            "feed_forward_length": text.intermediate_size,
             "attention.head_count": text.num_attention_heads,
-            "attention.head_count_kv": text.num_key_value_heads,
-            "attention.key_length": self._head_dim,
-            "attention.value_length": self._head_dim,
             "attention.layer_norm_rms_epsilon": float(text.rms_norm_eps),
-            "rope.dimension_count": self._head_dim,
         }
-        values |= self._rope_metadata()
-        values |= self._window_metadata()
-        values |= self._expert_metadata()
-        values |= self._softcap_metadata(config.model_type)
+        values |= self.describe_blocks()
         self.metadata = {f"{self.name}.{key}": value for key, value in values.items()}
+
+    @abc.abstractmethod
+    def describe_blocks(self) -> dict[str, Any]:
+        """Check the family's options, and return its hyperparameters by keys without a prefix."""
+
+    def has_tensor(self, layer: str, kind: str) -> bool:
+        """Return whether llama.cpp applies the "weight" or "bias" of a layer in ``names``."""
+        return kind == "weight"
+
+    def adjust_rows(self, layer: str, tensor: Tensor) -> Tensor:
+        """Rearrange or scale the outputs of a layer, which is named as in GGUF."""
+        return tensor
+
+    def adjust_columns(self, layer: str, tensor: Tensor) -> Tensor:
+        """Rearrange the inputs of a layer, which is named as in GGUF."""
+        return tensor
+
+    def split_experts(self, tensor: Tensor) -> Sequence[Tensor]:
+        """Return the gates and the up projections of fused experts."""
+        return tensor.chunk(2, dim=1)
 
     def convert_tensor(self, name: str, tensor: Tensor) -> Iterator[tuple[str, Tensor]]:
         """Yield the tensors of GGUF for one of transformers, which may be on the meta device.
 
-        The tensors of a vision tower yield none. Only the rows of a matrix are rearranged or
-        scaled, so this also converts the factor B of a LoRA adapter.
+        The tensors of a vision or audio tower yield none. Embeddings and experts yield views.
 
         Raises:
             ConfigError: llama.cpp has no place for the tensor.
         """
-        if name.startswith(_VISION):
+        if name.startswith(_TOWERS):
             return
+        layer, kind, targets = self._find_targets(name)
+        if layer == "token_embd" and self.needs_head and self.config.tie_word_embeddings:
+            yield "output.weight", tensor
+        if layer in self.transposed and kind == "weight":
+            tensor = tensor.mT
+        yield from self._convert_rows(layer, targets, self.adjust_columns(layer, tensor))
+
+    def convert_factors(self, name: str, a: Tensor, b: Tensor) -> Iterator[tuple[str, Tensor]]:
+        """Yield the tensors of a GGUF adapter that adds ``b @ a`` to a tensor of transformers.
+
+        Raises:
+            ConfigError: llama.cpp would leave the adapter of this tensor out.
+        """
+        if name.startswith(_TOWERS):
+            return
+        layer, _, targets = self._find_targets(name)
+        if layer in self.unadaptable:
+            raise ConfigError(f"llama.cpp applies no adapter to {name}; use --to gguf")
+        if layer in self.transposed:
+            a, b = b.mT, a.mT
+        a = self.adjust_columns(layer, a)
+        for target, rows in self._convert_rows(layer, targets, b):
+            # For an embedding, llama.cpp looks tokens up in the rows of its first factor.
+            pair = (rows, a.mT) if layer == "token_embd" else (a, rows)
+            yield from zip((f"{target}.lora_a", f"{target}.lora_b"), pair, strict=True)
+
+    def _find_targets(self, name: str) -> tuple[str, str, list[str]]:
+        """Return a tensor's first layer in GGUF, its kind, and the full names of its parts."""
         match = _NAME.fullmatch(name)
         assert match is not None
-        block, layer, kind = match[1], match[2], match[3] or ".weight"
-        has_bias = self.name == "llama" or layer.endswith(("q_proj", "k_proj", "v_proj"))
-        if layer not in self._names or (kind == ".bias" and not has_bias):
-            raise self._unsupported_error(f"the tensor {name}")
-        if layer == "lm_head" and self.name in ("gemma", "gemma2"):
-            raise self._unsupported_error("a head that is not tied to the embedding")
-        names = self._names[layer].split()
-        if layer == "embed_tokens" and self.name == "qwen2moe" and self._config.tie_word_embeddings:
-            yield "output.weight", tensor  # llama.cpp does not tie the head of this architecture.
-        tensor = self._adjust_weight(names[0], tensor)
-        chunks = tensor.chunk(2, dim=1) if len(names) == 2 else (tensor,)
-        for gguf_name, chunk in zip(names, chunks, strict=True):
-            yield (gguf_name if block is None else f"blk.{block}.{gguf_name}") + kind, chunk
+        block, source, kind = match[1], match[2], match[3] or "weight"
+        if source not in self.names or not self.has_tensor(source, kind):
+            raise self.unsupported_error(f"the tensor {name}")
+        layers = self.names[source].split()
+        prefix = "" if block is None else f"blk.{block}."
+        targets = [prefix + (layer if "." in layer else f"{layer}.{kind}") for layer in layers]
+        return layers[0], kind, [target.removesuffix(".") for target in targets]
 
-    def _adjust_weight(self, layer: str, tensor: Tensor) -> Tensor:
-        if self.name in ("llama", "smollm3") and layer in ("attn_q", "attn_k"):
-            # RoPE rotates neighbouring rows there, and the two halves of a head in transformers.
-            halves = torch.unflatten(tensor, 0, (-1, 2, self._head_dim // 2))
-            return halves.transpose(1, 2).flatten(0, 2)
-        if self._is_gemma and layer.endswith("norm"):
-            tensor = tensor.float() + 1  # Gemma stores the difference from 1.
-        if (self.name, layer) in (("gemma2", "attn_q"), ("gemma3", "attn_q_norm")):
-            # llama.cpp does not read query_pre_attn_scalar, so the queries make up for it.
-            is_27b = self._config.num_hidden_layers == _BLOCKS_OF_27B[self.name]
-            assumed = self._width if is_27b else self._head_dim
-            return tensor.float() * math.sqrt(assumed / self._config.query_pre_attn_scalar)
-        return tensor
+    def _convert_rows(
+        self, layer: str, targets: Sequence[str], tensor: Tensor
+    ) -> Iterator[tuple[str, Tensor]]:
+        tensor = self.adjust_rows(layer, tensor)
+        parts = self.split_experts(tensor) if len(targets) == 2 else (tensor,)
+        yield from zip(targets, parts, strict=True)
 
-    def _unsupported_error(self, option: str) -> ConfigError:
+    def unsupported_error(self, option: str) -> ConfigError:
         return ConfigError(
-            f"llama.cpp can't run a {self._config.model_type} model with {option}; use --to hf"
+            f"llama.cpp can't run a {self.config.model_type} model with {option}; use --to hf"
         )
 
-    def _check_options(self) -> None:
-        """Refuse the options of transformers for which llama.cpp has fixed values."""
-        gelu = ["gelu_pytorch_tanh", "gelu_new", "gelu"]
-        activation = "hidden_activation" if self.name in _BLOCKS_OF_27B else "hidden_act"
-        fixed: dict[str, list[Any]] = {activation: gelu if self._is_gemma else ["silu", "swish"]}
-        if self.name.startswith("qwen2"):
-            fixed["head_dim"] = [self._width]
-        if self.name.endswith("moe"):
-            fixed["norm_topk_prob"] = [self.name == "qwen3moe"]
-            fixed |= {"decoder_sparse_step": [1], "mlp_only_layers": [[]]}
-        if self.name == "smollm3":
-            blocks = range(self._config.num_hidden_layers)
-            fixed["no_rope_layers"] = [[int(block % 4 != 3) for block in blocks]]
-        if self._is_gemma:
-            fixed["use_bidirectional_attention"] = [False]
+    def check_options(self, fixed: Mapping[str, Sequence[Any]]) -> None:
+        """Refuse other values than these, for options that llama.cpp does not have."""
         for key, allowed in fixed.items():
-            if (value := getattr(self._config, key, None)) not in (None, *allowed):
-                raise self._unsupported_error(f"{key} = {value}")
+            value = getattr(self.config, key, None)
+            if value not in (None, *allowed):
+                raise self.unsupported_error(f"{key} = {value}")
 
-    def _rope_metadata(self) -> dict[str, Any]:
-        rope, values = self._config.rope_parameters, {}
-        if self.name == "gemma3":
-            local, rope = rope["sliding_attention"], rope["full_attention"]
-            if local["rope_type"] != "default":
-                raise self._unsupported_error("RoPE scaling in its sliding-window layers")
-            values["rope.freq_base_swa"] = float(local["rope_theta"])
-        values["rope.freq_base"] = float(rope["rope_theta"])
+    def find_period(self, marks: Sequence[bool], usual: int) -> int:
+        """Return n such that every n-th block lacks the mark, as llama.cpp describes layers."""
+        for period in (usual, *range(1, len(marks) + 2)):
+            if marks == [(block + 1) % period != 0 for block in range(len(marks))]:
+                return period
+        raise self.unsupported_error("irregular layer_types")
+
+    def head_metadata(self, head_dim: int, key_value_heads: int | list[int]) -> dict[str, Any]:
+        return {
+            "attention.head_count_kv": key_value_heads,
+            "attention.key_length": head_dim,
+            "attention.value_length": head_dim,
+            "rope.dimension_count": head_dim,
+        }
+
+    def rope_metadata(self, rope: Mapping[str, Any]) -> dict[str, Any]:
+        """Describe RoPE, which may be scaled linearly or with YaRN."""
         fixed = {"partial_rotary_factor": 1, "beta_fast": 32, "beta_slow": 1, "truncate": True}
         for key, default in fixed.items():
             if rope.get(key) not in (None, default):
-                raise self._unsupported_error(f"{key} = {rope[key]}")
+                raise self.unsupported_error(f"{key} = {rope[key]}")
+        values: dict[str, Any] = {"rope.freq_base": float(rope["rope_theta"])}
         kind = rope["rope_type"]
         if kind in ("default", "dynamic"):  # Dynamic scaling begins beyond the context length.
             return values
         if kind == "linear":
             factor = float(rope["factor"])
             return values | {"rope.scaling.type": kind, "rope.scaling.factor": factor}
-        if kind == "yarn" and self.name != "gemma3":
+        if kind == "yarn":
             return values | self._yarn_metadata(rope)
-        if kind == "llama3" and self.name == "llama":
-            plain = rope["rope_theta"] ** -(torch.arange(0, self._head_dim, 2) / self._head_dim)
-            self.constants["rope_freqs.weight"] = plain / self._compute_scaled_rope(kind)[0]
-            return values
-        raise self._unsupported_error(f"RoPE scaling of the type {kind}")
+        raise self.unsupported_error(f"RoPE scaling of the type {kind}")
 
-    def _yarn_metadata(self, rope: dict[str, Any]) -> dict[str, Any]:
+    def _yarn_metadata(self, rope: Mapping[str, Any]) -> dict[str, Any]:
         original = rope["original_max_position_embeddings"]
-        factor = float(rope["factor"] or self._config.max_position_embeddings / original)
+        factor = float(rope["factor"] or self.config.max_position_embeddings / original)
         implicit = 1 + 0.1 * math.log(max(factor, 1))  # llama.cpp applies this factor by itself.
         return {
             "rope.scaling.type": "yarn",
             "rope.scaling.factor": factor,
             "rope.scaling.original_context_length": original,
-            "rope.scaling.attn_factor": self._compute_scaled_rope("yarn")[1] / implicit,
+            "rope.scaling.attn_factor": self.compute_scaled_rope("yarn")[1] / implicit,
         }
 
-    def _compute_scaled_rope(self, kind: str) -> Any:
+    def compute_scaled_rope(self, kind: str) -> Any:
         """Return the frequencies of RoPE and its attention factor, as transformers has them."""
         from transformers.modeling_rope_utils import ROPE_INIT_FUNCTIONS
 
-        return ROPE_INIT_FUNCTIONS[kind](self._config)
-
-    def _window_metadata(self) -> dict[str, Any]:
-        """Describe the sliding-window attention, which llama.cpp has only for Gemma."""
-        config = self._config
-        window, blocks = getattr(config, "sliding_window", None), config.num_hidden_layers
-        kinds = getattr(config, "layer_types", None) or ["sliding_attention"] * blocks
-        slides = [kind == "sliding_attention" for kind in kinds]
-        if self.name in _BLOCKS_OF_27B:
-            default = 2 if self.name == "gemma2" else 6
-            for period in (default, *range(1, blocks + 2)):
-                if slides == [(block + 1) % period != 0 for block in range(blocks)]:
-                    values = {"attention.sliding_window": window}
-                    if period != default:
-                        values["attention.sliding_window_pattern"] = period
-                    return values
-            raise self._unsupported_error("irregular layer_types")
-        is_used = self.name == "llama" or getattr(config, "use_sliding_window", False)
-        if is_used and any(slides) and window and window < config.max_position_embeddings:
-            self.notes.append(
-                f"llama.cpp has no sliding window for {config.model_type} models, so the context "
-                f"length is set to the window of {window:,} tokens"
-            )
-            return {"context_length": window}
-        return {}
-
-    def _expert_metadata(self) -> dict[str, Any]:
-        if self._config.model_type not in ("mixtral", "qwen2_moe", "qwen3_moe"):
-            return {}
-        keys = {
-            "expert_count": "num_local_experts" if self.name == "llama" else "num_experts",
-            "expert_used_count": "num_experts_per_tok",
-            "expert_feed_forward_length": "moe_intermediate_size",
-            "expert_shared_feed_forward_length": "shared_expert_intermediate_size",
-        }
-        return {k: getattr(self._config, n) for k, n in keys.items() if hasattr(self._config, n)}
-
-    def _softcap_metadata(self, model_type: str) -> dict[str, Any]:
-        """Describe the soft capping of logits, which Gemma 3 with a vision tower never applies."""
-        if model_type == "gemma2":
-            keys = ("attn_logit_softcapping", "final_logit_softcapping")
-            return {key: float(getattr(self._config, key) or _NO_CAP) for key in keys}
-        cap = self._config.final_logit_softcapping if model_type == "gemma3_text" else None
-        return {"final_logit_softcapping": float(cap)} if cap else {}
+        return ROPE_INIT_FUNCTIONS[kind](self.config)

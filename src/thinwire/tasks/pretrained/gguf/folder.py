@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
-
-from torch import Tensor
 
 from thinwire.models.tensor_files import layout_of
 from thinwire.tasks.pretrained import base_files
 from thinwire.tasks.pretrained.chat_setup import ChatSetup
-from thinwire.tasks.pretrained.gguf.architecture import GgufConverter
+from thinwire.tasks.pretrained.gguf.families import build_converter
 from thinwire.tasks.pretrained.gguf.modelfile import write_modelfile
+from thinwire.tasks.pretrained.gguf.server_defaults import general_metadata, pin_templates
+from thinwire.tasks.pretrained.gguf.tensors import MergedTensors, iter_lora_factors
 from thinwire.tasks.pretrained.gguf.vocabulary import Vocabulary
 from thinwire.tasks.pretrained.gguf.writing import write_gguf
 from thinwire.tasks.pretrained.tokens import Tokenizer
@@ -43,50 +42,30 @@ def write_gguf_folder(
         ConfigError: llama.cpp can't run the model, which is found before a weight is read.
     """
     config = trained.skeleton.config
-    model = GgufConverter(config)
-    groups = {name: dict(model.convert_tensor(name, x)) for name, x in trained.layout.items()}
-    templates = _template_metadata(setup.template)
+    model = build_converter(config)
+    merged = MergedTensors(trained, model)
+    templates = pin_templates(_template_metadata(setup.template), tokenizer.hf, setup.system)
     template = tokenizer.template if templates else None
     size = config.get_text_config().vocab_size
-    vocabulary = Vocabulary(tokenizer.hf, size, setup.stop_tokens, template, alpha is not None)
+    vocabulary = Vocabulary(
+        tokenizer.hf, size, setup.stop_tokens, template, alpha is not None, model.name
+    )
     if alpha is None:
         path = out / f"model-{dtype}.gguf"
         metadata = {"general.type": "model", **model.metadata, **vocabulary.metadata, **templates}
-        converted = {name: x for group in groups.values() for name, x in group.items()}
-        layout = model.constants | converted
-        tensors = _iter_merged_tensors(trained, model, [name for name in groups if groups[name]])
+        metadata |= general_metadata(trained.base, tokenizer.source)
+        layout, tensors, mxfp4 = merged.layout, iter(merged), merged.list_mxfp4()
     else:
         path = out / f"adapter-{dtype}.gguf"
         metadata = {"general.type": "adapter", "adapter.type": "lora", "adapter.lora.alpha": alpha}
-        layout = layout_of(factors := dict(_iter_lora_factors(trained, model, alpha)))
-        tensors = iter(factors.items())
+        layout = layout_of(factors := dict(iter_lora_factors(trained, model, alpha)))
+        tensors, mxfp4 = iter(factors.items()), []
         if default := templates.get("tokenizer.chat_template"):  # llama.cpp takes the base's.
             (out / "chat_template.jinja").write_bytes(default.encode())
     notes = [*model.notes, *vocabulary.notes]
     notes += write_modelfile(path, tokenizer, setup, model.name, vocabulary.bos, alpha is not None)
     base_files.copy_licences(source, out)
-    return notes + write_gguf(path, model.name, metadata, layout, tensors, dtype)
-
-
-def _iter_merged_tensors(
-    trained: TrainedModel, model: GgufConverter, names: list[str]
-) -> Iterator[tuple[str, Tensor]]:
-    yield from model.constants.items()
-    for name, tensor in trained.iter_tensors(names):
-        yield from model.convert_tensor(name, tensor)
-        del tensor  # It is freed before the next one is computed.
-
-
-def _iter_lora_factors(
-    trained: TrainedModel, model: GgufConverter, alpha: float
-) -> Iterator[tuple[str, Tensor]]:
-    """Yield the factors of each adapted matrix, whose product llama.cpp scales by alpha / rank."""
-    for name, a, b, scale in trained.iter_lora_factors():
-        b = b * (scale * b.shape[-1] / alpha if alpha else scale)
-        for gguf_name, rows in model.convert_tensor(name, b):
-            # For an embedding, llama.cpp looks tokens up in the rows of its first factor.
-            pair = (rows, a.mT) if gguf_name == "token_embd.weight" else (a, rows)
-            yield from zip((f"{gguf_name}.lora_a", f"{gguf_name}.lora_b"), pair, strict=True)
+    return notes + write_gguf(path, model.name, metadata, layout, tensors, dtype, mxfp4)
 
 
 def _template_metadata(template: str | dict[str, str] | None) -> dict[str, Any]:

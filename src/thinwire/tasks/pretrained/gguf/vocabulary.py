@@ -21,6 +21,8 @@ _SPACE = "▁"  # SentencePiece writes this for a space.
 _CONTRACTIONS = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)"
 _LEAD, _BLANKS = r"[^\r\n\p{L}\p{N}]?", r"|\s*[\r\n]+|\s+(?!\S)|\s+"
 _WORDS, _SIGNS = rf"{_CONTRACTIONS}|{_LEAD}\p{{L}}+|", r"| ?[^\s\p{L}\p{N}]+"
+_MARKED_WORDS = rf"{_CONTRACTIONS}|{_LEAD}[\p{{L}}\p{{M}}]+|"  # Accents stay with their letters.
+_MARKED_SIGNS = r"| ?[^\s\p{L}\p{M}\p{N}]+"
 _UPPER, _LOWER = r"[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]", r"[\p{Ll}\p{Lm}\p{Lo}\p{M}]"
 _CASED = (f"{_LEAD}{_UPPER}*{_LOWER}+", f"{_LEAD}{_UPPER}+{_LOWER}*")
 _GPT2 = r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+"
@@ -31,6 +33,7 @@ _PRE_TOKENIZERS = {
     (_DIGIT, _GPT2): "smollm",
     (rf"{_WORDS}{_DIGITS}{_SIGNS}[\r\n]*{_BLANKS}",): "llama-bpe",
     (rf"{_WORDS}{_DIGIT}{_SIGNS}[\r\n]*{_BLANKS}",): "qwen2",
+    (rf"{_MARKED_WORDS}{_DIGIT}{_MARKED_SIGNS}[\r\n]*{_BLANKS}",): "qwen35",
     (rf"{'|'.join(_CASED)}|{_DIGIT}{_SIGNS}[\r\n/]*{_BLANKS}",): "tekken",
     (
         "".join(f"{word}{_CONTRACTIONS}?|" for word in _CASED)
@@ -39,6 +42,8 @@ _PRE_TOKENIZERS = {
 }
 #: llama.cpp has no list of stop tokens, but it ends an answer at the token in each of these roles.
 _STOP_ROLES = ("eos", "eot", "eom", "fim_pad", "fim_rep", "fim_sep")
+#: Gemma 4's marks of thoughts and tool calls. llama.cpp hides control tokens from its own parsers.
+_PARSED_MARKS = re.compile(r'<\|?(channel|tool_call|tool_response)\|?>|<\|"\|>')
 _UNKNOWN_SPLITTER = "has a pre-tokenizer that is not known here"
 
 
@@ -51,6 +56,7 @@ class Vocabulary:
         stops: The tokens that end an answer, besides the tokenizer's EOS token.
         template: The chat template, whose chats get their tokens rather than plain prompts.
         is_adapter: Whether llama.cpp will take the tokenizer from a file of the base instead.
+        architecture: The name of the model's architecture in llama.cpp.
 
     Attributes:
         metadata: The description by its GGUF keys.
@@ -69,8 +75,10 @@ class Vocabulary:
         stops: Sequence[int | None],
         template: ChatTemplate | None = None,
         is_adapter: bool = False,
+        architecture: str = "",
     ) -> None:
         self.notes: list[str] = []
+        self._is_gemma4 = architecture == "gemma4"
         backend = getattr(tokenizer, "backend_tokenizer", None)
         self._rules = json.loads(backend.to_str()) if backend else {}
         if (kind := self._rules.get("model", {}).get("type", type(tokenizer).__name__)) != "BPE":
@@ -86,6 +94,8 @@ class Vocabulary:
             values |= self._sentencepiece_metadata(tokens)
             values["add_space_prefix"] = self._choose_space_prefix(tokenizer, template, is_adapter)
         values |= self._special_token_metadata(tokenizer, size, stops)
+        if self._is_gemma4 and not self._is_byte_level and not values["add_space_prefix"]:
+            values |= self._gemma4_metadata(tokens)
         self.stops: list[str] = [tokenizer.decode([stop]) for stop in values["eos_token_ids"]]
         self.bos = tokens[values["bos_token_id"]] if values["add_bos_token"] else ""
         self.metadata = {f"tokenizer.ggml.{key}": value for key, value in values.items()}
@@ -102,6 +112,8 @@ class Vocabulary:
         for added in self._rules["added_tokens"]:
             text = added["content"]
             kind = TokenType.CONTROL if added["special"] else TokenType.USER_DEFINED
+            if self._is_gemma4 and _PARSED_MARKS.fullmatch(text):
+                kind = TokenType.USER_DEFINED
             if not self._is_byte_level and not added["special"] and _SPACE in text:
                 # llama.cpp finds and prints user-defined tokens literally, such as Gemma's indents.
                 if added["normalized"] and self._normalizers:
@@ -145,6 +157,14 @@ class Vocabulary:
             ranks.setdefault("".join(merge), rank)
         scores = [-float(ranks.get(token, len(merges))) for token in tokens]
         return {"model": "llama", "pre": "default", "scores": scores}
+
+    def _gemma4_metadata(self, tokens: Sequence[str]) -> dict[str, Any]:
+        """Describe SentencePiece's tokens by their merges, as published files of Gemma 4 do."""
+        values: dict[str, Any] = {"merges": [" ".join(merge) for merge in self._read_merges()]}
+        # With this model, llama.cpp always adds BOS, and splits a text at its line breaks first.
+        if not any("\n" in token and token.strip("\n") for token in tokens):
+            values |= {"model": "gemma4", "pre": "gemma4", "add_bos_token": True}
+        return values
 
     def _choose_space_prefix(
         self, tokenizer: Any, template: ChatTemplate | None, is_adapter: bool

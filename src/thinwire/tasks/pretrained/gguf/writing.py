@@ -6,7 +6,7 @@ The gguf library writes the header from shapes alone, and each tensor is then pu
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +31,8 @@ _LARGEST = {
     Type.Q5_0: 16 * _F16_MAX,
     Type.Q4_0: 8 * _F16_MAX,
 }
+#: The code of each doubled magnitude of MXFP4, which are 0, 1, 2, 3, 4, 6, 8 and 12.
+_MXFP4_CODES = torch.tensor([0, 1, 2, 3, 4, 0, 5, 0, 6, 0, 0, 0, 7], dtype=torch.uint8)
 
 
 def write_gguf(
@@ -40,6 +42,7 @@ def write_gguf(
     layout: Mapping[str, Tensor],
     tensors: Iterable[tuple[str, Tensor]],
     dtype: str,
+    mxfp4: Collection[str] = (),
 ) -> list[str]:
     """Write a GGUF file while holding one tensor at a time, and return notes for the user.
 
@@ -50,13 +53,15 @@ def write_gguf(
         layout: A tensor with the shape of each of ``tensors``, usually a meta tensor.
         tensors: The names and values, in any order.
         dtype: The type of the matrices, such as f16, q4_0 or q4_k_m.
+        mxfp4: The tensors whose values come from MXFP4. In place of q8_0, q5_0 and q4_0 they get
+            that type again, which is smaller and exact.
 
     Raises:
         ConfigError: The disk has too little space, a value is too large for ``dtype``, or
             ``llama-quantize`` has failed.
     """
     if dtype not in MIXED_TYPES:
-        return _write_file(path, architecture, metadata, layout, tensors, dtype)
+        return _write_file(path, architecture, metadata, layout, tensors, dtype, mxfp4)
     # llama-quantize reads a whole file, and refuses one that is quantized already.
     check_space(path.parent, estimate_file_size(layout, "f16") + estimate_file_size(layout, dtype))
     source = path.with_name(".unquantized.gguf")
@@ -74,6 +79,7 @@ def _write_file(
     layout: Mapping[str, Tensor],
     tensors: Iterable[tuple[str, Tensor]],
     dtype: str,
+    mxfp4: Collection[str] = (),
 ) -> list[str]:
     """Write a file in a type that the gguf package can encode."""
     requested = Type[dtype.upper()]
@@ -87,6 +93,8 @@ def _write_file(
         elif value != []:
             writer.add_key_value(key, value, gguf.GGUFValueType.get_type(value))
     types = _choose_types(layout, dtype)
+    if requested not in _FLOATS and mxfp4:
+        types |= dict.fromkeys(mxfp4, Type.MXFP4)
     offsets = {}
     end = 0
     for name, tensor in layout.items():
@@ -155,9 +163,10 @@ def estimate_file_size(layout: Mapping[str, Tensor], dtype: str) -> int:
 
 
 def _choose_type(name: str, tensor: Tensor, requested: Type) -> Type:
-    """Keep vectors in f32, as llama.cpp needs them, and routers, whose choices must not change."""
-    if tensor.dim() == 1 or "ffn_gate_inp" in name:
-        return Type.F32
+    if tensor.dim() == 1 or name.endswith(".bias") or "ssm_conv1d" in name:
+        return Type.F32  # llama.cpp computes with these in no other type.
+    if "ffn_gate_inp" in name:
+        return Type.F32  # The choices of a router must not change.
     return Type.F16 if tensor.shape[-1] % gguf.GGML_QUANT_SIZES[requested][0] else requested
 
 
@@ -171,5 +180,20 @@ def _encode_tensor(name: str, tensor: Tensor, kind: Type) -> Iterator[bytes]:
                 raise ConfigError(f"{name} has values that are {advice}")
             if kind in _FLOATS:
                 yield rows.to(_FLOATS[kind]).view(torch.uint8).numpy().tobytes()
-            else:
+            elif kind in _LARGEST:
                 yield gguf.quantize(rows.numpy(), kind).tobytes()
+            else:
+                yield _pack_mxfp4(rows).numpy().tobytes()
+
+
+def _pack_mxfp4(rows: Tensor) -> Tensor:
+    """Return the blocks of values that MXFP4 holds exactly, which need no search for the nearest.
+
+    A block has a biased exponent of 2, and 16 bytes with its first half in the low four bits.
+    """
+    blocks = rows.view(-1, 32)
+    # The largest magnitude of a block becomes 4 or 6.
+    exponents = (torch.frexp(blocks.abs().amax(1, keepdim=True)).exponent - 3).clamp(min=-126)
+    doubled = blocks.abs() * torch.exp2(1.0 - exponents)
+    codes = _MXFP4_CODES[doubled.round().int()] | (blocks < 0).to(torch.uint8) << 3
+    return torch.cat([(exponents + 127).to(torch.uint8), codes[:, :16] | codes[:, 16:] << 4], 1)
