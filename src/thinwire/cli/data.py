@@ -16,7 +16,7 @@ _EXAMPLES = """examples:
 """
 _COMMON = (
     *("model.path", "model.context", "data.format", "data.text", "data.label", "data.loss"),
-    *("data.pack", "data.validation", "data.chat_template", "json"),
+    *("data.pack", "data.validation", "data.chat_template", "data.thinking", "json"),
 )
 
 

@@ -1,4 +1,4 @@
-"""Reads ``data.chat_template``, which names a file or is the template itself.
+"""Reads ``data.chat_template``, which names a file or is the template itself, and its arguments.
 
 The file is read once, when the settings are resolved. From then on they hold the template itself,
 so that the run folder, its checkpoints and joining machines do not depend on the file.
@@ -8,15 +8,25 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import re
+from collections.abc import Iterable
 from pathlib import Path
+from typing import Any
 
 from thinwire.config.config import Config, ConfigError
 
 _LARGEST = 1 << 22  # bytes; a tokenizer_config.json with all its added tokens has up to 1 MB
+#: What transformers' ``apply_chat_template`` takes for itself, and the words of Jinja's syntax.
+_RESERVED = re.compile(
+    r"self|messages|conversations?|tools|chat_template|add_generation_prompt|continue_final_message"
+    r"|tokenize|tokenizer_kwargs|padding|truncation|max_length|return_\w+"
+    r"|[Tt]rue|[Ff]alse|[Nn]one|not|and|or|if|else|in|is"
+)
 
 
 def included(config: Config) -> Config:
     """Return the settings with the chat template itself in place of the name of its file."""
+    parse_arguments(config.data.chat_template_kwargs)
     if config.data.chat_template is None:
         return config
     data = dataclasses.replace(config.data, chat_template=read(config.data.chat_template))
@@ -26,6 +36,40 @@ def included(config: Config) -> Config:
 def read(value: str) -> str:
     """Return the template that a value of the setting stands for. Raises ConfigError."""
     return value if _is_jinja(value) else of_file(Path(value).expanduser(), "--data.chat-template")
+
+
+def parse_arguments(value: str | None) -> dict[str, Any]:
+    """Return the arguments in ``data.chat_template_kwargs``. Raises ConfigError."""
+    if not value:
+        return {}
+    option = "--data.chat-template-kwargs"
+    if re.match(r"\s*\w+\s*=", value):
+        pairs = (pair.partition("=") for pair in re.split(r",(?=\s*\w+\s*=)", value))
+        arguments = {name.strip(): _parse_value(text.strip()) for name, _, text in pairs}
+    else:
+        arguments = _parse_value(value)
+    if not isinstance(arguments, dict):
+        raise ConfigError(
+            f"{option} is neither a JSON object nor a list of names with values; write it as "
+            "reasoning_effort=low"
+        )
+    check_argument_names(arguments, option)
+    return arguments
+
+
+def check_argument_names(names: Iterable[str], where: str) -> None:
+    """Raise ConfigError, which begins with ``where``, for a name that no template can be given."""
+    for name in names:
+        if not (name.isascii() and name.isidentifier()) or _RESERVED.fullmatch(name):
+            raise ConfigError(f"{where}: {name!r} can't be an argument of a chat template")
+
+
+def _parse_value(text: str) -> Any:
+    """Return a JSON value, or else the text itself. Python's True and False count too."""
+    try:
+        return json.loads(text.lower() if text in ("True", "False") else text, parse_constant=str)
+    except (ValueError, RecursionError):
+        return text
 
 
 def of_file(path: Path, option: str) -> str:

@@ -306,6 +306,19 @@ class DataConfig:
         "A Jinja chat template, or a file with one. It replaces the tokenizer's, and is exported",
         tasks=TEXTS,
     )
+    chat_template_kwargs: str | None = setting(
+        None,
+        "Arguments for the chat template, as JSON or as reasoning_effort=low,name=value. The "
+        "exported template has them as its defaults",
+        tasks=(CAUSAL,),
+    )
+    thinking: str | None = setting(
+        None,
+        "Whether chats are written with the template's thinking on or off. Default: on for chats "
+        "with reasoning, and off for others",
+        ("on", "off", "per-chat"),
+        tasks=(CAUSAL,),
+    )
 
     long_texts: str | None = setting(
         None,

@@ -120,6 +120,9 @@ class Switches:
     begins_once: bool = _since(3)
     #: The chat template gets the reasoning of a message under each of its usual names.
     aliases_reasoning: bool = _since(4)
+    #: A chat is written with thinking on if it has reasoning, and otherwise with thinking off. Its
+    #: answers begin as the generation prompt ends.
+    follows_thinking: bool = _since(6)
     #: The last samples of an epoch are trained on even if they are fewer than the micro-batches.
     keeps_last_samples: bool = _since(5)
 

@@ -64,6 +64,8 @@ class Data(ABC):
     left_out: Sequence[LeftOut] = ()
     #: The date that a chat template has written into the samples, if it writes one.
     date: str | None = None
+    #: The value of ``data.thinking`` with which chats were written, if their template thinks.
+    thinking: str | None = None
     #: The names of the classes, in the order of the model's outputs.
     class_names: Sequence[str] = ()
 

@@ -55,6 +55,9 @@ def choose_defaults(
         config = dataclasses.replace(config, plan=dataclasses.replace(config.plan, gradients=spec))
     if data.date is not None:  # so that the run has the same samples on another day
         config = dataclasses.replace(config, data=dataclasses.replace(config.data, date=data.date))
+    if data.thinking is not None:  # so that other data are asked as these were trained
+        chats = dataclasses.replace(config.data, thinking=data.thinking)
+        config = dataclasses.replace(config, data=chats)
     config = place_tied_stages(config, data, log)
     if min_bytes(config):
         config = skip_small_link_codecs(config, task_of(config).build_model(config, data), log)

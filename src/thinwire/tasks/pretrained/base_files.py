@@ -114,16 +114,25 @@ def _apply_config_diff(settings: Any, before: Any, after: Any, dtype: torch.dtyp
         settings.update(dict.fromkeys(keys, str(dtype).removeprefix("torch.")))
 
 
-def write_chat_template(template: str, folder: Path) -> None:
+def write_chat_template(template: str | dict[str, str], folder: Path) -> None:
     """Replace the chat templates in ``folder`` wherever its tokenizer and processor have one."""
+    named = template if isinstance(template, dict) else {"default": template}
+    entry: Any = template
+    if isinstance(template, dict):
+        entry = [{"name": name, "template": text} for name, text in template.items()]
     for name in ("tokenizer_config.json", "processor_config.json", "chat_template.json"):
         if (path := folder / name).is_file():
             settings = json.loads(path.read_bytes())
             is_usual = name == "tokenizer_config.json" and not (folder / _TEMPLATE).exists()
             if is_usual or "chat_template" in settings:
-                _write_json(path, settings | {"chat_template": template})
+                _write_json(path, settings | {"chat_template": entry})
+    if isinstance(template, dict) and not (folder / _TEMPLATE).exists():
+        return  # Names from a JSON file do not become the names of files.
     shutil.rmtree(folder / _NAMED_TEMPLATES, ignore_errors=True)
-    (folder / _TEMPLATE).write_bytes(template.encode())  # transformers reads this file first
+    for name, text in named.items():  # transformers reads these files first
+        path = folder / (_TEMPLATE if name == "default" else f"{_NAMED_TEMPLATES}/{name}.jinja")
+        path.parent.mkdir(exist_ok=True)
+        path.write_bytes(text.encode())
 
 
 def write_pad_token(tokenizer: Any, pad: int | None, folder: Path) -> None:

@@ -8,13 +8,14 @@ only between its neighbours, and no message can be mistaken for the template's o
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import datetime
 import functools
 import itertools
 import json
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from thinwire.data.conversations import ASSISTANT, TOOL, USER, Message, is_learned
@@ -34,6 +35,8 @@ _PLACEHOLDER = re.compile(r"probe5x7q(\d+)q")
 _TAG = re.compile(r"<[^<>\s]+>|\[[^\[\]\s]+\]")
 _THOUGHT = re.compile(r"<[^<>\s]*think[^<>\s]*>|\[/?THINK\]|<\|channel>")
 _THOUGHT_END, _HIDDEN_END = "</think>", "probe6x7q"
+_OPEN_THOUGHT = re.compile(r"<([^<>\s/|]*think[^<>\s/|]*)>\s*")
+_EMPTY_THOUGHT = re.compile(r"\A\s*(<think>)?\s*</think>\s*")
 _CLOCK = re.compile(r"""strftime_now\(\s*(["'])([^"']*)\1\s*\)""")
 _GENERATION_MARK = re.compile(r"\{%[-+]?\s*generation\s*[-+]?%\}")
 
@@ -78,6 +81,9 @@ class ChatTemplate:
         keep_format: Whether messages are not converted to the form that the template expects.
         alias_reasoning: Whether a message's reasoning is given under each of its usual names.
         day: The date that the template writes instead of today's.
+        arguments: Further arguments of the template, such as ``enable_thinking``.
+        follows_prompt: Whether an answer goes on with a thought that the generation prompt opens,
+            and has its reasoning even if the template does not write that.
     """
 
     def __init__(
@@ -87,10 +93,15 @@ class ChatTemplate:
         keep_format: bool,
         alias_reasoning: bool = False,
         day: datetime.date | None = None,
+        *,
+        arguments: Mapping[str, Any] | None = None,
+        follows_prompt: bool = False,
     ) -> None:
         self._tokenizer, self._eos = tokenizer, tokenizer.eos_token or ""
         self._keep_format, self._alias_reasoning = keep_format, alias_reasoning
         self._day = day
+        self._arguments = arguments or {}
+        self._follows_prompt = follows_prompt
         self._tools = [{"type": "function", "function": _FUNCTION}] if with_tools else None
         self._prompt = functools.cache(self._probe_answer_prefix)
         self._ending = functools.cache(self._probe_answer_suffix)
@@ -112,6 +123,14 @@ class ChatTemplate:
                     )
         return text
 
+    def render_for_training(self, messages: Sequence[Message]) -> str:
+        """Render a chat of which all tokens count. Its answers are corrected only if the template
+        would write their thoughts in another way than a model generates them."""
+        if self._miswrites_thoughts(messages):
+            with contextlib.suppress(TemplateError):  # The check of the prompts reports that.
+                return self._locate_answers(messages, edits=True)[0]
+        return self.render_checked(messages)
+
     def validate(self) -> None:
         """Raise TemplateError unless the template writes a question and its answer."""
         try:
@@ -124,7 +143,7 @@ class ChatTemplate:
 
     def tokenize_with_mask(self, messages: Sequence[Message]) -> tuple[list[int], list[bool]]:
         """Return the tokens of a chat, and which of them are in answers that are to be learned."""
-        if not self._has_generation_tags:
+        if not self._has_generation_tags or self._miswrites_thoughts(messages):
             text, answers = self._locate_answers(messages, edits=True)
             ids, offsets = self._encode_with_offsets(text)
             return ids, _overlap_mask(offsets, [(a.start, a.stop) for a in answers if a.is_learned])
@@ -158,7 +177,7 @@ class ChatTemplate:
         try:
             template = _pin_template_date(self._tokenizer.get_chat_template(tools=tools), self._day)
             return self._tokenizer.apply_chat_template(
-                chat, tools=tools, chat_template=template, **options
+                chat, tools=tools, chat_template=template, **self._arguments, **options
             )
         except Exception as error:
             raise TemplateError(f"the chat template refuses it: {one_line(error)}") from error
@@ -192,7 +211,7 @@ class ChatTemplate:
         def is_rendered(word: str, *chat: Message) -> bool:
             try:
                 text = self._tokenizer.apply_chat_template(
-                    list(chat), tools=self._tools, tokenize=False
+                    list(chat), tools=self._tools, tokenize=False, **self._arguments
                 )
             except Exception:  # noqa: BLE001  the first real chat reports it
                 return False
@@ -256,6 +275,54 @@ class ChatTemplate:
         )
 
     @functools.cached_property
+    def writes_reasoning(self) -> bool:
+        """Whether the template writes the field with the reasoning of a last answer."""
+        try:
+            return _NEXT in self.render([_ASKED, _ANSWERED | {REASONING[0]: _NEXT}])
+        except TemplateError:
+            return False
+
+    @functools.cached_property
+    def thought_marks(self) -> tuple[str, str] | None:
+        """The texts before and after a thought, if the template shows them in some place."""
+        with contextlib.suppress(TemplateError):
+            if opened := _OPEN_THOUGHT.fullmatch(self._prompt(USER).thought):
+                closing = f"</{opened[1]}>"
+                return opened[0], f"\n{closing}\n\n" if opened[0].endswith("\n") else closing
+            if self._strips_thoughts:
+                return "<think>\n", f"\n{_THOUGHT_END}\n\n"
+            # Some templates of Gemma 4 write reasoning only beside a call.
+            call = _text_after(self.render([_ASKED, _CALLED | {REASONING[0]: _NEXT}]), _QUESTION)
+            before, _, after = _split_after(call, self._prompt(USER).header)[1].partition(_NEXT)
+            closing_tag = re.match(rf"\s*({_TAG.pattern})", after)
+            if closing_tag and _THOUGHT.match(before):
+                return before, closing_tag[0]
+        return None
+
+    def _miswrites_thoughts(self, messages: Sequence[Message]) -> bool:
+        """Return whether a finished chat lacks a thought that the model generates, or is given."""
+        if not self._follows_prompt:
+            return False
+        if self._lacks_prefill:
+            return True
+        if self.writes_reasoning or self.thought_marks is None:
+            return False
+        answers = (message for message in messages if message["role"] == ASSISTANT)
+        return any(reasoning_of(m) or _THOUGHT_END in m["content"] for m in answers)
+
+    @functools.cached_property
+    def _lacks_prefill(self) -> bool:
+        """Whether a finished answer lacks the thought that the prompt opens or closes."""
+        try:
+            prompt, text = self.render([_ASKED], prompt=True), self.render([_ASKED, _ANSWERED])
+            thought = self._prompt(USER).thought
+        except TemplateError:
+            return False
+        # A further line break would become one token with that of the prompt.
+        is_joined = bool(_OPEN_THOUGHT.fullmatch(thought)) and text[len(prompt) :][:1].isspace()
+        return bool(thought) and (is_joined or not text.startswith(prompt))
+
+    @functools.cached_property
     def _drops_past_thoughts(self) -> bool:
         """Whether only the last answer has a thought block, even an empty one, as with Qwen3."""
         last, earlier = (
@@ -309,6 +376,8 @@ class ChatTemplate:
                 if edits and len(indices) == 1:
                     is_last = index > last_question
                     body = self._restore_thought(body, messages[index], prompt, is_last)
+                    if self._follows_prompt:
+                        body = self._follow_prompt(body, messages[index], prompt.thought, is_last)
                 if edits and after is None:
                     body = self._append_stop_tag(body, messages[-1])
                 start = len(header) + _prefilled_length(body, prompt.thought)
@@ -407,6 +476,32 @@ class ChatTemplate:
             return _split_after(alone, self._prompt(USER).header)[1].removesuffix(final) + closing
         tags = _TAG.findall(prompt.thought)  # two if the prompt has an empty thought block
         return prompt.thought + body if is_last and tags[1:] and tags[0] not in body else body
+
+    def _follow_prompt(self, body: str, message: Message, prefill: str, is_last: bool) -> str:
+        """Return an answer with its reasoning, in the thought that ``prefill`` opens."""
+        reasoning = reasoning_of(message)
+        if not self.writes_reasoning and (marks := self.thought_marks):
+            if _HIDDEN_END in message["content"] or _THOUGHT_END in message["content"]:
+                body = _EMPTY_THOUGHT.sub("", body)
+            elif reasoning and is_last and marks[0] + reasoning not in body:
+                body = marks[0] + reasoning.strip() + marks[1] + _EMPTY_THOUGHT.sub("", body)
+        opened = _OPEN_THOUGHT.fullmatch(prefill)
+        # An earlier answer stays as it is if the template has shortened or removed its thought.
+        is_shortened = not is_last and not self._drops_past_thoughts
+        closing = f"</{opened[1]}>" if opened else ""
+        if not opened or (is_shortened and (reasoning or closing in body)):
+            return body
+        if closing not in body:
+            if body.lstrip().startswith(prefill.strip()):  # The data end within the thought.
+                return body
+            body = closing + ("\n\n" if prefill.endswith("\n") else "") + body
+        return prefill + body.lstrip().removeprefix(prefill.strip()).lstrip()
+
+
+def reasoning_of(message: Message) -> str:
+    """Return the reasoning in a field of a message, or "" if that has no text."""
+    texts = (message.get(name) for name in REASONING)
+    return next((text for text in texts if isinstance(text, str) and text.strip()), "")
 
 
 @functools.lru_cache(maxsize=4)

@@ -3,20 +3,27 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from thinwire.config.config import CAUSAL, CLASSIFIER, KINDS, Config
 from thinwire.config.resumed_settings import KEPT
 from thinwire.tasks.pretrained import base_files
 from thinwire.tasks.pretrained.model import build_meta_model, load_hf_config, untie_head
+from thinwire.tasks.pretrained.template_defaults import add_defaults
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils.disk import patiently
 
 
-def save_base_files(config: Config, classes: Sequence[str], folder: Path) -> None:
+def save_base_files(
+    config: Config, classes: Sequence[str], folder: Path, arguments: Mapping[str, Any] | None = None
+) -> None:
     """Copy the base's files but its weights into a run's folder, with the run's classes and chat
-    template, so that the run can be exported when the base is gone."""
+    template, so that the run can be exported when the base is gone.
+
+    ``arguments`` become the template's defaults. They are None unless chats are trained.
+    """
     if (folder / KEPT).exists():
         return
     source = config.model.source
@@ -32,10 +39,12 @@ def save_base_files(config: Config, classes: Sequence[str], folder: Path) -> Non
         if KINDS[config.model.kind] == CLASSIFIER:
             pad = getattr(trained.get_text_config(), "pad_token_id", None)
             base_files.write_pad_token(Tokenizer.from_config(config).hf, pad, staging)
-        if config.data.chat_template is not None:
+        if config.data.chat_template is not None or arguments is not None:
             tokenizer = Tokenizer.from_config(config)
-            base_files.write_chat_template(tokenizer.hf.chat_template, staging)
-            if tokenizer.end_of_turn is not None:
+            if config.data.chat_template is not None or arguments:
+                template = add_defaults(tokenizer.hf.chat_template, arguments or {})
+                base_files.write_chat_template(template, staging)
+            if tokenizer.end_of_turn is not None:  # A base model stops only at the end of a text.
                 base_files.add_stop_token(tokenizer.end_of_turn, trained, staging)
         try:
             patiently(staging.rename, folder / KEPT)

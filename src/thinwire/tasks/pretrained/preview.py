@@ -12,6 +12,7 @@ from thinwire.data.records import Records
 from thinwire.data.table import LeftOut
 from thinwire.tasks.batches import IGNORED
 from thinwire.tasks.pretrained import pairs, texts
+from thinwire.tasks.pretrained.chat_checks import choose_asking
 from thinwire.tasks.pretrained.model import load_hf_config
 from thinwire.tasks.pretrained.task import CausalTask
 from thinwire.tasks.pretrained.tokens import Tokenizer
@@ -37,8 +38,9 @@ class Preview:
         return texts.list_left_out(self._config, dataset, self._tokenizer)
 
     def list_notes(self, dataset: Records) -> list[str]:
-        """Return the notes of a run that need no tokens."""
-        return texts.loss_notes(self._config, dataset)
+        """Return the notes of a run that need few tokens."""
+        asking = choose_asking(self._config, dataset.train, self._tokenizer)
+        return [*asking.notes, *texts.loss_notes(self._config, dataset)]
 
     def tokenize_record(self, dataset: Records, record: Record) -> dict[str, Any]:
         """Return a record's ``tokens``, which of them the loss ``counts``, and these as text."""

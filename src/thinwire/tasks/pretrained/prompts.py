@@ -18,18 +18,24 @@ class Prompt(NamedTuple):
     answer: list[int]
 
 
-def extract_prompt(record: Record, tokenizer: Tokenizer, loss: str = "completion") -> Prompt | None:
-    """Return a record's prompt as a run with this ``data.loss`` sees it.
+def find_answers(record: Record) -> list[int]:
+    """Return the indices of the messages that answer a message of the user."""
+    roles = [] if isinstance(record.content, str) else [m["role"] for m in record.content]
+    asked = roles.index(USER) if USER in roles else len(roles)
+    answers = [at for at in range(asked, len(roles)) if roles[at] == ASSISTANT]
+    return answers[:1] + [at for at in answers[1:] if roles[at - 1] == USER]
 
+
+def extract_prompt(record: Record, tokenizer: Tokenizer, loss: str = "completion") -> Prompt | None:
+    """Return the prompt that a chat program sends for a record's first answer, and that answer.
+
+    Where a run with this ``data.loss`` uses no chat template, the prompt is as it was trained.
     Returns None if the record has no answer to a prompt.
     """
-    if isinstance(record.content, str):
+    if isinstance(record.content, str) or not (answers := find_answers(record)):
         return None
-    roles = [message["role"] for message in record.content]
-    asked = roles.index(USER) if USER in roles else len(roles)
-    if ASSISTANT not in roles[asked:]:
-        return None
-    end = roles.index(ASSISTANT, asked)
+    end = answers[0]
+    record = tokenizer.pin_mode(record)  # Its later answers count for that too.
     chat = dataclasses.replace(record, content=record.content[: end + 1])
     is_completion = record.exchange and loss == "completion"
     tokens = tokenizer.encode_for_lm([chat], "completion" if is_completion else "assistant")
@@ -38,4 +44,9 @@ def extract_prompt(record: Record, tokenizer: Tokenizer, loss: str = "completion
     last = int(tokens.loss_mask.nonzero()[-1])  # a greeting before the question counts too
     first = last + 1 - int(tokens.loss_mask[: last + 1].flip(0).int().cumprod(0).sum())
     ids, text = tokens.ids.tolist(), str(record.content[end - 1]["content"])
-    return Prompt(text, ids[:first], ids[first : last + 1]) if first else None
+    prompt = ids[:first]
+    if tokenizer.uses_template(record, loss):
+        prompt = tokenizer.encode_prompt(record, end)
+        if ids[: len(prompt)] == prompt:
+            first = len(prompt)
+    return Prompt(text, prompt, ids[first : last + 1]) if prompt else None

@@ -249,8 +249,10 @@ class CausalTask(Task):
 
     def save_base_files(self, config: Config, data: Data, folder: Path) -> None:
         from thinwire.tasks.pretrained.kept_files import save_base_files
+        from thinwire.tasks.pretrained.texts import Texts
 
-        save_base_files(config, data.class_names, folder)
+        arguments = data.arguments if isinstance(data, Texts) else None
+        save_base_files(config, data.class_names, folder, arguments)
 
     def export(
         self,
@@ -296,8 +298,9 @@ class TextClassifier(CausalTask):
 
 def _token_cache_key(config: Config) -> str:
     """Return a digest of the settings that determine the tokens."""
-    # The dtype and the date are filled in after the data have first been read.
+    # The dtype, the date and the thinking are filled in after the data have first been read.
     model = dataclasses.asdict(config.model) | {"dtype": None}
     date = config.data.date or datetime.date.today().isoformat()
-    settings = model, dataclasses.asdict(config.data) | {"date": date}, config.train.examples
+    data = dataclasses.asdict(config.data) | {"date": date, "thinking": None}
+    settings = model, data, config.train.examples
     return hashlib.sha256(json.dumps(settings).encode()).hexdigest()[:16]

@@ -23,6 +23,7 @@ from thinwire.data.table import LeftOut
 from thinwire.tasks import reading
 from thinwire.tasks.base import Data
 from thinwire.tasks.batches import spaced_indices
+from thinwire.tasks.pretrained.chat_checks import choose_asking, list_dropped_calls
 from thinwire.tasks.pretrained.large import StoredSplit, make_stored_split
 from thinwire.tasks.pretrained.mix import mix_datasets, split_validation
 from thinwire.tasks.pretrained.parts import SplitBuilder, TextSplit
@@ -51,6 +52,7 @@ class Texts(Data):
         separator: The token after which a pair of texts has its second token type.
         prompts: The held-out prompts of ``train.examples``, each as a text and as tokens.
         system: The system prompt that most chats share, or "".
+        arguments: The chat template's arguments for most chats; None if no chat is trained.
     """
 
     train: TextSplit | StoredSplit
@@ -70,6 +72,8 @@ class Texts(Data):
     date: str | None = None
     prompts: Sequence[tuple[str, list[int]]] = ()
     system: str = ""
+    thinking: str | None = None
+    arguments: Mapping[str, Any] | None = None
 
     @property
     def class_names(self) -> Sequence[str]:  # type: ignore[override]
@@ -118,6 +122,7 @@ def load_texts(
     """
     data, dataset = config.data, read_records(config, model_classes, cache_dir)
     tokenizer = tokenizer or Tokenizer.from_config(config)
+    asking = choose_asking(config, dataset.train, tokenizer)
     builder = make_builder(config, tokenizer, dataset, limit, model_classes)
     builder.pad_id = pad_id
     packed, classes, context = builder.packed, builder.classes, builder.context
@@ -161,6 +166,7 @@ def load_texts(
         dataset.skipped,
         whole,
         (
+            *asking.notes,
             *_long_text_notes(builder),
             *([training.note] if isinstance(training, StoredSplit) else []),
             *loss_notes(config, dataset),
@@ -170,8 +176,10 @@ def load_texts(
         list_left_out(config, dataset, tokenizer),
         find_separator(tokenizer.hf) if is_pair(dataset.train[0].content) else None,
         tokenizer.date,
-        _pick_example_prompts(config, tokenizer, validation, val_split),
+        _pick_example_prompts(config, tokenizer, validation, val_split, asking.arguments or {}),
         common_system_prompt(dataset.train),
+        asking.thinking,
+        asking.arguments,
     )
 
 
@@ -187,15 +195,24 @@ def common_system_prompt(records: Sequence[Record]) -> str:
 
 
 def _pick_example_prompts(
-    config: Config, tokenizer: Tokenizer, records: Sequence[Record] | None, val_split: TextSplit
+    config: Config,
+    tokenizer: Tokenizer,
+    records: Sequence[Record] | None,
+    val_split: TextSplit,
+    defaults: Mapping[str, Any],
 ) -> list[tuple[str, list[int]]]:
     """Return held-out chats up to their first answer, or the beginnings of held-out texts.
 
-    Short ones are preferred, since all their logits are computed.
+    Short ones are preferred, since all their logits are computed. So are chats that have the
+    template's ``defaults``, since a chat program asks with these.
     """
     prompts, count = [], config.train.examples
     beginnings = [] if records or not count else [*val_split.tokens.ids.tensor_split(count)]
-    for record in itertools.islice(records or (), 10 * count):
+    candidates = [*itertools.islice(records or (), 10 * count)]
+    usual = [
+        r for r in candidates if not defaults or tokenizer.choose_mode(r).arguments == defaults
+    ]
+    for record in usual if len(usual) >= count else candidates:
         if isinstance(record.content, str):
             beginnings.append(tokenizer.encode_for_lm([record], "all").ids)
         elif (prompt := extract_prompt(record, tokenizer, config.data.loss)) is not None:
@@ -302,7 +319,8 @@ def list_left_out(config: Config, dataset: Records, tokenizer: Tokenizer) -> tup
     """Return all that is left out of the files, also by the model's chat template."""
     if KINDS[config.model.kind] == SEQ2SEQ:
         return dataset.account(reading.why_field_unused)
-    return dataset.account(lambda field: tokenizer.why_unused(field, config.data.loss))
+    left_out = dataset.account(lambda field: tokenizer.why_unused(field, config.data.loss))
+    return (*left_out, *list_dropped_calls(dataset.train, tokenizer))
 
 
 def _missing_assistant_hint(config: Config, records: Sequence[Record]) -> str:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import datetime
+import functools
 import itertools
-from collections.abc import Iterator, Sequence
+import json
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -16,17 +18,28 @@ from torch import Tensor
 from thinwire.config import chat_template
 from thinwire.config.config import RULES, Config, ConfigError
 from thinwire.config.resumed_settings import KEPT
-from thinwire.data.conversations import ASSISTANT, completion, is_learned, is_pair
+from thinwire.data.conversations import (
+    ASSISTANT,
+    TEMPLATE_ARGUMENTS,
+    Message,
+    completion,
+    is_learned,
+    is_pair,
+)
+from thinwire.data.message_parts import REASONING
 from thinwire.data.record import Record
 from thinwire.data.rows import Field
 from thinwire.data.rules import switches
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
 from thinwire.tasks.pretrained.chats import ChatTemplate, TemplateError, common_prefix_length
+from thinwire.tasks.pretrained.template_defaults import add_defaults, read_defaults
+from thinwire.tasks.pretrained.thinking import OFF, ON, Thinking
 from thinwire.utils.console.bar import tracked
 from thinwire.utils.console.words import one_line
 
 _CHUNK = 2048  # records
+_MAX_TEMPLATES = 64  # sets of arguments whose probes are kept
 _PROCESSOR_TEMPLATE = "chat_template.json"
 
 
@@ -78,6 +91,13 @@ def concat_tokens(chunks: Sequence[Tokens]) -> Tokens:
     )
 
 
+class Mode(NamedTuple):
+    """The arguments with which the template writes a chat, and whether its answers think."""
+
+    arguments: dict[str, Any]
+    thinks: bool
+
+
 class Tokenizer:
     """The tokenizer of a model.
 
@@ -86,18 +106,32 @@ class Tokenizer:
         template: The value of ``data.chat_template``, which replaces the model's chat template.
         rules: The value of ``data.rules``. Runs that began with 1 or 2 keep their tokens.
         date: The value of ``data.date``; today by default.
+        arguments: The value of ``data.chat_template_kwargs``.
+        thinking: The value of ``data.thinking``; each chat decides by default.
 
     Raises:
         ConfigError: If the model has no tokenizer, or the template can't be used.
     """
 
     def __init__(
-        self, source: str, template: str | None = None, rules: int = RULES, date: str | None = None
+        self,
+        source: str,
+        template: str | None = None,
+        rules: int = RULES,
+        date: str | None = None,
+        *,
+        arguments: str | None = None,
+        thinking: str | None = None,
     ) -> None:
         self.hf = _load_tokenizer(source)
         self.source = source
-        #: The arguments that the chat template has as its defaults.
-        self.arguments: dict[str, Any] = {}
+        self.thinking_mode = thinking
+        self._given_arguments = chat_template.parse_arguments(arguments)
+        #: The defaults of the template that a run has kept, which go before its settings.
+        self.trained_arguments: dict[str, Any] = {}
+        self._switches = switches(rules)
+        if thinking is not None and not self._switches.follows_thinking:
+            raise ConfigError(f"--data.rules {rules} has no --data.thinking; leave one of them out")
         self.eos_id: int | None = self.hf.eos_token_id
         self._cache: dict[tuple[str, bool, str], tuple[list[int], list[bool]]] | None = None
         self._is_legacy = not switches(rules).fits_chat_template
@@ -108,15 +142,11 @@ class Tokenizer:
             self._day = datetime.date.fromisoformat(date) if date else datetime.date.today()
         except ValueError:
             raise ConfigError(f"--data.date {date} is not a date; write it as 2026-01-31") from None
-        aliases = switches(rules).aliases_reasoning
-        self._templates = {
-            tools: ChatTemplate(self.hf, tools, self._is_legacy, aliases, self._day)
-            for tools in (False, True)
-        }
+        self._cached_template = functools.lru_cache(_MAX_TEMPLATES)(self._build_template)
         if template is not None:
             self.hf.chat_template = chat_template.read(template)
             try:
-                self.template.validate()
+                self._template_with(self._given_arguments).validate()
             except TemplateError as error:
                 raise ConfigError(f"--data.chat-template: {error}") from None
         elif not self.hf.chat_template and not self._is_legacy:
@@ -127,8 +157,7 @@ class Tokenizer:
     @classmethod
     def from_config(cls, config: Config) -> Tokenizer:
         """Return the tokenizer that turns the data of a run into tokens."""
-        data = config.data
-        return cls(config.model.source, data.chat_template, data.rules, data.date)
+        return cls._of_source(config.model.source, config, config.data.chat_template)
 
     @classmethod
     def of_run(cls, config: Config, folder: Path) -> Tokenizer:
@@ -136,9 +165,42 @@ class Tokenizer:
 
         It needs the base model only if the run has not kept its files.
         """
+        is_kept = (folder / KEPT).is_dir()
+        source = str(folder / KEPT) if is_kept else config.model.source
+        if is_kept and switches(config.data.rules).follows_thinking:
+            # The kept template has the trained defaults, which ``data.chat_template`` lacks.
+            tokenizer = cls._of_source(source, config, None)
+            tokenizer.trained_arguments = read_defaults(tokenizer.hf.chat_template)
+        else:
+            tokenizer = cls._of_source(source, config, config.data.chat_template)
+        if template := tokenizer.hf.chat_template:
+            tokenizer.hf.chat_template = add_defaults(template, tokenizer.arguments)
+        return tokenizer
+
+    @classmethod
+    def _of_source(cls, source: str, config: Config, template: str | None) -> Tokenizer:
         data = config.data
-        source = str(folder / KEPT) if (folder / KEPT).is_dir() else config.model.source
-        return cls(source, data.chat_template, data.rules, data.date)
+        arguments = data.chat_template_kwargs
+        return cls(
+            source, template, data.rules, data.date, arguments=arguments, thinking=data.thinking
+        )
+
+    @functools.cached_property
+    def thinking(self) -> Thinking | None:
+        """What the template knows of thinking; None if the run's rules do not follow that."""
+        template = self.hf.chat_template
+        if not template or not self._switches.follows_thinking:
+            return None
+        source = template if isinstance(template, str) else "\n".join(template.values())
+        return Thinking(source, self._template_with)
+
+    @property
+    def arguments(self) -> dict[str, Any]:
+        """The arguments with which the template asks the model."""
+        arguments = read_defaults(self.hf.chat_template)
+        if self.thinking is not None and self.thinking_mode in (ON, OFF):
+            arguments |= self.thinking.arguments_for(self.thinking_mode == ON)
+        return arguments | self._given_arguments | self.trained_arguments
 
     @property
     def date(self) -> str | None:
@@ -148,7 +210,56 @@ class Tokenizer:
     @property
     def template(self) -> ChatTemplate:
         """The template for chats without tools."""
-        return self._templates[False]
+        return self._template_with(self.arguments)
+
+    def _template_with(self, arguments: Mapping[str, Any], tools: bool = False) -> ChatTemplate:
+        return self._cached_template(json.dumps(arguments), tools)
+
+    def _build_template(self, arguments: str, tools: bool) -> ChatTemplate:
+        return ChatTemplate(
+            self.hf,
+            tools,
+            self._is_legacy,
+            self._switches.aliases_reasoning,
+            self._day,
+            arguments=json.loads(arguments),
+            follows_prompt=self._switches.follows_thinking,
+        )
+
+    def choose_mode(self, record: Record) -> Mode:
+        """Return how a chat is written. Its row goes before the settings, and these go before its
+        reasoning."""
+        if isinstance(record.content, str):
+            return Mode({}, False)
+        of_row = record.content[0].get(TEMPLATE_ARGUMENTS) or {}
+        chat_template.check_argument_names(of_row, record.where)
+        given = self._given_arguments | of_row
+        if self.thinking is None or not self.thinking.is_known:
+            return Mode(given, self.thinking_mode != OFF)
+        thinks = self.thinking_mode == ON
+        if self.thinking_mode not in (ON, OFF):
+            thinks = self.thinking.has_thought(record.content)
+        arguments = self.thinking.arguments_for(thinks) | given
+        return Mode(arguments, self.thinking.is_on(arguments, thinks))
+
+    def pin_mode(self, record: Record) -> Record:
+        """Return a chat whose first messages alone are written with the arguments of all."""
+        if isinstance(record.content, str) or not (arguments := self.choose_mode(record).arguments):
+            return record
+        first, *others = record.content
+        return dataclasses.replace(
+            record, content=[first | {TEMPLATE_ARGUMENTS: arguments}, *others]
+        )
+
+    def uses_template(self, record: Record, loss: str) -> bool:
+        """Return whether the chat template writes a record in a run with this ``data.loss``."""
+        if isinstance(record.content, str) or not self.hf.chat_template:
+            return False
+        return not (loss == "completion" and record.exchange and completion(record.content)[1])
+
+    def encode_prompt(self, record: Record, count: int) -> list[int]:
+        """Return the prompt that a chat program sends after the first ``count`` messages."""
+        return self.encode_verbatim(self.render_chat(record, record.content[:count], True))
 
     @property
     def end_of_turn(self) -> int | None:
@@ -197,18 +308,19 @@ class Tokenizer:
 
     def why_unused(self, field: Field, loss: str) -> str | None:
         """Return why a field of messages has no effect on the tokens; None if it has one."""
-        message = dict(field.example[field.place])
+        if field.key == TEMPLATE_ARGUMENTS and self.hf.chat_template:
+            return None  # The run says which names the template lacks.
+        # Without its reasoning, a chat could be written in another mode.
+        record = self.pin_mode(Record(field.example, None, field.where, "", field.exchange))
+        changed: list[Any] = [*record.content]
+        message = changed[field.place] = dict(changed[field.place])
         if field.key == "content":
             message["content"] = f"another {message['content']}"
         else:
             del message[field.key]
-        changed = [*field.example[: field.place], message, *field.example[field.place + 1 :]]
-        chats = (field.example, changed)
+        records = (record, dataclasses.replace(record, content=changed))
         try:
-            before, after = (
-                self._encode_records([Record(chat, None, field.where, "", field.exchange)], loss)
-                for chat in chats
-            )
+            before, after = (self._encode_records([one], loss) for one in records)
         except ConfigError:  # The template needs the field, or reports its own fault later.
             return None
         if not torch.equal(before.ids, after.ids):
@@ -220,6 +332,9 @@ class Tokenizer:
             return "only 0 or false has an effect, with --data.loss assistant"
         if not self.hf.chat_template:
             return "no chat template"
+        could_think = self.thinking is not None and self.thinking.writes_thoughts
+        if field.key in REASONING and could_think and not self.choose_mode(record).thinks:
+            return "thinking is off"
         return "the chat template does not write that"
 
     def encode_stream(self, texts: Sequence[tuple[str, bool]]) -> list[int]:
@@ -286,7 +401,11 @@ class Tokenizer:
             return tuple(text["content"] for text in record.content)
         if self._is_plain_exchange(record):
             return "".join(_question_and_answer(record))
-        return self._render_chat(record, record.content)
+        with self._naming_errors(record):  # A classifier does not answer, and so has no mode.
+            arguments = record.content[0].get(TEMPLATE_ARGUMENTS) or {}
+            chat_template.check_argument_names(arguments, record.where)
+            tools = bool(record.content[0].get("tools"))
+            return self._template_with(arguments, tools).render(record.content)
 
     def _append_eos(self, ids: list[int]) -> list[int]:
         """Return ``ids`` with the EOS token at the end."""
@@ -319,7 +438,7 @@ class Tokenizer:
             return self._encode_exchange(record)
         else:
             ids, _ = self._encode_chat(record, "all")
-            prompt = self.encode_verbatim(self._render_chat(record, record.content[:index], True))
+            prompt = self.encode_prompt(record, index)
         start = common_prefix_length(prompt, ids)
         return ids, [at >= start for at in range(len(ids))]
 
@@ -329,8 +448,8 @@ class Tokenizer:
         return ids
 
     @contextlib.contextmanager
-    def _template_for_record(self, record: Record) -> Iterator[ChatTemplate]:
-        """Yield the template for a conversation; its errors name the record."""
+    def _naming_errors(self, record: Record) -> Iterator[None]:
+        """Turn the errors of the template into ones that name the record."""
         if not self.hf.chat_template:
             raise ConfigError(
                 f"{record.where} has messages, but the model's tokenizer has no chat template; "
@@ -338,21 +457,31 @@ class Tokenizer:
                 "columns for question and answer"
             )
         try:
-            yield self._templates[bool(record.content[0].get("tools"))]
+            yield
         except TemplateError as error:
             raise ConfigError(f"{record.where}: {error}") from None
 
-    def _render_chat(self, record: Record, messages: Any, prompt: bool = False) -> str:
-        """Render messages with the model's chat template."""
-        with self._template_for_record(record) as template:
+    def _prepare_chat(self, record: Record, messages: Any) -> tuple[ChatTemplate, list[Message]]:
+        """Return the template for a record, and ``messages`` of it in the template's form."""
+        mode = self.choose_mode(record)
+        if self.thinking is not None and (self.thinking.is_known or not mode.thinks):
+            messages = self.thinking.move_thoughts(messages, mode.thinks)
+        tools = bool(record.content[0].get("tools"))
+        return self._template_with(mode.arguments, tools), messages
+
+    def render_chat(self, record: Record, messages: Any, prompt: bool = False) -> str:
+        """Render some messages of a record with the model's chat template."""
+        with self._naming_errors(record):
+            template, messages = self._prepare_chat(record, messages)
             return template.render(messages, prompt)
 
     def _encode_chat(self, record: Record, loss: str) -> tuple[list[int], list[bool]]:
         """Return the tokens of a conversation and their loss mask."""
-        with self._template_for_record(record) as template:
+        with self._naming_errors(record):
+            template, messages = self._prepare_chat(record, record.content)
             if loss == ASSISTANT and not self._is_legacy:
-                return template.tokenize_with_mask(record.content)
-            text = template.render_checked(record.content)
+                return template.tokenize_with_mask(messages)
+            text = template.render_for_training(messages)
         if loss == ASSISTANT:
             return self._encode_legacy_chat(record, text)
         ids = self.encode_verbatim(text)
@@ -377,7 +506,7 @@ class Tokenizer:
 
         With ``prompt``, the generation prompt of the next message counts too.
         """
-        prefix = self._render_chat(record, list(record.content)[:count], prompt) if count else ""
+        prefix = self.render_chat(record, list(record.content)[:count], prompt) if count else ""
         if not text.startswith(prefix):
             raise ConfigError(
                 f"{record.where}: the chat template writes earlier messages in another way once "

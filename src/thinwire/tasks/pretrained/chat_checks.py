@@ -1,0 +1,214 @@
+"""Looks at a run's chats before step 1: how they are asked, and what their template leaves out."""
+
+from __future__ import annotations
+
+import collections
+import json
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+from thinwire.config.config import CAUSAL, KINDS, Config, ConfigError
+from thinwire.data.conversations import ASSISTANT, Message
+from thinwire.data.record import Record
+from thinwire.data.table import LeftOut
+from thinwire.tasks.batches import spaced_indices
+from thinwire.tasks.pretrained.chats import common_prefix_length
+from thinwire.tasks.pretrained.prompts import find_answers
+from thinwire.tasks.pretrained.thinking import OFF, ON, PER_CHAT
+from thinwire.tasks.pretrained.tokens import Tokenizer
+from thinwire.utils.console.words import counted, listed
+
+_NUM_STORED = 501  # records that are looked at if the data are on disk
+_NUM_CHECKED = 32  # chats whose prompts are compared with their tokens
+_SHOWN_TOKENS = 6
+_MARK = "probe7x7q{}q"
+_LONG_CHATS = (
+    "the chat template writes an answer in another way once more turns follow, so only one turn of "
+    "a longer chat is trained with exactly the prompt of a chat program"
+)
+
+
+class Asking(NamedTuple):
+    """How a run's chats are written.
+
+    Attributes:
+        thinking: The value of ``data.thinking``; None if the template knows no thinking.
+        arguments: The template's arguments for most chats; None if no chat is trained.
+        notes: Lines for the user on both, and on prompts that training does not show.
+    """
+
+    thinking: str | None = None
+    arguments: dict[str, Any] | None = None
+    notes: tuple[str, ...] = ()
+
+
+def choose_asking(config: Config, records: Sequence[Record], tokenizer: Tokenizer) -> Asking:
+    """Return how the training ``records`` are written, and let ``tokenizer`` write all chats so.
+
+    That changes no token of these records, but chats for validation are then asked as trained.
+    """
+    if KINDS[config.model.kind] != CAUSAL:
+        return Asking()
+    chats = [
+        r for r in _records_to_inspect(records) if tokenizer.uses_template(r, config.data.loss)
+    ]
+    if not chats:
+        return Asking()
+    modes = [tokenizer.choose_mode(chat) for chat in chats]
+    arguments = _common_arguments([mode.arguments for mode in modes])
+    notes = []
+    thinking = tokenizer.thinking
+    if thinking is not None and thinking.is_known:
+        num_thinking = sum(mode.thinks for mode in modes)
+        arguments = thinking.arguments_for(2 * num_thinking >= len(chats)) | arguments
+        if config.data.thinking is None:
+            # Data on disk and the data of other machines may have chats of the other kind.
+            is_all = isinstance(records, list) and not config.data.own
+            uniform = {0: OFF, len(chats): ON} if is_all else {}
+            tokenizer.thinking_mode = uniform.get(num_thinking, PER_CHAT)
+        notes.append(_describe_thinking(chats, num_thinking, arguments, tokenizer))
+    names = {name for mode in modes for name in mode.arguments}
+    if unknown := sorted(name for name in names if name not in str(tokenizer.hf.chat_template)):
+        notes.append(f"the chat template has no argument {listed(unknown)}")
+    notes += _check_prompts(chats, tokenizer, config.data.loss)
+    return Asking(tokenizer.thinking_mode, arguments, tuple(notes))
+
+
+def _records_to_inspect(records: Sequence[Record]) -> Sequence[Record]:
+    if isinstance(records, list):
+        return records
+    return [records[index] for index in spaced_indices(len(records), _NUM_STORED).tolist()]
+
+
+def _common_arguments(of_chats: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Return the arguments that more than half of the chats have with the same value."""
+    counts = collections.Counter(
+        (name, json.dumps(value)) for arguments in of_chats for name, value in arguments.items()
+    )
+    return {name: json.loads(x) for (name, x), count in counts.items() if 2 * count > len(of_chats)}
+
+
+def _describe_thinking(
+    chats: Sequence[Record], num_thinking: int, arguments: dict[str, Any], tokenizer: Tokenizer
+) -> str:
+    """Return the line that says whether the model is trained to think, and why."""
+    thinking = tokenizer.thinking
+    assert thinking is not None
+    count = sum(
+        thinking.has_thought(chat.content) for chat in chats if not isinstance(chat.content, str)
+    )
+    share = f"{count:,} of {counted(len(chats), 'chat')}"
+    if thinking.switch is None and count == num_thinking:
+        if not count:
+            return "no chat has reasoning, so the model learns to answer without thinking"
+        return f"the model learns to think, from the reasoning in {share}"
+    state = ON if num_thinking else OFF
+    if 0 < num_thinking < len(chats):
+        state = f"on in {num_thinking:,} of {counted(len(chats), 'chat')} and off in the others"
+    if count != num_thinking:
+        reason = f"as the settings or the rows ask, with reasoning in {share}"
+        if count > num_thinking:
+            reason += ", which is left out where thinking is off"
+    elif not thinking.writes_thoughts and not count:
+        reason = "since the chat template writes no reasoning"
+    elif count:
+        reason = f"since there is reasoning in {share}"
+    else:
+        reason = "since no chat has reasoning"
+    line = f"thinking is {state}, {reason}"
+    if thinking.switch is None:
+        return line
+    name = thinking.switch.name
+    return f"{line}; the exported template has {name}={json.dumps(arguments[name])} as its default"
+
+
+def _check_prompts(chats: Sequence[Record], tokenizer: Tokenizer, loss: str) -> list[str]:
+    """Return a line if the prompt that a chat program sends does not begin the trained tokens."""
+    notes = []
+    for index in spaced_indices(len(chats), _NUM_CHECKED).tolist():
+        chat = chats[index]
+        places = find_answers(chat)
+        if not places:
+            continue
+        trained = tokenizer.encode_for_lm([chat], loss).ids.tolist()
+        try:
+            prompts = [tokenizer.encode_prompt(chat, at) for at in sorted({places[0], places[-1]})]
+        except ConfigError as error:
+            return [f"a chat program can't send the prompt of {error}"]
+        others = [prompt for prompt in prompts if trained[: len(prompt)] != prompt]
+        if len(others) == len(prompts):
+            return [_describe_mismatch(chat, others[0], trained, tokenizer)]
+        if others:  # No one text can begin with both prompts, so TRL has this difference too.
+            notes = [_LONG_CHATS]
+    return notes
+
+
+def _describe_mismatch(
+    chat: Record, prompt: list[int], trained: list[int], tokenizer: Tokenizer
+) -> str:
+    start = common_prefix_length(prompt, trained)
+    sent, seen = (tokenizer.hf.decode(x[start : start + _SHOWN_TOKENS]) for x in (prompt, trained))
+    return (
+        f"the prompt that a chat program sends does not begin the trained tokens: after "
+        f"{counted(start, 'token')} of {chat.where} it has {sent!r}, and training has {seen!r}; "
+        "the model may answer worse there, unless you mend that with --data.chat-template"
+    )
+
+
+def list_dropped_calls(records: Sequence[Record], tokenizer: Tokenizer) -> list[LeftOut]:
+    """Return the calls of tools, and the texts beside them, that the chat template leaves out."""
+    if not tokenizer.hf.chat_template:
+        return []
+    inspected = _records_to_inspect(records)
+    dropped_by_shape: dict[tuple[Any, ...], list[str]] = {}
+    counts = collections.Counter[str]()
+    first_places: dict[str, str] = {}
+    for record in inspected:
+        messages = record.content
+        if isinstance(messages, str) or not any(m.get("tool_calls") for m in messages):
+            continue
+        # What a template writes depends on the form of a chat, not on its words.
+        shape = tuple(
+            (m["role"], bool(m["content"]), len(m.get("tool_calls", ())), *m) for m in messages
+        )
+        if shape not in dropped_by_shape:
+            dropped_by_shape[shape] = [*_find_dropped(record, messages, tokenizer)]
+        for what in dropped_by_shape[shape]:
+            counts[what] += 1
+            first_places.setdefault(what, record.where)
+    among = "" if len(inspected) == len(records) else f" in a sample of {len(inspected)} chats"
+    return [
+        LeftOut(
+            what + among, f"the chat template does not write that, as in {first_places[what]}", n
+        )
+        for what, n in counts.items()
+    ]
+
+
+def _find_dropped(
+    record: Record, messages: Sequence[Message], tokenizer: Tokenizer
+) -> Iterator[str]:
+    """Write a chat with a mark in each call and each text beside one, and name the missing."""
+    kinds: list[str] = []
+
+    def add_mark(text: str, kind: str) -> str:
+        kinds.append(kind)
+        return text + _MARK.format(len(kinds) - 1)
+
+    marked = []
+    for message in messages:
+        changes: Message = {}
+        if message["role"] == ASSISTANT and message.get("tool_calls"):
+            changes["tool_calls"] = []
+            for place, call in enumerate(message["tool_calls"]):
+                kind = "tool calls after the first of a message" if place else "tool calls"
+                function = call["function"] | {"name": add_mark(call["function"]["name"], kind)}
+                changes["tool_calls"].append(call | {"function": function})
+            if message["content"].strip():
+                changes["content"] = add_mark(message["content"], "texts beside tool calls")
+        marked.append(message | changes)
+    try:
+        text = tokenizer.render_chat(record, marked)
+    except ConfigError:  # Tokenizing the chat reports that.
+        return
+    yield from (kind for number, kind in enumerate(kinds) if _MARK.format(number) not in text)

@@ -1,0 +1,213 @@
+"""Chats are trained in the mode of thinking that they show, and the export is asked in it."""
+
+from __future__ import annotations
+
+import importlib.metadata
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+import transformers
+
+from tests.train.pretrained.test_chats import CALL, PLAIN, TOOLS, learned, said, saved, tokens
+from thinwire.config import by_name, chat_template
+from thinwire.config.config import ConfigError
+from thinwire.data.record import Record, RecordList
+from thinwire.tasks.pretrained import base_files
+from thinwire.tasks.pretrained.chat_checks import Asking, choose_asking, list_dropped_calls
+from thinwire.tasks.pretrained.prompts import extract_prompt
+from thinwire.tasks.pretrained.template_defaults import add_defaults, read_defaults
+from thinwire.tasks.pretrained.tokens import Tokenizer
+
+TEMPLATES = Path(str(importlib.metadata.distribution("trl").locate_file("trl/chat_templates")))
+QWEN = str(TEMPLATES / "qwen3_8.jinja")
+KINDS = {
+    "plain": said("Q1", "A1"),
+    "reasoning": said("Q1", "A1", reasoning_content="R1"),
+    "inline": said("Q1", "<think>\nR1\n</think>\n\nA1"),
+}
+MISMATCH = "does not begin the trained tokens"
+TODAYS = ("qwen3_5", "qwen3_6", "qwen3_8", "gemma4", "gptoss", "nemotron_3", "glm")
+
+
+@pytest.fixture(scope="module")
+def source(tmp_path_factory: pytest.TempPathFactory) -> str:
+    return saved(tmp_path_factory.mktemp("tokenizer"))
+
+
+def records_of(*chats: Any) -> RecordList:
+    return RecordList(Record(chat, None, "a.jsonl", f"line {n}") for n, chat in enumerate(chats, 1))
+
+
+def ask(tokenizer: Tokenizer, *chats: Any, loss: str = "assistant") -> Asking:
+    values = {
+        "model.kind": "causal-lm",
+        "data.loss": loss,
+        "data.thinking": tokenizer.thinking_mode,
+    }
+    return choose_asking(by_name.build(values), records_of(*chats), tokenizer)
+
+
+def exported_prompt(tokenizer: Tokenizer, asking: Asking, chat: Any, **more: Any) -> list[int]:
+    """The prompt that transformers writes with the exported template."""
+    template = add_defaults(tokenizer.hf.chat_template, asking.arguments or {})
+    options = {"chat_template": template, "add_generation_prompt": True, "return_dict": False}
+    prompt = tokenizer.hf.apply_chat_template(chat, **options, **more)
+    if "Q1" not in tokenizer.hf.decode(prompt):  # The templates of some vision models take parts.
+        parts = [m | {"content": [{"type": "text", "text": m["content"]}]} for m in chat]
+        prompt = tokenizer.hf.apply_chat_template(parts, **options, **more)
+    return list(prompt)
+
+
+@pytest.mark.long
+def test_the_exported_prompt_begins_the_trained_tokens_or_the_run_says_so(source: str) -> None:
+    files, warned = sorted(TEMPLATES.glob("*.jinja")), set()
+    for file in files:
+        ours = Tokenizer(source, str(file))
+        for kind, chat in KINDS.items():
+            for loss in ("assistant", "all"):
+                ours.thinking_mode = None
+                asking = ask(ours, chat, loss=loss)
+                trained = ours.encode_for_lm(records_of(chat), loss).ids.tolist()
+                prompt = exported_prompt(ours, asking, chat[:1])
+                begins = trained[: len(prompt)] == prompt
+                assert begins != any(MISMATCH in note for note in asking.notes), (file.stem, kind)
+                if not begins:
+                    warned.add(file.stem)
+                text = ours.hf.decode(trained).rpartition("Q1")[2]
+                assert text.count("</think>") <= 1, (file.stem, kind, loss)
+                assert kind != "inline" or "R1" in text, (file.stem, loss)
+    print(f"{len(files) - len(warned)} templates begin the tokens, and these warn: {warned}")
+    assert not [name for name in warned if name.startswith(TODAYS)]
+    assert len(warned) <= 5
+
+
+@pytest.mark.parametrize(("kind", "thinks"), [("plain", False), ("reasoning", True)])
+def test_a_chat_has_the_tokens_of_transformers_in_its_mode(
+    source: str, kind: str, thinks: bool
+) -> None:
+    ours = Tokenizer(source, QWEN)
+    expected = ours.hf.apply_chat_template(KINDS[kind], enable_thinking=thinks, return_dict=False)
+    assert tokens(ours, KINDS[kind])[0] == expected
+    asking = ask(ours, KINDS[kind])
+    assert asking.arguments == {"enable_thinking": thinks}
+    assert asking.notes[0].startswith(f"thinking is {'on' if thinks else 'off'}, since")
+
+
+def test_earlier_rules_keep_the_default_of_the_template(source: str) -> None:
+    ours = Tokenizer(source, QWEN, rules=5)
+    for chat in KINDS.values():
+        assert tokens(ours, chat)[0] == ours.hf.apply_chat_template(chat, return_dict=False)
+
+
+@pytest.mark.parametrize("name", ["qwen3_8", "gptoss", "gemma4", "deepseek_r1_distill"])
+def test_a_thought_in_the_content_is_learned_like_one_in_its_field(source: str, name: str) -> None:
+    ours = Tokenizer(source, str(TEMPLATES / f"{name}.jinja"))
+    assert tokens(ours, KINDS["inline"]) == tokens(ours, KINDS["reasoning"])
+    assert "R1" in learned(ours, KINDS["inline"])
+
+
+def test_mixed_chats_keep_their_modes_and_most_decide_the_default(source: str) -> None:
+    ours = Tokenizer(source, QWEN)
+    asking = ask(ours, KINDS["plain"], KINDS["reasoning"], KINDS["plain"])
+    assert (asking.thinking, asking.arguments) == ("per-chat", {"enable_thinking": False})
+    prompt = exported_prompt(ours, asking, said("Q1"), enable_thinking=True)
+    assert tokens(ours, KINDS["reasoning"])[0][: len(prompt)] == prompt
+
+
+def test_a_held_out_chat_without_reasoning_is_asked_as_training_asked(source: str) -> None:
+    ours = Tokenizer(source, QWEN)
+    asking = ask(ours, KINDS["reasoning"])
+    prompt = extract_prompt(records_of(KINDS["plain"])[0], ours, "assistant")
+    assert prompt is not None
+    assert prompt.ids == exported_prompt(ours, asking, said("Q1"))
+    assert ours.hf.decode(prompt.answer) == "</think>\n\nA1<|im_end|>\n"
+
+
+def test_a_row_goes_before_the_setting(source: str) -> None:
+    ours = Tokenizer(source, QWEN, arguments="reasoning_effort=low,preserve_thinking=false")
+    first, answer = KINDS["reasoning"]
+    chat = [first | {"chat_template_kwargs": {"reasoning_effort": "medium"}}, answer]
+    expected = ours.hf.apply_chat_template(chat, reasoning_effort="medium", return_dict=False)
+    assert tokens(ours, chat)[0] == expected
+    defaults = {"enable_thinking": True, "reasoning_effort": "medium", "preserve_thinking": False}
+    assert ask(ours, chat).arguments == defaults
+
+
+def test_reasoning_is_left_out_with_a_word_if_thinking_is_turned_off(source: str) -> None:
+    ours = Tokenizer(source, QWEN, thinking="off")
+    assert "left out" in ask(ours, KINDS["inline"]).notes[0]
+    assert tokens(ours, KINDS["inline"]) == tokens(ours, KINDS["plain"])
+
+
+@pytest.mark.parametrize(
+    ("condition", "off"),
+    [
+        ("ponder_think", {"ponder_think": False}),
+        ("not skip_reasoning", {"skip_reasoning": True}),
+        ("think_mode != 'off'", {"think_mode": "off"}),
+        ("thinking_budget != 0", {"thinking_budget": 0}),
+    ],
+)
+def test_the_switch_is_found_by_trying_the_template(source: str, condition: str, off: Any) -> None:
+    ours = Tokenizer(source, f"{{% if {condition} %}}Think.{{% endif %}}{PLAIN}")
+    assert ask(ours, KINDS["plain"]).arguments == off
+
+
+def test_a_prompt_that_training_never_shows_is_named_and_asked(source: str) -> None:
+    ours = Tokenizer(source, PLAIN.replace("assistant: {%", "assistant says: {%"))
+    asking = ask(ours, KINDS["plain"])
+    assert MISMATCH in asking.notes[0]
+    assert "a.jsonl line 1" in asking.notes[0]
+    prompt = extract_prompt(records_of(KINDS["plain"])[0], ours, "assistant")
+    assert prompt is not None
+    assert prompt.ids == exported_prompt(ours, asking, said("Q1"))
+
+
+def test_defaults_are_written_as_transformers_would_pass_them(source: str) -> None:
+    arguments = {"a": 'é "#}\n%} \\', "b": [None, {"c": 1.5}], "d": False}
+    template = "\n  {% if true %}{{ a }}{{ b }}{{ d }}{% endif %}"
+    twice = add_defaults(add_defaults(template, {"d": True}), arguments)
+    render = Tokenizer(source).hf.apply_chat_template
+    expected = render(said("Q"), chat_template=template, tokenize=False, **arguments)
+    assert render(said("Q"), chat_template=twice, tokenize=False) == expected
+    assert read_defaults(twice) == arguments
+
+
+@pytest.mark.parametrize("in_files", [True, False])
+def test_named_templates_all_get_the_defaults(tmp_path: Path, in_files: bool) -> None:
+    named = {"default": PLAIN, "tool_use": f"tools{PLAIN}"}
+    tokenizer = Tokenizer(saved(tmp_path / "base")).hf
+    tokenizer.chat_template = named
+    tokenizer.save_pretrained(tmp_path / "kept", save_jinja_files=in_files)
+    changed = add_defaults(named, {"a": 1})
+    base_files.write_chat_template(changed, tmp_path / "kept")
+    assert transformers.AutoTokenizer.from_pretrained(tmp_path / "kept").chat_template == changed
+
+
+@pytest.mark.parametrize("value", ["low", "[1]", '{"a": ', json.dumps({"a b": 1}), "tokenize=1"])
+def test_bad_arguments_are_refused(value: str) -> None:
+    with pytest.raises(ConfigError, match=r"^--data\.chat-template-kwargs"):
+        chat_template.parse_arguments(value)
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("qwen3_8", {}),
+        ("gptoss", {"tool calls after the first of a message": 4, "texts beside tool calls": 2}),
+    ],
+)
+def test_calls_and_texts_that_a_template_leaves_out_are_counted(
+    source: str, name: str, expected: dict[str, int]
+) -> None:
+    chat = [
+        {"role": "user", "content": "Q1", "tools": TOOLS},
+        {"role": "assistant", "content": "Let me look.", "tool_calls": [CALL] * 3},
+        {"role": "tool", "content": "4"},
+        {"role": "assistant", "content": "A1"},
+    ]
+    ours = Tokenizer(source, str(TEMPLATES / f"{name}.jinja"))
+    dropped = list_dropped_calls(records_of(KINDS["plain"], chat, chat), ours)
+    assert {item.what: item.count for item in dropped} == expected
