@@ -1,11 +1,9 @@
 """Other families go to llama.cpp's converter, which a script with its arguments replaces here."""
 
-import json
-
 import pytest
 
 from tests.train.pretrained.exported_runs import export, train_on_chats
-from tests.train.pretrained.gguf_runs import save_base
+from tests.train.pretrained.gguf_runs import Run, save_base
 from thinwire.config import resumed_settings
 from thinwire.config.config import ConfigError
 from thinwire.tasks.pretrained import exporting
@@ -25,7 +23,7 @@ else:
     assert (options.model / "model.safetensors").exists()
     ACTION
 """
-COPY = "shutil.copy(options.model / 'config.json', options.outfile)"
+COPY = "shutil.copy(options.model / 'chat_template.jinja', options.outfile)"
 
 
 @pytest.fixture(scope="module")
@@ -53,7 +51,7 @@ def test_the_converter_gets_the_merged_model_which_is_then_deleted(run):
     install(run)
     out = export(run, "gguf")
     assert {path.name for path in out.iterdir()} == {"Modelfile", "README.md", "model-f16.gguf"}
-    assert json.loads((out / "model-f16.gguf").read_text())["model_type"] == "olmo"
+    assert "Be brief." in (out / "model-f16.gguf").read_text()  # for llama-server
     assert 'SYSTEM """Be brief."""' in (out / "Modelfile").read_text()
 
 
@@ -88,6 +86,12 @@ def test_the_merged_model_is_kept_if_there_is_no_file(action, run):
         export(run, "gguf")
     assert (run.with_name("gguf-merged") / "model.safetensors").exists()
     assert not run.with_name("gguf").exists()
+
+
+def test_a_line_says_before_training_that_an_option_rules_gguf_out(tmp_path):
+    save_base(tmp_path, hidden_act="relu")
+    line = exporting.describe_gguf_export(Run(tmp_path).config)
+    assert line.startswith("note: there will be no GGUF export")
 
 
 def test_a_line_says_before_training_whether_the_converter_is_there(run):

@@ -19,7 +19,7 @@ from thinwire.tasks.pretrained.gguf.sampling import read_sampling
         ("{{ tools | tojson }}[THINK]", {}, "", ["for tools and thinking,"]),
         ({"default": CHATML, "tool_use": "{{ tools }}"}, {}, "", ["for tools, use llama-server;"]),
         ("<think></think>", {"enable_thinking": True}, "", []),
-        ("<think></think>", {"enable_thinking": False}, "", ["the model was trained without"]),
+        ("[THINK]", {"enable_thinking": False}, "", []),
         (CHATML, {}, '"""\nhi', ["a Modelfile can't hold"]),
     ],
 )

@@ -28,7 +28,9 @@ from thinwire.tasks.pretrained import base_files, gguf, unloaded
 from thinwire.tasks.pretrained.adapters import find_new_layers, is_within_layers
 from thinwire.tasks.pretrained.chat_setup import load_chat_setup
 from thinwire.tasks.pretrained.gguf import hf_converter, llama_quantize
+from thinwire.tasks.pretrained.gguf.families import build_converter
 from thinwire.tasks.pretrained.gguf.modelfile import write_modelfile
+from thinwire.tasks.pretrained.gguf.server_defaults import pin_templates
 from thinwire.tasks.pretrained.model import (
     Pretrained,
     build_meta_model,
@@ -127,6 +129,10 @@ def describe_gguf_export(config: Config) -> str:
     if getattr(hf_config, LAYOUT, None):
         return "note: there will be no GGUF export, since llama.cpp can't run a shrunk model"
     if gguf.can_export(family):
+        try:
+            build_converter(hf_config)
+        except ConfigError as error:
+            return f"note: there will be no GGUF export: {error}"
         return f"{Reason.EXPORT} thinwire writes {family} models as GGUF itself"
     script = f"llama.cpp's {hf_converter.SCRIPT}"
     if hf_converter.find_converter() is None:
@@ -162,10 +168,16 @@ def convert_to_gguf(config: Config, folder: Path, merged: Path, out: Path, dtype
     Raises:
         ConfigError: A program has failed.
     """
-    path = out / f"model-{dtype}.gguf"
-    notes = hf_converter.convert(merged, path, dtype)
     tokenizer = Tokenizer.of_run(config, folder)
     setup = load_chat_setup(config, folder, tokenizer)
+    if isinstance(setup.template, str):  # The converter copies it into the file.
+        pinned = pin_templates({"default": setup.template}, tokenizer.hf, setup.system)
+        base_files.write_chat_template(pinned["default"], merged)
+    elif setup.template is not None:
+        pinned = pin_templates(setup.template, tokenizer.hf, setup.system)
+        base_files.write_chat_template(pinned, merged)
+    path = out / f"model-{dtype}.gguf"
+    notes = hf_converter.convert(merged, path, dtype)
     has_bos = tokenizer.hf("")["input_ids"][:1] == [tokenizer.hf.bos_token_id]
     bos = tokenizer.hf.bos_token if has_bos else ""
     family = load_hf_config(config, source=str(merged)).model_type

@@ -89,9 +89,9 @@ def list_template_notes(setup: ChatSetup, family: str) -> list[str]:
     if _THINKING.search(source) and not (is_separated or is_thinking_off):
         features.append("thinking")
     notes = []
-    has_renderer = family.startswith("nemotron_h")
-    if has_renderer:
-        notes.append("Ollama writes this family's prompts itself, so they may differ from training")
+    if family.startswith("nemotron_h"):
+        advice = "; run it with --think=false" if is_thinking_off else ""
+        notes.append(f"Ollama writes the prompts of Nemotron itself, and they may differ{advice}")
     elif features:
         notes.append(
             f"for {' and '.join(features)}, use llama-server, or Ollama 0.30 or later; the "
@@ -99,12 +99,6 @@ def list_template_notes(setup: ChatSetup, family: str) -> list[str]:
         )
     if not has_tools and "tool_use" in named:
         notes.append("for tools, use llama-server; Ollama does not read the template tool_use")
-    if is_thinking_off and _THOUGHT_END in source:
-        program = "Ollama" if has_renderer else "Ollama 0.30 or later"
-        notes.append(
-            f"the model was trained without thinking, which {program} turns on by itself; add "
-            "--think=false to ollama run"
-        )
     if _to_modelfile_text(setup.system) != setup.system:
         notes.append(
             "a Modelfile can't hold all characters of the system prompt; its TEMPLATE restores "
