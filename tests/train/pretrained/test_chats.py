@@ -97,7 +97,9 @@ def test_the_templates_of_trl_count_the_tokens_that_trl_counts(tmp_path: Path) -
     files = Path(trl.__file__).with_name("chat_templates").glob("*.jinja")
     source, equal, other = saved(tmp_path), {name: set[str]() for name in CHATS}, set()
     for file in (file for file in files if not file.stem.endswith("_training")):
-        ours = Tokenizer(source, str(file), rules=5)  # which, like TRL, chooses no mode
+        ours = Tokenizer(source, str(file))
+        if ours.thinking is not None and ours.thinking.is_known:
+            ours = Tokenizer(source, str(file), rules=5)  # which, like TRL, chooses no mode
         try:
             template = trl.get_training_chat_template(ours.hf, require_prefix_preservation=False)
         except ValueError:  # TRL can't mask it

@@ -8,14 +8,31 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import tokenizers
 import transformers
 
-from tests.train.pretrained.test_chats import CALL, PLAIN, TOOLS, learned, said, saved, tokens
-from thinwire.config import by_name, chat_template
+from tests.train import one_process
+from tests.train.pretrained.test_chats import (
+    CALL,
+    CHATS,
+    PLAIN,
+    TOOLS,
+    learned,
+    said,
+    saved,
+    tokens,
+)
+from thinwire.config import by_name, chat_template, resumed_settings
 from thinwire.config.config import ConfigError
 from thinwire.data.record import Record, RecordList
 from thinwire.tasks.pretrained import base_files
-from thinwire.tasks.pretrained.chat_checks import Asking, choose_asking, list_dropped_calls
+from thinwire.tasks.pretrained.chat_checks import (
+    Asking,
+    choose_asking,
+    list_dropped_calls,
+    list_dropped_thoughts,
+)
+from thinwire.tasks.pretrained.chat_setup import load_chat_setup
 from thinwire.tasks.pretrained.prompts import extract_prompt
 from thinwire.tasks.pretrained.template_defaults import add_defaults, read_defaults
 from thinwire.tasks.pretrained.tokens import Tokenizer
@@ -28,7 +45,6 @@ KINDS = {
     "inline": said("Q1", "<think>\nR1\n</think>\n\nA1"),
 }
 MISMATCH = "does not begin the trained tokens"
-TODAYS = ("qwen3_5", "qwen3_6", "qwen3_8", "gemma4", "gptoss", "nemotron_3", "glm")
 
 
 @pytest.fixture(scope="module")
@@ -78,9 +94,8 @@ def test_the_exported_prompt_begins_the_trained_tokens_or_the_run_says_so(source
                 text = ours.hf.decode(trained).rpartition("Q1")[2]
                 assert text.count("</think>") <= 1, (file.stem, kind, loss)
                 assert kind != "inline" or "R1" in text, (file.stem, loss)
-    print(f"{len(files) - len(warned)} templates begin the tokens, and these warn: {warned}")
-    assert not [name for name in warned if name.startswith(TODAYS)]
-    assert len(warned) <= 5
+    assert len(files) >= 200
+    assert not warned
 
 
 @pytest.mark.parametrize(("kind", "thinks"), [("plain", False), ("reasoning", True)])
@@ -93,6 +108,17 @@ def test_a_chat_has_the_tokens_of_transformers_in_its_mode(
     asking = ask(ours, KINDS[kind])
     assert asking.arguments == {"enable_thinking": thinks}
     assert asking.notes[0].startswith(f"thinking is {'on' if thinks else 'off'}, since")
+
+
+@pytest.mark.parametrize("loss", ["assistant", "all"])
+def test_a_prompt_keeps_the_tokens_that_it_has_without_an_answer(source: str, loss: str) -> None:
+    ours = Tokenizer(source, QWEN)
+    # GPT-2's pattern splits two line breaks before a word.
+    splitter = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
+    ours.hf.backend_tokenizer.pre_tokenizer = splitter
+    prompt = exported_prompt(ours, ask(ours, KINDS["plain"], loss=loss), said("Q1"))
+    trained = ours.encode_for_lm(records_of(KINDS["plain"]), loss).ids.tolist()
+    assert trained == prompt + ours.hf.encode("A1<|im_end|>\n", add_special_tokens=False)
 
 
 def test_earlier_rules_keep_the_default_of_the_template(source: str) -> None:
@@ -211,3 +237,40 @@ def test_calls_and_texts_that_a_template_leaves_out_are_counted(
     ours = Tokenizer(source, str(TEMPLATES / f"{name}.jinja"))
     dropped = list_dropped_calls(records_of(KINDS["plain"], chat, chat), ours)
     assert {item.what: item.count for item in dropped} == expected
+
+
+@pytest.mark.parametrize(("name", "counts"), [("qwen3_8", []), ("gptoss", [1])])
+def test_earlier_thoughts_that_a_template_leaves_out_are_counted(
+    source: str, name: str, counts: list[int]
+) -> None:
+    ours = Tokenizer(source, str(TEMPLATES / f"{name}.jinja"))
+    dropped = list_dropped_thoughts(records_of(CHATS["thoughts"]), ours, "assistant")
+    assert [item.count for item in dropped] == counts
+
+
+@pytest.mark.long
+def test_a_run_keeps_how_it_was_asked(tmp_path: Path) -> None:
+    base, run, data = Path(saved(tmp_path / "base")), tmp_path / "run", tmp_path / "chats.jsonl"
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_attention_heads": 2}
+    config = transformers.LlamaConfig(vocab_size=264, num_hidden_layers=2, **sizes)
+    transformers.LlamaForCausalLM(config).save_pretrained(base)
+    chats = [said(f"Q{n}", "A", reasoning_content="R") for n in range(12)]
+    data.write_text("".join(f"{json.dumps({'messages': chat})}\n" for chat in chats))
+    template = tmp_path / "template.jinja"
+    template.write_text(Path(QWEN).read_text().replace("<|im_end|>", "<end>"))
+    options = [f"--model.path={base}", f"--data.path={data}", f"--data.chat-template={template}"]
+    options += ["--data.chat-template-kwargs=reasoning_effort=low", "--data.pack=false"]
+    options += ["--train.steps=1", "--train.batch=2", *one_process.IN_MEMORY, *one_process.RAW]
+    one_process.train(run, options)
+
+    stored = resumed_settings.resumed(run, {}, None)
+    setup = load_chat_setup(stored, run)
+    kept = transformers.AutoTokenizer.from_pretrained(run / "model")
+    arguments = {"enable_thinking": True, "reasoning_effort": "low"}
+    assert (stored.data.thinking, setup.arguments) == ("on", arguments)
+    assert setup.template == kept.chat_template
+    asked = {"conversation": said("Q"), "add_generation_prompt": True, "tokenize": False}
+    expected = kept.apply_chat_template(**asked, chat_template=template.read_text(), **arguments)
+    assert kept.apply_chat_template(**asked) == expected
+    stops = transformers.GenerationConfig.from_pretrained(run / "model").eos_token_id
+    assert kept.convert_tokens_to_ids("<end>") == setup.stop_tokens[0] == stops[-1]

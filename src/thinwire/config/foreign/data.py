@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 from thinwire.config.config import DataConfig
 from thinwire.config.foreign.section import Section
 from thinwire.config.foreign.sources import paths_of
@@ -223,6 +225,10 @@ def _columns(file: Section, columns: list[str]) -> None:
 
 def _template(file: Section, entries: list[Section]) -> None:
     """Convert the chat template, of which the file and each of its data sets may name one."""
+    if arguments := file.section("chat_template_kwargs").rest:
+        if not all(isinstance(value, str | int | float) for value in arguments.values()):
+            file.refuse("chat_template_kwargs", arguments, "has a value that is no text or number")
+        file.values["data.chat_template_kwargs"] = json.dumps(arguments)
     common = _template_of(file)
     chosen = [_template_of(entry) or common for entry in entries] or [common]
     for name, template in dict.fromkeys(filter(None, chosen)):

@@ -8,8 +8,10 @@ from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from thinwire.config.config import CAUSAL, KINDS, Config, ConfigError
-from thinwire.data.conversations import ASSISTANT, Message
+from thinwire.data.conversations import ASSISTANT, USER, Message
+from thinwire.data.message_parts import REASONING
 from thinwire.data.record import Record
+from thinwire.data.rows import Field
 from thinwire.data.table import LeftOut
 from thinwire.tasks.batches import spaced_indices
 from thinwire.tasks.pretrained.chats import common_prefix_length
@@ -155,6 +157,32 @@ def _describe_mismatch(
     )
 
 
+def list_dropped_thoughts(
+    records: Sequence[Record], tokenizer: Tokenizer, loss: str
+) -> list[LeftOut]:
+    """Return the thoughts in the contents of earlier answers, if the template leaves them out."""
+    thinking, key = tokenizer.thinking, REASONING[0]
+    inspected = _records_to_inspect(records)
+    fields = []
+    for record in inspected:
+        if isinstance(record.content, str) or thinking is None or not thinking.is_known:
+            continue
+        moved = thinking.move_thoughts(record.content, True)
+        last_question = max((at for at, m in enumerate(moved) if m["role"] == USER), default=0)
+        fields += [
+            Field(key, moved, at, record.where, record.exchange)
+            for at in range(last_question)
+            if key in moved[at] and moved[at]["content"] != record.content[at]["content"]
+        ]
+    why = tokenizer.why_unused(fields[0], loss) if fields else None
+    what = f"thoughts of earlier answers{_describe_sample(inspected, records)}"
+    return [LeftOut(what, why, len(fields))] if why else []
+
+
+def _describe_sample(inspected: Sequence[Record], records: Sequence[Record]) -> str:
+    return "" if len(inspected) == len(records) else f" in a sample of {len(inspected)} chats"
+
+
 def list_dropped_calls(records: Sequence[Record], tokenizer: Tokenizer) -> list[LeftOut]:
     """Return the calls of tools, and the texts beside them, that the chat template leaves out."""
     if not tokenizer.hf.chat_template:
@@ -176,7 +204,7 @@ def list_dropped_calls(records: Sequence[Record], tokenizer: Tokenizer) -> list[
         for what in dropped_by_shape[shape]:
             counts[what] += 1
             first_places.setdefault(what, record.where)
-    among = "" if len(inspected) == len(records) else f" in a sample of {len(inspected)} chats"
+    among = _describe_sample(inspected, records)
     return [
         LeftOut(
             what + among, f"the chat template does not write that, as in {first_places[what]}", n

@@ -123,13 +123,15 @@ class ChatTemplate:
                     )
         return text
 
-    def render_for_training(self, messages: Sequence[Message]) -> str:
-        """Render a chat of which all tokens count. Its answers are corrected only if the template
-        would write their thoughts in another way than a model generates them."""
-        if self._miswrites_thoughts(messages):
+    def tokenize(self, messages: Sequence[Message]) -> list[int]:
+        """Return the tokens of a chat of which all count.
+
+        It is corrected only if a model would be given, or would generate, other tokens.
+        """
+        if self._miswrites_thoughts(messages) or self._changes_prompt_tokens:
             with contextlib.suppress(TemplateError):  # The check of the prompts reports that.
-                return self._locate_answers(messages, edits=True)[0]
-        return self.render_checked(messages)
+                return self.tokenize_with_mask(messages)[0]
+        return self._encode(self.render_checked(messages))
 
     def validate(self) -> None:
         """Raise TemplateError unless the template writes a question and its answer."""
@@ -145,7 +147,8 @@ class ChatTemplate:
         """Return the tokens of a chat, and which of them are in answers that are to be learned."""
         if not self._has_generation_tags or self._miswrites_thoughts(messages):
             text, answers = self._locate_answers(messages, edits=True)
-            ids, offsets = self._encode_with_offsets(text)
+            cuts = [answer.start for answer in answers] if self._changes_prompt_tokens else []
+            ids, offsets = self._encode_in_pieces(text, cuts)
             return ids, _overlap_mask(offsets, [(a.start, a.stop) for a in answers if a.is_learned])
         if any("tool_calls" in message for message in messages):
             self.render_checked(messages)
@@ -190,6 +193,21 @@ class ChatTemplate:
             tokenizer_kwargs={"verbose": False},
         )
         return encoded["input_ids"], [*map(bool, encoded["assistant_masks"])]
+
+    def _encode(self, text: str) -> list[int]:
+        ids: list[int] = self._tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"]
+        return ids
+
+    def _encode_in_pieces(
+        self, text: str, cuts: Sequence[int]
+    ) -> tuple[list[int], list[tuple[int, int]]]:
+        """Tokenize the pieces of a text between ``cuts`` each on its own."""
+        ids, offsets = [], []
+        for begin, end in itertools.pairwise([0, *cuts, len(text)]):
+            piece_ids, piece_offsets = self._encode_with_offsets(text[begin:end])
+            ids += piece_ids
+            offsets += [(begin + start, begin + stop) for start, stop in piece_offsets]
+        return ids, offsets
 
     def _encode_with_offsets(self, text: str) -> tuple[list[int], list[tuple[int, int]]]:
         encoded = self._tokenizer(
@@ -318,9 +336,30 @@ class ChatTemplate:
             thought = self._prompt(USER).thought
         except TemplateError:
             return False
+        if not thought:
+            return False
         # A further line break would become one token with that of the prompt.
         is_joined = bool(_OPEN_THOUGHT.fullmatch(thought)) and text[len(prompt) :][:1].isspace()
-        return bool(thought) and (is_joined or not text.startswith(prompt))
+        return is_joined or not text.startswith(prompt) or self._changes_prompt_tokens
+
+    @functools.cached_property
+    def _changes_prompt_tokens(self) -> bool:
+        """Whether a prompt has other tokens before an answer, and the two can be tokenized apart.
+
+        GPT-2's tokenizer has one token for two line breaks only at the end of a text.
+        """
+        if not self._follows_prompt:
+            return False
+        try:
+            prompt = self.render([_ASKED], prompt=True)
+        except TemplateError:
+            return False
+        alone, whole = self._encode(prompt), self._encode(prompt + _ANSWER)
+        # A model has learned a space as a part of the next word, so that is left as it is.
+        if whole[: len(alone)] == alone or prompt.endswith(" "):
+            return False
+        decode = self._tokenizer.decode  # Some tokenizers begin each text with a space.
+        return bool(decode(alone + self._encode(_ANSWER)) == decode(whole))
 
     @functools.cached_property
     def _drops_past_thoughts(self) -> bool:

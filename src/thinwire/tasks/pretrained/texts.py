@@ -23,7 +23,11 @@ from thinwire.data.table import LeftOut
 from thinwire.tasks import reading
 from thinwire.tasks.base import Data
 from thinwire.tasks.batches import spaced_indices
-from thinwire.tasks.pretrained.chat_checks import choose_asking, list_dropped_calls
+from thinwire.tasks.pretrained.chat_checks import (
+    choose_asking,
+    list_dropped_calls,
+    list_dropped_thoughts,
+)
 from thinwire.tasks.pretrained.large import StoredSplit, make_stored_split
 from thinwire.tasks.pretrained.mix import mix_datasets, split_validation
 from thinwire.tasks.pretrained.parts import SplitBuilder, TextSplit
@@ -320,7 +324,10 @@ def list_left_out(config: Config, dataset: Records, tokenizer: Tokenizer) -> tup
     if KINDS[config.model.kind] == SEQ2SEQ:
         return dataset.account(reading.why_field_unused)
     left_out = dataset.account(lambda field: tokenizer.why_unused(field, config.data.loss))
-    return (*left_out, *list_dropped_calls(dataset.train, tokenizer))
+    calls = list_dropped_calls(dataset.train, tokenizer)
+    if KINDS[config.model.kind] != CAUSAL:
+        return (*left_out, *calls)
+    return (*left_out, *calls, *list_dropped_thoughts(dataset.train, tokenizer, config.data.loss))
 
 
 def _missing_assistant_hint(config: Config, records: Sequence[Record]) -> str:

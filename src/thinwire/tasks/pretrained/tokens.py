@@ -481,10 +481,9 @@ class Tokenizer:
             template, messages = self._prepare_chat(record, record.content)
             if loss == ASSISTANT and not self._is_legacy:
                 return template.tokenize_with_mask(messages)
-            text = template.render_for_training(messages)
-        if loss == ASSISTANT:
-            return self._encode_legacy_chat(record, text)
-        ids = self.encode_verbatim(text)
+            if loss == ASSISTANT:
+                return self._encode_legacy_chat(record, template.render_checked(messages))
+            ids = template.tokenize(messages)
         return ids, [True] * len(ids)
 
     def _encode_legacy_chat(self, record: Record, text: str) -> tuple[list[int], list[bool]]:
