@@ -131,6 +131,7 @@ def test_a_family_has_its_logits_merged_and_with_an_adapter(name, tmp_path):
 
 #: gpt-oss's YaRN, whose range is rounded as llama.cpp rounds it for every model.
 ROUNDED = {"rope_type": "yarn", "factor": 32.0, "original_max_position_embeddings": 4096}
+#: These leave out E4B's per_layer_model_projection, to which llama.cpp applies no adapter.
 TARGETS = [
     *("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj"),
     *("in_proj_qkv", "in_proj_z", "in_proj_a", "in_proj_b", "out_proj", "shared_expert_gate"),
@@ -160,7 +161,6 @@ TODAYS: dict[str, dict[str, Any]] = {
 @pytest.mark.parametrize("name", TODAYS)
 def test_a_family_of_today_has_its_logits_merged_and_with_an_adapter(name, tmp_path):
     model = save_todays_base(tmp_path, name.partition(":")[0], **TODAYS[name])
-    # llama.cpp would apply no adapter to E4B's per_layer_model_projection.
     layers = {key.removesuffix(".weight") for key, _ in model.named_parameters()}
     targets = [x for x in TARGETS if any(layer.endswith(f".{x}") for layer in layers)]
     if name == "gpt-oss":  # It has no such layer besides its experts.
@@ -189,7 +189,7 @@ def test_a_family_of_today_runs_in_each_kind_of_type(name, tmp_path):
         llama("completion", run.export("gguf", dtype), *words)
 
 
-def test_gemma_4_without_towers_has_its_logits(tmp_path):
+def test_the_unified_gemma_4_has_its_logits(tmp_path):
     sizes = WINDOWED | {"global_head_dim": 32, "attention_k_eq_v": True}
     save_base(tmp_path, "gemma4_unified_text", **sizes, num_global_key_value_heads=1)
     run = Run(tmp_path, *LORA)
@@ -481,7 +481,8 @@ def test_llama_server_thinks_as_the_template_does_by_default(name, thinks, tmp_p
 SMALL = {"hidden_size": 64, "intermediate_size": 64, "num_attention_heads": 2, "vocab_size": 448}
 LEARNERS = {
     "qwen3.5": SMALL | HYBRID | {"linear_num_key_heads": 1, "linear_num_value_heads": 2},
-    "gemma4": SMALL | WINDOWED | {"sliding_window": 32},
+    # Its attention is not scaled, and wide heads would be too sharp to learn soon.
+    "gemma4": SMALL | WINDOWED | {"sliding_window": 32, "head_dim": 8, "global_head_dim": 16},
     "gpt-oss": SMALL | WINDOWED | {"sliding_window": 32, "num_local_experts": 2},
 }
 
@@ -495,7 +496,7 @@ def test_every_program_gives_the_ten_answers_that_a_model_has_learned(name, tmp_
     system = {"role": "system", "content": 'a "ü"\n\\'}
     rows = [{"messages": [system, *finetuning.chat(*pair)]} for pair in answers.items()]
     finetuning.write_rows(tmp_path / "chats.jsonl", rows)
-    options = ["--steps=60", "--train.batch=10", "--train.lr=5e-3", "--train.examples=10"]
+    options = ["--steps=100", "--train.batch=10", "--train.lr=3e-3", "--train.examples=10"]
     finetuning.finetune(tmp_path, *options, "--lora.rank=none", "--threads=1")
     run = tmp_path / "run"
     assert {x["prompt"]: x["after"] for x in summary_of(run)["examples"]} == answers
