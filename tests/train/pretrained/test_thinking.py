@@ -56,6 +56,12 @@ def records_of(*chats: Any) -> RecordList:
     return RecordList(Record(chat, None, "a.jsonl", f"line {n}") for n, chat in enumerate(chats, 1))
 
 
+def split_like_gpt2(tokenizer: Tokenizer) -> None:
+    """Let two line breaks be one token at the end of a text, and two before a word."""
+    splitter = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
+    tokenizer.hf.backend_tokenizer.pre_tokenizer = splitter
+
+
 def ask(tokenizer: Tokenizer, *chats: Any, loss: str = "assistant") -> Asking:
     values = {
         "model.kind": "causal-lm",
@@ -81,6 +87,7 @@ def test_the_exported_prompt_begins_the_trained_tokens_or_the_run_says_so(source
     files, warned = sorted(TEMPLATES.glob("*.jinja")), set()
     for file in files:
         ours = Tokenizer(source, str(file))
+        split_like_gpt2(ours)
         for kind, chat in KINDS.items():
             for loss in ("assistant", "all"):
                 ours.thinking_mode = None
@@ -95,7 +102,8 @@ def test_the_exported_prompt_begins_the_trained_tokens_or_the_run_says_so(source
                 assert text.count("</think>") <= 1, (file.stem, kind, loss)
                 assert kind != "inline" or "R1" in text, (file.stem, loss)
     assert len(files) >= 200
-    assert not warned
+    # These have marks, and so keep the tokens of transformers, whose last line breaks differ here.
+    assert all(name.startswith("llama3") and name.endswith("_training") for name in warned)
 
 
 @pytest.mark.parametrize(("kind", "thinks"), [("plain", False), ("reasoning", True)])
@@ -113,9 +121,7 @@ def test_a_chat_has_the_tokens_of_transformers_in_its_mode(
 @pytest.mark.parametrize("loss", ["assistant", "all"])
 def test_a_prompt_keeps_the_tokens_that_it_has_without_an_answer(source: str, loss: str) -> None:
     ours = Tokenizer(source, QWEN)
-    # GPT-2's pattern splits two line breaks before a word.
-    splitter = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
-    ours.hf.backend_tokenizer.pre_tokenizer = splitter
+    split_like_gpt2(ours)
     prompt = exported_prompt(ours, ask(ours, KINDS["plain"], loss=loss), said("Q1"))
     trained = ours.encode_for_lm(records_of(KINDS["plain"]), loss).ids.tolist()
     assert trained == prompt + ours.hf.encode("A1<|im_end|>\n", add_special_tokens=False)
