@@ -65,7 +65,9 @@ def _read_stop_tokens(source: str) -> list[int]:
     with contextlib.suppress(HubError, OSError, ValueError, AttributeError):
         file = Files(source).first("generation_config.json", "config.json")
         if file is not None:
-            eos = json.loads(file.read_bytes()).get("eos_token_id")
+            settings = json.loads(file.read_bytes())
+            # A model with a vision tower has the token in the section of its language model.
+            eos = (settings.get("text_config", {}) | settings).get("eos_token_id")
             tokens = eos if isinstance(eos, list) else [eos]
             return [token for token in tokens if isinstance(token, int)]
     return []
