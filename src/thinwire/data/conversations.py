@@ -293,7 +293,9 @@ def add_template_arguments(messages: list[Message], arguments: Any) -> list[Mess
         return messages
     if not isinstance(arguments, Mapping) or not all(isinstance(key, str) for key in arguments):
         raise ValueError('is not an object of arguments, such as {"enable_thinking": false}')
-    return [{**messages[0], TEMPLATE_ARGUMENTS: dict(arguments)}, *messages[1:]]
+    # datasets writes null for the arguments that only other rows have.
+    filled = {name: value for name, value in arguments.items() if value is not None}
+    return [{**messages[0], TEMPLATE_ARGUMENTS: filled}, *messages[1:]] if filled else messages
 
 
 def _declared(tool: Mapping[str, Any]) -> list[Any]:

@@ -24,6 +24,7 @@ from tests.train.pretrained.test_chats import (
 )
 from thinwire.config import by_name, chat_template, resumed_settings
 from thinwire.config.config import ConfigError
+from thinwire.data.conversations import add_template_arguments
 from thinwire.data.record import Record, RecordList
 from thinwire.tasks.pretrained import base_files
 from thinwire.tasks.pretrained.chat_checks import (
@@ -165,6 +166,20 @@ def test_a_row_goes_before_the_setting(source: str) -> None:
     assert tokens(ours, chat)[0] == expected
     defaults = {"enable_thinking": True, "reasoning_effort": "medium", "preserve_thinking": False}
     assert ask(ours, chat).arguments == defaults
+
+
+@pytest.mark.parametrize("value", ["false", "no", 0])
+def test_a_switch_that_only_looks_like_false_is_refused(source: str, value: Any) -> None:
+    arguments = {"enable_thinking": value}
+    with pytest.raises(ConfigError, match=r"^--data\.chat-template-kwargs: enable_thinking is"):
+        ask(Tokenizer(source, QWEN, arguments=json.dumps(arguments)), KINDS["plain"])
+    with pytest.raises(ConfigError, match=r"line 1: enable_thinking is"):
+        ask(Tokenizer(source, QWEN), add_template_arguments(KINDS["plain"], arguments))
+
+
+def test_a_null_in_a_row_leaves_the_mode_to_the_chat(source: str) -> None:
+    chat = add_template_arguments(KINDS["plain"], {"enable_thinking": None})
+    assert ask(Tokenizer(source, QWEN), chat).arguments == {"enable_thinking": False}
 
 
 def test_reasoning_is_left_out_with_a_word_if_thinking_is_turned_off(source: str) -> None:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import functools
+import json
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from thinwire.config.config import ConfigError
 from thinwire.data.conversations import ASSISTANT, USER, Message
 from thinwire.data.message_parts import REASONING
 from thinwire.tasks.pretrained.chats import ChatTemplate, TemplateError, reasoning_of
@@ -19,6 +21,8 @@ _NAME = re.compile(r"\w*(?:think|reason|thought)\w*", re.IGNORECASE | re.ASCII)
 _NEGATION = re.compile(r"no_?(think|reason)|non_|disable|skip|without", re.IGNORECASE)
 _OFF_WORDS = ("none", "off", "disabled", "no_think", "nothink", "chat")
 _ON_WORDS = ("high", "on", "enabled", "think", "thinking")
+#: Other spellings of a truth value. A template takes the text "false" for true, and 0 for either.
+_LOOKALIKES = ("true", "false", "yes", "no", "on", "off", "1", "0", "none")
 #: The tags between which data have a thought at the beginning of an answer.
 _TAGS = (("<think>", "</think>"), ("[THINK]", "[/THINK]"), ("<|channel>thought", "<channel|>"))
 
@@ -71,6 +75,17 @@ class Thinking:
         if self.switch is None:
             return {}
         return {self.switch.name: self.switch.on if thinks else self.switch.off}
+
+    def check_switch(self, arguments: Mapping[str, Any], where: str) -> None:
+        """Raise ConfigError, which begins with ``where``, if the switch would be misread."""
+        if self.switch is None or not isinstance(self.switch.off, bool):
+            return
+        value = arguments.get(self.switch.name, False)
+        if not isinstance(value, bool) and str(value).lower() in _LOOKALIKES:
+            raise ConfigError(
+                f"{where}: {self.switch.name} is {json.dumps(value)}, which the chat template may "
+                "misread; write true or false, without quotes"
+            )
 
     def is_on(self, arguments: Mapping[str, Any], default: bool) -> bool:
         """Return whether ``arguments`` turn thinking on; ``default`` if they do not set it."""

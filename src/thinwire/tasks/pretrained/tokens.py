@@ -236,6 +236,8 @@ class Tokenizer:
         given = self._given_arguments | of_row
         if self.thinking is None or not self.thinking.is_known:
             return Mode(given, self.thinking_mode != OFF)
+        self.thinking.check_switch(self._given_arguments, "--data.chat-template-kwargs")
+        self.thinking.check_switch(of_row, record.where)
         thinks = self.thinking_mode == ON
         if self.thinking_mode not in (ON, OFF):
             thinks = self.thinking.has_thought(record.content)
