@@ -42,7 +42,8 @@ spy(survey, "time_blocks", lambda *_: "time_blocks")
 """
 FINETUNE = ["finetune", "base", "chats.jsonl", "--out=run", "--steps=2", "--device=cpu"]
 MEETING = ["--nodes=2", "--parallel.data=2", "--address=127.0.0.1"]
-CHATS = 24
+CHATS = 48
+CHECKED = 32  # So many are tokenized once more, to compare them with their prompts.
 
 
 def prepare(home):
@@ -64,7 +65,7 @@ def test_two_machines_each_tokenize_a_chat_once_and_start_one_worker(tmp_path):
         cluster.completes(first, cluster.typed("second", "join", f"127.0.0.1:{cluster.port}"))
     for home in (tmp_path / "first", tmp_path / "second"):
         tokenized = noted(home, "tokenize_with_mask")
-        assert distinct <= tokenized.total() <= CHATS
+        assert distinct <= tokenized.total() <= CHATS + CHECKED
         assert len(tokenized) == distinct
         # One process has measured the machine, and has then trained.
         assert [*noted(home, "_set_up_rank").values()] == [2]
