@@ -71,8 +71,11 @@ class ReplyParser:
         marks = "\n".join([self._header, *itertools.chain(*self._thoughts)])
         added = tokenizer.added_tokens_decoder
         special = {index: token.content for index, token in added.items() if token.special}
-        self._special_marks = [text for text in special.values() if text in marks]
-        self._skipped_tokens = {index for index, text in special.items() if text not in marks}
+        # A special token that is a blank, such as a line break, marks nothing.
+        self._special_marks = [text for text in special.values() if text.strip() and text in marks]
+        self._skipped_tokens = {
+            index for index, text in special.items() if text not in self._special_marks
+        }
 
     @classmethod
     def of_run(cls, config: Config, folder: Path, tokenizer: Tokenizer) -> ReplyParser:
