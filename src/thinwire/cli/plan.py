@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import gc
 import json
 import os
 import subprocess
@@ -57,6 +59,18 @@ _COMMON = (
 )
 
 
+@contextlib.contextmanager
+def _collecting_garbage_rarely() -> Iterator[None]:
+    """Save a tenth of the time, since imports and models without weights are many small objects."""
+    thresholds = gc.get_threshold()
+    gc.set_threshold(50_000)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*thresholds)
+
+
+@_collecting_garbage_rarely()
 def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire plan`` with these arguments and return its exit code. Raises ConfigError."""
     description = "Find out on which machines to train a model, and how, before anything is run."
