@@ -348,7 +348,8 @@ def test_memory_is_near_its_estimate_whatever_the_number_of_micro_batches(tmp_pa
         peaks.append([rank["device_peak"] for rank in summary["memory"]])
         estimates = [sum(rank["estimate"].values()) for rank in summary["memory"]]
         assert peaks[-1] == pytest.approx(estimates, rel=0.3)
-    assert peaks[1] == pytest.approx(peaks[0], rel=0.02)
+    # Among more micro-batches, the largest is a little larger. Keeping all would add a fifth.
+    assert peaks[1] == pytest.approx(peaks[0], rel=0.05)
 
 
 def test_chats_with_a_shared_prefix_have_the_losses_of_the_cpu(tmp_path):
