@@ -185,13 +185,16 @@ def _suggest_remedies(
             if can_fit(size_run_at_dtype(adapted, data, dtype)):
                 yield f"with {option}--model.dtype {dtype}"
                 break
-    tokens = work.extent.longest // 2 if work.can_recompute else 0
-    while tokens >= _MIN_CONTEXT:
+
+    def fits_context(tokens: int) -> bool:
         shorter = dataclasses.replace(work, extent=work.extent._replace(longest=tokens))
-        if can_fit(fit._replace(work=shorter)):
-            yield f"with --model.context {tokens}"
-            break
-        tokens //= 2
+        return can_fit(fit._replace(work=shorter))
+
+    contexts = [work.extent.longest >> halvings for halvings in range(1, 32)]
+    contexts = [tokens for tokens in contexts if tokens >= _MIN_CONTEXT]
+    # Counting the activations of a length takes seconds, and least for the shortest.
+    if work.can_recompute and contexts and fits_context(contexts[-1]):
+        yield f"with --model.context {next(filter(fits_context, contexts))}"
     yield f"with {bytes_text(closest.missing)} more memory there"
 
 
