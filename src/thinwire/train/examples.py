@@ -85,20 +85,20 @@ class BeforeAfterAnswers:
             parser = ReplyParser.of_run(run.config, folder, Tokenizer.of_run(run.config, folder))
             prompts = run.data.prompts
             for prompt, ids in prompts:
-                room = self._answerer.max_length - len(ids)
+                limit = self._answerer.max_length - len(ids)
                 seconds = _TIME_LIMIT_S / len(prompts)
-                answers[prompt] = _generate_answer(generator, parser, ids, room, seconds)
+                answers[prompt] = _generate_answer(generator, parser, ids, limit, seconds)
         return answers
 
 
 def _generate_answer(
-    generator: TextGenerator, parser: ReplyParser, prompt: list[int], room: int, seconds: float
+    generator: TextGenerator, parser: ReplyParser, prompt: list[int], limit: int, seconds: float
 ) -> str:
     """Return the answer without its thought, or say that the thought has not ended in time."""
     tokens: list[int] = []
     thought_tokens = 0
     deadline = time.monotonic() + seconds
-    max_tokens = min(_MAX_THOUGHT_TOKENS + _MAX_TOKENS, room)
+    max_tokens = min(_MAX_THOUGHT_TOKENS + _MAX_TOKENS, limit)
     stream = generator.tokens(torch.tensor(prompt), max_tokens, parser.stop_tokens)
     with contextlib.closing(stream):
         for token in stream:

@@ -208,13 +208,14 @@ def _linear_names(model: nn.Module) -> list[str]:
     return [name for name in dict.fromkeys(names) if not name.isdecimal()]
 
 
-def _is_expert_stack(name: str, parameter: nn.Parameter) -> bool:
+def is_expert_stack(name: str, parameter: nn.Parameter) -> bool:
+    """Return whether a parameter holds one projection of all experts of a mixture."""
     return parameter.dim() == 3 and "experts" in name
 
 
 def _expert_stacks(model: nn.Module) -> list[str]:
     """Return the distinct endings of the names of fused experts, such as ``experts.down_proj``."""
-    names = (name for name, x in model.named_parameters() if _is_expert_stack(name, x))
+    names = (name for name, x in model.named_parameters() if is_expert_stack(name, x))
     return sorted({".".join(name.split(".")[-2:]) for name in names})
 
 
@@ -233,7 +234,7 @@ def attention_targets(model: nn.Module) -> str:
 
 def count_expert_lora_params(model: nn.Module, rank: int) -> int:
     """Return a lower bound on the number of LoRA parameters on a model's fused experts."""
-    stacks = (x for name, x in model.named_parameters() if _is_expert_stack(name, x))
+    stacks = (x for name, x in model.named_parameters() if is_expert_stack(name, x))
     return rank * sum(len(x) * sum(x.shape[1:]) for x in stacks)
 
 

@@ -21,7 +21,7 @@ from thinwire.models.joining.mixers import MAX_KEPT_FACTOR, MAX_MIXER_FACTOR
 from thinwire.models.narrow import VALUES_PER_SLICE
 from thinwire.pipeline.chunked_head import LOGITS_A_CHUNK
 from thinwire.tasks.base import ActivationBytes, MicrobatchSpec
-from thinwire.tasks.pretrained.adapters import block_prefix
+from thinwire.tasks.pretrained.adapters import block_prefix, is_expert_stack
 from thinwire.utils.console.words import one_line
 
 _LOG = logging.getLogger(__name__)
@@ -302,7 +302,7 @@ def _guess_block(block: nn.Module, text_config: Any, tokens: float) -> BlockByte
     active = next(filter(None, counts), 1)
     values = 0
     for name, weight in block.named_parameters():
-        if weight.dim() == 3 and "experts" in name:
+        if is_expert_stack(name, weight):
             values += active * sum(weight.shape[1:])
         elif weight.dim() > 1 and "lora_" not in name:
             values += sum(weight.shape)

@@ -20,6 +20,7 @@ from thinwire.data.message_parts import REASONING
 from thinwire.tasks.base import Reply
 from thinwire.tasks.pretrained.chat_setup import load_chat_setup
 from thinwire.tasks.pretrained.chats import ChatTemplate, TemplateError, common_prefix_length
+from thinwire.tasks.pretrained.thinking import THOUGHT_TAGS
 from thinwire.tasks.pretrained.tokens import Tokenizer
 
 _QUESTION, _THOUGHT, _ANSWER = (f"probe{number}x7r" for number in range(3))
@@ -37,11 +38,7 @@ class _ThoughtMarks(NamedTuple):
 
 
 #: A probe can't show the marks of a template that expects the thought inside of the content.
-_INLINE_MARKS = (
-    _ThoughtMarks("<think>", "</think>"),
-    _ThoughtMarks("[THINK]", "[/THINK]"),
-    _ThoughtMarks("<|channel>thought", "<channel|>"),
-)
+_INLINE_MARKS = tuple(_ThoughtMarks(*tags) for tags in THOUGHT_TAGS)
 
 
 class ReplyParser:

@@ -24,7 +24,11 @@ _ON_WORDS = ("high", "on", "enabled", "think", "thinking")
 #: Other spellings of a truth value. A template takes the text "false" for true, and 0 for either.
 _LOOKALIKES = ("true", "false", "yes", "no", "on", "off", "1", "0", "none")
 #: The tags between which data have a thought at the beginning of an answer.
-_TAGS = (("<think>", "</think>"), ("[THINK]", "[/THINK]"), ("<|channel>thought", "<channel|>"))
+THOUGHT_TAGS = (
+    ("<think>", "</think>"),
+    ("[THINK]", "[/THINK]"),
+    ("<|channel>thought", "<channel|>"),
+)
 
 
 class Switch(NamedTuple):
@@ -149,7 +153,7 @@ class Thinking:
 
 def _split_content(content: str) -> tuple[str, str]:
     """Return the thought with which an answer begins, or "", and the rest of the answer."""
-    for opening, closing in _TAGS:
+    for opening, closing in THOUGHT_TAGS:
         thought, is_closed, answer = content.partition(closing)
         # A model whose prompt has the opening tag writes only the closing one.
         thought = thought.lstrip().removeprefix(opening)
