@@ -15,6 +15,7 @@ from thinwire.planning.simulation import (
     StageTimes,
     StepSpec,
     choose_depth,
+    run,
     simulate,
 )
 from thinwire.planning.simulation.order import ActionKind, order, peak_in_flight
@@ -169,3 +170,22 @@ def test_the_depth_follows_the_link_as_far_as_memory_allows() -> None:
     assert 2 == depth(1000, 0) < depth(30, 0) < depth(30, 0.03)
     assert depth(30, 0.03, room=[5, 1]) == 4
     assert depth(30, 0.03, room=[1, 1]) == 2  # what torch's own takes
+
+
+@pytest.mark.parametrize("schedule", SCHEDULES)
+@pytest.mark.parametrize("window", [1, 8])
+def test_no_schedule_is_faster_than_its_ranks_compute(schedule: str, window: int) -> None:
+    a_rank = 1 if schedule in ("GPipe", "1F1B") else 2
+    stages = 4 * a_rank
+    edges = [EdgeCost(MessageCost(1e3), MessageCost(1e3))] * (stages - 1)
+    network = Network([Host(1e9, 1e9)] * 4)
+    job = StepSpec(schedule, 4, 16, [StageTimes(1.0, 2.0)] * stages, edges, network, window=window)
+    assert simulate(job).seconds >= 16 * a_rank * 3.0
+
+
+def test_a_step_that_would_never_end_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    first, second = order("GPipe", 2, 2, 2)
+    # The first rank waits for gradients before it has sent any activation.
+    monkeypatch.setattr(run, "order", lambda *_: (first[::-1], second))
+    with pytest.raises(RuntimeError, match="stuck"):
+        step_s("GPipe", 100, microbatches=2)

@@ -45,7 +45,9 @@ class SimulatedStep:
 def simulate(job: StepSpec) -> SimulatedStep:
     """Simulate a step of ``job`` in the middle of training.
 
-    Raises ValueError if the schedule does not support these numbers.
+    Raises:
+        ValueError: The schedule does not support these numbers.
+        RuntimeError: The ranks wait for each other, so that the step would never end.
     """
     actions = order(
         job.schedule, job.ranks, len(job.compute), job.microbatches, job.in_memory, job.ahead
@@ -76,6 +78,17 @@ def _iter_operations(
         for n in actions
         if n.kind is ActionKind.RECEIVE and n.transfer and edges[n.transfer.edge].is_managed
     }
+    # By edge and direction, the number of receives that have been posted.
+    posted: dict[tuple[int, int], int] = {}
+
+    def post_until(last: Transfer) -> Iterator[Operation]:
+        link = last.edge, last.direction
+        first = posted.get(link, job.window)
+        posted[link] = max(first, last.microbatch + 1)
+        for microbatch in range(first, last.microbatch + 1):
+            if (index := indices.get(last._replace(microbatch=microbatch))) is not None:
+                yield _POST, 0.0, index
+
     for action in actions:
         transfer = action.transfer
         size = job.relative_size(action.microbatch)
@@ -85,10 +98,11 @@ def _iter_operations(
             if arriving is not None and action.kind is not ActionKind.BACKWARD_WEIGHT:
                 message = edges[arriving.edge].get_message_cost(direction)
                 if message is not None:
+                    # A schedule that goes backwards begins beyond the receives that are posted.
+                    beyond = action.microbatch + job.window
+                    yield from post_until(arriving._replace(microbatch=beyond - 1))
                     yield _RECEIVE, message.decode * size, indices[arriving]
-                    ahead = arriving._replace(microbatch=action.microbatch + job.window)
-                    if ahead in indices:
-                        yield _POST, 0.0, indices[ahead]
+                    yield from post_until(arriving._replace(microbatch=beyond))
             yield _RUN, _compute_seconds(action, job) * size, 0
             continue
         message = edges[transfer.edge].get_message_cost(transfer.direction)
@@ -201,6 +215,11 @@ class _Simulator:
                     rank = waits.pop(transfer)
                     self.now[rank] = max(self.now[rank], times[transfer])
                     self._advance_rank(rank)
+        if stuck := [*self.waiting.values(), *self.draining.values()]:
+            raise RuntimeError(
+                f"the simulation of {self.job.schedule} is stuck: rank {min(stuck)} waits for a "
+                "transfer that never begins"
+            )
         if self.job.exchange is not None:
             self._simulate_replica_sync()
         if self.job.tied:
