@@ -24,8 +24,8 @@ from torch import Tensor
 
 import thinwire as tw
 from thinwire.native import library, token_kernels
-from thinwire.tools.bench import machine
 from thinwire.tools.bench.pipeline import activations
+from thinwire.utils import devices
 
 FORWARD, BACKWARD = "entropy:4", "tokenwise:1.9"
 WIDTH = 4096
@@ -106,7 +106,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         activations.record(sys.argv[1] if sys.argv[1:] else None, file := Path(folder) / "recorded")
         recorded = {name: x.clone() for name, x in load_file(file).items()}
-    print(f"{machine.cpu()}, level {library.level()}")
+    print(f"{devices.product_name(devices.CPU)}, level {library.level()}")
     wide = {}
     for name, x in recorded.items():
         tokens = x.flatten(0, 1)

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.tools.bench.hosts import limit
-from thinwire.tools.bench.machine import cpu
 from thinwire.tools.bench.pipeline.shaped import Port, python, shaped_hosts
+from thinwire.utils import devices
 
 PORT = 29641
 
@@ -85,7 +85,7 @@ def document(script: str, rows: list[dict[str, Any]]) -> dict[str, Any]:
     return {
         "command": own_command(script),
         "date": datetime.date.today().isoformat(),
-        "cpu": cpu(),
+        "cpu": devices.product_name(devices.CPU),
         "cores": os.cpu_count(),
         "rows": rows,
     }

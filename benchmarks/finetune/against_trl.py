@@ -49,9 +49,10 @@ RUNS = {
     "one": (1, ""),
     "stages": (1, "--nproc 1 --pipeline.stages 2 --link.transport memory --link.rate none"),
     "two": (2, "--arrange none"),
-    "two-bf16": (2, "--arrange none --forward bf16 --backward bf16"),
     "two-arranged": (2, "--parallel.data 1"),
+    "two-bf16": (2, "--parallel.data 1 --forward bf16 --backward bf16"),
 }
+DEFAULT_RUNS = ["one", "two-arranged", "two-bf16"]
 
 #: A plugin that writes down the positions that pass a block in training, in a file a process.
 #: Each step of the optimizer ends a line.
@@ -283,7 +284,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--lengths", nargs=2, type=int, default=(40, 800), metavar="TOKENS")
     parser.add_argument("--prompt", type=int, default=0, help="tokens of a common system prompt")
     parser.add_argument("--chats", type=int, default=192)
-    parser.add_argument("--runs", nargs="+", choices=RUNS, default=["one", "two", "two-bf16"])
+    parser.add_argument("--runs", nargs="+", choices=RUNS, default=DEFAULT_RUNS)
     parser.add_argument("--turns", type=int, default=3, help="how often each run is repeated")
     parser.add_argument(
         "--quick",

@@ -36,7 +36,6 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common.runs import own_command
-from thinwire.tools.bench.machine import cpu
 from thinwire.tools.bench.pipeline.shaped import (
     Port,
     heed_signals,
@@ -45,6 +44,7 @@ from thinwire.tools.bench.pipeline.shaped import (
     shaped_hosts,
     why_not,
 )
+from thinwire.utils import devices
 
 PORT = 29612
 SECONDS_A_CASE = 0.8
@@ -97,7 +97,7 @@ def report(results: list[dict[str, Any]], worst: float) -> dict[str, Any]:
         "command": own_command("tools.link_emulation"),
         "date": datetime.date.today().isoformat(),
         "machine": {
-            "cpu": cpu(),
+            "cpu": devices.product_name(devices.CPU),
             "cores": os.cpu_count(),
             "kernel": platform.release().split("-")[0],
             "python": platform.python_version(),

@@ -159,3 +159,13 @@ def test_a_host_has_the_bandwidth_of_its_fastest_connection_in_each_direction() 
 def test_a_direction_counts_as_slowed_by_the_other_only_below_70_percent() -> None:
     route = Route(0.1, out=100, back=200, out_busy=71, back_busy=139)
     assert Network.from_links(2, [(0, 1, route)]).busy == {(1, 0): 139}
+
+
+@pytest.mark.parametrize(("share", "chosen"), [(0.01, "raw"), (0.035, "bf16")])
+def test_finer_codecs_have_to_be_as_fast_on_a_slower_link(share: float, chosen: str) -> None:
+    """Float32 takes ``share`` of a step to send, and so loses half of that to bfloat16."""
+    rate = 8 * REPLICA_BYTES / (share * REPLICA_S)
+    sites = Sites([Site("a", rate, rate, times=TIMES)] * 3, [[0] * 3] * 3)
+    search = Search(WORK, sites, [OFF], fixed=Constraints(microbatches=1, replicas=3))
+    casts = [way for way in search.find_candidates() if way.gradients in ("raw", "bf16")]
+    assert search.choose_simplest(casts).gradients == chosen

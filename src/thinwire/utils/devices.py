@@ -15,6 +15,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import NamedTuple
 
 import torch
@@ -98,6 +99,18 @@ def describe(device: torch.device) -> str:
     """Return a device with its product name, if torch knows it: ``cuda:0 (NVIDIA L4)``."""
     name = getattr(torch.get_device_module(device), "get_device_name", None)
     return str(device) if name is None else f"{device} ({name(device)})"
+
+
+def product_name(device: torch.device) -> str:
+    """Return the name under which a GPU or the CPU is sold, as far as it is known."""
+    if name := getattr(torch.get_device_module(device), "get_device_name", None):
+        return str(name(device))
+    with contextlib.suppress(OSError):
+        for line in Path("/proc/cpuinfo").read_text().splitlines():
+            key, _, value = line.partition(":")
+            if key.strip() == "model name":
+                return value.strip()
+    return platform.processor() or platform.machine()
 
 
 def has_bf16(device: torch.device) -> bool:

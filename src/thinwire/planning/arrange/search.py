@@ -11,7 +11,6 @@ import itertools
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import Any
 
 import thinwire as tw
 from thinwire.data_parallel.exchanges import exchange
@@ -34,6 +33,8 @@ _SIMULATED = 8  # candidates for each number of ranks and replicas
 _DEPTHS = (3, 4, 6, 8, 12, 16, 32)
 _MIN_SPEEDUP = 1.005  # Another depth or cut has to be so much faster.
 _TOLERANCE = 1.02  # arrangements whose times differ by less count as equally fast
+#: Links and timings vary, so finer codecs have to be as fast with this share of the bandwidth.
+_BAD_DAY = 2 / 3
 
 
 class Search:
@@ -102,14 +103,19 @@ class Search:
         """
         allowed = [option for option in candidates if option.every <= 1 or self.fixed.every]
         fast = [option for option in allowed if option.seconds <= allowed[0].seconds * _TOLERANCE]
+        fewest = min(len(option.layout.order) for option in fast)
+        fast = [option for option in fast if len(option.layout.order) == fewest]
+        slowed = [self._simulate_run(option, _BAD_DAY).seconds for option in fast]
+        limit = min(slowed) * _TOLERANCE
+        steady = [option for option, seconds in zip(fast, slowed, strict=True) if seconds <= limit]
         plans = [OFF, *self.plans]
         exchanges = ["", *self._exchanges, self._local_exchange]
 
-        def complexity(candidate: Candidate) -> tuple[Any, ...]:
+        def complexity(candidate: Candidate) -> tuple[int, float]:
             loss = plans.index(candidate.plan) + exchanges.index(candidate.gradients)
-            return len(candidate.layout.order), loss, candidate.seconds
+            return loss, candidate.seconds
 
-        return min(fast, key=complexity)
+        return min(steady, key=complexity)
 
     def _allowed_plans(self, candidate: Candidate) -> Sequence[tuple[str, str]]:
         """Return the plans with enough bits for a candidate's stages; one plan is the user's."""
@@ -238,14 +244,14 @@ class Search:
             best = deeper
         return best
 
-    def _simulate_run(self, candidate: Candidate) -> Candidate:
+    def _simulate_run(self, candidate: Candidate, widening: float = 1.0) -> Candidate:
         """Fill in the seconds and bytes of the run, whose first epoch may send more."""
         work = self.work
-        later, later_bytes = self._simulate_step(candidate)
+        later, later_bytes = self._simulate_step(candidate, widening=widening)
         first = later
         first_bytes = later_bytes
         if candidate.cuts and candidate.plan != OFF and tw.scheme(candidate.plan[0]).has_first:
-            first, first_bytes = self._simulate_step(candidate, first=True)
+            first, first_bytes = self._simulate_step(candidate, first=True, widening=widening)
         early = min(work.steps, work.first_steps)
         return replace(
             candidate,
@@ -256,7 +262,7 @@ class Search:
 
     def _add_network_time_shares(self, candidate: Candidate) -> Candidate:
         """Fill in the shares of a step that are due to bandwidth and to latency."""
-        wide, _ = self._simulate_step(candidate, unlimited=True)
+        wide, _ = self._simulate_step(candidate, widening=math.inf)
         near, _ = self._simulate_step(candidate, no_latency=True)
         step = candidate.step or 1.0
         return replace(candidate, bytes_share=1 - wide / step, latency_share=1 - near / step)
@@ -265,7 +271,7 @@ class Search:
         self,
         candidate: Candidate,
         first: bool = False,
-        unlimited: bool = False,
+        widening: float = 1.0,
         no_latency: bool = False,
     ) -> tuple[float, float]:
         """Return the seconds and the bytes of a step; see also ``Sites.to_network``."""
@@ -294,7 +300,7 @@ class Search:
                         self.costs.build_edge_cost(candidate.plan, cut, rows, first, ends)
                         for cut, ends in zip(candidate.cuts, itertools.pairwise(sites), strict=True)
                     ],
-                    self.sites.to_network(layout.replica_sites(replica), unlimited, no_latency),
+                    self.sites.to_network(layout.replica_sites(replica), widening, no_latency),
                     overhead=self.costs.step_overhead(candidate.plan, sites),
                     syncs_result=candidate.plan != OFF,
                     tied=self._tied_bytes(candidate),
@@ -313,7 +319,7 @@ class Search:
             count = balancer.count_trainable(held)
             nbytes = 2 * (1 - 1 / layout.replicas) * exchange(candidate.gradients).nbytes((count,))
             pairs = [*itertools.permutations(layout.order[position :: layout.ranks], 2)]
-            rate = math.inf if unlimited else min(itertools.starmap(self._bandwidth, pairs))
+            rate = widening * min(itertools.starmap(self._bandwidth, pairs))
             latency = 0.0 if no_latency else max(self.sites.latency[a][b] for a, b in pairs)
             waits.append((8 * nbytes / rate + 2 * latency) / candidate.every)
             sent += layout.replicas * nbytes / candidate.every

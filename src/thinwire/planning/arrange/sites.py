@@ -85,24 +85,23 @@ class Sites:
         return replace(self, sites=[replace(site, **changes) for site in self.sites])
 
     def to_network(
-        self, order: Sequence[int], unlimited: bool = False, no_latency: bool = False
+        self, order: Sequence[int], widening: float = 1.0, no_latency: bool = False
     ) -> Network:
         """Return the simulator's network for the sites in ``order``.
 
-        ``unlimited`` removes the limits on bandwidth, and ``no_latency`` removes the latency.
+        ``widening`` is a factor on all bandwidths, and ``no_latency`` removes the latency.
         """
         position = {site: k for k, site in enumerate(order)}
 
         def reindex_rates(rates: Mapping[tuple[int, int], float]) -> dict[tuple[int, int], float]:
-            limits = {} if unlimited else rates
             return {
-                (position[a], position[b]): r
-                for (a, b), r in limits.items()
-                if {a, b} <= set(position)
+                (position[a], position[b]): rate * widening
+                for (a, b), rate in rates.items()
+                if {a, b} <= set(position) and widening < math.inf
             }
 
         return Network(
-            [Host() if unlimited else Host(self.sites[s].up, self.sites[s].down) for s in order],
+            [Host(self.sites[s].up * widening, self.sites[s].down * widening) for s in order],
             0.0 if no_latency else [[self.latency[a][b] for b in order] for a in order],
             reindex_rates(self.rates),
             reindex_rates(self.busy),

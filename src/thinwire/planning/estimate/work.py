@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import math
+import statistics
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -48,6 +49,13 @@ class BlockTiming(NamedTuple):
             (self.sample[0] * factor, self.sample[1] * factor),
             self.update * factor,
         )
+
+    @staticmethod
+    def average(timings: Sequence[BlockTiming]) -> BlockTiming:
+        """Return the mean of several timings of a block."""
+        rows = [(*timing.fixed, *timing.sample, timing.update) for timing in timings]
+        means = [statistics.fmean(column) for column in zip(*rows, strict=True)]
+        return BlockTiming((means[0], means[1]), (means[2], means[3]), means[4])
 
 
 class CodingTimes(NamedTuple):

@@ -36,6 +36,7 @@ USABLE_SHARE = 0.92
 _ALL_PAIRS = 6  # up to this many machines, all pairs are measured, and not only those of the first
 #: A pass takes as long as so many tokens do, which keeps a device 90 % busy with 512 tokens.
 _FIXED_TOKENS = 50
+_TIMING_NOISE = 1.3  # Short timings of equal devices differ by up to this factor.
 _LOCAL_BANDWIDTH = 4e9  # bit/s between two processes of a machine
 
 
@@ -112,18 +113,35 @@ def time_devices(sites: Sites, fit: SizedRun, rank: int) -> Sites:
     """
     if len(sites.sites) == 1:
         return dataclasses.replace(sites, sites=[_set_nominal_times(sites.sites[0], fit)])
-    local = zip(local_devices(fit.config), sites.machines[rank], strict=True)
     ranks.barrier()
-    times = [
-        time_blocks(
-            fit.config, fit.model, fit.work, devices.activate(device), sites.sites[k].memory
-        )
-        for device, k in local
-    ]
-    gathered = itertools.chain(*ranks.gather_json(times))
-    pairs = zip(sites.sites, gathered, strict=True)
-    timed = [dataclasses.replace(site, times=[*map(_parse_timing, x)]) for site, x in pairs]
+    local = []
+    for device, k in zip(local_devices(fit.config), sites.machines[rank], strict=True):
+        free = sites.sites[k].memory
+        times = time_blocks(fit.config, fit.model, fit.work, devices.activate(device), free)
+        local.append([f"{device.type} {devices.product_name(device)}", times])
+    gathered = [*itertools.chain(*ranks.gather_json(local))]
+    products = [str(product) for product, _ in gathered]
+    timings = [[*map(_parse_timing, times)] for _, times in gathered]
+    pairs = zip(sites.sites, average_like_devices(products, timings), strict=True)
+    timed = [dataclasses.replace(site, times=times) for site, times in pairs]
     return dataclasses.replace(sites, sites=timed)
+
+
+def average_like_devices(
+    products: Sequence[str], timings: Sequence[Sequence[BlockTiming]]
+) -> list[Sequence[BlockTiming]]:
+    """Give devices of one product the mean of their timings, if noise explains the difference."""
+    totals = [sum(sum(block.fixed) + sum(block.sample) for block in times) for times in timings]
+    averaged = list(timings)
+    for product in set(products):
+        same = [k for k, other in enumerate(products) if other == product]
+        fastest = min(totals[k] for k in same)
+        alike = [k for k in same if totals[k] <= _TIMING_NOISE * fastest]
+        by_block = zip(*(timings[k] for k in alike), strict=True)
+        mean = [BlockTiming.average(block) for block in by_block]
+        for k in alike:
+            averaged[k] = mean
+    return averaged
 
 
 def _set_nominal_times(site: Site, fit: SizedRun) -> Site:

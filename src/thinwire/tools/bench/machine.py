@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import contextlib
 import datetime
 import os
 import platform
 import sys
-from pathlib import Path
 from typing import Any
 
 import torch
 
 import thinwire as tw
+from thinwire.utils import devices
 
 if sys.platform != "win32":
     import resource
@@ -21,23 +20,13 @@ if sys.platform != "win32":
 def described() -> dict[str, Any]:
     """Return the machine, the software versions and the current time, as JSON values."""
     return {
-        "cpu": cpu(),
+        "cpu": devices.product_name(devices.CPU),
         "cores": os.cpu_count(),
         "torch": torch.__version__,
         "python": platform.python_version(),
         "thinwire": tw.__version__,
         "date": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
     }
-
-
-def cpu() -> str:
-    """Return the name of the CPU model."""
-    with contextlib.suppress(OSError):
-        for line in Path("/proc/cpuinfo").read_text().splitlines():
-            name, _, value = line.partition(":")
-            if name.strip() == "model name":
-                return value.strip()
-    return platform.processor() or platform.machine()
 
 
 def load() -> float:
