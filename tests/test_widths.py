@@ -136,7 +136,7 @@ def test_a_hidden_edge_beside_a_slow_one_sends_no_more_than_pays() -> None:
 
 def test_budgets_go_down_to_the_measured_ones_only_where_the_link_bounds() -> None:
     widths = measured(1e5, 1e8, 1e5)
-    pairs = budgets.schemes_with_enough_bits(4)
+    pairs = [budgets.default_schemes(links, False, False) for links in (48, 4, 1)]
     widths.ladders = [pair[0] for pair in pairs], [pair[1] for pair in pairs]
     specs = itertools.chain(*pairs)
     widths.coded = {

@@ -60,7 +60,7 @@ def _pair(forward: float, backward: float, stages: int = 2, model: str = SMOL) -
 
 def default_plan(epochs: int) -> tuple[str, str]:
     """Return the forward and backward schemes that a LoRA run in two stages takes by default."""
-    return budgets.schemes_with_enough_bits(2, caches=epochs > 1)[-1]
+    return budgets.default_schemes(links=1, caches=epochs > 1, trains_all=False)
 
 
 #: The number of seeds of each case.

@@ -387,9 +387,9 @@ class LinkConfig:
 class PlanConfig:
     forward: str = setting(
         BY_EPOCHS,
-        "The codec or scheme of the activations; auto chooses by the measured links. For a causal "
-        "language model with LoRA, the default is predicted(entropy:3.2,by=token,weighted), with "
-        "more bits in more than four stages, and a delta scheme with fewer after the first epoch. "
+        "The codec or scheme of the activations; auto chooses by the measured links. For a "
+        "pretrained text model, the default is predicted(entropy:3.2,by=token,weighted), with "
+        "more bits for more links, and a delta scheme with fewer after the first epoch. "
         "Otherwise it is delta(int4) from 3 epochs on (from 2 if frozen "
         "stages can be skipped), and else tile, for the built-in GPT with a per-token prediction",
     )
@@ -397,7 +397,7 @@ class PlanConfig:
         "int8",
         "The codec or scheme of the activations' gradients; auto chooses by the measured links. "
         "default is tokenwise:1.9 or more if the activations use entropy, and int8 otherwise",
-        otherwise={CAUSAL: BY_FORWARD},
+        otherwise=dict.fromkeys(TEXTS, BY_FORWARD),
     )
     gradients: str = setting(
         BY_REPLICAS,
@@ -535,7 +535,7 @@ class RefConfig:
     budget: str | None = setting(
         None,
         "The RAM that a rank may use for references, such as 2gb; the rest goes to disk. Default: "
-        "all stay in RAM, or with the default scheme of LoRA up to two fifths of the free RAM",
+        "all stay in RAM, or with a default budget of bits up to two fifths of the free RAM",
         per_machine=True,
     )
     disk: str | None = setting(

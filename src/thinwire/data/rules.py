@@ -160,6 +160,8 @@ class Switches:
     keeps_table_dtype: bool = _since(6)
     #: Each stage holds the per-layer embeddings of its own blocks, instead of receiving them.
     splits_per_layer_embeddings: bool = _since(6)
+    #: Every pretrained text model has budgets of bits by default, not only a causal one with LoRA.
+    budgets_all_texts: bool = _since(6)
 
 
 @functools.cache  # Readers ask for each row.

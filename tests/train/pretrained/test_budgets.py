@@ -1,10 +1,12 @@
-"""The default budgets of LoRA: when a run takes AQ-SGD, what it sends, and how it resumes."""
+"""The default budgets of text models: their bits, when they add AQ-SGD, and resuming."""
 
 import pytest
 
 import thinwire as tw
 from tests.forks import done
+from tests.models import saved
 from tests.train import one_process
+from tests.train.pretrained import test_seq2seq, test_token_classifier
 from tests.train.pretrained.test_prefixes import losses, options, write_chats
 from thinwire.cli.train import parse_train_args
 from thinwire.config.requests import AS_TRAINED
@@ -13,7 +15,8 @@ from thinwire.planning.arrange.candidates import Constraints
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.estimate import storage
-from thinwire.planning.estimate.work import BlockTiming
+from thinwire.planning.estimate.work import BlockTiming, PlanCosts
+from thinwire.planning.resolve.budgets import abbreviate_budget_spec, parse_bit_budget
 from thinwire.planning.resolve.choosing import choose_defaults
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.tasks.registry import task_of
@@ -46,6 +49,82 @@ def loaded(words):
 def test_several_epochs_take_aq_sgd_if_the_references_fit(more, caches, words):
     plan = choose_defaults(*loaded([*words, *more.split()])).plan
     assert tw.scheme(plan.forward).recalls == caches
+
+
+@pytest.fixture(scope="module")
+def deep(tmp_path_factory):
+    """The options of a run that trains all weights of eight blocks, with stages in processes."""
+    folder = tmp_path_factory.mktemp("deep")
+    write_chats(folder / "chats.jsonl", [20] * 32, rest=10)
+    words = options(folder, hidden_size=128, num_hidden_layers=8)
+    return [word for word in words if not word.startswith(("--link.transport", "--pipeline."))]
+
+
+@pytest.mark.parametrize(
+    ("more", "bits"),
+    [
+        ("--nproc=2 --lora.rank=2", (3.2, 1.9)),
+        ("--nproc=4 --lora.rank=2", (4.0, 2.7)),
+        ("--nproc=8 --lora.rank=2", (4.6, 3.3)),
+        ("--nproc=6", (4.4, 3.5)),
+        ("--nproc=4 --parallel.data=2 --lora.rank=2", (3.2, 1.9)),
+        # Of the three edges of a V in two processes, the middle one crosses no link.
+        ("--nproc=2 --pipeline.schedule=V1F1B --lora.rank=2", (3.7, 2.4)),
+        ("--nproc=6 --data.rules=5", (None, None)),
+    ],
+)
+def test_twice_the_links_take_half_a_bit_more(more, bits, deep):
+    plan = choose_defaults(*loaded([*deep, *more.split()])).plan
+    assert (parse_bit_budget(plan.forward), parse_bit_budget(plan.backward)) == bits
+
+
+def test_the_screen_names_a_budget_by_its_bits(deep):
+    plan = choose_defaults(*loaded([*deep, "--nproc=6"])).plan
+    assert abbreviate_budget_spec(plan.forward) == "4.4 bits, then 3.2 and 2.6 (AQ-SGD)"
+    assert abbreviate_budget_spec(plan.backward) == "3.5 bits"
+
+
+def test_each_arrangement_has_the_bits_and_bytes_of_its_own_links(deep):
+    config, data = loaded([*deep, "--train.epochs=1"])
+    found = fitting.size_run_at_dtype(config, data, "float32")
+    times = [BlockTiming((0.0, 0.0), (0.03, 0.03))] * len(found.work.blocks)
+    sites = Sites([Site(name, 1e4, 1e4, times=times) for name in "abcd"], [[0.0] * 4] * 4)
+    plans = fitting.list_scheme_pairs(config, data, found.work, 1e10)
+    costs = PlanCosts(found.work)
+    fixed = Constraints(replicas=1, schedule="1F1B")
+    ways = Search(found.work, sites, plans, fixed=fixed, costs=costs).find_candidates()
+    fastest = {len(way.cuts): way.plan for way in reversed(ways) if way.cuts}
+    bits = {links: tuple(map(parse_bit_budget, plan)) for links, plan in fastest.items()}
+    assert bits == {1: (3.2, 3.5), 2: (3.7, 3.5), 3: (4.0, 3.5)}
+    one, three = (costs.build_edge_cost(fastest[n], 1, 1, True).forward.nbytes for n in (1, 3))
+    assert three / one == pytest.approx(4.0 / 3.2, rel=0.05)
+
+
+def other_task(kind, folder):
+    """Return the model and the data of a run of this kind."""
+    if kind == "seq2seq":
+        model = test_seq2seq.model(folder / "model", "BartForConditionalGeneration")
+        return model, test_seq2seq.questions(folder / "data.jsonl")
+    if kind == "classifier":
+        return saved.encoder(folder / "model"), saved.classified(folder / "data.jsonl", 24)
+    return saved.encoder(folder / "model"), test_token_classifier.sentences(folder / "data.conll")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["classifier", "token-classifier", "seq2seq"])
+def test_other_text_models_learn_within_budgets_and_resume_to_the_bit(kind, tmp_path):
+    model, data = other_task(kind, tmp_path)
+    words = [f"--model.kind={kind}", f"--model.path={model}", f"--data.path={data}"]
+    words += [*one_process.IN_MEMORY, "--train.batch=12", "--train.lr=1e-3"]
+    assert one_process.train(tmp_path / "raw", [*words, *one_process.RAW]).how == "complete"
+    assert one_process.train(tmp_path / "whole", words).how == "complete"
+    plan = one_process.summary_of(tmp_path / "whole")["config"]["plan"]
+    assert abbreviate_budget_spec(plan["forward"]).endswith("(AQ-SGD)")
+    assert plan["backward"] == "tokenwise:3.5"
+    assert losses(tmp_path / "whole") == pytest.approx(losses(tmp_path / "raw"), abs=0.02)
+    assert one_process.train(tmp_path / "parts", words, stop_at=3).how == "stopped"
+    assert one_process.train(tmp_path / "parts", [], resumed=True).how == "complete"
+    assert losses(tmp_path / "parts") == losses(tmp_path / "whole")
 
 
 @pytest.mark.long_except("100000.0-inf-*")

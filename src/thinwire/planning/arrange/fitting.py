@@ -216,7 +216,9 @@ def list_scheme_pairs(
     exact = EXACT[1:] if work.extent.lengths else EXACT
     forward = chosen.forward
     if budgets.parse_bit_budget(forward) is not None:
-        return [(forward, chosen.backward)] if is_fixed else [*exact, *budgets.PAIRS]
+        if is_fixed:
+            return [(forward, chosen.backward)]
+        return [*exact, *budgets.list_budgets(config, caches=False)]
     if forward == "off":
         forward = tw.default_forward(config.train.epochs)
     values = work.first_steps * work.batch * math.prod(work.blocks[0].shape)
@@ -233,7 +235,8 @@ def add_caching_plans(
     plans: list[tuple[str, str]], fit: SizedRun, data: Data, sites: Sites, free: storage.FreeSpace
 ) -> list[tuple[str, str]]:
     """Add the AQ-SGD budgets to ``plans`` if it has the other budgets and the references fit."""
-    if not {*budgets.PAIRS} <= {*plans} or min(len(sites.sites), len(fit.work.blocks)) < 2:
+    has_budgets = {*budgets.list_budgets(fit.config, caches=False)} <= {*plans}
+    if not has_budgets or min(len(sites.sites), len(fit.work.blocks)) < 2:
         return plans
     # Each device of a machine may get a stage between two others.
     ends = min(2, len(sites.sites) - 1) * max(map(len, sites.machines))
@@ -241,7 +244,7 @@ def add_caching_plans(
     if not should_cache(fit.config, fit.model, training, ends, free):
         return plans
     # The first pair would send more than a plan without references.
-    return [*plans, *budgets.CACHING_PAIRS[1:]]
+    return [*plans, *budgets.list_budgets(fit.config, caches=True)[1:]]
 
 
 def changed_settings(config: Config, fit: SizedRun, explicit: Mapping[str, Any]) -> dict[str, Any]:

@@ -118,10 +118,12 @@ class Search:
         return min(steady, key=complexity)
 
     def _allowed_plans(self, candidate: Candidate) -> Sequence[tuple[str, str]]:
-        """Return the plans with enough bits for a candidate's stages; one plan is the user's."""
-        stages = len(candidate.cuts) + 1
-        enough = [plan for plan in self.plans if budgets.has_enough_bits(plan, stages)]
-        return (enough or self.plans) if candidate.cuts else [OFF]
+        """Return the plans whose bits suit a candidate's links; one plan is the user's."""
+        if not candidate.cuts:
+            return [OFF]
+        ends = itertools.pairwise(self._stage_sites(candidate, 0))
+        links = sum(upper != lower for upper, lower in ends)
+        return [plan for plan in self.plans if budgets.suits_links(plan[0], links)] or self.plans
 
     def _iter_layouts(self) -> Iterator[Layout]:
         """Yield the layouts; each machine takes part with its first devices, or not at all."""

@@ -216,7 +216,7 @@ def _default_ram_budget(config: Config, need: StorageNeed, local_ranks: int) -> 
     The result is None for other plans, and if all references fit.
     """
     available = available_memory()
-    if available is None or config.plan.forward not in dict(budgets.CACHING_PAIRS):
+    if available is None or not budgets.is_caching_budget(config.plan.forward):
         return None
     share = int(_RAM_SHARE * available / local_ranks)
     return None if need.total <= share else max(share, STEPS_IN_RAM * need.step_bytes)

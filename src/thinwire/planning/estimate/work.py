@@ -18,6 +18,7 @@ from thinwire.config.config import KINDS, SEQ2SEQ, Config, ParallelConfig
 from thinwire.models.metering import measure
 from thinwire.planning.estimate import memory
 from thinwire.planning.measure.coding import CodingCost, measure_coding
+from thinwire.planning.resolve import budgets
 from thinwire.planning.resolve.choosing import build_sampler
 from thinwire.planning.simulation import EdgeCost, MessageCost
 from thinwire.schemes.base import LATER
@@ -227,6 +228,7 @@ class PlanCosts:
 
     def _measure_plan(self, plan: tuple[str, str]) -> tuple[CodingCost, int]:
         """Return the cost of a plan for one sample, and the number of values in that."""
+        plan = budgets.pair_to_time(plan)
         if plan not in self._costs:
             length, *rest = self._work.blocks[0].shape
             shape = min(length, max(1, _TIMED_VALUES // math.prod(rest))), *rest
@@ -244,6 +246,7 @@ class PlanCosts:
         )
 
     def _times_at_site(self, plan: tuple[str, str], site: int) -> CodingTimes:
+        plan = budgets.pair_to_time(plan)
         return (
             self.site_times[plan][site]
             if plan in self.site_times
@@ -275,6 +278,10 @@ class PlanCosts:
             cost.edge.backward.nbytes, lower.encode_backward, upper.decode_backward
         )
         scheme = tw.scheme(plan[0])
+        if budgets.pair_to_time(plan) != plan:  # A budget spends the bytes that it has.
+            forward_bytes, backward_bytes = (tw.scheme(x).nbytes_at(LATER, measured) for x in plan)
+            forward = dataclasses.replace(forward, nbytes=float(forward_bytes))
+            backward = dataclasses.replace(backward, nbytes=float(backward_bytes))
         if first and scheme.has_first:
             forward = dataclasses.replace(forward, nbytes=float(scheme.nbytes_at(0, measured)))
         elif scheme.has_first:  # Second visits may take more than the later ones, which were timed.

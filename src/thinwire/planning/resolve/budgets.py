@@ -1,58 +1,142 @@
-"""The budgets of bits with which causal language models are fine-tuned with LoRA.
+"""The budgets of bits with which pretrained text models are fine-tuned.
 
-``benchmarks.fewer_bits`` measures the last budget. The errors of successive links add up, so the
-one for more than four stages is extrapolated.
+The squared errors of successive links add up, and each bit divides a link's by four. A pipeline
+with n links therefore takes log2(n) / 2 more bits each way than one with a single link.
+``benchmarks.fewer_bits`` measures the loss with one link and with several.
 """
 
 from __future__ import annotations
 
+import functools
+import itertools
 import math
 import re
+from typing import NamedTuple
 
-from thinwire.config.config import CAUSAL, KINDS, Config
+from thinwire.config.config import CAUSAL, KINDS, SEQ2SEQ, TEXTS, Config
+from thinwire.data.rules import switches
 
 Pair = tuple[str, str]
-#: Forward and backward bits, the most first, and the most stages for which they suffice.
-_BUDGETS = ((6, 6, math.inf), (4.2, 2.5, math.inf), (3.2, 1.9, 4))
+#: The bits of first visits and of gradients in a pipeline with one link.
+_FORWARD_BITS = 3.2
+_BACKWARD_BITS = 1.9
+#: All weights follow the noise of a gradient more than adapters do.
+_ALL_WEIGHTS_BITS = 3.5
+#: Errors that are not weighted do as little harm with so many bits more.
+_UNWEIGHTED_BITS = 0.8
 #: With a reference, the second visit and later ones do as little harm with so many bits fewer.
 _SAVED_BITS = (1.2, 1.8)
+_MAX_BITS = 6.0  # that the codecs take
+#: The bits that may be added to those of one link, the most first. The first makes both ways full.
+_EXTRA_BITS = (math.inf, *(tenths / 10 for tenths in range(27, -1, -1)))
 
 
-def _build_budget_schemes(forward: float, backward: float, caches: bool) -> Pair:
-    scheme = f"predicted(entropy:{forward}"
-    if caches:
-        second, later = (f"entropy:{forward - saved:g}" for saved in _SAVED_BITS)
-        scheme = f"delta({later},first=entropy:{forward},second={second}"
-    return f"{scheme},by=token,weighted)", f"tokenwise:{backward}"
+class _Forward(NamedTuple):
+    """A forward scheme with a budget of ``bits`` for first visits."""
+
+    bits: float
+    caches: bool
+    is_weighted: bool
+
+    @property
+    def spec(self) -> str:
+        scheme = f"predicted(entropy:{self.bits:g}"
+        if self.caches:
+            second, later = (f"entropy:{self.bits - saved:g}" for saved in _SAVED_BITS)
+            scheme = f"delta({later},first=entropy:{self.bits:g},second={second}"
+        return f"{scheme},by=token,weighted)" if self.is_weighted else f"{scheme},by=mean)"
 
 
-_MAX_STAGES = {
-    _build_budget_schemes(forward, backward, caches): stages
-    for caches in (False, True)
-    for forward, backward, stages in _BUDGETS
+def _build_forward(extra: float, caches: bool, is_weighted: bool) -> _Forward:
+    bits = _FORWARD_BITS + extra
+    if not is_weighted:
+        bits += _UNWEIGHTED_BITS
+    return _Forward(min(round(bits, 1), _MAX_BITS), caches, is_weighted)
+
+
+def _build_pair(extra: float, caches: bool, trains_all: bool, is_weighted: bool) -> Pair:
+    backward = min(_BACKWARD_BITS + extra, _MAX_BITS)
+    if trains_all:
+        backward = max(backward, _ALL_WEIGHTS_BITS)
+    return _build_forward(extra, caches, is_weighted).spec, f"tokenwise:{backward:g}"
+
+
+#: All forward schemes that a default can have, by their specs.
+_FORWARDS = {
+    forward.spec: forward
+    for forward in itertools.starmap(
+        _build_forward, itertools.product(_EXTRA_BITS, (False, True), (False, True))
+    )
 }
-PAIRS = tuple(_MAX_STAGES)[: len(_BUDGETS)]
-#: The same budgets for AQ-SGD.
-CACHING_PAIRS = tuple(_MAX_STAGES)[len(_BUDGETS) :]
+
+
+def _list_extra_bits(links: int) -> list[float]:
+    """Return the extra bits among which runs that measure their links choose, the most first."""
+    least = round(math.log2(max(links, 1)) / 2, 1)
+    finer = [extra for extra in (math.inf, round(least + 1, 1)) if extra in _EXTRA_BITS]
+    return [*finer, min(least, _EXTRA_BITS[1])]
+
+
+def default_schemes(links: int, caches: bool, trains_all: bool, is_weighted: bool = True) -> Pair:
+    """Return the default forward and backward scheme of a pipeline.
+
+    Args:
+        links: The number of links that an activation crosses on its way to the loss.
+        caches: Whether the links keep references of the samples, as in AQ-SGD.
+        trains_all: Whether all weights are trained, instead of adapters.
+        is_weighted: Whether the links know the tokens, and can weight their errors.
+    """
+    return _build_pair(_list_extra_bits(links)[-1], caches, trains_all, is_weighted)
 
 
 def can_use_bit_budgets(config: Config) -> bool:
-    """Return whether a run is of the kind for which the budgets were measured."""
-    return KINDS[config.model.kind] == CAUSAL and config.lora.rank is not None
+    """Return whether a run is of a kind that takes the budgets by default."""
+    task = KINDS[config.model.kind]
+    if switches(config.data.rules).budgets_all_texts:
+        return task in TEXTS
+    return task == CAUSAL and config.lora.rank is not None
 
 
-def has_enough_bits(pair: Pair, stages: int) -> bool:
-    """Return whether ``pair`` has enough bits for so many stages. Only a budget may not."""
-    return stages <= _MAX_STAGES.get(pair, math.inf)
+def list_budgets(config: Config, caches: bool, links: int | None = None) -> list[Pair]:
+    """Return the pairs of schemes that suit a run with so many ``links``, or with any number.
+
+    The last has the fewest bits, and is the default.
+    """
+    trains_all = config.lora.rank is None
+    # The links of an encoder-decoder carry the positions of two texts.
+    is_weighted = KINDS[config.model.kind] != SEQ2SEQ
+    extras = _EXTRA_BITS if links is None else _list_extra_bits(links)
+    pairs = (_build_pair(extra, caches, trains_all, is_weighted) for extra in extras)
+    return list(dict.fromkeys(pairs))
 
 
-def schemes_with_enough_bits(stages: int, caches: bool = False) -> list[Pair]:
-    """Return the pairs of schemes that suffice for a pipeline. The last has the fewest bits."""
-    return [pair for pair in (CACHING_PAIRS if caches else PAIRS) if has_enough_bits(pair, stages)]
+@functools.cache
+def suits_links(spec: str, links: int) -> bool:
+    """Return whether a forward scheme is one to try for so many links. Only a budget may not be."""
+    forward = _FORWARDS.get(spec)
+    return forward is None or any(
+        forward == _build_forward(extra, forward.caches, forward.is_weighted)
+        for extra in _list_extra_bits(links)
+    )
+
+
+def is_caching_budget(spec: str) -> bool:
+    """Return whether a forward scheme is one of the default budgets with AQ-SGD."""
+    return spec in _FORWARDS and _FORWARDS[spec].caches
+
+
+def pair_to_time(pair: Pair) -> Pair:
+    """Return the pair that is timed in place of ``pair``: bits hardly change a budget's time."""
+    forward = _FORWARDS.get(pair[0])
+    if forward is None or not pair[1].startswith("tokenwise"):
+        return pair
+    return default_schemes(4, forward.caches, False, forward.is_weighted)
 
 
 def parse_bit_budget(spec: str) -> float | None:
     """Return the budget of a scheme's first visits or else of its first codec, or None."""
+    if spec in _FORWARDS:
+        return _FORWARDS[spec].bits
     match = re.search(r"first=entropy:([0-9.]+).*weighted", spec)
     match = match or re.search(r"(?:entropy|tokenwise):(?:bits=)?([0-9.]+)", spec)
     return float(match[1]) if match else None
@@ -61,9 +145,9 @@ def parse_bit_budget(spec: str) -> float | None:
 def abbreviate_budget_spec(spec: str) -> str:
     """Name a default budget by its bits, since its spec is long. Other specs stay as they are."""
     bits = parse_bit_budget(spec)
-    if bits is None or not any(spec in pair for pair in _MAX_STAGES):
+    if bits is None or not (spec in _FORWARDS or spec == f"tokenwise:{bits:g}"):
         return spec
-    if spec not in dict(CACHING_PAIRS):
+    if not is_caching_budget(spec):
         return f"{bits:g} bits"
     second, later = (bits - saved for saved in _SAVED_BITS)
     return f"{bits:g} bits, then {second:g} and {later:g} (AQ-SGD)"

@@ -28,7 +28,7 @@ from thinwire.planning.resolve.traffic import skip_small_link_codecs
 from thinwire.tasks.base import Data, Model, Task
 from thinwire.tasks.batches import BatchSampler, Samples
 from thinwire.tasks.registry import task_of
-from thinwire.utils.console.words import Detail, listed
+from thinwire.utils.console.words import Detail, counted, listed
 
 _MAX_CACHED_BYTES = 16 << 30  # bytes of references that a rank has without being asked
 _MIN_VISITS = 1.5  # visits, from which AQ-SGD saves an eighth of a budget's forward bytes
@@ -39,7 +39,7 @@ def choose_defaults(
 ) -> ResolvedConfig:
     """Fill in the settings that the user has left open.
 
-    The schemes follow from the numbers of epochs and stages, the schedule from the model, and the
+    The schemes follow from the numbers of epochs and links, the schedule from the model, and the
     exchange from how replicas synchronize. ``log`` is called with the first two choices and their
     reasons.
     """
@@ -93,17 +93,23 @@ def _choose_forward_scheme(config: Config, data: Data, log: Callable[[str], None
         reason += f" and {V_SCHEDULE} crosses each link twice"
     caches = forward == if_skipped and forward != one_epoch
     if budgets.can_use_bit_budgets(config) and not (caches and can_skip_frozen(config, model)):
-        ends = [rank for link in step_time.list_links(config) for rank in (link.upper, link.lower)]
+        links = step_time.list_links(config)
+        ends = [rank for link in links for rank in (link.upper, link.lower)]
         caches = should_cache(config, model, training, max(map(ends.count, ends), default=0))
-        forward = budgets.schemes_with_enough_bits(config.num_stages, caches)[-1][0]
+        forward = list_run_budgets(config, caches)[-1][0]
         bits = budgets.abbreviate_budget_spec(forward)
-        reason = f"{bits} suffice for LoRA in {config.num_stages} stages"
+        reason = f"{bits} suffice for {counted(len(links), 'link')}"
         if visits >= _MIN_VISITS and not (caches or model.is_stochastic):
             reason += "; AQ-SGD would send less with a larger --ref.disk and --ref.budget"
     has_links = config.ranks > 1 or config.link.transport == "memory"
     if config.num_stages > 1 and has_links and "forward" not in config.plan.auto.split():
         log(Detail(f"forward {forward}, since {reason}"))
     return dataclasses.replace(config, plan=dataclasses.replace(config.plan, forward=forward))
+
+
+def list_run_budgets(config: Config, caches: bool) -> list[budgets.Pair]:
+    """Return the budgets that suit the links of a run's pipeline. The last is the default."""
+    return budgets.list_budgets(config, caches, len(step_time.list_links(config)))
 
 
 def _count_epochs_and_visits(config: Config, training: Samples) -> tuple[float, float]:
@@ -158,7 +164,7 @@ def _choose_backward_scheme(config: Config) -> Config:
         return config
     backward = PlanConfig.backward
     if budgets.parse_bit_budget(plan.forward) is not None:
-        backward = budgets.schemes_with_enough_bits(config.num_stages)[-1][1]
+        backward = list_run_budgets(config, caches=False)[-1][1]
     return dataclasses.replace(config, plan=dataclasses.replace(plan, backward=backward))
 
 

@@ -174,7 +174,7 @@ def _codec_times(device: torch.device) -> Iterator[Finding]:
 
 def _default_link(device: torch.device) -> Iterator[Finding]:
     """Send activations and gradients with the default codecs of ``finetune``."""
-    pair = budgets.schemes_with_enough_bits(2)[-1]
+    pair = budgets.default_schemes(links=1, caches=False, trains_all=False)
     expected, _ = _sent(pair, devices.CPU)
     found, seconds = _sent(pair, device)
     error = difference(found, expected)

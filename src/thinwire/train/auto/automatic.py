@@ -29,6 +29,7 @@ from thinwire.data_parallel.exchanges import exchange
 from thinwire.data_parallel.reducer import DEFAULT
 from thinwire.planning.estimate.step_time import list_links
 from thinwire.planning.resolve import budgets, combinations
+from thinwire.planning.resolve.choosing import list_run_budgets
 from thinwire.planning.resolve.replication import check_replicas, expand_local_steps
 from thinwire.planning.simulation.widths import (
     CHANGES,
@@ -242,9 +243,9 @@ def candidate_schemes(config: Config) -> tuple[Sequence[str], Sequence[str]]:
     forward: Sequence[str] = CHANGES if caches else VALUES
     backward: Sequence[str] = GRADIENTS if config.num_stages == 2 else GRADIENTS_FAR
     if budgets.parse_bit_budget(plan.forward) is not None:
-        forward, backward = zip(
-            *budgets.schemes_with_enough_bits(config.num_stages, caches), strict=True
-        )
+        pairs = list_run_budgets(config, caches)
+        forward = list(dict.fromkeys(pair[0] for pair in pairs))
+        backward = list(dict.fromkeys(pair[1] for pair in pairs))
     return (
         forward if "forward" in automatic else [str(tw.scheme(plan.forward))],
         backward if "backward" in automatic else [str(tw.scheme(plan.backward))],

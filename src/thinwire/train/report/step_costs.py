@@ -15,6 +15,7 @@ from thinwire.config.config import BY_REPLICAS, Config
 from thinwire.config.quantities import link_latency, link_rate
 from thinwire.planning.estimate.step_time import count_critical_latencies
 from thinwire.planning.resolve import budgets
+from thinwire.planning.resolve.choosing import list_run_budgets
 from thinwire.tasks.registry import task_of
 
 _UNPAID = " Prediction saves no time unless the link is the bottleneck: by=off disables it."
@@ -171,7 +172,7 @@ def _suggest_link_flag(links: list[dict[str, Any]], config: Config) -> str:
     bits = budgets.parse_bit_budget(spec)
     if bits is not None:
         caches = config.plan.forward.startswith("delta")
-        forward, backward = budgets.schemes_with_enough_bits(config.num_stages, caches)[-1]
+        forward, backward = list_run_budgets(config, caches)[-1]
         default = backward if direction == "backward" else forward
         if bits > (budgets.parse_bit_budget(default) or 0):
             return f"--{direction} '{default}'"
