@@ -44,7 +44,7 @@ def test_a_mistake_is_one_line_and_exit_code_2(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("thinwire.tools.bench.timing.keep_heap", lambda: False)  # it would last
+    monkeypatch.setattr("thinwire.utils.ram.keep_heap", lambda **_: False)  # it would last
     monkeypatch.setattr("thinwire.tools.bench.run.physical_memory", lambda: 1 << 34)
     words, message = MISTAKES[mistake]
     assert main(["bench", *words]) == 2

@@ -43,6 +43,7 @@ from thinwire.train.report.journal import Journal
 from thinwire.train.report.overview import print_results, write_report
 from thinwire.train.setup import print_overview, record_interruption, restore_state, set_up_run
 from thinwire.train.step import train_step
+from thinwire.utils import ram
 
 
 def train(
@@ -143,6 +144,8 @@ def _build_and_train(
 
     with run.tolerate_lost_ranks(), run.annotate_oom(), bad_steps.explain_errors():
         examples.record_baseline(progress.step)
+        if place.device.type == "cpu":  # Each step reuses the pages of the last one's activations.
+            ram.keep_heap()
         with journal, stop.track_training(run.pipeline, run_folder.folder):
             if journal.is_unvalidated:  # The checkpoint was taken before its step's validation.
                 epoch = math.ceil(progress.step / run.steps_per_epoch)
@@ -153,6 +156,7 @@ def _build_and_train(
                 checkpoints.save(replan.step, references=True)
                 run.close()
                 raise
+        ram.give_back_heap()
         summary = finish_run(run, journal, run_folder, screen, examples, bad_steps)
     stop.mark_complete(run_folder.folder)
     return summary

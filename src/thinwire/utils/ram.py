@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import re
 import sys
 from pathlib import Path
@@ -10,6 +11,13 @@ from pathlib import Path
 import psutil
 
 from thinwire.utils.cgroups import memory_limits
+
+# These are the names of glibc's malloc.h.
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
+_M_MMAP_MAX = -4
+_NEVER = -1
+_LARGE_BYTES = 32 << 20  # By itself, glibc keeps no larger block on the heap.
 
 
 def physical_memory() -> int | None:
@@ -48,3 +56,23 @@ def resident_memory() -> tuple[int, int]:
             peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss  # in bytes on macOS
         return held.rss, peak
     return 0, 0
+
+
+def keep_heap(even_large: bool = False) -> bool:
+    """Make the C library keep freed memory for reuse, and return whether it does.
+
+    Otherwise each tensor may come from the system again, and its page faults cost up to three times
+    as much as an operation on it. Large blocks would fragment the heap, so they are still returned
+    unless ``even_large`` is set.
+    """
+    with contextlib.suppress(OSError, AttributeError, TypeError):
+        mallopt = ctypes.CDLL(None).mallopt
+        setting = (_M_MMAP_MAX, 0) if even_large else (_M_MMAP_THRESHOLD, _LARGE_BYTES)
+        return bool(mallopt(*setting)) and bool(mallopt(_M_TRIM_THRESHOLD, _NEVER))
+    return False
+
+
+def give_back_heap() -> None:
+    """Return the freed memory to the system."""
+    with contextlib.suppress(OSError, AttributeError, TypeError):
+        ctypes.CDLL(None).malloc_trim(0)

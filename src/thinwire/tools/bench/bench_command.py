@@ -17,6 +17,7 @@ from thinwire.config import plugins
 from thinwire.config.config import PLUGIN_HELP
 from thinwire.tools.bench import OPS, ROW
 from thinwire.tools.bench.option_values import number, writable
+from thinwire.utils import ram
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.parser import Parser
 from thinwire.utils.spec import names, nearest
@@ -162,7 +163,7 @@ def measure(options: Options) -> int:
     plugins.load_all(options.plugins)
     import thinwire.tools.bench.run
     from thinwire.native import library
-    from thinwire.tools.bench import report, timing
+    from thinwire.tools.bench import report
     from thinwire.utils.console.screen import LiveLine, console
 
     selected: list[Codec] | None = None
@@ -173,7 +174,7 @@ def measure(options: Options) -> int:
     if options.level is not None and options.level not in (*library.levels(), library.EAGER):
         levels = (*library.levels(), library.EAGER)
         raise ConfigError(f"--level: no '{options.level}' here{nearest(options.level, levels)}")
-    heap_kept = timing.keep_heap()
+    heap_kept = ram.keep_heap(even_large=True)
     with contextlib.suppress(ValueError):  # only the main thread may set handlers
         signal.signal(signal.SIGINT, signal.default_int_handler)  # the live line cleans up
     level = contextlib.nullcontext() if options.level is None else library.forced(options.level)

@@ -1,7 +1,7 @@
 """Other libraries to compare with, each at its fastest.
 
 A peer runs in every case that it supports; where its operation differs, its remark says how. Peers
-that allocate do so from a heap that keeps its pages (``timing.keep_heap``).
+that allocate do so from a heap that keeps its pages (``ram.keep_heap``).
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from thinwire.tools.bench.timing import TimedOperation, Timing
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.words import one_line
 from thinwire.utils.errors import SpecError
-from thinwire.utils.ram import physical_memory
+from thinwire.utils.ram import give_back_heap, physical_memory
 
 COPIES_A_ROUND = 4
 
@@ -59,7 +59,7 @@ def document(
     """Run the benchmark; returns ``machine``, ``rows`` and ``peers`` (docs/reference/bench.md).
 
     ``sizes``: numbers of values, multiples of ``ROW``. ``coders``: None for the default ones.
-    ``heap_kept``: the result of ``timing.keep_heap``. Raises ConfigError if nothing is left to
+    ``heap_kept``: the result of ``keep_heap``. Raises ConfigError if nothing is left to
     measure, or a size needs too much memory.
     """
     _check_memory(max(sizes))
@@ -72,7 +72,7 @@ def document(
     with _threads(threads):
         for numel in sizes:
             timings, payloads = _measure(numel, selected, rounds, threads, progress)
-            timing.give_back_heap()
+            give_back_heap()
             rows += _rows(numel, timings, payloads)
             peer_types = [key[1] for key in timings if isinstance(key, tuple)]
             remarks |= {peer.name: peer.remark for peer in peer_types if peer is not None}

@@ -7,7 +7,6 @@ rounds is reported. With one thread, CPU time is measured, which excludes waitin
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import dataclasses
 import random
 import statistics
@@ -27,10 +26,6 @@ _MIN_ROUNDS = 3
 _CACHE = Path("/sys/devices/system/cpu/cpu0/cache/index3/size")
 _DEFAULT_CACHE = 32 << 20
 _MAX_CACHE = 256 << 20
-
-# glibc's malloc.h
-_M_TRIM_THRESHOLD, _M_MMAP_MAX = -1, -4
-_NEVER = -1
 
 
 @dataclasses.dataclass(frozen=True)
@@ -130,21 +125,3 @@ def _cache_nbytes() -> int:
         kib = int(_CACHE.read_text().strip().removesuffix("K"))
         return min(kib << 10, _MAX_CACHE)
     return _DEFAULT_CACHE
-
-
-def keep_heap() -> bool:
-    """Make the C library keep freed memory until the process ends; returns False if it can't.
-
-    Otherwise each large output would come from the system again, and its page faults cost up to
-    three times as much as the operation. Call this before any large allocation.
-    """
-    with contextlib.suppress(OSError, AttributeError, TypeError):
-        mallopt = ctypes.CDLL(None).mallopt
-        return bool(mallopt(_M_MMAP_MAX, 0)) and bool(mallopt(_M_TRIM_THRESHOLD, _NEVER))
-    return False
-
-
-def give_back_heap() -> None:
-    """Return freed memory to the system, between two tensor sizes."""
-    with contextlib.suppress(OSError, AttributeError, TypeError):
-        ctypes.CDLL(None).malloc_trim(0)
