@@ -32,8 +32,9 @@ def main() -> None:
     )
     parser.add_argument("--package", type=Path, required=True, help="where it was unpacked")
     parser.add_argument("--out", type=Path, required=True, help="a new folder")
+    parser.add_argument("--novel", default=NOVEL, help="its name in the package, such as emma")
     options = parser.parse_args()
-    chapters = list(chapters_of(novel(options.package, NOVEL)))
+    chapters = list(chapters_of(novel(options.package, options.novel)))
     options.out.mkdir(parents=True)
     for number, text in enumerate(chapters):
         (options.out / f"chapter-{number:02}.txt").write_text(text, encoding="utf-8")
