@@ -5,9 +5,9 @@
     python -m benchmarks.fewer_bits.depth --report         only prints the table
 
 TEXTS has a folder for each of ``passages.NOVELS``, which ``benchmarks.quality.texts --novel``
-writes. Each run is one ``thinwire train`` of three epochs, whose stages are in one process and
-exchange real messages. The runs of a seed have the same samples in the same order, the same new
-weights, and no dropout. Models are scored with the codec off.
+writes. Each run is one ``thinwire train`` of three epochs, whose stages exchange real
+messages. The runs of a seed have the same samples in the same order, the same new weights, and no
+dropout. Models are scored with the codec off.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ SMOL = "--model.path HuggingFaceTB/SmolLM2-135M-Instruct --data.pack false"
 GPT2 = "--model.path distilbert/distilgpt2 --data.pack false"
 LORA = "--lora.rank 16 --lora.alpha 32 --lora.targets all-linear"
 #: The only validation is that at the end.
-COMMON = "--train.epochs 3 --train.eval-steps 100000 --link.transport memory --link.rate none"
+COMMON = "--train.epochs 3 --train.eval-steps 100000 --link.rate none --threads 1"
 
 
 class Task(NamedTuple):
@@ -85,6 +85,14 @@ CASES = [
 Results = dict[Case, dict[int, dict[str, Any]]]
 
 
+def _place_stages(case: Case) -> str:
+    """Return the options that keep all stages in one process, unless that would hide a loss."""
+    if case.task != "decoder" or case.forward == "raw":
+        return "--link.transport memory"
+    # Only between processes does a tied embedding cross a link.
+    return f"--nproc {case.stages} --pipeline.deadline 3600 --pipeline.first-deadline 3600"
+
+
 def measure(case: Case, seed: int, texts: Path) -> dict[str, Any]:
     """Train and evaluate one model."""
     task = TASKS[case.task]
@@ -100,7 +108,7 @@ def measure(case: Case, seed: int, texts: Path) -> dict[str, Any]:
             f"--train.lr {case.lr} --forward {case.forward} --backward {case.backward} "
             f"--train.seed {seed} --data.path {training} --data.validation {held_out}"
         )
-        summary, steps = runs.train(options.split())
+        summary, steps = runs.train(f"{options} {_place_stages(case)}".split())
     plan = summary["config"]["plan"]
     return {
         **case._asdict(),
