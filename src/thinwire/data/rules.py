@@ -162,6 +162,9 @@ class Switches:
     splits_per_layer_embeddings: bool = _since(6)
     #: Every pretrained text model has budgets of bits by default, not only a causal one with LoRA.
     budgets_all_texts: bool = _since(6)
+    #: One rank owns a tied embedding and sends the rows that a step uses, instead of all ranks
+    #: summing its whole gradient.
+    sends_tied_rows: bool = _since(6)
 
 
 @functools.cache  # Readers ask for each row.

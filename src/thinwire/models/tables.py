@@ -48,6 +48,28 @@ def token_tables(model: Any) -> list[nn.Embedding]:
     return [embedding, *(layer for name, layer in others.items() if adapter.is_called(name))]
 
 
+def input_embedding_names(model: Any) -> set[str]:
+    """Return the first names of the parameters in the input embedding, and in PEFT's copy of it."""
+    try:
+        own = set(map(id, model.get_input_embeddings().parameters()))
+    except (NotImplementedError, AttributeError):  # The model reads no tokens.
+        return set()
+    return {name for name, parameter in model.named_parameters() if id(parameter) in own}
+
+
+def only_looks_up(stage: ModelStage, name: str) -> bool:
+    """Return whether a stage has the parameter ``name`` only as the weight of embedding layers."""
+    for path, _ in stage.named_parameters(remove_duplicate=False):
+        if stage.first_names.get(path, path) != name:
+            continue
+        parent, _, last = path.rpartition(".")
+        layer = stage.get_submodule(parent)
+        # With a max_norm, a lookup changes the rows.
+        if not (isinstance(layer, nn.Embedding) and last == "weight" and layer.max_norm is None):
+            return False
+    return True
+
+
 def table_weights(model: Any) -> set[str]:
     """Return the names of the frozen weights of ``token_tables``."""
     tables = token_tables(model)

@@ -17,6 +17,15 @@ def in_flight(depth: int, stage: int, stages: int, microbatches: int) -> int:
     return min(1 + depth * (stages - 1 - stage), microbatches)
 
 
+def forwards_ahead(
+    schedule: str, depth: int | None, ranks: int, stages: int, microbatches: int
+) -> int:
+    """Return a bound for the forward passes of the first stage before its first backward pass."""
+    if stages > ranks or schedule not in ("1F1B", AHEAD):
+        return microbatches
+    return in_flight(1 if schedule == "1F1B" else depth or USUAL_DEPTH, 0, stages, microbatches)
+
+
 class ScheduleAhead1F1B(ReorderedSchedule):
     """A stage runs ``depth`` forward passes for each stage after it, and then forward and backward
     passes in turn. With several stages on a rank it is Interleaved1F1B."""

@@ -9,6 +9,7 @@ from thinwire.network import Transport, TransportError
 from thinwire.pipeline.control import Control
 from thinwire.pipeline.gradients import Gradients
 from thinwire.pipeline.link import EdgeEnd
+from thinwire.pipeline.tied_rows import TiedRows
 from thinwire.utils.errors import LinkError, NonFiniteError
 from thinwire.utils.errors import reason_of as reason_of
 
@@ -18,8 +19,8 @@ _DRAIN_SECONDS = 1.0
 class Failures:
     """Reports this rank's failures to the others.
 
-    ``gradients`` notifies ranks that share gradients with this one. ``reason``: why the pipeline
-    was aborted, or None.
+    ``gradients`` and ``tied_rows`` notify ranks that share gradients or an embedding with this one.
+    ``reason``: why the pipeline was aborted, or None.
     """
 
     def __init__(
@@ -29,9 +30,11 @@ class Failures:
         transport: Transport,
         ends: Sequence[EdgeEnd],
         gradients: Gradients,
+        tied_rows: TiedRows | None = None,
     ) -> None:
         self._rank, self._control, self._transport, self._ends = rank, control, transport, ends
         self._gradients = gradients
+        self._tied_rows = tied_rows
         self.reason: str | None = None
 
     def check(self) -> None:
@@ -52,6 +55,7 @@ class Failures:
             kind, self.reason = reason_of(origin, self._rank)
             ends = (end.outgoing.abort for end in self._ends)
             aborts = [*ends, self._control.abort, self._gradients.abort]
+            aborts += [] if self._tied_rows is None else [self._tied_rows.abort]
             for abort in aborts:
                 with contextlib.suppress(TransportError):  # a rank that is gone need not know
                     abort(kind, self.reason)

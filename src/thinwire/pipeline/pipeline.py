@@ -6,7 +6,7 @@ One training step is
    valid lengths (an invalid input raises the same ValueError everywhere, before anything else is
    sent);
 2. both ends of each link plan what will be sent, and receives are posted;
-3. torch's schedule runs;
+3. torch's schedule runs, while the rows of a tied embedding and their gradients may travel too;
 4. gradients are averaged over replicas, and those of tied parameters summed over their owners;
 5. all ranks exchange losses and gradient norms, and clip gradients equally.
 
@@ -31,6 +31,7 @@ from thinwire.network import Transport
 from thinwire.network.tls.group import transport_of
 from thinwire.pipeline import engine, reports, state, uneven
 from thinwire.pipeline.agreement import Agreement, Limits, check_deadline, check_numbers
+from thinwire.pipeline.ahead_schedule import forwards_ahead
 from thinwire.pipeline.assembly import Connector, Setup, compare, group_ranks, rank_names
 from thinwire.pipeline.control import Control
 from thinwire.pipeline.expectations import LearnedExpectations
@@ -40,7 +41,7 @@ from thinwire.pipeline.frozen import Frozen
 from thinwire.pipeline.gradients import Gradients, Replicas, TensorShards
 from thinwire.pipeline.link.boundary import StepPlan
 from thinwire.pipeline.loss import ClassLoss, TokenLoss
-from thinwire.pipeline.placement import DEVICE, HOST, Placement
+from thinwire.pipeline.placement import HOST, Placement, check_coding
 from thinwire.pipeline.plan import Plan, Schemes
 from thinwire.pipeline.references import LinkReferences, Storage
 from thinwire.pipeline.request import Request
@@ -48,6 +49,7 @@ from thinwire.pipeline.result import EvalResult, StepResult
 from thinwire.pipeline.router_loss import RouterLoss
 from thinwire.pipeline.stage import PipelineStage
 from thinwire.pipeline.tied import TiedGradients
+from thinwire.pipeline.tied_rows import TiedRows, share_rows
 from thinwire.schemes import Scheme
 from thinwire.utils import devices
 from thinwire.utils.compatibility import Internal, internal
@@ -127,6 +129,7 @@ class Pipeline:
     """
 
     _skips_bad_steps = False
+    _stop_requested = False
     _losses: Sequence[float] = ()  # of the last training step's micro-batches
 
     def __init__(
@@ -147,6 +150,7 @@ class Pipeline:
         reducer: Replicas | None = None,
         slices: TensorShards | None = None,
         coding: str = HOST,
+        tied_rows: Internal[str | None] = None,
     ) -> None:
         self.schedule, self.stages, self.plan = schedule, list(stages), plan or Plan()
         self.max_grad_norm, self.seed = max_grad_norm, seed
@@ -155,8 +159,7 @@ class Pipeline:
         check_numbers(window, seed, max_grad_norm)
         check_deadline(deadline)
         check_deadline(first_deadline)
-        if coding not in (HOST, DEVICE):
-            raise ValueError(f"coding={coding!r} is neither {HOST!r} nor {DEVICE!r}")
+        check_coding(coding)
         schedule_name = self._check_stages()
         first = self.stages[0]
         self.rank: int = first.group_rank
@@ -166,18 +169,19 @@ class Pipeline:
         self._first_stage = next((s for s in self.stages if s.is_first), None)
         self._last_stage = next((s for s in self.stages if s.is_last), None)
         self._loss = engine.loss_of(schedule)
-        self._stop_requested = False
         addresses = [0] if self.transport.in_process else range(first.group_size)
         self._control = Control(self.transport, self.rank, addresses, rank_names(stage_ranks))
         self._control.deadline = first_deadline
         tied = engine.tied_of(s.submod for s in self.stages) if tied is None else tied
-        self._setup = self._compare_rank_setups(schedule_name, tied, skip_frozen)
+        self._setup = self._compare_rank_setups(schedule_name, tied, tied_rows, skip_frozen)
         rows = self._setup.max_rows * self.n_microbatches
         self._control.allow_rows(rows, 2 * sum(self._setup.outputs), self._setup.max_positions)
         self._router_loss = None
         if getattr(first.submod, "routers", None) is not None:
             self._router_loss = RouterLoss(self.stages, self._control, self.n_microbatches)
-        tied_grads = TiedGradients(self._setup.ties, self._control, self.plan.tied_exchange, seed)
+        self.tied_rows: Internal[TiedRows | None] = self._share_tied_rows(tied_rows)
+        summed = [tie for tie in self._setup.ties if tie.name != tied_rows]
+        tied_grads = TiedGradients(summed, self._control, self.plan.tied_exchange, seed)
         self._gradients = Gradients(self.stages, tied_grads, self.rank, reducer, slices)
         self._placement = Placement(self._setup.ranks, stage_ranks)
         self._placement.prepare(schedule)
@@ -201,10 +205,17 @@ class Pipeline:
         engine.check_modules(name, [s.submod for s in self.stages])
         return name
 
+    def _share_tied_rows(self, name: str | None) -> TiedRows | None:
+        """Return this rank's role for the tied embedding ``name``, if it holds it (collective)."""
+        if name is None:
+            return None
+        tie = next((tie for tie in self._setup.ties if tie.name == name), None)
+        return share_rows(tie, self.stages, self._control, self.plan.row_codecs, self.timers)
+
     def _init_link_state(self, stage_ranks: Mapping[int, int], storage: Storage, rows: int) -> None:
         """Create the shared state of the links, and agree on its capacity."""
         self._failures = Failures(
-            self.rank, self._control, self.transport, self._ends, self._gradients
+            self.rank, self._control, self.transport, self._ends, self._gradients, self.tied_rows
         )
         self._agreement = self._make_agreement(stage_ranks)
         self._references = LinkReferences(
@@ -271,7 +282,11 @@ class Pipeline:
         self._references.settle_capacity(by_rank)
 
     def _compare_rank_setups(
-        self, schedule: str, tied: Mapping[str, nn.Parameter], skip_frozen: bool
+        self,
+        schedule: str,
+        tied: Mapping[str, nn.Parameter],
+        tied_rows: str | None,
+        skip_frozen: bool,
     ) -> Setup:
         """Compare the arguments of all ranks, and notify them if a link of this rank fails."""
         routers = getattr(self.stages[0].submod, "routers", None)
@@ -284,6 +299,7 @@ class Pipeline:
             "max_grad_norm": self.max_grad_norm,
             "seed": self.seed,
             "skip_frozen": skip_frozen,
+            "tied_rows": tied_rows,
             "router_loss": routers and routers.coefficient,
         }
         try:
@@ -461,6 +477,7 @@ class Pipeline:
         links = [end.outgoing.counters for end in self._ends]
         links += [counters for stage in self.stages for counters in stage.left_to_torch]
         links += [self._gradients.tied.counters] if self._gradients.tied.ties else []
+        links += [] if self.tied_rows is None else [self.tied_rows.counters]
         return [*links, self._control.counters]
 
     def link_reports(self) -> list[dict[str, Any]]:
@@ -529,6 +546,8 @@ class Pipeline:
                 end.recode(*pair)
         if plan.tied_exchange != self._gradients.tied.exchange:
             self._gradients.tied.use(plan.tied_exchange)
+        if self.tied_rows is not None and plan.row_codecs != self.tied_rows.codecs:
+            self.tied_rows.use(plan.row_codecs)
         self.plan, self.link_schemes = plan, schemes
 
     def close(self) -> None:
@@ -630,6 +649,8 @@ class Pipeline:
             if routers := self._router_loss:
                 routers.begin_step(plan, scale / len(plan.microbatches))
             self._losses = self._run_schedule(plan, inputs, target, num_targets)
+            if self.tied_rows is not None:
+                self.tied_rows.end_step()
             loss = self._reduce_losses(self._losses, plan)
             aux_loss = routers.end_step() if routers else None
             totals = loss, self._count_target_tokens(target), self._stop_requested
@@ -756,6 +777,8 @@ class Pipeline:
         if isinstance(self._loss, ClassLoss):
             self._loss.reset()
         self._begin_step(plan)
+        if self.tied_rows is not None:
+            self.tied_rows.begin_step(plan, inputs, self._count_forwards_ahead(plan))
         losses: list[Tensor] = []
         kwargs: dict[str, Any] = {"return_outputs": False}
         args = []
@@ -779,6 +802,15 @@ class Pipeline:
         for end in self._ends:
             end.outgoing.wait_for_encoding()
         return devices.numbers(losses[: len(plan.microbatches)])
+
+    def _count_forwards_ahead(self, plan: StepPlan) -> int:
+        """Return the most forward passes that a stage runs before it needs a gradient."""
+        if not plan.train:
+            return self.n_microbatches
+        first = self.stages[0]
+        name = engine.schedule_name(self.schedule)
+        depth = getattr(self.schedule, "depth", None)
+        return forwards_ahead(name, depth, first.group_size, first.num_stages, self.n_microbatches)
 
     @contextlib.contextmanager
     def _fuse_head_and_loss(self) -> Iterator[None]:

@@ -23,6 +23,12 @@ _DIRECT = ("cuda:nccl", "xpu:xccl")
 _LOG = logging.getLogger(__name__)
 
 
+def check_coding(coding: str) -> None:
+    """Raise ValueError if ``coding`` names no place for the codecs."""
+    if coding not in (HOST, DEVICE):
+        raise ValueError(f"coding={coding!r} is neither {HOST!r} nor {DEVICE!r}")
+
+
 def describe(stages: Sequence[PipelineStage]) -> dict[str, Any]:
     """Describe this rank for the ``Placement`` of the other ranks, as JSON values."""
     kind = stages[0].device.type

@@ -6,16 +6,20 @@ import dataclasses
 import logging
 from collections.abc import Mapping
 
+from thinwire.codecs import Codec, codec
 from thinwire.codecs.topk import TopK
 from thinwire.data_parallel.exchanges import Exchange, exchange
 from thinwire.schemes import Scheme, Value, scheme
 from thinwire.schemes.base import LATER
+from thinwire.utils.compatibility import internal
 from thinwire.utils.errors import SpecError
 
 _LOG = logging.getLogger(__name__)
 OFF = "off"
 #: The exchange for gradients of tied parameters, unless the backward links are exact, like these.
 TIED = "ef(int4:symmetric)"
+#: The codec for the rows of a tied embedding and for their gradients, in the same cases.
+_ROWS = "int8"
 _EXACT = ("raw", "bf16", "fp16")
 #: The number of epochs from which references pay off: with fewer, most visits are first ones.
 _DELTA_FROM = 3
@@ -108,6 +112,16 @@ class Plan:
             return exchange(self.tied)
         backward = OFF if self.backward == OFF else str(scheme(self.backward))
         return exchange(exact_or(backward, TIED))
+
+    @property
+    @internal
+    def row_codecs(self) -> tuple[Codec, Codec]:
+        """The codecs for the rows of a tied embedding that one rank owns, and their gradients."""
+        gradients = codec(exact_or(str(self.tied_exchange), _ROWS))
+        if self.tied is not None:
+            return gradients, gradients
+        forward = OFF if self.forward == OFF else str(scheme(self.forward))
+        return codec(exact_or(forward, _ROWS)), gradients
 
     def schemes(self, edge: int) -> tuple[Scheme, Scheme] | None:
         """Return the (forward, backward) schemes of an edge; None if it is off."""

@@ -10,11 +10,11 @@ from thinwire.pipeline.link import EdgeEnd
 
 
 def of_links(reports: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return the counters of each link in order, then those of tied gradients, if any, and of
-    control messages."""
+    """Return the counters of each link in order, then those of tied rows and gradients, if any, and
+    of control messages."""
     groups = [
         [report for report in reports if report["direction"] == kind]
-        for kind in ("tied", "control")
+        for kind in ("rows", "tied", "control")
     ]
     links = in_order(report for report in reports if report["edge"] >= 0)
     return [*links, *(sum_reports(group) for group in groups if group)]

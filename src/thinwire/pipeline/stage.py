@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
@@ -31,6 +31,9 @@ from thinwire.pipeline.torch_internals import (
 from thinwire.utils import devices
 from thinwire.utils._torch_internals import base_of
 from thinwire.utils.compatibility import Internal
+
+if TYPE_CHECKING:
+    from thinwire.pipeline.tied_rows import TiedRows
 
 
 class PipelineStage(pipelining.PipelineStage):
@@ -121,6 +124,8 @@ class PipelineStage(pipelining.PipelineStage):
         self.options: Mapping[str, Any] = {}
         #: Set by the pipeline if the module has ``routers``.
         self.router_loss: RouterLoss | None = None
+        #: Set by the pipeline if the module has a tied embedding whose rows travel.
+        self.tied_rows: Internal[TiedRows | None] = None
         self.step_plan: Internal[StepPlan] = StepPlan(0, False, ())
         #: The first stage's inputs by micro-batch, if the schedule does not split the batch.
         self.presplit_inputs: Internal[Sequence[tuple[Tensor, ...]]] = ()
@@ -251,6 +256,8 @@ class PipelineStage(pipelining.PipelineStage):
             return ()
         if self.presplit_inputs:
             args = (self.presplit_inputs[fwd_chunk_id], *args[1:])
+        if self.tied_rows is not None:
+            self.tied_rows.before_forward(fwd_chunk_id)
         if self.router_loss is None or not self.step_plan.train:
             return self._receive_and_forward(fwd_chunk_id, *args, **kwargs)
         with self.router_loss.forward(self.stage_index, fwd_chunk_id):
@@ -357,6 +364,8 @@ class PipelineStage(pipelining.PipelineStage):
                 kwargs["loss"] = loss * factor
         with self.stopwatch.running():
             super().backward_one_chunk(bwd_chunk_id, *args, **kwargs)
+        if self.tied_rows is not None and kwargs.get("full_backward", True):
+            self.tied_rows.after_backward(bwd_chunk_id)
         if self.next is not None:
             release_gradients(self)
         if is_full and loss is not None and base_of(loss) is None:
@@ -383,6 +392,8 @@ class PipelineStage(pipelining.PipelineStage):
             return
         with self.stopwatch.running():
             super().backward_weight_one_chunk(bwd_chunk_id, *args, **kwargs)
+        if self.tied_rows is not None and self.has_backward:
+            self.tied_rows.after_backward(bwd_chunk_id)
 
 
 def _to_tuple(tensors: Any) -> tuple[Tensor, ...]:

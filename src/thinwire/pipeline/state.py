@@ -3,6 +3,7 @@ else."""
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import dataclasses
 from collections.abc import Mapping, Sequence
@@ -227,11 +228,14 @@ def without_references(reasons: Mapping[str, str]) -> list[str]:
 
 def restore_counters(counters: Sequence[LinkCounters], saved: Sequence[Mapping[str, Any]]) -> None:
     """Continue counting from ``saved``; a link with a changed codec starts from zero."""
-    by_link = {(one["edge"], one["direction"], respell_spec(one["codec"])): one for one in saved}
+    # The gradients of borrowed rows and of other tied parameters may have counters that are alike.
+    by_link = collections.defaultdict(list)
+    for one in saved:
+        by_link[one["edge"], one["direction"], respell_spec(one["codec"])].append(one)
     for counter in counters:
-        before = by_link.get((counter.edge, counter.direction, respell_spec(counter.codec)))
-        if before is not None:
-            counter.add(before)
+        before = by_link[counter.edge, counter.direction, respell_spec(counter.codec)]
+        if before:
+            counter.add(before.pop(0))
 
 
 def _file_of(where: Mapping[str, Any]) -> str:

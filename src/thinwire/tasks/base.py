@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 from thinwire.config.config import BY_REPLICAS, ConfigError
+from thinwire.data.rules import switches
 from thinwire.tasks import cuts
 from thinwire.utils.console.words import printable
 
@@ -81,10 +82,23 @@ class Data(ABC):
 
 
 class TiedParameter(NamedTuple):
-    """A parameter that several stages share, with its shape and the indices of these stages."""
+    """A parameter that several stages share.
 
+    Attributes:
+        name: Its name in ``Model.tied_parameters``.
+        stages: The indices of these stages, in order.
+        is_embedding: Whether it is the input embedding, in which all of them but the last only look
+            tokens up.
+    """
+
+    name: str
     shape: tuple[int, ...]
     stages: tuple[int, ...]
+    is_embedding: bool
+
+    def is_borrowed_by(self, stages: Collection[int]) -> bool:
+        """Return whether a rank with these stages has the parameter, but not its last stage."""
+        return self.stages[-1] not in stages and not set(self.stages).isdisjoint(stages)
 
 
 class ActivationBytes(NamedTuple):
@@ -152,6 +166,24 @@ def filter_cross_rank_ties(config: Config, ties: Sequence[TiedParameter]) -> lis
         for stage in tw.stages_of_rank(schedule, rank, ranks, config.num_stages)
     }
     return [tie for tie in ties if len({owner[stage] for stage in tie.stages}) > 1]
+
+
+def may_send_rows(config: Config) -> bool:
+    """Return whether a run sends only the used rows of a tied embedding, if the model allows it.
+
+    Rows can be exact or cast. Any other exchange in ``plan.tied`` asks for the whole gradient.
+    """
+    from thinwire.data_parallel.exchanges import exchange
+    from thinwire.pipeline.plan import exact_or
+
+    is_open = config.plan.tied is None or bool(exact_or(str(exchange(config.plan.tied)), ""))
+    return is_open and switches(config.data.rules).sends_tied_rows
+
+
+def find_row_tie(config: Config, ties: Sequence[TiedParameter]) -> TiedParameter | None:
+    """Return the one of ``ties`` that its last stage owns, if its stages are on several ranks."""
+    tie = next((tie for tie in ties if tie.is_embedding), None)
+    return tie if tie is not None and may_send_rows(config) else None
 
 
 def is_averaging_weights(config: Config) -> bool:

@@ -89,7 +89,9 @@ class Answerer:
             return
         stage: Any = run.stages[0] if len(run.stages) == 1 else _JoinedStages(run.stages)
         generator = TextGenerator(stage, self._transport, "raw", deadline=self._timeout)
-        with evaluating(stage), contextlib.closing(generator):
+        rows = run.pipeline.tied_rows
+        fresh_rows = contextlib.nullcontext() if rows is None else rows.generating()
+        with evaluating(stage), fresh_rows, contextlib.closing(generator):
             if run.place.pipeline_rank == 0:
                 yield generator
             else:

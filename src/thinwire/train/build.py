@@ -37,6 +37,7 @@ from thinwire.train.place import RankPlace
 from thinwire.train.replicas import Groups, Replicas, create_groups
 from thinwire.train.report.machine_table import Machines
 from thinwire.train.slices import TensorParallelShards
+from thinwire.train.tied_embedding import TiedEmbedding, choose_embedding_owner
 from thinwire.train.trial_step import dry_run_longest_batches
 from thinwire.train.waiting import wait_for_all_ranks
 from thinwire.utils import devices
@@ -82,13 +83,18 @@ class Run:
     #: The devices of the run, and the slowest link between its machines.
     machines: Machines = dataclasses.field(default_factory=Machines)
     need: memory.MemoryNeed | None = None  # of this rank, as estimated
+    embedding: TiedEmbedding = dataclasses.field(default_factory=TiedEmbedding)
+
+    def named_tensors(self) -> dict[str, Tensor]:
+        """Return the parameters and buffers that this rank trains and saves, by name."""
+        return self.embedding.drop_borrowed(self.model.named_tensors(self.stages))
 
     def collect_state(self) -> dict[str, weights.Entry]:
         """Return the weights and optimizer state of this rank's stages.
 
         This is collective among their tensor-parallel shards.
         """
-        tensors = self.model.named_tensors(self.stages)
+        tensors = self.named_tensors()
         entries = weights.collect_entries(tensors, self.optimizer)
         return (
             entries
@@ -98,7 +104,7 @@ class Run:
 
     def load_state(self, entries: dict[str, weights.Entry]) -> None:
         """Load saved weights and optimizer state. Raises ValueError if they don't fit."""
-        tensors = self.model.named_tensors(self.stages)
+        tensors = self.named_tensors()
         local = (
             entries
             if self.tensor_shards is None
@@ -292,11 +298,12 @@ def build_run(
     _check_samples(config, data, samples)
     microbatching = Microbatching.from_config(config, model, place.data_shard, samples.training)
     count = len(samples.training)
-    variants = samples.training.variants
     sampler = build_sampler(config, task, samples.training)
     if config.parallel.shards == "fixed":  # A replica sees only the samples of its own shard.
         count = int(sampler.counts.max())
-    need = storage.estimate_ref_storage(config, model, place.pipeline_rank, count, variants)
+    need = storage.estimate_ref_storage(
+        config, model, place.pipeline_rank, count, samples.training.variants
+    )
     need = storage.subtract_padding(need, config, model, samples.training)
     tables = storage.check_table_memory(config, model, place.pipeline_rank, place.local_world_size)
     references = storage.choose_storage(
@@ -311,6 +318,7 @@ def build_run(
         stages = build_stages(config, model, place)
         if try_batches:
             dry_run_longest_batches(config, model, stages, samples, place)
+    embedding = choose_embedding_owner(config, model, stages, place.device)
     slices = None
     if place.tensor_size > 1:
         layers = model.sharded_layers(stages)
@@ -320,11 +328,12 @@ def build_run(
     optimizer = build_optimizer(
         config.train,
         stages,
+        embedding.borrowed,
         transport=between or tw.MemoryTransport(1),
         deadline=config.pipeline.first_deadline,
         steps_of_epoch=sampler.steps_per_epoch,
     )
-    tensors = model.named_tensors(stages)
+    tensors = embedding.drop_borrowed(model.named_tensors(stages))
     replicas = Replicas(config, tensors, between, optimizer, groups, place.data_shard)
     pipeline = build_pipeline(
         config,
@@ -338,6 +347,7 @@ def build_run(
         replicas,
         groups,
         slices,
+        embedding.name,
     )
     if not optim.optimizer(config.train.optimizer).takes_closures:  # They can't skip a pass.
         pipeline.tolerate_nonfinite()
@@ -369,6 +379,7 @@ def build_run(
         scale=precision.LossScale(config.train.precision == "fp16"),
         tensor_shards=slices,
         need=estimate,
+        embedding=embedding,
     )
 
 
@@ -439,6 +450,7 @@ def build_pipeline(
     replicas: Replicas,
     groups: Groups,
     slices: TensorParallelShards | None = None,
+    tied_rows: str | None = None,
 ) -> tw.Pipeline:
     """Build torch's schedule over ``stages``, with the codecs of the plan on every link."""
     rows = microbatching.declared_rows
@@ -480,19 +492,21 @@ def build_pipeline(
         reducer=replicas.reducer,
         slices=slices,
         coding=config.pipeline.coding,
+        tied_rows=tied_rows,
     )
 
 
 def build_optimizer(
-    config: TrainConfig, stages: list[BuiltInStage], **kwargs: Any
+    config: TrainConfig, stages: list[BuiltInStage], borrowed: Tensor | None = None, **kwargs: Any
 ) -> torch.optim.Optimizer:
-    """Build the optimizer of this rank's trainable parameters.
+    """Build the optimizer of this rank's trainable parameters, except for a ``borrowed`` one.
 
     Weight decay applies only to matrices and convolutions. ``kwargs`` has the arguments that some
     optimizers need, such as the transport for one that exchanges with other replicas.
     """
     # Stages may share a parameter, which the optimizer must get only once.
     parameters = {id(p): p for stage in stages for p in stage.parameters() if p.requires_grad}
+    parameters.pop(id(borrowed), None)
     matrices = [p for p in parameters.values() if p.ndim >= 2]
     vectors = [p for p in parameters.values() if p.ndim < 2]
     groups: list[dict[str, list[nn.Parameter] | float]] = [

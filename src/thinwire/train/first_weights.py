@@ -14,7 +14,7 @@ def load_initial_adapter(run: Run) -> None:
     """
     from thinwire.tasks.pretrained import continued_adapter
 
-    names = ranks.gather_json(sorted(run.model.named_tensors(run.stages)))
+    names = ranks.gather_json(sorted(run.named_tensors()))
     if run.place.rank:
         local_names = names[run.place.rank]
         entries = {name: weights.deserialize_entry(ranks.receive_bytes(0)) for name in local_names}

@@ -98,6 +98,8 @@ def print_overview(run: Run, screen: Console, is_resumed: bool) -> None:
     config = run.config
     overview = format_overview(config, run.data, run.samples, run.model, run.steps)
     overview += run.task.describe_model(config, run.model, run.place.device)
+    if run.embedding.note:
+        overview.append(run.embedding.note)
     if run.microbatching.sharing.prefixes:
         overview.append(Detail(f"prefix: {run.microbatching.sharing}"))
     if is_calm(screen):

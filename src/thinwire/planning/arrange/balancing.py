@@ -90,6 +90,11 @@ class Balancer:
             count -= sum(map(math.prod, self.work.ties))
         return count
 
+    def count_borrowed(self, spans: Sequence[range]) -> int:
+        """Return those of its trainable parameters that another process owns and updates."""
+        borrows = spans[0].start == 0 and not self._has_first_and_last_block(spans)
+        return math.prod(self.work.embedding) if borrows and self.work.embedding else 0
+
     def _count_table_bytes(self, spans: Sequence[range]) -> int:
         """Return the bytes that a process with these blocks may keep in RAM."""
         size = sum(self._tables[blocks.stop] - self._tables[blocks.start] for blocks in spans)
@@ -167,7 +172,8 @@ class Balancer:
             for stage, blocks in zip(stages, spans, strict=True)
         }
         sizes = weights - in_ram, self.count_trainable(spans)
-        return process.estimate_need(sizes, work.state, work.extent, activations)
+        borrowed = self.count_borrowed(spans)
+        return process.estimate_need(sizes, work.state, work.extent, activations, borrowed)
 
     def missing_bytes(self, candidate: Candidate) -> float:
         """Return the bytes that the devices of a candidate lack."""

@@ -18,10 +18,11 @@ from thinwire.data_parallel.reducer import DEFAULT, FEEDBACK
 from thinwire.planning.arrange.balancing import Balancer
 from thinwire.planning.arrange.candidates import OFF, Candidate, Constraints, Layout
 from thinwire.planning.arrange.sites import Site, Sites
+from thinwire.planning.estimate.step_time import build_row_cost
 from thinwire.planning.estimate.work import ModelWorkload, PlanCosts
 from thinwire.planning.resolve import budgets
 from thinwire.planning.resolve.replication import V_SHAPED
-from thinwire.planning.simulation import StepSpec, simulate
+from thinwire.planning.simulation import RowCost, StepSpec, simulate
 from thinwire.tasks.cuts import stage_blocks
 
 #: The schemes without a loss worth mentioning. torch's own operations need batches of one shape.
@@ -181,7 +182,13 @@ class Search:
                     link_s = 8 * message.nbytes / self._bandwidth(a, b)
                     sending[a] += link_s
                     seconds += link_s / candidate.microbatches + self.sites.latency[a][b]
-        tied_rate = self._bandwidth(layout.order[0], layout.order[layout.ranks - 1])
+        first, last = layout.order[0], layout.order[layout.ranks - 1]
+        tied_rate = self._bandwidth(first, last)
+        tied_rows = self._tied_rows(candidate, rows)
+        if tied_rows is not None:
+            count = tied_rows.count_rows(1)
+            sending[first] += 8 * count * tied_rows.gradient_bytes / tied_rate
+            sending[last] += 8 * count * tied_rows.row_bytes / self._bandwidth(last, first)
         tied_s = 8 * self._tied_bytes(candidate) / tied_rate
         return max([seconds, *sending.values()]) + tied_s
 
@@ -202,7 +209,7 @@ class Search:
         exchanges = [("", 0)]
         if candidate.layout.replicas > 1:
             exchanges = [] if self.fixed.every else [(spec, 1) for spec in self._exchanges]
-            if not self._tied_bytes(candidate):
+            if not self._has_ties_across_ranks(candidate):
                 exchanges.append((self._local_exchange, self.fixed.every or _LOCAL_STEPS))
         for plan in self._allowed_plans(candidate):
             deep = self._tune_depth(replace(candidate, plan=plan))
@@ -307,6 +314,7 @@ class Search:
                     syncs_result=candidate.plan != OFF,
                     tied=self._tied_bytes(candidate),
                     ahead=candidate.ahead,
+                    rows=self._tied_rows(candidate, rows),
                 )
                 step = simulate(
                     job.resize_microbatches(candidate.sizes) if candidate.sizes else job
@@ -318,7 +326,7 @@ class Search:
         for position in range(layout.ranks if candidate.every else 0):
             # Replicas exchange by a reduce-scatter and an all-gather.
             held = [spans[stage] for stage in balancer.stages_at(candidate, position)]
-            count = balancer.count_trainable(held)
+            count = balancer.count_trainable(held) - balancer.count_borrowed(held)
             nbytes = 2 * (1 - 1 / layout.replicas) * exchange(candidate.gradients).nbytes((count,))
             pairs = [*itertools.permutations(layout.order[position :: layout.ranks], 2)]
             rate = widening * min(itertools.starmap(self._bandwidth, pairs))
@@ -327,8 +335,21 @@ class Search:
             sent += layout.replicas * nbytes / candidate.every
         return max(times) + max(waits), sent
 
+    def _has_ties_across_ranks(self, candidate: Candidate) -> bool:
+        return bool(self.work.ties and candidate.cuts) and candidate.schedule not in V_SHAPED
+
+    def _tied_rows(self, candidate: Candidate, rows: float) -> RowCost | None:
+        """Return the rows of a tied embedding that are sent, for ``rows`` samples a pass."""
+        if self.work.embedding is None or not self._has_ties_across_ranks(candidate):
+            return None
+        tokens = rows * self.work.blocks[0].shape[0]
+        return build_row_cost(self.work.embedding, tw.Plan(*candidate.plan), tokens)
+
     def _tied_bytes(self, candidate: Candidate) -> float:
         """Return the bytes of a step for the gradients that the first and the last rank share."""
-        if not candidate.cuts or candidate.schedule in V_SHAPED:
+        if not self._has_ties_across_ranks(candidate):
             return 0.0
-        return sum(map(tw.Plan(*candidate.plan).tied_exchange.nbytes, self.work.ties))
+        summed = [*self.work.ties]
+        if self.work.embedding is not None:
+            summed.remove(self.work.embedding)
+        return sum(map(tw.Plan(*candidate.plan).tied_exchange.nbytes, summed))

@@ -21,7 +21,7 @@ from thinwire.models.packing import MAX_PADDING
 from thinwire.pipeline.ahead_schedule import AHEAD, USUAL_DEPTH, in_flight
 from thinwire.planning.resolve.device import resolve_precision
 from thinwire.ranks import gather_json
-from thinwire.tasks.base import ActivationBytes, MicrobatchSpec, Model
+from thinwire.tasks.base import ActivationBytes, MicrobatchSpec, Model, find_row_tie
 from thinwire.tasks.batches import SampleLengths, Samples
 from thinwire.tasks.microbatches import Microbatching, estimate_run_lengths
 from thinwire.tasks.registry import task_of
@@ -95,10 +95,12 @@ class RankMemoryModel(NamedTuple):
         state: float,
         extent: SampleLengths,
         stages: Mapping[int, Callable[[MicrobatchSpec], ActivationBytes]],
+        borrowed: int = 0,
     ) -> MemoryNeed:
         """Add up the memory, given a function for the activations of each of its ``stages``.
 
-        ``sizes`` are the bytes of its weights and the number of its trainable parameters.
+        ``sizes`` are the bytes of its weights and the number of its trainable parameters. Of
+        these, the ``borrowed`` ones of a tied embedding have a gradient, but no optimizer state.
         """
         load = MicrobatchSpec(
             1,
@@ -125,9 +127,10 @@ class RankMemoryModel(NamedTuple):
                 sum(held) / len(loads), ends * sum(boundary) / len(loads), max(transient)
             )
             in_stages.append((mean, len(loads)))
-        return sum_memory(
+        need = sum_memory(
             *sizes, state, in_stages, self.device_type, self.offloads, self.has_fixed_segments
         )
+        return dataclasses.replace(need, optimizer=need.optimizer - round(state * borrowed))
 
     def _estimate_microbatch(
         self, activations: Callable[[MicrobatchSpec], ActivationBytes], load: MicrobatchSpec
@@ -207,7 +210,9 @@ def estimate_need(
         activations = {
             stage: functools.partial(model.estimate_activations, stage) for stage in stages
         }
-    return process.estimate_need(sizes, optimizer_bytes(config), extent, activations)
+    tie = find_row_tie(config, model.ties)
+    borrowed = math.prod(tie.shape) if tie is not None and tie.is_borrowed_by(stages) else 0
+    return process.estimate_need(sizes, optimizer_bytes(config), extent, activations, borrowed)
 
 
 def is_mixed_precision(device: torch.device, config: Config) -> bool:

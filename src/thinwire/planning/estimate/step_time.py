@@ -21,6 +21,7 @@ from thinwire.planning.simulation import (
     Host,
     MessageCost,
     Network,
+    RowCost,
     StageTimes,
     StepSpec,
     choose_depth,
@@ -28,7 +29,7 @@ from thinwire.planning.simulation import (
 )
 from thinwire.schemes import Scheme
 from thinwire.schemes.base import LATER
-from thinwire.tasks.base import Model
+from thinwire.tasks.base import Model, TiedParameter, find_row_tie
 from thinwire.tasks.microbatches import Microbatching
 from thinwire.tasks.stage import BuiltInStage
 
@@ -130,6 +131,25 @@ def build_step_spec(
         ahead=config.pipeline.ahead,
     )
     return job.resize_microbatches(tokens) if tokens else job
+
+
+def build_row_cost(shape: Sequence[int], plan: tw.Plan, tokens: float) -> RowCost:
+    """Return the rows of a tied embedding of this ``shape``, for micro-batches of ``tokens``."""
+    row, gradient = (codec.row_nbytes(shape[1], torch.float32) for codec in plan.row_codecs)
+    return RowCost(shape[0], tokens, row, gradient)
+
+
+def estimate_tied_traffic(
+    config: Config, model: Model, plan: tw.Plan, ties: Sequence[TiedParameter]
+) -> tuple[int, RowCost | None]:
+    """Return the bytes that a rank sends in a step to sum the gradients of ``ties``, and the rows
+    that are sent instead of an embedding's gradient."""
+    row_tie = find_row_tie(config, ties)
+    nbytes = sum(plan.tied_exchange.nbytes(tie.shape) for tie in ties if tie != row_tie)
+    if row_tie is None:
+        return nbytes, None
+    tokens = model.meta_input(config.replica_batch).numel() / config.pipeline.microbatches
+    return nbytes, build_row_cost(row_tie.shape, plan, tokens)
 
 
 def _build_network(config: Config, rate: float, latency: float) -> Network:

@@ -22,7 +22,7 @@ from thinwire.planning.resolve import budgets
 from thinwire.planning.resolve.choosing import build_sampler
 from thinwire.planning.simulation import EdgeCost, MessageCost
 from thinwire.schemes.base import LATER
-from thinwire.tasks.base import ActivationBytes, Data, MicrobatchSpec, Model
+from thinwire.tasks.base import ActivationBytes, Data, MicrobatchSpec, Model, find_row_tie
 from thinwire.tasks.batches import SampleLengths
 from thinwire.tasks.microbatches import estimate_run_lengths
 from thinwire.tasks.registry import task_of
@@ -104,6 +104,7 @@ class ModelWorkload:
         packs: Whether texts can share a row.
         recomputes_by_size: Whether activation checkpointing can depend on a micro-batch's tokens.
         tables: The bytes that a process with all blocks may keep in RAM; a tied head may not.
+        embedding: The one of ``ties`` that the last block owns, and whose rows the first borrows.
     """
 
     blocks: Sequence[BlockWork]
@@ -120,6 +121,7 @@ class ModelWorkload:
     packs: bool = False
     recomputes_by_size: bool = False
     tables: int = 0
+    embedding: tuple[int, ...] | None = None
 
     @property
     def parameters(self) -> int:
@@ -150,6 +152,7 @@ def estimate_work(config: Config, data: Data) -> tuple[ModelWorkload, Model]:
     blocks = [_estimate_block(config, model, index, extent) for index in range(config.num_stages)]
     whole = model.estimate_weight_size(range(config.num_stages))
     ties = [tie.shape for tie in model.ties]
+    row_tie = find_row_tie(config, model.ties)
     work = ModelWorkload(
         blocks,
         train.batch,
@@ -165,6 +168,7 @@ def estimate_work(config: Config, data: Data) -> tuple[ModelWorkload, Model]:
         packs=model.can_pack,
         recomputes_by_size=bool(extent.lengths) and KINDS[config.model.kind] != SEQ2SEQ,
         tables=model.estimate_table_size(range(config.num_stages)),
+        embedding=None if row_tie is None else row_tie.shape,
     )
     return work, model
 

@@ -15,6 +15,7 @@ from thinwire.planning.simulation.costs import (
     MessageCost,
     Network,
     Route,
+    RowCost,
     StageTimes,
     StepSpec,
 )
@@ -28,6 +29,7 @@ __all__ = [
     "MessageCost",
     "Network",
     "Route",
+    "RowCost",
     "SimulatedStep",
     "StageTimes",
     "StepSpec",

@@ -9,6 +9,9 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 _SLOWED_SHARE = 0.7  # a rate counts as reduced below this share; above, it is noise
+#: Heaps' law, as fitted to a novel in GPT-2's tokens: 4,045 of 32,768 tokens are distinct.
+_HEAPS_FACTOR = 4.7
+_HEAPS_EXPONENT = 0.65
 
 
 @dataclass(frozen=True)
@@ -134,6 +137,32 @@ class ExchangeCost:
 
 
 @dataclass(frozen=True)
+class RowCost:
+    """The rows of a tied embedding that the last rank sends the first, and their gradients.
+
+    Attributes:
+        vocabulary: The rows of the embedding.
+        tokens: The tokens of a mean micro-batch.
+        row_bytes: The bytes of one row.
+        gradient_bytes: The bytes of its gradient.
+    """
+
+    vocabulary: int
+    tokens: float
+    row_bytes: float
+    gradient_bytes: float
+
+    def count_rows(self, microbatches: float) -> float:
+        """Estimate the distinct tokens in so many mean micro-batches of natural text."""
+        tokens = self.tokens * microbatches
+        return min(tokens, self.vocabulary, _HEAPS_FACTOR * math.pow(tokens, _HEAPS_EXPONENT))
+
+    def step_bytes(self, microbatches: int) -> float:
+        """Return the bytes of a step, in both directions together."""
+        return self.count_rows(microbatches) * (self.row_bytes + self.gradient_bytes)
+
+
+@dataclass(frozen=True)
 class StepSpec:
     """A step to simulate: ``replicas`` pipelines of ``ranks`` processes under one schedule.
 
@@ -149,6 +178,7 @@ class StepSpec:
         tied: The bytes of tied parameters' gradients that a replica's two ends exchange.
         ahead: The depth of ``Ahead1F1B``.
         sizes: The factor on the compute and messages of each micro-batch, if they differ.
+        rows: The rows of a tied embedding that are sent instead of its whole gradient.
     """
 
     schedule: str
@@ -167,6 +197,7 @@ class StepSpec:
     in_memory: bool = False
     ahead: int | None = None
     sizes: Sequence[float] = ()
+    rows: RowCost | None = None
 
     def relative_size(self, microbatch: int) -> float:
         return self.sizes[microbatch] if self.sizes else 1.0

@@ -11,11 +11,13 @@ passed it.
 from __future__ import annotations
 
 import heapq
+import itertools
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
-from thinwire.planning.simulation.costs import EdgeCost, StepSpec
+from thinwire.pipeline.ahead_schedule import forwards_ahead
+from thinwire.planning.simulation.costs import EdgeCost, RowCost, StepSpec
 from thinwire.planning.simulation.order import (
     FORWARD,
     Action,
@@ -68,8 +70,56 @@ _RUN, _POST, _SEND, _RECEIVE, _SENT = range(5)
 Operation = tuple[int, float, int]
 
 
+class _RowTransfers:
+    """The transfers of ``job.rows``, numbered from ``first``: the new rows of each micro-batch,
+    and then the gradients of the rows that each one is the last to use."""
+
+    def __init__(self, job: StepSpec, first: int) -> None:
+        self._first = first
+        self._count = 0 if job.rows is None else job.microbatches
+        self._last_stage = len(job.compute) - 1
+        self._last_rank = job.ranks - 1
+        self._ahead = forwards_ahead(
+            job.schedule, job.ahead, job.ranks, len(job.compute), self._count
+        )
+        self.ends = [(self._last_rank, 0)] * self._count + [(0, self._last_rank)] * self._count
+        self.nbytes: list[float] = []
+        if job.rows is not None:
+            sizes = [job.relative_size(number) for number in range(self._count)]
+            new_rows = _count_new_rows(job.rows, sizes)
+            finished_rows = reversed(_count_new_rows(job.rows, sizes[::-1]))
+            self.nbytes += [rows * job.rows.row_bytes for rows in new_rows]
+            self.nbytes += [rows * job.rows.gradient_bytes for rows in finished_rows]
+
+    def enclose(self, rank: int, program: Iterable[Operation]) -> list[Operation]:
+        """Return a rank's operations with those at the start and at the end of a step."""
+        if rank != self._last_rank:
+            return [*program]
+        rows = range(self._first, self._first + self._count)
+        sends = [(_SEND, 0.0, index) for index in rows[: self._ahead]]
+        return [*sends, *program, *((_RECEIVE, 0.0, index + self._count) for index in rows)]
+
+    def surround(self, action: Action, run: Operation) -> Iterator[Operation]:
+        """Yield the operation that computes an action, and the transfers before and after it."""
+        index = self._first + action.microbatch
+        if action.kind is ActionKind.FORWARD:
+            if action.stage == 0:
+                yield _RECEIVE, 0.0, index
+            elif action.stage == self._last_stage and action.microbatch + self._ahead < self._count:
+                yield _SEND, 0.0, index + self._ahead
+        yield run
+        if action.stage == 0 and action.kind in (ActionKind.BACKWARD, ActionKind.BACKWARD_WEIGHT):
+            yield _SEND, 0.0, index + self._count
+
+
+def _count_new_rows(cost: RowCost, sizes: Sequence[float]) -> list[float]:
+    """Return the rows that each of some micro-batches adds to those before it."""
+    totals = map(cost.count_rows, itertools.accumulate(sizes, initial=0.0))
+    return [after - before for before, after in itertools.pairwise(totals)]
+
+
 def _iter_operations(
-    actions: Sequence[Action], job: StepSpec, indices: dict[Transfer, int]
+    actions: Sequence[Action], job: StepSpec, indices: dict[Transfer, int], rows: _RowTransfers
 ) -> Iterator[Operation]:
     """Yield the operations for a rank's actions that take time or transfer data."""
     edges = job.edges
@@ -103,7 +153,8 @@ def _iter_operations(
                     yield from post_until(arriving._replace(microbatch=beyond - 1))
                     yield _RECEIVE, message.decode * size, indices[arriving]
                     yield from post_until(arriving._replace(microbatch=beyond))
-            yield _RUN, _compute_seconds(action, job) * size, 0
+            run = _RUN, _compute_seconds(action, job) * size, 0
+            yield from (run,) if job.rows is None else rows.surround(action, run)
             continue
         message = edges[transfer.edge].get_message_cost(transfer.direction)
         if message is None:
@@ -153,18 +204,24 @@ class _Simulator:
                 if action.kind is ActionKind.RECEIVE and action.transfer is not None:
                     at = number[action.transfer]
                     ends[at] = ends[at][0], action.stage if job.in_memory else rank
-        self.ends = ends
-        self.count = len(number)
+        rows = _RowTransfers(job, len(number))
+        self.ends = ends + rows.ends
+        self.count = len(self.ends)
         self.nbytes = [
             _transfer_bytes(job.edges, transfer) * job.relative_size(transfer.microbatch)
             for transfer in number
         ]
-        self.programs = [list(_iter_operations(of_rank, job, number)) for of_rank in actions]
+        self.nbytes += rows.nbytes
+        self.programs = [
+            rows.enclose(rank, _iter_operations(of_rank, job, number, rows))
+            for rank, of_rank in enumerate(actions)
+        ]
         self.preposted = [  # standing receives, posted in the step before
             at
             for transfer, at in number.items()
             if job.edges[transfer.edge].is_managed and transfer.microbatch < job.window
         ]
+        self.preposted += range(len(number), self.count)
         hosts = job.network.hosts
         self.up_free = [0.0] * len(hosts)
         self.down_free = [0.0] * len(hosts)

@@ -226,7 +226,8 @@ class Gpt(Model):
     def ties(self) -> Sequence[TiedParameter]:
         model, last = self.config.model, self.config.num_stages - 1
         learns = model.tied and not self.config.train.frozen and last > 0
-        return [TiedParameter((VOCABULARY, model.dim), (0, last))] if learns else []
+        tie = TiedParameter("embedding", (VOCABULARY, model.dim), (0, last), is_embedding=True)
+        return [tie] if learns else []
 
     def tied_parameters(self, stages: Sequence[BuiltInStage]) -> dict[str, nn.Parameter]:
         if self.config.model.tied:

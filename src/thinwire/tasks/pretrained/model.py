@@ -38,7 +38,13 @@ from thinwire.models.joining.trial import Joining
 from thinwire.models.loading import allocate, configuration, improvise, materialise, skeleton
 from thinwire.models.shells import edited, kept
 from thinwire.models.stored_weights import StoredWeights, untie_as_stored
-from thinwire.models.tables import keep_in_ram, offloadable_tables, table_weights
+from thinwire.models.tables import (
+    input_embedding_names,
+    keep_in_ram,
+    offloadable_tables,
+    only_looks_up,
+    table_weights,
+)
 from thinwire.models.tracing.watched import Watched
 from thinwire.pipeline import stages_of_rank
 from thinwire.tasks import cuts
@@ -295,6 +301,7 @@ class Pretrained(Model):
             self.stages = split(trained, config.num_stages, balance, adapter=adapter)
         except ValueError as error:
             raise ConfigError(f"--pipeline.stages: {one_line(error)}") from None
+        self._embedding_names = input_embedding_names(model)
         self._add_router_loss()
         # A model whose stages hand over anything else than values for each position is left alone.
         layouts = [x for stage in self.stages for side in stage.layouts or () for x in side or ()]
@@ -640,7 +647,16 @@ class Pretrained(Model):
             for name, parameter in stage.tied.items():
                 owners.setdefault(name, []).append(stage.stage_index)
                 shapes[name] = tuple(parameter.shape)
-        return [TiedParameter(shapes[name], tuple(stages)) for name, stages in owners.items()]
+        return [
+            TiedParameter(name, shapes[name], tuple(stages), self._is_looked_up(name, stages))
+            for name, stages in owners.items()
+        ]
+
+    def _is_looked_up(self, name: str, indices: Sequence[int]) -> bool:
+        """Return whether a tied parameter is a table of tokens in all its stages but the last."""
+        if indices[0] != 0 or name not in self._embedding_names:
+            return False
+        return all(only_looks_up(self.stages[index], name) for index in indices[:-1])
 
     def tied_parameters(self, stages: Sequence[Any]) -> dict[str, nn.Parameter]:
         return {name: p for stage in stages for name, p in stage.tied.items()}

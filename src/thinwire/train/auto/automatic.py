@@ -104,7 +104,9 @@ class AutoPlanner:
         compressed = [pair for pair in self.pairs.values() if pair != OFF_PAIR]
         common_pair = statistics.mode(compressed) if compressed else OFF_PAIR
         exceptions = {edge: pair for edge, pair in self.pairs.items() if pair != common_pair}
-        tied = str(plan_of(self.config.plan).tied_exchange)  # as steps were simulated
+        tied = self.config.plan.tied  # Naming an exchange would send an embedding's whole gradient.
+        if self.chooser.job.rows is None:
+            tied = str(plan_of(self.config.plan).tied_exchange)  # as steps were simulated
         return dataclasses.replace(
             self.config.plan,
             forward=common_pair[0],

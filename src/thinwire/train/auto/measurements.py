@@ -13,7 +13,7 @@ from thinwire import ranks
 from thinwire.config.config import Config
 from thinwire.config.plans import plan_of
 from thinwire.pipeline.single_process import own_group
-from thinwire.planning.estimate.step_time import LinkRanks, build_step_spec
+from thinwire.planning.estimate.step_time import LinkRanks, build_step_spec, estimate_tied_traffic
 from thinwire.planning.measure.link import PROBES, measure_link, probe_link
 from thinwire.planning.simulation import MessageCost, Network, Route, StageTimes
 from thinwire.planning.simulation.widths import CodecChooser, pairs_to_measure
@@ -77,9 +77,11 @@ def measure_pipeline(
     assert codings is not None
     times = [compute[stage] for stage in range(config.num_stages)]
     ties = filter_cross_rank_ties(config, model.ties)
+    tied, tied_rows = estimate_tied_traffic(config, model, plan_of(config.plan), ties)
     job = dataclasses.replace(
         build_step_spec(config, times, [], build_network(config, slowest_routes)),
-        tied=sum(plan_of(config.plan).tied_exchange.nbytes(tie.shape) for tie in ties),
+        tied=tied,
+        rows=tied_rows,
     )
     rows = config.microbatch_rows
     coded = {

@@ -97,7 +97,8 @@ def resume_run(run: Run, run_folder: RunFolder, screen: Console) -> ResumedProgr
     _check_resumable(run, run_folder, metadata, before, checkpoint.key.step)
     for line in _describe_resume_changes(run, metadata):
         _print_resume_line(screen, line)
-    if checkpoint.has_same_layout and _can_use_own_shards(before, run.config):
+    is_alike = checkpoint.has_same_layout and _can_use_own_shards(before, run.config)
+    if is_alike and _has_tied_copies(run, checkpoint):
         progress, lines = _restore_own_shard(run, run_folder, checkpoint, before)
     else:
         progress, lines = _restore_by_name(run, run_folder, checkpoint, metadata)
@@ -206,7 +207,7 @@ def _restore_own_shard(
 ) -> tuple[ResumedProgress, list[str]]:
     """Restore everything from this rank's own shard; ``old_config``: the settings that wrote it."""
     shard = checkpoint.shards[run.place.rank]
-    tensors = run.model.named_tensors(run.stages)
+    tensors = run.named_tensors()
     with _reraise_as_damaged(shard):
         run.load_state(weights.read_entries(shard.folder, shard.manifest["weights"], tensors))
         if run.tensor_shards is not None:
@@ -260,6 +261,19 @@ def _can_use_own_shards(old_config: Config, config: Config) -> bool:
     if old_config.parallel.tensor != config.parallel.tensor:
         return False
     return not _has_own_optimizers(old_config) or _has_own_optimizers(config)
+
+
+def _has_tied_copies(run: Run, checkpoint: LatestCheckpoint) -> bool:
+    """Return whether each rank has saved the tied parameters that it trains now (collective).
+
+    One that borrowed the rows of an embedding has not, and ``plan.tied`` may have changed since.
+    """
+    if not run.model.ties:
+        return True
+    tied = set(map(id, run.model.tied_parameters(run.stages).values()))
+    names = {name for name, tensor in run.named_tensors().items() if id(tensor) in tied}
+    saved = checkpoint.shards[run.place.rank].manifest["weights"]["names"]
+    return all(ranks.gather_json(names.issubset(saved)))
 
 
 def _has_own_optimizers(config: Config) -> bool:
@@ -352,7 +366,7 @@ def _restore_by_name(
 def load_weights(run: Run, run_folder: RunFolder, checkpoint: LatestCheckpoint) -> None:
     """Load the weights and optimizer state of this rank's stages from the checkpoint's first
     replica, whose shards may be on any machine (collective)."""
-    tensors = run.model.named_tensors(run.stages)
+    tensors = run.named_tensors()
     run.load_state(fetch_entries(tensors, first_replica_shards(checkpoint), run.place.rank))
 
 
@@ -366,11 +380,14 @@ def first_replica_shards(checkpoint: LatestCheckpoint) -> dict[int, checkpoint_p
 
 
 def fetch_entries(
-    tensors: Mapping[str, torch.Tensor], shards: Mapping[int, checkpoint_part.Shard], rank: int
+    tensors: Mapping[str, torch.Tensor],
+    shards: Mapping[int, checkpoint_part.Shard],
+    rank: int,
+    with_state: bool = True,
 ) -> dict[str, weights.Entry]:
     """Return the entries of ``tensors``, read from local shards or received from the first rank
     that has them (collective). All ranks send and receive in the same order, by receiver and
-    name."""
+    name. ``with_state`` includes the state of the optimizer."""
     local = {name: p for p in shards.values() for name in p.manifest["weights"]["names"]}
     lacking = sorted(set(tensors) - set(local))
     inventories = ranks.gather_json({"has": sorted(local), "lacking": lacking})
@@ -381,23 +398,25 @@ def fetch_entries(
     entries: dict[str, weights.Entry] = {}
     for shard in shards.values():
         names = [n for n in tensors if local.get(n) is shard]
-        entries |= _read_entries(shard, names)
+        entries |= _read_entries(shard, names, with_state)
     for receiver, held in enumerate(inventories):
         for name in held["lacking"]:
             if name not in owners:
                 raise ConfigError(f"--resume: no shard of the checkpoint holds {name}")
             if rank == owners[name]:
-                entry = _read_entries(local[name], [name])[name]
+                entry = _read_entries(local[name], [name], with_state)[name]
                 ranks.send_bytes(weights.serialize_entry(entry), receiver)
             elif rank == receiver:
                 entries[name] = weights.deserialize_entry(ranks.receive_bytes(owners[name]))
     return entries
 
 
-def _read_entries(shard: checkpoint_part.Shard, names: Iterable[str]) -> dict[str, weights.Entry]:
-    """Read entries from a shard, with their optimizer state if the shard has any."""
+def _read_entries(
+    shard: checkpoint_part.Shard, names: Iterable[str], with_state: bool
+) -> dict[str, weights.Entry]:
+    """Read entries from a shard, ``with_state`` of the optimizer if the shard has any."""
     with _reraise_as_damaged(shard):
-        if shard.content >= CopyLevel.TRAINING:
+        if with_state and shard.content >= CopyLevel.TRAINING:
             return weights.read_entries(shard.folder, shard.manifest["weights"], names)
         with open_any_size(shard.folder / weights.MODEL_FILE) as file:
             return {name: weights.Entry(file.get_tensor(name), {}) for name in names}

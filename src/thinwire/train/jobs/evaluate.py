@@ -136,7 +136,7 @@ def _replace_codec(trained: PlanConfig, codec: str) -> PlanConfig:
             edge: ("raw" if forward == "off" else str(tw.scheme(forward).evaluated()), "raw")
             for edge, (forward, _) in read_edges(trained.edges or "").items()
         }
-        return PlanConfig(str(evaluated_scheme), "raw", edges=write_edges(edges))
+        return PlanConfig(str(evaluated_scheme), "raw", edges=write_edges(edges), tied=trained.tied)
     scheme = tw.scheme(codec)
     if scheme.evaluated() == evaluated_scheme:  # it can use the predictors that the run has trained
         return PlanConfig(str(evaluated_scheme), "raw")

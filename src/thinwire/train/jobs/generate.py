@@ -140,7 +140,8 @@ def _load_stage(
         return {n: weights.Entry(x.detach().to("cpu", copy=True), {}) for n, x in tensors.items()}
 
     base = copy_weights()  # Adapters begin with values that change nothing.
-    weights.copy_values(fetch_entries(tensors, first_replica_shards(latest), place.rank), tensors)
+    entries = fetch_entries(tensors, first_replica_shards(latest), place.rank, with_state=False)
+    weights.copy_values(entries, tensors)
     tuned = copy_weights()
     return stage.eval(), lambda is_base: weights.copy_values(base if is_base else tuned, tensors)
 

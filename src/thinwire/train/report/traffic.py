@@ -19,6 +19,7 @@ _KINDS = {
     "forward": "activations",
     "backward": "gradients",
     "exchange": "between replicas",
+    "rows": "tied rows",
     "tied": "tied gradients",
     "control": _CONTROL,
 }
