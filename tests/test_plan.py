@@ -82,6 +82,17 @@ def test_a_pipeline_that_shares_a_large_matrix_has_both_of_its_ends_in_one_proce
     assert {one.schedule for one in ways} == {"V1F1B"}  # whatever the links send
 
 
+def test_a_pipeline_that_sends_only_the_used_rows_of_that_matrix_needs_no_v() -> None:
+    size = 16 * WORK.parameters
+    shape = 50257, 768
+    end = WORK.blocks[0]._replace(parameters=40_000_000, weights=160_000_000)
+    work = dataclasses.replace(WORK, blocks=[end, *WORK.blocks[2:], end], ties=[shape])
+    work = dataclasses.replace(work, shared=4 * 50257 * 768, embedding=shape)
+    machines = [Site(name, 20e6, 20e6, memory=0.7 * size + 16 * 50257 * 768) for name in "ab"]
+    way, _, _ = best(*machines, work=work)
+    assert way.schedule == "Ahead1F1B"
+
+
 def test_the_end_with_the_slow_uplink_sends_the_smaller_messages() -> None:
     """Activations have four bits here, gradients eight."""
     plans = [PLANS[0]]

@@ -12,6 +12,7 @@ from thinwire.planning.simulation import (
     MessageCost,
     Network,
     Route,
+    RowCost,
     StageTimes,
     StepSpec,
     choose_depth,
@@ -87,6 +88,20 @@ def test_the_gradient_of_what_both_ends_share_waits_for_the_step_and_the_link() 
     )
     more = simulate(dataclasses.replace(job, tied=1e6)).seconds - simulate(job).seconds
     assert more == pytest.approx(1.0 + 2 * 0.01, abs=0.011)
+
+
+def test_only_the_first_rows_and_the_last_gradients_of_an_embedding_delay_a_step() -> None:
+    """GPT-2 XL in eight stages at 100 Mbit/s, with 3.3 bits a value in each direction."""
+    message = MessageCost(1024 * 1600 * 3.3 / 8)
+    network = Network([Host(100e6, 100e6)] * 8)
+    times = [StageTimes(0.045, 0.135)] * 8
+    job = StepSpec("Ahead1F1B", 8, 32, times, [EdgeCost(message, message)] * 7, network)
+    rows = RowCost(50257, 1024, 1675, 1675)
+    untied, tied = simulate(job), simulate(dataclasses.replace(job, rows=rows))
+    waiting = 2 * 8 * 1675 * rows.count_rows(1) / 100e6
+    assert tied.seconds - untied.seconds == pytest.approx(waiting, rel=0.1)
+    for rank in (0, 7):
+        assert tied.sent[rank] - untied.sent[rank] == pytest.approx(4045 * 1675, rel=0.01)
 
 
 # Measured on a link that the kernel shaped to 100 Mbit/s, stages that slept 20 + 40 ms: torch's own

@@ -61,6 +61,13 @@ def test_each_rank_needs_the_memory_of_its_blocks_and_its_micro_batches() -> Non
     assert (first.activations, last.activations) == (2 * (3 * 2000 + 10) + 50, 2000 + 10 + 50)
 
 
+def test_the_rank_that_borrows_an_embedding_has_no_optimizer_state_for_it() -> None:
+    work = replace(WORK, ties=[(5, 6)], shared=120)
+    summed = balancer(work).rank_memory(PIPELINE)
+    borrowed = balancer(replace(work, embedding=(5, 6))).rank_memory(PIPELINE)
+    assert [a.total - b.total for a, b in zip(summed, borrowed, strict=True)] == [8 * 5 * 6, 0]
+
+
 def test_a_tied_matrix_counts_once_only_where_both_ends_are() -> None:
     tied = balancer(replace(WORK, ties=[(5, 6)], shared=120))
     (whole,) = tied.rank_memory(ALONE)

@@ -12,7 +12,9 @@ from thinwire.tasks.gpt import text as data
 
 TEXT = data.Text(bytes(16 * 16 * 4), bytes(1024), "0" * 64, "a text")
 #: A step's activations are few beside the matrix that both ends share.
-SHORT = ("--model.tied", "--model.context=16", "--train.batch=8", "--model.dim=512", "--quick")
+TIED = ("--model.tied", "--model.context=16", "--train.batch=8", "--model.dim=512", "--quick")
+#: These rules sum its whole gradient.
+SHORT = (*TIED, "--data.rules=5")
 
 
 def scheduled(*words: str) -> tuple[str, int, str | None]:
@@ -21,6 +23,11 @@ def scheduled(*words: str) -> tuple[str, int, str | None]:
     config = choose_defaults(consistency.complete_config(read_arguments(words)), TEXT, told.append)
     lines = [line for line in told if line.startswith("schedule")]
     return config.pipeline.schedule, config.num_stages, lines[0] if lines else None
+
+
+def test_the_used_rows_of_an_embedding_are_no_reason_for_a_v() -> None:
+    assert scheduled(*TIED) == ("Ahead1F1B", 2, None)
+    assert scheduled(*TIED, "--plan.tied=ef(int4)")[0] == "V1F1B"
 
 
 def test_both_ends_of_a_tied_model_are_in_one_process_where_less_is_sent() -> None:
@@ -66,7 +73,7 @@ def test_nothing_changes_where_a_v_was_not_asked_for_or_has_no_use(
 
 
 def test_replicas_of_tied_models_train_by_themselves_on_a_v_alone() -> None:
-    words = (*SHORT, "--parallel.data=2", "--parallel.pipeline=2", "--parallel.sync-every=5")
+    words = (*TIED, "--parallel.data=2", "--parallel.pipeline=2", "--parallel.sync-every=5")
     words += ("--pipeline.microbatches=4",)
     assert scheduled(*words)[:2] == ("V1F1B", 4)
     with pytest.raises(ConfigError, match=r"leave out --model\.tied"):

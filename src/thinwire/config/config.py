@@ -418,8 +418,9 @@ class PlanConfig:
     )
     tied: str | None = setting(
         None,
-        "The codec in which processes sum the gradient of a tied weight. Default: "
-        "ef(int4:symmetric), or the backward codec if that is raw, bf16 or fp16",
+        "The codec for tied weights. raw, bf16 and fp16 also apply to the used rows of a tied "
+        "embedding; any other exchange sums its whole gradient. Default: int8 for rows and "
+        "ef(int4:symmetric) for whole gradients, or the links' codec if that is raw, bf16 or fp16",
     )
     dense_steps: int = setting(
         0,

@@ -29,7 +29,7 @@ from thinwire.planning.simulation import (
 )
 from thinwire.schemes import Scheme
 from thinwire.schemes.base import LATER
-from thinwire.tasks.base import Model, TiedParameter, find_row_tie
+from thinwire.tasks.base import Model, filter_cross_rank_ties, find_row_tie
 from thinwire.tasks.microbatches import Microbatching
 from thinwire.tasks.stage import BuiltInStage
 
@@ -139,11 +139,11 @@ def build_row_cost(shape: Sequence[int], plan: tw.Plan, tokens: float) -> RowCos
     return RowCost(shape[0], tokens, row, gradient)
 
 
-def estimate_tied_traffic(
-    config: Config, model: Model, plan: tw.Plan, ties: Sequence[TiedParameter]
-) -> tuple[int, RowCost | None]:
-    """Return the bytes that a rank sends in a step to sum the gradients of ``ties``, and the rows
+def estimate_tied_traffic(config: Config, model: Model) -> tuple[int, RowCost | None]:
+    """Return the bytes that a rank sends in a step to sum tied gradients, and the rows
     that are sent instead of an embedding's gradient."""
+    plan = plan_of(config.plan)
+    ties = filter_cross_rank_ties(config, model.ties)
     row_tie = find_row_tie(config, ties)
     nbytes = sum(plan.tied_exchange.nbytes(tie.shape) for tie in ties if tie != row_tie)
     if row_tie is None:

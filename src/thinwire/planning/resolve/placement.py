@@ -1,8 +1,9 @@
 """Place the stages of a model of which two share a matrix, such as a tied embedding.
 
 On a V schedule the first and the last are in one process, and on a looped one an encoder's first
-and its decoder's. Then nothing of the matrix crosses a link, but activations cross each link twice
-as often. The placement that sends less is chosen, which for an embedding's rows is rarely a V.
+and its decoder's. Then the matrix's gradient crosses no link, but activations cross each link twice
+as often. The placement that sends less is chosen. An embedding of which only the used rows are sent
+is no reason for either, since a token's row and its gradient take less than two further crossings.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from thinwire.tasks.base import (
     Model,
     TiedParameter,
     filter_cross_rank_ties,
+    find_row_tie,
     is_averaging_weights,
 )
 from thinwire.tasks.registry import task_of
@@ -68,23 +70,25 @@ def place_tied_stages(config: Config, data: Data, log: Callable[[str], None]) ->
         model = task.build_model(options[0], data)
     except ConfigError:  # it has too few blocks
         return config
-    if not model.ties:
+    # Replicas that average their weights need all copies of a matrix in one process.
+    row_tie = None if is_averaging_weights(config) else find_row_tie(config, model.ties)
+    ties = [tie for tie in model.ties if tie != row_tie]
+    if not ties:
         return config
     remaining = [
-        _tied_bytes_per_step(option, model, filter_cross_rank_ties(option, model.ties))
-        for option in options
+        _tied_gradient_bytes(option, filter_cross_rank_ties(option, ties)) for option in options
     ]
     option = options[remaining.index(min(remaining))]
-    saved = _tied_bytes_per_step(config, model, model.ties) - min(remaining)
-    if not saved:
+    gradient = _tied_gradient_bytes(config, ties) - min(remaining)
+    if not gradient:
         return config
     extra = _link_bytes_per_step(option, model) - _link_bytes_per_step(config, model)
-    is_less = extra < saved or is_averaging_weights(config)
+    is_less = extra < gradient or is_averaging_weights(config)
     chosen = option if is_less else config
     stages = "the first stage and the last" if option is options[0] else "two stages"
     line = (
         f"schedule {chosen.pipeline.schedule}, since {stages} share a matrix: "
-        f"in two processes they send {bytes_text(saved)} of it a step, in one "
+        f"in two processes they send {bytes_text(gradient)} of its gradient a step, in one "
         f"{bytes_text(abs(extra))} {'more' if extra > 0 else 'less'} of activations"
     )
     log(Detail(line))
@@ -103,10 +107,10 @@ def _use_two_stages(config: Config, schedule: str) -> Config:
     return dataclasses.replace(config, pipeline=pipeline)
 
 
-def _tied_bytes_per_step(config: Config, model: Model, ties: Sequence[TiedParameter]) -> float:
-    """Return the bytes that cross links per step for ``ties``, which several ranks hold."""
-    summed, rows = step_time.estimate_tied_traffic(config, model, _provisional_plan(config), ties)
-    return 2 * summed + (0 if rows is None else rows.step_bytes(config.pipeline.microbatches))
+def _tied_gradient_bytes(config: Config, ties: Sequence[TiedParameter]) -> int:
+    """Return the bytes of the gradients of ``ties`` that cross links per step."""
+    exchange = _provisional_plan(config).tied_exchange
+    return 2 * sum(exchange.nbytes(tie.shape) for tie in ties)
 
 
 def _provisional_plan(config: Config) -> tw.Plan:

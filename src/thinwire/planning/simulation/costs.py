@@ -157,10 +157,6 @@ class RowCost:
         tokens = self.tokens * microbatches
         return min(tokens, self.vocabulary, _HEAPS_FACTOR * math.pow(tokens, _HEAPS_EXPONENT))
 
-    def step_bytes(self, microbatches: int) -> float:
-        """Return the bytes of a step, in both directions together."""
-        return self.count_rows(microbatches) * (self.row_bytes + self.gradient_bytes)
-
 
 @dataclass(frozen=True)
 class StepSpec:

@@ -11,13 +11,12 @@ from typing import Any
 
 from thinwire import ranks
 from thinwire.config.config import Config
-from thinwire.config.plans import plan_of
 from thinwire.pipeline.single_process import own_group
 from thinwire.planning.estimate.step_time import LinkRanks, build_step_spec, estimate_tied_traffic
 from thinwire.planning.measure.link import PROBES, measure_link, probe_link
 from thinwire.planning.simulation import MessageCost, Network, Route, StageTimes
 from thinwire.planning.simulation.widths import CodecChooser, pairs_to_measure
-from thinwire.tasks.base import Model, filter_cross_rank_ties
+from thinwire.tasks.base import Model
 from thinwire.train.build import Run, build_transports
 from thinwire.train.place import RankPlace
 from thinwire.train.timing import measure_edge_costs, measure_links_in_turn, time_stages
@@ -76,8 +75,7 @@ def measure_pipeline(
     codings = ranks.gather_json(codings)[0]
     assert codings is not None
     times = [compute[stage] for stage in range(config.num_stages)]
-    ties = filter_cross_rank_ties(config, model.ties)
-    tied, tied_rows = estimate_tied_traffic(config, model, plan_of(config.plan), ties)
+    tied, tied_rows = estimate_tied_traffic(config, model)
     job = dataclasses.replace(
         build_step_spec(config, times, [], build_network(config, slowest_routes)),
         tied=tied,
