@@ -3,8 +3,10 @@ the JSON document."""
 
 from __future__ import annotations
 
+import argparse
 import json
 import sys
+import textwrap
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -25,7 +27,9 @@ Rows = list[dict[str, Any]]
 Columns = Mapping[str, Callable[[dict[str, Any]], str]]
 
 _INSIDE = "_inside"
-_MIN_RATE, _MAX_BUSY = 1e5, 256
+MIN_RATE = 1e5
+_MAX_BUSY = 256
+WIDTH = 100  # of a paragraph
 _OPTIONS = {
     "--rate": "bandwidth of the link in each direction, as 100mbit,1gbit (default 100mbit)",
     "--latency": "one-way latency, as 0,30ms (default 0)",
@@ -35,21 +39,29 @@ _OPTIONS = {
 
 
 class LinkCommand:
-    """The arguments of ``thinwire bench NAME``, which has ``more`` options. Raises ConfigError."""
+    """The arguments of ``thinwire bench NAME``, which has ``more`` options with a value, and
+    ``switches`` without one. Raises ConfigError."""
 
     def __init__(
-        self, name: str, arguments: Sequence[str], more: Mapping[str, str], **texts: str
+        self,
+        name: str,
+        arguments: Sequence[str],
+        more: Mapping[str, str],
+        switches: Mapping[str, str] | None = None,
+        **texts: str,
     ) -> None:
         self._is_inside = list(arguments[:1]) == [_INSIDE]
         self._inside = ["bench", name, _INSIDE, *arguments]
         parser = Parser(prog=f"thinwire bench {name}", **texts)
+        for option, text in (switches or {}).items():
+            parser.add_argument(option, help=text, action=argparse.BooleanOptionalAction)
         for option, text in {**more, **_OPTIONS}.items():
             action = "append" if option in ("--plan", "--rate", "--latency") else "store"
             parser.add_argument(option, metavar="VALUE", help=text, action=action)
         parser.add_argument("--json", action="store_true", help="print one JSON document on stdout")
         self.options = options = parser.read(arguments[self._is_inside :])
         self.rates = listed("--rate", options.rate or ["100mbit"], parse_rate)
-        if min(self.rates) < _MIN_RATE:
+        if min(self.rates) < MIN_RATE:
             raise ConfigError(
                 "--rate: below 100 kbit/s a row takes minutes; write 100kbit, or more"
             )
@@ -64,11 +76,12 @@ class LinkCommand:
         workload: dict[str, Any],
         title: str,
         columns: Columns,
+        conclude: Callable[[Rows], list[str]] = lambda rows: [],
     ) -> int:
         """Measure in new namespaces, print the results, and return the exit code.
 
         ``measure`` yields the rows of each link, and a description of the link. ``empty``: the rows
-        where no link can be shaped.
+        where no link can be shaped. ``conclude`` returns the lines that follow the tables.
         """
         from thinwire.tools.bench import machine
 
@@ -84,6 +97,7 @@ class LinkCommand:
             "rows": empty if lacking else [],
             "why_null": lacking,
             "links": [],
+            "title": title,
         }
         document["workload"] = workload | {"busy": self.busy}
         document["machine"] = machine.described() | {"load_average": machine.load()}
@@ -94,11 +108,14 @@ class LinkCommand:
                 document["rows"] += rows
                 document["links"].append(link)
                 self._write(document)  # an interrupt loses no more than a link
+        document["conclusions"] = conclude(document["rows"])
         text = self._write(document)
         if self.options.json:
             print(text, end="")
         else:
             _show(title, document["rows"], columns)
+            for conclusion in document["conclusions"]:
+                print(f"\n{textwrap.fill(conclusion, WIDTH)}")
         return 0
 
     def _write(self, document: dict[str, Any]) -> str:

@@ -21,17 +21,19 @@ def number(option: str, text: str, maximum: int) -> int:
     return int(text)
 
 
-def writable(text: str) -> Path:
+def writable(text: str, option: str = "--out", example: str = "bench.json") -> Path:
     """Check that a file can be written, before minutes are spent on measuring; raises
     ConfigError."""
     path = Path(text)
     try:
         if text == "" or path.is_dir():
-            raise ConfigError(f"--out: '{text}' is not a file; name one, as bench.json")
+            raise ConfigError(f"{option}: '{text}' is not a file; name one, as {example}")
         if not os.access(path if path.exists() else path.parent, os.W_OK):
-            raise ConfigError(f"--out: can't write {text}; its folder must be there, and writable")
+            raise ConfigError(
+                f"{option}: can't write {text}; its folder must be there, and writable"
+            )
     except (OSError, ValueError) as error:  # a name too long, or with a NUL character
-        raise ConfigError(f"--out: can't use {text}: {error}") from None
+        raise ConfigError(f"{option}: can't use {text}: {error}") from None
     return path
 
 

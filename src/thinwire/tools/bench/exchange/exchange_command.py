@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 
-from thinwire.tools.bench.hosts import Say, limit, two_hosts
+from thinwire.tools.bench.hosts import Say, limit, start_hosts
 from thinwire.tools.bench.link_command import LinkCommand, Rows, cell, with_speedups
 from thinwire.tools.bench.option_values import number
 from thinwire.tools.bench.pipeline import shaped
@@ -94,10 +94,10 @@ def _measure(
     command: LinkCommand, plans: list[str], layers: int, rounds: int, say: Say
 ) -> Iterator[tuple[Rows, dict[str, Any]]]:
     for latency in command.latencies:
-        hosts = two_hosts(_RANK, {"layers": layers}, max(command.rates), latency, command.busy)
-        with hosts as (ports, ranks):
+        hosts = start_hosts(_RANK, 2, {"layers": layers}, max(command.rates), latency, command.busy)
+        with hosts as (network, ranks):
             for rate in command.rates:
-                limit(ports, rate)
+                limit(network.hosts, rate)
                 turns: dict[str, Rows] = {plan: [] for plan in plans}
                 for turn in range(rounds):
                     say(f"{rate / 1e6:g} Mbit/s: round {turn + 1}/{rounds}", turn == 0)

@@ -1,2 +1,2 @@
-"""``thinwire bench pipeline``: time two stages over a link shaped by the kernel, under several
-plans and schedules, and compare the step times with predictions."""
+"""``thinwire bench pipeline``: time stages over links that the kernel shapes, under several plans
+and schedules, and compare the step times with predictions."""

@@ -34,7 +34,12 @@ def sizes_of(folder: str) -> dict[str, int]:
         raise ConfigError(f"--model: {one_line(error)}") from None
     text = config.get_text_config()
     weights = model.num_parameters(exclude_embeddings=True)
-    return {"features": text.hidden_size, "blocks": text.num_hidden_layers, "weights": weights}
+    return {
+        "features": text.hidden_size,
+        "blocks": text.num_hidden_layers,
+        "weights": weights,
+        "vocabulary": text.vocab_size,
+    }
 
 
 def record(folder: str | None, file: Path) -> None:

@@ -2,201 +2,334 @@
 
 Each link is first measured as ``thinwire doctor`` does, and all step times are predicted from that
 alone. Then all plans and schedules are timed in random order, so that noise affects them alike.
+
+The hosts run the shrunk workload over links that are as many times slower, and some rows run in
+slow motion. All figures of a row are converted back.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import itertools
+import os
 import random
 import statistics
 import tempfile
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from thinwire.tools.bench.hosts import Ranks, Say, limit, two_hosts
-from thinwire.tools.bench.link_command import with_speedups
-from thinwire.tools.bench.pipeline import shaped
+from thinwire.tools.bench.hosts import Ranks, Say, burst_of, start_hosts
+from thinwire.tools.bench.link_command import Rows, with_speedups
+from thinwire.tools.bench.pipeline import runs, shaped
+from thinwire.tools.bench.pipeline.plans import (
+    AUTO,
+    FSDP,
+    PAPER,
+    STOCK,
+    Case,
+    Traffic,
+    list_cases,
+    resolve_traffic,
+)
 
 if TYPE_CHECKING:
+    from thinwire.planning.simulation import StepSpec
     from thinwire.tools.bench.pipeline.workload import Workload
 
-#: torch alone, and the share of float32's bytes that it sends.
-STOCK = {"stock fp32": 1.0, "stock bf16": 0.5}
-AHEAD = "Ahead1F1B"
-AUTO = "auto"
-#: Plans by their short names.
-NAMED = {
-    "fp32": "raw / raw",
-    "bf16": "bf16 / bf16",
-    "5.9 bits": "predicted(entropy:4,by=mean) / tokenwise:1.9",
-    "4.4 bits": "predicted(entropy:3,by=mean) / tokenwise:1.4",
-}
-FSDP = "fsdp2 lora"
 _RANK = "thinwire.tools.bench.pipeline.rank"
-_STEPS = 3  # per measurement; the first one, after a pause of the connection, is not counted
-_UNSHAPED_RATE = 100e9  # bit/s of the kernel's link when the ranks emulate a slower one
+#: A shorter step is timed twice in a round, after one that ends the pause of the connections.
+_LONG_STEP_S = 3.0
+_UNSHAPED_RATE = 100e9  # bit/s
+#: More than two hosts share this machine's cores. Their work, which is a step without sleeps and
+#: slow links, may take this share of a step. Beyond it they often wait for a core.
+_MAX_WORK_SHARE = 0.2
+
+#: The seconds and bytes of one step, by host.
+_Step = Sequence[dict[str, float]]
 
 
 @dataclass(frozen=True)
 class PipelineBenchmark:
-    """The cases to measure; bandwidths in bit/s, latencies in seconds."""
+    """The cases to measure; bandwidths in bit/s, latencies in seconds.
+
+    Attributes:
+        schedules: The schedules of every plan. If None, each plan has its own.
+        epochs: The lengths of the runs that are compared.
+        slowdown: The factor by which time is slowed. If None, it is chosen for each row.
+    """
 
     rates: Sequence[float]
     latencies: Sequence[float]
-    plans: Sequence[str]
-    schedules: Sequence[str]
+    plans: list[str]
+    schedules: list[str] | None
     rounds: int
     workload: Workload
     busy: int = 0
+    epochs: Sequence[int] = (3, 10)
+    slowdown: int | None = None
+
+    @property
+    def cases(self) -> list[Case]:
+        """The rows of each link."""
+        return list_cases(self.plans, self.schedules)
 
 
-def links(
-    course: PipelineBenchmark, say: Say
-) -> Iterator[tuple[list[dict[str, Any]], dict[str, Any]]]:
+def links(course: PipelineBenchmark, say: Say) -> Iterator[tuple[Rows, dict[str, Any]]]:
     """Run the benchmark; yields for each link its rows, and the measurements behind the
     predictions."""
     from thinwire.tools.bench.pipeline import activations
 
+    work = course.workload
     with tempfile.TemporaryDirectory(prefix="thinwire-") as folder:
         say("recording activations", False)
-        activations.record(course.workload.model, recorded := Path(folder) / "recorded.safetensors")
-        yield from _links(course, recorded, say)
-
-
-def _links(
-    course: PipelineBenchmark, recorded: Path, say: Say
-) -> Iterator[tuple[list[dict[str, Any]], dict[str, Any]]]:
-    work = dataclasses.asdict(course.workload) | {"recorded": str(recorded)}
-    for latency in course.latencies:
-        reason = None if latency == 0 else shaped.why_no_latency()
-        if reason is not None:
-            say(
-                f"{reason}: {1e3 * latency:g} ms is emulated in the ranks, stock torch left out",
-                True,
-            )
-        delay = 0.0 if reason else latency
-        with two_hosts(_RANK, work, max(course.rates), delay, course.busy) as (ports, ranks):
-            for rate in course.rates:
-                limit(ports, _UNSHAPED_RATE if reason else rate)
-                if reason:
-                    ranks.tell(do="emulate", rate=rate, latency=latency)
-                elif latency == 0:
-                    plain = shaped.plain_rate(ports[0], ports[1], rate)
-                    say(f"{_mbit(rate)}: a plain socket has {_mbit(plain)}", True)
-                yield _link(course, rate, latency, ranks, say, emulated=reason is not None)
+        activations.record(work.model, recorded := Path(folder) / "recorded.safetensors")
+        settings = dataclasses.asdict(work) | {"recorded": str(recorded)}
+        for latency in course.latencies:
+            reason = None if latency == 0 else shaped.why_no_latency()
+            if reason is not None:
+                emulation = f"{1e3 * latency:g} ms is emulated in the ranks, stock torch left out"
+                say(f"{reason}: {emulation}", True)
+            say(f"starting {work.hosts} hosts", False)
+            delay = 0.0 if reason else latency
+            hosts = start_hosts(_RANK, work.hosts, settings, _UNSHAPED_RATE, delay, course.busy)
+            with hosts as (network, ranks):
+                session = _Session(course, network, ranks, latency, reason is not None, say)
+                for rate in course.rates:
+                    yield session.measure_link(rate)
 
 
 def nothing(course: PipelineBenchmark) -> Iterator[dict[str, Any]]:
     """Yield rows without figures, for machines on which no link can be shaped."""
     for latency in course.latencies:
         for rate in course.rates:
-            for plan, schedule in _cells(course):
-                yield _row(rate, latency, plan, schedule)
+            for case in course.cases:
+                yield _build_row(rate, latency, case)
 
 
-def _cells(course: PipelineBenchmark) -> list[tuple[str, str]]:
-    cells = ((plan, schedule) for plan in course.plans for schedule in course.schedules)
-    piped = [
-        cell for cell in cells if cell[0] != FSDP and (cell[0] not in STOCK or cell[1] != AHEAD)
-    ]
-    return [(FSDP, ""), *piped] if FSDP in course.plans else piped
-
-
-def _row(rate: float, latency: float, plan: str, schedule: str, **results: Any) -> dict[str, Any]:
+def _build_row(rate: float, latency: float, case: Case) -> dict[str, Any]:
+    unknown = (
+        "ahead schemes tokens_per_s step_ms step_ms_quartiles bytes_forward bytes_backward "
+        "predicted_ms x_stock x_pipelining x_compression slowdown epochs runs"
+    )
     return {
         "rate_mbit": rate / 1e6,
         "latency_ms": 1e3 * latency,
-        "plan": plan,
-        "schedule": schedule,
-        "ahead": None,
-        "tokens_per_s": None,
-        "step_ms": None,
-        "step_ms_quartiles": None,
-        "bytes_forward": None,
-        "bytes_backward": None,
-        "predicted_ms": None,
-        "x_stock": None,
-        "x_pipelining": None,
-        "x_compression": None,
+        **case._asdict(),
+        **dict.fromkeys(unknown.split()),
         "emulated": False,
-        **results,
     }
 
 
-def _results(tokens: int, seconds: Sequence[float], sent: Sequence[float]) -> dict[str, Any]:
-    """Return the fields of a row from the step times, and the bytes sent by each host."""
-    low, middle, high = statistics.quantiles(seconds, n=4)
+@dataclass
+class _Trial:
+    """A row that is being measured, with its steps in the first, second and later epochs."""
+
+    traffic: Traffic
+    job: StepSpec | None = None
+    predicted_s: float | None = None
+    slowdown: float = 1.0
+    first: list[_Step] = field(default_factory=list)
+    second: list[_Step] = field(default_factory=list)
+    later: list[_Step] = field(default_factory=list)
+
+
+class _Session:
+    """The running hosts, which keep their pipelines from one bandwidth to the next."""
+
+    def __init__(
+        self,
+        course: PipelineBenchmark,
+        network: shaped.ShapedNetwork,
+        ranks: Ranks,
+        latency: float,
+        is_emulated: bool,
+        say: Say,
+    ) -> None:
+        self._course = course
+        self._network = network
+        self._ranks = ranks
+        self._latency = latency
+        self._is_emulated = is_emulated
+        self._say = say
+        self._link: tuple[float, float] | None = None
+        self._codings: dict[tuple[str, str], dict[str, Any]] = {}
+        #: The seconds of a step at full speed, for each pipeline that has been warmed up.
+        self._work_s: dict[tuple[Traffic, str], float] = {}
+        #: Batch 0 has the samples of later epochs, and each other one is visited only twice.
+        self._new_batches = itertools.count(1)
+
+    def measure_link(self, rate: float) -> tuple[Rows, dict[str, Any]]:
+        """Return the rows of one link, and the measurements behind the predictions."""
+        course = self._course
+        scale = course.workload.shrinkage
+        name = f"{_mbit(rate)}, {1e3 * self._latency:g} ms"
+        self._set_link(rate / scale, self._latency)
+        if self._latency == 0:
+            first, second, *_ = self._network.hosts
+            plain = scale * shaped.plain_rate(first, second, rate / scale)
+            self._say(f"{_mbit(rate)}: a plain socket has {_mbit(plain)}", True)
+        self._say(f"{name}: measuring the link", False)
+        parts = {"rate_mbit": rate / 1e6, "latency_ms": 1e3 * self._latency}
+        trials = self._predict(parts)
+        predicted = sum(trial.job is not None for trial in trials.values())
+        self._say(f"{name}: {predicted} rows predicted", True)
+        for case, trial in trials.items() if course.rounds else ():
+            self._say(f"{name}: warming up {case.plan}, {case.schedule}", False)
+            self._warm_up(case, trial)
+        for number in range(course.rounds):
+            for case in random.sample(list(trials), len(trials)):
+                trial = trials[case]
+                line = f"{name}: round {number + 1}/{course.rounds}, {case.plan}, {case.schedule}"
+                seconds = trial.slowdown * (trial.predicted_s or 0)
+                is_long = seconds >= _LONG_STEP_S
+                self._say(f"{line}, about {seconds:.0f} s a step" if is_long else line, is_long)
+                self._set_link(rate / scale / trial.slowdown, self._latency * trial.slowdown)
+                self._time_round(case, trial, is_long)
+        rows = []
+        for case in course.cases:
+            row = _build_row(rate, self._latency, case) | {"emulated": self._is_emulated}
+            rows.append(row | _summarize(trials[case], course.workload) if case in trials else row)
+        return runs.compare_runs(_with_gains(with_speedups(rows)), course.epochs), parts
+
+    def _set_link(self, rate: float, latency: float) -> None:
+        """Give every host this bandwidth and latency."""
+        if (rate, latency) == self._link:
+            return
+        self._link = rate, latency
+        if self._is_emulated:
+            self._ranks.tell(do="emulate", rate=rate, latency=latency)
+        else:
+            self._network.reshape(rate, burst_of(rate), latency)
+
+    def _predict(self, parts: dict[str, Any]) -> dict[Case, _Trial]:
+        """Measure the link, the stages and the codecs into ``parts``, and simulate every row."""
+        from thinwire.planning.simulation import simulate
+        from thinwire.planning.simulation.widths import pairs_to_measure
+        from thinwire.tools.bench.pipeline.predicted_time import LADDERS, PartTimes
+
+        work = self._course.workload
+        parts["link"] = self._ranks.tell(do="link")[:2]
+        parts["compute"] = self._ranks.tell(do="compute")[: work.stages]
+        costs = PartTimes(work, parts["link"], parts["compute"])
+        trials = {}
+        for case in self._course.cases:
+            plan, schedule = case
+            if self._is_emulated and plan in (*STOCK, FSDP):
+                continue
+            if plan == AUTO:
+                codings = {pair: self._measure_coding(pair) for pair in pairs_to_measure(LADDERS)}
+                plan = costs.choose(schedule, codings)
+                parts.setdefault(AUTO, {})[schedule] = plan
+            trials[case] = trial = _Trial(resolve_traffic(plan, work))
+            if plan == FSDP:
+                continue
+            if case.plan not in (*STOCK, AUTO):
+                costs.add(trial.traffic[:2], self._measure_coding(trial.traffic[:2]))
+            trial.job = costs.job(trial.traffic, schedule)
+            trial.predicted_s = simulate(trial.job).seconds
+        return trials
+
+    def _measure_coding(self, pair: tuple[str, str]) -> dict[str, Any]:
+        """Return the coding cost of a pair of schemes, as measured by rank 0."""
+        if pair not in self._codings:
+            costs = self._ranks.tell(do="coding", forward=pair[0], backward=pair[1])
+            self._codings[pair] = costs[0]
+        return self._codings[pair]
+
+    def _warm_up(self, case: Case, trial: _Trial) -> None:
+        """Visit batch 0 twice at full speed unless that was done, and choose the row's slowdown."""
+        if trial.predicted_s is None:  # FSDP2 has no state, and its first step is not counted.
+            return
+        key = trial.traffic, case.schedule
+        if key not in self._work_s:
+            self._set_link(_UNSHAPED_RATE, 0.0)
+            _, step = self._run_steps(case, trial, [0, 0], slowdown=0)
+            self._work_s[key] = max(host["seconds"] for host in step)
+        if self._course.slowdown is not None:
+            trial.slowdown = self._course.slowdown
+        elif self._course.workload.hosts > 2:
+            needed = self._work_s[key] / (_MAX_WORK_SHARE * trial.predicted_s)
+            trial.slowdown = max(round(needed, 1), 1.0)
+
+    def _time_round(self, case: Case, trial: _Trial, is_long: bool) -> None:
+        """Time steps of later epochs, and of the first two if the plan sends other bytes there."""
+        import thinwire as tw
+
+        skipped, timed = (0, 1) if is_long else (1, 2)
+        batches = [0] * (skipped + timed)
+        is_ours = trial.traffic.backward not in ("", "off")
+        # The paper's first epoch is that of float32, and its second one is like all later ones.
+        if is_ours and case.plan != PAPER and tw.scheme(trial.traffic.forward).has_first:
+            batches += [next(self._new_batches)] * 2
+        steps = self._run_steps(case, trial, batches, trial.slowdown)[skipped:]
+        trial.later += steps[:timed]
+        trial.first += steps[timed : timed + 1]
+        trial.second += steps[timed + 1 :]
+
+    def _run_steps(
+        self, case: Case, trial: _Trial, batches: list[int], slowdown: float
+    ) -> list[_Step]:
+        by_host = self._ranks.tell(
+            do="steps",
+            traffic=trial.traffic,
+            schedule=case.schedule,
+            batches=batches,
+            slowdown=slowdown,
+            ahead=trial.job.ahead if trial.job else None,
+        )
+        return list(zip(*by_host, strict=True))
+
+
+def _summarize(trial: _Trial, work: Workload) -> dict[str, Any]:
+    """Return the fields of a row that its own prediction and steps give."""
+    fields: dict[str, Any] = {"schemes": trial.traffic._asdict()}
+    if trial.job is not None and trial.predicted_s is not None:
+        fields |= {"predicted_ms": 1e3 * trial.predicted_s, "ahead": trial.job.ahead}
+    if not trial.later:
+        return fields
+    kinds = trial.first or trial.later, trial.second or trial.later, trial.later
+    epochs = [_summarize_epoch(steps, trial.slowdown, work) for steps in kinds]
+    released = ["tokens_per_s", "step_ms", "step_ms_quartiles", "bytes_forward", "bytes_backward"]
+    fields |= {name: epochs[-1][name] for name in released}
+    return fields | {"slowdown": trial.slowdown, "epochs": epochs}
+
+
+def _summarize_epoch(steps: list[_Step], slowdown: float, work: Workload) -> dict[str, Any]:
+    """Return the figures of a step in one kind of epoch, at the real size and speed."""
+    durations = [max(host["seconds"] for host in step) for step in steps]
+    # statistics.quantiles needs two values.
+    quartiles = statistics.quantiles(durations, n=4) if len(steps) > 1 else durations * 3
+    low, middle, high = (seconds / slowdown for seconds in quartiles)
+
+    def means_by_host(name: str) -> list[float]:
+        hosts = zip(*steps, strict=True)
+        return [statistics.fmean(step[name] for step in host) for host in hosts]
+
+    forward = work.shrinkage * means_by_host("forward")[0]
+    backward = work.shrinkage * means_by_host("backward")[1]
+    values = work.tokens * work.features
+    cores = len(os.sched_getaffinity(0))
     return {
-        "tokens_per_s": tokens / middle,
         "step_ms": 1e3 * middle,
         "step_ms_quartiles": [1e3 * low, 1e3 * high],
-        "bytes_forward": sent[0],
-        "bytes_backward": sent[1],
+        "tokens_per_s": work.replicas * work.tokens / middle,
+        "sequences_per_s": work.replicas * work.microbatches * work.rows / middle,
+        "bytes_forward": forward,
+        "bytes_backward": backward,
+        "bits_forward": 8 * forward / values,
+        "bits_backward": 8 * backward / values,
+        "bytes_tied_rows": work.shrinkage * max(means_by_host("rows")),
+        "bytes_tied_gradients": work.shrinkage * max(means_by_host("tied")),
+        "bytes_replicas": work.shrinkage * max(means_by_host("replicas")),
+        "bytes_busiest_host": work.shrinkage * max(means_by_host("wire")),
+        "coding_ms": 1e3 * max(means_by_host("coding_s")) / slowdown,
+        "cpu_share": sum(means_by_host("cpu_s")) / statistics.fmean(durations) / cores,
     }
 
 
-def _link(
-    course: PipelineBenchmark, rate: float, latency: float, ranks: Ranks, say: Say, emulated: bool
-) -> tuple[list[dict[str, Any]], dict[str, Any]]:
-    """Return the rows of one link, and the measurements behind the predictions."""
-    from thinwire.planning.simulation import simulate
-    from thinwire.planning.simulation.widths import pairs_to_measure
-    from thinwire.tools.bench.pipeline.predicted_time import LADDERS, PartTimes
-
-    link = f"{_mbit(rate)}, {1e3 * latency:g} ms"
-    say(f"{link}: measuring the link", False)
-    parts: dict[str, Any] = {name: ranks.tell(do=name) for name in ("link", "compute")}
-    parts |= {"rate_mbit": rate / 1e6, "latency_ms": 1e3 * latency}
-    costs = PartTimes(course.workload, parts["link"], parts["compute"])
-    cells = [cell for cell in _cells(course) if not (emulated and cell[0] in (*STOCK, FSDP))]
-    for plan in dict.fromkeys(plan for plan, _ in cells if plan not in (*STOCK, FSDP, AUTO)):
-        costs.add(plan, _coding(ranks, specs(plan)))
-    plans = {cell: NAMED.get(cell[0], cell[0]) for cell in cells}
-    if AUTO in course.plans:
-        codings = {pair: _coding(ranks, pair) for pair in pairs_to_measure(LADDERS)}
-        plans |= {
-            (AUTO, schedule_name): costs.choose(schedule_name, codings)
-            for schedule_name in course.schedules
-        }
-        parts[AUTO] = {
-            schedule_name: plans[AUTO, schedule_name] for schedule_name in course.schedules
-        }
-    jobs = {
-        (plan, schedule): costs.job(plans[AUTO, schedule] if plan == AUTO else plan, schedule)
-        for plan, schedule in cells
-        if plan != FSDP
-    }
-    say(f"{link}: {len(jobs)} rows predicted", True)
-    seconds: dict[tuple[str, str], list[float]] = {cell: [] for cell in cells}
-    sent: dict[tuple[str, str], list[float]] = {}
-    for number in range(course.rounds):
-        for cell in random.sample(cells, len(cells)):
-            plan, schedule = cell
-            say(f"{link}: round {number + 1}/{course.rounds}, {plan}, {schedule}", False)
-            timings = ranks.tell(
-                do="steps",
-                plan=plans[cell],
-                schedule=schedule,
-                ahead=jobs[cell].ahead if cell in jobs else None,
-                steps=_STEPS,
-            )
-            sent[cell] = [host["bytes"] / _STEPS for host in timings]
-            steps = zip(*(host["seconds"] for host in timings), strict=True)
-            seconds[cell] += [max(step) for step in steps][1:]
-    rows = []
-    for cell in _cells(course):
-        row: dict[str, Any] = {"emulated": emulated}
-        if cell in jobs:
-            row |= {"predicted_ms": 1e3 * simulate(jobs[cell]).seconds, "ahead": jobs[cell].ahead}
-        if seconds.get(cell):
-            row |= _results(course.workload.tokens, seconds[cell], sent[cell])
-        rows.append(_row(rate, latency, *cell, **row))
-    return _with_gains(with_speedups(rows)), parts
-
-
-def _with_gains(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def _with_gains(rows: Rows) -> Rows:
     """Split each row's speed-up over FSDP2 in two factors: what its schedule gains in bfloat16, and
     what its plan gains over that."""
     times = {(row["plan"], row["schedule"]): row["step_ms"] for row in rows}
@@ -210,17 +343,5 @@ def _with_gains(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return rows
 
 
-def specs(plan: str) -> tuple[str, str]:
-    """Split a plan such as ``fp32`` or ``int4 / int8`` into its forward and backward scheme."""
-    forward, _, backward = NAMED.get(plan, plan).partition(" / ")
-    return forward, backward
-
-
 def _mbit(rate: float) -> str:
-    return f"{rate / 1e6:.4g} Mbit/s"
-
-
-def _coding(ranks: Ranks, pair: tuple[str, str]) -> dict[str, Any]:
-    """Return the coding cost of a pair of schemes, as measured by rank 0."""
-    costs: dict[str, Any] = ranks.tell(do="coding", forward=pair[0], backward=pair[1])[0]
-    return costs
+    return f"{float(f'{rate / 1e6:.4g}'):g} Mbit/s"

@@ -3,79 +3,220 @@ results."""
 
 from __future__ import annotations
 
+import argparse
+import importlib.util
 import re
 from collections.abc import Sequence
 from functools import partial
-from typing import Any
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
-from thinwire.tools.bench.link_command import Columns, LinkCommand, cell
-from thinwire.tools.bench.option_values import number, values_of
-from thinwire.tools.bench.pipeline import driver
-from thinwire.tools.bench.pipeline.driver import AHEAD, AUTO, FSDP, NAMED, STOCK, PipelineBenchmark
+from thinwire.tools.bench.link_command import MIN_RATE, LinkCommand, Rows
+from thinwire.tools.bench.option_values import number, values_of, writable
+from thinwire.tools.bench.pipeline import driver, runs, tables
+from thinwire.tools.bench.pipeline.driver import PipelineBenchmark
+from thinwire.tools.bench.pipeline.plans import (
+    AHEAD,
+    AUTO,
+    CASTS,
+    DEFAULT,
+    FLOAT32,
+    FSDP,
+    GPIPE,
+    NAMED,
+    PAPER,
+    STOCK,
+    split_plan,
+)
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.words import one_line
+from thinwire.utils.ram import physical_memory
 from thinwire.utils.spec import nearest
 from thinwire.utils.units import parse_latency
 
+if TYPE_CHECKING:
+    from thinwire.tools.bench.pipeline.workload import Workload
+
 _PLANS = (FSDP, *STOCK, *NAMED, "delta(int4) / int8")
-_SCHEDULES = ("1F1B", "Interleaved1F1B", "GPipe", AHEAD)
-_MAX_ROUNDS, _MAX_MICROBATCHES = 1000, 1024
+_SCHEDULES = ("1F1B", "Interleaved1F1B", GPIPE, AHEAD)
+#: Any of these options compares whole runs, by default those of ``_RUN_PLANS``.
+_RUN_OPTIONS = ("paper", "stages", "tied", "replicas", "scale", "epochs", "slowdown", "plot")
+_RUN_PLANS = (FLOAT32, CASTS, PAPER, DEFAULT)
+#: GPT-2 XL as in the AQ-SGD paper, with six blocks in a stage, and about a V100's times for them.
+_PAPER_WORKLOAD: dict[str, Any] = {
+    "forward": 0.045,
+    "backward": 0.135,
+    "rows": 1,
+    "positions": 1024,
+    "features": 1600,
+    "microbatches": 32,
+    "stages": 8,
+    "tied": True,
+    "scale": 16,
+}
+_PAPER_STAGE_BLOCKS = 6
+_PAPER_RATES = (100e6, 300e6, 500e6, 1e9, 10e9)
+_PAPER_PLOT = "thinwire-paper.png"
+_PLOT_SUFFIXES = (".png", ".svg", ".pdf")
+#: The largest value of each option that counts something in the workload.
+_COUNTS = {"microbatches": 1024, "stages": 32, "replicas": 8, "scale": 1024}
+_MAX_ROUNDS, _MAX_EPOCHS, _MAX_SLOWDOWN = 1000, 1000, 100
+_MAX_HOSTS = 64
 _MAX_VALUES = 1 << 26
+_HOST_BYTES = 100 << 20  # of a forked process, apart from its tensors
+_SWITCHES = {
+    "--paper": "the AQ-SGD paper's GPT-2 XL: 8 stages, tied, scale 16, 100mbit to 10gbit, one "
+    f"round, and a plot in {_PAPER_PLOT}; other options override it",
+    "--tied": "the first and the last stage share an embedding",
+}
 _OPTIONS = {
-    "--plan": "a plan, as 'delta(int4) / int8', or auto to choose by the link; may be repeated "
-    f"(default: {', '.join(_PLANS)})",
-    "--schedule": f"schedules (default {','.join(_SCHEDULES)})",
+    "--stages": "stages, each on its own host (default 2)",
+    "--replicas": "pipelines, which average their gradients (default 1)",
+    "--scale": "a factor by which bytes and bandwidth both shrink (default 1)",
+    "--epochs": "the lengths of the runs to compare (default 3,10)",
+    "--plan": f"a plan, as 'delta(int4) / int8', {DEFAULT}, {PAPER}, or {AUTO} to choose by the "
+    f"link; may be repeated (default: {', '.join(_PLANS)}; for whole runs {', '.join(_RUN_PLANS)})",
+    "--schedule": f"schedules (default {','.join(_SCHEDULES)}; for whole runs each plan's own)",
     "--compute": "forward and backward of a stage for one micro-batch (default 6ms,12ms)",
     "--shape": "rows, positions and features of a micro-batch's activation (default 4x256x128)",
-    "--model": "the folder of a causal language model, whose activations, width and size are "
-    "used (default: the built-in GPT's activations, and 24 blocks for the FSDP2 baseline)",
+    "--model": "the folder of a causal language model, whose activations and sizes are used "
+    "(default: the built-in GPT's activations, 24 blocks and GPT-2's vocabulary)",
     "--microbatches": "parts of a batch (default 8)",
-    "--rounds": "rounds, in each of which a row is timed twice (default 5); 0: predict alone",
+    "--rounds": "rounds of timing (default 5, for whole runs 1); 0: predict alone",
+    "--slowdown": "a factor by which time is slowed (default: as the cores need it)",
+    "--plot": "a file for the plot of whole runs, as speed.png",
 }
 _EXAMPLES = """examples:
   thinwire bench pipeline                            100 Mbit/s; some minutes
+  thinwire bench pipeline --paper                    the AQ-SGD paper's setting
+  thinwire bench pipeline --stages 4 --tied --scale 4 --epochs 1,5
   thinwire bench pipeline --rate 100mbit,1gbit --latency 0,30ms --json
   thinwire bench pipeline --plan 'int4 / int8' --schedule GPipe --compute 20ms,40ms
 """
 _DESCRIPTION = (
-    "Train two stages over a shaped link, under several plans and schedules, and compare with what "
-    "was predicted.\nThe stages wait instead of computing, as a processor does beside a GPU."
+    "Train stages over shaped links, under several plans and schedules, and compare with what was "
+    "predicted. The stages sleep for an assumed time instead of computing, as a processor does "
+    "beside a GPU. The options from --paper to --epochs, --slowdown and --plot compare whole runs."
 )
-_COLUMNS: Columns = {
-    "plan": cell("plan"),
-    "schedule": lambda row: row["schedule"] + (f" ({row['ahead']})" if row["ahead"] else ""),
-    "ms": cell("step_ms", ",.0f"),
-    "est.": cell("predicted_ms", ",.0f"),
-    "x\nstock": cell("x_stock", ".2f"),
-    "x\npipe": cell("x_pipelining", ".1f"),
-    "x\ncodec": cell("x_compression", ".1f"),
-    "MB\nout": cell("bytes_forward", ".2f", 1e6),
-    "back": cell("bytes_backward", ".2f", 1e6),
-}
 
 
 def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire bench pipeline`` with these arguments and return its exit code."""
     command = LinkCommand(
-        "pipeline", arguments, _OPTIONS, description=_DESCRIPTION, epilog=_EXAMPLES
+        "pipeline", arguments, _OPTIONS, _SWITCHES, description=_DESCRIPTION, epilog=_EXAMPLES
     )
-    course = _course(command)
+    compares_runs = any(getattr(command.options, name) is not None for name in _RUN_OPTIONS)
+    plot = _parse_plot(command.options)
+    course = _parse_course(command, compares_runs)
     work, empty = course.workload, list(driver.nothing(course))
     if not empty:
         raise ConfigError(f"--schedule: torch alone has no {AHEAD}; name another one, or --plan")
-    title = (
-        f"two stages that wait {1e3 * work.forward:g} and {1e3 * work.backward:g} ms for each of "
-        f"{work.microbatches} micro-batches; activations {list(work.shape)} of "
-        f"{work.model or 'the built-in GPT'}\n"
-        "ms: measured step; est.: predicted step; x stock: speed-up over torch's best pipeline\n"
-        "x pipe: of the schedule in bf16 over FSDP2; x codec: of the plan over bf16"
-    )
-    return command.run(partial(driver.links, course), empty, vars(work), title, _COLUMNS)
+    title, columns = tables.describe_steps(work), tables.STEP_COLUMNS
+    if compares_runs:
+        title, columns = tables.describe_runs(work), tables.build_run_columns(course)
+    conclude = partial(_conclude, work, plot)
+    return command.run(partial(driver.links, course), empty, vars(work), title, columns, conclude)
 
 
-def _course(command: LinkCommand) -> PipelineBenchmark:
+def _conclude(work: Workload, plot: Path | None, rows: Rows) -> list[str]:
+    """Draw the plot if there is one to draw, and return the lines that follow the tables."""
+    lines = runs.summarize_runs(rows)
+    timed = [row for row in rows if row["runs"]]
+    if plot is None:
+        return lines
+    if not timed:
+        return [*lines, "There is no plot, since nothing was timed."]
+    if importlib.util.find_spec("matplotlib") is None:
+        return [*lines, "There is no plot, since matplotlib is not installed."]
+    from thinwire.tools.bench.pipeline.plot import draw_speeds
+
+    try:
+        draw_speeds(timed, tables.describe_workload(work), plot)
+    except OSError as error:  # The figures of some minutes are still worth printing.
+        return [*lines, f"The plot could not be written: {one_line(error)}"]
+    return [*lines, f"The plot is in {plot}."]
+
+
+def _parse_plot(options: argparse.Namespace) -> Path | None:
+    if options.plot is None:
+        return Path(_PAPER_PLOT) if options.paper else None
+    path = writable(options.plot, "--plot", "speed.png")
+    if path.suffix.lower() not in _PLOT_SUFFIXES:
+        raise ConfigError(f"--plot: '{options.plot}' does not end in {' or '.join(_PLOT_SUFFIXES)}")
+    if importlib.util.find_spec("matplotlib") is None:
+        raise ConfigError("--plot needs matplotlib; install it with: pip install matplotlib")
+    return path
+
+
+def _parse_course(command: LinkCommand, compares_runs: bool) -> PipelineBenchmark:
     """Parse the options; raises ConfigError."""
     options = command.options
+    rounds = 1 if compares_runs else 5
+    if options.rounds is not None:
+        rounds = 0 if options.rounds == "0" else number("--rounds", options.rounds, _MAX_ROUNDS)
+    lengths = ("3,10" if options.epochs is None else options.epochs).split(",")
+    epochs = sorted({number("--epochs", text.strip(), _MAX_EPOCHS) for text in lengths})
+    slowdown = None
+    if options.slowdown is not None:
+        slowdown = number("--slowdown", options.slowdown, _MAX_SLOWDOWN)
+    workload = _parse_workload(options)
+    rates = _PAPER_RATES if options.paper and options.rate is None else command.rates
+    if min(rates) / workload.scale < MIN_RATE:
+        raise ConfigError(
+            f"--scale: {workload.scale} leaves less than 100 kbit/s of {min(rates) / 1e6:g} "
+            "Mbit/s; lower it, or raise --rate"
+        )
+    plans = _parse_plans(options.plan or (_RUN_PLANS if compares_runs else _PLANS))
+    for plan in {FSDP, AUTO} & {*plans}:
+        if workload.hosts > 2 or workload.tied or workload.scale > 1 or slowdown:
+            raise ConfigError(
+                f"--plan: '{plan}' is for two stages, without --replicas, --tied, --scale or "
+                "--slowdown"
+            )
+    schedules = None
+    if options.schedule is not None or not compares_runs:
+        schedules = _parse_schedules(options.schedule, workload)
+    _check_memory(workload)
+    return PipelineBenchmark(
+        rates, command.latencies, plans, schedules, rounds, workload, command.busy, epochs, slowdown
+    )
+
+
+def _parse_workload(options: argparse.Namespace) -> Workload:
+    settings = _parse_stage(options)
+    for name, maximum in _COUNTS.items():
+        if getattr(options, name) is not None:
+            settings[name] = number(f"--{name}", getattr(options, name), maximum)
+    if settings.get("stages") == 1:
+        raise ConfigError("--stages: one stage has no link; write 2 or more")
+    if options.tied is not None:
+        settings["tied"] = options.tied
+    from thinwire.tools.bench.pipeline import activations  # torch takes seconds
+    from thinwire.tools.bench.pipeline.workload import Workload
+
+    if options.model is not None:
+        sizes_of_model = activations.sizes_of(options.model)
+        if settings.get("features", sizes_of_model["features"]) != sizes_of_model["features"]:
+            raise ConfigError(f"--shape: the model has {sizes_of_model['features']} features")
+        settings |= {**sizes_of_model, "model": options.model}
+    if options.paper:
+        settings = _PAPER_WORKLOAD | settings
+        settings.setdefault("blocks", _PAPER_STAGE_BLOCKS * settings["stages"])
+    workload = Workload(**settings)
+    if workload.scale > workload.positions:
+        raise ConfigError(
+            f"--scale: {workload.scale} is more than the {workload.positions} positions of --shape"
+        )
+    if workload.hosts > _MAX_HOSTS:
+        raise ConfigError(
+            f"--replicas: {workload.replicas} replicas of {workload.stages} stages are more than "
+            f"{_MAX_HOSTS} hosts"
+        )
+    return workload
+
+
+def _parse_stage(options: argparse.Namespace) -> dict[str, Any]:
+    """Return the fields of ``Workload`` that ``--compute`` and ``--shape`` give."""
     settings: dict[str, Any] = {}
     if options.compute is not None:
         times = values_of("--compute", options.compute, parse_latency)
@@ -92,31 +233,25 @@ def _course(command: LinkCommand) -> PipelineBenchmark:
                 "4x256x128"
             )
         settings |= dict(zip(("rows", "positions", "features"), values, strict=True))
-    if options.microbatches is not None:
-        settings["microbatches"] = number("--microbatches", options.microbatches, _MAX_MICROBATCHES)
-    rounds = 0 if options.rounds == "0" else number("--rounds", options.rounds or "5", _MAX_ROUNDS)
-    from thinwire.tools.bench.pipeline import activations  # torch takes seconds
-    from thinwire.tools.bench.pipeline.workload import Workload
-
-    if options.model is not None:
-        sizes_of_model = activations.sizes_of(options.model)
-        if settings.get("features", sizes_of_model["features"]) != sizes_of_model["features"]:
-            raise ConfigError(f"--shape: the model has {sizes_of_model['features']} features")
-        settings |= {**sizes_of_model, "model": options.model}
-    workload = Workload(**settings)
-    schedules = _schedules(options.schedule, workload.microbatches)
-    return PipelineBenchmark(
-        command.rates,
-        command.latencies,
-        _plans(options.plan),
-        schedules,
-        rounds,
-        workload,
-        command.busy,
-    )
+    return settings
 
 
-def _schedules(text: str | None, microbatches: int) -> list[str]:
+def _check_memory(workload: Workload) -> None:
+    """Refuse a workload whose hosts would not fit into this machine together."""
+    work = workload.shrink()
+    # A host holds a batch about eight times: inputs, outputs, gradients, frames and references.
+    nbytes = _HOST_BYTES + 8 * work.microbatches * work.nbytes
+    if work.replicas > 1:  # Weights, gradients, residuals and frames.
+        nbytes += 6 * 4 * work.stage_weights
+    capacity = physical_memory()
+    if capacity is not None and work.hosts * nbytes > capacity:
+        raise ConfigError(
+            f"{work.hosts} hosts would need about {work.hosts * nbytes / 1e9:,.0f} GB of memory, "
+            f"and this machine has {capacity / 1e9:,.0f} GB; raise --scale"
+        )
+
+
+def _parse_schedules(text: str | None, workload: Workload) -> list[str]:
     from thinwire.pipeline.engine import SCHEDULES, V_SHAPED, check_microbatches
 
     schedules = list(_SCHEDULES) if text is None else [name.strip() for name in text.split(",")]
@@ -126,25 +261,25 @@ def _schedules(text: str | None, microbatches: int) -> list[str]:
         if name in V_SHAPED:
             raise ConfigError(f"--schedule: {name} has two stages a rank; the benchmark has one")
         try:
-            check_microbatches(name, 2, 2, microbatches)
+            check_microbatches(name, workload.stages, workload.stages, workload.microbatches)
         except ValueError as error:
             raise ConfigError(f"--microbatches: {one_line(error)}") from None
     return list(dict.fromkeys(schedules))
 
 
-def _plans(texts: Sequence[str] | None) -> list[str]:
+def _parse_plans(texts: Sequence[str]) -> list[str]:
     import thinwire as tw
 
     plans = []
-    for text in texts or _PLANS:
+    for text in texts:
         plan = " / ".join(part.strip() for part in text.split("/"))
-        if plan not in (FSDP, *STOCK, AUTO):
-            forward, backward = driver.specs(plan)
+        if plan not in (FSDP, *STOCK, PAPER, DEFAULT, AUTO):
+            forward, backward = split_plan(plan)
             if not backward:
                 raise ConfigError(
                     f"--plan: '{text}' is not a known plan; write "
-                    f"{', '.join((FSDP, *STOCK, *NAMED, AUTO))}, or both schemes, as "
-                    "'delta(int4) / int8'"
+                    f"{', '.join((FSDP, *STOCK, *NAMED, PAPER, DEFAULT, AUTO))}, or both schemes, "
+                    "as 'delta(int4) / int8'"
                 )
             try:
                 tw.Plan(forward, backward)

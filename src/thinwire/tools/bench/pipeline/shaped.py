@@ -15,6 +15,7 @@ Without it everything is removed at the end, after a failure and on Ctrl-C, and 
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import fcntl
 import json
 import os
@@ -139,10 +140,34 @@ def run(command: str) -> None:
         raise RuntimeError(f"{command}: {process.stderr.strip()}")
 
 
+@dataclass(frozen=True)
+class ShapedNetwork:
+    """Hosts, the two ends of each cable, and the relay that delays packets, if any."""
+
+    hosts: list[Port]
+    cables: list[tuple[Port, Port]]
+    relay: Relay | None
+
+    def reshape(self, rate: float, burst: str, latency: float) -> None:
+        """Change the bandwidth of all cables, and their latency if they were made with one."""
+        for cable in self.cables:
+            for port in cable:
+                shape(port, rate, burst)
+        if self.relay is not None:
+            self.relay.latency = latency / min(len(self.cables), 2)
+
+
 @contextlib.contextmanager
 def shaped_hosts(count: int, rate: float, burst: str, latency: float = 0.0) -> Iterator[list[Port]]:
     """Create hosts that each send and receive ``rate`` bit/s, with ``latency`` seconds between
     them."""
+    with shaped_network(count, rate, burst, latency) as network:
+        yield network.hosts
+
+
+@contextlib.contextmanager
+def shaped_network(count: int, rate: float, burst: str, latency: float) -> Iterator[ShapedNetwork]:
+    """Like ``shaped_hosts``, but yield the whole network, so that it can be changed."""
     with contextlib.ExitStack() as stack:
         hosts = [
             Port(stack.enter_context(_namespace(str(k))), _device("h", k), f"10.213.0.{k + 1}")
@@ -168,7 +193,7 @@ def shaped_hosts(count: int, rate: float, burst: str, latency: float = 0.0) -> I
                 _connect(port, rate, burst)
         if relay:
             relay.start()
-        yield hosts
+        yield ShapedNetwork(hosts, cables, relay)
 
 
 @contextlib.contextmanager
@@ -204,10 +229,18 @@ def _connect(port: Port, rate: float, burst: str) -> None:
 
 def shape(port: Port, rate: float, burst: str) -> None:
     """Limit the outgoing traffic of a port to ``rate`` bit/s."""
-    port.run(
-        f"tc qdisc replace dev {port.device} root tbf rate {rate:.0f}bit burst {burst} "
-        "latency 400ms"
+    run(
+        f"tc -n {port.namespace} qdisc replace dev {port.device} root tbf rate {rate:.0f}bit "
+        f"burst {burst} latency 400ms"
     )
+
+
+def enter(namespace: str) -> None:
+    """Move this process, which must have a single thread, into a network namespace."""
+    with Path("/run/netns", namespace).open("rb") as file:
+        # os.setns is new in Python 3.12.
+        if ctypes.CDLL(None, use_errno=True).setns(file.fileno(), 0):
+            raise OSError(ctypes.get_errno(), f"can't enter the network namespace {namespace}")
 
 
 class Relay:
