@@ -30,7 +30,7 @@ from thinwire.planning.arrange.candidates import Constraints
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.measure.survey import USABLE_SHARE
-from thinwire.planning.resolve.preset import FEWER_TARGETS, RANK, choose_preset
+from thinwire.planning.resolve.preset import FEWER_TARGETS, OPEN_BATCH, RANK, choose_preset
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.tasks.pretrained.gguf.architecture import GgufConverter
 from thinwire.tasks.pretrained.gguf.writing import estimate_file_size
@@ -124,6 +124,7 @@ def describe_model(name: str, dtypes: list[str], tokens: int, folder: Path) -> l
     given |= {"model.kind": "causal-lm", "model.context": tokens}
     given["lora.tokens"] = None  # Looking for untrained tokens would need the weights.
     defaults, _ = choose_preset(given, is_arranged=True)
+    defaults.pop(OPEN_BATCH, None)  # Two cards keep the usual batch.
     label = name
     if FEWER_TARGETS in defaults:  # finetune gives up the adapters of experts before it refuses.
         defaults["lora.targets"] = defaults.pop(FEWER_TARGETS)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import dataclasses
+import functools
 import json
 from pathlib import Path
 from typing import Any
@@ -9,7 +11,13 @@ from typing import Any
 import pytest
 
 from tests.models import saved
+from tests.planning import test_arrangements
+from thinwire.config.requests import ArrangeRequest
+from thinwire.planning.arrange.candidates import Constraints
+from thinwire.planning.arrange.search import Search
+from thinwire.planning.resolve.batch_size import OpenBatch
 from thinwire.planning.resolve.preset import _set_step_defaults, choose_preset
+from thinwire.train.jobs.arrange import _find_best
 
 
 @pytest.fixture(scope="module")
@@ -98,6 +106,45 @@ def test_the_batch_is_the_largest_that_gives_60_steps(samples: int, batch: int) 
 )
 def test_the_batch_suits_the_given_options(given: dict[str, Any], batch: int) -> None:
     assert of_steps(400, given)["train.batch"] == batch
+
+
+@pytest.fixture(scope="module")
+def deep_run(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+    """The settings of a model of eight blocks, with 1,000 chats to train on."""
+    folder = tmp_path_factory.mktemp("deep")
+    model = saved.save(folder / "model", num_hidden_layers=8)
+    chats = saved.chats(folder / "a.jsonl", 1000)
+    return {"model.path": model, "data.path": chats, "out": "run", "data.validation": 0}
+
+
+@pytest.mark.long_except("given0-*")
+@pytest.mark.parametrize(
+    ("given", "nodes", "batch", "lr"),
+    [
+        ({}, 4, 32, 2.8e-4),
+        ({}, 2, 16, None),
+        ({"nproc": 8, "train.epochs": 4}, 1, 64, 4e-4),
+        ({"nproc": 8}, 1, 48, 3.5e-4),  # 3,000 visits are too few for 60 steps of 56.
+        ({"nproc": 4, "train.lr": 1e-3}, 1, 32, None),
+        ({"parallel.data": 2}, 4, 32, 2.8e-4),
+        ({"parallel.data": 4}, 4, 16, None),
+        ({"pipeline.microbatches": 4}, 4, 16, None),
+    ],
+)
+def test_a_deep_pipeline_takes_eight_samples_a_stage(given, nodes, batch, lr, deep_run) -> None:
+    values, lines = choose_preset(deep_run | given, is_arranged=False, nodes=nodes)
+    assert (values["train.batch"], values.get("train.lr")) == (batch, lr)
+    assert any(line.startswith("batch:") for line in lines) == (batch > 16)
+
+
+@pytest.mark.parametrize(("replicas", "batch"), [(1, 32), (4, 16)])
+def test_an_arrangement_has_the_batch_of_the_stages_that_it_chooses(replicas, batch) -> None:
+    sites = test_arrangements.network(*[test_arrangements.FAST] * 4)
+    work = dataclasses.replace(test_arrangements.WORK, batch=32)
+    build_search = functools.partial(Search, sites=sites, plans=[("raw", "raw")])
+    request = ArrangeRequest({}, open_batch=OpenBatch(16, 1000, 3, None, 2e-4, False))
+    *_, best = _find_best(build_search, work, Constraints(replicas=replicas), request)
+    assert (len(best.layout.order), sum(best.shares)) == (4, batch)
 
 
 def test_gradient_accumulation_needs_more_epochs_for_60_steps() -> None:

@@ -50,8 +50,9 @@ _OPTIONS = start_join.OPTIONS | {
 _COMMON = {
     "out": "",
     "train.epochs": "The number of passes over the data. Default: 3, and fewer for large data",
-    "train.batch": "The samples of one step. Default: up to 16, as gives 60 steps or more",
-    "train.lr": "The peak learning rate. Default: 2e-4",
+    "train.batch": "The samples of one step. Default: up to 16, or 8 for each stage, as gives "
+    "60 steps or more",
+    "train.lr": "The peak learning rate. Default: 2e-4, and more with a batch for many stages",
     "lora.rank": "The rank of the LoRA adapters; none trains all weights. Default: 16",
     "model.context": "The maximum length of a sample in tokens. Default: that of the longest",
     "model.dtype": "float32, bfloat16, int8 or nf4. Default: the widest that fits",
@@ -96,16 +97,14 @@ def _start_new_run(
     layout = start_join.find_layout_setting(overrides)
     options.setdefault("arrange", "none" if layout else "auto")
     is_arranged = start_join.should_arrange(options, overrides)
-    values, lines, fewer_targets = _apply_preset(overrides, is_arranged, scratch)
+    values, lines, open_choices = _apply_preset(overrides, is_arranged, scratch, nodes)
     if layout:
         lines.append(f"{Reason.ARRANGEMENT} none, since --{layout} is given")
     if nodes == 1:
         values.setdefault("link.rate", "none")
     request = None
     if is_arranged:  # The lines are shown together with those on the arrangement.
-        request = ArrangeRequest(
-            values, prefers_bf16=True, lines=lines, fewer_targets=fewer_targets
-        )
+        request = ArrangeRequest(values, prefers_bf16=True, lines=lines, **open_choices)
     else:
         from thinwire.train.report.opening import show_preset
 
@@ -163,9 +162,10 @@ def _add_model_and_data(values: dict[str, Any], positional: Sequence[str]) -> di
 
 
 def _apply_preset(
-    overrides: dict[str, Any], is_arranged: bool, scratch: Path
-) -> tuple[dict[str, Any], list[str], str | None]:
-    """Return the settings with the preset's defaults, their reasons, and ``fewer_targets``."""
+    overrides: dict[str, Any], is_arranged: bool, scratch: Path, nodes: int
+) -> tuple[dict[str, Any], list[str], dict[str, Any]]:
+    """Return the settings with the preset's defaults, their reasons, and the fields of an
+    ``ArrangeRequest`` for the choices that it leaves open."""
     name = re.sub(r"[^\w.]+", "-", Path(overrides["model.path"]).absolute().name)[:40]
     out = Path("runs", f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{name}")
     overrides = {"device": "auto"} | overrides | {"out": overrides.get("out") or str(out)}
@@ -175,23 +175,26 @@ def _apply_preset(
         config = by_name.build({"lora.rank": 16} | overrides)
         consistency.check_out_folder(config)
         processes.preload_modules(preparing.modules_to_preload(config))
-        from thinwire.planning.resolve.preset import FEWER_TARGETS, choose_preset
+        from thinwire.planning.resolve.preset import FEWER_TARGETS, OPEN_BATCH, choose_preset
 
     def choose_and_describe() -> tuple[dict[str, Any], list[str]]:
         from thinwire.tasks.pretrained.exporting import describe_gguf_export
 
-        defaults, lines = choose_preset(overrides, is_arranged, scratch)
+        defaults, lines = choose_preset(overrides, is_arranged, scratch, nodes)
         if KINDS[config.model.kind] == CAUSAL:
             lines.append(describe_gguf_export(config))
         return defaults, lines
 
     with waiting(screen, "reading the data …"):
         defaults, lines = processes.run_in_fork(choose_and_describe)
-    fewer_targets = defaults.pop(FEWER_TARGETS, None)
+    open_choices = {
+        "fewer_targets": defaults.pop(FEWER_TARGETS, None),
+        "open_batch": defaults.pop(OPEN_BATCH, ()),
+    }
     values = defaults | overrides
     if "lora.tokens" in defaults:  # They include those that were given.
         values["lora.tokens"] = defaults["lora.tokens"]
-    return values, lines, fewer_targets
+    return values, lines, open_choices
 
 
 def _resume_run(folder: Path, values: dict[str, Any], options: dict[str, str]) -> int:

@@ -84,6 +84,7 @@ class ArrangeRequest:
         lines: The choices of a preset, which are shown before the others.
         sent: The folder of the model and whether its head is untied, if stages are sent from it.
         fewer_targets: The ``lora.targets`` to take if adapters on a model's experts are too large.
+        open_batch: The fields of a preset's ``OpenBatch``, if a deep pipeline may enlarge it.
     """
 
     values: dict[str, Any]
@@ -91,6 +92,7 @@ class ArrangeRequest:
     lines: Sequence[str] = ()
     sent: Sequence[Any] = ()
     fewer_targets: str | None = None
+    open_batch: Sequence[Any] = ()
 
     @property
     def of_survey(self) -> dict[str, Any]:

@@ -12,13 +12,14 @@ from typing import Any
 import numpy as np
 
 from thinwire.config import by_name
-from thinwire.config.config import CAUSAL, KINDS, PRETRAINED, Config, ConfigError
+from thinwire.config.config import CAUSAL, KINDS, PRETRAINED, TEXTS, Config, ConfigError
 from thinwire.config.requests import Reason
 from thinwire.data.conversations import ASSISTANT, completion
 from thinwire.data.record import Record
 from thinwire.data.stored import StoredRecords
 from thinwire.planning.resolve import device
-from thinwire.planning.resolve.resolve import resolve
+from thinwire.planning.resolve.batch_size import MIN_STEPS, OpenBatch, choose_eval_steps
+from thinwire.planning.resolve.resolve import Launcher, resolve
 from thinwire.tasks.batches import spaced_indices
 from thinwire.tasks.pretrained import continued_adapter, texts
 from thinwire.tasks.pretrained.adapters import (
@@ -36,7 +37,6 @@ from thinwire.utils import devices
 from thinwire.utils.console.words import counted
 
 RANK = 16
-_MIN_STEPS = 60  # that a run should have at least
 _BATCHES = (16, 8, 4)
 _MAX_EPOCHS = 10
 _EPOCHS = ((10_000, 1), (3_000, 2), (0, 3))  # from so many samples on
@@ -52,16 +52,21 @@ _MIN_PACKS = 200  # samples that packed texts should give at least
 _MAX_EXPERT_VALUES = 100_000_000
 #: The key of ``ArrangeRequest.fewer_targets`` among the defaults, which is no setting.
 FEWER_TARGETS = "fewer targets"
+#: The same for ``ArrangeRequest.open_batch``.
+OPEN_BATCH = "open batch"
+#: With any of these, the user has decided how a step is made up.
+_OF_BATCHES = {"train.batch", "train.accumulate", "pipeline.microbatches", "parallel.shares"}
 
 Values = dict[str, Any]
 
 
 def choose_preset(
-    explicit: Mapping[str, Any], is_arranged: bool, scratch: Path | None = None
+    explicit: Mapping[str, Any], is_arranged: bool, scratch: Path | None = None, nodes: int = 1
 ) -> tuple[Values, list[str]]:
     """Return the defaults for the ``explicit`` settings, and lines that explain the choices.
 
     The tokens of the data are left in ``scratch``, where the later phases of the run find them.
+    The run has ``nodes`` machines.
 
     Raises:
         ConfigError: A setting, the model or the data is invalid.
@@ -106,20 +111,21 @@ def choose_preset(
         # An incompatible adapter is refused now, before other machines join.
         continued_adapter.load_adapter_weights(config, classes)
     steps_line = _set_step_defaults(count, explicit, defaults)
+    batch_lines = _enlarge_batch(config, count, explicit, defaults, None if is_arranged else nodes)
     defaults["export_to"] = str(Path(explicit["out"], "adapter" if rank else "export"))
     return defaults, [
         f"{Reason.METHOD} {_describe_tuning_method(config, defaults | relevant)}",
         *target_lines,
         f"{Reason.DATA} {data_line}",
         *token_lines,
-        f"{Reason.STEPS} {steps_line}",
+        *(batch_lines or [f"{Reason.STEPS} {steps_line}"]),
         f"{Reason.RESULT} {_describe_final_model({**defaults, **explicit})}",
     ]
 
 
 def _describe_tuning_method(config: Config, settings: Mapping[str, Any]) -> str:
     lora = config.lora
-    rate = f"learning rate {config.train.lr:g}"
+    rate = f"learning rate {settings.get('train.lr', config.train.lr):g}"
     if lora.rank is None:
         return f"full fine-tuning, as you asked, at {rate}"
     if lora.adapter is not None:
@@ -266,30 +272,81 @@ def _longest_records(records: Sequence[Record]) -> list[Record]:
     return [records[int(index)] for index in np.argsort(sizes)[-_LONGEST_TEXTS:]]
 
 
+def _limit_samples(count: int, explicit: Mapping[str, Any]) -> int:
+    """Return how many of ``count`` samples are trained on."""
+    limit = explicit.get("train.samples") or (256 if explicit.get("train.quick") else count)
+    return min(count, limit)
+
+
+def _enlarge_batch(
+    config: Config, count: int, explicit: Mapping[str, Any], defaults: Values, nodes: int | None
+) -> list[str]:
+    """Suit the default batch to the pipeline on ``nodes`` machines, and describe a change.
+
+    Without ``nodes``, the arrangement does that, with what is stored under ``OPEN_BATCH``.
+    """
+    # Only of texts does a larger batch make more micro-batches.
+    if explicit.keys() & _OF_BATCHES or KINDS[config.model.kind] not in TEXTS:
+        return []
+    open_batch = OpenBatch(
+        defaults["train.batch"],
+        _limit_samples(count, explicit),
+        explicit.get("train.epochs") or defaults["train.epochs"],
+        explicit.get("train.steps"),
+        None if "train.lr" in explicit else config.train.lr,
+        "train.eval_steps" in defaults and "train.eval_steps" not in explicit,
+    )
+    if open_batch.limit <= max(open_batch.batch, _BATCHES[0]):
+        return []
+    if nodes is None:
+        defaults[OPEN_BATCH] = list(open_batch)
+        return []
+    stages, replicas = _count_stages({**defaults, **explicit}, nodes)
+    settings, lines = open_batch.enlarge(open_batch.size_for(stages, replicas), stages * replicas)
+    defaults |= settings
+    return lines
+
+
+def _count_stages(settings: Values, nodes: int) -> tuple[int, int]:
+    """Return the stages that work at once in a pipeline, and its replicas, as the user has laid
+    them out."""
+    launcher = Launcher()
+    if nodes > 1:
+        launcher = Launcher(nodes=nodes)
+        settings = settings | {"machines": nodes, "address": "any"}
+        if settings.get("data.own"):
+            settings = {"parallel.data": nodes} | settings
+    try:
+        config = resolve(by_name.build(settings), launcher)
+    except ConfigError:  # which the run reports itself
+        return 1, 1
+    stages = config.num_stages if config.link.transport == "memory" else config.ranks
+    return stages, config.parallel.data
+
+
 def _set_step_defaults(count: int, explicit: Mapping[str, Any], defaults: Values) -> str:
     """Set the default batch size, epochs and validations for ``count`` samples; describe them."""
-    limit = explicit.get("train.samples") or (256 if explicit.get("train.quick") else count)
-    count = min(count, limit)
+    count = _limit_samples(count, explicit)
     epochs = explicit.get("train.epochs") or next(n for floor, n in _EPOCHS if count >= floor)
-    fitting = (n for n in _BATCHES if count * epochs >= n * _MIN_STEPS)
+    fitting = (n for n in _BATCHES if count * epochs >= n * MIN_STEPS)
     batch = next(fitting, min(_BATCHES[-1], count))
     batch = max(batch, explicit.get("pipeline.microbatches", 1), explicit.get("parallel.data", 1))
     defaults["train.batch"] = batch
     batch = min(count, explicit.get("train.batch", batch) * explicit.get("train.accumulate", 1))
     epoch = max(1, -(-count // batch))
     if "train.epochs" not in explicit:  # Small data get more epochs, to reach enough steps.
-        epochs = max(epochs, min(_MAX_EPOCHS, -(-_MIN_STEPS // epoch)))
+        epochs = max(epochs, min(_MAX_EPOCHS, -(-MIN_STEPS // epoch)))
         defaults["train.epochs"] = epochs
     steps = explicit.get("train.steps") or epochs * epoch
     if {**defaults, **explicit}.get("data.validation") != 0:
         defaults["train.load_best_model_at_end"] = True
-        # The ends of epochs would give too few checkpoints to choose from.
-        if steps < 3 * epoch and epoch > _MIN_STEPS:
-            defaults["train.eval_steps"] = epoch // 4
+        interval = choose_eval_steps(steps, epoch)
+        if interval is not None:
+            defaults["train.eval_steps"] = interval
     if explicit.keys() & {"train.batch", "train.epochs", "train.steps"}:
         reason = "by your settings"
-    elif steps >= _MIN_STEPS:
-        reason = f"the largest batch that gives {_MIN_STEPS} steps"
+    elif steps >= MIN_STEPS:
+        reason = f"the largest batch that gives {MIN_STEPS} steps"
     else:
         reason = "which is all that so few samples are good for"
     length = "" if explicit.get("train.steps") else f" in {counted(epochs, 'epoch')}"

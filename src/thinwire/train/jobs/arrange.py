@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from rich.console import Console
@@ -16,8 +18,10 @@ from thinwire.planning.arrange.candidates import OFF, Candidate, Constraints
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.arrange.sites import Sites
 from thinwire.planning.estimate.storage import FreeSpace
+from thinwire.planning.estimate.work import ModelWorkload
 from thinwire.planning.measure import survey
 from thinwire.planning.measure.activations import correct_activations
+from thinwire.planning.resolve.batch_size import OpenBatch
 from thinwire.planning.resolve.replication import expand_local_steps
 from thinwire.tasks.base import Data
 from thinwire.train.place import RankPlace
@@ -62,6 +66,7 @@ def choose_arrangement(
         sites, ram = survey.gather_devices(config)
         sites = sites.replace_all(ram=ram)
         config, reason = _choose_initial_dtype(config, request, sites)
+        config = _assume_deepest_pipeline(config, request, sites)
         fit, sites = _fit_to_machines(config, data, sites, fixed, request, place.rank, screen)
         correct_activations(fit, sites, fixed)
         sites = survey.time_devices(sites, fit, place.rank)
@@ -80,22 +85,67 @@ def choose_arrangement(
         if place.rank:
             return None
         gradients = None if requested.plan.gradients == BY_REPLICAS else requested.plan.gradients
-        search = Search(fit.work, sites, plans, gradients, fixed, costs)
-        candidates = search.find_candidates()
-        best = search.choose_simplest(candidates)
+        build_search = functools.partial(
+            Search, sites=sites, plans=plans, gradients=gradients, costs=costs
+        )
+        search, candidates, best = _find_best(build_search, fit.work, fixed, request)
         note = None
         if len(sites.machines) > 1:
-            free = fixed._replace(starter=False)
-            free_search = Search(fit.work, sites, plans, gradients, free, costs)
+            free_search = build_search(search.work, fixed=fixed._replace(starter=False))
             note = report.faster_first_host_note(free_search, best)
     lines = report.explain_choices(search, candidates, best, _describe_dtype(config, fit, reason))
     say_detail(screen, "\n".join(lines), _describe_idle_sites(sites, best))
     if note:
         say(screen, note)
     changes = fitting.changed_settings(config, fit, explicit)
+    changes |= _announce_batch(screen, request, best)
     rates = [rate for pair, rate in sites.rates.items() if {*pair} <= {*best.layout.order}]
     values = _merge_settings(best, explicit, changes)
     return Arrangement(values, best.count_processes(sites), min(rates, default=None))
+
+
+def _assume_deepest_pipeline(config: Config, request: ArrangeRequest, sites: Sites) -> Config:
+    """Return the settings with the batch that a pipeline over all devices would take."""
+    if not request.open_batch:
+        return config
+    batch = OpenBatch(*request.open_batch).size_for(len(sites.sites), replicas=1)
+    return dataclasses.replace(config.draft(), train=dataclasses.replace(config.train, batch=batch))
+
+
+def _find_best(
+    build_search: Callable[..., Search],
+    work: ModelWorkload,
+    fixed: Constraints,
+    request: ArrangeRequest,
+) -> tuple[Search, list[Candidate], Candidate]:
+    """Return a search, its candidates and the best of them, with the batch that suits that one."""
+    search = build_search(work, fixed=fixed)
+    candidates = search.find_candidates()
+    best = search.choose_simplest(candidates)
+    if not request.open_batch:
+        return search, candidates, best
+    open_batch = OpenBatch(*request.open_batch)
+    shape = best.layout.ranks, best.layout.replicas
+    batch = open_batch.size_for(*shape)
+    if batch == work.batch:
+        return search, candidates, best
+    # The stages and replicas stay, but their micro-batches, cuts and shares depend on the batch.
+    steps, epoch = open_batch.count_steps(batch)
+    work = dataclasses.replace(work, batch=batch, steps=steps, first_steps=epoch)
+    search = build_search(work, fixed=fixed)
+    candidates = search.find_candidates()
+    alike = [x for x in candidates if (x.layout.ranks, x.layout.replicas) == shape]
+    return search, candidates, search.choose_simplest(alike or candidates)
+
+
+def _announce_batch(screen: Console, request: ArrangeRequest, best: Candidate) -> dict[str, Any]:
+    """Say why the batch is larger than the preset's, if it is; return the settings that change."""
+    if not request.open_batch:
+        return {}
+    open_batch = OpenBatch(*request.open_batch)
+    settings, lines = open_batch.enlarge(sum(best.shares), len(best.layout.order))
+    show_preset(screen, lines)
+    return settings
 
 
 def _describe_dtype(config: Config, fit: fitting.SizedRun, reason: str) -> str:
