@@ -1,6 +1,7 @@
 """The default budgets of text models: their bits, when they add AQ-SGD, and resuming."""
 
 import pytest
+import torch
 
 import thinwire as tw
 from tests.forks import done
@@ -108,6 +109,20 @@ def other_task(kind, folder):
     if kind == "classifier":
         return saved.encoder(folder / "model"), saved.classified(folder / "data.jsonl", 24)
     return saved.encoder(folder / "model"), test_token_classifier.sentences(folder / "data.conll")
+
+
+def test_a_classifier_needs_room_for_its_texts_and_not_for_their_padding(tmp_path):
+    model, data = other_task("classifier", tmp_path)
+    words = ["--model.kind=classifier", f"--model.path={model}", f"--data.path={data}"]
+    config, data = loaded([*words, *one_process.IN_MEMORY[:2]])
+    task = task_of(config)
+    built = task.build_model(config, data)
+    training = task.build_splits(config, data).training
+    padded = storage.estimate_default_storage(config, built, 1, len(training))
+    need = storage.subtract_padding(padded, config, built, training)
+    lengths = training.get_batch(torch.arange(len(training))).lengths
+    share = float(lengths.float().mean()) / built.meta_boundary(0, 1).shape[1]
+    assert need.total / padded.total == pytest.approx(share, rel=0.1)
 
 
 @pytest.mark.long

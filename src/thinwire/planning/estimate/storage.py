@@ -17,7 +17,7 @@ import torch
 
 import thinwire as tw
 from thinwire.codecs.reference_format import REFERENCE_FORMATS
-from thinwire.config.config import CAUSAL, KINDS, Config, ConfigError
+from thinwire.config.config import KINDS, SEQ2SEQ, Config, ConfigError
 from thinwire.config.plans import plan_of
 from thinwire.config.quantities import parse_size
 from thinwire.planning.estimate import step_time
@@ -117,7 +117,9 @@ def _reserved_rows_per_step(config: Config) -> int:
 
 def estimate_default_storage(config: Config, model: Model, ends: int, samples: int) -> StorageNeed:
     """Return the storage for references in the default format at so many ends of links."""
-    row = REFERENCE_FORMATS[Delta.ref].nbytes(model.boundary_numel(0))
+    # The links of a decoder also carry the output of its encoder.
+    values = max(map(model.boundary_numel, range(config.num_stages - 1)))
+    row = REFERENCE_FORMATS[Delta.ref].nbytes(values)
     step_bytes = _reserved_rows_per_step(config) * ends * row
     return StorageNeed(samples, ends, ends * row, ends * slot_size(row), step_bytes)
 
@@ -126,7 +128,7 @@ def subtract_padding(
     need: StorageNeed, config: Config, model: Model, samples: Samples
 ) -> StorageNeed:
     """Count texts by their mean length instead of the context, since no padding is stored."""
-    if not (need.total and config.has_own_widths) or KINDS[config.model.kind] != CAUSAL:
+    if not (need.total and config.has_own_widths) or KINDS[config.model.kind] == SEQ2SEQ:
         return need
     extent = estimate_run_lengths(config, samples, model)
     tokens: float = extent.usual
