@@ -46,8 +46,8 @@ class Task(NamedTuple):
 TASKS = {
     "batch": Task(f"{MINILM} {LORA}", 8, 1280, 600),
     "encoder": Task(MINILM, 16, 448, 1000),
-    "lora": Task(f"{SMOL} {LORA}", 36, 64, 64),
-    "decoder": Task(GPT2, 36, 64, 64),
+    "lora": Task(f"{SMOL} {LORA}", 36, 48, 64),
+    "decoder": Task(GPT2, 36, 48, 64),
 }
 
 
