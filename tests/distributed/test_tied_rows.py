@@ -48,10 +48,11 @@ class Case:
     device: str = "cpu"
 
 
-def build_pieces(count: int) -> tuple[nn.Sequential, nn.Parameter]:
+def build_pieces(count: int, device: str = "cpu") -> tuple[nn.Sequential, nn.Parameter]:
     torch.manual_seed(5)
-    table = nn.Parameter(0.1 * torch.randn(VOCAB, DIM))
-    return nn.Sequential(*(Piece(index, count, table) for index in range(count))), table
+    table = nn.Parameter(0.1 * torch.randn(VOCAB, DIM).to(device))
+    pieces = nn.Sequential(*(Piece(index, count, table) for index in range(count)))
+    return pieces.to(device), table
 
 
 def draw_batch(step: int) -> tuple[Tensor, Tensor]:
@@ -69,8 +70,7 @@ class Rank:
     """The stages of one rank in a pipeline with four micro-batches."""
 
     def __init__(self, rank: int, world_size: int, case: Case) -> None:
-        pieces, self.table = build_pieces(case.stages)
-        pieces.to(case.device)
+        pieces, self.table = build_pieces(case.stages, case.device)
         indices = tw.stages_of_rank(case.schedule, rank, world_size, case.stages)
         hidden = torch.empty(2, LENGTH, DIM, device="meta", requires_grad=True)
         tokens = torch.empty(2, LENGTH, dtype=torch.int64, device="meta")
@@ -249,17 +249,17 @@ def test_a_fault_ends_the_step_on_all_ranks_with_its_reason(
         assert text in error
 
 
-def call_between_steps(rank: int, world_size: int) -> Tensor:
-    """Return the first stage's output for unseen tokens; the owner computes it with its table."""
-    own = Rank(rank, world_size, Case(plan=("int8", "int8")))
+def call_between_steps(rank: int, world_size: int, device: str = "cpu") -> Tensor:
+    """Return this rank's rows of some tokens, after the first stage has been called on them."""
+    own = Rank(rank, world_size, Case(plan=("int8", "int8"), device=device))
     own.step(0)
     rows = own.pipeline.tied_rows
     assert isinstance(rows, tied_rows.TiedRows)
     tokens = torch.tensor([[VOCAB - 1, 7, VOCAB - 1]])
     with rows.generating():
         if rank == 0:
-            own.modules[0](tokens)
-    seen = own.table.detach()[tokens].clone()
+            own.modules[0](tokens.to(device))
+    seen = own.table.detach().cpu()[tokens]
     own.step(1)
     return seen
 

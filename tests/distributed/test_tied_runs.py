@@ -100,6 +100,21 @@ def test_stored_runs_and_named_exchanges_sum_the_whole_gradient(
     assert ranks_with(tmp_path / "run", EMBEDDING) == [0, 1]
 
 
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["--forward=off", "--backward=off", "--pipeline.schedule=1F1B"],
+        ["--forward=auto", "--backward=auto"],
+        ["--train.precision=fp16"],
+    ],
+    ids=" ".join,
+)
+def test_rows_are_sent_beside_any_links(words: list[str], pool: Pool, tmp_path: Path) -> None:
+    gpt = [*runs.TINY, f"--data.path={runs.text_in(tmp_path)}", "--model.tied", "--train.steps=3"]
+    train(pool, tmp_path / "run", [*gpt, *words], 2)
+    assert "tied rows" in sent_bytes(tmp_path / "run")
+
+
 def test_examples_are_answered_with_the_trained_rows(pool: Pool, tmp_path: Path) -> None:
     words = llama(tmp_path, *RAW, "--train.examples=2", "--train.lr=0.1", "--model.context=32")
     assert_equals_one_process(pool, tmp_path, words, 2)
