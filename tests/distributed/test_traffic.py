@@ -42,7 +42,7 @@ def sent_in_a_run(rank: int, world_size: int, options: list[str], folder: str) -
 
 
 KINDS = {
-    "a tied head": (2, ["--model.tied=true"]),
+    "a tied head": (2, ["--model.tied=true", "--model.dim=256"]),
     "edges left to torch": (2, ["--forward=off", "--backward=off"]),
     "replicas": (4, ["--parallel.data=2"]),
 }
