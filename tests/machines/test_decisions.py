@@ -19,6 +19,7 @@ from thinwire.config.requests import ArrangeRequest, as_json
 from thinwire.launch import torchrun
 from thinwire.launch.agent import agent, by_address, joiner, meeting
 from thinwire.launch.coordinator import (
+    arrivals,
     coordinator,
     log,
     no_recovery,
@@ -168,6 +169,7 @@ class Run:
 def clock(monkeypatch):
     clock = Clock()
     for module in (
+        arrivals,
         records,
         coordinator,
         joiner,
@@ -699,7 +701,7 @@ def test_a_machine_waits_for_a_silent_coordinator_unless_its_port_is_closed(
 ):
     machine = new_joiner(error)
     machine.starter_name = "desk"
-    machine._offer = RunOffer(again="AGAIN")
+    machine.offer = RunOffer(again="AGAIN")
     machine.link.silent = 6
     machine.handle_lost_coordinator()
     assert codes_of_leaving(machine) == codes
@@ -717,7 +719,7 @@ def test_a_joining_machine_leaves_the_folders_of_other_runs_alone(
         new_joiner(own={"out": str(taken)})._claim_run_folder("tiny", "ours")
     machine = new_joiner()
     folder = machine._claim_run_folder("tiny", "ours")
-    machine._claim.release()
+    machine.release_folder()
     assert folder.name == "tiny-joined-1"
     assert [run_folder.read_run_info(one)["run"] for one in (taken, folder)] == ["other", "ours"]
 

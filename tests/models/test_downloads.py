@@ -21,7 +21,7 @@ from tests import hubs
 from tests.models import saved
 from tests.models.families import made
 from thinwire.config import by_name
-from thinwire.launch.agent.joiner import Joiner
+from thinwire.launch.agent.guest import Guest
 from thinwire.launch.transfer import inputs, packing
 from thinwire.models import hub_file
 from thinwire.models.files import WHOLE, Files
@@ -210,9 +210,9 @@ def test_both_machines_learn_of_a_gate_before_they_meet(sharded, tmp_path):
     config = settings(tmp_path, MODEL)
     with pytest.raises(HubError, match="is gated"):
         inputs.list_sources(config, None, [], console(True))
-    joiner = SimpleNamespace(config=config, _offer=SimpleNamespace(script=()))
+    joiner = SimpleNamespace(config=config, offer=SimpleNamespace(script=()))
     with pytest.raises(HubError, match="is gated"):
-        asyncio.run(Joiner._check_hub_access(joiner))
+        asyncio.run(Guest._check_hub_access(joiner))
 
 
 def test_a_machine_that_has_its_shards_needs_no_hub(sharded, monkeypatch):

@@ -122,7 +122,6 @@ class Command(NamedTuple):
     starts_ranks: bool = False
 
 
-_START_JOIN = "thinwire.cli.start_join"
 COMMANDS = {
     "finetune": Command(
         "fine-tune a model on a file of chats, on one machine or several",
@@ -136,12 +135,12 @@ COMMANDS = {
     ),
     "start": Command(
         "train on machines that join this one, over one port",
-        f"{_START_JOIN}:start",
+        "thinwire.cli.start_join:start",
         starts_ranks=True,
     ),
     "join": Command(
         "take part in the run that another machine has started",
-        f"{_START_JOIN}:join",
+        "thinwire.cli.join:join",
         starts_ranks=True,
     ),
     "relay": Command(

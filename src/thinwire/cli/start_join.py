@@ -1,8 +1,7 @@
-"""``thinwire start`` and ``thinwire join``: train on several machines over one port."""
+"""``thinwire start``: train on several machines over one port."""
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import dataclasses
 import functools
@@ -24,7 +23,6 @@ from thinwire.launch.messages import show_activity
 from thinwire.launch.script import entry_point
 from thinwire.utils.console import outcome
 from thinwire.utils.console.errors import UnknownOptionError
-from thinwire.utils.console.parser import Parser
 from thinwire.utils.console.screen import console
 from thinwire.utils.console.streams import lasting
 
@@ -48,8 +46,6 @@ OPTIONS = {
     "micro-batches and codecs; none (the default): take the settings as they are",
     "resume": "go on with the run in this folder; the machines meet as before",
 }
-#: Machines may differ in these, but a joining one gets them from the starting one.
-_RECEIVED = ("address", "data.mix", "json", "plugin")
 #: These settings lay out the processes, which an arrangement does.
 LAYOUT = (
     *("nproc", "nprocs", "parallel.pipeline", "parallel.tensor", "parallel.shares"),
@@ -57,11 +53,6 @@ LAYOUT = (
     *("link.transport", "plan.edges", "compare", "data.own"),
 )
 _COMMON = ("model.path", "data.path", "out", "train.epochs", "train.batch", "device", "address")
-_JOIN_EXAMPLES = """examples:
-  thinwire join office:29500 --key KEY             as thinwire start has shown it
-  thinwire join office --key KEY --device cuda:1   with one of this machine's GPUs
-  thinwire join office --key KEY -- --data mine    with further options for a script
-"""
 _RESOLVED = (
     *("model.path", "data.path", "data.validation", "data.mix"),
     *("data.chat_template", "lora.adapter", "plugin"),
@@ -72,7 +63,7 @@ _TIMEOUT_S = 600.0  # long enough for a machine to boot and join again
 def start(arguments: Sequence[str]) -> int:
     """Run ``thinwire start`` with these arguments, and return its exit code."""
     is_doctor = [*arguments[:1]] == ["doctor"]
-    words, script_args = _split_script_args(arguments[1:] if is_doctor else arguments)
+    words, script_args = split_script_args(arguments[1:] if is_doctor else arguments)
     summary = "Train on machines that join this one, over one port and encrypted links."
     script, words = _extract_script(words, script_args)
     try:
@@ -122,7 +113,7 @@ def _extract_script(words: list[str], script_args: list[str]) -> tuple[list[str]
     return script, rest if script else words
 
 
-def _split_script_args(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
+def split_script_args(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
     """Return the words before ``--``, and those after it, which are for a script."""
     words = [*arguments]
     end = words.index("--") if "--" in words else len(words)
@@ -400,31 +391,3 @@ def _was_elastic(stored: Config) -> bool:
         return bool(parallel.elastic)
     is_plain = not (parallel.overlap or parallel.sync_seconds or stored.plan.auto)
     return is_plain and parallel.fragments == 1 and stored.processes == parallel.data
-
-
-def join(arguments: Sequence[str]) -> int:
-    """Run ``thinwire join`` with these arguments, and return its exit code."""
-    parser = Parser(
-        "thinwire join",
-        "Take part in the run of the machine where thinwire start was typed.\n"
-        "Its plugins, or its script, are run here: join only whom you trust.",
-        epilog=_JOIN_EXAMPLES,
-    )
-    parser.add_argument("host", metavar="HOST", help="the address that thinwire start has shown")
-    parser.add_argument("--key", help="the run's key (default: THINWIRE_KEY, or else a prompt)")
-    schema = {s.name: s for s in by_name.settings() if s.per_machine and s.name not in _RECEIVED}
-    for name, setting in schema.items():
-        kwargs: dict[str, Any] = {"metavar": "VALUE"}
-        if name == "verbose":
-            kwargs = {"action": "store_const", "const": "true"}
-        parser.add_argument(
-            f"--{name}", dest=name, default=argparse.SUPPRESS, help=setting.help, **kwargs
-        )
-    words, script_args = _split_script_args(arguments)
-    options = parser.read(words)
-    values = {
-        n: spelling.from_text(schema[n], text) for n, text in vars(options).items() if n in schema
-    }
-    from thinwire.launch.agent import meeting  # which imports torch
-
-    return meeting.join_run(options.host, options.key, values, script_args)

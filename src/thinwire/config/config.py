@@ -578,6 +578,12 @@ class PipelineConfig:
     first_deadline: float = setting(
         300.0, "The timeout of a link in the first step, in seconds", bounds=SECONDS
     )
+    pause_limit: float = setting(
+        12 * 3600.0,
+        "With start, how long a paused run waits for a machine, disk space or memory before it "
+        "ends, in seconds or with a unit, such as 30min or 12h. With 0 it never pauses",
+        bounds=NOT_NEGATIVE,
+    )
     skip_frozen: bool = setting(
         True, "Skip frozen stages for samples whose activations the next link has cached"
     )
@@ -634,6 +640,9 @@ class CheckpointConfig:
         10.0,
         "The time after which a checkpoint is saved, if none has been; none saves only by steps",
         bounds=POSITIVE,
+    )
+    copy_adapter: bool = setting(
+        True, "With start, send the whole adapter to one other machine now and then, as a backup"
     )
     #: Whether ``every`` was given, rather than left to its default; no setting.
     is_given: bool = dataclasses.field(default=False, compare=False)

@@ -35,7 +35,12 @@ _QUANTITIES = (
     "train.recompute_above",
     f"{TRAFFIC}.min_bytes",
 )
-_TIMES = ("pipeline.deadline", "pipeline.first_deadline", "parallel.sync_seconds")
+_TIMES = (
+    "pipeline.deadline",
+    "pipeline.first_deadline",
+    "pipeline.pause_limit",
+    "parallel.sync_seconds",
+)
 
 
 def text_of(path: Path) -> str:

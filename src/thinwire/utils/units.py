@@ -18,8 +18,11 @@ _RATE = re.compile(
     _PREFIX + r"(bits?|bytes?|octets?|be|b|)((?:(?:/|p|per)s(?:ec(?:ond)?)?)?)", _FLAGS
 )
 _SIZE = re.compile(_PREFIX + r"(bytes?|octets?|b|o|)", _FLAGS)
-_TIME = re.compile(r"(n|nano|[uµμ]|micro|m|milli|)s(?:ecs?|econds?)?|(min)(?:s|utes?)?", _FLAGS)
-_SECONDS = {"": 1.0, "m": 1e-3, "milli": 1e-3, "n": 1e-9, "nano": 1e-9, "min": 60.0}  # or micro
+_TIME = re.compile(
+    r"(n|nano|[uµμ]|micro|m|milli|)s(?:ecs?|econds?)?|(min)(?:s|utes?)?|(h)(?:rs?|ours?)?", _FLAGS
+)
+#: All other prefixes mean micro.
+_SECONDS = {"": 1.0, "m": 1e-3, "milli": 1e-3, "n": 1e-9, "nano": 1e-9, "min": 60.0, "h": 3600.0}
 
 
 def parse_rate(text: str) -> float | None:
@@ -64,7 +67,7 @@ def parse_latency(text: str) -> float:
 
 
 def parse_duration(text: str) -> float:
-    """Seconds from ``90``, ``90 s`` or ``1,5 min``. Raises ValueError."""
+    """Seconds from ``90``, ``90 s``, ``1,5 min`` or ``12h``. Raises ValueError."""
     number, unit = _quantity(text)
     seconds = _seconds(number, unit or "s")
     if not seconds < math.inf:

@@ -9,12 +9,12 @@ import socket
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from importlib import metadata
 from pathlib import Path
 from typing import Any
 
-import thinwire
-from thinwire.config.config import Config, ConfigError
+from thinwire.config.config import Config
+from thinwire.launch.agent import versions
+from thinwire.launch.agent.versions import MismatchError
 from thinwire.launch.job import Contact, Job
 from thinwire.launch.local.workers import DEBOUNCE_S, Failure, Workers
 from thinwire.launch.messages import Phase, format_aborted, notify, resume_hint, stop_reason
@@ -28,18 +28,7 @@ from thinwire.utils.console.screen import console
 from thinwire.utils.console.words import Detail, full_disk_line, one_line, printable
 from thinwire.utils.signals import handle_signals
 
-_CLOCK_S = 60.0
 _LEAVE_S = 1.0
-#: Raise it when the messages between machines change, since the release number may stay the same.
-_PROTOCOL = 2
-
-
-def get_versions() -> dict[str, str]:
-    """Return the installed versions. That of torch may differ, as each gives the golden bytes."""
-    return {
-        "thinwire": f"{thinwire.__version__}+{_PROTOCOL}",
-        "torch": metadata.version("torch").partition("+")[0],
-    }
 
 
 class Agent(RpcEndpoint, ABC):
@@ -92,6 +81,19 @@ class Agent(RpcEndpoint, ABC):
     def format_resume_command(self, folder: Path) -> str:
         """Return the command that resumes the run in ``folder``."""
 
+    def handle_ranks_started(self) -> None:
+        """React to the start of this machine's ranks."""
+
+    def handle_ranks_ended(self) -> None:
+        """React to the end of this machine's ranks, whatever its cause."""
+
+    def handle_run_ended(self, code: int) -> None:
+        """React to the end of the run on this machine, before its last line is shown."""
+
+    def format_likely_cause(self) -> str:
+        """Return the words to append to the error that ends the run, with their separator."""
+        return ""
+
     async def serve(self) -> int:
         """Follow the coordinator's orders until the run ends here, and return the exit code."""
         loop = asyncio.get_running_loop()
@@ -105,6 +107,7 @@ class Agent(RpcEndpoint, ABC):
                 self.handle_lost_coordinator()
                 self._show_status()
             status_line.alert("")
+            status_line.remark("")
             self.task.cancel()
             await asyncio.wait([self.task, spawn(self.link.leave(_LEAVE_S))], timeout=2)
             await self.wait_for_workers()
@@ -135,19 +138,8 @@ class Agent(RpcEndpoint, ABC):
     async def fetch_greeting(self) -> dict[str, Any]:
         """Return the coordinator's greeting. Raises ConfigError if its thinwire version differs."""
         offer: dict[str, Any] = await self.request("machine", host=socket.gethostname())
-        for name, ours in get_versions().items():
-            theirs = offer["versions"][name]
-            if ours != theirs:
-                difference = self.format_value_mismatch(name, ours, theirs, offer)
-                if name != "torch":
-                    raise MismatchError(f"{difference}; install the same")
-                self.on_say(f"note: {difference}; that works if both give the same bytes")
-        ahead = time.time() - offer["time"]
-        if abs(ahead) > _CLOCK_S:
-            self.on_say(
-                f"note: this clock is {ahead / 60:+.0f} minutes from that of {offer['host']}; the "
-                "run does not mind, but logs can't be compared"
-            )
+        for note in versions.compare_greeting(offer, self.format_value_mismatch):
+            self.on_say(note)
         return offer
 
     def format_value_mismatch(
@@ -203,6 +195,9 @@ class Agent(RpcEndpoint, ABC):
         self._awaited = printable(awaited)
         self._alert = printable(alert)
 
+    def on_status_remark(self, text: str) -> None:
+        status_line.remark(printable(text))
+
     def status_texts(self) -> tuple[str, str]:
         """Return this machine's activity, and the reason if the run stands still."""
         return self._awaited or "waiting for the other machines", self._alert
@@ -219,6 +214,10 @@ class Agent(RpcEndpoint, ABC):
         self._shown = activity, alert
 
     def on_end(self, code: int, line: str) -> None:
+        if self.exit_code is None:
+            self.handle_run_ended(int(code))
+        if line and 0 < code < 128:
+            line += self.format_likely_cause()
         if line and code and self.exit_code is None:
             outcome.note(printable(line))
         if line:
@@ -243,6 +242,7 @@ class Agent(RpcEndpoint, ABC):
         first_rank = self.config.ranks_on(int(orders["slot"])).start
         self.workers = workers
         self.result = None
+        self.handle_ranks_started()
         try:
             workers.submit_job(dataclasses.replace(job, first_rank=first_rank, contact=contact))
             while not workers.poll_ended(grace_s=0):
@@ -251,6 +251,7 @@ class Agent(RpcEndpoint, ABC):
         finally:
             if self.result != 0:  # Otherwise they have ended, or wait for another job.
                 workers.abandon()
+            self.handle_ranks_ended()
             phase = workers.phase
             if phase is not None and phase.name == "complete":
                 self._completion = phase
@@ -269,7 +270,3 @@ class Agent(RpcEndpoint, ABC):
     def rank_address(self, reached_at: str) -> str:
         """Return the address of this machine's ranks, given the one that others dialled."""
         return reached_at or self._source
-
-
-class MismatchError(ConfigError):
-    """Raised for a difference between two machines, with a message that names both."""

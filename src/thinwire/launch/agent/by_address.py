@@ -21,7 +21,8 @@ from thinwire.config.address import MeetingPoint, address_of, is_here, parse
 from thinwire.config.config import Config, ConfigError, ResolvedConfig
 from thinwire.config.requests import DoctorRequest, Request, as_json
 from thinwire.launch import preparing
-from thinwire.launch.agent.agent import Agent, MismatchError
+from thinwire.launch.agent.agent import Agent
+from thinwire.launch.agent.versions import MismatchError
 from thinwire.launch.coordinator.coordinator import Coordinator
 from thinwire.launch.coordinator.no_recovery import GONE, NoRestartPolicy
 from thinwire.launch.job import Job

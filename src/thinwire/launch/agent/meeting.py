@@ -1,18 +1,16 @@
-"""The setup and cleanup of ``thinwire start`` and ``thinwire join`` around their event loop."""
+"""The setup and cleanup of ``thinwire start`` around its event loop."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import dataclasses
-import getpass
 import json
 import os
 import shlex
 import socket
-import sys
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -22,12 +20,14 @@ from thinwire.config.config import KINDS, PRETRAINED, Config, ConfigError, Resol
 from thinwire.config.quantities import link_ports
 from thinwire.config.requests import ArrangeRequest, DoctorRequest, GenerateRequest, as_json
 from thinwire.launch import preparing
-from thinwire.launch.agent.joiner import Joiner, preload_and_check
+from thinwire.launch.agent.guest import preload_and_check
+from thinwire.launch.agent.joiner import Joiner
+from thinwire.launch.agent.joining import KEY, parse_or_generate_key
 from thinwire.launch.coordinator.coordinator import Coordinator
 from thinwire.launch.job import RunOffer
 from thinwire.launch.local import processes
 from thinwire.launch.local.scratch import scratch_folder
-from thinwire.launch.messages import has_calm_screen, notify, show_activity
+from thinwire.launch.messages import has_calm_screen, notify
 from thinwire.launch.script import checks, entry_point
 from thinwire.launch.transfer import inputs
 from thinwire.network import interfaces
@@ -43,7 +43,6 @@ from thinwire.utils.console.words import counted, shell_line
 if TYPE_CHECKING:
     from thinwire.launch.coordinator.recovery import Setup
 
-KEY = "THINWIRE_KEY"
 _KEY_FILE = "key"  # in the run folder
 _RELAY_S = 9.0  # for a relay to come up, or to forget this run's earlier coordinator
 
@@ -328,13 +327,13 @@ def _reachability_warning(point: MeetingPoint, port: int, request: StartRequest)
 def _load_or_create_key(resume_dir: Path | None) -> Key:
     """Return the key that the environment names, or that of a resumed run, or a new one."""
     text = os.environ.get(KEY) or None
-    if text is not None and is_weak(_parse_or_generate_key(text).text):
+    if text is not None and is_weak(parse_or_generate_key(text).text):
         raise ConfigError(f"{KEY} is easy to guess; leave it out to get a random key")
     if text is None and resume_dir is not None:
         with contextlib.suppress(OSError, ValueError):
             return Key((resume_dir / _KEY_FILE).read_text("ascii"))
         notify(f"note: there is no key in {resume_dir / _KEY_FILE}, so the run gets a new one")
-    return _parse_or_generate_key(text)
+    return parse_or_generate_key(text)
 
 
 def _save_key(key: Key, path: Path) -> None:
@@ -380,41 +379,6 @@ def _write_secret(path: Path, line: str) -> None:
             file.write(f"{line}\n")
     except OSError as error:
         raise ConfigError(f"can't write {path}: {error.strerror}") from None
-
-
-@lasting()
-def join_run(
-    address: str, key_text: str | None, overrides: Mapping[str, Any], arguments: Sequence[str] = ()
-) -> int:
-    """Take part in the run at ``address``; returns the exit code. Raises ConfigError."""
-    point = parse(address, "join", may_be_here=True)
-    link_ports(by_name.build({"link.ports": overrides.get("link.ports")}).link)
-    point.addresses("join")  # which refuses a name that is not known
-    key = _parse_or_generate_key(key_text or os.environ.get(KEY) or _prompt_for_key())
-
-    async def run_joiner(scratch: Path) -> int:
-        joiner = Joiner((point.host, point.port), key, overrides, scratch, None, arguments)
-        return await joiner.serve()
-
-    is_verbose = bool(overrides.get("verbose"))
-    with scratch_folder() as scratch, show_activity(False, "joining", is_verbose):
-        return sockets.run(run_joiner(scratch))
-
-
-def _prompt_for_key() -> str:
-    try:
-        return getpass.getpass("Paste the key: ") if sys.stdin.isatty() else input()
-    except (EOFError, ValueError):
-        return ""
-
-
-def _parse_or_generate_key(text: str | None) -> Key:
-    try:
-        return Key(text)
-    except ValueError as error:
-        raise ConfigError(f"--key: {error}") from None
-    except OSError as error:
-        raise ConfigError(f"can't write a temporary file: {error}") from None
 
 
 def _open_listener(config: Config, request: StartRequest) -> tuple[socket.socket, MeetingPoint]:

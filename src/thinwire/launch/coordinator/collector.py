@@ -78,6 +78,10 @@ class CheckpointCollector:
         if self.copies.step < step < self.saved_step("steps"):
             self._copying = sockets.spawn(self._copy_checkpoint(step))
 
+    def format_copy_age(self, machine: MachineRecord) -> str:
+        """Return the words on the copy's age that ``machine`` shows after its bar, if any."""
+        return ""
+
     def cancel_copy(self) -> None:
         """Cancel the copy that is in progress."""
         if self._copying is not None:

@@ -25,7 +25,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple, NoReturn
 
 from thinwire.config.config import Config, ConfigError
-from thinwire.launch.agent.agent import Agent, get_versions
+from thinwire.launch.agent.agent import Agent
+from thinwire.launch.agent.versions import get_versions
 from thinwire.launch.coordinator.records import MachineRecord, State
 from thinwire.launch.protocol.conversation import SILENT_S, TICK_S
 from thinwire.network.tls import dialling, sockets
@@ -109,6 +110,10 @@ class Policy(ABC):
 
     def format_alert(self) -> str:
         """Return a short line about the lost machine that blocks the run, if there is one."""
+        return ""
+
+    def format_status_remark(self, machine: MachineRecord) -> str:
+        """Return a few words that a machine shows after its bar."""
         return ""
 
     def next_policy(self) -> Policy | None:
@@ -385,3 +390,7 @@ class Coordinator:
             if machine.status != (awaited, alert) and not machine.is_silent:
                 machine.status = awaited, alert
                 machine.send("status", awaited=awaited, alert=alert)
+            remark = self.policy.format_status_remark(machine)
+            if machine.status_remark != remark and not machine.is_silent:
+                machine.status_remark = remark
+                machine.send("status_remark", text=remark)

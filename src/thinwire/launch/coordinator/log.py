@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from thinwire.launch.agent.agent import get_versions
+from thinwire.launch.agent.versions import get_versions
 from thinwire.launch.coordinator.coordinator import LOG
 from thinwire.train.checkpoint.run_folder import LOG_FILE
 from thinwire.utils.console.words import shell_line

@@ -50,10 +50,12 @@ class MachineRecord(RpcEndpoint):
         attempt: The number under which the machine's ranks were started, or this rank.
         since: When the machine last changed its state.
         shards: The rank and step of each checkpoint shard on the machine.
+        is_held: Whether the machine waits for ``admit`` before it fetches any file.
         last_slot: The slot that the machine had most recently, or 0.
         sender: Provides the machine's stages while they are sent.
         exit_cause: Why the machine has left; ``is_mismatch`` says that the text names it.
         status: The wait and the alert that its transient line was last given.
+        status_remark: The words after its bar that it was last given.
         stop_cause: Why the machine asks the run to save and stop, if a ``stop_signal`` has come.
         stop_announced: Whether the other machines have been told of that.
         is_silent: Whether all machines have been told that it is silent.
@@ -90,6 +92,7 @@ class MachineRecord(RpcEndpoint):
         self.since = 0.0
         self.code = 0
         self.shards: set[tuple[int, int]] = set()
+        self.is_held = False
         self.last_slot = 0
         self.failure: Failure | None = None
         self.exit_cause: Failure | None = None
@@ -98,6 +101,7 @@ class MachineRecord(RpcEndpoint):
         self.stop_signal = 0
         self.has_had_ranks = False  # in this attempt
         self.status = "", ""
+        self.status_remark = ""
         self.stop_announced = False
         self.sender: StageSender | None = None
         self.kinds: Mapping[str, str] = {}
@@ -145,6 +149,11 @@ class MachineRecord(RpcEndpoint):
     def on_machine(self, host: str) -> dict[str, Any]:
         self.host = printable(host)[:64] or "a machine"
         return {**self._greet(self), "time": time.time(), "name": self.host}
+
+    def admit(self) -> None:
+        """Let a machine that is held fetch the run's files."""
+        self.is_held = False
+        self.send("admitted")
 
     def on_ready(self, parts: list[list[int]], slot: int = 0) -> None:
         self.last_slot = int(slot)

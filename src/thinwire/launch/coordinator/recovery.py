@@ -18,6 +18,7 @@ from typing import Any
 from thinwire.config import by_name
 from thinwire.config.requests import ArrangeRequest, from_json
 from thinwire.launch.coordinator import coordinator, notices
+from thinwire.launch.coordinator.arrivals import Arrivals
 from thinwire.launch.coordinator.collector import CheckpointCollector
 from thinwire.launch.coordinator.coordinator import LOG, Coordinator, Policy, RunState, Wait
 from thinwire.launch.coordinator.quorum import Quorum
@@ -27,11 +28,10 @@ from thinwire.launch.job import RunOffer
 from thinwire.launch.local.workers import Failure
 from thinwire.launch.protocol.conversation import SILENT_S, TICK_S
 from thinwire.launch.transfer import inputs
-from thinwire.launch.transfer.sending import StageSender
 from thinwire.train import out_of_memory
 from thinwire.train.checkpoint import run_folder
 from thinwire.utils.console import outcome
-from thinwire.utils.console.words import Detail, counted
+from thinwire.utils.console.words import Detail
 
 _MAX_RESTARTS = 3  # of killed ranks, without a new checkpoint in between
 _KINDS = {"data": "data", "model": "model"}
@@ -63,8 +63,8 @@ class RecoveryPolicy(Policy):
 
     def __init__(self, run: Coordinator, setup: Setup) -> None:
         super().__init__(run)
-        self._setup = setup
-        self._offer = setup.offer
+        self.setup = setup
+        self.offer = setup.offer
         self.config = run.config
         if isinstance(from_json(setup.offer.request), ArrangeRequest):
             self.state = RunState.ARRANGING
@@ -75,8 +75,9 @@ class RecoveryPolicy(Policy):
             for source in sources
             for name in inputs.offered_files([source])
         }
-        self._collector = CheckpointCollector(run, setup.folder)
-        self._vacated: dict[int, tuple[str, float]] = {}  # by whom, and when
+        self.collector = CheckpointCollector(run, setup.folder)
+        self.arrivals = Arrivals(self)
+        self.vacated: dict[int, tuple[str, float]] = {}  # by whom, and when
         self._paths: dict[tuple[int, int], bool] = {}
         self._restarts = collections.Counter[tuple[str, int]]()
         self._overrides: dict[str, Any] = {}  # the settings that have changed for lack of memory
@@ -100,32 +101,32 @@ class RecoveryPolicy(Policy):
     def make_greeting(self, machine: MachineRecord) -> Mapping[str, Any]:
         machine.offered = self._files
         machine.kinds = self._kinds
-        return vars(self._offer)
+        return {**vars(self.offer), "is_held": self.arrivals.hold_if_full(machine)}
 
     def tick(self) -> None:
         self._handle_lost_machines()
-        self._admit_machines()
+        self.arrivals.admit_machines()
         self._start_ready_groups()
         if self.is_elastic:
             self.evict_and_regroup_replicas()
         notices.announce_routes(self.run, self._paths)
-        self._collector.start_due_copy()
+        self.collector.start_due_copy()
         self._update_traffic_totals()
 
     def _update_traffic_totals(self) -> None:
         """Record the bytes of all links, and only then drop the records of those that left."""
         for record in self.run.records.values():
             is_local = self.run.is_local(record) or record.rank in self.config.ranks_on(0)
-            self._setup.totals.update_counts(record, not is_local)
+            self.setup.totals.update_counts(record, not is_local)
         self.run.prune_records()
 
     def pending_waits(self) -> Iterator[Wait]:
-        return notices.iter_wait_notices(self.run, self.quorum, self._setup.nodes)
+        return notices.iter_wait_notices(self.run, self.quorum, self.setup.nodes)
 
     def format_alert(self) -> str:
         run = self.run
         timeout = f"{self.config.pipeline.deadline:g} s"
-        for name, _ in self._vacated.values():
+        for name, _ in self.vacated.values():
             return f"{name} has left; waiting up to {timeout} for thinwire join"
         for slot, machine in run.slots.items():
             if machine.is_silent and slot:
@@ -134,28 +135,31 @@ class RecoveryPolicy(Policy):
                 return f"a process on {machine.host} is silent; waiting up to {timeout}"
         return ""
 
-    def _announce_lost_machine(self, line: str, cause: str) -> None:
+    def format_status_remark(self, machine: MachineRecord) -> str:
+        return self.collector.format_copy_age(machine)
+
+    def announce_lost_machine(self, line: str, cause: str) -> None:
         """Log a loss. The ranks name its ``cause`` in one line, once they have recovered."""
         if self.run.attempt and self.alerts:
             self._interruption = cause
         self.run.announce(Detail(line) if self.alerts else line)
 
     def failure_hint(self, code: int) -> str:
-        step = self._collector.saved_step()
+        step = self.collector.saved_step()
         if not step:
             return ""
-        return f"; go on from step {step} on {self.run.host} with: {self._offer.again}"
+        return f"; go on from step {step} on {self.run.host} with: {self.offer.again}"
 
     def is_dispensable(self, slot: int) -> bool:
         """Return whether the run can continue without a machine."""
-        if slot in self._collector.unfetched_slots():
+        if slot in self.collector.unfetched_slots():
             return False
-        if slot > 0 and (not self.run.attempt or self._is_complete()):
+        if slot > 0 and (not self.run.attempt or self.is_complete()):
             return True
-        has_others = bool(self.quorum.members.keys() - {0}) and not self._is_complete()
+        has_others = bool(self.quorum.members.keys() - {0}) and not self.is_complete()
         return self.is_elastic and (slot >= self.run.group_size or has_others)
 
-    def _is_complete(self) -> bool:
+    def is_complete(self) -> bool:
         """Return whether no ranks are to be started any more."""
         if self.quorum.is_over and 0 not in self.quorum.members:
             return True
@@ -179,12 +183,12 @@ class RecoveryPolicy(Policy):
             is_outside = record.link.ended and record not in run.slots.values()
             if record.exit_cause and is_outside and record.state is State.BUSY:
                 run.announce(f"{record.host} is not in the run: {record.exit_cause.reason}")
-        holders = self._collector.unfetched_slots()
+        holders = self.collector.unfetched_slots()
         for slot, machine in [*run.slots.items()]:
             if machine.state is not State.ENDED or slot in holders:
                 self.handle_machine_if_lost(slot, machine)
         timeout = self.config.pipeline.deadline
-        for name, since in self._vacated.values():
+        for name, since in self.vacated.values():
             if time.monotonic() > since + timeout:
                 run.fail(1, f"{name} has not come back within {timeout:g} s")
 
@@ -205,17 +209,17 @@ class RecoveryPolicy(Policy):
         """Restart the ranks of a machine if their failure may be transient, or else give it up."""
         reason = f"{machine.host}: {failure.reason}"
         LOG.info("%s", reason)
-        key = self.run.slot_name(slot), self._collector.saved_step()
+        key = self.run.slot_name(slot), self.collector.saved_step()
         is_transient = failure.killed or (failure.consequence and self.is_dispensable(slot))
-        if failure.memory and not self.is_elastic and not self._is_complete():
+        if failure.memory and not self.is_elastic and not self.is_complete():
             self._handle_oom(slot, failure, reason)
-        elif is_transient and slot and self._is_complete():
+        elif is_transient and slot and self.is_complete():
             self.halt_group(slot)
-        elif is_transient and self._restarts[key] < _MAX_RESTARTS and not self._is_complete():
+        elif is_transient and self._restarts[key] < _MAX_RESTARTS and not self.is_complete():
             self._restarts[key] += 1
             restarts = self._restarts[key]
             count = f" ({restarts} of {_MAX_RESTARTS} times)" if restarts > 1 else ""
-            self._announce_lost_machine(f"{reason}; it is started again{count}", reason)
+            self.announce_lost_machine(f"{reason}; it is started again{count}", reason)
             self.halt_group(slot)
         else:
             self.drop_or_fail(slot, failure.code, reason, failure.is_resumable)
@@ -232,9 +236,9 @@ class RecoveryPolicy(Policy):
             cause = out_of_memory.format_oom_interruption(
                 self.run.slots[slot].host, self._overrides
             )
-            self._announce_lost_machine(out_of_memory.format_oom_retry(shortage, changes), cause)
+            self.announce_lost_machine(out_of_memory.format_oom_retry(shortage, changes), cause)
             self.halt_group(slot)
-        elif step == self._collector.saved_step():  # It has not trained up to a checkpoint.
+        elif step == self.collector.saved_step():  # It has not trained up to a checkpoint.
             self._apply_overrides(overrides)
             self._vacate_slot(slot, f"{shortage}; that machine is too small for the run")
         else:
@@ -242,7 +246,7 @@ class RecoveryPolicy(Policy):
 
     def _apply_overrides(self, overrides: dict[str, Any]) -> None:
         self._overrides = overrides
-        self.run.config = by_name.build({**self._offer.settings, **overrides})
+        self.run.config = by_name.build({**self.offer.settings, **overrides})
 
     def drop_or_fail(self, slot: int, code: int, reason: str, is_resumable: bool = True) -> None:
         if not self.is_dispensable(slot):
@@ -254,7 +258,7 @@ class RecoveryPolicy(Policy):
         hint = self.silence_hint(slot)
         if not self.is_dispensable(slot):
             self._interruption = f"{self.run.slots[slot].host} had left"
-            self._vacated[slot] = self.run.slot_name(slot), time.monotonic()
+            self.vacated[slot] = self.run.slot_name(slot), time.monotonic()
         self.halt_group(slot)
         if slot:
             self.run.dismiss(self.run.slots.pop(slot), 1, reason)
@@ -267,7 +271,7 @@ class RecoveryPolicy(Policy):
         """End the ranks of a machine, and all that depend on them."""
         run = self.run
         group = run.group_slots(slot)
-        if self._is_complete() and slot > 0 and group.start == 0:
+        if self.is_complete() and slot > 0 and group.start == 0:
             group = range(slot, slot + 1)  # The first machine may still be exporting.
         elif self.is_elastic:
             self._evicted.pop(group.start, None)
@@ -278,7 +282,7 @@ class RecoveryPolicy(Policy):
             LOG.info("%s is halted", run.slot_name(member))
             run.slots[member].halt_ranks()
         if group.start == 0:
-            self._collector.cancel_copy()
+            self.collector.cancel_copy()
 
     # Elastic training.
 
@@ -307,7 +311,7 @@ class RecoveryPolicy(Policy):
         waiting = {} if quorum.members else quorum.waiting_replicas()
         if waiting and running <= waiting.keys():
             # A new machine must not begin the run again while the first one has a checkpoint.
-            is_current = quorum.generation and max(waiting.values()) >= self._collector.saved_step()
+            is_current = quorum.generation and max(waiting.values()) >= self.collector.saved_step()
             if 0 in waiting or is_current:
                 LOG.info("the replicas %s form a group", sorted(waiting))
                 quorum.form_group()
@@ -316,7 +320,7 @@ class RecoveryPolicy(Policy):
 
     def _rejoin_hint(self, slot: int) -> str:
         """Return a hint on when a slot's replica restarts, and where progress shows until then."""
-        if not self._count_missing_machines(slot):
+        if not self.arrivals.count_missing_machines(slot):
             return "it is started again"
         line = "it rejoins when its lost machine is back, or another runs thinwire join"
         leader = self._leading_machine()
@@ -337,107 +341,6 @@ class RecoveryPolicy(Policy):
         self.run.agent.on_say("stopping after the next exchange; once more to stop at once")
         return True
 
-    # Arrivals.
-
-    def _admit_machines(self) -> None:
-        run = self.run
-        for record in run.records.values():
-            is_new = record.link.connection and record not in run.slots.values()
-            if record.state is not State.READY or not is_new:
-                continue
-            if run.is_local(record):
-                run.slots[0] = record
-            elif 0 in run.slots:
-                self._assign_slot(record)
-
-    def _assign_slot(self, machine: MachineRecord) -> None:
-        """Give a machine a free slot or a lost one: the one that it had, if possible."""
-        run = self.run
-        count = self.config.machines or 1
-        present = self._connected_slots()
-        free = [slot for slot in range(1, count) if slot not in present]
-        earlier = self._checkpointed_slots(machine)
-        preferred = [slot for slot in earlier[:1] if 0 < slot < count and run.attempt]
-        may_wait = time.monotonic() < machine.since + 2 * SILENT_S  # A loss may not show yet.
-        if self._is_complete():  # Only a machine with a part of the result is of use.
-            holders = self._collector.unfetched_slots()
-            held = [slot for slot in holders if self._has_result_shards(machine, slot)]
-            if holders and not held:
-                reason = "the lost machine alone has the result; join from its folder"
-                run.dismiss(machine, 2, reason)
-                return
-            free = [slot for slot in free if slot in held]
-            preferred = []
-        if not free or (may_wait and not {*preferred} <= {*free}):
-            if not may_wait:
-                run.dismiss(machine, 2, f"the run has its {counted(count, 'machine')}")
-            return
-        if not run.attempt:  # The first machines are to make whole replicas.
-            free = [k for k in free if k < self._setup.nodes or run.group_size == 1] or free
-
-        def slot_sort_key(slot: int) -> tuple[Any, ...]:
-            is_earlier = slot in earlier[:1]
-            missing = self._count_missing_machines(slot)
-            return not is_earlier, slot != machine.last_slot, missing, slot in run.slots
-
-        slot = min(free, key=slot_sort_key)
-        has_no_copy = self.config.parallel.data == 1 and not self._collector.copies.step
-        if run.attempt and has_no_copy and self._collector.saved_step() and slot not in earlier:
-            reason = "the lost machine alone has its checkpoint; bring its run folder here"
-            run.dismiss(machine, 2, reason)
-        else:
-            self._fill_slot(slot, machine)
-
-    def _checkpointed_slots(self, machine: MachineRecord) -> list[int]:
-        """Return the slots of which a machine has checkpoints, that of the newest first."""
-        if self.is_elastic:  # Each replica numbers its ranks from 0.
-            return [machine.last_slot]
-        parts = sorted(machine.shards, key=lambda part: -part[1])
-        return [self.config.machine_of(rank) for rank, _ in parts]
-
-    def _has_result_shards(self, machine: MachineRecord, slot: int) -> bool:
-        step = self._collector.result_step()
-        return all((rank, step) in machine.shards for rank in self.config.ranks_on(slot))
-
-    def _fill_slot(self, slot: int, machine: MachineRecord) -> None:
-        run = self.run
-        if slot in run.slots:
-            cause = f"{run.slots[slot].host} was lost"
-            self._announce_lost_machine(f"{run.slot_name(slot)} is gone", cause)
-            self.halt_group(slot)
-            run.dismiss(run.slots[slot], 1, f"{machine.host} has taken this machine's place")
-        run.slots[slot] = machine
-        self._vacated.pop(slot, None)
-        self._newcomers.pop(slot, None)
-        if run.attempt or (self._offer.resumed and not machine.shards):
-            self._newcomers[slot] = self._collector.saved_step(), self._overrides
-        missing = (
-            self._count_missing_machines(slot)
-            if run.attempt
-            else self._setup.nodes - len(run.slots)
-        )
-        suffix = f"; waiting for {counted(missing, 'more machine')}" if missing > 0 else ""
-        line = f"{run.slot_name(slot)} has joined{suffix}"
-        run.announce(Detail(line) if self.alerts or self._offer.is_generation else line)
-        if not self._is_complete():
-            self._send_stages(slot)
-
-    def _send_stages(self, slot: int) -> None:
-        stages = self._setup.stages
-        if stages:
-            machine = self.run.slots[slot]
-            machine.state = State.BUSY  # It says "ready" again once it has them.
-            machine.sender = StageSender(stages, slot, self._offer.settings)
-            machine.send("stages", slot=slot, sizes=machine.sender.sizes, partial=stages["partial"])
-
-    def _connected_slots(self) -> set[int]:
-        """Return the slots whose machines are connected, or have been a moment ago."""
-        return {k for k, m in self.run.slots.items() if m.link.down <= coordinator.GONE_S}
-
-    def _count_missing_machines(self, slot: int) -> int:
-        """Return how many machines the process group of a slot lacks."""
-        return len({*self.run.group_slots(slot)} - self._connected_slots())
-
     # Starting ranks.
 
     def _start_ready_groups(self) -> None:
@@ -446,18 +349,18 @@ class RecoveryPolicy(Policy):
         ready = {k for k, m in run.slots.items() if m.state is State.READY and m.link.connection}
         if self._is_retired:
             ready.discard(0)
-        if not run.attempt and (0 not in ready or len(ready) < self._setup.nodes):
+        if not run.attempt and (0 not in ready or len(ready) < self.setup.nodes):
             return
-        is_resumed = run.attempt > 0 or self._offer.resumed
+        is_resumed = run.attempt > 0 or self.offer.resumed
         for group in sorted({*map(run.group_slots, ready)}, key=lambda group: group.start):
-            if {*group} <= ready and not self._is_complete():
+            if {*group} <= ready and not self.is_complete():
                 run.attempt += 1
                 self._start_group(group, is_resumed)
 
     def _start_group(self, group: range, is_resumed: bool) -> None:
         """Start a process group, from this machine's copy if its own checkpoints are older."""
         slots = self.run.slots
-        copies = self._collector.copies
+        copies = self.collector.copies
         steps = [
             {step for rank, step in slots[slot].shards if rank in self.config.ranks_on(position)}
             for position, slot in enumerate(group)
@@ -491,49 +394,23 @@ class RecoveryPolicy(Policy):
         return machines[0] if all(m.link.silent > SILENT_S for m in running) else None
 
     def next_policy(self) -> Policy | None:
-        """After arranging, train with the chosen settings, and the machines in the chosen order."""
-        if self.state is not RunState.ARRANGING:
-            return None
-        run = self.run
-        chosen = run.agent.arrangement
-        order = chosen["order"]
-        if self._setup.folder is not None and chosen.get("bandwidth"):
-            run_folder.update_run_info(self._setup.folder, bandwidth=chosen["bandwidth"])
-        LOG.info("the machines of the slots %s train, in this order", order)
-        offer = dataclasses.replace(
-            self._offer,
-            settings=chosen["settings"],
-            request=None,
-            again=self._setup.resume_command(len(order)),
-        )
-        run.config = by_name.build(offer.settings)
-        run.slots = {slot: run.slots[old] for slot, old in enumerate(order) if old in run.slots}
-        for record in run.records.values():
-            if record.card:
-                record.link.end("its job is done")
-            elif record.host and record not in run.slots.values():
-                reason = "this machine is left out, since it would not make the run faster"
-                run.dismiss(record, 0, reason)
-                record.host = ""  # It no longer counts as a machine that has come.
-        stages = chosen["stages"]
-        setup = dataclasses.replace(self._setup, offer=offer, nodes=len(order), stages=stages)
-        training = RecoveryPolicy(run, setup)
-        for slot, machine in run.slots.items():
-            machine.state = State.READY
-            machine.attempt = -1
-            machine.send("arranged", settings=offer.settings, again=offer.again)
-            if slot:
-                training._send_stages(slot)
-        return training
+        return self.arrivals.make_next_policy()
+
+    def record_arrival(self, slot: int, machine: MachineRecord) -> None:
+        """Note that a machine has filled a slot, which the run then no longer waits for."""
+        self.vacated.pop(slot, None)
+        self._newcomers.pop(slot, None)
+        if self.run.attempt or (self.offer.resumed and not machine.shards):
+            self._newcomers[slot] = self.collector.saved_step(), self._overrides
 
     async def finalize_run(self, machine: MachineRecord) -> None:
-        await self._collector.stop_copy()
+        await self.collector.stop_copy()
         if not self.run.is_local(machine):
             self._report_remote_result(machine)
         elif machine.code:
-            await self._collector.copy_last_checkpoint()
+            await self.collector.copy_last_checkpoint()
         else:
-            await self._collector.fetch_result(self._poll_machines)
+            await self.collector.fetch_result(self._poll_machines)
             self.run.has_result = True
         self._update_traffic_totals()
 
@@ -542,12 +419,12 @@ class RecoveryPolicy(Policy):
         agent = self.run.agent
         if machine.code:
             hint = f"the last checkpoint is on {machine.host}, which has to join again"
-            line = f"stopped; {hint}; go on with: {self._offer.again}"
+            line = f"stopped; {hint}; go on with: {self.offer.again}"
             outcome.note(line)
             agent.on_say(line)
             return
-        if self._setup.folder is not None:  # The checkpoints here must not pass for the result.
-            run_folder.update_run_info(self._setup.folder, result_on=machine.host)
+        if self.setup.folder is not None:  # The checkpoints here must not pass for the result.
+            run_folder.update_run_info(self.setup.folder, result_on=machine.host)
         if self.config.export_to is not None:
             agent.on_end(1, f"error: not exported; the run is {self.completion_message(machine)}")
 
@@ -555,7 +432,7 @@ class RecoveryPolicy(Policy):
         """Handle losses and arrivals for a moment, now that no ranks are left to start."""
         await asyncio.sleep(TICK_S)
         self._handle_lost_machines()
-        self._admit_machines()
+        self.arrivals.admit_machines()
         self._update_traffic_totals()
         self.run.send_status()
 

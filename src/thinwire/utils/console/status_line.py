@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 STILL_S = 8.0
 _TICK_S = 0.5
+_BAR_COLUMNS = 55  # A remark is left out if the bar would get fewer.
 _SPINNER = "|/-\\"
 _SOONER_S = 7.0  # A terminal is redrawn so much sooner than a log gets another line.
 
@@ -36,6 +37,7 @@ class _State:
         others: What the ranks are doing for which it may have to wait.
         bar: What a terminal shows instead of those two.
         alert: Why the run stands still, which a terminal shows before all else.
+        remark: A few words that a terminal shows after the bar, if they leave it room.
         is_in_line: Whether this process has begun a line, and has not ended it.
         moved: When it last reported progress, by ``time.monotonic``.
         shown: When it last wrote to the screen, by ``time.time``.
@@ -48,6 +50,7 @@ class _State:
     others: str = ""
     bar: RenderableType | None = None
     alert: str = ""
+    remark: str = ""
     is_in_line: bool = False
     moved: float = 0.0
     shown: float = 0.0
@@ -102,16 +105,26 @@ def share(path: Path) -> None:
 def alert(text: str) -> None:
     """Let all processes of the command show ``text`` in the transient line, until it is ""."""
     STATE.alert = text
+    _publish(".alert", text)
+
+
+def remark(text: str) -> None:
+    """Let all processes of the command show ``text`` after the bar, until it is ""."""
+    STATE.remark = text
+    _publish(".remark", text)
+
+
+def _publish(suffix: str, text: str) -> None:
     if STATE.shared is not None:
         with contextlib.suppress(OSError):  # The folder goes with its workers.
-            STATE.shared.with_suffix(".alert").write_text(text, encoding="utf-8")
+            STATE.shared.with_suffix(suffix).write_text(text, encoding="utf-8")
 
 
-def _alert() -> str:
-    if STATE.shared is not None and not STATE.alert:
+def _read_published(suffix: str) -> str:
+    if STATE.shared is not None:
         with contextlib.suppress(OSError, ValueError):
-            return STATE.shared.with_suffix(".alert").read_text(encoding="utf-8")
-    return STATE.alert
+            return STATE.shared.with_suffix(suffix).read_text(encoding="utf-8")
+    return ""
 
 
 def draw(screen: Console, is_over: bool = False) -> None:
@@ -124,19 +137,25 @@ def draw(screen: Console, is_over: bool = False) -> None:
         return
     # The spinner takes two columns, and some terminals begin a new row after the last one.
     options = screen.options.update_width(screen.width - 3)
-    urgent = _alert()
+    urgent = STATE.alert or _read_published(".alert")
     line = STATE.bar
     if urgent:
         line = Text(_timed(urgent), style="yellow")
     elif line is None:
         line = Text(_timed(_activity()), style="dim")
+    words = STATE.remark or _read_published(".remark")
+    suffix = ""
+    if words and line is STATE.bar and options.max_width - len(words) - 2 >= _BAR_COLUMNS:
+        suffix = f"  {words}"
+        options = options.update_width(options.max_width - len(suffix))
     # Text that is too long is wrapped between words, and only its first row is shown.
     rows = screen.render_lines("" if is_over else line, options, pad=False)
     with screen:  # One write, which the output of another process can't interrupt.
         screen.control(Control(ControlType.CARRIAGE_RETURN, (ControlType.ERASE_IN_LINE, 2)))
         screen.print(Segments(rows[0] if rows else []), end="")
         if line is STATE.bar and not is_over:  # A step may take minutes.
-            screen.print(f" {_SPINNER[int(time.time()) % len(_SPINNER)]}", style="dim", end="")
+            spinner = _SPINNER[int(time.time()) % len(_SPINNER)]
+            screen.print(Text(f"{suffix} {spinner}", style="dim"), end="")
         screen.control(Control(ControlType.CARRIAGE_RETURN))
     note_output()
 

@@ -1,0 +1,47 @@
+"""``thinwire join``: take part in the run that another machine has started."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+from typing import Any
+
+from thinwire.cli.start_join import split_script_args
+from thinwire.config import by_name, spelling
+from thinwire.utils.console.parser import Parser
+
+#: Machines may differ in these, but a joining one gets them from the starting one.
+_RECEIVED = ("address", "data.mix", "json", "plugin")
+_EXAMPLES = """examples:
+  thinwire join office:29500 --key KEY             as thinwire start has shown it
+  thinwire join office --key KEY --device cuda:1   with one of this machine's GPUs
+  thinwire join office --key KEY -- --data mine    with further options for a script
+"""
+
+
+def join(arguments: Sequence[str]) -> int:
+    """Run ``thinwire join`` with these arguments, and return its exit code."""
+    parser = Parser(
+        "thinwire join",
+        "Take part in the run of the machine where thinwire start was typed.\n"
+        "Its plugins, or its script, are run here: join only whom you trust.",
+        epilog=_EXAMPLES,
+    )
+    parser.add_argument("host", metavar="HOST", help="the address that thinwire start has shown")
+    parser.add_argument("--key", help="the run's key (default: THINWIRE_KEY, or else a prompt)")
+    schema = {s.name: s for s in by_name.settings() if s.per_machine and s.name not in _RECEIVED}
+    for name, setting in schema.items():
+        kwargs: dict[str, Any] = {"metavar": "VALUE"}
+        if name == "verbose":
+            kwargs = {"action": "store_const", "const": "true"}
+        parser.add_argument(
+            f"--{name}", dest=name, default=argparse.SUPPRESS, help=setting.help, **kwargs
+        )
+    words, script_args = split_script_args(arguments)
+    options = parser.read(words)
+    values = {
+        n: spelling.from_text(schema[n], text) for n, text in vars(options).items() if n in schema
+    }
+    from thinwire.launch.agent import joining  # which imports torch
+
+    return joining.join_run(options.host, options.key, values, script_args)

@@ -1,0 +1,59 @@
+"""The setup and the loop of ``thinwire join``."""
+
+from __future__ import annotations
+
+import getpass
+import os
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from thinwire.config import by_name
+from thinwire.config.address import parse
+from thinwire.config.config import ConfigError
+from thinwire.config.quantities import link_ports
+from thinwire.launch.agent.joiner import Joiner
+from thinwire.launch.local.scratch import scratch_folder
+from thinwire.launch.messages import show_activity
+from thinwire.network.tls import sockets
+from thinwire.network.tls.key import Key
+from thinwire.utils.console.streams import lasting
+
+KEY = "THINWIRE_KEY"
+
+
+@lasting()
+def join_run(
+    address: str, key_text: str | None, overrides: Mapping[str, Any], arguments: Sequence[str] = ()
+) -> int:
+    """Take part in the run at ``address``; returns the exit code. Raises ConfigError."""
+    point = parse(address, "join", may_be_here=True)
+    link_ports(by_name.build({"link.ports": overrides.get("link.ports")}).link)
+    point.addresses("join")  # which refuses a name that is not known
+    key = parse_or_generate_key(key_text or os.environ.get(KEY) or _prompt_for_key())
+
+    async def run_joiner(scratch: Path) -> int:
+        joiner = Joiner((point.host, point.port), key, overrides, scratch, None, arguments)
+        return await joiner.serve()
+
+    is_verbose = bool(overrides.get("verbose"))
+    with scratch_folder() as scratch, show_activity(False, "joining", is_verbose):
+        return sockets.run(run_joiner(scratch))
+
+
+def _prompt_for_key() -> str:
+    try:
+        return getpass.getpass("Paste the key: ") if sys.stdin.isatty() else input()
+    except (EOFError, ValueError):
+        return ""
+
+
+def parse_or_generate_key(text: str | None) -> Key:
+    """Return the key with this text, or else a new one. Raises ConfigError."""
+    try:
+        return Key(text)
+    except ValueError as error:
+        raise ConfigError(f"--key: {error}") from None
+    except OSError as error:
+        raise ConfigError(f"can't write a temporary file: {error}") from None
