@@ -1,6 +1,6 @@
 """The time to equal loss over shaped links, for the papers that claim a speed-up.
 
-    sudo .venv/bin/python -m benchmarks.papers.time_to_loss gravac sidco aq-sgd    # ten minutes
+    sudo .venv/bin/python -m benchmarks.papers.time_to_loss gravac sidco    # ten minutes
 
 Each row is one `thinwire train` with real computing, a rank on each host. The target is the
 lowest validation loss that all plans of a comparison reach, and a plan's time is that of its
@@ -25,9 +25,6 @@ COMMON = "--threads 1 --link.rate none --data.validation 0.02 --parallel.data 2"
 #: gradients then arrive ten times as large, and are clipped accordingly.
 SPARSE = "--parallel.pipeline 1 --pipeline.microbatches 1 --model.context 64 --train.batch 8"
 SPARSE += " --steps 240 --train.eval-steps 20 --train.lr 0.05 --train.optimizer sgd --gradients"
-STAGES = "--parallel.pipeline 2 --pipeline.microbatches 2 --model.layers 2 --model.dim 64"
-STAGES += " --train.samples 256 --train.batch 32 --train.epochs 6 --train.lr 3e-3"
-CHANGES = f"{STAGES} --forward delta(int4) --backward int8 --gradients"
 #: By comparison its hosts, its Mbit/s, and the options of each plan.
 COMPARISONS = {
     "gravac": (
@@ -48,15 +45,6 @@ COMPARISONS = {
             "top-k": f"{SPARSE} ef(topk:0.01)",
             "DGC": f"{SPARSE} dgc:0.01,warmup=0 --train.optimizer sgd(momentum=0) --train.clip 10",
             "SIDCo": f"{SPARSE} sidco:0.01",
-        },
-    ),
-    "aq-sgd": (
-        4,
-        10,
-        {
-            "float32": f"{STAGES} --forward raw --backward raw --gradients raw",
-            "AQ-SGD": f"{CHANGES} raw",
-            "AQ-SGD, 4-bit gradients": f"{CHANGES} int4:symmetric,round=stochastic",
         },
     ),
 }

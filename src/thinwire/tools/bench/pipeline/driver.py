@@ -43,8 +43,10 @@ _RANK = "thinwire.tools.bench.pipeline.rank"
 _LONG_STEP_S = 3.0
 _UNSHAPED_RATE = 100e9  # bit/s
 #: More than two hosts share this machine's cores. Their work, which is a step without sleeps and
-#: slow links, may take this share of a step. Beyond it they often wait for a core.
+#: slow links, should take at most a tenth of a step. Beyond a fifth they often wait for a core.
+_GOOD_WORK_SHARE = 0.1
 _MAX_WORK_SHARE = 0.2
+_MILD_SLOWDOWN = 3.0  # Beyond it, the last few percent are not worth the minutes.
 
 #: The seconds and bytes of one step, by host.
 _Step = Sequence[dict[str, float]]
@@ -250,8 +252,7 @@ class _Session:
         if self._course.slowdown is not None:
             trial.slowdown = self._course.slowdown
         elif self._course.workload.hosts > 2:
-            needed = self._work_s[key] / (_MAX_WORK_SHARE * trial.predicted_s)
-            trial.slowdown = max(round(needed, 1), 1.0)
+            trial.slowdown = _choose_slowdown(self._work_s[key] / trial.predicted_s)
 
     def _time_round(self, case: Case, trial: _Trial, is_long: bool) -> None:
         """Time steps of later epochs, and of the first two if the plan sends other bytes there."""
@@ -280,6 +281,13 @@ class _Session:
             ahead=trial.job.ahead if trial.job else None,
         )
         return list(zip(*by_host, strict=True))
+
+
+def _choose_slowdown(work_share: float) -> float:
+    """Return by how much to slow a step of which the hosts' work takes this share."""
+    wanted = min(work_share / _GOOD_WORK_SHARE, _MILD_SLOWDOWN)
+    needed = work_share / _MAX_WORK_SHARE
+    return round(max(wanted, needed, 1.0), 1)
 
 
 def _summarize(trial: _Trial, work: Workload) -> dict[str, Any]:

@@ -64,6 +64,8 @@ _MAX_ROUNDS, _MAX_EPOCHS, _MAX_SLOWDOWN = 1000, 1000, 100
 _MAX_HOSTS = 64
 _MAX_VALUES = 1 << 26
 _HOST_BYTES = 100 << 20  # of a forked process, apart from its tensors
+#: About as often a host holds what it sends, in the gradients, frames and state of all its plans.
+_COPIES = 14
 _SWITCHES = {
     "--paper": "the AQ-SGD paper's GPT-2 XL: 8 stages, tied, scale 16, 100mbit to 10gbit, one "
     f"round, and a plot in {_PAPER_PLOT}; other options override it",
@@ -176,7 +178,8 @@ def _parse_course(command: LinkCommand, compares_runs: bool) -> PipelineBenchmar
     schedules = None
     if options.schedule is not None or not compares_runs:
         schedules = _parse_schedules(options.schedule, workload)
-    _check_memory(workload)
+    if compares_runs:
+        _check_memory(workload)
     return PipelineBenchmark(
         rates, command.latencies, plans, schedules, rounds, workload, command.busy, epochs, slowdown
     )
@@ -200,6 +203,8 @@ def _parse_workload(options: argparse.Namespace) -> Workload:
             raise ConfigError(f"--shape: the model has {sizes_of_model['features']} features")
         settings |= {**sizes_of_model, "model": options.model}
     if options.paper:
+        if settings.get("replicas", 1) > 1:  # Their weights would take 16 GB at the usual scale.
+            settings.setdefault("scale", 2 * _PAPER_WORKLOAD["scale"])
         settings = _PAPER_WORKLOAD | settings
         settings.setdefault("blocks", _PAPER_STAGE_BLOCKS * settings["stages"])
     workload = Workload(**settings)
@@ -239,10 +244,9 @@ def _parse_stage(options: argparse.Namespace) -> dict[str, Any]:
 def _check_memory(workload: Workload) -> None:
     """Refuse a workload whose hosts would not fit into this machine together."""
     work = workload.shrink()
-    # A host holds a batch about eight times: inputs, outputs, gradients, frames and references.
-    nbytes = _HOST_BYTES + 8 * work.microbatches * work.nbytes
-    if work.replicas > 1:  # Weights, gradients, residuals and frames.
-        nbytes += 6 * 4 * work.stage_weights
+    nbytes = _HOST_BYTES + _COPIES * work.microbatches * work.nbytes
+    if work.replicas > 1:
+        nbytes += _COPIES * 4 * work.stage_weights
     capacity = physical_memory()
     if capacity is not None and work.hosts * nbytes > capacity:
         raise ConfigError(

@@ -74,7 +74,7 @@ def summarize_runs(rows: Rows) -> list[str]:
     if slowdowns:
         lines.append(
             f"Time was slowed up to {max(slowdowns):g} times in {len(slowdowns)} of {len(rows)} "
-            "rows, so that this machine's cores were not the limit. Stages and links were slowed "
+            "rows, to keep this machine's cores from being the limit. Stages and links were slowed "
             "alike, and the figures are converted back, so coding counts that much less."
         )
     return lines
