@@ -73,6 +73,14 @@ def test_the_context_holds_the_longest_chat_up_to_4096_tokens(
     assert least <= defaults(model, path)["model.context"] <= most
 
 
+def test_one_huge_chat_among_few_does_not_set_the_context(model: str, tmp_path: Path) -> None:
+    path = saved.chats(tmp_path / "a.jsonl", 60)
+    chat = [{"role": "user", "content": "one"}, {"role": "assistant", "content": "red " * 20_000}]
+    with Path(path).open("a") as file:
+        print(json.dumps({"messages": chat}), file=file)
+    assert defaults(model, path)["model.context"] == 4096
+
+
 def test_plain_texts_are_packed_and_their_amount_decides_the_steps(model, tmp_path: Path) -> None:
     (tmp_path / "a.jsonl").write_text((json.dumps({"text": "red " * 425}) + "\n") * 50)
     values = defaults(model, tmp_path / "a.jsonl")

@@ -203,7 +203,8 @@ def _set_text_defaults(
     else:
         long_texts = tokenizer.encode_for_lm(_longest_records(records), loss)
         longest = max(sizes.max(), int(long_texts.starts.diff().max()))
-        cap = max(_LONG_TOKENS, int(np.quantile(sizes, 0.99)))
+        # This is the length of a text. One between two texts would follow a single outlier.
+        cap = max(_LONG_TOKENS, int(np.quantile(sizes, 0.99, method="lower")))
         context = min(round_to_bucket(int(min(longest, cap))), limit)
         samples = len(records)
         reason = f"since the longest has {longest:,}"
