@@ -168,6 +168,7 @@ def test_a_name_moves(net):
     machines = start(one, "--address=office", steps=300), other.joins(one)
     net.until(lambda: step_of(one) > 10)
     one.renumber()
+    other.shows("one is silent")  # It knows only the old address.
     other.knows(f"{one.outer} office")
     net.completes(*machines)
     assert json.loads((one.folder / "run/summary.json").read_text())["steps"] == 300

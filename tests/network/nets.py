@@ -102,7 +102,10 @@ class Site:
 
     def renumber(self):
         """Give the router another outer address, as some providers do every night."""
-        self.outer, gateway = f"198.18.{self.number}.99", f"198.18.{self.number}.1"
+        # The router would go on translating packets for its old address, if they still came.
+        inside(self.net.core, f"ip route add blackhole {self.outer}")
+        network, _, last = self.outer.rpartition(".")
+        self.outer, gateway = f"{network}.{int(last) + 1}", f"{network}.1"
         inside(self.edge, "ip -4 addr flush dev wan", f"ip addr add {self.outer}/24 dev wan")
         inside(self.edge, f"ip route replace default via {gateway}")
 
