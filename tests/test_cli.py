@@ -27,7 +27,9 @@ def test_version_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as caught:
         main(["--version"])
     assert caught.value.code == 0
-    assert capsys.readouterr().out.startswith("thinwire ")
+    (line,) = capsys.readouterr().out.splitlines()
+    assert line.startswith("thinwire ")
+    assert "commit" in line
 
 
 def test_without_a_command_the_help_is_shown(capsys: pytest.CaptureFixture[str]) -> None:

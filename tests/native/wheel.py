@@ -17,6 +17,7 @@ import pytest
 import thinwire
 from tests.native.compiler import COMPILER
 from thinwire.native import library
+from thinwire.utils import installation
 
 pytestmark = pytest.mark.timeout(600)
 ROOT = Path(__file__).parents[2]
@@ -80,6 +81,7 @@ def test_a_wheel_has_the_library_and_serves_every_python(sdist: Path, tmp_path: 
     assert "thinwire/py.typed" in files(wheel)
     assert not [name for name in files(wheel) if "csrc" in name]
     assert levels(wheel, tmp_path / "unpacked") == library.levels()
+    assert installation.identify(tmp_path / "unpacked/thinwire") == installation.identify_own()
 
 
 def test_without_a_compiler_the_wheel_is_pure_python_and_works(sdist: Path, tmp_path: Path) -> None:
@@ -87,3 +89,4 @@ def test_without_a_compiler_the_wheel_is_pure_python_and_works(sdist: Path, tmp_
     assert wheel.stem.endswith("-py3-none-any")
     assert not [name for name in files(wheel) if name.endswith(".so") or "csrc" in name]
     assert levels(wheel, tmp_path / "unpacked") == []
+    assert installation.identify(tmp_path / "unpacked/thinwire") == installation.identify_own()

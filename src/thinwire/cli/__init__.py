@@ -241,6 +241,7 @@ def _run_command(words: list[str]) -> int:
 def _print_help_or_version(options: Sequence[str]) -> int:
     """Show the version or the list of commands."""
     from thinwire import __version__
+    from thinwire.utils import installation
     from thinwire.utils.console.parser import Parser
 
     listing = "\n".join(f"  {name}  {command.summary}" for name, command in COMMANDS.items())
@@ -250,8 +251,10 @@ def _print_help_or_version(options: Sequence[str]) -> int:
         description=f"Train PyTorch models over slow networks.\n\ncommands:\n{listing}",
         epilog=_EXAMPLES,
     )
-    parser.add_argument("--version", action="version", version=f"thinwire {__version__}")
-    parser.read(options)
+    parser.add_argument("--version", action="store_true", help="show the version and the commit")
+    if parser.read(options).version:
+        print(f"thinwire {__version__}, {installation.identify_own()}")  # argparse would wrap it.
+        parser.exit()
     parser.print_help()
     return 0
 
