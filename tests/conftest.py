@@ -24,6 +24,9 @@ from thinwire.utils import spec
 os.environ["OMP_NUM_THREADS"] = "1"
 torch.set_num_threads(1)
 
+# Otherwise each run would ask the desktop to stay awake, from a process beside its ranks.
+os.environ.pop("DBUS_SESSION_BUS_ADDRESS", None)
+
 # nor does it say anything of the code how long an example took
 settings.register_profile("shared cores", deadline=None)
 settings.load_profile("shared cores")

@@ -8,6 +8,7 @@ from typing import Any
 
 from thinwire.cli.start_join import split_script_args
 from thinwire.config import by_name, spelling
+from thinwire.utils import foreign_code
 from thinwire.utils.console.parser import Parser
 
 #: Machines may differ in these, but a joining one gets them from the starting one.
@@ -24,11 +25,16 @@ def join(arguments: Sequence[str]) -> int:
     parser = Parser(
         "thinwire join",
         "Take part in the run of the machine where thinwire start was typed.\n"
-        "Its plugins, or its script, are run here: join only whom you trust.",
+        "Its plugins, or its script, are run here: join only whom you trust, or add --no-code.",
         epilog=_EXAMPLES,
     )
     parser.add_argument("host", metavar="HOST", help="the address that thinwire start has shown")
     parser.add_argument("--key", help="the run's key (default: THINWIRE_KEY, or else a prompt)")
+    parser.add_argument(
+        "--no-code",
+        action="store_true",
+        help="refuse a run that has a script, plugins, or a model that names code on the hub",
+    )
     schema = {s.name: s for s in by_name.settings() if s.per_machine and s.name not in _RECEIVED}
     for name, setting in schema.items():
         kwargs: dict[str, Any] = {"metavar": "VALUE"}
@@ -42,6 +48,8 @@ def join(arguments: Sequence[str]) -> int:
     values = {
         n: spelling.from_text(schema[n], text) for n, text in vars(options).items() if n in schema
     }
+    if options.no_code:
+        foreign_code.refuse()
     from thinwire.launch.agent import joining  # which imports torch
 
     return joining.join_run(options.host, options.key, values, script_args)

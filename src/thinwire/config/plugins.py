@@ -17,7 +17,7 @@ from collections.abc import Iterator, Sequence
 from importlib import metadata
 from pathlib import Path
 
-from thinwire.utils import spec
+from thinwire.utils import foreign_code, spec
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.words import printable
 
@@ -37,6 +37,8 @@ def load(file: Path) -> list[str]:
 
     Raises PluginError, with the line of the file where there is one.
     """
+    if foreign_code.is_refused():
+        raise PluginError(foreign_code.format_refusal(f"the plugin {file}"))
     try:
         path = file.resolve()
     except (OSError, ValueError, RuntimeError) as error:  # too long, a NUL character, a loop

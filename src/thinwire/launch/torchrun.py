@@ -6,6 +6,7 @@ their addresses, and the reason if one of them exits early.
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import ipaddress
 import json
@@ -34,6 +35,7 @@ from thinwire.train import data_ranks
 from thinwire.train.checkpoint import run_folder
 from thinwire.train.checkpoint.stop import Stop
 from thinwire.train.report import overview
+from thinwire.utils.awake import WakeLock
 from thinwire.utils.console import outcome
 from thinwire.utils.console.words import counted, printable
 from thinwire.utils.errors import LinkError
@@ -86,7 +88,8 @@ def run_rank(config: Config, folder: Path | None, request: Request) -> int:
         nonlocal peers
         if local_size < size:
             peers = Rendezvous(rank, size, verbose=local_rank == 0)
-        _prepare_and_run(config, folder, context, request)
+        with WakeLock() if local_rank == 0 and request is None else contextlib.nullcontext():
+            _prepare_and_run(config, folder, context, request)
 
     return worker.run_guarded(context, run_job)
 

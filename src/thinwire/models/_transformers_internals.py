@@ -60,6 +60,15 @@ def attention_of(config: Any) -> str | None:
     return name
 
 
+def list_implementations(config: Any) -> list[str]:
+    """Return the implementations of attention and experts that a configuration or a part names."""
+    names = [config._attn_implementation, getattr(config, "_experts_implementation", None)]
+    for part in config.sub_configs:
+        if getattr(config, part, None) is not None:
+            names += list_implementations(getattr(config, part))
+    return [str(name) for name in names if name]
+
+
 def find_blocks(model: Any) -> list[Any]:
     """Return the blocks of a model, which are the modules that can checkpoint themselves."""
     from transformers.modeling_layers import GradientCheckpointingLayer

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from thinwire.models._transformers_internals import constructor, group_experts
+from thinwire.models._transformers_internals import constructor, group_experts, list_implementations
 from thinwire.models.columns import whole_name
 from thinwire.models.cutting import Balance, base_of, split
 from thinwire.models.dequantizing import KEY, method_of
@@ -32,11 +32,14 @@ from thinwire.models.stored_weights import StoredWeights, untie_as_stored
 from thinwire.models.tables import keep_in_ram, token_tables
 from thinwire.models.token_rows import CHANGES
 from thinwire.models.tracing.watched import Watched
+from thinwire.utils import foreign_code
 from thinwire.utils.console.bar import tracked
 
 _LOG = logging.getLogger(__name__)
 _NOISE = 65521  # a prime, so that the rows of a matrix that repeats so many values differ
 _SPREAD = 0.02  # of new weights, where the configuration has no initializer_range
+#: For other implementations of attention or experts, transformers may download code from the hub.
+_BUILT_IN = ("eager", "sdpa", "flex_attention", "batched_mm", "grouped_mm")
 Prepare = Callable[[Any], Any]
 
 
@@ -143,7 +146,7 @@ def configuration(source: str | Path, revision: str | None = None, **changes: An
     files.need("config.json")
     changes = {"trust_remote_code": False} | changes  # else a terminal is asked
     try:
-        return transformers.AutoConfig.from_pretrained(
+        config = transformers.AutoConfig.from_pretrained(
             files.source, revision=files.revision, **changes
         )
     except ValueError as error:
@@ -158,6 +161,12 @@ def configuration(source: str | Path, revision: str | None = None, **changes: An
             f"{source} needs custom code, which is not run; use a model whose class is in the "
             "transformers library"
         ) from None
+    if foreign_code.is_refused():
+        for name in list_implementations(config):
+            if name not in _BUILT_IN:
+                kernel = f"the kernel {name} that its model names"
+                raise ValueError(foreign_code.format_refusal(kernel))
+    return config
 
 
 def skeleton(

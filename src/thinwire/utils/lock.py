@@ -14,7 +14,7 @@ else:
     import fcntl
 
 _LOG = logging.getLogger(__name__)
-_NAME = ".lock"
+LOCK_FILE = ".lock"
 _PATIENCE_S = 1.0  # is_held locks the file for a moment
 
 
@@ -25,7 +25,7 @@ class FolderLock:
     """
 
     def __init__(self, folder: Path) -> None:
-        self._file: IO[bytes] | None = (folder / _NAME).open("ab")
+        self._file: IO[bytes] | None = (folder / LOCK_FILE).open("ab")
         deadline = time.monotonic() + _PATIENCE_S
         while not _try(self._file):
             if time.monotonic() > deadline:
@@ -46,7 +46,7 @@ class FolderInUseError(ValueError):
 def is_held(folder: Path) -> bool:
     """Return whether somebody has locked ``folder``; False if it does not exist."""
     try:
-        with (folder / _NAME).open("rb") as file:
+        with (folder / LOCK_FILE).open("rb") as file:
             return not _try(file, shared=True)
     except FileNotFoundError:
         return False

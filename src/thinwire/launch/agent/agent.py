@@ -23,6 +23,7 @@ from thinwire.network import interfaces
 from thinwire.network.tls.dialling import Caller, RunEnded, WrongKey
 from thinwire.network.tls.key import Key
 from thinwire.network.tls.sockets import Address, spawn
+from thinwire.utils import installation
 from thinwire.utils.console import outcome, status_line
 from thinwire.utils.console.screen import console
 from thinwire.utils.console.words import Detail, full_disk_line, one_line, printable
@@ -140,6 +141,8 @@ class Agent(RpcEndpoint, ABC):
         offer: dict[str, Any] = await self.request("machine", host=socket.gethostname())
         for note in versions.compare_greeting(offer, self.format_value_mismatch):
             self.on_say(note)
+        # This is not part of the first message, which every version must understand to be refused.
+        self.send("code", fields=installation.identify_own())
         return offer
 
     def format_value_mismatch(

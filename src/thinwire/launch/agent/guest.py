@@ -1,4 +1,4 @@
-"""Prepares a joining machine: it fetches the inputs, tries the device, and claims a folder."""
+"""Prepares a joining machine for a run, keeps it awake, and tidies its disk in the end."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import dataclasses
 import itertools
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path, PureWindowsPath
 from typing import TYPE_CHECKING, Any
 
@@ -14,6 +14,7 @@ from thinwire.config import by_name, plugins
 from thinwire.config.address import address_of
 from thinwire.config.config import Config, ConfigError
 from thinwire.launch import preparing
+from thinwire.launch.agent import leftovers, versions
 from thinwire.launch.agent.agent import Agent
 from thinwire.launch.job import RunOffer
 from thinwire.launch.local import processes
@@ -24,14 +25,18 @@ from thinwire.network.tls.key import Key
 from thinwire.network.tls.sockets import Address
 from thinwire.planning.resolve import device
 from thinwire.planning.resolve.machine import check_machine
+from thinwire.utils import foreign_code
+from thinwire.utils.awake import WakeLock
 from thinwire.utils.background import Background
 from thinwire.utils.console import status_line
 from thinwire.utils.console.screen import console
+from thinwire.utils.units import bytes_text
 
 if TYPE_CHECKING:
     from thinwire.store import FolderLock
 
 _CLAIM = ".joined"
+_MAX_NAMED = 3  # files of code
 #: The settings that a joining machine does not take over.
 _STARTER_ONLY = ("out", "checkpoint.dir", "link.interface", "link.ports", "json", "verbose")
 
@@ -44,6 +49,7 @@ class Guest(Agent):
         is_starter: Whether the run has been started on this machine.
         offer: The run, once the coordinator has greeted this machine.
         stages_dir: The folder that receives this machine's stages, if they are sent.
+        wake_lock: Is held from the greeting on, since transfers take long too, but not in a pause.
     """
 
     def __init__(
@@ -62,7 +68,9 @@ class Guest(Agent):
         self.offer = RunOffer()
         self.stages_dir: Path | None = None
         self._arguments = arguments
+        self.wake_lock = WakeLock()
         self._claim: FolderLock | None = None
+        self._received = leftovers.ReceivedInputs()
 
     def check_greeting(self, greeting: Mapping[str, Any]) -> None:
         """Raise ConfigError if this machine can't take part in the run that it is offered."""
@@ -70,14 +78,28 @@ class Guest(Agent):
         differing = offered ^ {entry.name for entry in by_name.settings()}
         if differing:
             name = min(differing)
-            raise ConfigError(
-                f"thinwire here and on {greeting['host']} differ in {name}; install the same"
-            )
+            difference = f"thinwire here and on {greeting['host']} differ in {name}"
+            raise ConfigError(f"{difference}{versions.format_older(greeting)}; install the same")
+        offer = RunOffer.from_dict(greeting)
+        names = _list_code(offer)
+        if names and foreign_code.is_refused():
+            raise ConfigError(foreign_code.format_refusal(_format_names(names)))
+        if not self.is_starter:
+            sources = (inputs.Source(*source) for source in offer.sources)
+            # A path that was typed here is the user's own, wherever it leads.
+            sent = (source for source in sources if source.setting not in self.overrides)
+            self._received = leftovers.ReceivedInputs(sent)
+        if not (offer.is_generation or greeting["is_held"]):
+            self.wake_lock.acquire()
 
     async def prepare_machine(self) -> None:
         """Get the run's files, try the device, and claim a run folder."""
+        names = _list_code(self.offer)
+        if names:
+            self.on_say(f"this machine runs code from {self.starter_name} ({_format_names(names)})")
+        self._received.mark_in_use()
         self._set_up_device(await self._localize_config())
-        await self._check_hub_access()
+        await self._check_model()
         self._set_up_folder()
 
     async def receive_stages(self, slot: int, sizes: dict[str, int], partial: list[Any]) -> None:
@@ -87,10 +109,68 @@ class Guest(Agent):
             await receiving.receive_stages(slot, sizes, partial, folder, self, console(True))
 
     def release_folder(self) -> None:
-        """Unlock the run folder."""
+        """Unlock the run folder and the received files, and let the machine sleep."""
+        self.wake_lock.release()
+        self._received.release()
         if self._claim is not None:
             self._claim.release()
             self._claim = None
+
+    def handle_ranks_started(self) -> None:
+        super().handle_ranks_started()
+        if not self.offer.is_generation:
+            self.wake_lock.acquire()
+
+    def handle_run_ended(self, code: int) -> None:
+        super().handle_run_ended(code)
+        # A script has files of its own, and a run that a signal has stopped is meant to go on.
+        if self.is_starter or self.offer.script or code > 128:
+            return
+        self._received.release()
+        with contextlib.suppress(OSError):  # Nothing here may turn the run's end into a failure.
+            if code:
+                data = self._received.data_folders()
+                lines = leftovers.describe_leftovers(data, [], " with the run's data")
+            else:
+                lines = self._tidy_disk()
+            for line in lines:
+                self.on_say(line)
+
+    def _tidy_disk(self) -> Iterator[str]:
+        """Delete the received data, and yield the lines on that and on what stays."""
+        from thinwire.models.files import Files
+        from thinwire.train.checkpoint.metrics import SUMMARY
+
+        own = []
+        purpose = ""
+        if self.offer.run is not None:  # Otherwise it was the doctor, and training may follow.
+            deleted = self._received.delete_data()
+            if deleted:
+                yield f"the data from {self.starter_name} ({bytes_text(deleted)}) has been deleted"
+        if self._claim is not None:
+            own.append(self.folder)
+            if (self.folder / SUMMARY).exists():
+                purpose = " with the trained model"
+            elif self.workers is not None:
+                purpose = " for chat and for training longer"
+        if self._claim is not None and self.config.checkpoint.dir:
+            own += self._list_own_shard_folders(Path(self.config.checkpoint.dir))
+        model = self.config.model
+        if self.workers is not None and model.path and not Path(model.path).exists():
+            yield from leftovers.describe_cached_model(Files(model.source).source)
+        yield from leftovers.describe_leftovers(self._received.folders(), own, purpose)
+
+    def _list_own_shard_folders(self, root: Path) -> list[Path]:
+        """Return the folders of this run's ranks in ``checkpoint.dir``, which may have others."""
+        from thinwire.train.checkpoint.checkpoint_part import iter_shards, rank_folders
+
+        if root.resolve().is_relative_to(self.folder.resolve()):
+            return []
+        return [
+            folder
+            for folder in rank_folders(root).values()
+            if any(shard.manifest["run"] == self.offer.run for shard in iter_shards(folder))
+        ]
 
     async def _localize_config(self) -> Config:
         """Find or fetch the run's files, and return the settings that name them here."""
@@ -132,15 +212,24 @@ class Guest(Agent):
         if line:
             self.on_say(line)
 
-    async def _check_hub_access(self) -> None:
-        """Raise HubError if this machine is to download weights that the hub refuses to it."""
+    async def _check_model(self) -> None:
+        """Raise an error if the hub refuses the weights, or this machine the model's code."""
         from thinwire.models.files import Files
 
         model = self.config.model
-        if self.offer.script or not model.path or Path(model.path).exists():
+        if self.offer.script or not model.path:
             return
+
+        def check() -> None:
+            if foreign_code.is_refused():
+                from thinwire.models.loading import configuration
+
+                configuration(model.source)
+            if not Path(str(model.path)).exists():
+                Files(model.source).check_access()
+
         # The heartbeats go on while the hub is asked. The thread ends before any worker is forked.
-        checking = Background(Files(model.source).check_access)
+        checking = Background(check)
         while not checking.ended(0):
             await asyncio.sleep(TICK_S)
         checking.result()
@@ -168,6 +257,21 @@ class Guest(Agent):
                         run_folder.write_run_id(folder, run_id)
                     return folder
         raise ConfigError(f"--out {folder} has other files, or is in use; name a new folder")
+
+
+def _list_code(offer: RunOffer) -> list[str]:
+    """Return the names of the script, the plugins and the files of code of a run, if it has any."""
+    names: list[str | Path] = [entry_point.display_name(name) for name in offer.script[:1]]
+    names += offer.settings.get("plugin") or []
+    for source in (inputs.Source(*fields) for fields in offer.sources):
+        if not source.setting.startswith(("data.", "model.")):
+            names += inputs.offered_files([source]).values()
+    return [*dict.fromkeys(PureWindowsPath(name).name for name in names)]
+
+
+def _format_names(names: Sequence[str]) -> str:
+    rest = f" and {len(names) - _MAX_NAMED:,} more" if len(names) > _MAX_NAMED else ""
+    return ", ".join(names[:_MAX_NAMED]) + rest
 
 
 def preload_and_check(config: Config, trains: bool, keep_device: bool = True) -> Config:

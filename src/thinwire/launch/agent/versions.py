@@ -9,10 +9,11 @@ from typing import Any
 
 import thinwire
 from thinwire.config.config import ConfigError
+from thinwire.utils.installation import Installation, identify_own
 
 _CLOCK_S = 60.0
 #: Raise it when the messages between machines change, since the release number may stay the same.
-_PROTOCOL = 2
+_PROTOCOL = 3
 
 
 def get_versions() -> dict[str, str]:
@@ -30,7 +31,7 @@ class MismatchError(ConfigError):
 def compare_greeting(
     greeting: Mapping[str, Any], format_mismatch: Callable[[str, str, str, Mapping[str, Any]], str]
 ) -> Iterator[str]:
-    """Yield a note on each harmless difference from the coordinator's machine.
+    """Yield a note on each difference from the coordinator's machine.
 
     Raises:
         MismatchError: The two installations can't work together.
@@ -40,11 +41,46 @@ def compare_greeting(
         if ours != theirs:
             difference = format_mismatch(name, ours, theirs, greeting)
             if name != "torch":
-                raise MismatchError(f"{difference}; install the same")
+                raise MismatchError(f"{difference}{format_older(greeting)}; install the same")
             yield f"note: {difference}; that works if both give the same bytes"
+    warning = format_other_code(Installation.from_json(greeting["code"]), greeting["host"])
+    if warning:
+        yield warning
     ahead = time.time() - greeting["time"]
     if abs(ahead) > _CLOCK_S:
         yield (
             f"note: this clock is {ahead / 60:+.0f} minutes from that of {greeting['host']}; the "
             "run does not mind, but logs can't be compared"
         )
+
+
+def format_other_code(theirs: Installation, host: str) -> str:
+    """Return a warning if the machine ``host`` has other code than this one, or else ""."""
+    ours = identify_own()
+    if ours.digest == theirs.digest:
+        return ""
+    older = _format_older(_compare_dates(ours, theirs), "this machine", host)
+    return (
+        f"warning: thinwire's code differs: it is {ours} here, and {theirs} on {host}{older}; "
+        "the run may fail or train wrongly, so install the same commit on all machines"
+    )
+
+
+def format_older(greeting: Mapping[str, Any]) -> str:
+    """Return a clause that names the machine with the older thinwire, if that is known."""
+    if "code" in greeting:
+        order = _compare_dates(identify_own(), Installation.from_json(greeting["code"]))
+    else:
+        order = 1  # Only versions before protocol 3 do not describe their code.
+    return _format_older(order, greeting.get("name", "this machine"), greeting["host"])
+
+
+def _compare_dates(ours: Installation, theirs: Installation) -> int:
+    """Return by how many seconds our commit is newer, or 0 if either is not known."""
+    return ours.time - theirs.time if ours.commit and theirs.commit else 0
+
+
+def _format_older(order: int, here: str, there: str) -> str:
+    if not order:
+        return ""
+    return f"; {there if order > 0 else here} has the older one"

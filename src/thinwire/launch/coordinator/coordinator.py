@@ -26,7 +26,7 @@ from typing import Any, NamedTuple, NoReturn
 
 from thinwire.config.config import Config, ConfigError
 from thinwire.launch.agent.agent import Agent
-from thinwire.launch.agent.versions import get_versions
+from thinwire.launch.agent.versions import format_other_code, get_versions
 from thinwire.launch.coordinator.records import MachineRecord, State
 from thinwire.launch.protocol.conversation import SILENT_S, TICK_S
 from thinwire.network.tls import dialling, sockets
@@ -34,7 +34,8 @@ from thinwire.network.tls.door import Door
 from thinwire.network.tls.key import Key
 from thinwire.network.tls.link import Link
 from thinwire.network.tls.node import QUIET_S
-from thinwire.utils.console.words import Detail
+from thinwire.utils.console.words import Detail, listed
+from thinwire.utils.installation import Installation, identify_own
 
 CAUSE_WAIT_S = 2.0  # for the machine on which something went wrong to say so
 GONE_S = 1.0  # without a connection, after which another machine may take the slot
@@ -167,6 +168,7 @@ class Coordinator:
         self.attempt = 0
         self.has_result = False
         self._versions = get_versions()
+        self._with_other_code: set[bytes] = set()  # the names of those machines' links
         self._awaited_since: dict[Wait, float] = {}
         self.policy = make_policy(self)
 
@@ -235,13 +237,34 @@ class Coordinator:
     def _get_or_add_link(self, name: bytes, addresses: tuple[str, str]) -> Link:
         if name not in self.records:
             self.records[name] = MachineRecord(name, addresses, self._build_greeting)
+            self.records[name].on_code = functools.partial(self._compare_code, self.records[name])
             self.policy.init_record(self.records[name])
         return self.records[name].link
 
     def _build_greeting(self, machine: MachineRecord) -> Mapping[str, Any]:
         greeting = self.policy.make_greeting(machine)
         LOG.info("%s has connected", machine.host)
-        return {**greeting, "host": self.host, "versions": self._versions}
+        return {**greeting, "host": self.host, "versions": self._versions, "code": identify_own()}
+
+    def _compare_code(self, machine: MachineRecord, fields: Any) -> None:
+        """Warn on this machine if another has other code. That one warns by itself."""
+        warning = format_other_code(Installation.from_json(fields), machine.host)
+        if warning:
+            self._with_other_code.add(machine.link.name)
+            LOG.info("%s", warning)
+            self.agent.on_say(warning)
+
+    def _format_likely_cause(self) -> str:
+        """Return a clause on the machines with other code, if that may explain a failure."""
+        machines = self.slots.values()
+        hosts = [machine.host for machine in machines if machine.link.name in self._with_other_code]
+        failures = [cause for m in machines for cause in (m.failure, m.exit_cause) if cause]
+        # Signals, lack of memory and a lost machine are causes enough.
+        is_explained = any(cause.memory or cause.killed or cause.code > 128 for cause in failures)
+        is_lost = any(machine.link.silent > SILENT_S for machine in machines)
+        if not hosts or not failures or is_explained or is_lost:
+            return ""
+        return f"; a likely cause is that thinwire's code differs on {listed([self.host, *hosts])}"
 
     def prune_records(self) -> None:
         """Drop the records of machines and ranks that have disconnected and have no slot."""
@@ -290,7 +313,7 @@ class Coordinator:
     def fail(self, code: int, reason: str, is_resumable: bool = True) -> NoReturn:
         """End the run on all machines, and say how to resume it if that can succeed."""
         remedy = self.policy.failure_hint(code) if is_resumable else ""
-        raise RunOver(code, f"error: {reason}{remedy}")
+        raise RunOver(code, f"error: {reason}{self._format_likely_cause()}{remedy}")
 
     def dismiss(self, machine: MachineRecord, code: int, reason: str) -> None:
         """End the command of one machine."""

@@ -13,6 +13,7 @@ from thinwire.launch.agent.versions import get_versions
 from thinwire.launch.coordinator.coordinator import LOG
 from thinwire.train.checkpoint.run_folder import LOG_FILE
 from thinwire.utils.console.words import shell_line
+from thinwire.utils.installation import identify_own
 
 
 class _FileHandler(logging.Handler):
@@ -38,6 +39,7 @@ def log_to_folder(folder: Path) -> Iterator[None]:
     LOG.addHandler(handler)
     releases = ", ".join(f"{name} {version}" for name, version in get_versions().items())
     LOG.info("%s, Python %s, %s", releases, platform.python_version(), sys.platform)
+    LOG.info("code: %s", identify_own())
     LOG.info("command: thinwire %s", shell_line(*sys.argv[1:]))
     try:
         yield

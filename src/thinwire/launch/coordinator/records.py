@@ -93,6 +93,7 @@ class MachineRecord(RpcEndpoint):
         self.code = 0
         self.shards: set[tuple[int, int]] = set()
         self.is_held = False
+        self.on_code: Callable[..., Any] = lambda fields: None
         self.last_slot = 0
         self.failure: Failure | None = None
         self.exit_cause: Failure | None = None

@@ -30,6 +30,7 @@ from thinwire.launch.messages import (
     resume_hint,
 )
 from thinwire.planning.resolve.resolve import resolve
+from thinwire.utils.awake import WakeLock
 from thinwire.utils.console import outcome, status_line
 from thinwire.utils.console.screen import console, waiting
 from thinwire.utils.console.streams import lasting
@@ -72,8 +73,10 @@ def launch(
 
         return torchrun.run_rank(config, folder, request)
     trains = request is None or isinstance(request, ArrangeRequest)
-    activity = messages.show_activity(config.json, "starting", config.verbose)
-    with activity if trains else contextlib.nullcontext():
+    with contextlib.ExitStack() as stack:
+        if trains:
+            stack.enter_context(messages.show_activity(config.json, "starting", config.verbose))
+            stack.enter_context(WakeLock())
         return _launch_workers(config, folder, request, argv, scratch, command)
 
 

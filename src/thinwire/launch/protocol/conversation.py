@@ -212,13 +212,14 @@ class RpcEndpoint:
         """Record that ``nbytes`` of a file have crossed the link as ``sent`` bytes."""
 
 
-def _partial_path(path: Path) -> Path:
+def partial_path(path: Path) -> Path:
+    """Return the file that has the beginning of ``path`` while a resumable fetch is under way."""
     return path.with_name(f".{path.name}.part")
 
 
 def partial_size(path: Path) -> int:
     """Return how many bytes of a file an interrupted ``fetch`` has left for the next one."""
-    partial = _partial_path(path)
+    partial = partial_path(path)
     return partial.stat().st_size if partial.is_file() else 0
 
 
@@ -228,7 +229,7 @@ def _write_received_blocks(
     """Write the blocks that are sent in; an empty message marks the end of a file."""
     for name, (path, size, earlier) in files.items():
         path.parent.mkdir(parents=True, exist_ok=True)
-        temporary = _partial_path(path) if resumes else path.with_name(f".part-{os.getpid()}")
+        temporary = partial_path(path) if resumes else path.with_name(f".part-{os.getpid()}")
         try:
             with temporary.open("ab" if resumes else "wb") as file:
                 while data := (yield):

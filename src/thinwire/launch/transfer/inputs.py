@@ -511,7 +511,7 @@ async def _hash_file(path: Path, bar: Bar) -> str | None:
 
 async def _find_extra_files(source: Source, text: str, screen: Console) -> list[Path]:
     """Return the files that ``text`` stands for here beyond those that the starter reads."""
-    is_received = Path(text).is_relative_to(_download_dir(source))
+    is_received = Path(text).is_relative_to(download_dir(source))
     if not (source.setting.startswith("data.") and source.roots) or is_received:
         return []
     pairs = await _match_roots(source, text, screen)
@@ -534,7 +534,7 @@ def _try_list_data_files(values: Mapping[str, Any]) -> tuple[set[str], str | Non
         return set(), str(error)
 
 
-def _download_dir(source: Source) -> Path:
+def download_dir(source: Source) -> Path:
     """Return the folder for a fetched copy of a source, which is named after its content."""
     # The name does not depend on whole paths, which a resumed run spells otherwise.
     content = [(Path(root).name, files) for root, files in source.roots.items()]
@@ -548,24 +548,36 @@ def _download_dir(source: Source) -> Path:
 
 def stage_folder(sources: list[Source], model: str | None) -> Path | None:
     """Return the folder of the localized ``model`` if this machine's stages are to be fetched."""
-    folders = (_download_dir(source) for source in sources if source.by_stage)
+    folders = (download_dir(source) for source in sources if source.by_stage)
     return Path(model) if model and Path(model).parent in folders else None
+
+
+def _root_places(source: Source) -> dict[str, Path]:
+    """Return the place of each root of a source in a fetched copy."""
+    folder = download_dir(source)
+    is_plain = len(source.roots) == 1 and not source.patterns
+    places = {}
+    for root in source.roots:
+        parts = _safe_path_parts(root)
+        places[root] = safe_join(folder, "/".join(parts[-1:] if is_plain else parts))
+    return places
+
+
+def expected_files(source: Source) -> dict[str, ExpectedFile]:
+    """Return the files of a fetched copy of a source, by the names under which they are offered."""
+    return {
+        f"{root}/{name}": ExpectedFile(safe_join(place, name), *source.roots[root][name])
+        for root, place in _root_places(source).items()
+        for name in filter(source.can_send, source.roots[root])
+    }
 
 
 async def _fetch_source(source: Source, starter: RpcEndpoint, screen: Console) -> str:
     """Fetch the files of a source that are not here yet, and return the text that names them."""
-    folder = _download_dir(source)
-    places = []
-    expected = {}
-    is_plain = len(source.roots) == 1 and not source.patterns
-    for root, files in source.roots.items():
-        parts = _safe_path_parts(root)
-        place = safe_join(folder, "/".join(parts[-1:] if is_plain else parts))
-        places.append(place)
-        for name in filter(source.can_send, files):
-            expected[f"{root}/{name}"] = ExpectedFile(safe_join(place, name), *files[name])
-    await receive_files(Path(source.text).name, expected, folder, starter, screen)
+    folder = download_dir(source)
+    await receive_files(Path(source.text).name, expected_files(source), folder, starter, screen)
     say_detail(screen, f"thinwire: {source.setting} {Path(source.text).name} is in {folder}")
+    places = [*_root_places(source).values()]
     if source.patterns:  # A list of the matching names would break at a comma in one of them.
         places = [
             safe_join(folder, "/".join(_safe_path_parts(pattern))) for pattern in source.patterns

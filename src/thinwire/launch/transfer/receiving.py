@@ -66,10 +66,10 @@ async def _lock_folder(folder: Path) -> AsyncIterator[None]:
     """Let machines that share a disk take turns in ``folder``."""
     from thinwire.utils.lock import FolderInUseError, FolderLock, is_held
 
-    folder.mkdir(parents=True, exist_ok=True)
     lock = None
     while lock is None:
         await asyncio.sleep(TICK_S)
+        folder.mkdir(parents=True, exist_ok=True)  # A run that has just ended may have removed it.
         with contextlib.suppress(FolderInUseError):
             if not is_held(folder):
                 lock = FolderLock(folder)

@@ -14,7 +14,8 @@ from typing import TextIO
 #: By convention, a command that is to be typed follows a colon, and ends its clause.
 _COMMAND = re.compile(
     r"(?<=[a-z]:)(?<!error:)(?<!note:)(?<!^thinwire:) "
-    r"((?:thinwire|torchrun|ollama|llama-server) (?:'[^']*'|\"[^\"]*\"|[^'\"])+?)(?:$|  # |[,;] )"
+    r"((?:thinwire|torchrun|ollama|llama-server|rm -r|cmd /c) "
+    r"(?:'[^']*'|\"[^\"]*\"|[^'\"])+?)(?:$|  # |[,;] )"
 )
 _SHELL_WORD = re.compile(r"""(?:'[^']*'|"[^"]*"|\S)+""")
 _INDENT = "  "
