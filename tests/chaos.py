@@ -2,8 +2,9 @@
 
 python -m tests.chaos --trials 100
 
-A trial passes if the run ends with the losses and weights of an undisturbed one: by itself, or
-resumed after a clear end on all machines within 10 s.
+A trial passes if the run ends with the losses and weights of an undisturbed one. A line is typed
+only where a command was killed or stopped. With a limit of 0 for pauses, and after Ctrl-C on the
+starting machine, the run has to end clearly on all machines, and is then resumed.
 
 With ``--endings``, a run of ``finetune`` is struck between its last step and the end of its export.
 It passes with the adapter of an undisturbed one, at once or after the command that it has shown.
@@ -46,6 +47,7 @@ class Cluster(contextlib.ExitStack):
         with socket.create_server(("127.0.0.1", 0)) as free:
             self.port = free.getsockname()[1]
         self.folder, self.run, self.started = folder, folder / "first" / "run", []
+        self.proxy = None
 
     def typed(self, machine, *words, **environment):
         (home := self.folder / machine).mkdir(parents=True, exist_ok=True)
@@ -54,14 +56,22 @@ class Cluster(contextlib.ExitStack):
         self.started.append(self.enter_context(process))
         return process
 
-    def start(self, *words):
-        self.proxy = Proxy(("127.0.0.1", self.port))
-        self.callback(self.proxy.close)
-        return self.typed("first", *_with(("start", *words), "--address=127.0.0.1"))
+    def start(self, *words, **environment):
+        if self.proxy is None:
+            self.open_proxy()
+        return self.typed("first", *_with(("start", *words), "--address=127.0.0.1"), **environment)
 
-    def train(self, *words):
+    def open_proxy(self):
+        """Open the proxy, at the port that it has had if it was closed."""
+        self.proxy = Proxy(
+            ("127.0.0.1", self.port), port=self.proxy.address[1] if self.proxy else 0
+        )
+        self.callback(self.proxy.close)
+
+    def train(self, *words, **environment):
         self.folder.mkdir(exist_ok=True)
-        return self.start(*TINY, f"--data.path={text_in(self.folder)}", "--out=run", *words)
+        data = f"--data.path={text_in(self.folder)}"
+        return self.start(*TINY, data, "--out=run", *words, **environment)
 
     def join(self, machine="second", *words, **environment):
         self.joined = self.folder / machine / "runs" / "run-joined"
@@ -101,47 +111,90 @@ def _with(words, option):
 def disturb(cluster, fault, machines, draw):
     """Returns the machines that go on; none if the run has ended."""
     first, second = machines
-    rank = draw.choice(sorted(forks.descendants(draw.choice(machines).pid)))
+    victim = draw.choice(machines)
+    rank = draw.choice(sorted(forks.descendants(victim.pid)))
     if fault == "rank killed":
         os.kill(rank, signal.SIGKILL)
     elif fault == "rank paused":
         os.kill(rank, signal.SIGSTOP)
         time.sleep(draw.uniform(0, 7))
         os.kill(rank, signal.SIGCONT)
+    elif fault == "rank frozen":
+        os.kill(rank, signal.SIGSTOP)
     elif fault == "link down a while":
         cluster.proxy.darken(draw.uniform(0, 7))
+    elif fault == "connections refused":
+        cluster.proxy.close()
+        time.sleep(draw.uniform(0, 7))
+        cluster.open_proxy()
+    elif fault == "machine asleep":
+        (awake,) = {*machines} - {victim}
+        os.killpg(victim.pid, signal.SIGSTOP)
+        cluster.until(lambda: "paused since" in awake.err.read_text())
+        os.killpg(victim.pid, signal.SIGCONT)
+    elif fault == "link down for long":
+        cluster.proxy.close()
+        cluster.until(lambda: all("paused since" in m.err.read_text() for m in machines))
+        cluster.open_proxy()
     elif fault in ("machine restarted", "machine replaced"):
         if fault == "machine replaced":
             cluster.until((cluster.run / "copy").exists)
         os.killpg(second.pid, signal.SIGKILL)
         return first, cluster.join("third" if fault == "machine replaced" else "second")
+    elif fault == "starter killed":
+        os.killpg(first.pid, signal.SIGKILL)
+        first.wait(30)
+        return cluster.start("--resume=run"), second
+    elif fault == "friend's Ctrl-C":
+        second.send_signal(signal.SIGINT)
+        assert second.wait(30) == 130, cluster.shown()
+        return first, cluster.join()
     else:
-        if fault == "starter killed":
-            os.killpg(first.pid, signal.SIGKILL)
-            cluster.proxy.close()
-        elif fault == "Ctrl-C":
-            draw.choice(machines).send_signal(signal.SIGINT)
-        elif fault == "rank frozen":
-            os.kill(rank, signal.SIGSTOP)
-        else:
-            cluster.proxy.darken(20)
-        cluster.until(lambda: all(m.poll() is not None for m in machines), 10)
-        for machine in machines[fault == "starter killed" :]:
-            assert "thinwire start --resume run" in machine.err.read_text(), cluster.shown()
-        return ()
+        return end_run(cluster, fault, machines, draw, rank)
     return machines
 
 
-FOR_GOOD = ("rank frozen", "link down for good")  # these have a deadline of 6 s
+def end_run(cluster, fault, machines, draw, rank):
+    """Strike a run so that all commands end, each with the line that resumes it."""
+    if fault == "starter's Ctrl-C":
+        machines[0].send_signal(signal.SIGINT)
+    elif (way := draw.randrange(3)) == 0:
+        machines[1].send_signal(signal.SIGINT)
+    elif way == 1:
+        os.kill(rank, signal.SIGSTOP)
+    else:
+        cluster.proxy.close()
+    cluster.until(lambda: all(m.poll() is not None for m in machines), 20)
+    for machine in machines:
+        assert "thinwire start --resume run" in machine.err.read_text(), cluster.shown()
+    cluster.proxy.close()
+    cluster.open_proxy()
+    return ()
+
+
+#: These have a timeout of 6 s.
+BEYOND_TIMEOUT = ("rank frozen", "machine asleep", "link down for long", "no pauses")
+#: The tiny model would go on with one machine, and so with other losses. A large one has to wait.
+NEEDS_ALL = """
+import torch
+
+import thinwire as tw
+from thinwire.launch.coordinator.arrivals import Arrivals
+
+tw.register_optimizer("unused")(torch.optim.SGD)
+Arrivals.continue_without_missing = lambda self: False
+"""
 FAULTS = (
     "rank killed",
     "machine restarted",
     "machine replaced",
     "starter killed",
-    "Ctrl-C",
+    "starter's Ctrl-C",
+    "friend's Ctrl-C",
     "rank paused",
     "link down a while",
-    *FOR_GOOD,
+    "connections refused",
+    *BEYOND_TIMEOUT,
 )
 
 
@@ -150,8 +203,13 @@ def trial(folder, layout, fault=None, seed=0):
     draw, how = random.Random(seed), "went on"
     words = [*LAYOUTS[layout], f"--steps={STEPS}", f"--checkpoint.every={draw.choice((3, 7))}"]
     with Cluster(folder) as cluster:
-        deadline = f"--pipeline.deadline={6 if fault in FOR_GOOD else 60}"
-        machines = cluster.train(*words, "--model.dropout=0.1", deadline), cluster.join()
+        words += [f"--pipeline.deadline={6 if fault in BEYOND_TIMEOUT else 60}"]
+        words += [f"--pipeline.pause-limit={0 if fault == 'no pauses' else 120}"]
+        if fault in BEYOND_TIMEOUT:
+            (folder / "first").mkdir(parents=True)
+            (folder / "first/needs_all.py").write_text(NEEDS_ALL)
+            words += ["--plugin=needs_all.py"]
+        machines = cluster.train(*words, "--model.dropout=0.1"), cluster.join()
         if fault is not None:
             step = draw.randrange(9, STEPS - 20)
             cluster.until(lambda: len(cluster.losses()) >= step)
@@ -163,7 +221,7 @@ def trial(folder, layout, fault=None, seed=0):
 
 
 def case_of(number):
-    """Return the layout and the fault of a trial; 27 consecutive ones have every pair."""
+    """Return the layout and the fault of a trial; 39 consecutive ones have every pair."""
     turn, place = divmod(number, len(FAULTS))
     return [*LAYOUTS][(turn + place) % len(LAYOUTS)], FAULTS[place]
 
@@ -224,12 +282,11 @@ def ending(folder, layout, fault=None, moment=None):
     # The best model is then the last one, of which no copy is made during training.
     words += ["--data.validation=chats.jsonl", "--train.lr=0.003"]
     words += [f"--pipeline.deadline={6 if fault == 'second gone' else 60}", "--address=127.0.0.1"]
+    words += [f"--pipeline.pause-limit={2 if fault == 'second gone' else 120}"]
     temporary = folder / "temporary"
     temporary.mkdir()
     with Cluster(folder) as cluster:
-        cluster.proxy = cluster.enter_context(
-            contextlib.closing(Proxy(("127.0.0.1", cluster.port)))
-        )
+        cluster.open_proxy()
         first = cluster.typed("first", *words, TMPDIR=str(temporary))
         machines = first, cluster.join()
         if fault is not None:

@@ -1,6 +1,6 @@
 """``start`` and ``join`` behind routers and on faulty lines: make test-all SUITES=networks.
 
-SLEEPS=20 lets the replica of the last test sleep twenty times.
+SLEEPS=20 lets the replica that sleeps do so twenty times.
 """
 
 import json
@@ -14,14 +14,18 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from tests import forks
 from tests.chaos import KEY
 from tests.distributed.runs import TINY, digests, run, text_in
+from tests.machines.test_finetune import prepare
+from tests.machines.test_long_runs import plugin
 from tests.machines.test_scripts import EXAMPLES, RESULTS, under_torchrun
 from tests.network.nets import Net
 from tests.network.routes import measured_route
 from thinwire.train.checkpoint.metrics import read_metrics
 
 TOKEN = "a-token-of-this-test"
+SMALL_GPU = forks.with_device("cuda", 7e6) | {"THINWIRE_KEY": KEY}
 THREE = ["--nodes=3", "--model.layers=3"]
 
 
@@ -189,3 +193,67 @@ def test_a_replica_that_has_slept_rejoins(net):
     first.send_signal(signal.SIGINT)
     assert [machine.wait(60) for machine in machines] == [130] * 3, net.shown
     assert not re.search(r"one \(rank \d\) is silent", one.shown)
+
+
+#: While the file "game" exists, another program holds the GPU's memory.
+GAME = """
+@before(loop, "train_step")
+def play(*_):
+    if Path("game").exists():
+        raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 MiB.")
+    if Path("night").exists():
+        time.sleep(0.5)
+"""
+
+
+def begin_night(net, is_slow):
+    """Begin to fine-tune a model that needs two homes; returns these and their commands."""
+    one, other = net.home("first"), net.home("second")
+    one.forward(29500, 29500)
+    prepare(net, longest=60, hidden_size=256, intermediate_size=512)
+    if is_slow:
+        (one.folder / "night").touch()
+    words = ["base", "chats.jsonl", "--nodes=2", f"--address={one.outer}", "--out=run"]
+    # Measuring the machines might give the two runs different cuts.
+    words += ["--parallel.pipeline=2", "--steps=40", "--train.batch=4", "--train.examples=0"]
+    words += ["--pipeline.deadline=10", "--pipeline.pause-limit=5min", "--checkpoint.every=2"]
+    first = one.typed("finetune", *words, plugin(one.folder, GAME), **SMALL_GPU)
+    return one, other, first, other.typed("join", one.outer, **SMALL_GPU)
+
+
+@pytest.mark.timeout(900)
+def test_a_bad_night_ends_with_the_adapter_of_a_quiet_one(tmp_path):
+    def goes_on():
+        step = step_of(one)
+        net.until(lambda: step_of(one) > step + 1, 200)
+
+    with Net(tmp_path / "quiet") as net:
+        net.completes(*begin_night(net, is_slow=False)[2:], seconds=200)
+    with Net(tmp_path / "bad") as net:
+        one, other, first, second = begin_night(net, is_slow=True)
+        goes_on()
+        with other.asleep():
+            one.shows(r"paused since \d\d:\d\d; waiting for second")
+            net.until(lambda: not forks.descendants(first.pid))
+        goes_on()
+        with one.refusing():
+            other.shows("first is silent")
+        goes_on()
+        (other.folder / "game").touch()
+        for home in (one, other):
+            home.shows("paused since .*; waiting for memory on second", 200)
+        net.until(lambda: not forks.descendants(second.pid))
+        (other.folder / "game").unlink()
+        goes_on()
+        second.send_signal(signal.SIGINT)
+        assert second.wait(60) == 130, net.shown
+        second = other.typed("join", one.outer, **SMALL_GPU)
+        goes_on()
+        os.killpg(first.pid, signal.SIGKILL)
+        first.wait(30)
+        (one.folder / "night").unlink()
+        first = one.typed("finetune", "--resume=run", **SMALL_GPU)
+        net.completes(first, second, seconds=200)
+    quiet, bad = (tmp_path / night / "first/run/adapter" for night in ("quiet", "bad"))
+    name = "adapter_model.safetensors"
+    assert (bad / name).read_bytes() == (quiet / name).read_bytes()

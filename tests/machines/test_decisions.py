@@ -8,6 +8,7 @@ import asyncio
 import datetime
 import json
 import signal
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -16,7 +17,7 @@ import torch.distributed as dist
 from thinwire.config import by_name
 from thinwire.config.config import ConfigError
 from thinwire.config.requests import ArrangeRequest, as_json
-from thinwire.launch import torchrun
+from thinwire.launch import pause, torchrun
 from thinwire.launch.agent import agent, by_address, joiner, meeting
 from thinwire.launch.coordinator import (
     arrivals,
@@ -27,6 +28,7 @@ from thinwire.launch.coordinator import (
     records,
     recovery,
     scripts,
+    shortage,
 )
 from thinwire.launch.coordinator.totals import TrafficTotals
 from thinwire.launch.job import RunOffer
@@ -38,6 +40,7 @@ from thinwire.utils.errors import LinkError
 
 TIMEOUT = 60
 HERE = "127.0.0.1"
+NO_PAUSE = {"pipeline.pause_limit": 0}
 ELASTIC = {"machines": 3, "parallel.data": 3, "parallel.elastic": True}
 
 
@@ -50,6 +53,8 @@ class Clock:
     def monotonic(self):
         return self.now
 
+    localtime = staticmethod(time.gmtime)
+    strftime = staticmethod(time.strftime)
     time = monotonic
 
     def sleep(self, seconds):
@@ -69,7 +74,8 @@ class Wire:
         self._messages = []
 
     def send(self, channel, data):
-        self._messages.append(json.loads(data))
+        if not self.ended:
+            self._messages.append(json.loads(data))
 
     def end(self, why="it has left"):
         self.ended = why
@@ -177,6 +183,8 @@ def clock(monkeypatch):
         recovery,
         no_recovery,
         scripts,
+        shortage,
+        pause,
         torchrun,
     ):
         monkeypatch.setattr(module, "time", clock)
@@ -187,6 +195,7 @@ def clock(monkeypatch):
 def run(tmp_path, clock, monkeypatch):
     monkeypatch.setattr(conversation, "Link", Wire)
     monkeypatch.setattr(coordinator, "TICK_S", 0)
+    monkeypatch.setattr(coordinator, "IDLE_TICK_S", 0)
     monkeypatch.setattr(coordinator.socket, "gethostname", lambda: "desk")
     run = Run(tmp_path, clock)
     yield run
@@ -305,7 +314,7 @@ def test_the_cause_of_a_failure_is_shown_though_its_consequence_is_reported_firs
 
 
 def test_a_lost_machine_ends_the_run_after_the_timeout(run):
-    run.start()
+    run.start(NO_PAUSE)
     desk, laptop = run.machines("desk", "laptop")
     laptop.end()
     run.wait()
@@ -331,7 +340,7 @@ def test_only_a_machine_with_the_checkpoint_replaces_the_lost_one(run):
 
 
 def test_a_silent_machine_is_named_and_ends_the_run_after_the_timeout(run):
-    run.start()
+    run.start(NO_PAUSE)
     desk, laptop = run.machines("desk", "laptop")
     for seconds in (6, 0, TIMEOUT - 1):
         laptop.silent = seconds
@@ -680,15 +689,15 @@ def test_a_wrong_key_ends_the_join_at_once(new_joiner, capsys):
     assert "type the line that thinwire start has shown" in capsys.readouterr().err
 
 
-def test_a_join_waits_for_a_closed_port_until_the_first_timeout(new_joiner, capsys):
-    machine = new_joiner(ConnectionRefusedError())
-    timeout = by_name.build({}).pipeline.first_deadline
-    for seconds in (1, timeout - 1):
-        machine.link.down = seconds
+def test_a_join_waits_for_a_closed_port_until_the_first_timeout(new_joiner, clock, capsys):
+    machine = new_joiner(ConnectionRefusedError(), NO_PAUSE)
+    machine.link.connection = None
+    for _ in range(round(by_name.build({}).pipeline.first_deadline)):
+        clock.sleep(1)
         machine.handle_lost_coordinator()
     assert capsys.readouterr().err.count("is the port open?") == 1
     assert codes_of_leaving(machine) == []
-    machine.link.down = timeout + 1
+    clock.sleep(1)
     machine.handle_lost_coordinator()
     assert codes_of_leaving(machine) == [1]
 

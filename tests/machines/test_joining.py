@@ -133,25 +133,36 @@ def test_data_are_compared_by_what_is_read_and_found_again_after_a_resume(tmp_pa
 
 
 @pytest.mark.long
-def test_a_full_disk_is_one_line_also_where_temporary_files_are_on_it(cluster, tmp_path):
-    (disk := tmp_path / "second").mkdir()
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(("machine", "limit"), [("second", "0"), ("first", "5min")])
+def test_a_full_disk_is_one_line_also_where_temporary_files_are_on_it(
+    cluster, tmp_path, machine, limit
+):
+    (disk := tmp_path / machine).mkdir()
     if subprocess.run(
         ["mount", "-t", "tmpfs", "-o", "size=8m", "none", disk], check=False
     ).returncode:
         pytest.skip("can't mount a small disk")
     cluster.callback(subprocess.run, ["umount", "--lazy", disk], check=True)
-    first = cluster.train("--steps=3000", "--checkpoint.every=10")
-    second = cluster.join(TMPDIR=str(disk))
+    words = ["--steps=30000", "--checkpoint.every=10", f"--pipeline.pause-limit={limit}"]
+    first = cluster.train(*words, TMPDIR=str(tmp_path / "first"))
+    second = cluster.join(TMPDIR=str(tmp_path / "second"))
     cluster.until(lambda: len(cluster.losses()) > 25)
-    cluster.until(lambda: _has_ended_on_a_full_disk(second, disk))
-    assert (first.wait(60), "Traceback" in cluster.shown()) == (1, False), cluster.shown()
-    assert all("No space left" in m.err.read_text().splitlines()[-1] for m in (first, second))
+    cluster.until(lambda: _fill(disk) or "No space left" in second.err.read_text())
+    if limit == "0":
+        assert (first.wait(60), second.wait(60)) == (1, 1), cluster.shown()
+        assert all("No space left" in m.err.read_text().splitlines()[-1] for m in (first, second))
+    else:
+        cluster.until(lambda: cluster.shown().count("; waiting for disk space on") == 2)
+        steps = len(cluster.losses())
+        (disk / "filling").unlink()
+        cluster.until(lambda: len(cluster.losses()) > steps + 10, 100)
+    assert "Traceback" not in cluster.shown()
 
 
-def _has_ended_on_a_full_disk(machine, disk):
+def _fill(disk):
     with contextlib.suppress(OSError), (disk / "filling").open("ab", buffering=0) as file:
         file.write(bytes(8 << 20))
-    return machine.poll() is not None
 
 
 @pytest.mark.long

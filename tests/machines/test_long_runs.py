@@ -88,7 +88,7 @@ def summary_of(run):
 def test_a_machine_that_loads_is_waited_for_while_it_progresses(tmp_path, pause, code):
     words = [plugin(tmp_path / "first", SLOW_LOADING), "--pipeline.first-deadline=8", "--steps=2"]
     with Cluster(tmp_path) as cluster:
-        first = cluster.train(*words)
+        first = cluster.train(*words, "--pipeline.pause-limit=0")
         second = cluster.join(PAUSE=str(pause))
         assert [first.wait(100), second.wait(30)] == [code, code], cluster.shown()
         if code:
@@ -110,10 +110,10 @@ def test_a_killed_machine_loses_no_more_than_the_interval_and_a_step(tmp_path, v
         time.sleep(0.2)
         done = len(cluster.losses())
         if victim == "first":
-            cluster.proxy.close()
-            second.wait(30)
             first = cluster.start("--resume=run")
-        cluster.completes(first, cluster.join())
+        else:
+            second = cluster.join()
+        cluster.completes(first, second)
         resumed = int(re.search(r"goes on after step (\d+)", first.out.read_text())[1])
     assert done - resumed <= 1.2 / 0.3 + 1
 
@@ -164,7 +164,8 @@ def test_a_run_goes_on_when_another_program_takes_memory(tmp_path, nodes):
     tight, shown = finetune(tmp_path / "tight", is_shared=True)
     assert re.search(r"out of memory.*back to its last checkpoint, with --train.recompute", shown)
     assert tight["val_loss"] == pytest.approx(roomy["val_loss"], abs=1e-4)
-    assert spelling.read_toml(tmp_path / "tight/first/run/config.toml")["train.recompute"]
+    # A resumed run begins with the usual settings.
+    assert not spelling.read_toml(tmp_path / "tight/first/run/config.toml")["train.recompute"]
 
 
 def test_a_run_without_checkpoints_by_time_resumes_without_them(tmp_path):

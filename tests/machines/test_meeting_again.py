@@ -118,6 +118,7 @@ def test_finetune_through_a_relay_is_stopped_by_a_joiner_and_resumed_as_printed(
         token, line = re.search(r"TOKEN=(\S+) thinwire (.*)", relay.err.read_text()).groups()
         words = shlex.split(line.replace("MODEL DATA", "base chats.jsonl"))
         words += ["--out=run", "--arrange=none", "--steps=100000", "--train.examples=0", "--json"]
+        words += ["--pipeline.pause-limit=0"]
         first = cluster.typed("first", *words, THINWIRE_RELAY_TOKEN=token)
         second = cluster.typed("second", "join", via)
         cluster.until(cluster.losses)

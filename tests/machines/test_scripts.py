@@ -179,7 +179,10 @@ def test_without_local_steps_a_lost_rank_ends_all_with_one_line(cluster):
     os.kill(min(forks.descendants(second.pid)), signal.SIGKILL)
     assert [machine.wait(20) for machine in (first, second)] == [1, 1]
     for machine in (first, second):
-        assert "rank 1 was ended by SIGKILL; type" in machine.err.read_text().splitlines()[-1]
+        assert (
+            "SIGKILL, whose usual cause is a lack of RAM; type"
+            in machine.err.read_text().splitlines()[-1]
+        )
     assert "Traceback" not in cluster.shown()
 
 

@@ -110,6 +110,14 @@ class Site:
         inside(self.edge, f"ip route replace default via {gateway}")
 
     @contextlib.contextmanager
+    def refusing(self):
+        """Answer all packets to this site with resets, as a router may while it restarts."""
+        rule = f"oifname port{self.number} meta l4proto tcp reject with tcp reset"
+        inside(self.net.core, f"nft add rule inet faults passing {rule}")
+        yield
+        inside(self.net.core, "nft flush chain inet faults passing")
+
+    @contextlib.contextmanager
     def asleep(self):
         self.drop()
         os.killpg(self.started[-1].pid, signal.SIGSTOP)

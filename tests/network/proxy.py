@@ -9,10 +9,10 @@ import time
 class Proxy:
     """Forwards to ``target``. ``change``: what becomes of bytes on the way."""
 
-    def __init__(self, target, change=lambda data: data):
+    def __init__(self, target, change=lambda data: data, port=0):
         self.target, self.change, self.connections = target, change, 0
         self._open, self._dark_until = set(), 0.0
-        self._listener = socket.create_server(("127.0.0.1", 0))
+        self._listener = socket.create_server(("127.0.0.1", port))
         self.address = self._listener.getsockname()
         threading.Thread(target=self._accept, daemon=True).start()
 

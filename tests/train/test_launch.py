@@ -330,7 +330,9 @@ def test_a_killed_worker_ends_the_run_and_is_named(plan, tmp_path: Path) -> None
         os.kill(workers[1], signal.SIGKILL)
         _, errors = process.communicate(timeout=30)
         assert process.returncode == 1
-        assert errors.strip().splitlines()[-1] == "thinwire: error: rank 1 was ended by SIGKILL"
+        assert errors.strip().splitlines()[-1] == (
+            "thinwire: error: rank 1 was ended by SIGKILL, whose usual cause is a lack of RAM"
+        )
         wait_until_gone(workers, 1)
 
 

@@ -583,6 +583,7 @@ class PipelineConfig:
         "With start, how long a paused run waits for a machine, disk space or memory before it "
         "ends, in seconds or with a unit, such as 30min or 12h. With 0 it never pauses",
         bounds=NOT_NEGATIVE,
+        per_machine=True,
     )
     skip_frozen: bool = setting(
         True, "Skip frozen stages for samples whose activations the next link has cached"

@@ -88,6 +88,8 @@ class Job:
         contact: How to reach the coordinator, on several machines.
         offer: Under ``thinwire start``, the offer without its settings and files.
         interruption: Why the workers are started again, if a loss or a failure has caused that.
+        usual_settings: The values that settings had before they were lowered for lack of memory.
+        defers_stop: Whether the starting process reports a stop, since that may be only a pause.
         opens: Whether this machine's screen has yet to describe the run.
     """
 
@@ -100,6 +102,8 @@ class Job:
     contact: Contact | None = None
     offer: RunOffer | None = None
     interruption: str = ""
+    usual_settings: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+    defers_stop: bool = False
     opens: bool = True
 
     @classmethod

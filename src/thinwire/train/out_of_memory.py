@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from thinwire.config import by_name
 from thinwire.config.config import KINDS, PRETRAINED, TEXTS, Config, ConfigError
 from thinwire.pipeline.ahead_schedule import AHEAD
 from thinwire.utils import devices
@@ -191,6 +192,11 @@ def next_memory_saving(config: Config) -> dict[str, Any]:
     if _can_offload_embeddings(config):
         return {"train.offload_embeddings": True}
     return {}
+
+
+def find_usual_settings(config: Config, changes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values in ``config`` that ``changes`` of ``next_memory_saving`` replace."""
+    return {name: value for name, value in by_name.values_of(config).items() if name in changes}
 
 
 def _can_offload_embeddings(config: Config) -> bool:

@@ -35,6 +35,12 @@ def memory_limits() -> Iterator[tuple[int, int]]:
             yield int(limit), int(used.get("anon") or used["total_rss"])
 
 
+def oom_kill_files() -> Iterator[Path]:
+    """Yield the files that may count the processes which a group has lost for lack of memory."""
+    for folder in _groups("memory"):
+        yield from (folder / "memory.events", folder / "memory.oom_control")
+
+
 def cpu_quotas() -> Iterator[float]:
     """Yield the number of cores that each CPU quota allows."""
     for folder in _groups("cpu"):

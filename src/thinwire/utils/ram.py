@@ -10,8 +10,9 @@ from pathlib import Path
 
 import psutil
 
-from thinwire.utils.cgroups import memory_limits
+from thinwire.utils.cgroups import memory_limits, oom_kill_files
 
+_VMSTAT = Path("/proc/vmstat")
 # These are the names of glibc's malloc.h.
 _M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3
@@ -39,6 +40,15 @@ def available_memory() -> int | None:
         for kind, used in ((psutil.RLIMIT_DATA, held.data), (psutil.RLIMIT_AS, held.vms)):
             sizes += [limit - used] if (limit := own.rlimit(kind)[0]) > 0 else []
     return min(sizes, default=None)
+
+
+def count_oom_kills() -> int:
+    """Return a number that rises whenever Linux kills a process for lack of RAM; elsewhere 0."""
+    count = 0
+    for path in (_VMSTAT, *oom_kill_files()):
+        with contextlib.suppress(OSError):
+            count += sum(map(int, re.findall(rb"(?m)^oom_kill (\d+)$", path.read_bytes())))
+    return count
 
 
 def resident_memory() -> tuple[int, int]:

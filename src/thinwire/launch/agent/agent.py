@@ -18,7 +18,7 @@ from thinwire.launch.agent.versions import MismatchError
 from thinwire.launch.job import Contact, Job
 from thinwire.launch.local.workers import DEBOUNCE_S, Failure, Workers
 from thinwire.launch.messages import Phase, format_aborted, notify, resume_hint, stop_reason
-from thinwire.launch.protocol.conversation import TICK_S, RpcEndpoint
+from thinwire.launch.protocol.conversation import IDLE_TICK_S, TICK_S, RpcEndpoint
 from thinwire.network import interfaces
 from thinwire.network.tls.dialling import Caller, RunEnded, WrongKey
 from thinwire.network.tls.key import Key
@@ -56,13 +56,14 @@ class Agent(RpcEndpoint, ABC):
         self.config = Config()
         self.starter_name = ""  # the name of the coordinator's machine, once it has answered
         self.workers: Workers | None = None
+        self.has_ranks = False  # that are running
         self.task: asyncio.Task[None] | None = None
         self.result: int | Failure | None = None  # of this machine's ranks
         self.exit_code: int | None = None  # of this machine's command
         self.last_line = ""
         self._awaited = ""
         self._alert = ""
-        self._shown = "", ""
+        self._shown: tuple[str | None, str] = None, ""
         self._asked_others_at = math.inf
         #: The phase of a complete run, which outlasts the workers and their temporary folder.
         self._completion: Phase | None = None
@@ -91,20 +92,17 @@ class Agent(RpcEndpoint, ABC):
     def handle_run_ended(self, code: int) -> None:
         """React to the end of the run on this machine, before its last line is shown."""
 
-    def format_likely_cause(self) -> str:
-        """Return the words to append to the error that ends the run, with their separator."""
-        return ""
-
     async def serve(self) -> int:
         """Follow the coordinator's orders until the run ends here, and return the exit code."""
         loop = asyncio.get_running_loop()
         self.task = spawn(self.handshake())
         # The loop has no signal handlers of its own on Windows.
-        on_signal = self._handle_signal
+        on_signal = self.handle_signal
         with handle_signals(lambda signum, _: loop.call_soon_threadsafe(on_signal, signum)):
             while self.exit_code is None:
-                await asyncio.sleep(TICK_S)
-                self._leave_if_task_failed(self.task)
+                is_idle = self.is_quiet and not self.has_ranks
+                await asyncio.sleep(IDLE_TICK_S if is_idle else TICK_S)
+                self._check_task(self.task)
                 self.handle_lost_coordinator()
                 self._show_status()
             status_line.alert("")
@@ -117,13 +115,16 @@ class Agent(RpcEndpoint, ABC):
     async def wait_for_workers(self) -> None:
         """Wait for workers that are given time to end."""
 
-    def _leave_if_task_failed(self, task: asyncio.Task[None]) -> None:
-        """Leave the run if what this machine was doing has failed."""
+    def _check_task(self, task: asyncio.Task[None]) -> None:
         error = task.exception() if task.done() and not task.cancelled() else None
         if error is None:
             return
         if not isinstance(error, ValueError | OSError):
             raise error
+        self.handle_task_error(error)
+
+    def handle_task_error(self, error: ValueError | OSError) -> None:
+        """Leave the run, since what this machine was doing has failed."""
         line = full_disk_line(error, self.folder.absolute()) or one_line(error)
         self.leave_run(2, line, isinstance(error, MismatchError))
 
@@ -162,19 +163,21 @@ class Agent(RpcEndpoint, ABC):
             line = reason + hint
             self.on_end(code, line if code > 128 else f"error: {line}")
 
-    def _handle_signal(self, signum: int) -> None:
+    def handle_signal(self, signum: int) -> None:
+        """Stop the run if it can save first, and else leave it at once."""
         if not self.request_stop(signum) and self.exit_code is None:
-            phase = self._current_phase()
             if self.workers is not None:
                 self.workers.kill()  # before a half-written export is deleted
-            if phase is not None and phase.name == "training":
-                # The coordinator tells the others itself how to resume.
-                hint = resume_hint(phase, self.format_resume_command)
-                self.leave_run(128 + signum, stop_reason(signum), hint=hint)
-            else:
-                self.leave_run(
-                    128 + signum, format_aborted(signum, phase, self.format_resume_command)
-                )
+            self.leave_on_signal(signum, self._current_phase())
+
+    def leave_on_signal(self, signum: int, phase: Phase | None) -> None:
+        """Leave the run without saving, and say how to resume it."""
+        if phase is not None and phase.name == "training":
+            # The coordinator tells the others itself how to resume.
+            hint = resume_hint(phase, self.format_resume_command)
+            self.leave_run(128 + signum, stop_reason(signum), hint=hint)
+        else:
+            self.leave_run(128 + signum, format_aborted(signum, phase, self.format_resume_command))
 
     def request_stop(self, signum: int) -> bool:
         """Ask the run to save and stop after a signal, and return whether it does so."""
@@ -219,8 +222,6 @@ class Agent(RpcEndpoint, ABC):
     def on_end(self, code: int, line: str) -> None:
         if self.exit_code is None:
             self.handle_run_ended(int(code))
-        if line and 0 < code < 128:
-            line += self.format_likely_cause()
         if line and code and self.exit_code is None:
             outcome.note(printable(line))
         if line:
@@ -245,6 +246,7 @@ class Agent(RpcEndpoint, ABC):
         first_rank = self.config.ranks_on(int(orders["slot"])).start
         self.workers = workers
         self.result = None
+        self.has_ranks = True
         self.handle_ranks_started()
         try:
             workers.submit_job(dataclasses.replace(job, first_rank=first_rank, contact=contact))
@@ -254,21 +256,28 @@ class Agent(RpcEndpoint, ABC):
         finally:
             if self.result != 0:  # Otherwise they have ended, or wait for another job.
                 workers.abandon()
+            self.has_ranks = False
             self.handle_ranks_ended()
             phase = workers.phase
             if phase is not None and phase.name == "complete":
                 self._completion = phase
         if isinstance(self.result, Failure):
-            self.send(
-                "failed",
-                failure=self.result[:4],
-                memory=self.result.memory,
-                cause=self.result.cause,
-                is_resumable=self.result.is_resumable,
-            )
+            self.report_failure(self.result)
         else:
             self.arrangement = workers.arrangement
             self.send("ended", code=self.result)
+
+    def report_failure(self, failure: Failure) -> None:
+        """Tell the coordinator why this machine's ranks have failed."""
+        self.send(
+            "failed",
+            failure=failure[:4],
+            memory=failure.memory,
+            cause=failure.cause,
+            is_resumable=failure.is_resumable,
+            is_disk_full=failure.is_disk_full,
+            is_early=failure.is_early,
+        )
 
     def rank_address(self, reached_at: str) -> str:
         """Return the address of this machine's ranks, given the one that others dialled."""

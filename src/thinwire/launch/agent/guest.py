@@ -49,7 +49,7 @@ class Guest(Agent):
         is_starter: Whether the run has been started on this machine.
         offer: The run, once the coordinator has greeted this machine.
         stages_dir: The folder that receives this machine's stages, if they are sent.
-        wake_lock: Is held from the greeting on, since transfers take long too, but not in a pause.
+        wake_lock: Is held from the greeting on, but in a pause only on the starting machine.
     """
 
     def __init__(

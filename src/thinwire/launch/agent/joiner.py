@@ -9,25 +9,46 @@ import os
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from thinwire.config import by_name
 from thinwire.config.requests import ArrangeRequest, from_json
 from thinwire.launch import preparing
 from thinwire.launch.agent.shard_holder import ShardHolder
 from thinwire.launch.job import Job, RunOffer
-from thinwire.launch.local.workers import Workers
-from thinwire.launch.messages import stop_reason
+from thinwire.launch.local.workers import Failure, Workers
+from thinwire.launch.messages import Phase, format_stopped, stop_reason
+from thinwire.launch.pause import Pause, can_pause, format_limit, is_recoverable
 from thinwire.launch.protocol.conversation import SILENT_S, FileRequest, safe_join
 from thinwire.launch.script.workers import ScriptWorkers
 from thinwire.launch.transfer import receiving
 from thinwire.network import interfaces
-from thinwire.network.tls.dialling import NoRun, WrongKey
+from thinwire.network.tls.dialling import NoRun, NoThinwire, WrongKey
 from thinwire.network.tls.key import Key
 from thinwire.network.tls.node import QUIET_S
 from thinwire.network.tls.sockets import Address, reason, spawn
+from thinwire.train.checkpoint.stop import Stopped
 from thinwire.utils.console import status_line
-from thinwire.utils.console.words import printable
+from thinwire.utils.console.screen import console
+from thinwire.utils.console.words import full_disk_line, printable
+
+
+class Absence(NamedTuple):
+    """What a machine that dials again remembers of the coordinator that it has lost.
+
+    Attributes:
+        starter_name: The name of that coordinator's machine.
+        again: The command that resumes the run there.
+        pause: Began when this machine's ranks were ended.
+        limit_s: How long to wait.
+        is_expected: Whether the coordinator is about to come back, so that no line is needed.
+    """
+
+    starter_name: str
+    again: str
+    pause: Pause
+    limit_s: float
+    is_expected: bool
 
 
 class Joiner(ShardHolder):
@@ -40,6 +61,10 @@ class Joiner(ShardHolder):
         scratch: The command's temporary folder, in which all its workers share the data.
         folder: The run folder, if the run has been started on this machine.
         arguments: Further arguments for the run's script on this machine.
+
+    Attributes:
+        absence: Set by the caller if this machine has taken part before.
+        next_absence: Set if ``serve`` has ended only so that a new ``Joiner`` dials again.
     """
 
     def __init__(
@@ -60,6 +85,13 @@ class Joiner(ShardHolder):
         self._idle_workers: Workers | None = None
         self._is_running = False
         self._has_trained = False
+        self.absence: Absence | None = None
+        self.next_absence: Absence | None = None
+        self._pause = Pause()  # At first, this is the wait for the coordinator's greeting.
+        self._pause_line = ""
+        self._awaited_in_pause = ""  # as the coordinator has said it
+        self._own_limit_s: float | None = overrides.get("pipeline.pause_limit")
+        self._stopped: Stopped | None = None  # until it is known whether the run only pauses
 
     async def serve(self) -> int:
         try:
@@ -75,6 +107,32 @@ class Joiner(ShardHolder):
             return self.offer.again
         return f"{self.offer.again}  # type it on {self.starter_name}; then join again here"
 
+    @property
+    def _can_pause(self) -> bool:
+        """Whether the run waits out a fault, as far as the starting machine decides that."""
+        limit_s = self.offer.settings.get("pipeline.pause_limit", 0)
+        return is_recoverable(self.offer, self.config) and limit_s > 0
+
+    @property
+    def _stop_signal(self) -> int | None:
+        """The signal with which this machine's user has asked its ranks to save and stop."""
+        return self.workers.signal if self.workers else None
+
+    def handle_signal(self, signum: int) -> None:
+        if self.next_absence is not None:  # It was about to dial again.
+            self.next_absence = None
+            self.exit_code = None
+        super().handle_signal(signum)
+
+    def leave_on_signal(self, signum: int, phase: Phase | None) -> None:
+        if self._can_pause and not self.is_starter:
+            hint = "; the same line brings this machine back"
+            self.leave_run(128 + signum, stop_reason(signum), hint=hint)
+            return
+        if phase is None and self.is_starter and is_recoverable(self.offer, self.config):
+            phase = Phase("training", self.folder)  # A paused run has no workers that know it.
+        super().leave_on_signal(signum, phase)
+
     def request_stop(self, signum: int) -> bool:
         if self.exit_code is None and (self.is_starter or not self.config.parallel.elastic):
             return super().request_stop(signum)
@@ -88,41 +146,152 @@ class Joiner(ShardHolder):
         if isinstance(self.workers, ScriptWorkers):
             await self.workers.wait_or_kill()
 
+    # Waiting for the coordinator.
+
     def handle_lost_coordinator(self) -> None:
-        if not self.starter_name:
+        if self.exit_code is not None:
+            return
+        if not self.starter_name and self.link.ended:  # It has ended in the middle of the greeting.
+            self._dial_again(self._timeout_s, is_expected=True)
+        elif not self.starter_name and self.absence is not None:
+            self._wait_for_return(self.absence)
+        elif not self.starter_name:
             self._handle_connect_failure()
         elif self.link.ended or self.link.silent > SILENT_S:
             self._handle_silent_coordinator()
+        elif self._awaited_in_pause:
+            self._show_pause(self._pause, self._awaited_in_pause)
+            if self._own_limit_s is not None and self._pause.check_expired(self._own_limit_s):
+                self.leave_run(1, f"this machine has waited for {format_limit(self._own_limit_s)}")
+
+    @property
+    def _limit_s(self) -> float:
+        return self.config.pipeline.pause_limit if self._own_limit_s is None else self._own_limit_s
+
+    @property
+    def _timeout_s(self) -> float:
+        """How long to wait for a coordinator that is expected, even without pauses."""
+        return max(self._limit_s, self.config.pipeline.first_deadline)
 
     def _handle_connect_failure(self) -> None:
         """Say why the coordinator has not greeted this machine yet, and give up in the end."""
         error = self.caller.error
         target = "{} port {}".format(*self.caller.address)
+        limit_s = self._limit_s or self._timeout_s
         if isinstance(error, WrongKey):
             self.leave_run(2, f"{target}: {error}; type the line that thinwire start has shown")
-        elif self.link.down > self.config.pipeline.first_deadline:
-            self.leave_run(1, f"{target} has not answered for {self.link.down:.0f} s")
+        elif self._pause.check_expired(limit_s) and not self.link.connection:
+            self.leave_run(1, f"{target} has not answered for {format_limit(limit_s)}")
         elif error is not None and reason(error) not in self._reasons:
             self._reasons.add(reason(error))
             self.on_say(f"waiting for {target} ({reason(error)}): {self._connection_advice(error)}")
         elif error is None and time.monotonic() > self._began + QUIET_S:
             line = f"waiting for {target}, which answers, to send the run's settings"
             self.on_say(line, is_detail=True)
+        if error is not None and time.monotonic() > self._began + QUIET_S:
+            self._show_pause(self._pause, f"waiting for {target} to answer")
+
+    def _wait_for_return(self, absence: Absence) -> None:
+        """Say that the run is paused, and give up in the end."""
+        name = absence.starter_name
+        hint = f"type there: {absence.again}"
+        if self._has_other_key():
+            self.leave_run(1, f"{name} now has a run with another key; type the line that it shows")
+        elif absence.pause.check_expired(absence.limit_s) and not self.link.connection:
+            line = f"{name}, which started the run, has not come back"
+            limit = format_limit(absence.limit_s)
+            self.leave_run(1, f"{line} within {limit}; {hint}, then join again here")
+        elif not absence.is_expected or absence.pause.elapsed_s > QUIET_S:
+            if not self._pause_line:
+                self.on_say(f"if the command on {name} has ended, {hint}")
+            self._show_pause(absence.pause, f"waiting for {name} to answer")
+
+    def _has_other_key(self) -> bool:
+        error = self.caller.error
+        is_refused = isinstance(error, WrongKey) and not isinstance(error, NoThinwire)
+        return is_refused and not self.caller.has_relay
 
     def _handle_silent_coordinator(self) -> None:
         timeout = self.config.pipeline.deadline
         name = self.starter_name
-        hint = f"type there: {self.offer.again}, then join again here"
-        if isinstance(self.result, int) and self.result and self.link.silent > 2 * SILENT_S:
-            self.on_end(self.result, "")  # The ranks have stopped, and have said so.
-        elif self.is_coordinator_gone() or self.link.silent > timeout:
+        hint = f"type there: {self.offer.again}"
+        returns = is_recoverable(self.offer, self.config) and not self.is_starter
+        # A port that refuses connections may be that of a router or a tunnel which restarts.
+        is_gone = self._has_other_key() if returns else self.is_coordinator_gone()
+        is_over = self.link.silent > timeout
+        # Another machine's stop may have been meant as a pause.
+        has_stopped = self._stop_signal or not self._stopped
+        code = self.result if isinstance(self.result, int) and has_stopped else 0
+        if code and (self.link.silent > 2 * SILENT_S or self.link.ended):
+            self.on_stopped()
+            self.on_end(code, "")
+        elif returns and self.link.ended:  # It has been restarted, or has given this machine up.
+            self._dial_again(self._timeout_s, is_expected=True)
+        elif returns and is_over and self._limit_s:
+            self._dial_again(self._limit_s, is_expected=False)
+        elif is_gone or is_over:
             line = f"{name}, which started the run, is gone or has given this machine up"
-            self.leave_run(1, f"{line}; if it is gone, {hint}")
+            self.leave_run(1, f"{line}; if it is gone, {hint}, then join again here")
+        elif returns and self._pause_line:
+            self._show_pause(self._pause, f"waiting for {name} to answer")
         else:
             if self.caller.has_relay:
                 name += " or its relay"
-            line = f"{name} is silent; waiting up to {timeout:g} s. If it has died, {hint}"
+            if not returns:
+                hint += ", then join again here"
+            line = f"{self._format_silence(name)}. If it has died, {hint}"
             self.on_say(line, is_detail=self._has_status_line)
+
+    def _format_silence(self, name: str) -> str:
+        timeout = self.config.pipeline.deadline
+        if can_pause(self.offer, self.config):
+            return f"{name} is silent; the run pauses after {timeout:g} s"
+        return f"{name} is silent; waiting up to {timeout:g} s"
+
+    def _dial_again(self, limit_s: float, is_expected: bool) -> None:
+        """End the ranks and this link, so that a new ``Joiner`` meets the next coordinator."""
+        if self._stop_signal:  # Its user wants this machine back, although nothing can be saved.
+            self.leave_on_signal(self._stop_signal, None)
+            return
+        if self.exit_code is not None:
+            return
+        pause = self._pause if self._pause_line and not is_expected else Pause()
+        name = self.starter_name or self.caller.address[0]
+        absence = Absence(name, self.offer.again, pause, limit_s, is_expected)
+        self.next_absence = absence if self.starter_name else self.absence or absence
+        self.exit_code = 0
+
+    def handle_task_error(self, error: ValueError | OSError) -> None:
+        may_return = not self.starter_name or is_recoverable(self.offer, self.config)
+        if self.is_starter or not (self.link.ended and may_return):
+            super().handle_task_error(error)  # Otherwise it has failed since the link has ended.
+
+    # A paused run.
+
+    def on_pause(self, awaited: str, elapsed_s: float) -> None:
+        """Show what the paused run waits for, or with an empty text that it goes on."""
+        self._awaited_in_pause = printable(awaited)
+        self._pause = Pause(float(elapsed_s))
+        self._pause_line = ""
+        if awaited:
+            self._show_pause(self._pause, self._awaited_in_pause)
+            if not self.is_starter:  # Nobody could return to a starting machine that sleeps.
+                self.wake_lock.release()
+            if self._idle_workers is not None:  # They hold some of the device's memory.
+                self._idle_workers.close()
+                self._idle_workers = None
+
+    def _show_pause(self, pause: Pause, awaited: str) -> None:
+        line = pause.format_line(awaited)
+        if line != self._pause_line:
+            self._pause_line = line
+            self.on_say(line, is_detail=True)
+
+    def on_stopped(self) -> None:
+        """Say where the ranks have saved and stopped, now that the whole run ends."""
+        if self._stopped is not None and isinstance(self.result, int):
+            self.on_say(format_stopped(self.result - 128, self._stopped, self.offer.again))
+        self._stopped = None
 
     @property
     def _has_status_line(self) -> bool:
@@ -137,9 +306,12 @@ class Joiner(ShardHolder):
 
     def status_texts(self) -> tuple[str, str]:
         activity, alert = super().status_texts()
+        if self._pause_line:  # A log has that line once, and not every ten seconds of a night.
+            return self._pause_line if console(
+                to_stderr=True
+            ).is_interactive else "", self._pause_line
         if self.starter_name and self.link.silent > SILENT_S:
-            timeout = self.config.pipeline.deadline
-            alert = f"{self.starter_name} is silent; waiting up to {timeout:g} s"
+            alert = self._format_silence(self.starter_name)
         if self._is_running:
             activity = "waiting for this machine's processes"
         return (activity, alert) if self._has_status_line else ("", "")
@@ -154,6 +326,7 @@ class Joiner(ShardHolder):
 
     async def handshake(self) -> None:
         greeting = await self.fetch_greeting()
+        self._pause_line = ""
         self.check_greeting(greeting)
         self.offer = RunOffer.from_dict(greeting)
         self.starter_name = greeting["host"]
@@ -189,12 +362,26 @@ class Joiner(ShardHolder):
         self._send_ready()
 
     def on_go(self, copies: dict[str, int], resumed: bool, **orders: Any) -> None:
-        self.task = spawn(self._start_ranks(copies, resumed, orders))
+        self.on_pause("", 0.0)
+        self.task = spawn(self._try_ranks(copies, resumed, orders))
+
+    async def _try_ranks(
+        self, copies: dict[str, int], resumed: bool, orders: dict[str, Any]
+    ) -> None:
+        """Run this machine's ranks. A disk that is full even for their start is their failure."""
+        try:
+            await self._start_ranks(copies, resumed, orders)
+        except OSError as error:
+            line = full_disk_line(error, self.folder.absolute())
+            if line is None or not self._can_pause:
+                raise
+            self.report_failure(Failure(2, line, is_disk_full=True, is_early=True))
 
     async def _start_ranks(
         self, copies: dict[str, int], resumed: bool, orders: dict[str, Any]
     ) -> None:
         """Run this machine's ranks, after fetching the ``copies`` of their checkpoint."""
+        from thinwire.train import out_of_memory
         from thinwire.train.checkpoint import run_folder
 
         root = self.checkpoint_dir
@@ -211,6 +398,8 @@ class Joiner(ShardHolder):
             scratch=str(self._scratch),
             offer=dataclasses.replace(self.offer, settings={}, sources=(), again=command),
             interruption=printable(orders["interruption"]),
+            usual_settings=out_of_memory.find_usual_settings(self.config, orders["relief"]),
+            defers_stop=is_recoverable(self.offer, self.config),
             opens=not self._has_trained,
         )
         if self.offer.script:
@@ -226,6 +415,7 @@ class Joiner(ShardHolder):
             self._is_running = True
             try:
                 await self.run_workers(workers, orders, job)
+                self._stopped = workers.stopped
             finally:
                 await self.wait_for_workers()
                 self._is_running = False
@@ -241,7 +431,16 @@ class Joiner(ShardHolder):
         if task is not None:
             task.cancel()
             await asyncio.wait([task])
-        self._send_ready()
+        self.result = None
+        self._stopped = None
+        if self._stop_signal and self._can_pause:  # The ranks have failed before they could save.
+            self.leave_on_signal(self._stop_signal, None)
+        else:
+            self._send_ready()
+
+    def on_save_and_stop(self) -> None:
+        if self.workers is not None and self.has_ranks:
+            self.workers.save_and_stop()
 
     def on_stop(self, number: int) -> None:
         # This machine may have got the signal itself, and a second one would kill a script.

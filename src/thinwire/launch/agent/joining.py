@@ -5,6 +5,7 @@ from __future__ import annotations
 import getpass
 import os
 import sys
+import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,7 @@ from thinwire.config import by_name
 from thinwire.config.address import parse
 from thinwire.config.config import ConfigError
 from thinwire.config.quantities import link_ports
-from thinwire.launch.agent.joiner import Joiner
+from thinwire.launch.agent.joiner import Absence, Joiner
 from thinwire.launch.local.scratch import scratch_folder
 from thinwire.launch.messages import show_activity
 from thinwire.network.tls import sockets
@@ -21,6 +22,7 @@ from thinwire.network.tls.key import Key
 from thinwire.utils.console.streams import lasting
 
 KEY = "THINWIRE_KEY"
+_REDIAL_S = 0.2  # so that a coordinator that ends each link at once is not flooded
 
 
 @lasting()
@@ -33,13 +35,23 @@ def join_run(
     point.addresses("join")  # which refuses a name that is not known
     key = parse_or_generate_key(key_text or os.environ.get(KEY) or _prompt_for_key())
 
+    absence: Absence | None = None
+
     async def run_joiner(scratch: Path) -> int:
+        nonlocal absence
         joiner = Joiner((point.host, point.port), key, overrides, scratch, None, arguments)
-        return await joiner.serve()
+        joiner.absence = absence
+        code = await joiner.serve()
+        absence = joiner.next_absence
+        return code
 
     is_verbose = bool(overrides.get("verbose"))
     with scratch_folder() as scratch, show_activity(False, "joining", is_verbose):
-        return sockets.run(run_joiner(scratch))
+        while True:  # Each coordinator gets an event loop, whose end leaves nothing of it behind.
+            code = sockets.run(run_joiner(scratch))
+            if absence is None:
+                return code
+            time.sleep(_REDIAL_S)
 
 
 def _prompt_for_key() -> str:

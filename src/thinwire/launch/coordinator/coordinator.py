@@ -28,7 +28,8 @@ from thinwire.config.config import Config, ConfigError
 from thinwire.launch.agent.agent import Agent
 from thinwire.launch.agent.versions import format_other_code, get_versions
 from thinwire.launch.coordinator.records import MachineRecord, State
-from thinwire.launch.protocol.conversation import SILENT_S, TICK_S
+from thinwire.launch.pause import Pause
+from thinwire.launch.protocol.conversation import IDLE_TICK_S, SILENT_S, TICK_S
 from thinwire.network.tls import dialling, sockets
 from thinwire.network.tls.door import Door
 from thinwire.network.tls.key import Key
@@ -82,6 +83,11 @@ class Policy(ABC):
     state = RunState.RUNNING
     #: Whether a calm screen shows a loss in its transient line, and not in lines that stay.
     alerts = False
+    #: Whether the run waits out a fault that can pass, instead of ending.
+    can_pause = False
+    #: The present pause of the run, if it is paused, and the words for what it then waits for.
+    pause: Pause | None = None
+    paused_for = ""
 
     def __init__(self, run: Coordinator) -> None:
         self.run = run
@@ -219,13 +225,19 @@ class Coordinator:
     async def _wait_for_result_machine(self) -> MachineRecord:
         """Return the machine that has the result of the present job."""
         while (result := self.policy.result_machine()) is None:
-            await asyncio.sleep(TICK_S)
+            await self.wait_for_tick()
             self._announce_stops()
             self.policy.tick()
             self._send_rank_addresses()
             self._announce_waits()
             self.send_status()
         return result
+
+    async def wait_for_tick(self) -> None:
+        """Sleep for a moment, and for longer while no ranks run and no machine says anything."""
+        is_running = any(machine.state is State.RUNNING for machine in self.slots.values())
+        is_idle = not is_running and all(record.is_quiet for record in self.records.values())
+        await asyncio.sleep(IDLE_TICK_S if is_idle else TICK_S)
 
     def _set_state(self, state: RunState) -> None:
         if state is not self.state:
@@ -319,7 +331,7 @@ class Coordinator:
         """End the command of one machine."""
         LOG.info("%s is dismissed: %s", machine.host, reason)
         machine.state = State.ENDED
-        machine.send("end", code=code, line=f"error: {reason}" if code else reason)
+        machine.send("end", code=code, line=f"error: {reason}" if 0 < code < 128 else reason)
         sockets.spawn(machine.link.leave(self.config.pipeline.deadline))
 
     def start_ranks(self, slot: int, follows: bool = False, **orders: Any) -> None:
@@ -385,7 +397,8 @@ class Coordinator:
             if machine.stop_cause and not machine.stop_announced and not self.is_local(machine):
                 machine.stop_announced = True
                 others = [other for other in self.slots.values() if other is not machine]
-                line = f"{self.slot_name(slot)} stops the run, since {machine.stop_cause}"
+                verb = "pauses" if self.policy.can_pause else "stops"
+                line = f"{self.slot_name(slot)} {verb} the run, since {machine.stop_cause}"
                 self.announce(line, others)
 
     def _announce_waits(self) -> None:
@@ -413,6 +426,11 @@ class Coordinator:
             if machine.status != (awaited, alert) and not machine.is_silent:
                 machine.status = awaited, alert
                 machine.send("status", awaited=awaited, alert=alert)
+            pause = self.policy.pause
+            if machine.paused_for != self.policy.paused_for:
+                machine.paused_for = self.policy.paused_for
+                elapsed_s = pause.elapsed_s if pause else 0.0
+                machine.send("pause", awaited=machine.paused_for, elapsed_s=elapsed_s)
             remark = self.policy.format_status_remark(machine)
             if machine.status_remark != remark and not machine.is_silent:
                 machine.status_remark = remark

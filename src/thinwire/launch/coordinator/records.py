@@ -56,6 +56,7 @@ class MachineRecord(RpcEndpoint):
         exit_cause: Why the machine has left; ``is_mismatch`` says that the text names it.
         status: The wait and the alert that its transient line was last given.
         status_remark: The words after its bar that it was last given.
+        paused_for: What the paused run waits for, as far as the machine has been told.
         stop_cause: Why the machine asks the run to save and stop, if a ``stop_signal`` has come.
         stop_announced: Whether the other machines have been told of that.
         is_silent: Whether all machines have been told that it is silent.
@@ -72,6 +73,12 @@ class MachineRecord(RpcEndpoint):
         remarks: The lines of a script's rank for all screens, and whether each ends the run.
         overdue: The ranks whose messages this one has waited for too long.
     """
+
+    # These say what a machine has been told.
+    status = "", ""
+    status_remark = ""
+    paused_for = ""
+    stop_announced = False
 
     def __init__(
         self,
@@ -101,9 +108,6 @@ class MachineRecord(RpcEndpoint):
         self.stop_cause = ""
         self.stop_signal = 0
         self.has_had_ranks = False  # in this attempt
-        self.status = "", ""
-        self.status_remark = ""
-        self.stop_announced = False
         self.sender: StageSender | None = None
         self.kinds: Mapping[str, str] = {}
         self._bar = Bar("", 0)
@@ -171,7 +175,13 @@ class MachineRecord(RpcEndpoint):
             self.code = int(code)
 
     def on_failed(
-        self, failure: list[Any], memory: str = "", cause: str = "", is_resumable: bool = True
+        self,
+        failure: list[Any],
+        memory: str = "",
+        cause: str = "",
+        is_resumable: bool = True,
+        is_disk_full: bool = False,
+        is_early: bool = False,
     ) -> None:
         code, why, killed, consequence = failure
         if self.state is State.RUNNING:
@@ -184,6 +194,8 @@ class MachineRecord(RpcEndpoint):
                 memory=str(memory),
                 cause=str(cause)[:_MAX_CHARS],
                 is_resumable=bool(is_resumable),
+                is_disk_full=bool(is_disk_full),
+                is_early=bool(is_early),
             )
             self.since = time.monotonic()
 
@@ -200,6 +212,7 @@ class MachineRecord(RpcEndpoint):
         if self.state in (State.RUNNING, State.ENDED):
             self.state = State.BUSY
             self.failure = None
+            self.code = 0
             self.attempt = -1  # Ranks of the halted attempt no longer count.
             self.send("halt")
 

@@ -2,6 +2,8 @@
 
 The ranks of a process group are started together, as an *attempt*, and return to a checkpoint
 together. In elastic training each replica is a process group, and the others continue meanwhile.
+Any other run pauses while it lacks a machine, memory or disk space: its ranks are halted, and are
+started again once the lack has passed.
 """
 
 from __future__ import annotations
@@ -23,15 +25,19 @@ from thinwire.launch.coordinator.collector import CheckpointCollector
 from thinwire.launch.coordinator.coordinator import LOG, Coordinator, Policy, RunState, Wait
 from thinwire.launch.coordinator.quorum import Quorum
 from thinwire.launch.coordinator.records import MachineRecord, State
+from thinwire.launch.coordinator.shortage import RestoreTimer, Shortage
 from thinwire.launch.coordinator.totals import TrafficTotals
 from thinwire.launch.job import RunOffer
 from thinwire.launch.local.workers import Failure
-from thinwire.launch.protocol.conversation import SILENT_S, TICK_S
+from thinwire.launch.messages import stop_reason
+from thinwire.launch.pause import Pause, can_pause, format_limit
+from thinwire.launch.protocol.conversation import SILENT_S
 from thinwire.launch.transfer import inputs
+from thinwire.network.tls import sockets
 from thinwire.train import out_of_memory
-from thinwire.train.checkpoint import run_folder
+from thinwire.train.checkpoint import metrics, run_folder
 from thinwire.utils.console import outcome
-from thinwire.utils.console.words import Detail
+from thinwire.utils.console.words import Detail, counted, listed
 
 _MAX_RESTARTS = 3  # of killed ranks, without a new checkpoint in between
 _KINDS = {"data": "data", "model": "model"}
@@ -85,6 +91,16 @@ class RecoveryPolicy(Policy):
         #: By slot, the saved step and the relief when a machine came to replace another.
         self._newcomers: dict[int, tuple[int, dict[str, Any]]] = {}
 
+        # These are for a run that can pause.
+        self.can_pause = can_pause(setup.offer, run.config)
+        self._gathering = Pause()  # the wait for the first machines
+        self._absence: Pause | None = None  # the wait for those that are ``vacated``
+        self._shortage: Shortage | None = None
+        self._restore_timer = RestoreTimer()
+        self._last_copy: asyncio.Task[None] | None = None  # after a temporary stop
+        self._is_saving = False  # on the coordinator's own request
+        self._has_trained = False
+
         # These are for elastic training.
         self.is_elastic = bool(run.config.parallel.elastic)
         self.quorum = Quorum(
@@ -106,6 +122,12 @@ class RecoveryPolicy(Policy):
     def tick(self) -> None:
         self._handle_lost_machines()
         self.arrivals.admit_machines()
+        self._halt_after_saving()
+        if self.can_pause:
+            self._retry_after_shortage()
+            self._update_pause()
+        if not self.is_elastic:
+            self._restore_settings_if_due()
         self._start_ready_groups()
         if self.is_elastic:
             self.evict_and_regroup_replicas()
@@ -126,9 +148,13 @@ class RecoveryPolicy(Policy):
     def format_alert(self) -> str:
         run = self.run
         timeout = f"{self.config.pipeline.deadline:g} s"
+        if self.pause is not None:  # Each machine shows that by its own clock.
+            return ""
         for name, _ in self.vacated.values():
             return f"{name} has left; waiting up to {timeout} for thinwire join"
         for slot, machine in run.slots.items():
+            if machine.is_silent and slot and self.can_pause:
+                return f"{machine.host} is silent; the run pauses after {timeout}"
             if machine.is_silent and slot:
                 return f"{machine.host} is silent; waiting up to {timeout} for it or thinwire join"
             if any(rank.is_silent for rank in run.live_ranks([slot]).values()):
@@ -138,11 +164,14 @@ class RecoveryPolicy(Policy):
     def format_status_remark(self, machine: MachineRecord) -> str:
         return self.collector.format_copy_age(machine)
 
-    def announce_lost_machine(self, line: str, cause: str) -> None:
-        """Log a loss. The ranks name its ``cause`` in one line, once they have recovered."""
+    def announce_lost_machine(self, line: str, cause: str, is_urgent: bool = False) -> None:
+        """Log a loss, whose ``cause`` the ranks name once they have recovered.
+
+        A calm screen shows ``line`` only if it ``is_urgent``.
+        """
         if self.run.attempt and self.alerts:
             self._interruption = cause
-        self.run.announce(Detail(line) if self.alerts else line)
+        self.run.announce(Detail(line) if self.alerts and not is_urgent else line)
 
     def failure_hint(self, code: int) -> str:
         step = self.collector.saved_step()
@@ -169,9 +198,159 @@ class RecoveryPolicy(Policy):
         if self.is_dispensable(slot):
             return "the others go on" if self.run.attempt else "waiting for another"
         line = f"waiting up to {self.config.pipeline.deadline:g} s for it"
+        if self.can_pause and is_machine:
+            line = "waiting for it"
         if slot > 0 and is_machine:
             line += ", or for thinwire join in its place"
         return line
+
+    # Pauses.
+
+    def _update_pause(self) -> None:
+        """Find out what the run waits for, and end it once that has taken too long."""
+        run = self.run
+        timeout = self.config.pipeline.deadline
+        shortage = self._shortage
+        missing = 0 if run.attempt else self.setup.nodes - len(run.slots)
+        limit_s = self.config.pipeline.pause_limit
+        limit = format_limit(limit_s)
+        code = 1
+        if not self.vacated:
+            self._absence = None
+        if missing <= 0:
+            self._gathering = Pause()
+        if self.vacated:
+            pause = self._absence = self._absence or Pause()
+            names = listed([name for name, _ in self.vacated.values()])
+            awaited = f"waiting for {names} to come back"
+            verb = "has" if len(self.vacated) == 1 else "have"
+            reason = f"{names} {verb} not come back within {limit}"
+        elif shortage is not None and shortage.is_waiting:
+            pause = shortage.pause
+            awaited = shortage.awaited
+            code = shortage.failure.code
+            reason = shortage.failure.reason
+        elif missing > 0 and self._gathering.elapsed_s > self.config.pipeline.first_deadline:
+            pause = self._gathering
+            awaited = f"waiting for {counted(missing, 'more machine')} to join"
+            reason = f"the other machines have not joined within {limit}"
+        else:
+            self.pause = None
+            self.paused_for = ""
+            return
+        if awaited != self.paused_for:
+            LOG.info("paused: %s", awaited)
+        self.pause = pause
+        self.paused_for = awaited
+        is_overdue = all(time.monotonic() > since + timeout for _, since in self.vacated.values())
+        can_shrink = self.vacated and is_overdue and not self.is_complete()
+        if can_shrink and self.arrivals.continue_without_missing():
+            return
+        if pause.check_expired(limit_s) and not self._is_machine_arriving():
+            run.fail(code, reason)
+
+    def _is_machine_arriving(self) -> bool:
+        """Return whether a machine without a slot is checking or fetching the run's files."""
+        records = self.run.records.values()
+        busy = (r for r in records if r.host and r.link.connection and r.state is State.BUSY)
+        return any(record not in self.run.slots.values() for record in busy)
+
+    def save_and_halt(self) -> bool:
+        """Let the ranks save after their step, and start anew. Return False unless they train."""
+        slots = self.run.slots
+        is_running = all(machine.state is State.RUNNING for machine in slots.values())
+        if self.is_elastic or not is_running or self.run.agent.phase_name != "training":
+            return False
+        self._is_saving = True
+        slots[0].send("save_and_stop")
+        return True
+
+    def _stopping_slots(self) -> list[int]:
+        return [slot for slot, machine in self.run.slots.items() if machine.stop_signal]
+
+    def _is_stop_temporary(self) -> bool:
+        """Return whether the ranks here have saved and stopped, but the run is to go on."""
+        local = self.run.slots.get(0)
+        if local is None or not local.code or local.stop_signal:
+            return False
+        return self.can_pause if self._stopping_slots() else self._is_saving
+
+    def _halt_after_saving(self) -> None:
+        """Copy the checkpoint of a temporary stop, and let the machines go that have caused it."""
+        if self._last_copy is None and self._is_stop_temporary() and self._find_ended_machine():
+            self._last_copy = sockets.spawn(self._copy_last_checkpoint())
+        if self._last_copy is None or not self._last_copy.done():
+            return
+        self._last_copy.result()
+        self._last_copy = None
+        run = self.run
+        step = self.collector.saved_step()
+        for slot in self._stopping_slots():
+            machine = run.slots[slot]
+            self._interruption = f"{machine.host} had paused the run"
+            self.vacated[slot] = run.slot_name(slot), time.monotonic()
+            line = f"{stop_reason(machine.stop_signal)} at step {step}, which is saved"
+            hint = "the same line brings this machine back"
+            run.dismiss(run.slots.pop(slot), 128 + machine.stop_signal, f"{line}; {hint}")
+        self.halt_group(0)
+
+    async def _copy_last_checkpoint(self) -> None:
+        await self.collector.stop_copy()
+        await self.collector.copy_last_checkpoint()
+
+    def _can_wait_out(self, failure: Failure) -> bool:
+        """Return whether a failure is a lack of memory or disk space that may pass."""
+        if not self.can_pause or not failure.is_resumable or failure.consequence:
+            return False
+        if self._shortage is not None and failure.is_early:
+            return True  # While it lasts, any check or library may be the first to notice it.
+        # With code 2, the run is refused for the size of the device, whoever else uses that.
+        lacks_memory = bool(failure.memory) and failure.code != 2
+        is_lacking = lacks_memory or failure.is_disk_full
+        return is_lacking and self._has_trained
+
+    def _note_progress(self) -> None:
+        """Note whether the run has taken a step, which shows that it fits its machines."""
+        folder = self.setup.folder
+        if folder is not None and not self._has_trained:
+            has_loss = any("loss" in record for record in metrics.read_metrics(folder))
+            self._has_trained = has_loss or bool(self.collector.saved_step())
+
+    def _wait_out(self, slot: int, failure: Failure) -> None:
+        host = self.run.slots[slot].host
+        shortage = self._shortage or Shortage(self.collector.saved_step())
+        shortage.record_failure(host, failure, self._overrides)
+        line = shortage.failure.reason
+        self.run.announce(line if self._shortage is None else Detail(line))
+        self._shortage = shortage
+        self._interruption = f"the run had been {shortage.awaited}"
+        self._apply_overrides({})  # The next trial is with the usual settings.
+        self.halt_group(slot)
+
+    def _retry_after_shortage(self) -> None:
+        shortage = self._shortage
+        if shortage is None:
+            return
+        if self.collector.saved_step() > shortage.step and not shortage.is_waiting:
+            self._shortage = None
+        else:
+            shortage.retry_if_due()
+
+    def _restore_settings_if_due(self) -> None:
+        """Start the ranks again with the settings that were lowered for lack of memory."""
+        if not self._overrides:
+            return
+        machines = self.run.slots.values()
+        step = self.collector.saved_step()
+        is_training = all(m.state is State.RUNNING and not m.stop_signal for m in machines)
+        is_over = (
+            step >= self.collector.saved_step("steps") or self.run.agent.phase_name != "training"
+        )
+        if self._restore_timer.poll_due(step) and is_training and not is_over:
+            cause = "the memory may be free again, so the usual settings are restored"
+            self.announce_lost_machine(cause, cause)
+            self._apply_overrides({})
+            self.halt_group(0)
 
     # Losses.
 
@@ -189,7 +368,7 @@ class RecoveryPolicy(Policy):
                 self.handle_machine_if_lost(slot, machine)
         timeout = self.config.pipeline.deadline
         for name, since in self.vacated.values():
-            if time.monotonic() > since + timeout:
+            if time.monotonic() > since + timeout and not self.can_pause:
                 run.fail(1, f"{name} has not come back within {timeout:g} s")
 
     def handle_machine_if_lost(self, slot: int, machine: MachineRecord) -> None:
@@ -201,46 +380,87 @@ class RecoveryPolicy(Policy):
             self._vacate_slot(slot, line, is_detail=not reason)
         elif silent := next(self.run.report_silent_peers(slot), None):
             message = f"{silent} has been silent for {self.config.pipeline.deadline:g} s"
-            self.drop_or_fail(slot, 1, message)
+            if not self.can_pause:
+                self.drop_or_fail(slot, 1, message)
+            elif slot and machine.link.silent > SILENT_S:
+                self._give_up_silent_machine(slot, message)
+            elif self._can_restart(slot):  # Only a rank is silent.
+                self._restart_group(slot, message, message)
+            else:
+                self.drop_or_fail(slot, 1, message)
         elif machine.failure is not None and not is_awaiting_root_cause(machine):
             self.handle_failure(slot, machine, machine.failure)
+
+    def _give_up_silent_machine(self, slot: int, reason: str) -> None:
+        """Free a slot without ending its machine's command, which joins anew when it is back."""
+        machine = self.run.slots[slot]
+        machine.link.end("it has been silent for too long")
+        self._vacate_slot(slot, reason, is_detail=True)
+        if slot in self.vacated:  # The timeout has passed already.
+            self.vacated[slot] = self.vacated[slot][0], time.monotonic() - machine.link.silent
+            self._interruption = f"{machine.host} had been silent"
 
     def handle_failure(self, slot: int, machine: MachineRecord, failure: Failure) -> None:
         """Restart the ranks of a machine if their failure may be transient, or else give it up."""
         reason = f"{machine.host}: {failure.reason}"
         LOG.info("%s", reason)
-        key = self.run.slot_name(slot), self.collector.saved_step()
-        is_transient = failure.killed or (failure.consequence and self.is_dispensable(slot))
+        self._note_progress()  # A restart may take the metrics back to step 0.
+        can_spare = self.can_pause or self.is_dispensable(slot)
+        is_transient = failure.killed or (failure.consequence and can_spare)
+        silent = [other for other in self.run.slots.values() if other.link.silent > SILENT_S]
         if failure.memory and not self.is_elastic and not self.is_complete():
             self._handle_oom(slot, failure, reason)
         elif is_transient and slot and self.is_complete():
             self.halt_group(slot)
-        elif is_transient and self._restarts[key] < _MAX_RESTARTS and not self.is_complete():
-            self._restarts[key] += 1
-            restarts = self._restarts[key]
-            count = f" ({restarts} of {_MAX_RESTARTS} times)" if restarts > 1 else ""
-            self.announce_lost_machine(f"{reason}; it is started again{count}", reason)
+        elif self.is_complete():
+            self.drop_or_fail(slot, failure.code, reason, failure.is_resumable)
+        elif self.can_pause and failure.consequence and silent:
+            # The ranks have reached their timeout a moment before the coordinator.
+            self.announce_lost_machine(reason, f"{silent[0].host} had been silent")
             self.halt_group(slot)
+        elif not failure.killed and self._can_wait_out(failure):
+            self._wait_out(slot, failure)
+        elif is_transient and self._can_restart(slot):
+            cause = f"a process on {machine.host} had been ended" if failure.killed else reason
+            self._restart_group(slot, reason, cause, is_urgent=failure.killed)
         else:
             self.drop_or_fail(slot, failure.code, reason, failure.is_resumable)
 
+    def _restart_key(self, slot: int) -> tuple[str, int]:
+        return self.run.slot_name(slot), self.collector.saved_step()
+
+    def _can_restart(self, slot: int) -> bool:
+        return self._restarts[self._restart_key(slot)] < _MAX_RESTARTS and not self.is_complete()
+
+    def _restart_group(self, slot: int, reason: str, cause: str, is_urgent: bool = False) -> None:
+        self._restarts[self._restart_key(slot)] += 1
+        restarts = self._restarts[self._restart_key(slot)]
+        count = f" ({restarts} of {_MAX_RESTARTS} times)" if restarts > 1 else ""
+        self.announce_lost_machine(f"{reason}; it is started again{count}", cause, is_urgent)
+        self.halt_group(slot)
+
     def _handle_oom(self, slot: int, failure: Failure, reason: str) -> None:
-        """Restart with settings that need less memory, or drop a new machine that is too small."""
-        shortage = f"{self.run.slots[slot].host}: {failure.cause}"
+        """Restart with settings that need less memory, drop a small new machine, or pause."""
+        host = self.run.slots[slot].host
+        shortage = f"{host}: {failure.cause}"
         changes = {}
         if failure.memory == out_of_memory.PASS:
             changes = out_of_memory.next_memory_saving(self.run.config)
+        if changes and self._shortage is not None:  # A trial skips the ways that have failed.
+            changes |= self._shortage.relief
         step, overrides = self._newcomers.get(slot, (-1, {}))
         if changes:
             self._apply_overrides(self._overrides | changes)
-            cause = out_of_memory.format_oom_interruption(
-                self.run.slots[slot].host, self._overrides
-            )
-            self.announce_lost_machine(out_of_memory.format_oom_retry(shortage, changes), cause)
+            self._restore_timer.restart()
+            cause = out_of_memory.format_oom_interruption(host, self._overrides)
+            line = out_of_memory.format_oom_retry(shortage, changes)
+            self.announce_lost_machine(line, cause, is_urgent=failure.killed)
             self.halt_group(slot)
         elif step == self.collector.saved_step():  # It has not trained up to a checkpoint.
             self._apply_overrides(overrides)
             self._vacate_slot(slot, f"{shortage}; that machine is too small for the run")
+        elif self._can_wait_out(failure):
+            self._wait_out(slot, failure)
         else:
             self.drop_or_fail(slot, failure.code, reason)
 
@@ -283,6 +503,7 @@ class RecoveryPolicy(Policy):
             run.slots[member].halt_ranks()
         if group.start == 0:
             self.collector.cancel_copy()
+            self._is_saving = False
 
     # Elastic training.
 
@@ -347,6 +568,8 @@ class RecoveryPolicy(Policy):
         """Start the ranks of each process group whose machines are all ready."""
         run = self.run
         ready = {k for k, m in run.slots.items() if m.state is State.READY and m.link.connection}
+        if self._shortage is not None and self._shortage.is_waiting:
+            return
         if self._is_retired:
             ready.discard(0)
         if not run.attempt and (0 not in ready or len(ready) < self.setup.nodes):
@@ -384,6 +607,10 @@ class RecoveryPolicy(Policy):
     # The end of a job.
 
     def result_machine(self) -> MachineRecord | None:
+        return None if self._is_stop_temporary() else self._find_ended_machine()
+
+    def _find_ended_machine(self) -> MachineRecord | None:
+        """Return the first machine of the result, once no ranks that can be heard are running."""
         run = self.run
         replicas = sorted(self.quorum.members) if self.is_elastic else [0]
         slots = [slot for replica in replicas for slot in run.group_slots(replica * run.group_size)]
@@ -400,10 +627,16 @@ class RecoveryPolicy(Policy):
         """Note that a machine has filled a slot, which the run then no longer waits for."""
         self.vacated.pop(slot, None)
         self._newcomers.pop(slot, None)
+        self._restarts.clear()  # The failures so far may have come from its absence.
+        if self.can_pause and machine.shards:  # It has trained, so it is not too small.
+            return
         if self.run.attempt or (self.offer.resumed and not machine.shards):
             self._newcomers[slot] = self.collector.saved_step(), self._overrides
 
     async def finalize_run(self, machine: MachineRecord) -> None:
+        if machine.code:
+            for other in self.run.slots.values():
+                other.send("stopped")
         await self.collector.stop_copy()
         if not self.run.is_local(machine):
             self._report_remote_result(machine)
@@ -430,9 +663,11 @@ class RecoveryPolicy(Policy):
 
     async def _poll_machines(self) -> None:
         """Handle losses and arrivals for a moment, now that no ranks are left to start."""
-        await asyncio.sleep(TICK_S)
+        await self.run.wait_for_tick()
         self._handle_lost_machines()
         self.arrivals.admit_machines()
+        if self.can_pause:
+            self._update_pause()
         self._update_traffic_totals()
         self.run.send_status()
 

@@ -150,13 +150,15 @@ def _run_job(
     overrides: dict[str, Any] = {}
     while changes := _oom_overrides(workers, job, result):
         assert isinstance(result, Failure)
-        notify(Detail(out_of_memory.format_oom_retry(result.cause, changes)))
+        line = out_of_memory.format_oom_retry(result.cause, changes)
+        notify(line if result.killed else Detail(line))
         overrides |= changes
         job = dataclasses.replace(
             job,
             settings={**job.settings, **changes},
             resumed=True,
             interruption=out_of_memory.format_oom_interruption("this machine", overrides),
+            usual_settings=out_of_memory.find_usual_settings(config, overrides),
             opens=workers.phase is None,
         )
         workers.restart(config, config.parallel.keep_going)

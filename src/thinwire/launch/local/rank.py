@@ -88,6 +88,8 @@ def _run_builtin_job(
         leaves_summary=job.offer is not None and rank < size and job.request is None,
         echoes_progress=job.offer is not None and local_rank == 0 and rank % size > 0,
         interruption=job.interruption,
+        usual_settings=job.usual_settings,
+        defer_stop=partial(workers.write_stopped, worker_dir) if job.defers_stop else None,
         shows_overview=job.opens,
         answering=worker_dir / workers.ANSWERING,
     )

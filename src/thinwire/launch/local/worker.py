@@ -47,7 +47,7 @@ from thinwire.utils import devices
 from thinwire.utils.console import outcome, status_line
 from thinwire.utils.console.errors import RunCompleteError
 from thinwire.utils.console.screen import console, set_verbose
-from thinwire.utils.console.words import full_disk_line, one_line
+from thinwire.utils.console.words import full_disk_line, is_disk_full, one_line
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,6 +61,7 @@ class WorkerContext(ProcessInfo):
         config: The settings of a run that trains, on which the advice for memory depends.
         coordinator: The coordinator in elastic training, where ``rank`` counts within the replica.
         on_result: Is called before this process prints the document of ``--json``.
+        defer_stop: Passes a stop on to the starting process, if that is to tell the user.
     """
 
     init_group: Callable[[], None]
@@ -70,6 +71,7 @@ class WorkerContext(ProcessInfo):
     config: Config | None = None
     coordinator: Coordinator | None = None
     on_result: Callable[[], None] = lambda: None
+    defer_stop: Callable[[Stopped], None] | None = None
 
 
 def run_guarded(context: WorkerContext, function: Callable[[], None]) -> int:
@@ -80,7 +82,9 @@ def run_guarded(context: WorkerContext, function: Callable[[], None]) -> int:
         return 0
     except Stopped as stopped:
         signum = stop.signum or signal.SIGINT  # another rank was asked
-        if stop.reports_stop and stop.folder is not None:
+        if stop.reports_stop and context.defer_stop is not None:
+            context.defer_stop(stopped)
+        elif stop.reports_stop and stop.folder is not None:
             print_exit_reason(format_stopped(signum, stopped, context.resume_command(stop.folder)))
         return 128 + signum
     except KeyboardInterrupt:
@@ -121,10 +125,17 @@ def make_failure(
         expected = True
         text = memory_line
     cause = out_of_memory.oom_line_without_advice(error)
+    lacks_space = is_disk_full(error) and not is_lost_link
     if isinstance(error, ConfigError):
         is_resumable = not isinstance(error, RunCompleteError)
         return Failure(
-            2, text, time=time.time(), memory=memory, cause=cause, is_resumable=is_resumable
+            2,
+            text,
+            time=time.time(),
+            memory=memory,
+            cause=cause,
+            is_resumable=is_resumable,
+            is_disk_full=lacks_space,
         )
     kind = "" if expected else f"{type(error).__name__}: "
     reason = f"rank {rank}: {kind}{text}"
@@ -132,7 +143,8 @@ def make_failure(
         cause = f"rank {rank}: {cause}"
     failure = Failure(1, reason, False, is_lost_link, expected, time.time(), memory, cause)
     is_at_peer = isinstance(error, tw.PeerAborted) and error.kind == tw.NonFiniteError.__name__
-    return failure._replace(is_not_finite=is_at_peer or isinstance(error, tw.NonFiniteError))
+    is_not_finite = is_at_peer or isinstance(error, tw.NonFiniteError)
+    return failure._replace(is_not_finite=is_not_finite, is_disk_full=lacks_space)
 
 
 def _has_checkpoint(folder: Path | None) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import dataclasses
 import json
@@ -24,23 +25,27 @@ from thinwire.launch.job import Job
 from thinwire.launch.local import processes
 from thinwire.launch.messages import Phase, notify, print_exit_reason
 from thinwire.train.checkpoint.metrics import write_json
-from thinwire.train.checkpoint.stop import Stop, block_signals
+from thinwire.train.checkpoint.stop import Stop, Stopped, block_signals
 from thinwire.utils.console import outcome, status_line
 from thinwire.utils.console.screen import console
 from thinwire.utils.console.words import Detail
 from thinwire.utils.disk import patiently
+from thinwire.utils.ram import available_memory, count_oom_kills
 from thinwire.utils.signals import SIGNALS
+from thinwire.utils.units import bytes_text
 
 #: Signals within so many seconds are one: timeout(1) signals a process and then its group.
 DEBOUNCE_S = 0.25
 _TAIL_LINES = 40
 _STOP_S = 3.0
+_OOM_KILLS_S = 30.0  # between two readings of the kernel's counter
 #: The files in the workers' temporary folder.
 _JOB = "job.json"
 _PHASE = "phase.json"
 _FAILURE = "error-{}.json"
 _IDLE = "idle-{}"
 _PRINTED = "printed"
+_STOPPED = "stopped.json"
 ANSWERING = "answering"
 ARRANGED = "arranged.json"
 SHOWN = "shown"
@@ -62,6 +67,8 @@ class Failure(NamedTuple):
         cause: If memory has run out, ``reason`` without its advice.
         is_resumable: False if the command that resumes the run would only fail again.
         is_not_finite: Whether a loss, a gradient or an activation was not finite.
+        is_disk_full: Whether a file could not be written for lack of space.
+        is_early: Whether it happened before the first step of these workers.
     """
 
     code: int
@@ -74,6 +81,8 @@ class Failure(NamedTuple):
     cause: str = ""
     is_resumable: bool = True
     is_not_finite: bool = False
+    is_disk_full: bool = False
+    is_early: bool = False
 
 
 class Workers(contextlib.AbstractContextManager["Workers"]):
@@ -101,6 +110,9 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
         self.scratch = Path(self._folder.name)
         self.processes: list[processes.Process] = []
         self._first_rank = 0
+        self._trains = False
+        self._oom_kills = collections.deque[int](maxlen=2)  # the last readings of that counter
+        self._oom_kills_at = 0.0
         self.signaled_at = -math.inf
         self._give_up_at = math.inf
         self.signal: int | None = None  # that has asked the run to stop
@@ -141,11 +153,18 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
     def submit_job(self, job: Job) -> None:
         """Give the workers their job."""
         self._first_rank = job.first_rank
+        self._trains = job.request is None and not self._is_script
+        self._oom_kills.clear()
+        self._read_oom_kills()
         status_line.share(self.scratch / SHOWN)
         (self.scratch / _JOB).write_text(json.dumps(dataclasses.asdict(job)), encoding="utf-8")
         for index, process in enumerate(self.processes):
             (self.scratch / _IDLE.format(index)).unlink(missing_ok=True)
             send_byte(process, 0)
+
+    def _read_oom_kills(self) -> None:
+        self._oom_kills.append(count_oom_kills())
+        self._oom_kills_at = time.monotonic()
 
     def exit_codes(self) -> list[int | None]:
         """Return the exit code of each worker; 0 if it waits for another job, None if it works."""
@@ -168,6 +187,13 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
         except FileNotFoundError:
             return None
         return Phase(record["phase"], Path(record["folder"]))
+
+    @property
+    def stopped(self) -> Stopped | None:
+        """Where the run has saved and stopped, if the job leaves it to this process to say so."""
+        with contextlib.suppress(OSError, ValueError):
+            return Stopped(*json.loads((self.scratch / _STOPPED).read_bytes()))
+        return None
 
     def handle_signal(self, signum: int) -> bool:
         """Handle a signal; returns False if it must end the run immediately.
@@ -195,9 +221,16 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
         send_byte(running[0], signum)
         return True
 
+    def save_and_stop(self) -> None:
+        """Let the ranks of all machines save after this step and end, without a message."""
+        send_byte(self.processes[0], signal.SIGINT)
+
     def poll_ended(self, grace_s: float) -> bool:
         """Return whether all have ended, or ``grace_s`` seconds have passed since one failed."""
         codes = self.exit_codes()
+        # The kernel may have killed other programs hours ago, which says nothing about a worker.
+        if time.monotonic() > self._oom_kills_at + _OOM_KILLS_S:
+            self._read_oom_kills()
         if any(map(_has_failed, codes)) and not (self._may_lose and self.phase):
             self._give_up_at = min(self._give_up_at, time.monotonic() + grace_s)
         return None not in codes or time.monotonic() >= self._give_up_at
@@ -215,7 +248,8 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
         if not failures[index].expected and self._stderr_path(index).exists():
             lines = self._stderr_path(index).read_text("utf-8", "replace").splitlines()
             print("\n".join(lines[-_TAIL_LINES:]), file=sys.stderr)
-        return failures[index]._replace(killed=any(failure.killed for failure in failures.values()))
+        is_killed = any(failure.killed for failure in failures.values())
+        return failures[index]._replace(killed=is_killed, is_early=self.phase is None)
 
     def _get_failure(self, local_rank: int, code: Any) -> Failure:
         """Return a worker's report of its failure, or one made from its exit status."""
@@ -223,11 +257,28 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
         if reported is not None:
             return reported
         rank = self._first_rank + local_rank
+        if sys.platform != "win32" and code == -signal.SIGKILL:
+            return self._explain_kill(rank)
         cause = f"exited with code {code}"
         if code < 0:
             cause = f"was ended by {signal.Signals(-code).name}"
         is_killed = code < 0 or sys.platform == "win32"  # which has no exit code for that
         return Failure(1, f"rank {rank} {cause}", is_killed, False, False, time.time())
+
+    def _explain_kill(self, rank: int) -> Failure:
+        """Return the failure of a killed worker. Only the kernel's counter proves a lack of RAM."""
+        from thinwire.train import out_of_memory
+
+        reason = f"rank {rank} was ended by SIGKILL"
+        failure = Failure(1, reason, killed=True, expected=False, time=time.time())
+        if count_oom_kills() <= min(self._oom_kills, default=math.inf):
+            return failure._replace(reason=f"{reason}, whose usual cause is a lack of RAM")
+        reason += ", since the RAM had run out"
+        available = available_memory()
+        if available is not None:
+            reason += f" ({bytes_text(available)} are free without it)"
+        memory = out_of_memory.PASS if self.phase else out_of_memory.WEIGHTS
+        return failure._replace(reason=reason, cause=reason, memory=memory if self._trains else "")
 
     def read_failure(self, local_rank: int) -> Failure | None:
         """Return a worker's report of its failure, if it has written a complete one."""
@@ -328,6 +379,12 @@ class _PipeReader:
 def make_phase_writer(scratch: Path) -> Callable[[str, Path], None]:
     """Return the function by which a worker tells the starting process of a new phase."""
     return lambda name, folder: write_json(scratch / _PHASE, {"phase": name, "folder": str(folder)})
+
+
+def write_stopped(scratch: Path, stopped: Stopped) -> None:
+    """Tell the starting process where the run has saved and stopped."""
+    with contextlib.suppress(OSError):
+        write_json(scratch / _STOPPED, [stopped.step, stopped.steps])
 
 
 def mark_json_printed(scratch: Path) -> None:

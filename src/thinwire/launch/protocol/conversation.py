@@ -16,6 +16,7 @@ import itertools
 import json
 import os
 import secrets
+import time
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -27,6 +28,7 @@ from thinwire.network.tls.sockets import spawn
 from thinwire.utils.disk import patiently
 
 TICK_S = 0.05
+IDLE_TICK_S = 0.5  # while nothing happens, which may last all night
 SILENT_S = 5.0  # After this long without a sign of life, the other end counts as silent.
 _WINDOW = 4 << 20  # bytes of files under way, behind which other messages wait
 _MESSAGE_BYTES = 1 << 28  # enough to list two million files
@@ -61,11 +63,17 @@ class RpcEndpoint:
         self.link = Link(name or secrets.token_bytes(16), self._handle_message)
         self.link.most_bytes = _MESSAGE_BYTES
         self.offered: dict[str, Path] = {}
+        self._heard_at = time.monotonic()
         self._numbers = itertools.count(1)  # A number may name a channel, and 0 is taken.
         self._answers: dict[int, Any] = {}
         self._answered = asyncio.Event()
         self._downloads: dict[int, Generator[None, bytearray, None]] = {}
         self._uploads: dict[int, asyncio.Task[None]] = {}
+
+    @property
+    def is_quiet(self) -> bool:
+        """Whether nothing but heartbeats has come for a while."""
+        return time.monotonic() > self._heard_at + SILENT_S
 
     def send(self, kind: str, **values: Any) -> None:
         """Call a method of the other end, without waiting for it."""
@@ -129,11 +137,12 @@ class RpcEndpoint:
                 raise OSError(self.link.ended)
             self._answered.clear()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(TICK_S):
+                async with asyncio.timeout(IDLE_TICK_S if self.is_quiet else TICK_S):
                     await self._answered.wait()
         return self._answers.pop(number)
 
     def _handle_message(self, channel: int, data: bytearray) -> None:
+        self._heard_at = time.monotonic()
         if channel in self._downloads:
             try:
                 self._downloads[channel].send(data)

@@ -30,6 +30,7 @@ _USED = (
     "link.ports",
     "pipeline.deadline",
     "pipeline.first_deadline",
+    "pipeline.pause_limit",
     "plan.gradients",
     "parallel.sync_every",
     "parallel.outer_lr",

@@ -23,11 +23,17 @@ from thinwire.network.tls.sockets import ANSWER_S, Address, Socket, exactly, spa
 from thinwire.network.tls.tickets import NAME_BYTES, Reply, Ticket, Way
 
 _PUNCH_S = 1.5
+_LONG_OUTAGE_S = 30.0
+_RARELY_S = 2.0  # between two attempts in a long outage; a relay lets a caller wait for longer
 _BEAT_S = 1.0  # between two heartbeats of a hub to its relay
 
 
 class WrongKey(OSError):
-    """The listener has another key or token, or is no thinwire."""
+    """The listener has another key or token."""
+
+
+class NoThinwire(WrongKey):
+    """Another program listens there, as a router's own may while it restarts."""
 
 
 class Busy(OSError):
@@ -53,7 +59,7 @@ _REFUSALS: dict[bytes, Callable[[], OSError]] = {
 
 async def _expect(plain: Socket, *replies: Reply) -> bytes:
     if (reply := await exactly(plain, 1)) not in replies:
-        raise _REFUSALS.get(reply, lambda: WrongKey("that is no thinwire"))()
+        raise _REFUSALS.get(reply, lambda: NoThinwire("that is no thinwire"))()
     return reply
 
 
@@ -186,7 +192,8 @@ async def keep(link: Link, connect: Callable[[], Awaitable[None]]) -> None:
             pause = 0.005 + link.down / 4
             if link.connections:
                 pause += 0.1 * failures
-            await asyncio.sleep(min(pause, 0.5))
+            is_long = link.down > _LONG_OUTAGE_S
+            await asyncio.sleep(_RARELY_S if is_long else min(pause, 0.5))
 
     count = 0
     while not link.ended:

@@ -115,7 +115,7 @@ class Link:
         self.yielding = None
         self.send(0, b"", BYE)
         while self.unconfirmed_bytes and self.silent < patience:
-            await asyncio.sleep(0.01)
+            await asyncio.sleep(0.01 + min(self.silent / 20, _BEAT_S))
         self.end("this end has left")
 
     def end(self, why: str) -> None:

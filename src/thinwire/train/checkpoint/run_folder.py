@@ -12,11 +12,12 @@ import dataclasses
 import json
 import secrets
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 from thinwire import ranks
+from thinwire.config import by_name
 from thinwire.config.config import Config, ConfigError, PlanConfig
 from thinwire.config.resumed_settings import KEPT
 from thinwire.config.spelling import CONFIG_FILE
@@ -47,6 +48,8 @@ class RunFolder:
     resumed: bool = False
     #: Whether this rank keeps the records in place of a lost replica.
     has_taken_over: bool = False
+    #: These are stored instead of settings that were lowered, so that a resumed run tries them.
+    usual_settings: Mapping[str, Any] = dataclasses.field(default_factory=dict)
 
     def update_info(self, **values: Any) -> None:
         """Update ``run.json`` on this machine."""
@@ -60,6 +63,8 @@ class RunFolder:
         """
         if self.local_rank != 0:
             return
+        if self.usual_settings:
+            config = by_name.build({**by_name.values_of(config), **self.usual_settings})
         metrics.write_config(self.folder, config)
         elsewhere = [str(path) for path in self.all_shard_roots() if path != self.folder]
         self.update_info(

@@ -40,6 +40,7 @@ def execute_job(
     screen = console(to_stderr=config.json, quiet=process.rank != 0 and not mirrors)
     if request is None:
         stored = _open_run_folder(config, folder, resumed, process, screen)
+        stored.usual_settings = process.usual_settings
         result = _train_and_export(config, data, place, stored, process, screen)
     elif isinstance(request, DoctorRequest):
         result = run_doctor(config, data, place, screen)

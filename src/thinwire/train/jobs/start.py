@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import KW_ONLY, dataclass
+from collections.abc import Mapping
+from dataclasses import KW_ONLY, dataclass, field
 from pathlib import Path
+from typing import Any
 
 from thinwire.train.checkpoint.stop import Stop
 
@@ -18,6 +20,7 @@ class ProcessInfo:
             exports the model from its copy of the checkpoint.
         echoes_progress: Whether it shows the progress on a machine without the run's records.
         interruption: Why it has been started again, if a loss or a failure has caused that.
+        usual_settings: The values that settings had before they were lowered for lack of memory.
         shows_overview: Whether this machine's screen has yet to describe the run.
         answering: A file that exists while a chat answers. Ctrl-C deletes it, to end the answer.
     """
@@ -32,5 +35,6 @@ class ProcessInfo:
     leaves_summary: bool = False
     echoes_progress: bool = False
     interruption: str = ""
+    usual_settings: Mapping[str, Any] = field(default_factory=dict)
     shows_overview: bool = True
     answering: Path | None = None

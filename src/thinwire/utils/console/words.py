@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 import shlex
 import subprocess
 import sys
@@ -47,6 +48,11 @@ def counted(count: int, noun: str) -> str:
 def listed(items: Sequence[str]) -> str:
     """Join items: ``one``, ``one and two``, ``one, two and three``."""
     return " and ".join([", ".join(items[:-1]), items[-1]] if len(items) > 1 else items)
+
+
+def is_disk_full(error: BaseException) -> bool:
+    """Return whether an error comes from a full disk. Libraries pass on only the system's text."""
+    return any(os.strerror(number) in str(error) for number in FULL_DISK)
 
 
 def full_disk_line(error: BaseException, folder: object = None) -> str | None:
