@@ -49,8 +49,8 @@ RUNS = {
     "one": (1, ""),
     "stages": (1, "--nproc 1 --pipeline.stages 2 --link.transport memory --link.rate none"),
     "two": (2, "--arrange none"),
+    "two-bf16": (2, "--arrange none --forward bf16 --backward bf16"),
     "two-arranged": (2, "--parallel.data 1"),
-    "two-bf16": (2, "--parallel.data 1 --forward bf16 --backward bf16"),
 }
 DEFAULT_RUNS = ["one", "two-arranged", "two-bf16"]
 
