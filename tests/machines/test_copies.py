@@ -26,6 +26,7 @@ class Wire:
     """One direction of a link to ``peer`` that carries ``rate`` bytes a second."""
 
     ended, unconfirmed_bytes, sent, _free_at = "", 0, 0, 0.0
+    received_bytes = 0
     yielding = property(lambda self: None, lambda self, window: None)
 
     def __init__(self, peer, rate):
@@ -40,6 +41,7 @@ class Wire:
 
     def _deliver(self, channel, data):
         self.unconfirmed_bytes -= len(data)
+        self._peer.link.received_bytes += len(data)
         self._peer._handle_message(channel, data)
 
 

@@ -1,5 +1,7 @@
 """How much a run remembers and where: what is said, what is asked for, what is refused."""
 
+import os
+
 import pytest
 import torch
 
@@ -18,6 +20,7 @@ from thinwire.planning.estimate.storage import (
 from thinwire.planning.resolve import consistency
 from thinwire.store.slots import slot_size
 from thinwire.tasks.gpt.model import Gpt
+from thinwire.train.checkpoint import checkpoint_part
 
 ROW = 2048 + 16 * 6  # bytes of 2,048 values in int8
 SLOT = slot_size(ROW)
@@ -212,6 +215,21 @@ def test_what_does_not_fit_asks_for_the_setting_that_would_help(tmp_path, words,
     made = config(*words)
     with pytest.raises(ConfigError, match=asks):
         choose_storage(made, estimate_ref_storage(made, Gpt(made), 0, samples), tmp_path, 2)
+
+
+def test_a_runs_own_files_do_not_count_against_its_resume(tmp_path, monkeypatch):
+    made = config("--checkpoint.every=5")
+    need = estimate_ref_storage(made, Gpt(made), 0, 100)
+    for name in ("rank-0/references/a.rows", "rank-1/references/a.rows", "copy/rank-1/b.rows"):
+        (tmp_path / name).parent.mkdir(parents=True)
+        (tmp_path / name).write_bytes(os.urandom(need.slot_bytes))
+    saved = checkpoint_part.count_saved_bytes(tmp_path)
+    # Two ranks need four copies each, of which three are there.
+    monkeypatch.setattr(storage, "free_disk_bytes", lambda folder: 5 * need.slot_bytes)
+    assert choose_storage(made, need, tmp_path, 2, saved_bytes=saved).folder == tmp_path
+    monkeypatch.setattr(storage, "free_disk_bytes", lambda folder: 4 * need.slot_bytes)
+    with pytest.raises(ConfigError, match=r"free that much, or .* with --checkpoint\.dir$"):
+        choose_storage(made, need, tmp_path, 2, saved_bytes=saved)
 
 
 def test_a_disk_that_does_not_keep_up_is_told_with_numbers():

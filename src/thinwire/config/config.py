@@ -643,10 +643,24 @@ class CheckpointConfig:
         bounds=POSITIVE,
     )
     copy_adapter: bool = setting(
-        True, "With start, send the whole adapter to one other machine now and then, as a backup"
+        True,
+        "With start, send the whole adapter to one other machine now and then, as a backup; "
+        "without an adapter, the trained weights if they have up to 1 GB. It needs checkpoint.copy",
+    )
+    keep_references: bool | None = setting(
+        None,
+        "Whether a complete run keeps its cached activations, for training longer. Default: only "
+        "if checkpoint.every is given, or checkpoint.copy_references is always",
     )
     #: Whether ``every`` was given, rather than left to its default; no setting.
     is_given: bool = dataclasses.field(default=False, compare=False)
+
+    @property
+    def keeps_references(self) -> bool:
+        """Whether a complete run keeps its references."""
+        if self.keep_references is not None:
+            return self.keep_references
+        return self.every is not None or self.copy_references == "always"
 
 
 @dataclass(frozen=True)

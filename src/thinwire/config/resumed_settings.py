@@ -261,9 +261,11 @@ def _classes_of(folder: Path, values: Mapping[str, Any]) -> dict[str, Any]:
 def _find_model(folder: Path, values: dict[str, Any]) -> None:
     """If the base model is gone and the run has all weights, use the files in the run folder."""
     source = values.get("model.path")
-    if source is None or values.get("lora.rank") is not None or Path(source).exists():
+    if source is None or values.get("lora.rank") is not None:
         return
-    if (folder / KEPT / "config.json").is_file():
+    # A machine that has joined may have received only its stages.
+    is_whole = Path(source).exists() and not Path(source, "thinwire-partial.json").exists()
+    if not is_whole and (folder / KEPT / "config.json").is_file():
         values["model.path"] = str(folder / KEPT)
 
 
@@ -393,6 +395,8 @@ def _outdated(
         outdated |= {stages, per_rank, "pipeline.ahead"}
     if "pipeline.microbatch_tokens" in given:
         outdated |= {"pipeline.microbatches"}
+    if "checkpoint.every" in given or given.get("checkpoint.copy_references") == "always":
+        outdated |= {"checkpoint.keep_references"}
     if "train.epochs" in given:  # else the steps would go on replacing them
         outdated |= {"train.steps"}
     return sorted(outdated - set(given))

@@ -24,6 +24,8 @@ from thinwire.utils.spec import nearest
 from thinwire.utils.units import parse_duration
 
 CONFIG_FILE = "config.toml"  # in a run folder: the settings of the run
+BACKUP = "backup"  # in the run folder of a machine that has joined: the weights of one replica
+BASE_ROWS = "base-rows.safetensors"  # the base's rows of ``lora.tokens``, which a backup includes
 
 #: Settings that a file may also give as a number, as the command line does.
 _QUANTITIES = (

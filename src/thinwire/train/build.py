@@ -279,6 +279,7 @@ def build_run(
     is_on_disk: bool = False,
     check_memory: Callable[[Model, Samples, int], memory.MemoryNeed | None] = lambda *args: None,
     try_batches: bool = False,
+    saved_bytes: int | None = None,
 ) -> Run:
     """Cut the data into samples, and build this rank's stages, its pipeline and its optimizer.
 
@@ -291,6 +292,7 @@ def build_run(
         check_memory: Estimates this rank's memory before the model is loaded. It is given the
             model, its samples, and the bytes of the references that this rank keeps in RAM.
         try_batches: Whether the stages try their widest micro-batches once they are loaded.
+        saved_bytes: The space that a resumed run takes on the disk of ``rank_folder``.
     """
     task = task_of(config)
     samples = task.build_splits(config, data)
@@ -307,7 +309,12 @@ def build_run(
     need = storage.subtract_padding(need, config, model, samples.training)
     tables = storage.check_table_memory(config, model, place.pipeline_rank, place.local_world_size)
     references = storage.choose_storage(
-        config, need, rank_folder / checkpoint_part.REFERENCES, place.local_world_size, is_on_disk
+        config,
+        need,
+        rank_folder / checkpoint_part.REFERENCES,
+        place.local_world_size,
+        is_on_disk,
+        saved_bytes,
     )
     reference_bytes = need.total if references.ram is None else min(need.total, references.ram)
     estimate = check_memory(model, samples.training, reference_bytes)

@@ -7,10 +7,12 @@ from typing import Any
 
 from rich.console import Console
 
-from thinwire.planning.estimate import storage
+from thinwire import ranks
+from thinwire.store import is_held
 from thinwire.train.bad_steps import BadSteps
 from thinwire.train.build import Run
 from thinwire.train.checkpoint import checkpoint_part
+from thinwire.train.checkpoint.checkpoints import Checkpoints
 from thinwire.train.checkpoint.latest import find_checkpoint
 from thinwire.train.checkpoint.metrics import SUMMARY, replace_non_finite, write_json
 from thinwire.train.checkpoint.resume import load_weights
@@ -26,6 +28,7 @@ from thinwire.utils.console.screen import say, waiting
 def finish_run(
     run: Run,
     journal: Journal,
+    checkpoints: Checkpoints,
     run_folder: RunFolder,
     screen: Console,
     examples: BeforeAfterAnswers,
@@ -33,7 +36,7 @@ def finish_run(
 ) -> dict[str, Any]:
     """Evaluate the run's model, release its resources, and write its summary (collective)."""
     if 0 < journal.best.step < journal.step:
-        _load_best_model(run, journal, run_folder, screen)
+        _load_best_model(run, journal, checkpoints, run_folder, screen)
 
     with contextlib.closing(journal.loggers), waiting(screen, "validating …"):
         scores = evaluate_splits(run)
@@ -47,7 +50,7 @@ def finish_run(
             summary["val_loss_before"] = before
         journal.loggers.log(scores | {"step": journal.step})
     run.close()
-    _discard_unsaved_references(run_folder, run.place.rank)
+    _delete_references(run, run_folder)
 
     journal.take_over_if_leader()
     # A run may have resumed from a checkpoint that it had written, but not yet recorded.
@@ -58,20 +61,38 @@ def finish_run(
     return summary
 
 
-def _load_best_model(run: Run, journal: Journal, run_folder: RunFolder, screen: Console) -> None:
+def _load_best_model(
+    run: Run, journal: Journal, checkpoints: Checkpoints, run_folder: RunFolder, screen: Console
+) -> None:
     """Load the weights that had the lowest validation loss, if they were saved (collective)."""
     best, _ = find_checkpoint(run_folder, run.place.rank, run.place.world_size)
     if best is not None and best.key.step == journal.best.step:
         load_weights(run, run_folder, best)
+        # The first machine asks each other one for the shards of the ranks that it has now.
+        shard = best.shards.get(run.place.rank)
+        is_in_place = shard is not None and best.key.world_size == run.place.world_size
+        if (run.config.machines or 1) > 1 and not all(ranks.gather_json(is_in_place)):
+            checkpoints.rewrite(best.key.step)
     else:  # For example, this replica was absent at that step.
         line = f"note: the best model, that of step {journal.best.step}, is not in this folder"
         say(screen, f"{line}; the result here is the last model")
         journal.best.step = 0
 
 
-def _discard_unsaved_references(run_folder: RunFolder, rank: int) -> None:
-    """Delete this rank's references on disk, unless its last checkpoint needs them."""
-    rank_folder = checkpoint_part.rank_folder(run_folder.shard_root, rank)
-    shards = list(checkpoint_part.iter_shards(rank_folder))
-    if not shards or not shards[-1].manifest["pipeline"]["references"]:
-        storage.delete_references(rank_folder / checkpoint_part.REFERENCES)
+def _delete_references(run: Run, run_folder: RunFolder) -> None:
+    """Delete the references on this machine, unless they are kept for training longer."""
+    own_folder = checkpoint_part.rank_folder(run_folder.shard_root, run.place.rank)
+    shards = list(checkpoint_part.iter_shards(own_folder))
+    is_saved = bool(shards and shards[-1].manifest["pipeline"]["references"])
+    if is_saved and run.config.checkpoint.keeps_references:
+        return
+    checkpoint_part.delete_references(own_folder)
+    if run_folder.local_rank != 0 or run.config.checkpoint.keeps_references:
+        return
+    # The copy has references too, as do the ranks that this machine had in earlier arrangements.
+    for root in run_folder.all_shard_roots():
+        for parent in (root, root / checkpoint_part.COPY):
+            for folder in checkpoint_part.rank_folders(parent).values():
+                runs = {shard.manifest["run"] for shard in checkpoint_part.iter_shards(folder)}
+                if runs <= {run_folder.run_id} and not is_held(folder):
+                    checkpoint_part.delete_references(folder)

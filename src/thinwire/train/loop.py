@@ -157,7 +157,7 @@ def _build_and_train(
                 run.close()
                 raise
         ram.give_back_heap()
-        summary = finish_run(run, journal, run_folder, screen, examples, bad_steps)
+        summary = finish_run(run, journal, checkpoints, run_folder, screen, examples, bad_steps)
     stop.mark_complete(run_folder.folder)
     return summary
 

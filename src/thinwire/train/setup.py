@@ -59,8 +59,18 @@ def set_up_run(
 
     with waiting(screen, "building the model …"):
         is_on_disk = _has_references_on_disk(run_folder, place.rank)
+        saved = None
+        if run_folder.resumed:
+            saved = checkpoint_part.count_saved_bytes(run_folder.shard_root)
         run = build_run(
-            config, data, place, rank_folder, is_on_disk, check_memory, try_batches=True
+            config,
+            data,
+            place,
+            rank_folder,
+            is_on_disk,
+            check_memory,
+            try_batches=True,
+            saved_bytes=saved,
         )
     run_folder.update_info(machines=dataclasses.asdict(machines))
     return dataclasses.replace(run, machines=machines)

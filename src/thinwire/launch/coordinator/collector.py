@@ -8,13 +8,15 @@ import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from thinwire.launch.coordinator.coordinator import LOG, Coordinator
+from thinwire.launch.coordinator.backups import BackupSender
+from thinwire.launch.coordinator.coordinator import LOG, Coordinator, RunState
 from thinwire.launch.coordinator.records import MachineRecord, State
 from thinwire.launch.protocol.conversation import SILENT_S, TICK_S
 from thinwire.launch.transfer.copies import CheckpointCopy
 from thinwire.network.tls import sockets
-from thinwire.train.checkpoint import run_folder
+from thinwire.train.checkpoint import checkpoint_part, run_folder
 from thinwire.train.checkpoint.checkpoint_part import DamagedError
+from thinwire.utils.console import status_line
 
 _NO_COPY = "note: for eval and export, copy the others' folders rank-… here"
 
@@ -23,7 +25,7 @@ Poll = Callable[[], Awaitable[None]]
 
 
 class CheckpointCollector:
-    """Keeps the copy of the first process group's checkpoint.
+    """Keeps the copy of the first process group's checkpoint, and has its backup sent.
 
     Args:
         run: The coordinator.
@@ -35,6 +37,7 @@ class CheckpointCollector:
         self._run = run
         self._folder = folder
         self.copies = CheckpointCopy(Path(config.checkpoint.dir or folder or ""), config)
+        self._backups = BackupSender(run, folder or Path())
         self._copying: asyncio.Task[None] | None = None
         # An elastic replica on one machine has all its shards there.
         is_spread = run.group_size > 1 or not config.parallel.elastic
@@ -71,16 +74,30 @@ class CheckpointCollector:
         ]
         if not self._makes_copies or len(running) < self._run.group_size:
             return
-        if time.monotonic() <= self.copies.due:
+        if self._run.state is RunState.RUNNING:
+            self._backups.announce_adapter()
+        if not self.copies.pace.is_due or (self._copying and not self._copying.done()):
             return
         step = self.saved_step()
         # The last checkpoint is left to the end of the run, which needs less of it.
         if self.copies.step < step < self.saved_step("steps"):
-            self._copying = sockets.spawn(self._copy_checkpoint(step))
+            self._copying = sockets.spawn(self._copy_and_back_up(step))
+
+    async def _copy_and_back_up(self, step: int) -> None:
+        await self._copy_checkpoint(step)
+        if self.copies.step == step and self._backups.pace.is_due:
+            await self._backups.send(step, self.copies.copy_dir)
 
     def format_copy_age(self, machine: MachineRecord) -> str:
         """Return the words on the copy's age that ``machine`` shows after its bar, if any."""
-        return ""
+        if not self._makes_copies or self._run.state is not RunState.RUNNING:
+            return ""
+        if not self.copies.step:
+            return "no copy yet" if self._copying else ""
+        minutes = int(time.time() - self.copies.saved_at) // 60
+        if minutes >= 120:
+            return f"copy {minutes // 60} h old"
+        return f"copy {minutes} min old" if minutes > 0 else "copy <1 min old"
 
     def cancel_copy(self) -> None:
         """Cancel the copy that is in progress."""
@@ -99,7 +116,10 @@ class CheckpointCollector:
             LOG.info("the copy of the checkpoint is that of step %d", self.copies.step)
         except (OSError, DamagedError) as error:
             LOG.info("step %d is not copied: %s", step, error)
-            self._run.agent.on_say(f"note: can't copy the others' checkpoint here: {error}")
+            self.copies.pace.postpone()
+            # After its last step, a run deletes the references that a copy may be fetching.
+            if foreground or self._run.agent.phase_name not in ("closing", "complete"):
+                self._run.agent.on_say(f"note: can't copy the others' checkpoint here: {error}")
 
     async def copy_last_checkpoint(self) -> None:
         """Copy the checkpoint of a stopped run, unless that would keep the user waiting."""
@@ -112,6 +132,23 @@ class CheckpointCollector:
             await asyncio.sleep(TICK_S)
         if self.copies.step != step:
             self._run.agent.on_say(_NO_COPY)
+        elif step:
+            await self._send_last_backup(step, self.copies.copy_dir)
+
+    async def _send_last_backup(self, step: int, parent: Path) -> None:
+        """Send the backup at the end of a run, but wait for no machine that is silent."""
+        machine = self._backups.machine
+        if machine is None:
+            return
+        local = self._run.slots[0]
+        sending = sockets.spawn(self._backups.send(step, parent, is_last=True))
+        with status_line.doing(f"sending {machine.host} the backup"):
+            while not sending.done() and _is_responsive(machine) and _is_responsive(local):
+                await asyncio.sleep(TICK_S)
+        sending.cancel()
+        if not _is_responsive(machine) and self._backups.step != step:
+            line = f"note: {machine.host} does not answer, and gets no backup of step {step}"
+            self._run.agent.on_say(line)
 
     async def fetch_result(self, poll: Poll) -> None:
         """Fetch the result. Raises RunOver if a machine that has a shard of it does not return."""
@@ -130,6 +167,10 @@ class CheckpointCollector:
             await poll()
         self.copies.move_into_place()
         LOG.info("the result, step %d, is on this machine", step)
+        if not config.checkpoint.keeps_references:  # The copy may be from the time of training.
+            for folder in checkpoint_part.rank_folders(self.copies.shard_root).values():
+                checkpoint_part.delete_references(folder)
+        await self._send_last_backup(step, self.copies.shard_root)
 
     def _available_senders(self) -> list[MachineRecord]:
         """Return the first machines in rank order, up to the first one that can't send.

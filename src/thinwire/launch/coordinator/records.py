@@ -110,6 +110,7 @@ class MachineRecord(RpcEndpoint):
         self.has_had_ranks = False  # in this attempt
         self.sender: StageSender | None = None
         self.kinds: Mapping[str, str] = {}
+        self.backup: Mapping[str, Path] = {}  # the files of the last backup that it was offered
         self._bar = Bar("", 0)
 
         # These describe a rank.
@@ -129,6 +130,10 @@ class MachineRecord(RpcEndpoint):
         self.remarks: list[tuple[str, bool]] = []
 
     def files_to_send(self, orders: Mapping[str, FileRange]) -> AsyncGenerator[Path, None]:
+        if self.backup.keys() >= orders.keys():  # A backup has no bar, as training goes on.
+            self._bar = Bar("", 0)
+            self.offered = {**self.offered, **self.backup}
+            return super().files_to_send(orders)
         served = self.sender.produce_files(orders) if self.sender else super().files_to_send(orders)
         sizes = self.sender.sizes if self.sender else {}
         remaining = (sizes.get(name, order.size) - order.offset for name, order in orders.items())

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import re
 import shutil
 import time
@@ -14,17 +13,17 @@ from typing import Any
 
 from thinwire.config.config import Config
 from thinwire.launch.protocol.conversation import TICK_S, FileRequest, RpcEndpoint, safe_join
+from thinwire.launch.transfer.pace import TransferPace
 from thinwire.launch.transfer.receiving import check_disk_space
 from thinwire.train.checkpoint import checkpoint_part
 from thinwire.train.checkpoint.checkpoint_part import CopyLevel
+from thinwire.train.checkpoint.weights import MODEL_FILE
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console
 from thinwire.utils.disk import patiently
 
-#: The pause after a copy is this many times as long as the copy took, so that training has the
-#: links to itself for nineteen twentieths of the time.
-_PAUSE_FACTOR = 19
 _REFERENCES_S = 60.0  # the longest that references may take under ``auto``
+_DISK_FACTOR = 4  # the free space that they need then, in multiples of their size
 _GRACE_S = 5.0  # for a transfer to get under way, before its pace is judged
 
 Sizes = Mapping[RpcEndpoint, Mapping[str, int]]  # of files, by machine and name
@@ -35,18 +34,27 @@ class CheckpointCopy:
 
     Attributes:
         step: The step of the copy, or 0 if there is none.
-        due: The value of ``time.monotonic`` from which the next copy may begin.
+        saved_at: When that step was saved, by ``time.time``.
+        pace: Says when the next copy may begin.
+        shard_root: The folder of this machine's own shards.
+        copy_dir: The folder of the copy's shards.
     """
 
     def __init__(self, folder: Path, config: Config) -> None:
-        self._folder = folder
+        self.shard_root = folder
         self._ranks = config.ranks_on
         self._references = config.checkpoint.copy_references
         self._replica_size = config.processes // config.parallel.data
-        self._copy_dir = folder / checkpoint_part.COPY
+        self.copy_dir = folder / checkpoint_part.COPY
         self._staging = folder / ".copy"  # It replaces the last copy only once it is complete.
-        self.step = max(checkpoint_part.step_folders(self._copy_dir / "rank-0"), default=0)
-        self.due = 0.0
+        self.step = max(checkpoint_part.step_folders(self.copy_dir / "rank-0"), default=0)
+        self.saved_at = self._read_save_time()
+        self.pace = TransferPace(config.checkpoint.minutes)
+
+    def _read_save_time(self) -> float:
+        """Return the time of this machine's weights in the copy, which a hard link has kept."""
+        files = self.copy_dir.glob(f"rank-0/step-*/{MODEL_FILE}")
+        return max((path.stat().st_mtime for path in files), default=time.time())
 
     async def refresh(
         self,
@@ -67,31 +75,38 @@ class CheckpointCopy:
             OSError: If a file can't be fetched or written.
             DamagedError: If a manifest is damaged.
         """
-        began = time.monotonic()
-        self.due = math.inf
         try:
             shutil.rmtree(self._staging, ignore_errors=True)
-            requests = (
-                machine.request("files", step=step, ranks=[*self._ranks(slot)])
-                for slot, machine in enumerate(machines)
-            )
-            answers = await asyncio.gather(*requests)
-            if not all(answers):  # A machine has deleted this checkpoint.
-                return
-            sizes = dict(zip(machines, map(_validate_sizes, answers), strict=True))
-            local = machines[0]
-            self._link_local_files(sizes[local])
-            contents = await self._choose_contents(sizes, local, is_result, foreground)
-            await self._fetch_missing(_select_files(sizes, contents), foreground)
-            self._trim_shards(contents)
-            shutil.rmtree(self._copy_dir, ignore_errors=True)
-            patiently(self._staging.rename, self._copy_dir)
+            with self.pace.measure(lambda: sum(m.link.received_bytes for m in machines[1:])):
+                if not await self._fill_staging(step, machines, foreground, is_result):
+                    return
+            shutil.rmtree(self.copy_dir, ignore_errors=True)
+            patiently(self._staging.rename, self.copy_dir)
             self.step = step
+            self.saved_at = self._read_save_time()
         finally:
             for machine in machines:
                 machine.send("release")
             shutil.rmtree(self._staging, ignore_errors=True)
-            self.due = time.monotonic() + _PAUSE_FACTOR * (time.monotonic() - began)
+
+    async def _fill_staging(
+        self, step: int, machines: Sequence[RpcEndpoint], foreground: bool, is_result: bool
+    ) -> bool:
+        """Gather the next copy; returns False if a machine has deleted that checkpoint."""
+        requests = (
+            machine.request("files", step=step, ranks=[*self._ranks(slot)])
+            for slot, machine in enumerate(machines)
+        )
+        answers = await asyncio.gather(*requests)
+        if not all(answers):
+            return False
+        sizes = dict(zip(machines, map(_validate_sizes, answers), strict=True))
+        local = machines[0]
+        self._link_local_files(sizes[local])
+        contents = await self._choose_contents(sizes, local, is_result, foreground)
+        await self._fetch_missing(_select_files(sizes, contents), foreground)
+        self._trim_shards(contents)
+        return True
 
     def _link_local_files(self, sizes: dict[str, int]) -> None:
         """Add this machine's files to the next copy as hard links, and drop them from ``sizes``.
@@ -105,7 +120,7 @@ class CheckpointCopy:
             path = safe_join(self._staging, name)
             path.parent.mkdir(parents=True, exist_ok=True)
             with contextlib.suppress(OSError):
-                path.hardlink_to(self._folder / name)
+                path.hardlink_to(self.shard_root / name)
                 del sizes[name]
 
     def _trim_shards(self, contents: Mapping[int, CopyLevel]) -> None:
@@ -136,7 +151,10 @@ class CheckpointCopy:
         references = {
             m: _reference_file_sizes(files) for m, files in sizes.items() if m is not local
         }
-        is_auto = self._references == "auto"
+        # Training needs the disk more, and its own references may still grow.
+        nbytes = sum(sum(_reference_file_sizes(files).values()) for files in sizes.values())
+        has_room = _DISK_FACTOR * nbytes <= shutil.disk_usage(self.shard_root).free
+        is_auto = self._references == "auto" and has_room
         fetched = is_auto and await self._fetch_missing(references, foreground, timed=True)
         return dict.fromkeys(ranks, CopyLevel.WHOLE if fetched else CopyLevel.TRAINING)
 
@@ -147,7 +165,7 @@ class CheckpointCopy:
         """
         missing = {machine: self._missing_files(files) for machine, files in sizes.items()}
         total = sum(file.size for files in missing.values() for file in files.values())
-        check_disk_space(self._folder, total)
+        check_disk_space(self.shard_root, total)
         began = time.monotonic()
         done = 0
 
@@ -186,30 +204,30 @@ class CheckpointCopy:
 
     def _previous_path(self, name: str) -> Path:
         """Return the file of the last copy that corresponds to one of the next."""
-        return safe_join(self._copy_dir, re.sub(r"/step-\d+/", f"/step-{self.step:08d}/", name))
+        return safe_join(self.copy_dir, re.sub(r"/step-\d+/", f"/step-{self.step:08d}/", name))
 
     def slot_files(self, slot: int) -> dict[str, Path]:
         """Return the files of a machine by name, in the order in which to send them."""
         paths = [
             path
             for rank in self._ranks(slot)
-            for path in (self._copy_dir / f"rank-{rank}").rglob("*")
+            for path in (self.copy_dir / f"rank-{rank}").rglob("*")
             if path.is_file()
         ]
         # Manifests come last, since a shard counts as complete once it has one.
         paths.sort(key=lambda path: path.name == checkpoint_part.MANIFEST)
-        return {path.relative_to(self._copy_dir).as_posix(): path for path in paths}
+        return {path.relative_to(self.copy_dir).as_posix(): path for path in paths}
 
     def move_into_place(self) -> None:
         """Put the copy among this machine's own shards, as a run on one machine has them."""
-        for shard in [*self._copy_dir.glob("rank-*/*")]:
-            target = self._folder / shard.relative_to(self._copy_dir)
+        for shard in [*self.copy_dir.glob("rank-*/*")]:
+            target = self.shard_root / shard.relative_to(self.copy_dir)
             if (shard / checkpoint_part.MANIFEST).exists() and not _is_intact_shard(target, shard):
                 shutil.rmtree(target, ignore_errors=True)
             if not target.exists():
                 target.parent.mkdir(exist_ok=True)
                 patiently(shard.rename, target)
-        shutil.rmtree(self._copy_dir, ignore_errors=True)
+        shutil.rmtree(self.copy_dir, ignore_errors=True)
 
 
 def _is_intact_shard(folder: Path, copy: Path) -> bool:

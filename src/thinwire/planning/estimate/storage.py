@@ -31,6 +31,7 @@ from thinwire.tasks.batches import Samples
 from thinwire.tasks.microbatches import Microbatching, estimate_run_lengths
 from thinwire.tasks.stage import BuiltInStage
 from thinwire.utils import devices
+from thinwire.utils.console.errors import NoSpaceError
 from thinwire.utils.console.words import Detail, counted
 from thinwire.utils.ram import available_memory
 from thinwire.utils.units import bytes_text as bytes_text
@@ -173,12 +174,18 @@ def has_space_for_refs(config: Config, need: StorageNeed, free: FreeSpace | None
 
 
 def choose_storage(
-    config: Config, need: StorageNeed, folder: Path, local_ranks: int, is_on_disk: bool = False
+    config: Config,
+    need: StorageNeed,
+    folder: Path,
+    local_ranks: int,
+    is_on_disk: bool = False,
+    saved_bytes: int | None = None,
 ) -> tw.Storage:
     """Choose where this rank stores its references, for ``tw.Pipeline``.
 
     ``folder`` belongs to this rank. ``is_on_disk`` means that a resumed run has references in
-    another folder. The limit for the disk applies to references in RAM too, so that the RAM budget
+    another folder. ``saved_bytes`` is the space that a resumed run takes on this disk, and None for
+    a new run. The limit for the disk applies to references in RAM too, so that the RAM budget
     doesn't change results. Raises ConfigError with the setting to change if they don't fit.
     """
     if not need.ends:
@@ -208,7 +215,7 @@ def choose_storage(
             f"--ref.budget {config.ref.budget} is less than the references of {STEPS_IN_RAM} "
             f"steps, which are in RAM at once: {bytes_text(STEPS_IN_RAM * need.step_bytes)} a rank"
         )
-    _check_disk(need, disk, folder, local_ranks)
+    _check_disk(need, disk, folder, local_ranks, saved_bytes)
     return tw.Storage(ram, folder, disk, _COPIES)
 
 
@@ -274,11 +281,20 @@ def check_table_memory(config: Config, model: Model, rank: int, local_ranks: int
     return f"predictions: their tables take up to {bytes_text(total)} of RAM a rank"
 
 
-def _check_disk(need: StorageNeed, disk: int | None, folder: Path, local_ranks: int) -> None:
+def _check_disk(
+    need: StorageNeed, disk: int | None, folder: Path, local_ranks: int, saved_bytes: int | None
+) -> None:
     free = free_disk_bytes(folder)
     needed = need.slot_bytes * _COPIES if disk is None else min(need.slot_bytes * _COPIES, disk)
-    if needed * local_ranks <= free:
+    # What a run has saved was free when it began, and is written over as it goes on.
+    missing = needed * local_ranks - free - (saved_bytes or 0)
+    if missing <= 0:
         return
+    if saved_bytes is not None:  # It is too late for --ref.disk.
+        raise NoSpaceError(
+            f"the disk of {folder} lacks {bytes_text(missing)} for the references of "
+            f"{need.samples_text}; free that much, or name another disk with --checkpoint.dir"
+        )
     raise ConfigError(
         f"the references of {need.samples_text} take up to {bytes_text(needed)} of disk, "
         f"{_COPIES} times for the checkpoints, on each of {local_ranks} ranks here, but {folder} "
@@ -407,11 +423,6 @@ def full_cache_warning(summary: Mapping[str, Any]) -> str | None:
 def list_reference_files(folder: Path) -> list[Path]:
     """List the files in ``folder`` that store references."""
     return sorted(folder.glob("*.rows"))
-
-
-def delete_references(folder: Path) -> None:
-    """Delete the references in ``folder``, which are no longer needed."""
-    shutil.rmtree(folder, ignore_errors=True)  # a failure doesn't matter: the run is complete
 
 
 def free_disk_bytes(folder: Path) -> int:

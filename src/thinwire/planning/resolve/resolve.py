@@ -93,6 +93,9 @@ def set_network_defaults(config: Config, log: Callable[[str], None]) -> Config:
     if not checkpoint.is_given:
         period = max(config.parallel.sync_every or 1, 1)
         checkpoint = dataclasses.replace(checkpoint, every=-(-STEPS_AT_RISK // period) * period)
+        # Once it is stored, that default looks as if it had been given.
+        if checkpoint.keep_references is None and checkpoint.copy_references != "always":
+            checkpoint = dataclasses.replace(checkpoint, keep_references=False)
     return dataclasses.replace(config, link=link, checkpoint=checkpoint)
 
 

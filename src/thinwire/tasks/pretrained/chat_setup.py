@@ -10,6 +10,7 @@ from typing import Any
 
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.resumed_settings import read_run_facts
+from thinwire.config.spelling import BACKUP
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
 from thinwire.tasks.pretrained import texts
@@ -50,7 +51,8 @@ def load_chat_setup(config: Config, folder: Path, tokenizer: Tokenizer | None = 
 
 def find_system_prompt(config: Config, folder: Path) -> str | None:
     """Return the system prompt of a run's chats; None if only its data know it, and are gone."""
-    system = read_run_facts(folder).get("system")
+    # A machine with stages from the middle has not read the data, but its backup has the prompt.
+    system = (read_run_facts(folder) | read_run_facts(folder / BACKUP)).get("system")
     if isinstance(system, str):
         return system
     try:  # Earlier releases did not record it.

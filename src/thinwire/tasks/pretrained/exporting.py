@@ -12,12 +12,13 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from safetensors.torch import load, save_file
+from safetensors.torch import load, save, save_file
 from torch import Tensor
 
 from thinwire.config.config import CAUSAL, KINDS, QUANTIZED, Config, ConfigError
 from thinwire.config.requests import Reason
 from thinwire.config.resumed_settings import KEPT
+from thinwire.config.spelling import BACKUP, BASE_ROWS
 from thinwire.data.rules import switches
 from thinwire.models.dequantizing import quantization_of
 from thinwire.models.files import SHRUNK, WHOLE, Files
@@ -36,6 +37,7 @@ from thinwire.tasks.pretrained.model import (
     build_meta_model,
     dropout_rates,
     load_hf_config,
+    wrap_model_errors,
 )
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.tasks.pretrained.trained import (
@@ -46,6 +48,7 @@ from thinwire.tasks.pretrained.trained import (
     TrainedModel,
 )
 from thinwire.utils.console.words import listed, one_line, shell_line
+from thinwire.utils.disk import patiently
 
 _SHARD_BYTES = 5 * 10**9
 
@@ -73,6 +76,10 @@ def export_run(
         weights = dict(weights)
     if form == "adapter":
         _write_adapter(config, weights, folder, out)
+        base = Files(config.model.source)
+        is_local = Path(base.source).is_absolute()
+        if (folder / BACKUP).exists() and is_local and not is_base_readable(base):
+            _print_note("the whole base is not here; name your copy of it to load the adapter")
     else:
         _write_model(config, weights, folder, out, dtype)
 
@@ -263,7 +270,7 @@ def _write_adapter(config: Config, weights: Mapping[str, Tensor], folder: Path, 
     run = _rebuild_for_export(config, weights, folder)
     peft_model = run.module
     trained = TrainedModel(run, weights)
-    rows = trained.read_token_rows()
+    rows = trained.read_token_rows(read_backup_rows(folder))
     if rows:
         ids = config.lora.token_ids
         peft_model.active_peft_config.trainable_token_indices = dict.fromkeys(rows, ids)
@@ -307,8 +314,28 @@ def _needs_own_base(trained: Any, base: Any) -> bool:
 
 def is_base_readable(base: Files) -> bool:
     with contextlib.suppress(OSError, ValueError):
-        return bool(base.weights())
+        return not base.partial and bool(base.weights())
     return False
+
+
+def save_base_rows(config: Config, folder: Path) -> None:
+    """Keep the base's rows of ``lora.tokens`` for the backup, whose machine may lack them."""
+    source = config.model.source
+    if (folder / BASE_ROWS).exists() or not Path(source).is_dir() or Files(source).partial:
+        return
+    with torch.random.fork_rng(devices=[]):  # Training has been seeded.
+        model = rebuild_model(_drop_quantization(config.draft()), folder, 1)
+        rows = TrainedModel(model, {}).read_base_rows()
+    temporary = folder / f".{BASE_ROWS}"
+    temporary.write_bytes(save(rows))
+    patiently(temporary.replace, folder / BASE_ROWS)
+
+
+def read_backup_rows(folder: Path) -> dict[str, Tensor]:
+    """Return the base's rows of ``lora.tokens`` if the run's ``folder`` has a backup with them."""
+    path = folder / BACKUP / BASE_ROWS
+    with wrap_model_errors(str(path)):
+        return load(path.read_bytes()) if path.exists() else {}
 
 
 def _untrained_new_weights(

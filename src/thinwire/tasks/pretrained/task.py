@@ -253,6 +253,10 @@ class CausalTask(Task):
 
         arguments = data.arguments if isinstance(data, Texts) else None
         save_base_files(config, data.class_names, folder, arguments)
+        if config.lora.tokens is not None and config.machines and config.checkpoint.copy_adapter:
+            from thinwire.tasks.pretrained.exporting import save_base_rows
+
+            save_base_rows(config, folder)
 
     def export(
         self,

@@ -21,6 +21,7 @@ from thinwire.models.files import Files
 from thinwire.models.stored_weights import plain_name
 from thinwire.tasks.pretrained.adapters import block_prefix
 from thinwire.tasks.pretrained.model import Pretrained, wrap_model_errors
+from thinwire.utils.console.words import printable
 
 SAVED_INFIX = ".modules_to_save.default."  # in the names of tensors that PEFT trains whole
 _LORA = ".lora_"
@@ -136,19 +137,27 @@ class TrainedModel:
             state[f"{prefix}.{name}"] = self._read_tensor(name) if is_adapter else tensor
         return state
 
-    def read_token_rows(self) -> dict[str, Tensor]:
+    def read_token_rows(self, base_rows: Mapping[str, Tensor] | None = None) -> dict[str, Tensor]:
         """Return the rows of the trainable tokens by layer; of tied layers, the embedding's.
 
-        PEFT stores whole rows, so this reads the base.
+        PEFT stores whole rows, so this reads the base unless it is given the ``base_rows``.
         """
+        rows = {}
+        for name, before in (base_rows or self.read_base_rows()).items():
+            changes = self._read_token_deltas(name)[1] if name in self._token_layers else None
+            if changes is None or changes.shape != before.shape:
+                raise ConfigError(f"the saved rows of {printable(name)} do not fit this run")
+            rows[name.removesuffix(".weight")] = before.float() + changes
+        return rows
+
+    def read_base_rows(self) -> dict[str, Tensor]:
+        """Return the base's rows of the trainable tokens, by the name of their matrix."""
         rows = {}
         seen = set()
         for name, layer in self._token_layers.items():
             if layer.token_changes not in seen:
                 seen.add(layer.token_changes)
-                ids, changes = self._read_token_deltas(name)
-                before = self._run.read_base_tensor(name, layer.weight)[ids]
-                rows[name.removesuffix(".weight")] = before.float() + changes
+                rows[name] = self._run.read_base_tensor(name, layer.weight)[layer.token_ids]
         return rows
 
     def _read_token_deltas(self, name: str) -> tuple[Tensor, Tensor]:

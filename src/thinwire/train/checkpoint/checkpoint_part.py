@@ -7,6 +7,7 @@ size and the digest of each file, and has a digest of its own, so that damage is
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import dataclasses
 import enum
@@ -22,6 +23,7 @@ from typing import Any
 
 import xxhash
 
+from thinwire.config.spelling import BACKUP
 from thinwire.store.flush import flush
 from thinwire.train.checkpoint.manifest import find_manifest_fault
 from thinwire.train.checkpoint.weights import MODEL_FILE
@@ -105,7 +107,8 @@ def _list_numbered(parent: Path, pattern: re.Pattern[str]) -> dict[int, Path]:
     return dict(sorted(folders.items()))
 
 
-def _step_folder_name(step: int) -> str:
+def step_folder_name(step: int) -> str:
+    """Return the name of a shard's folder."""
     return f"step-{step:08d}"
 
 
@@ -131,7 +134,7 @@ def begin_write(
     """
     for leftover in list_unfinished(rank_path):
         _remove_path(leftover)
-    name = _step_folder_name(step)
+    name = step_folder_name(step)
     temporary = rank_path / f".{name}"
     target = rank_path / name
     temporary.mkdir()
@@ -150,7 +153,7 @@ def _commit_shard(temporary: Path, target: Path, values: dict[str, Any]) -> Shar
         for path in files
     }
     manifest = {"format": FORMAT, **values, "files": listing}
-    _write_manifest(temporary, manifest)
+    _write_manifest(temporary / MANIFEST, manifest)
     for path in [*files, temporary / MANIFEST, *{path.parent for path in files}, temporary]:
         flush(path)
     if os.path.lexists(target):
@@ -160,9 +163,9 @@ def _commit_shard(temporary: Path, target: Path, values: dict[str, Any]) -> Shar
     return Shard(target, manifest)
 
 
-def _write_manifest(folder: Path, manifest: dict[str, Any]) -> None:
+def _write_manifest(path: Path, manifest: dict[str, Any]) -> None:
     text = json.dumps({"xxh3": _hash_manifest(manifest), "manifest": manifest}, allow_nan=False)
-    (folder / MANIFEST).write_text(text + "\n", encoding="utf-8")
+    path.write_text(text + "\n", encoding="utf-8")
 
 
 def trim_copy(folder: Path, content: CopyLevel) -> None:
@@ -172,14 +175,57 @@ def trim_copy(folder: Path, content: CopyLevel) -> None:
     """
     manifest = read_shard(folder).manifest
     left_out = [name for name in manifest["files"] if CopyLevel.from_file_name(name) > content]
-    if not left_out:
-        return
-    for name in left_out:
+    if left_out:
+        _remove_files(folder, manifest | {"content": int(content)}, left_out)
+
+
+def trim_to_model(folder: Path) -> Shard:
+    """Like ``trim_copy``, but keep only the model's weights, without the links' predictors."""
+    manifest = read_shard(folder).manifest
+    manifest["pipeline"]["learned"] = []
+    left_out = [name for name in manifest["files"] if name != MODEL_FILE]
+    _remove_files(folder, manifest | {"content": int(CopyLevel.WEIGHTS)}, left_out)
+    return read_shard(folder)
+
+
+def delete_references(rank_path: Path) -> None:
+    """Delete the references in a rank's folder, as if its shards had been saved without them."""
+    for shard in iter_shards(rank_path):
+        files = shard.manifest["files"]
+        names = [name for name in files if CopyLevel.from_file_name(name) is CopyLevel.WHOLE]
+        if names:
+            with contextlib.suppress(OSError):  # That must not fail a run that is complete.
+                _remove_files(shard.folder, shard.manifest, names)
+    shutil.rmtree(rank_path / REFERENCES, ignore_errors=True)
+
+
+def _remove_files(folder: Path, manifest: dict[str, Any], names: list[str]) -> None:
+    """Take files, and with them all references, out of a shard that stays intact meanwhile."""
+    for name in names:
         del manifest["files"][name]
-        (folder / name).unlink(missing_ok=True)
     manifest["pipeline"]["references"] = []
-    (folder / MANIFEST).unlink()  # it may be a hard link to the manifest of the whole shard
-    _write_manifest(folder, manifest | {"content": int(content)})
+    # The manifest is replaced, since it may be a hard link to that of the whole shard.
+    temporary = folder / f".{MANIFEST}.{os.getpid()}"
+    _write_manifest(temporary, manifest)
+    flush(temporary)
+    patiently(temporary.replace, folder / MANIFEST)
+    for name in names:
+        (folder / name).unlink(missing_ok=True)
+
+
+def count_saved_bytes(parent: Path) -> int:
+    """Return the disk space that the shards, references and copies in ``parent`` take."""
+    folders = [*rank_folders(parent).values(), parent / COPY, parent / f".{COPY}", parent / BACKUP]
+    sizes = {}
+    for folder in folders:
+        for directory, _, names in os.walk(folder):
+            for name in names:
+                with contextlib.suppress(OSError):  # A copy may be under way.
+                    status = Path(directory, name).lstat()
+                    # Files of references have holes, and Windows does not count blocks.
+                    size = 512 * getattr(status, "st_blocks", 0) or status.st_size
+                    sizes[status.st_ino] = size  # A hard link takes no further space.
+    return sum(sizes.values())
 
 
 def delete_shard(folder: Path) -> None:
@@ -224,7 +270,7 @@ def read_shard(folder: Path) -> Shard:
         raise DamagedError(f"{MANIFEST} is damaged: {problem}")
     if manifest.get("content", CopyLevel.WHOLE) not in list(CopyLevel):
         raise DamagedError(f"{MANIFEST} is damaged: its content is not what thinwire writes")
-    if folder.name != _step_folder_name(manifest["step"]):
+    if folder.name != step_folder_name(manifest["step"]):
         raise DamagedError(f"{MANIFEST} is that of step {manifest['step']}")
     return Shard(folder, manifest)
 

@@ -106,7 +106,7 @@ class Checkpoints:
         every = self._run.config.checkpoint.every
         self.commit_pending(step)
         if is_stopped or is_last:  # A complete run needs references only if it is made longer.
-            self.save(step, references=is_stopped or every is not None)
+            self.save(step, references=is_stopped or self._run.config.checkpoint.keeps_references)
             return
         if (every and self._run.is_due(step, every)) or self._journal.best.step == step:
             self.save_async(step)
@@ -125,7 +125,8 @@ class Checkpoints:
         run = self._run
         # Two checkpoints are kept while a third one is written.
         needed = 3 * run.place.local_world_size * resident_memory()[0] if run.cache_summary else 0
-        return all(ranks.gather_json(shutil.disk_usage(self._rank_folder).free >= needed))
+        saved = checkpoint_part.count_saved_bytes(self._run_folder.shard_root)
+        return all(ranks.gather_json(shutil.disk_usage(self._rank_folder).free + saved >= needed))
 
     def save_before_validation(self, step: int, is_stopped: bool) -> None:
         """Save a pretrained model, so that a validation that fails loses no step (collective).
@@ -146,7 +147,7 @@ class Checkpoints:
         has_learned = self._journal.health.applied > 0
         if may_stop or not has_learned or not run.replicas.are_equal:
             return
-        is_continued = is_stopped or step < run.steps or run.config.checkpoint.every is not None
+        is_continued = is_stopped or step < run.steps or run.config.checkpoint.keeps_references
         self._journal.is_unvalidated = True
         self.save(step, references=is_continued)
 
@@ -172,6 +173,14 @@ class Checkpoints:
             return
         with self._show_progress():
             self._begin_save(step, references=True)
+
+    def rewrite(self, step: int) -> None:
+        """Write the present weights as those of an earlier ``step``, in the present arrangement.
+
+        Raises OSError or SafetensorError if this rank can't write.
+        """
+        write = functools.partial(self._write_files, self._run.collect_state(), False)
+        checkpoint_part.begin_write(self._rank_folder, step, write)()
 
     def _show_progress(self) -> contextlib.AbstractContextManager[None]:
         earlier = self._journal.checkpoints

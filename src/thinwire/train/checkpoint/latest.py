@@ -13,7 +13,7 @@ from typing import Any
 
 from thinwire import ranks
 from thinwire.config.config import ConfigError
-from thinwire.config.spelling import from_toml
+from thinwire.config.spelling import BACKUP, from_toml
 from thinwire.train.checkpoint import checkpoint_part
 from thinwire.train.checkpoint.checkpoint_part import CopyLevel
 from thinwire.train.checkpoint.checkpoints import Key, checkpoint_key
@@ -68,16 +68,21 @@ class _VisibleShards:
 
 
 def find_checkpoint(
-    run_folder: RunFolder, rank: int, world_size: int, fits: Fits | None = None
+    run_folder: RunFolder,
+    rank: int,
+    world_size: int,
+    fits: Fits | None = None,
+    with_backup: bool = False,
 ) -> tuple[LatestCheckpoint | None, list[str]]:
     """Return the newest complete checkpoint, and notes on newer incomplete ones (collective).
 
     ``fits``: returns whether a manifest matches this rank's stages; None where only the model is
     wanted, which is the best one if the run keeps that. Returns None if the run never saved a
     checkpoint; raises ConfigError if it did, but none is complete, or if training would have to go
-    back behind a result of which only the weights are here.
+    back behind a result of which only the weights are here. ``with_backup`` includes the backup on
+    a machine that has joined, which a run in progress may replace at any time.
     """
-    visible = scan_shards(run_folder)
+    visible = scan_shards(run_folder, with_backup)
     run_info = read_run_info(run_folder.folder)
     usable = visible.filter_by_copy_level(CopyLevel.TRAINING) if fits else visible
     results = [key for key, shards in visible.shards.items() if shards != usable.shards[key]]
@@ -95,10 +100,11 @@ def find_checkpoint(
     # Training from before a result would replace it.
     oldest = max((Key(*key).step for view in views for key in view["results"]), default=0)
     keys = [key for key in writers if key.step >= oldest]
+    keys.sort(key=lambda key: (key.step == views[0]["best"], key), reverse=True)
 
     # Take the first checkpoint whose shards are all intact: the best if wanted, then the newest.
     missing = ""
-    for key in sorted(keys, key=lambda k: (k.step == views[0]["best"], k), reverse=True):
+    for key in keys:
         if len(writers[key]) < key.num_shards:
             lacking = sorted(set(range(key.world_size)) - writers[key])
             missing = ", ".join(f"rank-{writer}" for writer in lacking)
@@ -115,7 +121,7 @@ def find_checkpoint(
     committed = max(view["committed"] for view in views)
     if committed:
         models = usable.filter_by_copy_level(CopyLevel.WEIGHTS).shards
-        for key in sorted(keys, reverse=True):
+        for key in keys:
             choice = _find_intact_replica(models.get(key, {}), key, rank)
             if choice is not None:
                 return choice
@@ -215,12 +221,14 @@ def shards_per_replica(shard: checkpoint_part.Shard) -> int:
     return max(1, int(shard.manifest["world_size"] // replicas))
 
 
-def scan_shards(run_folder: RunFolder) -> _VisibleShards:
+def scan_shards(run_folder: RunFolder, with_backup: bool = False) -> _VisibleShards:
     """List the shards of this run on this machine, by their manifests alone; of two copies of
     a shard, the fuller one."""
     shards: dict[Key, dict[int, checkpoint_part.Shard]] = {}
     damaged = []
     parents = [run_folder.shard_root / checkpoint_part.COPY, *run_folder.all_shard_roots()]
+    if with_backup:
+        parents.append(run_folder.folder / BACKUP)
     for folder in _iter_step_folders(parents):
         try:
             shard = checkpoint_part.read_shard(folder)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
-import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -31,11 +30,30 @@ def require_new_path(out: str | None, default: Path) -> Path:
 
 def discard_temporary(out: Path) -> None:
     """Delete the temporary folder that a killed process has left for ``out``."""
-    shutil.rmtree(_temporary_path(out), ignore_errors=True)
+    recover_replacement(out)
+    shutil.rmtree(_hidden_path(out, "part"), ignore_errors=True)
 
 
-def _temporary_path(out: Path) -> Path:
-    return out.with_name(f".{out.name}.part")
+def recover_replacement(out: Path) -> None:
+    """If the replacement of ``out`` was interrupted, leave either the old folder or the new one."""
+    old = _hidden_path(out, "old")
+    if not os.path.lexists(old):
+        return
+    with contextlib.suppress(OSError):  # The next export reports a folder that can't be written.
+        if not out.exists():
+            patiently(old.rename, out.resolve())
+            return
+        # Under this name, a folder that is half deleted is never brought back.
+        deleted = _hidden_path(out, "part")
+        shutil.rmtree(deleted, ignore_errors=True)
+        patiently(old.rename, deleted)
+        shutil.rmtree(deleted, ignore_errors=True)
+
+
+def _hidden_path(out: Path, suffix: str) -> Path:
+    if out.is_symlink():
+        out = Path(os.path.realpath(out))
+    return out.with_name(f".{out.name}.{suffix}")
 
 
 @contextlib.contextmanager
@@ -47,9 +65,9 @@ def atomic_folder(out: Path, is_outdated: Callable[[str], bool] | None = None) -
     """
     if is_outdated is not None and out.is_symlink():
         out = out.resolve()  # The link stays, and leads to the new files.
-    temporary = _temporary_path(out)
+    temporary = _hidden_path(out, "part")
     try:
-        shutil.rmtree(temporary, ignore_errors=True)
+        discard_temporary(out)
         temporary.mkdir(parents=True)
         yield temporary
         for file in temporary.rglob("*.safetensors"):  # The library lets only their owner read.
@@ -65,7 +83,7 @@ def atomic_folder(out: Path, is_outdated: Callable[[str], bool] | None = None) -
             raise NoSpaceError(f"--out {out}: {reason}") from None
         raise ConfigError(f"--out {out}: {reason}") from None
     finally:
-        shutil.rmtree(temporary, ignore_errors=True)
+        discard_temporary(out)
 
 
 def _is_disk_full(reason: str) -> bool:
@@ -74,11 +92,24 @@ def _is_disk_full(reason: str) -> bool:
 
 
 def _replace_folder(out: Path, new: Path, is_outdated: Callable[[str], bool]) -> None:
-    """Swap whole folders, so that ``out`` never has files of both."""
-    old = Path(tempfile.mkdtemp(prefix=f".{out.name}.", dir=out.parent), out.name)
-    patiently(out.rename, old)
+    """Swap whole folders, so that ``out`` never has files of both.
+
+    The user's files are in both folders by then, so ``recover_replacement`` may keep either.
+    """
+    for path in out.iterdir():
+        target = new / path.name
+        if is_outdated(path.name) or os.path.lexists(target):
+            continue
+        if path.is_dir() and not path.is_symlink():
+            shutil.copytree(path, target, symlinks=True, copy_function=_link_or_copy)
+        else:
+            _link_or_copy(path, target)
+    patiently(out.rename, _hidden_path(out, "old"))
     patiently(new.rename, out)
-    for path in [*old.iterdir()]:
-        if not is_outdated(path.name) and not os.path.lexists(out / path.name):
-            patiently(path.rename, out / path.name)
-    shutil.rmtree(old.parent, ignore_errors=True)
+
+
+def _link_or_copy(source: str | Path, target: str | Path) -> None:
+    try:
+        os.link(source, target, follow_symlinks=False)
+    except (OSError, NotImplementedError):  # Some file systems have no hard links.
+        shutil.copy2(source, target, follow_symlinks=False)

@@ -26,7 +26,7 @@ from thinwire.store import FolderInUseError, FolderLock
 from thinwire.train.checkpoint import checkpoint_part, metrics
 from thinwire.utils.disk import patiently
 
-_RUN = "run.json"
+RUN_FILE = "run.json"
 LOG_FILE = "coordinator.log"
 TOKEN_FILE = "relay-token"
 
@@ -124,21 +124,21 @@ def _relative_if_inside(out: str | None, folder: Path) -> str | None:
 def read_run_info(folder: Path) -> dict[str, Any]:
     """Return the content of ``run.json``. Raises ConfigError if ``folder`` is no run folder."""
     try:
-        content: dict[str, Any] = json.loads(patiently((folder / _RUN).read_bytes))
+        content: dict[str, Any] = json.loads(patiently((folder / RUN_FILE).read_bytes))
         if not _is_valid_run_info(content):
             raise ValueError
         return content
     except FileNotFoundError:
-        raise ConfigError(f"{folder} is no run folder: it has no {_RUN}") from None
+        raise ConfigError(f"{folder} is no run folder: it has no {RUN_FILE}") from None
     except OSError as error:
-        raise ConfigError(f"can't read {folder / _RUN}: {error.strerror}") from None
+        raise ConfigError(f"can't read {folder / RUN_FILE}: {error.strerror}") from None
     except (ValueError, RecursionError):
-        raise ConfigError(f"{folder / _RUN} is damaged") from None
+        raise ConfigError(f"{folder / RUN_FILE} is damaged") from None
 
 
 def update_run_info(folder: Path, **values: Any) -> None:
     """Update values in the ``run.json`` of ``folder``."""
-    metrics.write_json(folder / _RUN, read_run_info(folder) | values)
+    metrics.write_json(folder / RUN_FILE, read_run_info(folder) | values)
 
 
 def record_launch(folder: Path, **values: Any) -> None:
@@ -150,7 +150,7 @@ def record_launch(folder: Path, **values: Any) -> None:
     try:
         update_run_info(folder, **values)
     except OSError as error:
-        raise ConfigError(f"can't write {folder / _RUN}: {error.strerror}") from None
+        raise ConfigError(f"can't write {folder / RUN_FILE}: {error.strerror}") from None
 
 
 def _is_valid_run_info(content: Any) -> bool:
@@ -193,7 +193,7 @@ def clear_if_unstarted(folder: Path) -> None:
     """Empty the folder of a run that has ended before its first step, so that the same command can
     be typed again."""
     paths = [*folder.iterdir()]
-    if {path.name for path in paths} <= {_RUN, LOG_FILE, CONFIG_FILE, KEPT, "key", TOKEN_FILE}:
+    if {path.name for path in paths} <= {RUN_FILE, LOG_FILE, CONFIG_FILE, KEPT, "key", TOKEN_FILE}:
         for path in paths:
             if path.is_dir():
                 shutil.rmtree(path)
@@ -203,7 +203,7 @@ def clear_if_unstarted(folder: Path) -> None:
 
 def write_run_id(folder: Path, run_id: str | None = None) -> None:
     """Write ``run.json`` with this run id, or a new one, to ``folder``."""
-    metrics.write_json(folder / _RUN, {"run": run_id or secrets.token_hex(8), "parts": []})
+    metrics.write_json(folder / RUN_FILE, {"run": run_id or secrets.token_hex(8), "parts": []})
 
 
 def create_subfolder(run_folder: RunFolder, name: str, config: Config, rank: int) -> RunFolder:

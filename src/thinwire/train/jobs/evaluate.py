@@ -47,7 +47,7 @@ def evaluate_run(
     recalibrate.
     """
     trained = config.plan
-    latest, lines = find_checkpoint(run_folder, place.rank, place.world_size)
+    latest, lines = find_checkpoint(run_folder, place.rank, place.world_size, with_backup=True)
     if latest is None:
         raise ConfigError(f"{run_folder.folder} has no complete checkpoint to evaluate")
     for line in lines:

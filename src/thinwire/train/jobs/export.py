@@ -28,7 +28,7 @@ from thinwire.tasks.pretrained.gguf import hf_converter
 from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint import base_model, checkpoint_part, metrics, resume
 from thinwire.train.checkpoint.latest import find_checkpoint
-from thinwire.train.checkpoint.new_folder import atomic_folder
+from thinwire.train.checkpoint.new_folder import atomic_folder, recover_replacement
 from thinwire.train.checkpoint.run_folder import RunFolder, read_run_info
 from thinwire.train.checkpoint.weights import MODEL_FILE
 from thinwire.train.jobs import model_usage, publish, result
@@ -92,6 +92,7 @@ def check_destinations(config: Config, folder: Path | None = None) -> None:
     loggers.parse_logger_names(config)
     if config.export_to is not None:
         out = Path(config.export_to).absolute()
+        recover_replacement(out)
         is_taken = os.path.lexists(out) and not (folder and _is_export_of_run(out, folder))
         if is_taken or Path(config.out or "runs").absolute().is_relative_to(out):
             raise ConfigError(
@@ -164,6 +165,7 @@ def _write_final_export(
     full_form = "safetensors" if KINDS[config.model.kind] == VISION else "hf"
     form = "adapter" if config.lora.rank else full_form
     out = Path(str(config.export_to))
+    recover_replacement(out)
     local_config = resumed_settings.evaluated(folder, {"push": config.push, "json": config.json})
     if os.path.lexists(out) and not _is_export_of_run(out, folder):  # It was made during the run.
         raise ConfigError(f"--export-to {out} is taken; move that folder away")
@@ -213,8 +215,8 @@ def _write_export(
 ) -> None:
     """Write and upload an export; ``fetch`` returns the weights, and gets a scratch folder."""
     screen = console(config.json)
-    run_info = read_run_info(folder)
-    if form in ("hf", gguf.MERGED) or (form == "adapter" and _adapter_exports_base(config)):
+    base = base_model.read_base_identity(folder)
+    if form in ("hf", gguf.MERGED) or (form == "adapter" and _adapter_exports_base(config, folder)):
         base_model.check_base_unchanged(config, folder)
     replaces = functools.partial(matches_any, patterns=publish.MODEL_PATTERNS)
     with (
@@ -240,7 +242,7 @@ def _write_export(
             publish.update_base_path(temporary, out)
         shutil.rmtree(scratch)
         as_trained = by_name.build(spelling.read_toml(folder / spelling.CONFIG_FILE))
-        recorded = provenance.make_card_metadata(run_info["run"], step, run_info.get("base", {}))
+        recorded = provenance.make_card_metadata(read_run_info(folder)["run"], step, base)
         usage = model_usage.describe_usage(config, folder, form, temporary)
         publish.write_model_card(as_trained, form, step, temporary, recorded, usage.markdown)
     values = sum(tensor.numel() for tensor in layout.values())
@@ -306,9 +308,9 @@ def _merge_and_convert(
         ) from None
 
 
-def _adapter_exports_base(config: Config) -> bool:
-    """Return whether values of the base go into the export of an adapter."""
-    if config.lora.tokens is not None:
+def _adapter_exports_base(config: Config, folder: Path) -> bool:
+    """Return whether the export of an adapter reads values of the base."""
+    if config.lora.tokens is not None and not exporting.read_backup_rows(folder):
         return True
     # A classifier's folder may hold its base, unless that is gone.
     is_classifier = config.model.kind.endswith("classifier")

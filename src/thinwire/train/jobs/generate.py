@@ -25,7 +25,7 @@ from thinwire.train.checkpoint import weights
 from thinwire.train.checkpoint.latest import find_checkpoint
 from thinwire.train.checkpoint.resume import fetch_entries, first_replica_shards
 from thinwire.train.checkpoint.run_folder import RunFolder
-from thinwire.train.jobs import conversation
+from thinwire.train.jobs import conversation, result
 from thinwire.train.jobs.start import ProcessInfo
 from thinwire.train.place import RankPlace
 from thinwire.train.waiting import wait_for_all_ranks
@@ -73,8 +73,8 @@ def run_generation(
         generator.keep_caches(switch_weights)
 
     def answer_prompt(prompt: Tensor, show: conversation.Show) -> dict[str, Any]:
-        result = _generate_answer(generator, generation, request, prompt, show)
-        return _summarize_answer(result, generator, config, codec)
+        answer = _generate_answer(generator, generation, request, prompt, show)
+        return _summarize_answer(answer, generator, config, codec)
 
     document: dict[str, Any] = {}
     if place.rank:
@@ -121,10 +121,12 @@ def _load_stage(
     Returns:
         The stage, and a function that loads the base weights for 1, and the trained ones for 0.
     """
-    latest, skipped = find_checkpoint(run_folder, place.rank, place.world_size)
+    latest, skipped = find_checkpoint(run_folder, place.rank, place.world_size, with_backup=True)
     if latest is None:
         raise ConfigError(f"{run_folder.folder} has no complete checkpoint to generate with")
-    if skipped and place.rank == 0:
+    if place.rank == 0 and result.is_joined(run_folder.folder):
+        say(console(to_stderr=True), result.describe_step(run_folder.folder, latest.key.step))
+    elif skipped and place.rank == 0:
         line = f"note: the model is that of step {latest.key.step}, since {'; '.join(skipped)}"
         say(console(to_stderr=True), line)
     timeout = config.pipeline.first_deadline

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from thinwire.config import resumed_settings
 from thinwire.config.config import ConfigError
+from thinwire.config.spelling import BACKUP
 from thinwire.train.checkpoint import checkpoint_part, metrics, run_folder
 from thinwire.train.checkpoint.checkpoint_part import Shard
 from thinwire.train.checkpoint.checkpoints import Key, checkpoint_key
@@ -30,6 +31,18 @@ def is_complete(folder: Path) -> bool:
     return (folder / metrics.SUMMARY).exists()
 
 
+def is_joined(folder: Path) -> bool:
+    """Return whether ``folder`` is that of a machine that has joined, and lacks the result."""
+    return (folder / ".joined").exists() and not is_complete(folder)
+
+
+def describe_step(folder: Path, step: int) -> str:
+    """Return a note on which model of its run a machine that has joined uses."""
+    facts = run_folder.read_run_info(folder)
+    best = ", the best in validation" if step == facts.get("best") else ""
+    return f"note: this is the model of step {step} of {facts.get('steps', step)}{best}"
+
+
 def has_local_result(folder: Path) -> bool:
     """Return whether this machine has intact weights of the run's result."""
     return result_step(folder) in _scan_checkpoints(folder)[0]
@@ -51,9 +64,8 @@ def find_shards(folder: Path, step: int | None = None) -> list[Shard]:
     if step is None and not (is_final or is_elsewhere or target in damaged) and models:
         if target not in models:
             target = max(models)
-        print(
-            f"note: {folder} is not complete; this is its model of step {target}", file=sys.stderr
-        )
+        note = f"note: {folder} is not complete; this is its model of step {target}"
+        print(describe_step(folder, target) if is_joined(folder) else note, file=sys.stderr)
     if target in models and not is_elsewhere:
         return models[target]
     hint = ""
@@ -67,6 +79,11 @@ def find_shards(folder: Path, step: int | None = None) -> list[Shard]:
         raise ConfigError(f"step {target} of {folder} is damaged ({damaged[target]}){hint}")
     if step is not None and models:
         raise ConfigError(f"{folder} has no checkpoint of step {step} on this machine{hint}")
+    if is_joined(folder):
+        raise ConfigError(
+            f"{folder} has only this machine's part of the model, and no backup; use the machine "
+            "that has started the run, or copy the folders rank-… of the others here"
+        )
     if is_final:
         raise ConfigError(
             f"{folder} has no complete checkpoint of its result, step {target}, on this machine; "
@@ -90,7 +107,7 @@ def _scan_checkpoints(folder: Path) -> tuple[dict[int, list[Shard]], dict[int, s
     facts = run_folder.read_run_info(folder)
     parents = dict.fromkeys([folder, *map(Path, facts.get("parts", []))])
     copies = [parent / checkpoint_part.COPY for parent in parents]
-    states, intact = verify_local_shards([*copies, *parents], facts["run"])
+    states, intact = verify_local_shards([folder / BACKUP, *copies, *parents], facts["run"])
     by_key: dict[Key, dict[int, Shard]] = {}
     for shard in intact:
         has_weights = shard.content >= checkpoint_part.CopyLevel.WEIGHTS

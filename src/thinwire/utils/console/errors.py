@@ -38,4 +38,4 @@ class UnknownOptionError(ConfigError):
 
 
 class NoSpaceError(ConfigError):
-    """Raised when the disk has no room for an export."""
+    """Raised when the disk has no room for an export, or for a resumed run."""

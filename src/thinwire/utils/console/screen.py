@@ -106,7 +106,8 @@ class LiveLine:
         terminal instead."""
         if not self._screen.is_interactive:
             if logged:
-                say(self._screen, line)
+                remark = status_line.read_remark()
+                say(self._screen, f"{line}  {remark}" if remark else line)
             return
         status_line.STATE.bar = rewritten or Text(line, overflow="ellipsis", no_wrap=True)
         if logged or time.perf_counter() - self._shown >= _REFRESH_S:

@@ -114,6 +114,11 @@ def remark(text: str) -> None:
     _publish(".remark", text)
 
 
+def read_remark() -> str:
+    """Return the text that any process of the command has given to ``remark``."""
+    return STATE.remark or _read_published(".remark")
+
+
 def _publish(suffix: str, text: str) -> None:
     if STATE.shared is not None:
         with contextlib.suppress(OSError):  # The folder goes with its workers.
@@ -143,7 +148,7 @@ def draw(screen: Console, is_over: bool = False) -> None:
         line = Text(_timed(urgent), style="yellow")
     elif line is None:
         line = Text(_timed(_activity()), style="dim")
-    words = STATE.remark or _read_published(".remark")
+    words = read_remark()
     suffix = ""
     if words and line is STATE.bar and options.max_width - len(words) - 2 >= _BAR_COLUMNS:
         suffix = f"  {words}"
