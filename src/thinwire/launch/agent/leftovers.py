@@ -40,12 +40,15 @@ class ReceivedInputs:
                 self._marks[mark] = FolderLock(mark)
 
     def release(self) -> None:
-        """Remove this command's marks."""
+        """Remove this command's marks, and those of commands that have died."""
         while self._marks:
             mark, lock = self._marks.popitem()
             lock.release()
-            shutil.rmtree(mark, ignore_errors=True)
-            _remove_empty_parents(mark)
+            _remove_mark(mark)  # A forked worker may still hold its lock.
+        with contextlib.suppress(OSError):
+            for mark in _MARKS.iterdir():
+                if not is_held(mark):
+                    _remove_mark(mark)
 
     def delete_data(self) -> int:
         """Delete the received data that no other command uses, and return its bytes."""
@@ -87,14 +90,13 @@ def _list_files(source: Source) -> list[Path]:
 
 
 def _is_in_use(folder: Path) -> bool:
-    """Return whether a running command has marked a folder, and remove the marks of dead ones."""
-    marks = [*_MARKS.glob(f"{folder.name}-*")]
-    if any(map(is_held, marks)):
-        return True
-    for mark in marks:
-        shutil.rmtree(mark, ignore_errors=True)
-        _remove_empty_parents(mark)
-    return False
+    """Return whether a running command has marked a folder."""
+    return any(map(is_held, _MARKS.glob(f"{folder.name}-*")))
+
+
+def _remove_mark(mark: Path) -> None:
+    shutil.rmtree(mark, ignore_errors=True)
+    _remove_empty_parents(mark)
 
 
 def _remove_empty_parents(path: Path) -> None:
