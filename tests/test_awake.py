@@ -9,10 +9,12 @@ import subprocess
 import sys
 import threading
 import time
+from unittest import mock
 
 import pytest
 
 from tests import forks
+from tests.chaos import Cluster
 from tests.distributed.runs import TINY, text_in
 from thinwire.utils.awake import WakeLock
 
@@ -62,6 +64,17 @@ def desktop(tmp_path_factory, monkeypatch):
 def test_a_run_on_one_machine_keeps_it_awake_until_its_end(desktop, tmp_path):
     forks.done("train", *TINY, f"--data.path={text_in(tmp_path)}", "--steps=30", cwd=tmp_path)
     assert desktop == ["Inhibit", "Uninhibit"]
+
+
+def test_a_pause_lets_a_joining_machine_sleep_until_the_run_goes_on(desktop, tmp_path):
+    with Cluster(tmp_path) as cluster:
+        with mock.patch.dict(os.environ, DBUS_SESSION_BUS_ADDRESS=""):
+            cluster.train("--steps=100000", "--pipeline.deadline=6", "--link.latency=50ms")
+        cluster.join()
+        cluster.until(cluster.losses, 150)
+        assert desktop == ["Inhibit"]
+        cluster.proxy.darken(15)
+        cluster.until(lambda: desktop[:3] == ["Inhibit", "Uninhibit", "Inhibit"], 80)
 
 
 def test_the_lock_starts_no_thread_and_can_be_taken_again(desktop):

@@ -49,6 +49,7 @@ class Guest(Agent):
         is_starter: Whether the run has been started on this machine.
         offer: The run, once the coordinator has greeted this machine.
         stages_dir: The folder that receives this machine's stages, if they are sent.
+        received: The run's inputs that this machine may have been sent.
         wake_lock: Is held from the greeting on, but in a pause only on the starting machine.
     """
 
@@ -70,7 +71,7 @@ class Guest(Agent):
         self._arguments = arguments
         self.wake_lock = WakeLock()
         self._claim: FolderLock | None = None
-        self._received = leftovers.ReceivedInputs()
+        self.received = leftovers.ReceivedInputs()
 
     def check_greeting(self, greeting: Mapping[str, Any]) -> None:
         """Raise ConfigError if this machine can't take part in the run that it is offered."""
@@ -88,8 +89,8 @@ class Guest(Agent):
             sources = (inputs.Source(*source) for source in offer.sources)
             # A path that was typed here is the user's own, wherever it leads.
             sent = (source for source in sources if source.setting not in self.overrides)
-            self._received = leftovers.ReceivedInputs(sent)
-        if not (offer.is_generation or greeting["is_held"]):
+            self.received = leftovers.ReceivedInputs(sent)
+        elif not offer.is_generation:
             self.wake_lock.acquire()
 
     async def prepare_machine(self) -> None:
@@ -97,7 +98,9 @@ class Guest(Agent):
         names = _list_code(self.offer)
         if names:
             self.on_say(f"this machine runs code from {self.starter_name} ({_format_names(names)})")
-        self._received.mark_in_use()
+        if not self.offer.is_generation:  # A chat may stay open for days.
+            self.wake_lock.acquire()
+        self.received.mark_in_use()
         self._set_up_device(await self._localize_config())
         await self._check_model()
         self._set_up_folder()
@@ -111,7 +114,7 @@ class Guest(Agent):
     def release_folder(self) -> None:
         """Unlock the run folder and the received files, and let the machine sleep."""
         self.wake_lock.release()
-        self._received.release()
+        self.received.release()
         if self._claim is not None:
             self._claim.release()
             self._claim = None
@@ -126,10 +129,10 @@ class Guest(Agent):
         # A script has files of its own, and a run that a signal has stopped is meant to go on.
         if self.is_starter or self.offer.script or code > 128:
             return
-        self._received.release()
+        self.received.release()
         with contextlib.suppress(OSError):  # Nothing here may turn the run's end into a failure.
             if code:
-                data = self._received.data_folders()
+                data = self.received.data_folders()
                 lines = leftovers.describe_leftovers(data, [], " with the run's data")
             else:
                 lines = self._tidy_disk()
@@ -144,7 +147,7 @@ class Guest(Agent):
         own = []
         purpose = ""
         if self.offer.run is not None:  # Otherwise it was the doctor, and training may follow.
-            deleted = self._received.delete_data()
+            deleted = self.received.delete_data()
             if deleted:
                 yield f"the data from {self.starter_name} ({bytes_text(deleted)}) has been deleted"
         if self._claim is not None:
@@ -158,7 +161,7 @@ class Guest(Agent):
         model = self.config.model
         if self.workers is not None and model.path and not Path(model.path).exists():
             yield from leftovers.describe_cached_model(Files(model.source).source)
-        yield from leftovers.describe_leftovers(self._received.folders(), own, purpose)
+        yield from leftovers.describe_leftovers(self.received.folders(), own, purpose)
 
     def _list_own_shard_folders(self, root: Path) -> list[Path]:
         """Return the folders of this run's ranks in ``checkpoint.dir``, which may have others."""

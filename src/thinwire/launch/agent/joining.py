@@ -15,6 +15,7 @@ from thinwire.config.address import parse
 from thinwire.config.config import ConfigError
 from thinwire.config.quantities import link_ports
 from thinwire.launch.agent.joiner import Absence, Joiner
+from thinwire.launch.agent.leftovers import ReceivedInputs
 from thinwire.launch.local.scratch import scratch_folder
 from thinwire.launch.messages import show_activity
 from thinwire.network.tls import sockets
@@ -36,12 +37,15 @@ def join_run(
     key = parse_or_generate_key(key_text or os.environ.get(KEY) or _prompt_for_key())
 
     absence: Absence | None = None
+    received = ReceivedInputs()
 
     async def run_joiner(scratch: Path) -> int:
-        nonlocal absence
+        nonlocal absence, received
         joiner = Joiner((point.host, point.port), key, overrides, scratch, None, arguments)
         joiner.absence = absence
+        joiner.received = received  # It names them if no coordinator comes back.
         code = await joiner.serve()
+        received = joiner.received
         absence = joiner.next_absence
         return code
 

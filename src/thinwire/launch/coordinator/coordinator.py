@@ -271,8 +271,8 @@ class Coordinator:
         machines = self.slots.values()
         hosts = [machine.host for machine in machines if machine.link.name in self._with_other_code]
         failures = [cause for m in machines for cause in (m.failure, m.exit_cause) if cause]
-        # Signals, lack of memory and a lost machine are causes enough.
-        is_explained = any(cause.memory or cause.killed or cause.code > 128 for cause in failures)
+        # Signals, lack of memory or disk space, and a lost machine are causes enough.
+        is_explained = any(c.memory or c.is_disk_full or c.killed or c.code > 128 for c in failures)
         is_lost = any(machine.link.silent > SILENT_S for machine in machines)
         if not hosts or not failures or is_explained or is_lost:
             return ""
