@@ -45,9 +45,13 @@ class Pause:
         self._checked_at = now
         return now > self.since + limit_s and now > self._woke_at + _WAKING_S
 
+    def format_start(self) -> str:
+        """Return the local time of day at which the wait began."""
+        return time.strftime("%H:%M", time.localtime(self.since))
+
     def format_line(self, awaited: str) -> str:
         """Return the line that says what the run waits for, and since when."""
-        return f"paused since {time.strftime('%H:%M', time.localtime(self.since))}; {awaited}"
+        return f"paused since {self.format_start()}; {awaited}"
 
 
 def format_limit(seconds: float) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path, PureWindowsPath
@@ -277,6 +278,12 @@ def _format_names(names: Sequence[str]) -> str:
     return ", ".join(names[:_MAX_NAMED]) + rest
 
 
+@functools.cache
+def _probe_device_once(name: str) -> None:
+    """Try a device, unless it has worked before. In a later pause, other programs may fill it."""
+    device.probe_device(name)
+
+
 def preload_and_check(config: Config, trains: bool, keep_device: bool = True) -> Config:
     """Import the modules that the ranks need, and check this machine, its device and its codecs.
 
@@ -295,7 +302,7 @@ def preload_and_check(config: Config, trains: bool, keep_device: bool = True) ->
     if trains:
         plugins.load_all(config.plugin, quiet=True)
         check_machine(config)
-        device.probe_device(config.device)
+        _probe_device_once(config.device)
     difference = reference_hashes.first_difference()
     if difference:
         raise ConfigError(f"{difference}; see thinwire selftest")

@@ -89,6 +89,7 @@ class Joiner(ShardHolder):
         self.next_absence: Absence | None = None
         self._pause = Pause()  # At first, this is the wait for the coordinator's greeting.
         self._pause_line = ""
+        self._is_terminal = console(to_stderr=True).is_interactive
         self._awaited_in_pause = ""  # as the coordinator has said it
         self._own_limit_s: float | None = overrides.get("pipeline.pause_limit")
         self._stopped: Stopped | None = None  # until it is known whether the run only pauses
@@ -160,7 +161,7 @@ class Joiner(ShardHolder):
         elif self.link.ended or self.link.silent > SILENT_S:
             self._handle_silent_coordinator()
         elif self._awaited_in_pause:
-            self._show_pause(self._pause, self._awaited_in_pause)
+            self._show_pause(self._pause.format_line(self._awaited_in_pause))
             if self._own_limit_s is not None and self._pause.check_expired(self._own_limit_s):
                 self.leave_run(1, f"this machine has waited for {format_limit(self._own_limit_s)}")
 
@@ -189,7 +190,7 @@ class Joiner(ShardHolder):
             line = f"waiting for {target}, which answers, to send the run's settings"
             self.on_say(line, is_detail=True)
         if error is not None and time.monotonic() > self._began + QUIET_S:
-            self._show_pause(self._pause, f"waiting for {target} to answer")
+            self._show_pause(f"waiting since {self._pause.format_start()} for {target} to answer")
 
     def _wait_for_return(self, absence: Absence) -> None:
         """Say that the run is paused, and give up in the end."""
@@ -204,7 +205,7 @@ class Joiner(ShardHolder):
         elif not absence.is_expected or absence.pause.elapsed_s > QUIET_S:
             if not self._pause_line:
                 self.on_say(f"if the command on {name} has ended, {hint}")
-            self._show_pause(absence.pause, f"waiting for {name} to answer")
+            self._show_pause(absence.pause.format_line(f"waiting for {name} to answer"))
 
     def _has_other_key(self) -> bool:
         error = self.caller.error
@@ -233,7 +234,7 @@ class Joiner(ShardHolder):
             line = f"{name}, which started the run, is gone or has given this machine up"
             self.leave_run(1, f"{line}; if it is gone, {hint}, then join again here")
         elif returns and self._pause_line:
-            self._show_pause(self._pause, f"waiting for {name} to answer")
+            self._show_pause(self._pause.format_line(f"waiting for {name} to answer"))
         else:
             if self.caller.has_relay:
                 name += " or its relay"
@@ -274,15 +275,14 @@ class Joiner(ShardHolder):
         self._pause = Pause(float(elapsed_s))
         self._pause_line = ""
         if awaited:
-            self._show_pause(self._pause, self._awaited_in_pause)
+            self._show_pause(self._pause.format_line(self._awaited_in_pause))
             if not self.is_starter:  # Nobody could return to a starting machine that sleeps.
                 self.wake_lock.release()
             if self._idle_workers is not None:  # They hold some of the device's memory.
                 self._idle_workers.close()
                 self._idle_workers = None
 
-    def _show_pause(self, pause: Pause, awaited: str) -> None:
-        line = pause.format_line(awaited)
+    def _show_pause(self, line: str) -> None:
         if line != self._pause_line:
             self._pause_line = line
             self.on_say(line, is_detail=True)
@@ -307,9 +307,7 @@ class Joiner(ShardHolder):
     def status_texts(self) -> tuple[str, str]:
         activity, alert = super().status_texts()
         if self._pause_line:  # A log has that line once, and not every ten seconds of a night.
-            return self._pause_line if console(
-                to_stderr=True
-            ).is_interactive else "", self._pause_line
+            return self._pause_line if self._is_terminal else "", self._pause_line
         if self.starter_name and self.link.silent > SILENT_S:
             alert = self._format_silence(self.starter_name)
         if self._is_running:
