@@ -49,7 +49,7 @@ _EXAMPLES = """examples:
   thinwire bench codecs                             4M, 16M and 64M values; some minutes
   thinwire bench codecs --quick                     4M values, less than a minute
   thinwire bench codecs --sizes 1M --codecs int4,int8:group=64 --json
-  thinwire bench pipeline --rate 100mbit            two stages over a shaped link
+  thinwire bench pipeline --rate 100mbit            sleeping stages over shaped links
   thinwire bench pipeline --paper                   the AQ-SGD paper's setting
   thinwire bench exchange --rate 100mbit            two replicas over a link
 """

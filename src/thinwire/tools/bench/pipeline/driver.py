@@ -93,7 +93,7 @@ def links(course: PipelineBenchmark, say: Say) -> Iterator[tuple[Rows, dict[str,
             if reason is not None:
                 emulation = f"{1e3 * latency:g} ms is emulated in the ranks, stock torch left out"
                 say(f"{reason}: {emulation}", True)
-            say(f"starting {work.hosts} hosts", False)
+            say(f"starting {work.hosts} hosts, each of which loads torch", True)
             delay = 0.0 if reason else latency
             hosts = start_hosts(_RANK, work.hosts, settings, _UNSHAPED_RATE, delay, course.busy)
             with hosts as (network, ranks):
