@@ -38,7 +38,7 @@ def seconds_until_due(monkeypatch, rates):
         ([RATE] * 20, 200),  # a twentieth of the time
         ([RATE] * 10 + [0] * 200 + [RATE] * 10, 200),  # an outage
         ([RATE] * 10 + [RATE / 10] * 100, 200),  # a busy line
-        ([RATE] * 10 + [0] * 600 + [RATE] * 10, 310),  # at once, after a long outage
+        ([RATE] * 10 + [0] * 600 + [RATE] * 10, 330),  # soon after a long outage
         ([RATE] * 174, 480),  # 217 MB are copied before the next checkpoint is saved
         ([RATE] * 1000, 2000),  # never more than a quarter of the time
     ],

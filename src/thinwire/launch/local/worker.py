@@ -45,7 +45,7 @@ from thinwire.train.jobs.start import ProcessInfo
 from thinwire.train.place import Coordinator, RankPlace
 from thinwire.utils import devices
 from thinwire.utils.console import outcome, status_line
-from thinwire.utils.console.errors import RunCompleteError
+from thinwire.utils.console.errors import NoSpaceError, RunCompleteError
 from thinwire.utils.console.screen import console, set_verbose
 from thinwire.utils.console.words import full_disk_line, is_disk_full, one_line
 
@@ -125,7 +125,7 @@ def make_failure(
         expected = True
         text = memory_line
     cause = out_of_memory.oom_line_without_advice(error)
-    lacks_space = is_disk_full(error) and not is_lost_link
+    lacks_space = isinstance(error, NoSpaceError) or (is_disk_full(error) and not is_lost_link)
     if isinstance(error, ConfigError):
         is_resumable = not isinstance(error, RunCompleteError)
         return Failure(

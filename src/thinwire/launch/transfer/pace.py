@@ -14,6 +14,8 @@ _MINUTES = 10.0  # between two transfers, in a run that does not save by time
 _MARGIN = 0.8  # of the time between two checkpoints, so that the next one finds the pause over
 _MIN_PERIOD_S = 1.0
 _RETRY_S = 10.0
+#: After a transfer that has dragged on, training has the line to itself for so long.
+_REST_S = 20.0
 _WINDOW_S = 0.5
 _MIN_RATE = 125e3  # bytes a second
 
@@ -22,7 +24,7 @@ class TransferPace:
     """Spaces the transfers of one direction.
 
     Their cost is the time that their bytes take at the best rate that has been seen, so an outage
-    or a busy line adds nothing to the pause.
+    or a busy line adds only a short rest to the pause.
 
     Args:
         minutes: The run's ``checkpoint.minutes``.
@@ -63,8 +65,10 @@ class TransferPace:
         finally:
             watching.cancel()
             end_window()
-            seconds = min((count_bytes() - before) / self._rate, time.monotonic() - began)
-            self._due_at = began + compute_period(seconds, self._interval_s)
+            ended = time.monotonic()
+            seconds = min((count_bytes() - before) / self._rate, ended - began)
+            rested_at = ended + min(ended - began, _REST_S)
+            self._due_at = max(began + compute_period(seconds, self._interval_s), rested_at)
 
     def postpone(self) -> None:
         """Keep a transfer that has failed from being repeated at once."""

@@ -221,7 +221,7 @@ def _pulse(ended: threading.Event, screen: Console, still_s: float) -> None:
                     draw(screen)
                 else:
                     note_output()
-                    line = f"{_timed(_activity())}\n"
+                    line = "; ".join(filter(None, (_timed(_activity()), read_remark()))) + "\n"
                     os.write(stream.fileno(), line.encode(stream.encoding, "replace"))
         draw(screen, is_over=True)
 
