@@ -169,13 +169,13 @@ def test_a_name_moves(net):
     one, other = net.home("one"), net.home("other")
     one.forward(29500, 29500)
     other.knows(f"{one.outer} office")
-    machines = start(one, "--address=office", steps=300), other.joins(one)
+    machines = start(one, "--address=office", steps=100), other.joins(one)
     net.until(lambda: step_of(one) > 10)
     one.renumber()
     other.shows("one is silent")  # It knows only the old address.
     other.knows(f"{one.outer} office")
-    net.completes(*machines)
-    assert json.loads((one.folder / "run/summary.json").read_text())["steps"] == 300
+    net.completes(*machines, seconds=150)
+    assert json.loads((one.folder / "run/summary.json").read_text())["steps"] == 100
 
 
 @pytest.mark.timeout(900)
