@@ -39,6 +39,7 @@ VARYING = {
     r"(?m)^(prompt:|before:| after:|codecs) .*(\n {8}.*)*": r"\1 …",
     r"(?m)^note: (with \d+ micro|started on).*(\n  .*)*\n": "",
     r"(?<=warm\n)\S*\n": "TOKEN\n",
+    r"(this machine keeps) [^:]*:": r"\1 …",  # Its sizes decide where the row breaks.
     r"(?m)^traffic: .*": "traffic: …",
     r"(?m)^\[\d+:\d\d\]": "[CLOCK]",
     r"(?m)^(model +base in) \w+": r"\1 DTYPE",
