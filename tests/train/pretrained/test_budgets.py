@@ -101,6 +101,19 @@ def test_each_arrangement_has_the_bits_and_bytes_of_its_own_links(deep):
     assert three / one == pytest.approx(4.0 / 3.2, rel=0.05)
 
 
+@pytest.mark.parametrize(("batch", "schedule"), [(6, "V1F1B"), (12, "Ahead1F1B")])
+def test_a_v_is_weighed_with_the_budgets_that_it_would_take(batch, schedule, tmp_path):
+    # A channel's gradient takes 2 × 256 × 4.1 = 2,100 bits. A V adds 2 × (3.7 + 3.5) - (3.2 + 3.5)
+    # bits for each token, which makes 1,480 for 6 samples of 32 tokens, and 2,960 for 12.
+    sizes = {"hidden_size": 128, "vocab_size": 256}
+    model = saved.save(tmp_path / "model", tie_word_embeddings=True, **sizes)
+    words = [f"--model.path={model}", f"--data.path={saved.chats(tmp_path / 'chats.jsonl')}"]
+    words += ["--model.context=32", f"--train.batch={batch}", "--plan.tied=ef(int4:symmetric)"]
+    lines = []
+    choose_defaults(*loaded(words), lines.append)
+    assert lines[0].startswith(f"schedule {schedule}, since")
+
+
 def other_task(kind, folder):
     """Return the model and the data of a run of this kind."""
     if kind == "seq2seq":

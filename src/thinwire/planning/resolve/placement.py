@@ -13,9 +13,10 @@ import math
 from collections.abc import Callable, Sequence
 
 import thinwire as tw
-from thinwire.config.config import BY_EPOCHS, Config, ConfigError
+from thinwire.config.config import BY_EPOCHS, BY_FORWARD, Config, ConfigError
 from thinwire.config.plans import plan_of
 from thinwire.planning.estimate import step_time
+from thinwire.planning.resolve import budgets
 from thinwire.planning.resolve.replication import check_replicas
 from thinwire.tasks.base import (
     Data,
@@ -114,12 +115,18 @@ def _tied_gradient_bytes(config: Config, ties: Sequence[TiedParameter]) -> int:
 
 
 def _provisional_plan(config: Config) -> tw.Plan:
-    """Return the plan, with a forward scheme about as small as the one that will be chosen."""
+    """Return the plan, with schemes about as small as those that will be chosen."""
     plan = config.plan
-    if plan.forward == BY_EPOCHS:
+    links = len(step_time.list_links(config))
+    forward, backward = budgets.list_budgets(config, caches=False, links=links)[-1]
+    if plan.forward == BY_EPOCHS and budgets.can_use_bit_budgets(config):
+        plan = dataclasses.replace(plan, forward=forward)
+    elif plan.forward == BY_EPOCHS:
         is_plain = not task_of(config).predicts  # else less than a tile is sent
         tile = TILE_ON_A_V if is_plain and config.pipeline.schedule == V_SCHEDULE else "tile"
         plan = dataclasses.replace(plan, forward=tile)
+    if plan.backward == BY_FORWARD and budgets.parse_bit_budget(plan.forward) is not None:
+        plan = dataclasses.replace(plan, backward=backward)
     return plan_of(plan)
 
 
