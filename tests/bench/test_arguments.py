@@ -10,6 +10,8 @@ import pytest
 from tests.forks import done
 from thinwire.cli import main
 from thinwire.tools.bench.bench_command import read_options
+from thinwire.tools.bench.option_values import writable
+from thinwire.utils.console.errors import ConfigError
 
 MISTAKES = {
     "nothing to measure": ([], "write thinwire bench codecs"),
@@ -85,3 +87,8 @@ def test_json_is_all_of_stdout_and_the_same_in_the_file(tmp_path: Path) -> None:
     assert codecs == {"int4:group=64,symmetric", "topk:0.1"}
     assert "8K values: round 1 of 1" in result.stderr
     assert "x copy" in result.stderr
+
+
+def test_a_missing_folder_is_named_once(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"^--plot: can't write \S+; its folder must be there"):
+        writable(str(tmp_path / "missing" / "speed.png"), "--plot")

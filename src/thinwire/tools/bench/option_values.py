@@ -26,14 +26,14 @@ def writable(text: str, option: str = "--out", example: str = "bench.json") -> P
     ConfigError."""
     path = Path(text)
     try:
-        if text == "" or path.is_dir():
-            raise ConfigError(f"{option}: '{text}' is not a file; name one, as {example}")
-        if not os.access(path if path.exists() else path.parent, os.W_OK):
-            raise ConfigError(
-                f"{option}: can't write {text}; its folder must be there, and writable"
-            )
+        is_folder = path.is_dir()
+        can_write = os.access(path if path.exists() else path.parent, os.W_OK)
     except (OSError, ValueError) as error:  # a name too long, or with a NUL character
         raise ConfigError(f"{option}: can't use {text}: {error}") from None
+    if text == "" or is_folder:
+        raise ConfigError(f"{option}: '{text}' is not a file; name one, as {example}")
+    if not can_write:
+        raise ConfigError(f"{option}: can't write {text}; its folder must be there, and writable")
     return path
 
 
