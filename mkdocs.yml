@@ -72,6 +72,7 @@ nav:
       - reference/chats.md
       - reference/machines.md
       - reference/networks.md
+      - reference/rearranging.md
       - reference/fault-tolerance.md
       - reference/devices.md
       - reference/planning.md

@@ -174,16 +174,6 @@ def end_run(cluster, fault, machines, draw, rank):
 
 #: These have a timeout of 6 s.
 BEYOND_TIMEOUT = ("rank frozen", "machine asleep", "link down for long", "no pauses")
-#: The tiny model would go on with one machine, and so with other losses. A large one has to wait.
-NEEDS_ALL = """
-import torch
-
-import thinwire as tw
-from thinwire.launch.coordinator.arrivals import Arrivals
-
-tw.register_optimizer("unused")(torch.optim.SGD)
-Arrivals.continue_without_missing = lambda self: False
-"""
 FAULTS = (
     "rank killed",
     "machine restarted",
@@ -205,10 +195,8 @@ def trial(folder, layout, fault=None, seed=0):
     with Cluster(folder) as cluster:
         words += [f"--pipeline.deadline={6 if fault in BEYOND_TIMEOUT else 60}"]
         words += [f"--pipeline.pause-limit={0 if fault == 'no pauses' else 120}"]
-        if fault in BEYOND_TIMEOUT:
-            (folder / "first").mkdir(parents=True)
-            (folder / "first/needs_all.py").write_text(NEEDS_ALL)
-            words += ["--plugin=needs_all.py"]
+        # The tiny model would go on with one machine, and so with other losses.
+        words += ["--parallel.rearrange=false"]
         machines = cluster.train(*words, "--model.dropout=0.1"), cluster.join()
         if fault is not None:
             step = draw.randrange(9, STEPS - 20)
@@ -282,6 +270,7 @@ def ending(folder, layout, fault=None, moment=None):
     # The best model is then the last one, of which no copy is made during training.
     words += ["--data.validation=chats.jsonl", "--train.lr=0.003"]
     words += [f"--pipeline.deadline={6 if fault == 'second gone' else 60}", "--address=127.0.0.1"]
+    words += ["--parallel.rearrange=false"]
     words += [f"--pipeline.pause-limit={2 if fault == 'second gone' else 120}"]
     temporary = folder / "temporary"
     temporary.mkdir()

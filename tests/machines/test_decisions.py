@@ -5,6 +5,7 @@ clock, so there are no sockets and no waiting.
 """
 
 import asyncio
+import dataclasses
 import datetime
 import json
 import signal
@@ -115,12 +116,15 @@ class Run:
         )
         run_folder.write_run_id(folder)
 
-    def start(self, settings=None, kind=recovery.RecoveryPolicy, nodes=2, request=None):
+    def start(
+        self, settings=None, kind=recovery.RecoveryPolicy, nodes=2, request=None, layout=None
+    ):
         defaults = {"machines": 2, "nproc": 1, "checkpoint.copy": False}
         config = by_name.build(defaults | {"pipeline.deadline": TIMEOUT} | (settings or {}))
         self.totals = TrafficTotals(run_folder.read_run_info(self.folder).get("sockets", {}))
         offer = RunOffer(by_name.values_of(config), run="id", again="AGAIN", request=request)
         setup = recovery.Setup(offer, nodes, self.folder, self.totals, "AGAIN ON {}".format)
+        setup = dataclasses.replace(setup, layout=layout)
         given = ({}, "LINE") if kind is no_recovery.NoRestartPolicy else (setup,)
         self.coordinator = coordinator.Coordinator(config, self.own, lambda run: kind(run, *given))
         self._leading = self.loop.create_task(self.coordinator.serve())
@@ -393,7 +397,7 @@ def test_machines_train_in_the_order_that_arranging_has_chosen(run):
         machine.says("ended", code=0)
     run.wait()
     assert (laptop.ending[0], slots_of(desk), slots_of(cloud)) == (0, [0, 0], [2, 1])
-    assert cloud.heard("arranged") == [{"settings": settings, "again": "AGAIN ON 2"}]
+    assert cloud.heard("arranged") == [{"settings": settings, "again": "AGAIN ON 2", "step": None}]
     assert not cloud.heard("go")[-1]["resumed"]
     assert run.coordinator.state is coordinator.RunState.RUNNING
 

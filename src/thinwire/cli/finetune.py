@@ -22,6 +22,7 @@ from thinwire.launch import preparing
 from thinwire.launch.local import launcher, processes
 from thinwire.launch.local.scratch import scratch_folder
 from thinwire.launch.messages import show_activity
+from thinwire.planning.arrange.layout import FOR_NEXT, make_request, read_layout
 from thinwire.planning.resolve import consistency
 from thinwire.utils.console import outcome
 from thinwire.utils.console.screen import console, say, waiting
@@ -207,15 +208,33 @@ def _resume_run(folder: Path, values: dict[str, Any], options: dict[str, str]) -
     # arrangement has left the others out. The line that it prints still says how to meet.
     was_joinable = "meeting" in resumed_settings.read_run_facts(folder)
     has_address = bool(settings.get("address")) or "via" in options or "listen" in options
-    if nodes > 1 or (was_joinable and (has_address or settings.get("parallel.elastic"))):
+    # One that has gone on without the others takes them back.
+    has_shrunk = stored.get("machines") == 1 and "parallel.sampling" in stored
+    is_open = has_address or has_shrunk or settings.get("parallel.elastic")
+    if nodes > 1 or (was_joinable and is_open):
         values, options = start_join.restore_network_options(folder, values, options)
         options.setdefault("send", _default_send_option(stored))
         code = start_join.coordinate_run(values, options, command="finetune")
     else:
-        config = resumed_settings.resumed(folder, values, None)
-        is_finished = finish_export(config, folder, "finetune")
-        code = 0 if is_finished else launcher.launch(config, folder, command="finetune")
+        code = _resume_alone(folder, stored, values, options)
     return _print_next_commands(code, folder, settings)
+
+
+def _resume_alone(
+    folder: Path, stored: dict[str, Any], values: dict[str, Any], options: dict[str, str]
+) -> int:
+    """Resume a run on this machine, where one that had others is arranged again."""
+    measures = start_join.choose_rearranging(stored, values, options).measures
+    changes = {name: x for name, x in values.items() if not (measures and name in FOR_NEXT)}
+    config = resumed_settings.resumed(folder, changes, None)
+    if finish_export(config, folder, "finetune"):
+        return 0
+    request = None
+    if measures:
+        layout = read_layout(folder, config).leave_to_measuring().add_settings(values)
+        request = make_request(config, layout, None, values)
+        config = by_name.build(request.of_survey)
+    return launcher.launch(config, folder, request, command="finetune")
 
 
 def _print_next_commands(code: int, folder: Path, values: Mapping[str, Any]) -> int:

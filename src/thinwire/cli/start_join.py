@@ -21,6 +21,7 @@ from thinwire.config.requests import ArrangeRequest, GenerateRequest, from_json
 from thinwire.launch import preparing
 from thinwire.launch.messages import show_activity
 from thinwire.launch.script import entry_point
+from thinwire.planning.arrange.layout import FOR_NEXT, Rearranging, find_obstacle, read_layout
 from thinwire.utils.console import outcome
 from thinwire.utils.console.errors import UnknownOptionError
 from thinwire.utils.console.screen import console
@@ -32,6 +33,7 @@ _EXAMPLES = """examples:
   thinwire start run.toml --send data,model --address my.example.org
   thinwire start run.toml --via relay.example.org   without an open port; see thinwire relay
   thinwire start --resume runs/one
+  thinwire start --resume runs/one --nodes 3        on other machines than before
   thinwire start doctor run.toml                    measure machines and links instead
   thinwire start own.py --nodes 3 -- --its-option   a script that was written for torchrun
   thinwire start -m own.train -- --its-option       a module, or a command such as trl sft
@@ -44,7 +46,8 @@ OPTIONS = {
     "listen": "the [IP:]PORT to listen at, if it is not the port of --address",
     "arrange": "auto: measure the machines, and choose replicas or a pipeline, the cuts, "
     "micro-batches and codecs; none (the default): take the settings as they are",
-    "resume": "go on with the run in this folder; the machines meet as before",
+    "resume": "go on with the run in this folder; the machines meet as before. With another "
+    "number of --nodes, or with --arrange auto, it is arranged again",
 }
 #: These settings lay out the processes, which an arrangement does.
 LAYOUT = (
@@ -94,7 +97,7 @@ def start(arguments: Sequence[str]) -> int:
         raise ConfigError("--arrange auto is for training, not for a script or the doctor")
     if "resume" in options:
         values, options = restore_network_options(Path(options["resume"]), values, options)
-    arrangement = ArrangeRequest(values) if is_arranged else None
+    arrangement = ArrangeRequest(values) if is_arranged and "resume" not in options else None
     return coordinate_run(values, options, arrangement, script, is_doctor)
 
 
@@ -125,14 +128,37 @@ def should_arrange(options: Mapping[str, str], values: Mapping[str, Any]) -> boo
     mode = options.get("arrange", "none")
     if mode not in ("auto", "none"):
         raise ConfigError(f"--arrange {mode}: write auto or none")
-    if mode == "auto" and "resume" in options:
-        raise ConfigError("a resumed run keeps its arrangement; leave --arrange out")
     name = find_layout_setting(values)
     if mode == "auto" and name:
         raise ConfigError(
             f"--arrange auto lays out the processes itself; leave it out, or --{name}"
         )
     return mode == "auto"
+
+
+def choose_rearranging(
+    stored: Mapping[str, Any], values: Mapping[str, Any], options: Mapping[str, str]
+) -> Rearranging:
+    """Return what becomes of the arrangement of a resumed run. Raises ConfigError."""
+    config = by_name.build(stored)
+    machines = config.machines or 1
+    nodes = parse_nodes(options.get("nodes") or str(machines))
+    obstacle = "its training is elastic" if _was_elastic(config) else find_obstacle(config)
+    if options.get("arrange") == "auto":
+        if obstacle:
+            raise ConfigError(f"this run can't be arranged again, since {obstacle}")
+        return Rearranging.FASTEST
+    if values.keys() & {*LAYOUT, "parallel.data", "parallel.elastic"}:
+        return Rearranging.LAID_OUT
+    if nodes == machines or obstacle:
+        return Rearranging.NO
+    # Processes that the user has laid out continue to the bit if they are only spread out.
+    layout = read_layout(Path(options["resume"]), config)
+    is_whole = len(layout.processes) == machines
+    is_spread = is_whole and nodes > machines and config.processes % nodes == 0
+    if is_spread or options.get("arrange") == "none":
+        return Rearranging.LAID_OUT
+    return Rearranging.ON_ALL
 
 
 def find_layout_setting(values: Mapping[str, Any]) -> str | None:
@@ -222,6 +248,8 @@ def coordinate_run(
     token = _get_relay_token(options, address, resume)
     if (stored | values).get("data.own") and "data" in sent:
         raise ConfigError("--data.own keeps the data on each machine; leave --send data out")
+    typed = values
+    rearranging = Rearranging.NO
     # Each machine dials the address that it is told, so the setting only says that there is one.
     values = values | {"machines": nodes, "address": "any"}
     if resume is None:
@@ -234,6 +262,10 @@ def coordinate_run(
     elif resume is None:
         config = by_name.build(values)
     else:
+        rearranging = choose_rearranging(stored, typed, options)
+        if rearranging.measures:
+            values = {name: value for name, value in values.items() if name not in FOR_NEXT}
+            values["machines"] = stored.get("machines") or 1
         config = _load_resume_config(values, stored, resume)
         # A replica of elastic training may have been absent at the end, and must not train on then.
         fetches = config.checkpoint.copy and not config.parallel.elastic
@@ -252,6 +284,8 @@ def coordinate_run(
         arrange_job=arrangement,
         scratch=scratch,
         command=command,
+        rearranging=rearranging,
+        typed=typed,
     )
     # A script's screen is its own.
     activity = show_activity(config.json, "starting", config.verbose)

@@ -524,6 +524,17 @@ class ParallelConfig:
         "The samples of a step in each replica, such as 5,3 for a fast and a slow one; they add up "
         "to train.batch. Default: as equal as possible",
     )
+    rearrange: bool = setting(
+        True,
+        "With start, arrange the run again when a machine stays away or another one joins. With "
+        "false, the run waits for its machines",
+    )
+    sampling: str | None = setting(
+        None,
+        "The share and the micro-batches of each replica for which the batches are drawn, such as "
+        "5:2,3:2. A run that is arranged again sets it, to keep the samples of each step. Default: "
+        "those of the run's replicas",
+    )
 
     @property
     def is_tolerant(self) -> bool:
@@ -820,6 +831,27 @@ class Config:
         if self.num_stages > 1:  # Not every number suits a schedule.
             return count
         return -(-count * self.shares[replica] // self.replica_batch)
+
+    @property
+    def is_rearranged(self) -> bool:
+        """Whether a run of ``start`` has been arranged again, so that its ranks may have moved."""
+        is_started = self.machines is not None and self.address is None
+        return is_started and self.parallel.sampling is not None and not self.parallel.is_tolerant
+
+    @property
+    def sampled_replicas(self) -> list[tuple[int, int]]:
+        """The share and the micro-batches of each replica for which the batches are drawn."""
+        text = self.parallel.sampling
+        if text is None:
+            return [(share, self.num_microbatches(k)) for k, share in enumerate(self.shares)]
+        if re.fullmatch(r"([1-9]\d{0,8}:[1-9]\d{0,8}(,|$))+", text, re.ASCII):
+            numbers = counts_of(text.replace(":", ","), "parallel.sampling")
+            if sum(numbers[::2]) == self.train.batch:
+                return [*zip(numbers[::2], numbers[1::2], strict=True)]
+        raise ConfigError(
+            f"--parallel.sampling {text}: write shares with their micro-batches, such as 5:2,3:2, "
+            f"with shares that add up to train.batch, which is {self.train.batch}"
+        )
 
     def recompute_above(self, rank: int) -> int | None:
         """Return the tokens of a micro-batch whose activations a process keeps; None for all."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import enum
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 OFF, AS_TRAINED = "off", "as-trained"
 _CHOSEN = ("parallel.", "plan.gradients", "pipeline.schedule", "pipeline.ahead", "pipeline.micro")
@@ -74,6 +74,26 @@ class Reason(enum.StrEnum):
     ARRANGEMENT = "arrangement:"
 
 
+class Rearrangement(NamedTuple):
+    """What a run that has begun asks of its next arrangement.
+
+    Attributes:
+        uses_all: Whether each machine takes part if it can, and not only if that is faster.
+        replicas: The number of replicas to keep if the machines allow it.
+        stages: The processes of a replica to keep instead, if the machines allow it.
+        processes: The processes of each machine, if the settings are a whole layout already.
+        steps_left: If the last machine is on trial, the steps in which it has to save time.
+        is_returning: Whether the machine on trial has trained in the run before.
+    """
+
+    uses_all: bool = True
+    replicas: int | None = None
+    stages: int | None = None
+    processes: Sequence[int] = ()
+    steps_left: int = 0
+    is_returning: bool = False
+
+
 @dataclasses.dataclass(frozen=True)
 class ArrangeRequest:
     """A request to measure the machines, and to choose the settings with which they train.
@@ -85,6 +105,7 @@ class ArrangeRequest:
         sent: The folder of the model and whether its head is untied, if stages are sent from it.
         fewer_targets: The ``lora.targets`` to take if adapters on a model's experts are too large.
         open_batch: The fields of a preset's ``OpenBatch``, if a deep pipeline may enlarge it.
+        again: The fields of a ``Rearrangement``, if the run has begun.
     """
 
     values: dict[str, Any]
@@ -93,6 +114,7 @@ class ArrangeRequest:
     sent: Sequence[Any] = ()
     fewer_targets: str | None = None
     open_batch: Sequence[Any] = ()
+    again: Sequence[Any] = ()
 
     @property
     def of_survey(self) -> dict[str, Any]:

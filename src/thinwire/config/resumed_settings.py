@@ -25,6 +25,7 @@ _OF_TRAINING = (
     *_OF_REPLICAS,
     "pipeline.ahead",
     "parallel.tensor",
+    "parallel.sampling",
     "nprocs",
     "export_to",
     "push",

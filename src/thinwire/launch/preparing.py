@@ -134,6 +134,8 @@ def finalize_arrangement(
     from thinwire.launch.transfer import packing
 
     machines = choice.machines
+    if not machines:
+        return {"order": []}
     if "machines" not in choice.values:
         return {"settings": choice.values | {"nproc": machines[0]}}
     layout = {"machines": len(machines), "nprocs": ",".join(map(str, machines.values()))}

@@ -176,6 +176,7 @@ class BatchSampler:
         shares: The samples of a step in each replica, if they are not equal.
         local_counts: The samples of each replica, if they have separate data. An epoch then lasts
             until all have seen theirs, and a replica that finishes earlier begins again.
+        source: The sampler of other replicas, whose batches are taken and only divided anew.
     """
 
     count: int
@@ -187,6 +188,7 @@ class BatchSampler:
     shards: bool = True
     shares: Sequence[int] = ()
     local_counts: Sequence[int] = ()
+    source: BatchSampler | None = None
 
     @functools.cached_property
     def _shares(self) -> Tensor:
@@ -212,6 +214,8 @@ class BatchSampler:
     @functools.cached_property
     def steps_per_epoch(self) -> int:
         """The number of steps of the replica that has the fewest, unless all samples are kept."""
+        if self.source is not None:
+            return self.source.steps_per_epoch
         counts, shares = self.counts, self._shares
         if self.local_counts or self.min_last_batch == 0:
             return int((-(-counts // shares)).max())
@@ -221,11 +225,18 @@ class BatchSampler:
     @property
     def num_dropped(self) -> int:
         """The samples of an epoch that are not trained on."""
+        if self.source is not None:
+            return self.source.num_dropped
         return int((self.counts - self.steps_per_epoch * self._shares).clamp(min=0).sum())
 
     def iter_steps(self, done: int = 0) -> Iterator[tuple[int, tuple[Tensor, ...]]]:
         """Yield ``(epoch, sample numbers of each replica)`` for every step after the first
         ``done``, without end."""
+        if self.source is not None:
+            for epoch, drawn in self.source.iter_steps(done):
+                indices = torch.cat(drawn)
+                owners = self._sample_replicas[: len(indices)]
+                yield epoch, tuple(indices[owners == replica] for replica in range(self.replicas))
         steps, sizes = self.steps_per_epoch, self._shares.tolist()
         epoch, skipped = divmod(done, steps)
         while True:

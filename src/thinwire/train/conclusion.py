@@ -12,7 +12,7 @@ from thinwire.store import is_held
 from thinwire.train.bad_steps import BadSteps
 from thinwire.train.build import Run
 from thinwire.train.checkpoint import checkpoint_part
-from thinwire.train.checkpoint.checkpoints import Checkpoints
+from thinwire.train.checkpoint.checkpoints import Checkpoints, checkpoint_key
 from thinwire.train.checkpoint.latest import find_checkpoint
 from thinwire.train.checkpoint.metrics import SUMMARY, replace_non_finite, write_json
 from thinwire.train.checkpoint.resume import load_weights
@@ -37,6 +37,8 @@ def finish_run(
     """Evaluate the run's model, release its resources, and write its summary (collective)."""
     if 0 < journal.best.step < journal.step:
         _load_best_model(run, journal, checkpoints, run_folder, screen)
+    if run.config.is_rearranged and journal.best.step in (0, journal.step):
+        _rewrite_last_if_moved(run, journal.step, checkpoints, run_folder)
 
     with contextlib.closing(journal.loggers), waiting(screen, "validating …"):
         scores = evaluate_splits(run)
@@ -71,12 +73,23 @@ def _load_best_model(
         # The first machine asks each other one for the shards of the ranks that it has now.
         shard = best.shards.get(run.place.rank)
         is_in_place = shard is not None and best.key.world_size == run.place.world_size
-        if (run.config.machines or 1) > 1 and not all(ranks.gather_json(is_in_place)):
+        if run.config.machines and not all(ranks.gather_json(is_in_place)):
             checkpoints.rewrite(best.key.step)
     else:  # For example, this replica was absent at that step.
         line = f"note: the best model, that of step {journal.best.step}, is not in this folder"
         say(screen, f"{line}; the result here is the last model")
         journal.best.step = 0
+
+
+def _rewrite_last_if_moved(
+    run: Run, step: int, checkpoints: Checkpoints, run_folder: RunFolder
+) -> None:
+    """Save the last step again if the run has been arranged again after it (collective)."""
+    own_folder = checkpoint_part.rank_folder(run_folder.shard_root, run.place.rank)
+    keys = map(checkpoint_key, checkpoint_part.iter_shards(own_folder))
+    is_in_place = any((key.step, key.world_size) == (step, run.place.world_size) for key in keys)
+    if not all(ranks.gather_json(is_in_place)):
+        checkpoints.rewrite(step)
 
 
 def _delete_references(run: Run, run_folder: RunFolder) -> None:

@@ -51,8 +51,8 @@ def set_up_run(
         need = memory.check_and_log_memory(
             config, local_ranks, place.rank, show, model, samples, cache_bytes
         )
-        bandwidth = read_run_info(run_folder.folder).get("bandwidth")
-        machines = machine_table.gather_machines(config, model, place, need, bandwidth)
+        run_info = read_run_info(run_folder.folder)
+        machines = machine_table.gather_machines(config, model, place, need, run_info)
         if show_overview and screen.is_terminal:
             screen.print(machines.to_table())
         return need

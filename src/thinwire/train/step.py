@@ -7,8 +7,10 @@ import itertools
 from collections.abc import Callable
 from typing import Any
 
+import torch
+
 from thinwire.pipeline import StepResult
-from thinwire.tasks.batches import Batch
+from thinwire.tasks.batches import IGNORED, Batch
 from thinwire.tasks.microbatches import make_filler_batch
 from thinwire.train.build import ReplicaBatch, Run
 
@@ -80,9 +82,20 @@ def _accumulate_epoch_gradient(run: Run, step: int, epoch: int) -> None:
 
 def load_batch(run: Run, batch: ReplicaBatch) -> Batch:
     """Return the samples of a batch, or a filler if this replica has none in the step."""
-    if not len(batch.indices):
-        return make_filler_batch(run.samples.training)
-    return run.samples.training.get_batch(batch.indices, batch.epoch)
+    training = run.samples.training
+    min_rows = run.task.min_rows * run.microbatching.min_samples
+    # An epoch's last batch may have been drawn for fewer micro-batches than the run has now.
+    needs_rows = bool(run.config.parallel.sampling) and not run.microbatching.has_own_widths
+    if len(batch.indices):
+        samples = training.get_batch(batch.indices, batch.epoch)
+    elif needs_rows:
+        samples = training.get_batch(batch.indices.new_zeros(1), batch.epoch)
+        samples = dataclasses.replace(samples, target=torch.full_like(samples.target, IGNORED))
+    else:
+        return make_filler_batch(training)
+    if needs_rows and len(samples.inputs) < min_rows:
+        return training.pad_batch(samples, min_rows)
+    return samples
 
 
 def compute_step_loss(run: Run, step: int) -> float:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import ipaddress
 import os
 import time
 from collections.abc import Mapping, Sequence
@@ -12,6 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from thinwire.config import by_name
+from thinwire.config.config import ConfigError
 from thinwire.config.requests import ArrangeRequest, from_json
 from thinwire.launch import preparing
 from thinwire.launch.agent.shard_holder import ShardHolder
@@ -205,6 +207,7 @@ class Joiner(ShardHolder):
         elif not absence.is_expected or absence.pause.elapsed_s > QUIET_S:
             if not self._pause_line:
                 self.on_say(f"if the command on {name} has ended, {hint}")
+                self._suspect_address()
             self._show_pause(absence.pause.format_line(f"waiting for {name} to answer"))
 
     def _has_other_key(self) -> bool:
@@ -314,6 +317,15 @@ class Joiner(ShardHolder):
             activity = "waiting for this machine's processes"
         return (activity, alert) if self._has_status_line else ("", "")
 
+    def _suspect_address(self) -> None:
+        """Say that the address may have died, if it is a number that a provider may change."""
+        host = self.caller.address[0]
+        with contextlib.suppress(ValueError):
+            if ipaddress.ip_address(host).is_global and not self.caller.has_relay:
+                self.on_say(
+                    f"if the address {host} has changed, type thinwire join with the new one"
+                )
+
     def _connection_advice(self, error: OSError) -> str:
         if isinstance(error, NoRun):
             return "does thinwire start --via run, and is this the key that it has shown?"
@@ -346,11 +358,25 @@ class Joiner(ShardHolder):
             slot = run_folder.read_run_info(self.folder).get("slot")
         self.send("ready", parts=[[*part] for part in self.resumable_shards()], slot=slot or 0)
 
-    def on_arranged(self, settings: dict[str, Any], again: str) -> None:
-        """Take the settings that have been chosen for training, beside this machine's own."""
+    def on_arranged(
+        self,
+        settings: dict[str, Any],
+        again: str,
+        request: dict[str, Any] | None = None,
+        step: int | None = None,
+    ) -> None:
+        """Take the settings of the next job, beside this machine's own.
+
+        The job is training unless there is a ``request``. It may go back to an earlier ``step``.
+        """
+        from thinwire.train.checkpoint import run_folder
+
+        if step is not None and not self.is_starter:
+            with contextlib.suppress(OSError, ConfigError):  # The ranks report a full disk.
+                run_folder.update_run_info(self.folder, committed=int(step))
         local = {s.name: s.of(self.config) for s in by_name.settings() if s.per_machine}
         self.config = by_name.build(settings | local)
-        self.offer = dataclasses.replace(self.offer, request=None, again=again)
+        self.offer = dataclasses.replace(self.offer, request=request, again=again)
 
     def on_stages(self, slot: int, sizes: dict[str, int], partial: list[Any]) -> None:
         self.task = spawn(self._fetch_stages(slot, sizes, partial))

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import ipaddress
 import json
 import os
 import shlex
 import socket
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -23,7 +24,7 @@ from thinwire.launch import preparing
 from thinwire.launch.agent.guest import preload_and_check
 from thinwire.launch.agent.joiner import Joiner
 from thinwire.launch.agent.joining import KEY, parse_or_generate_key
-from thinwire.launch.coordinator.coordinator import Coordinator
+from thinwire.launch.coordinator.coordinator import Coordinator, Policy
 from thinwire.launch.job import RunOffer
 from thinwire.launch.local import processes
 from thinwire.launch.local.scratch import scratch_folder
@@ -34,6 +35,7 @@ from thinwire.network import interfaces
 from thinwire.network.tls import dialling, sockets
 from thinwire.network.tls.key import Key, is_weak
 from thinwire.network.tls.tickets import Way
+from thinwire.planning.arrange.layout import GivenLayout, Rearranging, read_layout
 from thinwire.planning.resolve import consistency, device
 from thinwire.planning.resolve.resolve import Launcher, resolve
 from thinwire.utils.console.screen import console, waiting
@@ -64,6 +66,8 @@ class StartRequest:
         scratch: The command's temporary folder, if it has read the data already.
         command: The name that was typed, which the line that resumes the run repeats.
         generate_job: The job of ``generate`` or ``chat`` with the run in ``resume``.
+        rearranging: Whether and how the run in ``resume`` is arranged again.
+        typed: The settings that have been given with ``--resume``.
     """
 
     nodes: int
@@ -79,6 +83,8 @@ class StartRequest:
     scratch: Path | None = None
     command: str = "start"
     generate_job: GenerateRequest | None = None
+    rearranging: Rearranging = Rearranging.NO
+    typed: Mapping[str, Any] = dataclasses.field(default_factory=dict)
 
 
 class Result(NamedTuple):
@@ -155,7 +161,25 @@ def _prepare_run(config: Config, request: StartRequest, key: Key) -> Setup:
     again = resume_command(request.nodes)
     offer = dataclasses.replace(offer, run=record["run"], folder=name, again=again)
     totals = TrafficTotals(record.get("sockets", {}))
-    return Setup(offer, request.nodes, folder, totals, resume_command, stages)
+    layout = _record_layout(folder, by_name.build(offer.settings), request)
+    setup = Setup(offer, request.nodes, folder, totals, resume_command, stages)
+    hint = _format_address_hint(request)
+    return dataclasses.replace(setup, layout=layout, address_hint=hint)
+
+
+def _record_layout(folder: Path, config: Config, request: StartRequest) -> GivenLayout:
+    """Return what the user has decided about the run's layout, and keep that for later."""
+    from thinwire.train.checkpoint import run_folder
+
+    layout = read_layout(folder, config)
+    if request.rearranging is Rearranging.FASTEST:
+        layout = layout.leave_to_measuring()
+    elif request.rearranging is Rearranging.LAID_OUT:
+        layout = GivenLayout.from_config(config)
+    if request.resume and not request.arrange_job:
+        layout = layout.add_settings(request.typed)
+        run_folder.record_launch(folder, layout=layout._asdict())
+    return layout
 
 
 def _run_coordinator(
@@ -169,8 +193,15 @@ def _run_coordinator(
     """Run the coordinator and this machine's agent; returns the exit code and the coordinator."""
     from thinwire.launch.coordinator.generation import GenerationPolicy
     from thinwire.launch.coordinator.log import log_to_folder
+    from thinwire.launch.coordinator.rearranging import ResumingPolicy
     from thinwire.launch.coordinator.recovery import RecoveryPolicy
     from thinwire.launch.coordinator.scripts import ScriptPolicy
+
+    def make_policy(run: Coordinator) -> Policy:
+        stored = policy(run, setup)
+        if not request.rearranging.measures:
+            return stored
+        return ResumingPolicy(stored, request.typed, request.rearranging is Rearranging.ON_ALL)
 
     policy = RecoveryPolicy
     if request.script:
@@ -184,7 +215,7 @@ def _run_coordinator(
     async def serve() -> int:
         assert request.scratch is not None
         agent = Joiner(address, key, {}, request.scratch, setup.folder or request.resume or Path())
-        coordinator = Coordinator(config, agent, lambda run: policy(run, setup))
+        coordinator = Coordinator(config, agent, make_policy)
         coordinators.append(coordinator)
         door = coordinator.listen(listener, key)
         if request.via:
@@ -222,7 +253,9 @@ def _report_traffic_and_result(
 
 def _resolve_config(config: Config, request: StartRequest) -> Config:
     if not request.script:
-        return resolve(config, Launcher(nodes=request.nodes), notify)
+        # Until a run is arranged again, it has the settings of its earlier machines.
+        nodes = (config.machines or 1) if request.rearranging.measures else request.nodes
+        return resolve(config, Launcher(nodes=nodes), notify)
     config = checks.resolve_config(config, request.nodes, notify)
     name = entry_point.display_name(request.script[0])
     local = entry_point.check_program(request.script[0], config)
@@ -240,8 +273,36 @@ def _print_join_command(
     line = None if request.via else _reachability_warning(point, port, request)
     if line:
         notify(f"note: {line}")
+    if _has_borrowed_address(request):
+        notify(
+            f"note: if the address {point.host} changes, as that of a router may, the others have "
+            "to join at the new one; a name from dynamic DNS avoids that, as does --via"
+        )
     if is_elastic:
         notify("training is elastic: replicas may leave and join, and the others go on")
+
+
+def _has_borrowed_address(request: StartRequest) -> bool:
+    """Return whether the others dial an IP address that is not this machine's own."""
+    if request.via or not request.address:
+        return False
+    point = parse(request.address, may_be_here=True)
+    try:
+        ipaddress.ip_address(point.host)
+    except ValueError:  # A name may follow its machine.
+        return False
+    return not is_here([(point.host, point.port)])
+
+
+def _format_address_hint(request: StartRequest) -> str:
+    """Return what to check if the others don't arrive, if the address itself may be the cause."""
+    if not (request.address and _has_borrowed_address(request)):
+        return ""
+    host = parse(request.address, may_be_here=True).host
+    return (
+        f"the others dial {host}; if that address has changed, they have to type thinwire join "
+        "with the new one"
+    )
 
 
 def _save_traffic(folder: Path, sums: dict[str, list[int]], coordinator: Coordinator) -> None:

@@ -3,20 +3,27 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 import time
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from thinwire.config import by_name
 from thinwire.launch.coordinator import coordinator
 from thinwire.launch.coordinator.coordinator import LOG, Policy, RunState
+from thinwire.launch.coordinator.rearranging import RearrangingPolicy
 from thinwire.launch.coordinator.records import MachineRecord, State
 from thinwire.launch.protocol.conversation import SILENT_S
 from thinwire.launch.transfer.sending import StageSender
-from thinwire.train.checkpoint import run_folder
-from thinwire.utils.console.words import Detail, counted
+from thinwire.planning.arrange.layout import GivenLayout, find_obstacle
+from thinwire.planning.arrange.report import format_duration
+from thinwire.train.checkpoint import reachable, run_folder
+from thinwire.utils.console.words import Detail, counted, listed
 
 if TYPE_CHECKING:
-    from thinwire.launch.coordinator.recovery import RecoveryPolicy
+    from thinwire.launch.coordinator.recovery import RecoveryPolicy, Setup
+
+_MAX_CALM_S = 4 * 3600.0
 
 
 class Arrivals:
@@ -25,10 +32,19 @@ class Arrivals:
     def __init__(self, policy: RecoveryPolicy) -> None:
         self._policy = policy
         self._run = policy.run
+        self._greeted: set[MachineRecord] = set()  # These know the present settings.
+        self._told: set[MachineRecord] = set()  # These know when they are taken in.
+        self._saving_attempt = -1  # in which the ranks have been asked to make room for a machine
+        self._present: frozenset[MachineRecord] = frozenset()  # when the run last paused
+        self._patience_s = 0.0  # for which those wait before they go on by themselves
+        self._intakes = 0  # how often the run has stopped for a machine
+        self._changed_at = time.monotonic()
 
     def hold_if_full(self, machine: MachineRecord) -> bool:
         """Return whether a new machine must wait before it fetches files, as no slot is free."""
-        machine.is_held = not self._run.is_local(machine) and not self._has_free_slot()
+        self._greeted.add(machine)
+        has_room = self._has_free_slot() or self._can_grow()
+        machine.is_held = not self._run.is_local(machine) and not has_room
         machine.since = time.monotonic()
         return machine.is_held
 
@@ -37,7 +53,82 @@ class Arrivals:
 
         This is asked on each tick while the run is paused for the slots in ``vacated``.
         """
-        return False
+        policy = self._policy
+        run = self._run
+        machines = [*run.slots.values()]
+        are_ready = all(m.state is State.READY and not m.is_silent for m in machines)
+        if not self._can_rearrange() or not are_ready or self.list_outsiders():
+            return False
+        if frozenset(machines) != self._present:
+            self._present = frozenset(machines)
+            self._patience_s = self._choose_patience(machines)
+        since = max(since for _, since in policy.vacated.values())
+        if time.monotonic() < since + self._patience_s:
+            return False
+        self._patience_s = math.inf  # These machines are measured only once.
+        hosts = listed([machine.host for machine in machines])
+        run.announce(f"{self.format_missing()} has not come back; trying to go on with {hosts}")
+        run.policy = RearrangingPolicy(policy, run.slots)
+        return True
+
+    def _choose_patience(self, machines: Sequence[MachineRecord]) -> float:
+        """Return the seconds for which to wait: as long as the steps take that would be lost."""
+        policy = self._policy
+        assert policy.setup.folder is not None
+        timeout = policy.config.pipeline.deadline
+        step = self.find_reachable_step(machines)
+        lost_s = reachable.count_lost_seconds(policy.setup.folder, step)
+        if lost_s > timeout:
+            goal = f"return to step {step}" if step else "begin again"
+            self._run.announce(
+                f"without {self.format_missing()}, the run would {goal} and lose "
+                f"{format_duration(lost_s)} of training, so it waits as long before it does"
+            )
+        return max(timeout, lost_s)
+
+    def stay_paused(self, reason: str) -> None:
+        """Say why the machines that are left can't go on by themselves."""
+        self._run.announce(f"the run stays paused until {self.format_missing()} is back: {reason}")
+
+    def record_measuring(self, is_interrupted: bool) -> None:
+        """Note that the run is back. If it ``is_interrupted``, its machines are measured again."""
+        self._changed_at = time.monotonic()
+        if is_interrupted:
+            self._present = frozenset()
+
+    def format_missing(self) -> str:
+        """Name the machines for which the run waits."""
+        return listed([name for name, _ in self._policy.vacated.values()])
+
+    def find_reachable_step(self, machines: Iterable[MachineRecord]) -> int:
+        """Return the newest step that the starting machine and ``machines`` can restore, or 0."""
+        assert self._policy.setup.folder is not None
+        remote = {part for m in machines if not self._run.is_local(m) for part in m.shards}
+        return reachable.find_reachable_step(self._policy.setup.folder, self._policy.config, remote)
+
+    def list_outsiders(self) -> list[MachineRecord]:
+        """Return the machines that are connected, and neither have a slot nor are dismissed."""
+        run = self._run
+        connected = (r for r in run.records.values() if r.host and r.link.connection)
+        return [m for m in connected if m.state is not State.ENDED and m not in run.slots.values()]
+
+    def _is_flexible(self) -> bool:
+        """Return whether the settings let the run change its machines by itself."""
+        policy = self._policy
+        config = policy.config
+        return policy.can_pause and config.parallel.rearrange and not find_obstacle(config)
+
+    def _can_rearrange(self) -> bool:
+        """Return whether the run is training, and may change its machines."""
+        policy = self._policy
+        has_begun = self._run.attempt > 0 and policy.state is RunState.RUNNING
+        is_training = policy.setup.layout is not None and has_begun and not policy.is_complete()
+        return is_training and self._is_flexible()
+
+    def _can_grow(self) -> bool:
+        layout = self._policy.setup.layout
+        count = self._policy.config.machines or 1
+        return layout is not None and layout.has_room_for(count + 1) and self._can_rearrange()
 
     def _has_free_slot(self) -> bool:
         return bool({*range(1, self._policy.config.machines or 1)} - self._connected_slots())
@@ -46,15 +137,64 @@ class Arrivals:
         for machine in self._run.records.values():
             if not machine.is_held or machine.state is not State.BUSY:
                 continue
-            if self._has_free_slot():
+            if self._has_free_slot() or self._can_grow():
                 machine.admit()
             elif time.monotonic() > machine.since + 2 * SILENT_S:  # A loss would show by now.
                 self._handle_extra_machine(machine)
 
     def _handle_extra_machine(self, machine: MachineRecord) -> None:
         """Decide on a machine for which no slot is free. If it ``is_held``, it has no files yet."""
-        count = self._policy.config.machines or 1
-        self._run.dismiss(machine, 2, f"the run has its {counted(count, 'machine')}")
+        policy = self._policy
+        run = self._run
+        layout = policy.setup.layout
+        count = policy.config.machines or 1
+        reason = f"the run has its {counted(count, 'machine')}"
+        if layout is None or policy.is_elastic:
+            run.dismiss(machine, 2, reason)
+        elif obstacle := find_obstacle(policy.config):
+            run.dismiss(machine, 2, f"{reason}, and takes no more, since {obstacle}")
+        elif not layout.has_room_for(count + 1) or not self._is_flexible():
+            run.dismiss(machine, 2, f"{reason}, as its settings say; {self._format_way_in(count)}")
+        elif self._can_rearrange():  # Otherwise it waits until the run trains, or has ended.
+            self._take_in(machine, layout)
+
+    def _format_way_in(self, count: int) -> str:
+        """Say how a machine gets into a run that has ``count`` others."""
+        command = self._policy.setup.resume_command(count + 1)
+        return (
+            f"to use this one too, stop the run on {self._run.host} with Ctrl-C, join again here, "
+            f"and type there: {command}"
+        )
+
+    def format_left_out(self, count: int) -> str:
+        """Return the last line of a machine that has been measured in vain."""
+        reason = "this machine is left out, since it would not make the run faster"
+        return f"{reason}; {self._format_way_in(count)}"
+
+    def _take_in(self, machine: MachineRecord, layout: GivenLayout) -> None:
+        """Let the run save a checkpoint, and then arrange it with a machine that is ready."""
+        policy = self._policy
+        run = self._run
+        if 0 < policy.collector.saved_step("steps") <= policy.collector.saved_step():
+            return  # No step is left.
+        # Each time, the run trains twice as long before it stops for a machine that comes and goes.
+        calm_s = min(_MAX_CALM_S, (2**self._intakes - 1) * policy.config.pipeline.deadline)
+        left_s = self._changed_at + calm_s - time.monotonic()
+        if left_s > 0:
+            if machine not in self._told:
+                self._told.add(machine)
+                line = f"the run has only just changed, and turns to {machine.host} in "
+                run.announce(line + format_duration(left_s), [machine, run.slots[0]])
+        elif all(m.state is State.READY and not m.is_silent for m in run.slots.values()):
+            ready = [other for other in self.list_outsiders() if other.state is State.READY]
+            room = len(layout.processes) - len(run.slots) if layout.processes else 1
+            newcomers = [*dict.fromkeys([machine, *ready])][:room]
+            self._intakes += 1
+            run.policy = RearrangingPolicy(policy, run.slots, newcomers)
+        elif self._saving_attempt != run.attempt and policy.save_and_halt():
+            self._saving_attempt = run.attempt
+            line = f"{machine.host} has joined; the run saves this step, and is arranged again"
+            run.announce(line, [*run.slots.values(), machine])
 
     def admit_machines(self) -> None:
         """Give slots to the machines that are ready, and decide on those that are held."""
@@ -66,7 +206,7 @@ class Arrivals:
                 continue
             if run.is_local(record):
                 run.slots[0] = record
-            elif 0 in run.slots:
+            elif 0 in run.slots and run.policy is self._policy:
                 self._assign_slot(record)
 
     def _assign_slot(self, machine: MachineRecord) -> None:
@@ -81,14 +221,14 @@ class Arrivals:
         if self._policy.is_complete():  # Only a machine with a part of the result is of use.
             holders = self._policy.collector.unfetched_slots()
             held = [slot for slot in holders if self._has_result_shards(machine, slot)]
-            if holders and not held:
+            if {*holders} & {*free} and not held:
                 reason = "the lost machine alone has the result; join from its folder"
                 run.dismiss(machine, 2, reason)
                 return
             free = [slot for slot in free if slot in held]
             preferred = []
         if not free or (may_wait and not {*preferred} <= {*free}):
-            if not may_wait:
+            if not may_wait or (not free and self._can_grow()):
                 self._handle_extra_machine(machine)
             return
         if not run.attempt:  # The first machines are to make whole replicas.
@@ -133,6 +273,9 @@ class Arrivals:
             self._policy.halt_group(slot)
             run.dismiss(run.slots[slot], 1, f"{machine.host} has taken this machine's place")
         run.slots[slot] = machine
+        if machine not in self._greeted:  # It has come before the run was arranged.
+            offer = self._policy.offer
+            machine.send("arranged", settings=offer.settings, again=offer.again)
         self._policy.record_arrival(slot, machine)
         missing = (
             self.count_missing_machines(slot)
@@ -168,36 +311,39 @@ class Arrivals:
         """After arranging, train with the chosen settings, and the machines in the chosen order."""
         if self._policy.state is not RunState.ARRANGING:
             return None
+        return self.start_training(self._run.agent.arrangement, self._policy.setup)
+
+    def start_training(
+        self, chosen: Mapping[str, Any], setup: Setup, step: int | None = None
+    ) -> RecoveryPolicy:
+        """Return the policy that trains as ``chosen``, from ``step`` if the run has begun."""
         run = self._run
-        chosen = run.agent.arrangement
         order = chosen["order"]
-        if self._policy.setup.folder is not None and chosen.get("bandwidth"):
-            run_folder.update_run_info(self._policy.setup.folder, bandwidth=chosen["bandwidth"])
+        if setup.folder is not None and chosen.get("bandwidth"):
+            run_folder.update_run_info(setup.folder, bandwidth=chosen["bandwidth"])
         LOG.info("the machines of the slots %s train, in this order", order)
         offer = dataclasses.replace(
-            self._policy.offer,
+            setup.offer,
             settings=chosen["settings"],
             request=None,
-            again=self._policy.setup.resume_command(len(order)),
+            again=setup.resume_command(len(order)),
         )
         run.config = by_name.build(offer.settings)
+        for slot in run.slots.keys() - order:
+            run.dismiss(run.slots[slot], 0, self.format_left_out(len(order)))
+            run.slots[slot].host = ""  # It no longer counts as a machine that has come.
         run.slots = {slot: run.slots[old] for slot, old in enumerate(order) if old in run.slots}
         for record in run.records.values():
             if record.card:
                 record.link.end("its job is done")
-            elif record.host and record not in run.slots.values():
-                reason = "this machine is left out, since it would not make the run faster"
-                run.dismiss(record, 0, reason)
-                record.host = ""  # It no longer counts as a machine that has come.
-        stages = chosen["stages"]
-        setup = dataclasses.replace(
-            self._policy.setup, offer=offer, nodes=len(order), stages=stages
-        )
+        setup = dataclasses.replace(setup, offer=offer, nodes=len(order), stages=chosen["stages"])
         training = type(self._policy)(run, setup)
+        arrivals = training.arrivals
+        arrivals._intakes = self._intakes  # noqa: SLF001  It is of the same class.
         for slot, machine in run.slots.items():
             machine.state = State.READY
             machine.attempt = -1
-            machine.send("arranged", settings=offer.settings, again=offer.again)
+            machine.send("arranged", settings=offer.settings, again=offer.again, step=step)
             if slot:
-                training.arrivals.send_stages(slot)
+                arrivals.send_stages(slot)
         return training

@@ -34,6 +34,7 @@ from thinwire.launch.pause import Pause, can_pause, format_limit
 from thinwire.launch.protocol.conversation import SILENT_S
 from thinwire.launch.transfer import inputs
 from thinwire.network.tls import sockets
+from thinwire.planning.arrange.layout import GivenLayout
 from thinwire.train import out_of_memory
 from thinwire.train.checkpoint import metrics, run_folder
 from thinwire.utils.console import outcome
@@ -54,6 +55,9 @@ class Setup:
         totals: The bytes on the sockets, of all jobs of the run.
         resume_command: Returns the command that resumes the run on so many machines.
         stages: The result of ``packing.plan_stage_files``, if the machines are sent their stages.
+        layout: What the user has decided about the arrangement, if the job trains.
+        arranged_after: The step after which this command has arranged the run again, if it has.
+        address_hint: What to check if the others can't reach this machine any more.
     """
 
     offer: RunOffer
@@ -62,6 +66,9 @@ class Setup:
     totals: TrafficTotals
     resume_command: Callable[[int], str]
     stages: Mapping[str, Any] | None = None
+    layout: GivenLayout | None = None
+    arranged_after: int = 0
+    address_hint: str = ""
 
 
 class RecoveryPolicy(Policy):
@@ -380,6 +387,8 @@ class RecoveryPolicy(Policy):
             self._vacate_slot(slot, line, is_detail=not reason)
         elif silent := next(self.run.report_silent_peers(slot), None):
             message = f"{silent} has been silent for {self.config.pipeline.deadline:g} s"
+            if self.setup.address_hint and machine.link.silent > SILENT_S:
+                self.run.agent.on_say(f"note: {self.setup.address_hint}")
             if not self.can_pause:
                 self.drop_or_fail(slot, 1, message)
             elif slot and machine.link.silent > SILENT_S:
@@ -568,7 +577,7 @@ class RecoveryPolicy(Policy):
         """Start the ranks of each process group whose machines are all ready."""
         run = self.run
         ready = {k for k, m in run.slots.items() if m.state is State.READY and m.link.connection}
-        if self._shortage is not None and self._shortage.is_waiting:
+        if run.policy is not self or (self._shortage is not None and self._shortage.is_waiting):
             return
         if self._is_retired:
             ready.discard(0)
@@ -589,6 +598,8 @@ class RecoveryPolicy(Policy):
             for position, slot in enumerate(group)
         ]
         needs_copy = group.start == 0 and max(set.intersection(*steps), default=0) < copies.step
+        # The ranks fetch from a copy of another arrangement by themselves, tensor by tensor.
+        needs_copy &= copies.step > self.setup.arranged_after
         follows = group.start > 0 or bool(self.quorum.members)
         resumed = is_resumed or any(slots[slot].shards for slot in group)
         for slot, saved in zip(group, steps, strict=True):

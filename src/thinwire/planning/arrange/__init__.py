@@ -5,6 +5,8 @@
 * ``balancing`` gives each device of a layout its blocks and samples.
 * ``search`` tries the layouts, and finds the fastest arrangement.
 * ``fitting`` chooses the dtype with which a run fits, and the schemes to try.
+* ``layout`` remembers what a user has decided, for a run whose machines change.
+* ``again`` chooses the arrangement of such a run.
 * ``described`` prepares the search for ``thinwire plan``.
 * ``report`` puts the results into words, a table and JSON.
 """

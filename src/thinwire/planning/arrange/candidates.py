@@ -39,6 +39,7 @@ class Constraints(NamedTuple):
         tokens: The value of ``pipeline.microbatch_tokens``.
         threshold: The least value in ``train.recompute_above``.
         offloads_tables: The value of ``train.offload_embeddings``.
+        machines: The numbers of the machines that take part, all of them and no others.
     """
 
     microbatches: int | None = None
@@ -52,6 +53,7 @@ class Constraints(NamedTuple):
     tokens: int | None = None
     threshold: int | None = None
     offloads_tables: bool | None = None
+    machines: tuple[int, ...] | None = None
 
     @classmethod
     def from_settings(cls, settings: Mapping[str, Any], starter: bool = False) -> Constraints:

@@ -69,13 +69,15 @@ def fit_to_memory(
     fixed: Constraints,
     can_narrow: bool,
     fewer_targets: str | None = None,
+    has_begun: bool = False,
 ) -> SizedRun:
     """Return the run with its own dtype, or if ``can_narrow``, with the widest dtype that fits.
 
     If none does, the same is tried with adapters on ``fewer_targets``.
 
     Raises:
-        ConfigError: Nothing fits. The message says how much is missing, and what would fit.
+        ConfigError: Nothing fits. The message says how much is missing, and what would fit, unless
+            the run ``has_begun`` and has to keep its settings.
     """
     narrower = DTYPES[DTYPES.index(config.model.dtype) :]
     dtypes = narrower if can_narrow and config.lora.rank else narrower[:1]
@@ -121,12 +123,17 @@ def fit_to_memory(
     if closest.recompute:
         means.append("activation checkpointing")
     means.append(format_microbatches(closest.microbatches, closest.tokens))
+    verdict = (
+        f"the run does not fit: {bytes_text(closest.missing)} of memory is missing. With "
+        f"{listed(means)}, it needs {listed(devices)}"
+    )
+    if has_begun:
+        raise DoesNotFitError(verdict)
     advice = f"more machines (--nodes {len(sites.machines) + 1})"
     if fit.config.lora.rank:
         advice += " or fewer --lora.targets"
     raise DoesNotFitError(
-        f"the run does not fit: {bytes_text(closest.missing)} of memory is missing. With "
-        f"{listed(means)}, it needs {listed(devices)}. It would fit "
+        f"{verdict}. It would fit "
         + ", or ".join(_suggest_remedies(fit, data, sites, fixed, closest))
         + f". With {advice}, each device has less to hold"
     )

@@ -233,10 +233,11 @@ def format_verdict(sites: Sites, candidates: Sequence[Candidate], best: Candidat
         distributed = [candidate for candidate in candidates if candidate.kind != "one machine"]
         if not distributed:
             return f"There is one machine to train on: {format_duration(best.seconds)}."
-        return (
-            f"Don't distribute it: {names} alone takes {format_duration(best.seconds)}, the best "
-            f"way over a link {format_duration(distributed[0].seconds)}."
-        )
+        line = f"Don't distribute it: {names} alone takes {format_duration(best.seconds)}"
+        exact = [candidate for candidate in distributed if candidate.every <= 1]
+        if exact:
+            line += f", the best way over a link {format_duration(exact[0].seconds)}"
+        return f"{line}{_explain_faster_ways(candidates, best)}."
     line = f"Best: {best.kind} on {names}, {format_duration(best.seconds)}"
     if alone_s:
         line += f", {min(alone_s) / best.seconds:.1f} times as fast as one machine"
@@ -249,13 +250,7 @@ def format_verdict(sites: Sites, candidates: Sequence[Candidate], best: Candidat
     ]
     if best.cuts:
         line += f", cut after {', '.join(map(str, best.cuts))} blocks"
-    note = ""
-    fastest = candidates[0]
-    if fastest.every > 1 and best.every <= 1 and fastest.seconds < 0.95 * best.seconds:
-        duration = format_duration(fastest.seconds)
-        note = f" (local steps would take {duration}, but change the result)"
-    elif best != fastest:
-        note = " (ways within 2 % of the fastest count as equal, and the simplest is taken)"
+    note = _explain_faster_ways(candidates, best)
     if best.plan == OFF and best.gradients in ("", "raw"):
         return f"{line}. Don't compress: it would gain nothing here{note}."
     if uncompressed and uncompressed[0].seconds > 1.05 * best.seconds:
@@ -267,6 +262,18 @@ def format_verdict(sites: Sites, candidates: Sequence[Candidate], best: Candidat
             "losses before you rely on it"
         )
     return f"{line}{note}."
+
+
+def _explain_faster_ways(candidates: Sequence[Candidate], best: Candidate) -> str:
+    """Return a remark on why the fastest candidate is not the best, or nothing if it is."""
+    fastest = candidates[0]
+    if fastest.every > 1 and best.every <= 1 and fastest.seconds < 0.95 * best.seconds:
+        return (
+            f" (local steps would take {format_duration(fastest.seconds)}, but change the result)"
+        )
+    if best != fastest:
+        return " (ways within 2 % of the fastest count as equal, and the simplest is taken)"
+    return ""
 
 
 def format_duration(seconds: float) -> str:

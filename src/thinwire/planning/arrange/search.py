@@ -7,10 +7,12 @@ kind again with other schemes.
 from __future__ import annotations
 
 import collections
+import copy
 import itertools
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
+from typing import Any
 
 import thinwire as tw
 from thinwire.data_parallel.exchanges import exchange
@@ -67,6 +69,13 @@ class Search:
         self._local_exchange = gradients or FEEDBACK
         self.balancer = Balancer(work, sites, fixed)
         self.costs = costs or PlanCosts(work)
+
+    def constrain(self, **choices: Any) -> Search:
+        """Return the same search with other ``Constraints``."""
+        search = copy.copy(self)
+        search.fixed = self.fixed._replace(**choices)
+        search.balancer = Balancer(self.work, self.sites, search.fixed)
+        return search
 
     def find_closest_fit(self) -> Candidate | None:
         """Return a candidate that fits into memory, or else the one that lacks least."""
@@ -153,13 +162,14 @@ class Search:
         are tried."""
         sites = [self.sites.sites[machine[0]] for machine in self.sites.machines]
         first = (0,) if self.fixed.starter else ()
-        others = range(len(first), len(sites))
+        others = [k for k in self.fixed.machines or range(len(sites)) if k not in first]
+        fewest = len(others) if self.fixed.machines else 1 - len(first)
         criteria: list[Callable[[Site], float]] = [
             lambda site: sum(sum(t.sample) for t in site.times) / site.speed,
             lambda site: -min(site.up, site.down),
             lambda site: -site.memory,
         ]
-        for size in range(0 if first else 1, len(others) + 1):
+        for size in range(fewest, len(others) + 1):
             orders: Iterable[Sequence[int]] = itertools.permutations(others, size)
             if len(others) > _ALL_ORDERS and size > 1:
                 if size not in (2, 3, 4, 6, 8, len(others) // 2, len(others) - 1, len(others)):

@@ -120,6 +120,11 @@ def suits_links(spec: str, links: int) -> bool:
     )
 
 
+def is_default_pair(forward: str, backward: str) -> bool:
+    """Return whether two schemes are budgets that a run takes by default."""
+    return forward in _FORWARDS and backward.startswith("tokenwise:")
+
+
 def is_caching_budget(spec: str) -> bool:
     """Return whether a forward scheme is one of the default budgets with AQ-SGD."""
     return spec in _FORWARDS and _FORWARDS[spec].caches

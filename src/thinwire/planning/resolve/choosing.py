@@ -179,16 +179,22 @@ def build_sampler(config: Config, task: Task, training: Samples) -> BatchSampler
     """Return the sampler for the batches of all replicas of a run."""
     train = config.train
     parallel = config.parallel
-    min_rows = [task.min_rows * config.num_microbatches(k) for k in range(parallel.data)]
+    shares, microbatches = zip(*config.sampled_replicas, strict=True)
+    min_rows = [task.min_rows * count for count in microbatches]
     keeps_all = switches(config.data.rules).keeps_last_samples and KINDS[config.model.kind] in TEXTS
-    return BatchSampler(
+    sampler = BatchSampler(
         len(training),
         train.batch,
         0 if keeps_all else min_rows,
         train.seed,
         fixed=train.shuffle == "batches",
-        replicas=parallel.data,
+        replicas=len(shares),
         shards=parallel.shards == "fixed",
-        shares=config.shares,
+        shares=shares,
         local_counts=[*map(len, config.data.own_targets)],
+    )
+    if shares == config.shares:
+        return sampler
+    return dataclasses.replace(
+        sampler, replicas=parallel.data, shares=config.shares, source=sampler
     )

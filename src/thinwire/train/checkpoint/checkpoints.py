@@ -253,11 +253,16 @@ class Checkpoints:
 
     def _managed_folders(self) -> Iterator[Path]:
         """Yield the folders that this rank manages: its own, including those of earlier attempts,
-        and on the first rank of a machine those of ranks that no longer exist."""
+        and on the first rank of a machine those of ranks that no longer exist, or have moved."""
         place = self._run.place
+        config = self._run.config
         for root in self._run_folder.all_shard_roots():
             for rank, folder in checkpoint_part.rank_folders(root).items():
-                is_orphaned = rank >= place.world_size and self._run_folder.local_rank == 0
+                # Machines may share a ``checkpoint.dir``, but never a run folder of ``start``.
+                is_private = config.is_rearranged and root == self._run_folder.folder
+                has_moved = is_private and config.machine_of(rank) != config.machine_of(place.rank)
+                is_gone = rank >= place.world_size or has_moved
+                is_orphaned = is_gone and self._run_folder.local_rank == 0
                 if rank == place.rank or is_orphaned:
                     yield folder
 

@@ -106,6 +106,12 @@ def find_checkpoint(
     missing = ""
     for key in keys:
         if len(writers[key]) < key.num_shards:
+            # Other processes can't go on to the bit anyway, and one replica loses fewer steps.
+            if key.world_size != world_size or key.step == views[0]["best"]:
+                models = usable.filter_by_copy_level(CopyLevel.WEIGHTS).shards
+                choice = _find_intact_replica(models.get(key, {}), key, rank)
+                if choice is not None:
+                    return choice[0], lines + choice[1]
             lacking = sorted(set(range(key.world_size)) - writers[key])
             missing = ", ".join(f"rank-{writer}" for writer in lacking)
             lines.append(f"step {key.step} is skipped: there is no shard of {missing}")

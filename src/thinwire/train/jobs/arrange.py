@@ -11,9 +11,10 @@ from rich.console import Console
 
 from thinwire.config import by_name
 from thinwire.config.config import BY_MODEL, BY_REPLICAS, Config, Typed
-from thinwire.config.requests import ArrangeRequest
+from thinwire.config.requests import ArrangeRequest, Rearrangement
+from thinwire.data_parallel.reducer import DEFAULT
 from thinwire.pipeline.single_process import own_group
-from thinwire.planning.arrange import fitting, report
+from thinwire.planning.arrange import again, fitting, report
 from thinwire.planning.arrange.candidates import OFF, Candidate, Constraints
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.arrange.sites import Sites
@@ -38,7 +39,8 @@ class Arrangement(NamedTuple):
     """The settings with which a run trains, and the number of processes on each chosen machine.
 
     The machines keep the numbers under which they were measured, and are in the order of training.
-    ``bandwidth`` is that of the slowest link between them, in bit/s.
+    There are none if a machine on trial is not taken. ``bandwidth`` is that of the slowest link
+    between them, in bit/s.
     """
 
     values: dict[str, Any]
@@ -56,6 +58,8 @@ def choose_arrangement(
     """
     # The rate has been resolved already, and must not be left out a second time.
     explicit = request.values | {"link.rate": Typed(config.link.rate)}
+    if processes := Rearrangement(*request.again).processes:  # The user's own layout is back.
+        return None if place.rank else Arrangement(explicit, dict(enumerate(processes)))
     model = {"model.kind": config.model.kind, "model.path": config.model.path}
     requested = expand_local_steps(by_name.build(explicit | model))
     fixed = Constraints.from_settings(
@@ -73,13 +77,7 @@ def choose_arrangement(
         sites = fitting.set_autocast(sites, fit.config)
     with own_group() as group:
         is_fixed = bool({"plan.forward", "plan.backward"} & explicit.keys())
-        plans = (
-            [] if place.rank else fitting.list_scheme_pairs(config, data, fit.work, ram, is_fixed)
-        )
-        if not is_fixed:  # torch's own operations pad every batch.
-            plans = [plan for plan in plans if plan != OFF]
-            room = FreeSpace(ram, survey.gather_min_free_disk(config, place.rank))
-            plans = fitting.add_caching_plans(plans, fit, data, sites, room)
+        plans = _list_plans(config, data, fit, sites, is_fixed, place.rank)
         with waiting(screen, "timing the codecs …"):
             costs = survey.measure_codecs(fit.work, sites, plans, fixed, group)
         if place.rank:
@@ -89,10 +87,11 @@ def choose_arrangement(
             Search, sites=sites, plans=plans, gradients=gradients, costs=costs
         )
         search, candidates, best = _find_best(build_search, fit.work, fixed, request)
+        if not again.is_worth_taking(search, best, request):
+            return Arrangement({}, {})
         note = None
-        if len(sites.machines) > 1:
-            free_search = build_search(search.work, fixed=fixed._replace(starter=False))
-            note = report.faster_first_host_note(free_search, best)
+        if len(sites.machines) > 1 and not request.again:
+            note = report.faster_first_host_note(search.constrain(starter=False), best)
     lines = report.explain_choices(search, candidates, best, _describe_dtype(config, fit, reason))
     say_detail(screen, "\n".join(lines), _describe_idle_sites(sites, best))
     if note:
@@ -102,6 +101,19 @@ def choose_arrangement(
     rates = [rate for pair, rate in sites.rates.items() if {*pair} <= {*best.layout.order}]
     values = _merge_settings(best, explicit, changes)
     return Arrangement(values, best.count_processes(sites), min(rates, default=None))
+
+
+def _list_plans(
+    config: Config, data: Data, fit: fitting.SizedRun, sites: Sites, is_fixed: bool, rank: int
+) -> list[tuple[str, str]]:
+    """Return the pairs of schemes to try on the first rank, and none on others (collective)."""
+    ram = sites.sites[0].ram
+    plans = [] if rank else fitting.list_scheme_pairs(config, data, fit.work, ram, is_fixed)
+    if is_fixed:
+        return plans
+    plans = [plan for plan in plans if plan != OFF]  # torch's own operations pad every batch.
+    room = FreeSpace(ram, survey.gather_min_free_disk(config, rank))
+    return fitting.add_caching_plans(plans, fit, data, sites, room)
 
 
 def _assume_deepest_pipeline(config: Config, request: ArrangeRequest, sites: Sites) -> Config:
@@ -120,6 +132,8 @@ def _find_best(
 ) -> tuple[Search, list[Candidate], Candidate]:
     """Return a search, its candidates and the best of them, with the batch that suits that one."""
     search = build_search(work, fixed=fixed)
+    if request.again:
+        return again.find_best(search, Rearrangement(*request.again))
     candidates = search.find_candidates()
     best = search.choose_simplest(candidates)
     if not request.open_batch:
@@ -173,9 +187,11 @@ def _fit_to_machines(
     """Adapt the run to the machines' memory and links; also return the sites with those links."""
     any_dtype = "model.dtype" not in request.values
     with status_line.doing("estimating the memory …"):
-        fit = fitting.fit_to_memory(config, data, sites, fixed, any_dtype, request.fewer_targets)
+        fit = fitting.fit_to_memory(
+            config, data, sites, fixed, any_dtype, request.fewer_targets, bool(request.again)
+        )
     _warn_fewer_lora_targets(screen, config, fit, "would not fit")
-    if len(sites.sites) > 1:  # Measuring them takes a while.
+    if len(sites.sites) > 1 and not request.again:  # Measuring them takes a while.
         verdict = "verdict: the run fits"
         say_detail(screen, f"{verdict}, with {fit.config.model.dtype} weights", verdict)
     sites = survey.measure_links(sites, config, rank)
@@ -219,6 +235,8 @@ def _merge_settings(
         values["pipeline.microbatches"] = best.microbatches
     if not best.cuts:
         values["pipeline.schedule"] = BY_MODEL
+    if best.layout.replicas == 1 and values.get("plan.gradients") == DEFAULT:
+        del values["plan.gradients"]  # It is left from earlier replicas, and would be remarked on.
     return values
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import socket
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch.distributed as dist
@@ -63,9 +63,9 @@ def gather_machines(
     model: Model,
     place: RankPlace,
     need: memory.MemoryNeed | None,
-    bandwidth: object,
+    run_info: Mapping[str, Any],
 ) -> Machines:
-    """Gather the facts of all ranks (collective). Rank 0 passes the stored ``bandwidth``."""
+    """Gather the facts of all ranks (collective). Only the ``run_info`` of rank 0 counts."""
     stages = tw.stages_of_rank(
         config.pipeline.schedule, place.pipeline_rank, config.ranks, config.num_stages
     )
@@ -79,8 +79,11 @@ def gather_machines(
         "capacity": memory.device_capacity(place.device),
     }
     link = _measure_latency(config, place)
-    if link and isinstance(bandwidth, float):
-        link["bandwidth"] = bandwidth
+    if link and isinstance(run_info.get("bandwidth"), float):
+        link["bandwidth"] = run_info["bandwidth"]
+    # Without a relay, ranks that can't reach each other meet at the first machine's own port.
+    if link and "via" not in (run_info.get("meeting") or ()):
+        link["is_relayed"] = False
     gathered = ranks.gather_json([local, link])
     return Machines([rank for rank, _ in gathered], **gathered[0][1])
 

@@ -1,0 +1,65 @@
+"""Finds out how much of a run the starting machine and some of the others can restore."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+from collections.abc import Collection
+from pathlib import Path
+
+from thinwire.config.config import Config
+from thinwire.train.checkpoint import checkpoint_part, metrics
+from thinwire.train.checkpoint.checkpoint_part import CopyLevel
+from thinwire.train.checkpoint.latest import scan_shards, shards_per_replica
+from thinwire.train.checkpoint.run_folder import RunFolder, read_run_info
+
+
+def find_reachable_step(folder: Path, config: Config, remote: Collection[tuple[int, int]]) -> int:
+    """Return the newest saved step of which one replica has all its shards, or 0.
+
+    The shards are in the starting machine's ``folder``, or among the ``remote`` ranks and steps.
+    """
+    facts = read_run_info(folder)
+    stored = RunFolder(folder, Path(config.checkpoint.dir or folder), facts["run"], "", 0)
+    local = scan_shards(stored).filter_by_copy_level(CopyLevel.TRAINING).shards
+    for key, shards in sorted(local.items(), reverse=True):
+        if not shards or key.step > facts.get("committed", 0):
+            continue
+        writers = shards.keys() | {rank for rank, step in remote if step == key.step}
+        size = shards_per_replica(next(iter(shards.values())))
+        if any(writers >= {*range(k, k + size)} for k in range(0, key.world_size, size)):
+            return key.step
+    return 0
+
+
+def count_lost_seconds(folder: Path, step: int) -> float:
+    """Return the time of the saved steps that a run would repeat if it returned to ``step``."""
+    saved = read_run_info(folder).get("committed", 0)
+    records = (x for x in metrics.read_metrics(folder) if step < x["step"] <= saved)
+    return sum(x["step_ms"] for x in records if isinstance(x.get("step_ms"), float)) / 1e3
+
+
+def keep_copied_shards(folder: Path, config: Config) -> None:
+    """Link the copy's shards among this machine's own, since they may hold the run's best model.
+
+    The next copy replaces them, and the machines that wrote them may be gone.
+    """
+    root = Path(config.checkpoint.dir or folder)
+    copy = root / checkpoint_part.COPY
+    for shard in copy.glob("rank-*/step-*"):
+        target = root / shard.relative_to(copy)
+        if target.exists():
+            continue
+        try:
+            shutil.copytree(shard, target, copy_function=_link_or_copy)
+            checkpoint_part.trim_copy(target, CopyLevel.TRAINING)
+        except (OSError, checkpoint_part.DamagedError):  # The end says if the model is missing.
+            shutil.rmtree(target, ignore_errors=True)
+
+
+def _link_or_copy(source: str, target: str) -> None:
+    with contextlib.suppress(OSError):
+        os.link(source, target)
+        return
+    shutil.copyfile(source, target)

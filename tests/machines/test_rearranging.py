@@ -1,0 +1,323 @@
+"""A run arranges itself again when its machines change, and keeps the samples of each step."""
+
+# ruff: noqa: F811  The fixtures are imported.
+
+import itertools
+import json
+import os
+import shutil
+import signal
+
+import pytest
+import torch
+
+from tests import forks
+from tests.chaos import Cluster
+from tests.distributed.runs import TINY, text_in
+from tests.forks import with_device
+from tests.machines.test_decisions import TIMEOUT, clock, run  # noqa: F401  They are fixtures.
+from tests.machines.test_finetune import layout, prepare
+from tests.released.test_runs import ARCHIVES, LOSSES
+from thinwire.config import by_name, spelling
+from thinwire.config.config import ConfigError
+from thinwire.config.requests import Rearrangement, from_json
+from thinwire.launch.agent import meeting
+from thinwire.launch.coordinator import rearranging
+from thinwire.planning.arrange.layout import GivenLayout, make_request, read_layout
+from thinwire.planning.resolve.choosing import build_sampler
+from thinwire.tasks.registry import task_of
+from thinwire.train.checkpoint import metrics, run_folder
+
+PIPELINE = {"machines": 3, "pipeline.stages": 3, "pipeline.cuts": "2,3", "plan.forward": "raw"}
+MEASURED = GivenLayout({})
+
+
+# The samples.
+
+
+def draw_steps(settings, count=40):
+    config = by_name.build({"train.batch": 8, "pipeline.stages": 1} | settings)
+    sampler = build_sampler(config, task_of(config), range(101))
+    return config, [*itertools.islice(sampler.iter_steps(), count)]
+
+
+@pytest.mark.parametrize(("before", "after"), [(2, 1), (1, 3), (3, 2)])
+def test_other_replicas_share_the_same_samples_in_each_step(before, after):
+    config, expected = draw_steps({"parallel.data": before, "pipeline.microbatches": 2})
+    sampling = make_request(config, MEASURED, after, {}).values["parallel.sampling"]
+    config, steps = draw_steps({"parallel.data": after, "parallel.sampling": sampling})
+
+    def list_samples(steps):
+        return [(epoch, sorted(torch.cat(parts).tolist())) for epoch, parts in steps]
+
+    assert list_samples(steps) == list_samples(expected)
+    assert tuple(map(len, steps[0][1])) == config.shares
+
+
+@pytest.mark.parametrize("text", ["8", "4:1", "0:1,8:1", "4:1;4:1", ""])
+def test_a_wrong_sampling_is_refused(text):
+    with pytest.raises(ConfigError, match="write shares with their micro-batches"):
+        draw_steps({"parallel.sampling": text})
+
+
+@pytest.mark.parametrize("stored", [None, 3, {"settings": 1}, {"settings": {}, "homes": "ab"}])
+def test_a_damaged_layout_is_that_of_the_settings(stored, tmp_path):
+    (tmp_path / "run.json").write_text(json.dumps({"layout": stored}))
+    assert read_layout(tmp_path, by_name.build(PIPELINE)).processes == [1, 1, 1]
+
+
+# The coordinator's decisions.
+
+
+@pytest.fixture
+def trio(run, clock, monkeypatch):
+    """Start a run on three machines, whose layout was given unless another one is passed."""
+    monkeypatch.setattr(rearranging, "time", clock)
+    run.own.phase_name = "training"
+
+    def start(given=None, **settings):
+        settings = PIPELINE | settings
+        given = given or GivenLayout.from_config(by_name.build(settings))
+        run.start(settings, nodes=3, layout=given)
+        run_folder.update_run_info(run.folder, steps=100)
+        return run.machines("desk", "laptop", "cloud")
+
+    return start
+
+
+def get_ready(run, *machines):
+    for machine in machines:
+        machine.says("ready", parts=[])
+    run.wait()
+
+
+def lose(run, lost, *others, seconds=TIMEOUT + 1):
+    lost.end()
+    run.wait()
+    get_ready(run, *others)
+    run.wait(seconds)
+
+
+def requests_of(machine):
+    jobs = (message.get("request") for message in machine.heard("arranged"))
+    return [from_json(job) for job in jobs if job]
+
+
+def arrange(run, *machines, order=None):
+    """Let the machines end their measuring, with a pipeline over those in ``order``."""
+    order = [*range(len(machines))] if order is None else order
+    values = requests_of(machines[0])[-1].values | {"nproc": 1, "pipeline.stages": len(order)}
+    settings = by_name.values_of(by_name.build(values | {"machines": len(order)}))
+    run.own.arrangement = {"order": order, "settings": settings, "stages": None}
+    for machine in machines:
+        machine.says("ended", code=0)
+    run.wait()
+
+
+def save_and_stop(run, *machines):
+    for machine in machines:
+        machine.says("ended", code=130)
+    run.wait()
+    run.wait()
+    get_ready(run, *machines)
+
+
+def last_slots(*machines):
+    return [machine.heard("go")[-1]["slot"] for machine in machines]
+
+
+def test_a_given_layout_shrinks_after_the_timeout_and_grows_back(run, trio):
+    desk, laptop, cloud = trio()
+    lose(run, laptop, desk, cloud, seconds=TIMEOUT - 5)
+    assert not requests_of(desk)
+    run.wait(6)
+    (request,) = requests_of(cloud)
+    assert (request.values["machines"], request.values["plan.forward"]) == (2, "raw")
+    assert "pipeline.cuts" not in request.values
+    assert Rearrangement(*request.again).replicas == 1
+    arrange(run, desk, cloud)
+    assert last_slots(desk, cloud) == [0, 1]
+
+    laptop = run.machine("laptop again")
+    save_and_stop(run, desk, cloud)
+    assert requests_of(laptop)[-1].values["pipeline.cuts"] == "2,3"
+    arrange(run, desk, laptop, cloud)
+    assert last_slots(desk, laptop, cloud) == [0, 1, 2]
+    assert desk.ending is None
+
+
+def test_machines_that_are_too_small_are_measured_once_and_wait(run, trio):
+    desk, laptop, cloud = trio()
+    lose(run, laptop, desk, cloud)
+    desk.fails("the run does not fit", code=2)
+    run.wait()
+    get_ready(run, desk, cloud)
+    run.wait(10 * TIMEOUT)
+    assert "the run stays paused until laptop (rank 1) is back: the run does not fit" in cloud.lines
+    assert len(requests_of(desk)) == 1
+    laptop = run.machine("laptop again")
+    assert last_slots(desk, laptop, cloud) == [0, 1, 2]
+    assert cloud.heard("arranged")[-1]["settings"]["pipeline.cuts"] == "2,3"
+
+
+def test_a_machine_that_returns_during_the_measuring_gets_its_place(run, trio):
+    desk, laptop, cloud = trio()
+    lose(run, laptop, desk, cloud)
+    laptop = run.machine("laptop again")
+    get_ready(run, desk, cloud)
+    assert last_slots(desk, laptop, cloud) == [0, 1, 2]
+    assert "layout" not in run_folder.read_run_info(run.folder)
+
+
+def test_a_run_waits_as_long_as_the_steps_take_that_it_would_lose(run, trio):
+    desk, laptop, cloud = trio()
+    records = ({"step": step, "step_ms": 100e3} for step in range(1, 10))
+    (run.folder / metrics.METRICS).write_text("".join(f"{json.dumps(x)}\n" for x in records))
+    run_folder.update_run_info(run.folder, committed=6)
+    lose(run, laptop, desk, cloud)
+    assert "the run would begin again and lose 10 min of training" in desk.lines[-1]
+    run.wait(500)
+    assert not requests_of(desk)
+    run.wait(50)
+    arrange(run, desk, cloud)
+    assert any("step 6 is only on a missing machine" in line for line in desk.lines)
+    assert cloud.heard("arranged")[-1]["step"] == 0
+
+
+def test_a_late_machine_is_told_the_way_before_it_gets_any_file(run, trio):
+    trio()
+    late = run.coordinator._get_or_add_link(b"late", ("", ""))
+    late.says("machine", host="late")
+    run.wait(11)
+    code, line = late.ending
+    assert (code, line.endswith("type there: AGAIN ON 4")) == (2, True)
+    assert not late.heard("admitted")
+
+
+def test_a_run_that_is_told_to_keep_its_machines_waits_for_them(run, trio):
+    desk, laptop, cloud = trio(**{"parallel.rearrange": False})
+    lose(run, laptop, desk, cloud, seconds=10 * TIMEOUT)
+    assert (requests_of(desk), desk.ending) == ([], None)
+
+
+def test_a_late_machine_that_is_no_gain_leaves_the_run_as_it_was(run, trio):
+    machines = trio(MEASURED)
+    late = run.machine("late")
+    save_and_stop(run, *machines)
+    assert Rearrangement(*requests_of(late)[-1].again).steps_left == 100
+    arrange(run, *machines, late, order=[])
+    get_ready(run, *machines)
+    code, line = late.ending
+    assert (code, "not make the run faster" in line, line.endswith("AGAIN ON 4")) == (0, True, True)
+    assert machines[1].heard("arranged")[-1]["settings"]["pipeline.cuts"] == "2,3"
+    assert [len(machine.heard("go")) for machine in machines] == [3, 3, 3]
+
+    # The next one has to wait, so that the run trains in between.
+    run.machine("later")
+    run.wait(TIMEOUT - 5)
+    assert len(machines[0].heard("save_and_stop")) == 1
+    run.wait(6)
+    assert len(machines[0].heard("save_and_stop")) == 2
+
+
+def test_a_stop_of_the_user_ends_a_run_that_saves_for_a_newcomer(run, trio):
+    machines = trio(MEASURED)
+    late = run.machine("late")
+    machines[0].says("stopping", number=signal.SIGINT)
+    for machine in machines:
+        machine.says("ended", code=130)
+    run.wait()
+    assert (machines[0].ending[0], late.ending[0]) == (130, 130)
+
+
+@pytest.mark.parametrize(
+    ("address", "is_borrowed"), [("203.0.113.7:29600", True), ("127.0.0.1", False), ("desk", False)]
+)
+def test_only_a_number_that_is_not_this_machine_s_may_die(address, is_borrowed, monkeypatch):
+    monkeypatch.setattr(meeting, "is_here", lambda addresses: addresses[0][0] == "127.0.0.1")
+    hint = meeting._format_address_hint(meeting.StartRequest(2, address))
+    assert ("dial 203.0.113.7; if that address has changed" in hint) == is_borrowed
+
+
+# Whole runs.
+
+
+def read_losses(folder):
+    return [record["loss"] for record in metrics.read_metrics(folder) if "loss" in record]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_three_unlike_gpus_lose_the_middle_one_and_take_it_back(tmp_path):
+    words = ["finetune", "base", "chats.jsonl", "--data.validation=held.jsonl", "--steps=30"]
+    words += ["--train.batch=8", "--train.examples=0", "--train.lr=0.002", "--model.dtype=float32"]
+    spread = ["--nodes=3", "--pipeline.cuts=2,3", "--forward=raw", "--backward=raw", "--out=run"]
+    # The latency makes the steps slow without using the CPU.
+    spread += ["--link.rate=1gbit", "--link.latency=40ms", "--address=127.0.0.1"]
+    spread += ["--pipeline.deadline=8", "--checkpoint.every=2"]
+    with Cluster(tmp_path) as cluster:
+        prepare(cluster, 24, num_hidden_layers=4)
+        log = cluster.run / "coordinator.log"
+
+        def join(name, nbytes):
+            address = f"127.0.0.1:{cluster.port}"
+            return cluster.typed(name, "join", address, **with_device("cuda", nbytes))
+
+        first = cluster.typed("first", *words, *spread, **with_device("cuda", 4e9))
+        middle = join("middle", 2e9)
+        cluster.until(lambda: log.exists() and "(rank 1) has joined" in log.read_text())
+        last = join("last", 3e9)
+        cluster.until(lambda: len(cluster.losses()) > 6 and (cluster.run / "copy").exists(), 120)
+        os.killpg(middle.pid, signal.SIGKILL)
+        cluster.until(lambda: "is arranged for 2 machines" in log.read_text(), 120)
+        cluster.until(lambda: layout(cluster.run) == (2, 1, 2))
+        middle = join("middle", 2e9)
+        cluster.until(lambda: "is arranged for 3 machines" in log.read_text(), 120)
+        cluster.completes(first, middle, last)
+        assert "now 2 on 2" in first.out.read_text()
+        assert "now 3 on 3" in first.out.read_text()
+
+    assert spelling.read_toml(cluster.run / "config.toml")["pipeline.cuts"] == "2,3"
+    assert (tmp_path / "last/runs/run-joined/rank-2/step-00000030").exists()
+    assert (cluster.run / "adapter/adapter_model.safetensors").exists()
+    forks.done(*words, "--nproc=1", "--out=alone", cwd=cluster.run.parent)
+    alone = cluster.run.with_name("alone")
+    assert cluster.losses() == pytest.approx(read_losses(alone), abs=1e-4)
+    losses = [
+        json.loads((x / "summary.json").read_text())["val_loss"] for x in (cluster.run, alone)
+    ]
+    assert losses[0] == pytest.approx(losses[1], abs=1e-4)
+
+
+@pytest.mark.long
+def test_replicas_that_resume_on_one_machine_keep_their_newest_step_and_their_losses(tmp_path):
+    words = [*TINY, "--parallel.data=2", "--gradients=raw", "--steps=48", "--checkpoint.every=5"]
+    with Cluster(tmp_path) as cluster:
+        words.append(f"--data.path={text_in(tmp_path)}")
+        machines = cluster.start(*words, "--out=run"), cluster.join()
+        cluster.until(lambda: len(cluster.losses()) > 11)
+        for machine in machines:
+            machine.end()
+        cluster.started.clear()
+        saved = run_folder.read_run_info(cluster.run)["committed"]
+        resumed = cluster.typed("first", "start", "--resume=run", "--nodes=1")
+        cluster.completes(resumed)
+        assert "in 1 replica instead of 2" in resumed.out.read_text()
+    assert run_folder.read_run_info(cluster.run)["interruptions"][-1]["step"] >= saved
+    assert layout(cluster.run) == (1, 1, 1)
+    forks.done("train", *words, "--nproc=2", "--out=whole", cwd=tmp_path)
+    assert cluster.losses() == pytest.approx(read_losses(tmp_path / "whole"), abs=1e-4)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("release", "case"), [("a89ab461", "finetune-pipeline"), ("bea3ee4c", "finetune-replicas")]
+)
+def test_a_released_run_of_two_machines_resumes_on_one(release, case, tmp_path):
+    shutil.unpack_archive(ARCHIVES[release], tmp_path)
+    home = tmp_path / case / "first"
+    shown = forks.done("finetune", "--resume=run", "--nodes=1", cwd=home).stdout
+    assert "now 1 on 1" in shown
+    # No codec is left between the stages or the replicas.
+    assert read_losses(home / "run") == pytest.approx(LOSSES[release][case], abs=0.02)
+    assert (home / "run/adapter/adapter_model.safetensors").exists()
