@@ -221,3 +221,13 @@ def test_other_code_is_told_here_and_named_by_a_failure(run, installed, capsys, 
     run.wait()
     cause = "a likely cause is that thinwire's code differs on desk and laptop"
     assert [cause in machine.ending[1] for machine in (desk, laptop)] == [is_named] * 2
+
+
+def test_a_refusal_is_shown_even_before_the_starting_machine_is_ready(run, capsys):
+    run.start()
+    laptop = run.coordinator._get_or_add_link(b"laptop", ("127.0.0.1", "127.0.0.1"))
+    laptop.says("machine", host="laptop")
+    laptop.says("leaving", code=2, why="it differs", is_mismatch=True)
+    laptop.end()
+    run.wait()
+    assert "laptop is not in the run: it differs" in capsys.readouterr().out

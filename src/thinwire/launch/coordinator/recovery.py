@@ -368,7 +368,10 @@ class RecoveryPolicy(Policy):
                 run.fail(1, f"{record.host}: {record.exit_cause.reason}")
             is_outside = record.link.ended and record not in run.slots.values()
             if record.exit_cause and is_outside and record.state is State.BUSY:
-                run.announce(f"{record.host} is not in the run: {record.exit_cause.reason}")
+                line = f"{record.host} is not in the run: {record.exit_cause.reason}"
+                run.announce(line)
+                if 0 not in run.slots:  # A join that was typed first may be faster than this one.
+                    run.agent.on_say(line)
         holders = self.collector.unfetched_slots()
         for slot, machine in [*run.slots.items()]:
             if machine.state is not State.ENDED or slot in holders:
