@@ -293,7 +293,8 @@ class Joiner(ShardHolder):
     def on_stopped(self) -> None:
         """Say where the ranks have saved and stopped, now that the whole run ends."""
         if self._stopped is not None and isinstance(self.result, int):
-            self.on_say(format_stopped(self.result - 128, self._stopped, self.offer.again))
+            command = self.format_resume_command(self.folder)
+            self.on_say(format_stopped(self.result - 128, self._stopped, command))
         self._stopped = None
 
     @property
