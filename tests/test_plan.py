@@ -14,7 +14,7 @@ from tests.forks import done
 from thinwire.cli import main
 from thinwire.config.config import ConfigError
 from thinwire.planning.arrange import sites
-from thinwire.planning.arrange.candidates import OFF, Constraints
+from thinwire.planning.arrange.candidates import OFF, Constraints, Layout
 from thinwire.planning.arrange.report import format_commands, format_duration, format_verdict
 from thinwire.planning.arrange.search import EXACT, Search
 from thinwire.planning.arrange.sites import Site, Sites
@@ -62,6 +62,16 @@ def test_a_machine_that_is_faster_alone_stays_alone() -> None:
     assert way.kind == "one machine"
     assert found.sites[way.layout.order[0]].name == "fast"
     assert "Don't distribute it: fast alone" in format_verdict(found, ways, way)
+
+
+def test_one_machine_is_not_compared_with_local_steps_without_a_word() -> None:
+    way, _, found = best(Site("slow", 1e6, 1e6, speed=0.2), Site("fast", 1e6, 1e6))
+    alone = dataclasses.replace(way, seconds=8.0)
+    shared = dataclasses.replace(alone, layout=Layout((0, 1), 2), every=1, seconds=9.0)
+    local = dataclasses.replace(shared, every=20, seconds=5.0)
+    assert format_verdict(found, [local, alone, shared], alone).endswith(
+        "the best way over a link 9 s (local steps would take 5 s, but change the result)."
+    )
 
 
 def test_a_model_that_fits_nowhere_is_cut() -> None:

@@ -17,6 +17,7 @@ from tests.distributed.runs import TINY, text_in
 from tests.forks import with_device
 from tests.machines.test_decisions import TIMEOUT, clock, run  # noqa: F401  They are fixtures.
 from tests.machines.test_finetune import layout, prepare
+from tests.released.store import losses_of
 from tests.released.test_runs import ARCHIVES, LOSSES
 from thinwire.config import by_name, spelling
 from thinwire.config.config import ConfigError
@@ -319,5 +320,5 @@ def test_a_released_run_of_two_machines_resumes_on_one(release, case, tmp_path):
     shown = forks.done("finetune", "--resume=run", "--nodes=1", cwd=home).stdout
     assert "now 1 on 1" in shown
     # No codec is left between the stages or the replicas.
-    assert read_losses(home / "run") == pytest.approx(LOSSES[release][case], abs=0.02)
+    assert losses_of(home / "run") == pytest.approx(LOSSES[release][case], abs=0.02)
     assert (home / "run/adapter/adapter_model.safetensors").exists()

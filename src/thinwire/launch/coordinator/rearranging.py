@@ -338,7 +338,7 @@ class ResumingPolicy(RearrangingPolicy):
         self.run.fail(failed.failure.code, reason, is_resumable=False)
 
     def _describe_change(self) -> str:
-        return "the run has been resumed"
+        return "the run keeps its samples and steps"
 
 
 def _newest(machine: MachineRecord) -> tuple[int, int]:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from thinwire.config import by_name, resumed_settings
-from thinwire.config.config import Config
+from thinwire.config.config import BY_REPLICAS, Config
 from thinwire.config.requests import ArrangeRequest, Rearrangement
 from thinwire.planning.resolve import budgets
 from thinwire.utils.json_checks import list_of
@@ -89,6 +89,8 @@ class GivenLayout(NamedTuple):
     def select_settings(self, names: Collection[str]) -> dict[str, Any]:
         """Return some settings, without default codecs, which depend on the number of links."""
         values = {name: value for name, value in self.settings.items() if name in names}
+        if values.get("plan.gradients") == BY_REPLICAS:  # It would replace the search's choice.
+            del values["plan.gradients"]
         if budgets.is_default_pair(*(values.get(name, "") for name in _LINK_CODECS)):
             return {name: value for name, value in values.items() if name not in _LINK_CODECS}
         return values

@@ -244,7 +244,8 @@ def describe_replicas(config: Config) -> str:
             averaged += f", during the next {counted(parallel.overlap, 'step')}"
         if parallel.sync_seconds:
             averaged += "; a slow one leaves out steps"
-    sampling = "the same ones" if parallel.shards == "fixed" else "any of them"
+    is_redivided = [share for share, _ in config.sampled_replicas] != [*config.shares]
+    sampling = "the same ones" if parallel.shards == "fixed" and not is_redivided else "any of them"
     shares = f"{counted(config.replica_batch, 'sample')} of a step each"
     if len({*config.shares}) > 1:
         shares = f"{listed([*map(str, config.shares)])} samples of a step"
