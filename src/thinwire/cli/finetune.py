@@ -53,7 +53,8 @@ _COMMON = {
     "train.epochs": "The number of passes over the data. Default: 3, and fewer for large data",
     "train.batch": "The samples of one step. Default: up to 16, or 8 for each stage, as gives "
     "60 steps or more",
-    "train.lr": "The peak learning rate. Default: 2e-4, and more with a batch for many stages",
+    "train.lr": "The peak learning rate. Default: 2e-4, or 5e-5 for all weights, and more with a "
+    "batch for many stages",
     "lora.rank": "The rank of the LoRA adapters; none trains all weights. Default: 16",
     "model.context": "The maximum length of a sample in tokens. Default: that of the longest",
     "model.dtype": "float32, bfloat16, int8 or nf4. Default: the widest that fits",

@@ -85,6 +85,14 @@ def test_the_screen_names_a_budget_by_its_bits(deep):
     assert abbreviate_budget_spec(plan.backward) == "3.5 bits"
 
 
+def test_the_open_direction_of_an_arranged_run_suits_the_deepest_pipeline(deep):
+    config, data = loaded([*deep, "--train.epochs=1", "--nproc=2", "--backward=int8"])
+    work = fitting.size_run_at_dtype(config, data, "float32").work
+    ((forward, backward),) = fitting.list_scheme_pairs(config, data, work, 1e10, True, links=4)
+    assert parse_bit_budget(forward) == 3.2 + 1
+    assert backward == "int8"
+
+
 def test_each_arrangement_has_the_bits_and_bytes_of_its_own_links(deep):
     config, data = loaded([*deep, "--train.epochs=1"])
     found = fitting.size_run_at_dtype(config, data, "float32")

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 import thinwire as tw
-from thinwire.config.config import BY_EPOCHS, Config, ConfigError
+from thinwire.config.config import BY_EPOCHS, BY_FORWARD, Config, ConfigError
 from thinwire.models import adapter_of
 from thinwire.models.shells import edited
 from thinwire.models.tables import token_tables
@@ -206,7 +206,12 @@ def _suggest_remedies(
 
 
 def list_scheme_pairs(
-    config: Config, data: Data, work: ModelWorkload, ram: float, is_fixed: bool = False
+    config: Config,
+    data: Data,
+    work: ModelWorkload,
+    ram: float,
+    is_fixed: bool = False,
+    links: int = 1,
 ) -> list[tuple[str, str]]:
     """Return the pairs of schemes to try, from most to fewest bytes.
 
@@ -216,6 +221,7 @@ def list_scheme_pairs(
         work: The workload.
         ram: The least free RAM of any machine, in which references have to fit.
         is_fixed: Whether only the schemes of ``config`` are allowed.
+        links: The most links of any arrangement, which a direction that is left open must suit.
     """
     plan = config.plan
     chosen = choose_defaults(config, data).plan
@@ -223,9 +229,11 @@ def list_scheme_pairs(
     exact = EXACT[1:] if work.extent.lengths else EXACT
     forward = chosen.forward
     if budgets.parse_bit_budget(forward) is not None:
-        if is_fixed:
-            return [(forward, chosen.backward)]
-        return [*exact, *budgets.list_budgets(config, caches=False)]
+        if not is_fixed:
+            return [*exact, *budgets.list_budgets(config, caches=False)]
+        budget = budgets.list_budgets(config, budgets.is_caching_budget(forward), links)[-1]
+        forward = budget[0] if plan.forward == BY_EPOCHS else forward
+        return [(forward, budget[1] if plan.backward == BY_FORWARD else chosen.backward)]
     if forward == "off":
         forward = tw.default_forward(config.train.epochs)
     values = work.first_steps * work.batch * math.prod(work.blocks[0].shape)

@@ -72,5 +72,5 @@ class OpenBatch(NamedTuple):
         if self.lr is not None:
             factor = min(math.sqrt(batch / self.batch), _MAX_LR_FACTOR)
             settings["train.lr"] = float(f"{self.lr * factor:.2g}")
-            line += f", at the higher learning rate {settings['train.lr']:g}"
+            line += f", at the learning rate {settings['train.lr']:g} instead of {self.lr:g}"
         return settings, [line]

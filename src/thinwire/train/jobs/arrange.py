@@ -108,7 +108,8 @@ def _list_plans(
 ) -> list[tuple[str, str]]:
     """Return the pairs of schemes to try on the first rank, and none on others (collective)."""
     ram = sites.sites[0].ram
-    plans = [] if rank else fitting.list_scheme_pairs(config, data, fit.work, ram, is_fixed)
+    links = len(sites.sites) - 1
+    plans = [] if rank else fitting.list_scheme_pairs(config, data, fit.work, ram, is_fixed, links)
     if is_fixed:
         return plans
     plans = [plan for plan in plans if plan != OFF]  # torch's own operations pad every batch.
