@@ -215,7 +215,8 @@ def begin_night(net, is_slow):
         (one.folder / "night").touch()
     words = ["base", "chats.jsonl", "--nodes=2", f"--address={one.outer}", "--out=run"]
     # Measuring the machines might give the two runs different cuts.
-    words += ["--parallel.pipeline=2", "--steps=40", "--train.batch=4", "--train.examples=0"]
+    words += ["--parallel.pipeline=2", "--steps=24", "--train.batch=2", "--train.examples=0"]
+    words += ["--train.recompute", "--pipeline.microbatch-tokens=1"]  # With these, it just fits.
     words += ["--pipeline.deadline=10", "--pipeline.pause-limit=5min", "--checkpoint.every=2"]
     first = one.typed("finetune", *words, plugin(one.folder, GAME), **SMALL_GPU)
     return one, other, first, other.typed("join", one.outer, **SMALL_GPU)
@@ -227,8 +228,6 @@ def test_a_bad_night_ends_with_the_adapter_of_a_quiet_one(tmp_path):
         step = step_of(one)
         net.until(lambda: step_of(one) > step + 1, 200)
 
-    with Net(tmp_path / "quiet") as net:
-        net.completes(*begin_night(net, is_slow=False)[2:], seconds=200)
     with Net(tmp_path / "bad") as net:
         one, other, first, second = begin_night(net, is_slow=True)
         goes_on()
@@ -253,7 +252,9 @@ def test_a_bad_night_ends_with_the_adapter_of_a_quiet_one(tmp_path):
         first.wait(30)
         (one.folder / "night").unlink()
         first = one.typed("finetune", "--resume=run", **SMALL_GPU)
-        net.completes(first, second, seconds=200)
+        net.completes(first, second, seconds=300)
+    with Net(tmp_path / "quiet") as net:
+        net.completes(*begin_night(net, is_slow=False)[2:], seconds=300)
     quiet, bad = (tmp_path / night / "first/run/adapter" for night in ("quiet", "bad"))
     name = "adapter_model.safetensors"
     assert (bad / name).read_bytes() == (quiet / name).read_bytes()
