@@ -192,7 +192,7 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
     def stopped(self) -> Stopped | None:
         """Where the run has saved and stopped, if the job leaves it to this process to say so."""
         with contextlib.suppress(OSError, ValueError):
-            return Stopped(*json.loads((self.scratch / _STOPPED).read_bytes()))
+            return Stopped(**json.loads((self.scratch / _STOPPED).read_bytes()))
         return None
 
     def handle_signal(self, signum: int) -> bool:
@@ -384,7 +384,7 @@ def make_phase_writer(scratch: Path) -> Callable[[str, Path], None]:
 def write_stopped(scratch: Path, stopped: Stopped) -> None:
     """Tell the starting process where the run has saved and stopped."""
     with contextlib.suppress(OSError):
-        write_json(scratch / _STOPPED, [stopped.step, stopped.steps])
+        write_json(scratch / _STOPPED, {"step": stopped.step, "steps": stopped.steps})
 
 
 def mark_json_printed(scratch: Path) -> None:
