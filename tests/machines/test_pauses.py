@@ -3,6 +3,7 @@
 The decisions are tested as in ``test_decisions``, without sockets and with a clock of their own.
 """
 
+import errno
 import json
 import os
 import re
@@ -17,7 +18,10 @@ from tests.chaos import Cluster
 from tests.distributed.runs import TINY, text_in
 from tests.machines import test_decisions
 from tests.machines.test_decisions import NO_PAUSE, TIMEOUT, codes_of_leaving, slots_of
+from thinwire.cli.join import join
 from thinwire.config import by_name
+from thinwire.config.config import ConfigError
+from thinwire.launch.agent import meeting
 from thinwire.launch.job import Job, RunOffer
 from thinwire.launch.local import workers
 from thinwire.network.tls.dialling import NoThinwire, RunEnded, WrongKey
@@ -167,6 +171,25 @@ def test_a_joining_machine_that_is_stopped_only_pauses_the_run(run):
     assert slots_of(run.machine("laptop", parts=[[1, 4]])) == [1]
 
 
+def test_a_second_ctrl_c_just_after_the_save_still_only_pauses_the_run(run):
+    desk, laptop = train(run)
+    laptop.says("stopping", number=signal.SIGINT)
+    desk.says("ended", code=130)
+    laptop.end()
+    run.wait()
+    run.wait()
+    assert (desk.ending, awaited(desk)) == (None, "waiting for laptop (rank 1) to come back")
+
+
+def test_a_machine_that_is_lost_while_another_pauses_the_run_is_waited_for(run):
+    run.start(LIMITED | {"machines": 3}, nodes=3)
+    desk, laptop, cloud = run.machines("desk", "laptop", "cloud")
+    cloud.end()
+    stop(run, [desk, laptop], laptop)
+    run.wait()
+    assert "cloud (rank 2)" in awaited(desk)
+
+
 @pytest.mark.parametrize(("settings", "stopping"), [({}, [0]), ({}, [0, 1]), (NO_PAUSE, [1])])
 def test_any_other_stop_ends_the_run(run, settings, stopping):
     machines = train(run, settings)
@@ -258,6 +281,18 @@ def test_a_full_disk_is_waited_out(run, slot):
     assert awaited(desk) == line
     run.wait(40)
     assert (slots_of(desk), desk.ending) == ([0, 0, 0], None)
+
+
+def test_another_error_in_a_shortage_is_shown_once_on_a_calm_screen(run):
+    desk, laptop = machines = train(run)
+    laptop.says("failed", failure=[1, "no space", False, False], is_disk_full=True)
+    for _ in range(3):
+        run.wait()
+        get_ready(run, *machines)
+        run.wait(100)
+        laptop.says("failed", failure=[2, "there is no base", False, False], is_early=True)
+    shown = [message["line"] for message in desk.heard("say") if not message["is_detail"]]
+    assert shown == ["laptop: no space", "laptop: there is no base"]
 
 
 def test_a_killed_rank_is_named_on_a_calm_screen_and_keeps_its_settings(run):
@@ -359,6 +394,24 @@ def test_a_joining_machine_may_have_a_shorter_limit_than_the_run(new_joiner, clo
     assert machine.exit_code is None
     keep_dialling(machine, clock, 10)
     assert machine.exit_code == 1
+
+
+@pytest.mark.parametrize("option", ["--pipeline.pause-limit=-1", "--pipeline.pause_limit=nan"])
+def test_a_join_refuses_a_limit_that_is_no_time(option):
+    with pytest.raises(ConfigError, match="pause_limit is"):
+        join(["127.0.0.1", "--key=none", option])
+
+
+def test_a_resume_on_a_full_disk_keeps_the_key(tmp_path, monkeypatch):
+    meeting._write_secret(tmp_path / "key", "the-key")
+
+    def refuse(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with monkeypatch.context() as full:
+        full.setattr(os, "open", refuse)
+        meeting._write_secret(tmp_path / "key", "the-key")
+    assert (tmp_path / "key").read_text() == "the-key\n"
 
 
 # With processes.

@@ -40,8 +40,9 @@ def join(arguments: Sequence[str]) -> int:
         kwargs: dict[str, Any] = {"metavar": "VALUE"}
         if name == "verbose":
             kwargs = {"action": "store_const", "const": "true"}
+        flags = dict.fromkeys([f"--{name.replace('_', '-')}", f"--{name}"])  # as start takes both
         parser.add_argument(
-            f"--{name}", dest=name, default=argparse.SUPPRESS, help=setting.help, **kwargs
+            *flags, dest=name, default=argparse.SUPPRESS, help=setting.help, **kwargs
         )
     words, script_args = split_script_args(arguments)
     options = parser.read(words)

@@ -20,6 +20,7 @@ from thinwire.launch.local.scratch import scratch_folder
 from thinwire.launch.messages import show_activity
 from thinwire.network.tls import sockets
 from thinwire.network.tls.key import Key
+from thinwire.planning.resolve import consistency
 from thinwire.utils.console.streams import lasting
 
 KEY = "THINWIRE_KEY"
@@ -33,6 +34,8 @@ def join_run(
     """Take part in the run at ``address``; returns the exit code. Raises ConfigError."""
     point = parse(address, "join", may_be_here=True)
     link_ports(by_name.build({"link.ports": overrides.get("link.ports")}).link)
+    limit = {name: value for name, value in overrides.items() if name == "pipeline.pause_limit"}
+    consistency.check_bounds(by_name.build(limit))  # It applies before the run's settings come.
     point.addresses("join")  # which refuses a name that is not known
     key = parse_or_generate_key(key_text or os.environ.get(KEY) or _prompt_for_key())
 

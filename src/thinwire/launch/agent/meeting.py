@@ -435,6 +435,9 @@ def _write_secret(path: Path, line: str) -> None:
     """Write a file that only its owner can read. Raises ConfigError."""
     with contextlib.suppress(OSError):  # A copy of a run folder may have lost the mode.
         path.chmod(0o600)
+        # On a full disk, writing it again would lose the key with which the others wait.
+        if path.read_bytes().splitlines() == [line.encode()]:
+            return
     try:
         with open(path, "w", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
             file.write(f"{line}\n")

@@ -199,7 +199,8 @@ class RecoveryPolicy(Policy):
         """Return whether no ranks are to be started any more."""
         if self.quorum.is_over and 0 not in self.quorum.members:
             return True
-        return self.run.slots[0].state is State.ENDED or self.run.agent.phase_name == "complete"
+        has_ended = self.run.slots[0].state is State.ENDED and not self._is_stop_temporary()
+        return has_ended or self.run.agent.phase_name == "complete"
 
     def silence_hint(self, slot: int, is_machine: bool = True) -> str:
         if self.is_dispensable(slot):
@@ -326,9 +327,12 @@ class RecoveryPolicy(Policy):
     def _wait_out(self, slot: int, failure: Failure) -> None:
         host = self.run.slots[slot].host
         shortage = self._shortage or Shortage(self.collector.saved_step())
+        earlier = shortage.failure.reason
         shortage.record_failure(host, failure, self._overrides)
         line = shortage.failure.reason
-        self.run.announce(line if self._shortage is None else Detail(line))
+        # An error of another kind may never pass by itself, so the user has to see it.
+        is_other = not (failure.memory or failure.is_disk_full) and line != earlier
+        self.run.announce(line if self._shortage is None or is_other else Detail(line))
         self._shortage = shortage
         self._interruption = f"the run had been {shortage.awaited}"
         self._apply_overrides({})  # The next trial is with the usual settings.

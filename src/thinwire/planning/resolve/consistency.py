@@ -174,7 +174,8 @@ def _ranks_per_replica(config: Config, world_size: int | None, default: int) -> 
     )
 
 
-def _check_numeric_settings(config: Config, task: Task) -> None:
+def check_bounds(config: Config) -> None:
+    """Raise ConfigError if a number is outside the range of its setting."""
     for entry in settings():
         value = entry.of(config)
         if isinstance(value, bool) or not isinstance(value, int | float):
@@ -184,6 +185,10 @@ def _check_numeric_settings(config: Config, task: Task) -> None:
         fault = entry.bounds.fault(value)
         if fault:
             raise ConfigError(f"{entry.name} is {shortened(value)}; it must be {fault}")
+
+
+def _check_numeric_settings(config: Config, task: Task) -> None:
+    check_bounds(config)
     if config.data.validation_path is not None and KINDS[config.model.kind] == LANGUAGE:
         raise ConfigError(
             f"data.validation is {config.data.validation}; with model.kind {config.model.kind} it "
