@@ -2,9 +2,12 @@
 
 # ruff: noqa: F811  The fixtures are imported.
 
+import errno
 import itertools
 import json
+import math
 import os
+import random
 import shutil
 import signal
 
@@ -27,7 +30,7 @@ from thinwire.launch.coordinator import rearranging
 from thinwire.planning.arrange.layout import GivenLayout, make_request, read_layout
 from thinwire.planning.resolve.choosing import build_sampler
 from thinwire.tasks.registry import task_of
-from thinwire.train.checkpoint import metrics, run_folder
+from thinwire.train.checkpoint import metrics, reachable, run_folder
 
 PIPELINE = {"machines": 3, "pipeline.stages": 3, "pipeline.cuts": "2,3", "plan.forward": "raw"}
 MEASURED = GivenLayout({})
@@ -185,6 +188,43 @@ def test_a_run_waits_as_long_as_the_steps_take_that_it_would_lose(run, trio):
     assert cloud.heard("arranged")[-1]["step"] == 0
 
 
+def test_each_absence_is_weighed_anew(run, trio):
+    desk, laptop, cloud = trio()
+    records = ({"step": step, "step_ms": 100e3} for step in range(1, 61))
+    (run.folder / metrics.METRICS).write_text("".join(f"{json.dumps(x)}\n" for x in records))
+    run_folder.update_run_info(run.folder, committed=6)
+    lose(run, laptop, desk, cloud)
+    laptop = run.machine("laptop again", parts=[[1, 6]])
+    run_folder.update_run_info(run.folder, committed=60)
+    lose(run, laptop, desk, cloud, seconds=5000)
+    assert not requests_of(desk)
+    run.wait(1001)
+    assert requests_of(desk)
+
+
+def test_a_run_that_trains_longer_never_goes_back_behind_its_result(run, trio, monkeypatch):
+    desk, laptop, cloud = trio()
+    run_folder.update_run_info(run.folder, committed=6)
+    monkeypatch.setattr(reachable, "find_result_step", lambda *_: 6)
+    lose(run, laptop, desk, cloud, seconds=10 * TIMEOUT)
+    assert (requests_of(desk), "the run stays paused" in desk.lines[-1]) == ([], True)
+
+
+def test_a_full_disk_keeps_a_run_paused_that_would_go_on_with_fewer(run, trio, monkeypatch):
+    desk, laptop, cloud = trio()
+    lose(run, laptop, desk, cloud)
+
+    def refuse(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(metrics, "write_json", refuse)
+    arrange(run, desk, cloud)
+    assert (desk.ending, "No space left" in desk.lines[-1]) == (None, True)
+    get_ready(run, desk, cloud)
+    laptop = run.machine("laptop again")
+    assert last_slots(desk, laptop, cloud) == [0, 1, 2]
+
+
 def test_a_late_machine_is_told_the_way_before_it_gets_any_file(run, trio):
     trio()
     late = run.coordinator._get_or_add_link(b"late", ("", ""))
@@ -308,6 +348,33 @@ def test_replicas_that_resume_on_one_machine_keep_their_newest_step_and_their_lo
     assert layout(cluster.run) == (1, 1, 1)
     forks.done("train", *words, "--nproc=2", "--out=whole", cwd=tmp_path)
     assert cluster.losses() == pytest.approx(read_losses(tmp_path / "whole"), abs=1e-4)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize(
+    ("before", "after", "joins"),
+    [([], ["--parallel.data=2"], True), (["--parallel.data=2"], ["--nodes=1"], False)],
+    ids=["stages become replicas", "replicas become one"],
+)
+def test_the_best_model_outlasts_another_arrangement(before, after, joins, tmp_path):
+    # The validation text does not follow the pattern, so that the best model is an early one.
+    (tmp_path / "text").write_text("abcd" * 1350 + "".join(random.Random(0).choices("abcd", k=600)))
+    words = [*TINY, f"--data.path={tmp_path / 'text'}", "--data.validation=0.1", "--out=run"]
+    words += ["--steps=30", "--train.lr=0.02", "--train.eval-steps=4", "--forward=raw"]
+    with Cluster(tmp_path) as cluster:
+        first = cluster.start(*words, "--train.load-best-model-at-end=true", *before)
+        second = cluster.join()
+        cluster.until(lambda: len(cluster.losses()) > 12, 150)
+        first.send_signal(signal.SIGINT)
+        assert (first.wait(60), second.wait(60)) == (130, 130)
+        stopped_at = len(cluster.losses())
+        resumed = cluster.start("--resume=run", *after)
+        cluster.completes(resumed, *([cluster.join()] if joins else []))
+    assert 0 < run_folder.read_run_info(cluster.run)["best"] < stopped_at
+    lowest = min(x.get("val_loss_codec", math.inf) for x in metrics.read_metrics(cluster.run))
+    shown = forks.done("eval", "run", "--json", cwd=cluster.run.parent).stdout
+    assert json.loads(shown)["scores"][0]["loss"] == pytest.approx(lowest, abs=1e-4)
 
 
 @pytest.mark.long

@@ -12,8 +12,8 @@ from thinwire.store import is_held
 from thinwire.train.bad_steps import BadSteps
 from thinwire.train.build import Run
 from thinwire.train.checkpoint import checkpoint_part
-from thinwire.train.checkpoint.checkpoints import Checkpoints, checkpoint_key
-from thinwire.train.checkpoint.latest import find_checkpoint
+from thinwire.train.checkpoint.checkpoints import Checkpoints
+from thinwire.train.checkpoint.latest import find_checkpoint, shards_per_replica
 from thinwire.train.checkpoint.metrics import SUMMARY, replace_non_finite, write_json
 from thinwire.train.checkpoint.resume import load_weights
 from thinwire.train.checkpoint.run_folder import RunFolder, read_run_info
@@ -72,7 +72,7 @@ def _load_best_model(
         load_weights(run, run_folder, best)
         # The first machine asks each other one for the shards of the ranks that it has now.
         shard = best.shards.get(run.place.rank)
-        is_in_place = shard is not None and best.key.world_size == run.place.world_size
+        is_in_place = shard is not None and _has_present_ranks(run, shard)
         if run.config.machines and not all(ranks.gather_json(is_in_place)):
             checkpoints.rewrite(best.key.step)
     else:  # For example, this replica was absent at that step.
@@ -86,10 +86,17 @@ def _rewrite_last_if_moved(
 ) -> None:
     """Save the last step again if the run has been arranged again after it (collective)."""
     own_folder = checkpoint_part.rank_folder(run_folder.shard_root, run.place.rank)
-    keys = map(checkpoint_key, checkpoint_part.iter_shards(own_folder))
-    is_in_place = any((key.step, key.world_size) == (step, run.place.world_size) for key in keys)
+    shards = (x for x in checkpoint_part.iter_shards(own_folder) if x.manifest["step"] == step)
+    is_in_place = any(_has_present_ranks(run, shard) for shard in shards)
     if not all(ranks.gather_json(is_in_place)):
         checkpoints.rewrite(step)
+
+
+def _has_present_ranks(run: Run, shard: checkpoint_part.Shard) -> bool:
+    """Return whether a shard was saved by as many ranks and replicas as the run has now."""
+    size = run.place.world_size
+    replica_size = run.config.processes // run.config.parallel.data
+    return (shard.manifest["world_size"], shards_per_replica(shard)) == (size, replica_size)
 
 
 def _delete_references(run: Run, run_folder: RunFolder) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import math
 import time
@@ -77,6 +78,9 @@ class Arrivals:
         assert policy.setup.folder is not None
         timeout = policy.config.pipeline.deadline
         step = self.find_reachable_step(machines)
+        if step < reachable.find_result_step(policy.setup.folder, policy.config):
+            self.stay_paused("it alone can train on from the run's earlier result")
+            return math.inf
         lost_s = reachable.count_lost_seconds(policy.setup.folder, step)
         if lost_s > timeout:
             goal = f"return to step {step}" if step else "begin again"
@@ -273,6 +277,7 @@ class Arrivals:
             self._policy.halt_group(slot)
             run.dismiss(run.slots[slot], 1, f"{machine.host} has taken this machine's place")
         run.slots[slot] = machine
+        self._present = frozenset()  # The next absence may cost more steps than this one.
         if machine not in self._greeted:  # It has come before the run was arranged.
             offer = self._policy.offer
             machine.send("arranged", settings=offer.settings, again=offer.again)
@@ -320,7 +325,8 @@ class Arrivals:
         run = self._run
         order = chosen["order"]
         if setup.folder is not None and chosen.get("bandwidth"):
-            run_folder.update_run_info(setup.folder, bandwidth=chosen["bandwidth"])
+            with contextlib.suppress(OSError):  # The ranks report a full disk.
+                run_folder.update_run_info(setup.folder, bandwidth=chosen["bandwidth"])
         LOG.info("the machines of the slots %s train, in this order", order)
         offer = dataclasses.replace(
             setup.offer,

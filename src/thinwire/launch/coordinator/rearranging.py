@@ -13,10 +13,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from thinwire.config import by_name
+from thinwire.config.config import ConfigError
 from thinwire.config.requests import ArrangeRequest, Rearrangement, as_json
 from thinwire.launch.coordinator import notices
 from thinwire.launch.coordinator.coordinator import CAUSE_WAIT_S, LOG, Policy, RunState, Wait
 from thinwire.launch.coordinator.records import MachineRecord, State
+from thinwire.launch.local.workers import Failure
 from thinwire.launch.pause import Pause, format_limit
 from thinwire.launch.protocol.conversation import SILENT_S
 from thinwire.planning.arrange.layout import GivenLayout, make_request, make_survey_settings
@@ -88,7 +90,8 @@ class RearrangingPolicy(Policy):
         if self._is_outdated():
             self._hand_back(is_interrupted=True)
         elif causes:
-            self._give_up(causes[0])
+            assert causes[0].failure is not None
+            self._give_up(causes[0].host, causes[0].failure)
         elif all(machine.state is State.READY for machine in machines):
             run.attempt += 1
             for slot in run.slots:
@@ -176,12 +179,11 @@ class RearrangingPolicy(Policy):
         run.policy = self._previous
         self._previous.arrivals.record_measuring(is_interrupted)
 
-    def _give_up(self, failed: MachineRecord) -> None:
+    def _give_up(self, host: str, failure: Failure) -> None:
         """Hand the run back, since these machines can't be arranged."""
-        assert failed.failure is not None
-        reason = failed.failure.reason
-        if failed.failure.code != 2:  # Otherwise all ranks have come to the same verdict.
-            reason = f"{failed.host}: {reason}"
+        reason = failure.reason
+        if failure.code != 2:  # Otherwise all ranks have come to the same verdict.
+            reason = f"{host}: {reason}"
         if self._newcomers:
             self._refuse_newcomers(1, f"the run can't be arranged with this machine: {reason}")
         else:
@@ -214,7 +216,11 @@ class RearrangingPolicy(Policy):
         step = previous.arrivals.find_reachable_step([run.slots[slot] for slot in order])
         if previous.config.train.keeps_best:
             reachable.keep_copied_shards(self._folder, previous.config)
-        run_folder.update_run_info(self._folder, layout=layout._asdict(), committed=step)
+        try:
+            run_folder.record_launch(self._folder, layout=layout._asdict(), committed=step)
+        except ConfigError as error:  # The disk is full.
+            self._give_up(run.host, Failure(2, str(error)))
+            return
         setup = dataclasses.replace(previous.setup, layout=layout, arranged_after=step)
         training = previous.arrivals.start_training(chosen, setup, step)
         for slot, machine in run.slots.items():
@@ -332,10 +338,8 @@ class ResumingPolicy(RearrangingPolicy):
         run.attempt = 0
         self._has_begun = False
 
-    def _give_up(self, failed: MachineRecord) -> None:
-        assert failed.failure is not None
-        reason = f"{failed.host}: {failed.failure.reason}"
-        self.run.fail(failed.failure.code, reason, is_resumable=False)
+    def _give_up(self, host: str, failure: Failure) -> None:
+        self.run.fail(failure.code, f"{host}: {failure.reason}", is_resumable=False)
 
     def _describe_change(self) -> str:
         return "the run keeps its samples and steps"

@@ -20,17 +20,32 @@ def find_reachable_step(folder: Path, config: Config, remote: Collection[tuple[i
 
     The shards are in the starting machine's ``folder``, or among the ``remote`` ranks and steps.
     """
-    facts = read_run_info(folder)
-    stored = RunFolder(folder, Path(config.checkpoint.dir or folder), facts["run"], "", 0)
-    local = scan_shards(stored).filter_by_copy_level(CopyLevel.TRAINING).shards
+    committed = read_run_info(folder).get("committed", 0)
+    local = scan_shards(_open_run(folder, config)).filter_by_copy_level(CopyLevel.TRAINING).shards
     for key, shards in sorted(local.items(), reverse=True):
-        if not shards or key.step > facts.get("committed", 0):
+        if not shards or key.step > committed:
             continue
         writers = shards.keys() | {rank for rank, step in remote if step == key.step}
         size = shards_per_replica(next(iter(shards.values())))
         if any(writers >= {*range(k, k + size)} for k in range(0, key.world_size, size)):
             return key.step
     return 0
+
+
+def find_result_step(folder: Path, config: Config) -> int:
+    """Return the step of a result of which only the weights have been fetched, or 0.
+
+    A run that trains longer never goes back behind it.
+    """
+    for key, shards in sorted(scan_shards(_open_run(folder, config)).shards.items(), reverse=True):
+        if any(shard.content < CopyLevel.TRAINING for shard in shards.values()):
+            return key.step
+    return 0
+
+
+def _open_run(folder: Path, config: Config) -> RunFolder:
+    run_id = read_run_info(folder)["run"]
+    return RunFolder(folder, Path(config.checkpoint.dir or folder), run_id, "", 0)
 
 
 def count_lost_seconds(folder: Path, step: int) -> float:
