@@ -206,7 +206,8 @@ class Joiner(ShardHolder):
             self.leave_run(1, f"{line} within {limit}; {hint}, then join again here")
         elif not absence.is_expected or absence.pause.elapsed_s > QUIET_S:
             if not self._pause_line:
-                self.on_say(f"if the command on {name} has ended, {hint}")
+                line = f"if {name} has completed the run meanwhile, press Ctrl-C here"
+                self.on_say(f"{line}; if its command has died, {hint}")
                 self._suspect_address()
             self._show_pause(absence.pause.format_line(f"waiting for {name} to answer"))
 

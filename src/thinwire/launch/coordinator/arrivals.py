@@ -187,8 +187,8 @@ class Arrivals:
         if left_s > 0:
             if machine not in self._told:
                 self._told.add(machine)
-                line = f"the run has only just changed, and turns to {machine.host} in "
-                run.announce(line + format_duration(left_s), [machine, run.slots[0]])
+                line = f"the run was arranged a moment ago, and trains without {machine.host} for "
+                run.announce(f"{line}another {format_duration(left_s)}", [machine, run.slots[0]])
         elif all(m.state is State.READY and not m.is_silent for m in run.slots.values()):
             ready = [other for other in self.list_outsiders() if other.state is State.READY]
             room = len(layout.processes) - len(run.slots) if layout.processes else 1

@@ -30,12 +30,14 @@ class CheckpointCollector:
     Args:
         run: The coordinator.
         folder: The run folder, or None if the job has none.
+        arranged_after: Checkpoints up to this step were written by other ranks than the present.
     """
 
-    def __init__(self, run: Coordinator, folder: Path | None) -> None:
+    def __init__(self, run: Coordinator, folder: Path | None, arranged_after: int = 0) -> None:
         config = run.config
         self._run = run
         self._folder = folder
+        self._arranged_after = arranged_after
         self.copies = CheckpointCopy(Path(config.checkpoint.dir or folder or ""), config)
         self._backups = BackupSender(run, folder or Path())
         self._copying: asyncio.Task[None] | None = None
@@ -80,7 +82,7 @@ class CheckpointCollector:
             return
         step = self.saved_step()
         # The last checkpoint is left to the end of the run, which needs less of it.
-        if self.copies.step < step < self.saved_step("steps"):
+        if max(self.copies.step, self._arranged_after) < step < self.saved_step("steps"):
             self._copying = sockets.spawn(self._copy_and_back_up(step))
 
     async def _copy_and_back_up(self, step: int) -> None:

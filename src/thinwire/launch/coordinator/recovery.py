@@ -88,7 +88,7 @@ class RecoveryPolicy(Policy):
             for source in sources
             for name in inputs.offered_files([source])
         }
-        self.collector = CheckpointCollector(run, setup.folder)
+        self.collector = CheckpointCollector(run, setup.folder, setup.arranged_after)
         self.arrivals = Arrivals(self)
         self.vacated: dict[int, tuple[str, float]] = {}  # by whom, and when
         self._paths: dict[tuple[int, int], bool] = {}
