@@ -354,7 +354,10 @@ def test_replicas_that_resume_on_one_machine_keep_their_newest_step_and_their_lo
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(
     ("before", "after", "joins"),
-    [([], ["--parallel.data=2"], True), (["--parallel.data=2"], ["--nodes=1"], False)],
+    [
+        ([], ["--parallel.data=2", "--parallel.pipeline=1", "--pipeline.stages=1"], True),
+        (["--parallel.data=2"], ["--nodes=1"], False),
+    ],
     ids=["stages become replicas", "replicas become one"],
 )
 def test_the_best_model_outlasts_another_arrangement(before, after, joins, tmp_path):
