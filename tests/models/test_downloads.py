@@ -212,7 +212,7 @@ def test_both_machines_learn_of_a_gate_before_they_meet(sharded, tmp_path):
         inputs.list_sources(config, None, [], console(True))
     joiner = SimpleNamespace(config=config, offer=SimpleNamespace(script=()))
     with pytest.raises(HubError, match="is gated"):
-        asyncio.run(Guest._check_hub_access(joiner))
+        asyncio.run(Guest._check_model(joiner))
 
 
 def test_a_machine_that_has_its_shards_needs_no_hub(sharded, monkeypatch):
