@@ -46,7 +46,7 @@ _UNSHAPED_RATE = 100e9  # bit/s
 #: slow links, should take at most a tenth of a step. Beyond a fifth they often wait for a core.
 _GOOD_WORK_SHARE = 0.1
 _MAX_WORK_SHARE = 0.2
-_MILD_SLOWDOWN = 3.0  # Beyond it, the last few percent are not worth the minutes.
+_MILD_SLOWDOWN = 5.0  # Beyond it, the last few percent are not worth the minutes.
 
 #: The seconds and bytes of one step, by host.
 _Step = Sequence[dict[str, float]]
