@@ -225,6 +225,8 @@ class BlockCounter:
             block = self._model.get_submodule(name)
             stand_in = shell(block)  # The model may read its attributes.
             forget_forward_hooks(stand_in)
+            # Older releases of transformers would checkpoint even a replaced ``forward``.
+            vars(stand_in)["gradient_checkpointing"] = False
             stand_in.forward = functools.partial(call_block, name)
             stand_ins[block] = stand_in
         # Outside of the blocks, training mode would only drop some of them at random.
