@@ -136,7 +136,9 @@ class CausalTask(Task):
         """Return the longest sequence that a model takes. RoBERTa's positions start after the
         padding index."""
         config = hf_config.get_text_config()
-        limit = int(getattr(config, "max_position_embeddings", 1 << 30))
+        limit = int(getattr(config, "max_position_embeddings", -1))
+        if limit < 0:  # XLNet says in this way that it has no limit.
+            return 1 << 30
         shifted = config.model_type in ("roberta", "xlm-roberta")
         return limit - (config.pad_token_id + 1 if shifted else 0)
 
