@@ -132,7 +132,7 @@ class Arrivals:
     def _can_grow(self) -> bool:
         layout = self._policy.setup.layout
         count = self._policy.config.machines or 1
-        return layout is not None and layout.has_room_for(count + 1) and self._can_rearrange()
+        return layout is not None and layout.can_use(count + 1) and self._can_rearrange()
 
     def _has_free_slot(self) -> bool:
         return bool({*range(1, self._policy.config.machines or 1)} - self._connected_slots())
@@ -157,7 +157,7 @@ class Arrivals:
             run.dismiss(machine, 2, reason)
         elif obstacle := find_obstacle(policy.config):
             run.dismiss(machine, 2, f"{reason}, and takes no more, since {obstacle}")
-        elif not layout.has_room_for(count + 1) or not self._is_flexible():
+        elif not layout.can_use(count + 1) or not self._is_flexible():
             run.dismiss(machine, 2, f"{reason}, as its settings say; {self._format_way_in(count)}")
         elif self._can_rearrange():  # Otherwise it waits until the run trains, or has ended.
             self._take_in(machine, layout)

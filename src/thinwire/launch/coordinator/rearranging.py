@@ -210,7 +210,7 @@ class RearrangingPolicy(Policy):
         layout = self._layout
         if layout.processes:
             layout = layout._replace(homes=[self._homes[slot] for slot in order])
-        if not layout.has_room_for(len(order)):  # The user has asked for more machines.
+        if not layout.can_use(len(order)):  # The user has asked for more machines.
             layout = GivenLayout.from_config(by_name.build(chosen["settings"]))
         saved = previous.collector.saved_step()
         step = previous.arrivals.find_reachable_step([run.slots[slot] for slot in order])

@@ -95,7 +95,7 @@ class GivenLayout(NamedTuple):
             return {name: value for name, value in values.items() if name not in _LINK_CODECS}
         return values
 
-    def has_room_for(self, machines: int) -> bool:
+    def can_use(self, machines: int) -> bool:
         """Return whether the run may grow to so many machines by itself."""
         return not self.processes or machines <= len(self.processes)
 

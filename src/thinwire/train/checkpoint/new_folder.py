@@ -101,14 +101,15 @@ def _replace_folder(out: Path, new: Path, is_outdated: Callable[[str], bool]) ->
         if is_outdated(path.name) or os.path.lexists(target):
             continue
         if path.is_dir() and not path.is_symlink():
-            shutil.copytree(path, target, symlinks=True, copy_function=_link_or_copy)
+            shutil.copytree(path, target, symlinks=True, copy_function=link_or_copy)
         else:
-            _link_or_copy(path, target)
+            link_or_copy(path, target)
     patiently(out.rename, _hidden_path(out, "old"))
     patiently(new.rename, out)
 
 
-def _link_or_copy(source: str | Path, target: str | Path) -> None:
+def link_or_copy(source: str | Path, target: str | Path) -> None:
+    """Give a file a second name, which costs no space, or copy it."""
     try:
         os.link(source, target, follow_symlinks=False)
     except (OSError, NotImplementedError):  # Some file systems have no hard links.

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
 import shutil
 from collections.abc import Collection
 from pathlib import Path
@@ -12,6 +10,7 @@ from thinwire.config.config import Config
 from thinwire.train.checkpoint import checkpoint_part, metrics
 from thinwire.train.checkpoint.checkpoint_part import CopyLevel
 from thinwire.train.checkpoint.latest import scan_shards, shards_per_replica
+from thinwire.train.checkpoint.new_folder import link_or_copy
 from thinwire.train.checkpoint.run_folder import RunFolder, read_run_info
 
 
@@ -67,14 +66,7 @@ def keep_copied_shards(folder: Path, config: Config) -> None:
         if target.exists():
             continue
         try:
-            shutil.copytree(shard, target, copy_function=_link_or_copy)
+            shutil.copytree(shard, target, copy_function=link_or_copy)
             checkpoint_part.trim_copy(target, CopyLevel.TRAINING)
         except (OSError, checkpoint_part.DamagedError):  # The end says if the model is missing.
             shutil.rmtree(target, ignore_errors=True)
-
-
-def _link_or_copy(source: str, target: str) -> None:
-    with contextlib.suppress(OSError):
-        os.link(source, target)
-        return
-    shutil.copyfile(source, target)
