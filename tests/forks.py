@@ -182,7 +182,7 @@ def _simulate_gpu(memory: float) -> None:
 
     fake_gpu.set_memory(int(memory))
     processes.can_fork = lambda: processes._has_no_other_threads() and not fake_gpu.is_used()
-    device.probe_device = lambda name: None
+    device.probe_device = lambda name: []
 
 
 def thinwire(

@@ -6,9 +6,11 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 from thinwire import _compat
+from thinwire.utils import broken_packages as _broken_packages
 
 __version__ = "0.1.0"
 _compat.install()
+_broken_packages.install()
 
 if TYPE_CHECKING:
     from thinwire import optim as optim

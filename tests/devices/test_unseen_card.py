@@ -3,6 +3,7 @@
 import os
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -22,9 +23,14 @@ FOUND = f"nvidia-smi finds {CARD}"
 LISTED = f"GPU 0: {CARD} (UUID: GPU-5f1c0b52-7d0e-4c5a-9a57-0d6f6f1f2b11)"
 
 
-def answering(version: str = "CUDA Version: 13.0") -> str:
+def answering(version="CUDA Version: 13.0", cards=((CARD, "8.6"),)):
+    """Return an nvidia-smi, which is too old to know ``compute_cap`` if a card has None."""
     banner = f"| NVIDIA-SMI 580.88    Driver Version: 580.88    {version} |"
-    return f'if [ "$1" = --list-gpus ]; then echo "{LISTED}"; else echo "{banner}"; fi'
+    listed = "\n".join(f"GPU {k}: {name} (UUID: GPU-5f1{k})" for k, (name, _) in enumerate(cards))
+    table = "\n".join(f"{name}, {capability}" for name, capability in cards)
+    query = "exit 2" if cards[0][1] is None else f"echo '{table}'"
+    cases = f"--list-gpus) echo '{listed}';; --query*) {query};; *) echo '{banner}';;"
+    return f'case "$1" in {cases} esac'
 
 
 @pytest.fixture
@@ -72,7 +78,7 @@ def test_who_asks_for_the_cpu_gets_no_note(nvidia_smi):
 @pytest.mark.parametrize(
     ("build", "version", "said"),
     [
-        (None, "CUDA Version: 12.4", "install an NVIDIA driver for CUDA 13, and run pip uninstall"),
+        (None, "CUDA Version: 11.8", "install an NVIDIA driver for CUDA 12 or newer, and run pip"),
         (None, "CUDA Version: N/A", "without CUDA; run pip uninstall"),
         ("13.0", "CUDA Version: 12.4", "needs CUDA 13; install a newer NVIDIA driver"),
         ("14.0", "CUDA UMD Version: 13.3", "needs CUDA 14; install a newer NVIDIA driver"),
@@ -85,6 +91,61 @@ def test_a_driver_is_blamed_if_its_major_version_is_older(
     nvidia_smi(answering(version))
     monkeypatch.setattr(torch.version, "cuda", build)
     assert said in device.unused_gpu_note("auto")
+
+
+PASCAL, BLACKWELL = ("GTX 1080", "6.1"), ("RTX 5090", "12.0")
+
+
+@pytest.mark.parametrize(
+    ("build", "driver", "cards", "ending"),
+    [
+        (None, "13.0", [PASCAL], "/cu126"),
+        (None, "13.0", [("GTX 970", "5.2")], "/cu126"),
+        (None, "13.0", [("V100", "7.0")], "/cu126"),
+        (None, "13.0", [("T4", "7.5")], "/cu130"),
+        (None, "12.4", [("T4", "7.5")], "/cu126"),
+        (None, "12.8", [BLACKWELL], "/cu130"),
+        (None, "13.0", [(CARD, "8.6"), PASCAL], "/cu126"),
+        (None, "13.0", [PASCAL, BLACKWELL], "/cu130 (that build can't use GTX 1080)"),
+        (None, "11.4", [("K80", "3.7")], "runs so old a card"),
+        (None, "11.4", [("GTX 1080", None)], "/cu126"),
+        (None, "13.0", [("GTX 1080", None)], "cu126 for a card older than the GTX 16 series)"),
+        ("13.0", "12.2", [PASCAL], "/cu126"),
+    ],
+)
+def test_the_advised_build_has_kernels_for_the_cards(
+    build, driver, cards, ending, nvidia_smi, monkeypatch
+):
+    nvidia_smi(answering(f"CUDA Version: {driver}", cards))
+    monkeypatch.setattr(torch.version, "cuda", build)
+    assert refusal().endswith(ending)
+    assert "newer NVIDIA driver" not in refusal()
+
+
+@pytest.mark.parametrize(
+    ("compiled", "cards", "ending"),
+    [
+        ("sm_75 sm_120 compute_120", [PASCAL], "/cu126"),
+        ("sm_75 sm_120", [PASCAL, BLACKWELL], "both it and the other cards of this machine"),
+        ("sm_60 sm_90 compute_90", [BLACKWELL, PASCAL], "/cu130 (that build can't use GTX 1080)"),
+        ("sm_75 sm_120", [("Future", "14.0")], "get-started/locally/ lists"),
+        ("sm_60 sm_90", [PASCAL], ""),
+        ("gfx1100", [("Radeon", "11.0")], ""),
+    ],
+)
+def test_a_card_without_kernels_is_told_its_build(compiled, cards, ending, nvidia_smi, monkeypatch):
+    nvidia_smi(answering())
+
+    def get_properties(index):
+        major, minor = map(int, cards[index][1].split("."))
+        return SimpleNamespace(name=cards[index][0], major=major, minor=minor)
+
+    monkeypatch.setattr(torch.cuda, "get_arch_list", compiled.split)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: len(cards))
+    monkeypatch.setattr(torch.cuda, "get_device_properties", get_properties)
+    line = nvidia.why_unsupported(0)
+    assert line.endswith(ending)
+    assert bool(line) == bool(ending)
 
 
 @pytest.mark.parametrize("visible", ["", "-1", "1", "none,0"])

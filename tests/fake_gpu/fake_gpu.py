@@ -90,6 +90,7 @@ def _bind_mps(torch, generator):
         _mps_get_default_generator=lambda: generator,
         _mps_deviceSynchronize=torch.accelerator.synchronize,
         _mps_emptyCache=lambda: None,
+        _mps_setMemoryFraction=lambda fraction: None,
         _mps_currentAllocatedMemory=torch.accelerator.memory_allocated,
         _mps_driverAllocatedMemory=torch.accelerator.memory_reserved,
         _mps_recommendedMaxMemory=lambda: _installed.properties.total_memory,

@@ -108,9 +108,9 @@ def test_a_missing_library_is_logged_once(absent: Loader, caplog: pytest.LogCapt
     [record] = caplog.records
     assert record.levelno == logging.WARNING
     assert record.getMessage() == (
-        "thinwire's kernels are not there (not built when thinwire was installed, for want of a "
-        "working C++17 compiler: install one, then run pip install again): "
-        "codecs run on the slower torch twin, with the same bytes"
+        "note: compression on the CPU is about 40 times slower without thinwire's kernels (not "
+        "built when thinwire was installed, for want of a working C++17 compiler: install one, "
+        "then run pip install again)"
     )
 
 

@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from types import FrameType
 from typing import NamedTuple, NoReturn
 
+from thinwire.utils import broken_packages
 from thinwire.utils.console import outcome, wrapping
 from thinwire.utils.console.streams import drop, erase_on_output
 from thinwire.utils.signals import handle_signals
@@ -63,7 +64,11 @@ def _run_and_report_errors(words: list[str]) -> int:
     except ConfigError as error:
         _print_message(f"error: {error}")
         return 2
-    except ModuleNotFoundError as error:
+    except ImportError as error:
+        if faults := broken_packages.describe_faults():  # The command needs a hidden package.
+            missing = str(error).strip().partition("\n")[0].partition(". ")[0]
+            _print_message(f"error: {missing}; {faults[0]}")
+            return 2
         if importlib.util.find_spec("torch"):
             raise
         _print_message(

@@ -176,6 +176,7 @@ def _apply_preset(
     with waiting(screen, "loading torch …"), processes.limit_import_overhead():
         config = by_name.build({"lora.rank": 16} | overrides)
         consistency.check_out_folder(config)
+        preparing.check_installation(config.device)
         processes.preload_modules(preparing.modules_to_preload(config))
         from thinwire.planning.resolve.preset import FEWER_TARGETS, OPEN_BATCH, choose_preset
 

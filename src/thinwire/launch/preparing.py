@@ -22,6 +22,7 @@ from thinwire.launch.messages import notify
 from thinwire.planning.resolve import consistency, device, spec_checks
 from thinwire.planning.resolve.machine import check_machine
 from thinwire.planning.resolve.resolve import Launcher, resolve
+from thinwire.utils import broken_packages
 from thinwire.utils.console.screen import console, waiting
 from thinwire.utils.errors import DataError, is_caused_by
 
@@ -38,6 +39,24 @@ def modules_to_preload(config: Config) -> list[str]:
     if config.lora.rank:
         modules.append("peft")
     return modules
+
+
+def check_installation(device_name: str) -> None:
+    """Try the devices, and say once which of them, and which kernels, this machine does without.
+
+    Raises:
+        ConfigError: No device of this name works.
+    """
+    from thinwire.native import library
+
+    for line in (*library.announce_absence(), *device.probe_device(device_name)):
+        notify(line)
+
+
+def warn_broken_packages() -> None:
+    """Name the optional packages that transformers has been found unable to import."""
+    for line in broken_packages.describe_faults():
+        notify(f"note: {line}")
 
 
 def check_setup(config: Config, request: Request) -> None:

@@ -52,16 +52,20 @@ class Loader:
         if self._instead:
             return None
         self._load()
-        if self._handle is None and not self._warned:
-            with self._lock:
-                warn, self._warned = not self._warned, True
-            if warn:
-                _logger.warning(
-                    "thinwire's kernels are not there (%s): "
-                    "codecs run on the slower torch twin, with the same bytes",
-                    self._reason,
-                )
+        if self._handle is None:
+            for line in self.announce_absence():
+                _logger.warning(line)
         return self._handle
+
+    def announce_absence(self) -> list[str]:
+        """Return a note on what a missing library costs, for the first caller alone to show."""
+        if self._warned or not self.why_missing():
+            return []
+        with self._lock:
+            is_first, self._warned = not self._warned, True
+        # docs/guide/mac-and-windows.md has the measurement.
+        cost = "compression on the CPU is about 40 times slower without thinwire's kernels"
+        return [f"note: {cost} ({self._reason})"] if is_first else []
 
     def why_missing(self) -> str:
         """Explain in one line why there is no library, and what to do; empty if there is one."""
@@ -170,6 +174,7 @@ def _open(path: Path) -> tuple[ctypes.CDLL, list[str]]:
 _NAME = "libthinwire.dll" if sys.platform == "win32" else "libthinwire.so"
 _loader = Loader(Path(__file__).with_name(_NAME))
 library = _loader.library
+announce_absence = _loader.announce_absence
 why_missing = _loader.why_missing
 levels = _loader.levels
 level = _loader.level

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -826,8 +827,13 @@ class Pipeline:
         finally:
             loss.head, last.options = None, {}
 
+    @functools.cached_property
+    def _cache_trimmer(self) -> devices.CacheTrimmer:
+        return devices.CacheTrimmer(self.stages[0].device)
+
     def _begin_step(self, plan: StepPlan) -> None:
         """Pass the plan to the edges, then to the stages, the last one first."""
+        self._cache_trimmer.begin_step()
         for end in self._ends:
             forward = end.incoming.place.direction == Direction.FORWARD
             end.begin_step(plan, receives=plan.train or forward, sends=plan.train or not forward)

@@ -13,6 +13,7 @@ import os
 import platform
 import sys
 import time
+import warnings
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -23,6 +24,7 @@ from torch import Tensor
 
 from thinwire.utils import nvidia
 from thinwire.utils._torch_internals import set_allocator_settings
+from thinwire.utils.ram import available_memory
 
 _LOG = logging.getLogger(__name__)
 CPU = torch.device("cpu")
@@ -38,13 +40,45 @@ _ALLOCATOR_VARIABLES = ("PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF", "PYTORC
 _WITHOUT_SPILLING = 0.96
 #: The devices whose drivers have refused expandable segments.
 _not_expandable: set[torch.device] = set()
+#: The variable through which a command tells its workers which devices have failed their trial.
+_LEFT_OUT = "THINWIRE_LEFT_OUT"
+#: A Mac's allocator may use so many times the free RAM, since macOS compresses idle programs.
+_WITH_COMPRESSION = 1.5
+#: A Mac's cache is emptied when it has grown by this factor, or after so many steps.
+_CACHE_GROWTH = 1.5
+_CACHE_STEPS = 100
 
 
 def kind_of(name: str) -> str:
     """Return the device type that a name such as ``cuda:1`` or ``auto`` means on this machine."""
     if name != "auto":
         return name.partition(":")[0]
-    return (torch.accelerator.current_accelerator(check_available=True) or CPU).type
+    kind = (torch.accelerator.current_accelerator(check_available=True) or CPU).type
+    return "cpu" if list_left_out() and not _list_usable(kind) else kind
+
+
+def list_left_out() -> list[str]:
+    """Return the names of the devices that have failed their trial."""
+    return os.environ.get(_LEFT_OUT, "").split()
+
+
+def leave_out(device: torch.device) -> None:
+    """Keep this process, and those that it starts from now on, from choosing ``device``."""
+    os.environ[_LEFT_OUT] = " ".join([*list_left_out(), str(device)])
+
+
+def _list_usable(kind: str) -> list[torch.device]:
+    left_out = list_left_out()
+    if left_out:  # Each process would repeat, at length, what the command's note has said of them.
+        warnings.filterwarnings("ignore", category=UserWarning, module=r"torch\.cuda$")
+    found = [torch.device(kind, index) for index in range(torch.accelerator.device_count())]
+    return [device for device in found if str(device) not in left_out]
+
+
+def choose_all(name: str) -> list[torch.device]:
+    """Return the device that is named, or all usable ones of its kind. Raises ValueError."""
+    first = choose(name)
+    return [first] if first.type == "cpu" or ":" in name else _list_usable(first.type)
 
 
 def has_own_memory(name: str) -> bool:
@@ -67,8 +101,10 @@ def choose(name: str, local_rank: int = 0) -> torch.device:
         return CPU
     if kind in ("", "cpu", "auto", "gpu") or (colon and not index.isdecimal()):
         raise ValueError("write auto, cpu, cuda, cuda:N, mps or xpu")
+    if name in list_left_out():
+        raise ValueError("it has failed its trial")
     if kind != (found := kind_of("auto")):
-        if kind == "cuda" and nvidia.why_unseen():
+        if kind == "cuda" and not list_left_out() and nvidia.why_unseen():
             raise ValueError(nvidia.why_unseen())
         missing = f"this torch ({torch.__version__}) finds no {kind.upper()} device"
         raise ValueError(f"{missing}; use --device {found}")
@@ -76,7 +112,10 @@ def choose(name: str, local_rank: int = 0) -> torch.device:
     if index and int(index) >= count:
         existing = f"{kind}:0" + (f" to {kind}:{count - 1}" if count > 1 else "")
         raise ValueError(f"this machine has only {existing}")
-    return torch.device(kind, int(index) if index else local_rank % count)
+    if index:
+        return torch.device(kind, int(index))
+    usable = _list_usable(kind)
+    return usable[local_rank % len(usable)]
 
 
 def indexed(device: torch.device) -> torch.device:
@@ -92,6 +131,8 @@ def activate(device: torch.device) -> torch.device:
         torch.accelerator.set_device_index(device)
     if device.type == "cuda":
         _configure_allocator(device)
+    elif device.type == "mps":
+        _forbid_swapping()
     return device
 
 
@@ -136,8 +177,9 @@ def fault_of(name: str) -> str:
         return x.grad.cpu()
 
     x = torch.arange(64 * 64).remainder(101).view(64, 64) / 200 - 0.25
+    device = choose(name)
     try:
-        there = upload(x, activate(choose(name)))
+        there = upload(x, activate(device))
         (back,), copied = download([there])
         if copied is not None:
             copied.synchronize()
@@ -145,7 +187,9 @@ def fault_of(name: str) -> str:
             return "a tensor comes back from it changed"
         error = (gradient(there) - gradient(x)).norm() / gradient(x).norm()
     except (RuntimeError, ValueError) as failure:
-        return " ".join(str(failure).split())
+        advice = nvidia.why_unsupported(device.index) if device.type == "cuda" else ""
+        # CUDA's errors continue with hints for debugging.
+        return advice or str(failure).strip().partition("\n")[0] or repr(failure)
     return (
         "" if error < 0.01 else f"its gradients differ from the CPU's by {error:.2g} of their norm"
     )
@@ -343,7 +387,10 @@ def memory(device: torch.device) -> Memory | None:
         if device.type == "mps":  # which shares the host's RAM, and records no peak
             used, total = backend.current_allocated_memory(), backend.recommended_max_memory()
             reserved = backend.driver_allocated_memory()
-            return Memory(used, reserved, max(total - used, 0), total)
+            free = max(total - used, 0)
+            if (ram := available_memory()) is not None:
+                free = min(free, ram + reserved - used)
+            return Memory(used, reserved, free, total)
         used, (free, total) = backend.memory_allocated(device), backend.mem_get_info(device)
         cached = backend.memory_reserved(device) - used
         return Memory(used, backend.max_memory_allocated(device), free + cached, total)
@@ -395,6 +442,44 @@ def _forbid_spilling(device: torch.device) -> None:
     if found is not None:
         fraction = _WITHOUT_SPILLING * (found.used + found.free) / found.total
         torch.cuda.set_per_process_memory_fraction(fraction, indexed(device))
+
+
+@functools.cache
+def _forbid_swapping() -> None:
+    """Limit a Mac's allocator by the free RAM, so that it empties its cache or fails there.
+
+    By default it fails only at 1.7 times the recommended maximum, long after macOS began to swap.
+    """
+    found = memory(torch.device("mps"))
+    if found is not None and "PYTORCH_MPS_HIGH_WATERMARK_RATIO" not in os.environ:
+        fraction = _WITH_COMPRESSION * (found.used + found.free) / found.total
+        with contextlib.suppress(AttributeError):  # of a build without this limit
+            torch.mps.set_per_process_memory_fraction(min(fraction, 1.0))
+
+
+class CacheTrimmer:
+    """Keeps the cache of a Mac's GPU from growing; on other devices it does nothing.
+
+    MPS keeps buffers and compiled graphs for each shape that it has seen, and micro-batches have
+    widths of their own. The graphs are not counted as its memory, so they are dropped at intervals.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._steps = 0  # since the cache was emptied
+        self._limit = 0.0
+
+    def begin_step(self) -> None:
+        """Empty the cache if it holds much more than the first step has left in it."""
+        if self._device.type != "mps":
+            return
+        cached = torch.mps.driver_allocated_memory() - torch.mps.current_allocated_memory()
+        if self._steps == 1:
+            self._limit = _CACHE_GROWTH * cached
+        if cached > self._limit or self._steps >= _CACHE_STEPS:
+            torch.mps.empty_cache()
+            self._steps = 0
+        self._steps += 1
 
 
 def _expand_segments(device: torch.device) -> None:

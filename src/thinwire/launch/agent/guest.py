@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import functools
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path, PureWindowsPath
@@ -211,7 +210,7 @@ class Guest(Agent):
         with status_line.doing("loading torch, and trying the device …"):
             self.config = preload_and_check(config, trains, is_chosen)
         if self.config.device != config.device:
-            self.on_say(f"note: there is no {config.device} here; --device auto is used")
+            self.on_say(f"note: there is no usable {config.device} here; --device auto is used")
         line = device.unused_gpu_note(self.config.device, is_chosen) if trains else None
         if line:
             self.on_say(line)
@@ -278,16 +277,10 @@ def _format_names(names: Sequence[str]) -> str:
     return ", ".join(names[:_MAX_NAMED]) + rest
 
 
-@functools.cache
-def _probe_device_once(name: str) -> None:
-    """Try a device, unless it has worked before. In a later pause, other programs may fill it."""
-    device.probe_device(name)
-
-
 def preload_and_check(config: Config, trains: bool, keep_device: bool = True) -> Config:
     """Import the modules that the ranks need, and check this machine, its device and its codecs.
 
-    Return the settings. Without ``keep_device``, a device that is missing here becomes ``auto``.
+    Return the settings. Without ``keep_device``, a missing or failing device becomes ``auto``.
     """
     processes.preload_modules(["numpy", "thinwire.launch.local.rank"])
     if processes.can_fork():  # Otherwise the workers have to import the rest by themselves.
@@ -297,12 +290,18 @@ def preload_and_check(config: Config, trains: bool, keep_device: bool = True) ->
     from thinwire import reference_hashes
 
     torch.set_num_threads(1)  # or this process could not fork
+    preparing.warn_broken_packages()
+    if not trains:  # A script chooses its devices by itself.
+        preparing.check_installation("cpu")
+    elif keep_device or config.device == "cpu":
+        preparing.check_installation(config.device)
+    else:
+        preparing.check_installation("auto")
     if not keep_device:
         config = dataclasses.replace(config.draft(), device=device.device_or_auto(config.device))
     if trains:
         plugins.load_all(config.plugin, quiet=True)
         check_machine(config)
-        _probe_device_once(config.device)
     difference = reference_hashes.first_difference()
     if difference:
         raise ConfigError(f"{difference}; see thinwire selftest")

@@ -95,6 +95,7 @@ def _launch_workers(
     if processes.can_fork():
         with waiting(console(config.json), "loading libraries …"):
             processes.preload_modules(modules)
+    preparing.warn_broken_packages()
     # The workers start before the data is read: tokenizers and downloads leave threads behind, with
     # which this process could not fork, and workers that are not forked can import meanwhile.
     with Workers(config, modules, config.parallel.keep_going) as workers:
@@ -117,6 +118,7 @@ def _launch_workers(
 def _resolve_and_check(config: Config, request: Request) -> ResolvedConfig:
     with waiting(console(config.json), "loading torch …"), processes.limit_import_overhead():
         resolved = resolve(config, log=notify)
+        preparing.check_installation(resolved.device)
     preparing.check_setup(resolved, request)
     return resolved
 

@@ -340,7 +340,9 @@ def main(arguments: Sequence[str]) -> int:
     # Until there is a job, a signal ends the starting process without its cleanup.
     processes.preload_and_wait(arguments[2:], partial(shutil.rmtree, scratch, ignore_errors=True))
     from thinwire.launch.local import rank
+    from thinwire.native import library
 
+    library.announce_absence()  # The starting process has shown that note.
     local_rank = int(arguments[1])
     orders = _PipeReader()
     while True:

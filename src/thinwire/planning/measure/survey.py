@@ -43,9 +43,7 @@ _LOCAL_BANDWIDTH = 4e9  # bit/s between two processes of a machine
 
 def local_devices(config: Config) -> list[torch.device]:
     """Return the devices that this machine offers: the one that is named, or all of its kind."""
-    first = devices.choose(config.device)
-    count = 1 if first.type == "cpu" or ":" in config.device else torch.accelerator.device_count()
-    return [devices.choose(config.device, index) for index in range(count)]
+    return devices.choose_all(config.device)
 
 
 def usable_memory(device: torch.device) -> float:

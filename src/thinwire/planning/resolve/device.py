@@ -5,9 +5,11 @@ torch is imported when a function needs it.
 
 from __future__ import annotations
 
+import contextlib
 import re
 import subprocess
 import sys
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from thinwire.config.config import Config, ConfigError
@@ -26,6 +28,8 @@ print(fault, file=sys.stderr, flush=True)
 os._exit(bool(fault))
 """
 _TRIAL_S = 180
+#: The devices that have passed. They are not tried again, since other programs may fill them later.
+_working: set[torch.device] = set()
 
 
 def check_device_name(name: str) -> None:
@@ -55,22 +59,58 @@ def device_or_auto(name: str) -> str:
     return name
 
 
-def probe_device(name: str) -> None:
-    """Raise ConfigError unless the device computes as the CPU does.
+def probe_device(name: str) -> list[str]:
+    """Leave out each device of this name that does not compute as the CPU does, and return notes.
 
-    Another process tries it, since this one would hold some of a GPU's memory for the whole run.
+    With ``auto``, the CPU remains if no other device does.
+
+    Raises:
+        ConfigError: Another name has no device that works.
     """
+    from thinwire.utils import devices
+
     if select_device(name).type == "cpu":
-        return
-    command = [sys.executable, "-P", "-c", _TRIAL, name]
-    try:
-        result = subprocess.run(command, capture_output=True, timeout=_TRIAL_S, check=False)
-        lines = result.stderr.decode(errors="replace").strip().splitlines()
-        fault = result.returncode and (lines[-1] if lines else f"exit code {result.returncode}")
-    except subprocess.TimeoutExpired:
-        fault = f"no answer within {_TRIAL_S} s"
-    if fault:
-        raise ConfigError(f"--device {name} does not work here ({fault}); use --device cpu")
+        return []
+    offered = devices.choose_all(name)
+    untried = [device for device in offered if device not in _working]
+    faults = _try_devices(untried)
+    if len(faults) == len(offered) and name != "auto":
+        causes = "; ".join(dict.fromkeys(faults.values()))
+        raise ConfigError(f"--device {name} does not work here, unlike --device cpu: {causes}")
+    _working.update(device for device in untried if device not in faults)
+    for device in faults:
+        devices.leave_out(device)
+    return [
+        f"note: {device} is left out, since it fails its trial: {fault}"
+        for device, fault in faults.items()
+    ]
+
+
+def _try_devices(untried: Sequence[torch.device]) -> dict[torch.device, str]:
+    """Try the devices at once, and return what is wrong with those that fail.
+
+    Each has a process of its own, which it may crash. This process would also hold some of a GPU's
+    memory for the whole run.
+    """
+    faults = {}
+    with contextlib.ExitStack() as cleanup:
+        trials = {}
+        for device in untried:
+            command = [sys.executable, "-P", "-c", _TRIAL, str(device)]
+            trials[device] = subprocess.Popen(
+                command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE
+            )
+            cleanup.callback(trials[device].kill)
+        for device, trial in trials.items():
+            try:
+                _, output = trial.communicate(timeout=_TRIAL_S)
+            except subprocess.TimeoutExpired:
+                faults[device] = f"it gives no answer within {_TRIAL_S} s"
+                continue
+            if trial.returncode:
+                lines = output.decode(errors="replace").strip().splitlines()
+                faults[device] = lines[-1] if lines else f"the exit code is {trial.returncode}"
+    return faults
 
 
 def unused_gpu_note(name: str, is_explicit: bool = False) -> str | None:
@@ -80,7 +120,7 @@ def unused_gpu_note(name: str, is_explicit: bool = False) -> str | None:
         name: The setting ``device``.
         is_explicit: Whether the user has set it. A user who asks for the CPU gets no note.
     """
-    from thinwire.utils import nvidia
+    from thinwire.utils import devices, nvidia
 
     if select_device(name).type != "cpu" or (name == "cpu" and is_explicit):
         return None
@@ -88,6 +128,8 @@ def unused_gpu_note(name: str, is_explicit: bool = False) -> str | None:
     kind = select_device("auto").type
     if kind != "cpu":
         return f"{note}; --device {kind} would use its accelerator"
+    if devices.list_left_out():  # Their notes have said why.
+        return note
     reason = nvidia.why_unseen()
     return f"{note}: {reason}" if reason else None
 

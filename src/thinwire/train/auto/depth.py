@@ -11,8 +11,6 @@ import itertools
 import math
 from typing import Any
 
-import torch
-
 from thinwire import ranks
 from thinwire.config.quantities import link_latency, link_rate
 from thinwire.pipeline.ahead_schedule import AHEAD, in_flight
@@ -148,7 +146,7 @@ class PipelineDepthTuner:
         place = self._run.place
         memory = devices.memory(place.device)
         if memory is not None:
-            count = 1 if ":" in self._run.config.device else torch.accelerator.device_count()
+            count = len(devices.choose_all(self._run.config.device))
             ranks_per_device = math.ceil(place.local_world_size / count)
             return memory.used, memory.peak, memory.free // ranks_per_device
         return *resident_memory(), (available_memory() or 0) // place.local_world_size

@@ -1,0 +1,74 @@
+"""An optional package that fails on import does not stop the libraries that would import it."""
+
+import importlib
+import os
+import subprocess
+import sys
+
+import pytest
+
+from thinwire.utils import broken_packages
+
+LIBRARY = """
+import importlib.util
+HAS_IT = importlib.util.find_spec("stale") is not None
+if HAS_IT:
+    from stale import name
+"""
+
+
+@pytest.fixture
+def import_library(tmp_path, monkeypatch):
+    """A function that imports a watched library beside a package, given the code of both."""
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(broken_packages, "_LIBRARIES", ("library",))
+    monkeypatch.setattr(broken_packages, "_REQUIRED", {"library"})
+    monkeypatch.setattr(broken_packages, "_faults", {})
+
+    def import_both(library, package):
+        (tmp_path / "library.py").write_text(library)
+        (tmp_path / "stale.py").write_text(package)
+        importlib.invalidate_caches()
+        return importlib.import_module("library")
+
+    yield import_both
+    for name in ("library", "stale"):
+        sys.modules.pop(name, None)
+
+
+@pytest.mark.parametrize("code", ["raise OSError('undefined symbol')", "import absent", "old = 1"])
+def test_a_broken_package_looks_absent_and_is_named(code, import_library):
+    assert not import_library(LIBRARY, code).HAS_IT
+    (line,) = broken_packages.describe_faults()
+    assert "pip install stale torch==" in line
+
+
+def test_a_sound_package_stays(import_library):
+    assert import_library(LIBRARY, "name = 1").HAS_IT
+    assert not broken_packages.describe_faults()
+
+
+@pytest.mark.parametrize("code", ["import absent", "1 / 0"])
+def test_other_errors_of_a_library_hide_nothing(code, import_library):
+    with pytest.raises((ImportError, ZeroDivisionError)):
+        import_library(code, "")
+    assert not broken_packages.describe_faults()
+
+
+def test_a_broken_package_that_is_needed_is_an_import_error(import_library):
+    with pytest.raises(ImportError, match="stale"):
+        import_library("import stale", "raise OSError")
+
+
+@pytest.mark.long
+def test_transformers_and_peft_load_beside_broken_packages(tmp_path):
+    for name in ("torchvision", "torchaudio", "torchao", "bitsandbytes"):
+        (tmp_path / f"{name}.py").write_text("raise RuntimeError('built for another torch')")
+        (tmp_path / f"{name}-9.0.dist-info").mkdir()
+        (tmp_path / f"{name}-9.0.dist-info/METADATA").write_text(f"Name: {name}\nVersion: 9.0\n")
+    code = (
+        "import transformers, thinwire, peft\n"
+        "transformers.LlamaForCausalLM, transformers.Gemma3ForConditionalGeneration"
+    )
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(tmp_path), *sys.path])}
+    subprocess.run([sys.executable, "-c", code], env=environment, check=True)
