@@ -93,7 +93,7 @@ def find_smallest_cards(run: fitting.SizedRun, fixed: Constraints) -> str:
     """Return the least usual size of two equal cards on which the planner can arrange a run."""
 
     def fits(size: int) -> bool:
-        sites = fitting.set_autocast(make_two_cards(size), run.config)
+        sites = fitting.set_arithmetic(make_two_cards(size), run.config)
         closest = Search(run.work, sites, (), fixed=fixed).find_closest_fit()
         return closest is not None and not closest.missing
 

@@ -19,6 +19,7 @@ from thinwire.models import attention_kernels
 from thinwire.models.joining import masks
 from thinwire.pipeline.single_process import process_group
 from thinwire.planning import precision
+from thinwire.planning.arithmetic import resolve_arithmetic
 from thinwire.planning.estimate import memory
 from thinwire.planning.estimate.work import example_inputs
 from thinwire.planning.measure import survey
@@ -108,7 +109,7 @@ def build_todays_model(folder, family, *options):
     words = ["--nproc=1", f"--device={KIND}", "--data.pack=false", "--train.recompute"]
     config = settings(folder, *words, "--lora.rank=2", f"--lora.targets={targets}", *options)
     model = Pretrained(config, TOKENS, ())
-    load = MicrobatchSpec(1, TOKENS, memory.is_mixed_precision(DEVICE, config), is_on_cpu=False)
+    load = MicrobatchSpec(1, TOKENS, resolve_arithmetic(config, DEVICE).is_mixed, is_on_cpu=False)
     model.estimate_activations(0, load)  # A run estimates before it loads.
     (stage,) = model.build_stages_on([0], DEVICE)
     model.reduce_memory([stage])

@@ -6,12 +6,14 @@ compiles the C++ part, which otherwise happens on first use.
 
 import collections
 import contextlib
+import copy
 import ctypes
 import dataclasses
 import fcntl
 import hashlib
 import importlib.metadata
 import os
+import re
 import subprocess
 import sys
 import types
@@ -52,6 +54,7 @@ def install(kind, count, memory):
     count = 1 if kind == "mps" else count
     library.fake_register(kind == "mps", count, ctypes.c_int64(memory))
     _installed.properties = types.SimpleNamespace(total_memory=memory)
+    _installed.cards = {}  # those that differ from ``properties``, by index
     import torch
 
     generator = torch.Generator()
@@ -60,6 +63,7 @@ def install(kind, count, memory):
         _bind_mps(torch, generator)
     else:
         _bind_cuda(torch, generator, count)
+        _bind_rates(torch)
     _bind_storage(torch, kind)
     _installed.kernels = torch.library.Library("aten", "IMPL")
     for key in (kind.upper(), f"Autograd{kind.upper()}"):
@@ -71,8 +75,63 @@ def install(kind, count, memory):
 
 def set_memory(memory):
     """Give each device so many bytes, as a fork does that stands for another machine."""
-    _installed.properties.total_memory = memory
+    for card in (_installed.properties, *_installed.cards.values()):
+        card.total_memory = memory
     _installed.library.fake_set_capacity(ctypes.c_int64(memory))
+
+
+def set_card(name, capability, index=None):
+    """Give one device, or all of them, the name and the compute capability of a real card."""
+    card = _installed.properties
+    if index is not None:
+        card = _installed.cards[index] = copy.copy(card)
+    card.name = name
+    card.major, card.minor = map(int, capability.split("."))
+
+
+def _tflops(card, dtype):
+    """Return a card's rate in a dtype, roughly as published, by its current name and capability."""
+    import torch
+
+    if torch.version.hip:
+        has_matrix_cores = card.major >= 11 or "Instinct" in card.name
+        rates = (20, 60, 60) if has_matrix_cores else (20, 35, 10)
+    elif card.major >= 8:
+        rates = 20, 60, 60
+    elif re.search(r"GTX 16|MX ?[45]50|T(400|500|550|600|1000|1200|2000)\b", card.name):
+        rates = 5, 1, 3  # Turing without tensor cores
+    elif card.major == 7:
+        rates = 8, 40, 5
+    else:
+        rates = (9, 9, 5) if (card.major, card.minor) == (6, 0) else (9, 0.14, 5)
+    return dict(zip((torch.float32, torch.float16, torch.bfloat16), rates, strict=True))[dtype]
+
+
+def _bind_rates(torch):
+    """Let ``torch.mm`` of a matrix with itself take as long as on the card.
+
+    Only ``torch.cuda.Event`` sees that time, so the load of the host has no part in it.
+    """
+    multiply = torch.mm
+    clock = types.SimpleNamespace(ms=0.0)
+
+    def mm(a, b, *args, **options):
+        if not a.is_cuda or args or options or a.requires_grad or b.requires_grad or a is not b:
+            return multiply(a, b, *args, **options)
+        card = torch.cuda.get_device_properties(a.device)
+        clock.ms += 2e-9 * len(a) ** 3 / _tflops(card, a.dtype)
+        return multiply(a, b) if a.view(torch.uint8).max() else a.clone()
+
+    class Event(torch.Event):
+        def record(self, *stream):
+            self.ms = clock.ms
+            super().record(*stream)
+
+        def elapsed_time(self, end):
+            return end.ms - self.ms or super().elapsed_time(end)
+
+    torch.mm = mm
+    torch.cuda.Event = Event
 
 
 def is_used():
@@ -110,6 +169,10 @@ def _bind_cuda(torch, generator, count):
         _cuda_synchronize=accelerator.synchronize,
         _cuda_getCurrentRawStream=lambda index: 0,
     )
+
+    def get_properties(device=None):
+        return _installed.cards.get(torch.cuda._get_device_index(device, optional=True), properties)
+
     torch.cuda.graphs._cuda_isCurrentStreamCapturing = lambda: False
     vars(torch.cuda).update(
         _initialized=True,
@@ -117,9 +180,8 @@ def _bind_cuda(torch, generator, count):
         _exchange_device=torch._C._accelerator_exchangeDevice,
         _maybe_exchange_device=torch._C._accelerator_maybeExchangeDevice,
         default_generators=(generator,) * count,
-        get_device_properties=lambda device=None: properties,
+        get_device_properties=get_properties,
         is_bf16_supported=lambda including_emulation=True: True,
-        Event=type("Event", (torch.Event,), {}),
         Stream=type("Stream", (torch.Stream,), {}),
         stream=lambda stream: contextlib.nullcontext(),
         current_stream=accelerator.current_stream,

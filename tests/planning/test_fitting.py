@@ -13,7 +13,7 @@ from thinwire.cli.train import read_arguments
 from thinwire.config import by_name
 from thinwire.config.config import ConfigError
 from thinwire.planning.arrange.candidates import Constraints
-from thinwire.planning.arrange.fitting import fit_to_memory, set_autocast
+from thinwire.planning.arrange.fitting import fit_to_memory, set_arithmetic
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.resolve.consistency import complete_config
@@ -97,7 +97,7 @@ def test_the_arrangement_counts_the_kernel_and_the_allocator_of_a_site(run) -> N
 @pytest.mark.parametrize(("precision", "is_mixed"), [("bf16", True), ("fp32", False)])
 def test_a_given_precision_decides_on_autocast(precision: str, is_mixed: bool) -> None:
     config = by_name.build({"train.precision": precision})
-    assert set_autocast(machine(1e9), config).sites[0].is_mixed is is_mixed
+    assert set_arithmetic(machine(1e9), config).sites[0].arithmetic.is_mixed is is_mixed
 
 
 def test_an_embedding_stays_in_ram_only_where_that_saves_recomputing_or_a_narrower_dtype(tmp_path):

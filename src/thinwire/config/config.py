@@ -780,6 +780,12 @@ class Config:
         return self.model.dtype in QUANTIZED and switches(self.data.rules).narrows_beside_quantized
 
     @property
+    def uses_fastest_dtype(self) -> bool:
+        """Whether each accelerator multiplies in the dtype that is fastest on it."""
+        is_default = self.has_bf16_vocab and switches(self.data.rules).suits_dtype_to_device
+        return self.train.precision == "fastest" or (self.train.precision == "auto" and is_default)
+
+    @property
     def needs_padding(self) -> bool:
         """Whether an edge is left to torch's own operations, which take one shape only."""
         return self.plan.forward == "off" or "off" in (self.plan.edges or "")

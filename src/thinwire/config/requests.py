@@ -100,7 +100,7 @@ class ArrangeRequest:
 
     Attributes:
         values: The settings by name, as the user and a preset have given them.
-        prefers_bf16: Whether frozen weights are in bfloat16 if all accelerators have it.
+        prefers_bf16: Whether frozen weights are in bfloat16 if 16 bits are faster on any GPU.
         lines: The choices of a preset, which are shown before the others.
         sent: The folder of the model and whether its head is untied, if stages are sent from it.
         fewer_targets: The ``lora.targets`` to take if adapters on a model's experts are too large.

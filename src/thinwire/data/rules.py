@@ -165,6 +165,9 @@ class Switches:
     #: One rank owns a tied embedding and sends the rows that a step uses, instead of all ranks
     #: summing its whole gradient.
     sends_tied_rows: bool = _since(6)
+    #: Beside quantized blocks, each accelerator multiplies in its fastest dtype. One that
+    #: multiplies in float16 holds its weights so, instead of in bfloat16.
+    suits_dtype_to_device: bool = _since(6)
 
 
 @functools.cache  # Readers ask for each row.

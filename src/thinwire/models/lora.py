@@ -69,7 +69,7 @@ def keep_masters(model: nn.Module) -> None:
 
 
 def _cast_output(dtype: torch.dtype, layer: nn.Module, inputs: Any, output: Tensor) -> Tensor:
-    return output.to(dtype)
+    return output.to(getattr(layer, "compute_dtype", dtype))
 
 
 def _use_casts(dtype: torch.dtype, layer: nn.Module, inputs: Any) -> None:
@@ -77,6 +77,7 @@ def _use_casts(dtype: torch.dtype, layer: nn.Module, inputs: Any) -> None:
 
     Unlike that function, a hook also runs when activation checkpointing repeats the call.
     """
+    dtype = getattr(layer, "compute_dtype", dtype)  # The stage may have been converted.
     for module in layer.modules():
         parameters = own_parameters(module)
         vars(module)["_masters"] = dict(parameters)

@@ -1,13 +1,13 @@
 """The frozen embeddings and head of a quantized model, stored in bfloat16.
 
-Under bfloat16 autocast they compute in that type. Otherwise they compute in float32, or the head in
-float16 under that autocast, for which it is converted a slice at a time.
+Under the autocast of their own dtype they compute in it. Otherwise they compute in float32, or the
+head in the dtype of autocast, for which it is converted a slice at a time.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -17,6 +17,7 @@ from thinwire.models.quantized import by_rows, scratch
 from thinwire.models.shells import extend_class
 from thinwire.models.tables import token_tables
 from thinwire.models.widening import autocast_input
+from thinwire.utils._torch_internals import own_parameters
 
 VALUES_PER_SLICE = 1 << 25  # on an accelerator; a whole head would take gigabytes in float32
 _ALIGNED_ROWS = 64  # the tiles of cuBLAS
@@ -60,10 +61,10 @@ def narrow(layer: nn.Module) -> None:
         extend_class(layer, _NarrowEmbedding)
 
 
-def _is_bf16_autocast(x: Tensor) -> bool:
+def _is_autocast_to(dtype: torch.dtype, x: Tensor) -> bool:
     kind = x.device.type
     is_mixed = not x.is_meta and torch.is_autocast_enabled(kind)
-    return is_mixed and torch.get_autocast_dtype(kind) == torch.bfloat16
+    return is_mixed and torch.get_autocast_dtype(kind) == dtype
 
 
 class _NarrowEmbedding(nn.Module):
@@ -74,11 +75,11 @@ class _NarrowEmbedding(nn.Module):
 
     def forward(self, *args: Any, **named: Any) -> Tensor:
         output: Tensor = super().forward(*args, **named)
-        return output if _is_bf16_autocast(output) else output.float()
+        return output if _is_autocast_to(output.dtype, output) else output.float()
 
 
 class NarrowLinear(nn.Linear):
-    """A frozen linear layer whose weight is in bfloat16."""
+    """A frozen linear layer whose weight is in bfloat16 or float16."""
 
     def rows(self) -> Iterator[Tensor]:
         """Yield the weight in float32, some rows at a time, each valid until the next."""
@@ -88,7 +89,7 @@ class NarrowLinear(nn.Linear):
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def forward(self, x: Tensor) -> Tensor:
-        if _is_bf16_autocast(x):
+        if _is_autocast_to(self.weight.dtype, x):
             return functional.linear(x, self.weight, self.bias)
         if not x.numel():  # A chunked head gets no positions in the stage's forward pass.
             return x.new_empty(*x.shape[:-1], self.out_features, dtype=torch.float32)
@@ -97,6 +98,24 @@ class NarrowLinear(nn.Linear):
         x = autocast_input(x.float())
         y: Tensor = _SlicedProduct.apply(x, self.weight)  # type: ignore[no-untyped-call]
         return y if self.bias is None else y + self.bias.to(y.dtype)
+
+
+class WidenedLinear(nn.Linear):
+    """A frozen linear layer of a block that computes in float32 with a weight of 16 bits."""
+
+    @property
+    def weight(self) -> Tensor:  # type: ignore[override]
+        """The weight in float32, for models that read it, or cast their inputs to its dtype."""
+        return self._stored.float()
+
+    @property
+    def _stored(self) -> Tensor:
+        return cast(Tensor, own_parameters(self)["weight"])
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def forward(self, x: Tensor) -> Tensor:
+        y: Tensor = _SlicedProduct.apply(x.float(), self._stored)  # type: ignore[no-untyped-call]
+        return y if self.bias is None else y + self.bias
 
 
 class _SlicedProduct(torch.autograd.Function):

@@ -1,55 +1,127 @@
-"""Mixed precision: autocast of stages, and the loss scale that keeps small fp16 gradients from
+"""Mixed precision: the dtypes of stages, and the loss scale that keeps small fp16 gradients from
 underflowing."""
 
 from __future__ import annotations
 
+import logging
 import math
+from collections.abc import Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from thinwire import ranks
 from thinwire.config.config import Config
+from thinwire.models import converting
 from thinwire.pipeline import StepResult
-from thinwire.planning.resolve.device import resolve_precision
+from thinwire.planning.arithmetic import Arithmetic, resolve_arithmetic
 from thinwire.tasks.stage import BuiltInStage
-from thinwire.utils._torch_internals import tree_map_only
 
-_DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
+_LOG = logging.getLogger(__name__)
 _INITIAL_SCALE = 2.0**16
 _MAX_SCALE = 2.0**24
 _GROWTH_INTERVAL = 2000  # steps without an overflow after which the scale is doubled
 
 
 def prepare_stage(stage: BuiltInStage, config: Config, device: torch.device) -> BuiltInStage:
-    """Apply the run's precision and compiler to ``stage``.
+    """Apply the run's precision and compiler to ``stage``, which is on ``device``.
 
-    Its outputs stay in float32, so that neighbouring stages may differ in their precision.
+    Its outputs have the same dtype on any device, so that neighbouring stages may differ.
     """
-    precision = resolve_precision(device, config)
-    if precision == "tf32":
+    if config.train.precision == "tf32":
         torch.backends.cuda.matmul.fp32_precision = "tf32"
-    if precision in _DTYPES:
-        autocast_forward = torch.autocast(device.type, _DTYPES[precision])(stage.forward)
-        narrows = config.has_bf16_vocab and precision == "bf16"
-
-        def autocast_stage(*inputs: Tensor, **kwargs: Any) -> Any:
-            args = map(_hidden_to_bf16, inputs) if narrows else inputs
-            return tree_map_only(Tensor, _to_float32, autocast_forward(*args, **kwargs))
-
-        stage.forward = autocast_stage  # no hook: the stages of one model share those
+    arithmetic = resolve_arithmetic(config, device)
+    has_chosen_float16 = arithmetic.converted_to == "float16" and config.uses_fastest_dtype
+    if has_chosen_float16 and not converting.fits_float16(stage):
+        _LOG.warning(
+            "note: stage %d has weights that overflow float16, so it multiplies in float32",
+            stage.stage_index,
+        )
+        arithmetic = Arithmetic(is_converted=True)
+    _set_arithmetic(stage, arithmetic)
+    if arithmetic.is_mixed or arithmetic.is_converted:
+        _wrap_forward(stage, config, device)
     if config.train.compile is not None:
         stage.compile(backend=config.train.compile)
     return stage
 
 
-def _hidden_to_bf16(x: Tensor) -> Tensor:
+def arithmetic_of(stage: BuiltInStage) -> Arithmetic:
+    """Return how a stage computes after ``prepare_stage``."""
+    arithmetic: Arithmetic = vars(stage)["arithmetic"]
+    return arithmetic
+
+
+def _set_arithmetic(stage: BuiltInStage, arithmetic: Arithmetic) -> None:
+    vars(stage)["arithmetic"] = arithmetic
+    if arithmetic.converted_to == "float16":
+        converting.convert_to_float16(stage)
+    elif arithmetic.is_converted:
+        converting.convert_to_float32(stage)
+
+
+def _wrap_forward(stage: BuiltInStage, config: Config, device: torch.device) -> None:
+    """Let a stage cast its inputs and outputs, and run under autocast while it is mixed."""
+    forward = stage.forward
+    is_narrow = config.model.dtype == "bfloat16" and arithmetic_of(stage).is_converted
+    sends_bf16 = is_narrow and stage.stage_index < config.num_stages - 1
+
+    def forward_with_casts(*inputs: Tensor, **kwargs: Any) -> Any:
+        arithmetic = arithmetic_of(stage)  # It changes if the run falls back from float16.
+        dtype = getattr(torch, arithmetic.dtype)
+        if is_narrow:
+            inputs = converting.cast_floats(inputs, dtype)
+        elif config.has_bf16_vocab and (arithmetic.is_converted or dtype == torch.bfloat16):
+            inputs = tuple(_cast_hidden(x, dtype) for x in inputs)
+        if arithmetic.is_mixed:
+            with torch.autocast(device.type, dtype):
+                outputs = forward(*inputs, **kwargs)
+        else:
+            outputs = forward(*inputs, **kwargs)
+        return converting.cast_floats(outputs, torch.bfloat16 if sends_bf16 else torch.float32)
+
+    stage.forward = forward_with_casts  # no hook: the stages of one model share those
+
+
+def _cast_hidden(x: Tensor, dtype: torch.dtype) -> Tensor:
     """Round hidden states, but not masks and biases of attention, which have four dimensions."""
-    return x.bfloat16() if x.is_floating_point() and x.dim() == 3 else x
+    return x.to(dtype) if x.is_floating_point() and x.dim() == 3 else x
 
 
-def _to_float32(x: Tensor) -> Tensor:
-    return x.float() if x.is_floating_point() else x
+class Fallback:
+    """Lets the stages that have chosen float16 themselves multiply in float32 once it overflows.
+
+    Creating it is collective. The stages keep their weights as they have rounded them, so a resumed
+    run that falls back at its start has the same ones.
+
+    Attributes:
+        repeats_steps: Whether a step that overflows is repeated. It is equal in all replicas.
+        is_pending: Whether the run has such stages, and this replica has not fallen back yet.
+        is_done: Whether it has.
+    """
+
+    def __init__(self, config: Config, stages: Sequence[BuiltInStage], rank: int) -> None:
+        self._stages = [stage for stage in stages if arithmetic_of(stage).dtype == "float16"]
+        # Replicas that exchange gradients overflow together, and those with local steps do not.
+        is_first_of_replica = rank % (config.ranks * config.parallel.tensor) == 0
+        self._is_shown = rank == 0 or (is_first_of_replica and bool(config.parallel.sync_every))
+        is_chosen = config.uses_fastest_dtype
+        self.is_pending = is_chosen and any(ranks.gather_json(bool(self._stages)))
+        # In elastic training, a replica with any card may join later.
+        self.repeats_steps = self.is_pending or (is_chosen and bool(config.parallel.elastic))
+        self.is_done = False
+
+    def leave_float16(self, cause: str) -> None:
+        """Fall back if that is pending. All ranks of a replica have to call this together."""
+        if not self.is_pending:
+            return
+        self.is_pending = False
+        self.is_done = True
+        for stage in self._stages:
+            _set_arithmetic(stage, Arithmetic(is_converted=arithmetic_of(stage).is_converted))
+        if self._is_shown:
+            _LOG.warning("note: %s, so the stages in float16 fall back to float32", cause)
 
 
 class LossScale:

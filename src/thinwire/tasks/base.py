@@ -120,6 +120,7 @@ class MicrobatchSpec(NamedTuple):
 
     Attributes:
         is_mixed: Whether the stage runs under autocast.
+        converted_to: The dtype, by name, in which it computes with weights that were in bfloat16.
         recomputes: Whether it uses activation checkpointing.
         trained: The share of the positions that have a target.
         is_on_cpu: Whether the stage runs on a CPU.
@@ -140,6 +141,7 @@ class MicrobatchSpec(NamedTuple):
     math_attention: tuple[str, ...] = ()
     texts: int = 1
     is_uneven: bool = False
+    converted_to: str | None = None
     spread: float = 1.0
     prefix: int = 0
 

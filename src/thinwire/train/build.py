@@ -79,6 +79,7 @@ class Run:
     busy_s: Callable[[], float] | None  # how long the emulated link was busy sending
     cache_summary: str | None  # a description of this rank's cache of references
     scale: precision.LossScale
+    fallback: precision.Fallback
     tensor_shards: TensorParallelShards | None = None
     #: The devices of the run, and the slowest link between its machines.
     machines: Machines = dataclasses.field(default_factory=Machines)
@@ -199,7 +200,8 @@ class Run:
     def evaluate_batch(self, batch: Batch, samples: Samples, codec: bool) -> tw.EvalResult:
         """Run the forward pass of a batch of ``samples``, with the plan's codecs or without."""
         batch, shapes = self.microbatching.split_batch(batch, samples)
-        return self.pipeline.eval(
+        run_pass = functools.partial(
+            self.pipeline.eval,
             *batch.model_inputs(),
             target=batch.target,
             lengths=batch.lengths,
@@ -207,6 +209,11 @@ class Run:
             context=self.prediction_context(batch) if codec else None,
             microbatch_shapes=shapes,
         )
+        result = run_pass()
+        if math.isfinite(result.loss_sum) or not self.fallback.is_pending:
+            return result
+        self.fallback.leave_float16("an evaluation overflows")
+        return run_pass()
 
     def prediction_context(self, batch: Batch) -> dict[str, Tensor] | None:
         """Return the tensors from which both ends of a link predict ``batch``, if any does."""
@@ -325,6 +332,7 @@ def build_run(
         stages = build_stages(config, model, place)
         if try_batches:
             dry_run_longest_batches(config, model, stages, samples, place)
+    fallback = precision.Fallback(config, stages, place.rank)
     embedding = choose_embedding_owner(config, model, stages, place.device)
     slices = None
     if place.tensor_size > 1:
@@ -360,10 +368,9 @@ def build_run(
         pipeline.tolerate_nonfinite()
     ranks.count_into(pipeline.link_counters()[-1].training)  # with the pipeline's own messages
 
-    cache_device = pipeline.references_device
-    storage.check_refs_fit_device(need, references, cache_device)
+    storage.check_refs_fit_device(need, references, pipeline.references_device)
     description = storage.describe_references(
-        config, model, need, references, stages, place.device, cache_device
+        config, model, need, references, stages, place.device, pipeline.references_device
     )
     cache_summary = "\n".join(filter(None, [description, tables]))
     if isinstance(description, Detail):  # Prediction tables are shown only with their references.
@@ -383,7 +390,8 @@ def build_run(
         groups=groups,
         busy_s=busy_s,
         cache_summary=cache_summary or None,
-        scale=precision.LossScale(config.train.precision == "fp16"),
+        scale=precision.LossScale(config.train.precision == "fp16" or fallback.repeats_steps),
+        fallback=fallback,
         tensor_shards=slices,
         need=estimate,
         embedding=embedding,

@@ -63,6 +63,21 @@ def evaluate(run: Run, samples: Samples, codec: bool) -> Evaluation:
     return Evaluation(loss, accuracy, run.task.has_perplexity, f1_score(correct[1:]))
 
 
+def try_float16(run: Run, samples: Samples) -> None:
+    """Evaluate one batch before text is generated, in which an overflow would go unnoticed.
+
+    This is collective in a replica.
+    """
+    if not (run.fallback.is_pending and len(samples)):
+        return
+    if run.tensor_shards is not None:
+        run.tensor_shards.begin_pass(None, codec=False)
+    rows = run.config.shares[run.place.data_shard]
+    batch = next(iter(iter_eval_batches(samples, rows, run.microbatching.min_samples, 0, 0)))
+    with run.pipeline.preserve_step_state():
+        run.evaluate_batch(batch, samples, codec=False)
+
+
 def _sum_columns(rows: Iterable[Iterable[float]]) -> list[float]:
     """Return the sum of each column. Some rows may lack the last columns."""
     return [sum(column) for column in itertools.zip_longest(*rows, fillvalue=0)]

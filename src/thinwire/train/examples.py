@@ -18,7 +18,7 @@ from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.train.answering import Answerer, why_cannot_generate
 from thinwire.train.build import Run
 from thinwire.train.checkpoint import run_folder
-from thinwire.train.evaluation import evaluate
+from thinwire.train.evaluation import evaluate, try_float16
 from thinwire.utils.console.screen import say, waiting
 from thinwire.utils.console.words import counted
 
@@ -50,11 +50,13 @@ class BeforeAfterAnswers:
 
     def record_baseline(self, step: int) -> None:
         """Before the first step, keep the answers and the loss in the run folder (collective)."""
+        run = self._run
         with waiting(self._screen, "answering held-out prompts …"):
+            if run.config.train.examples and not step:
+                try_float16(run, run.samples.validation)
             answers = {} if step else self._generate_answers()
         if answers:
             self._folder.update_info(answers=answers)
-        run = self._run
         # Replicas with local steps, or that may be lost, do not validate together at this point.
         are_apart = run.config.parallel.sync_every or run.config.parallel.is_tolerant
         if run.config.train.examples and len(run.samples.validation) and not (step or are_apart):

@@ -55,6 +55,8 @@ def set_up_run(
         machines = machine_table.gather_machines(config, model, place, need, run_info)
         if show_overview and screen.is_terminal:
             screen.print(machines.to_table())
+        elif machines.has_accelerator and config.uses_fastest_dtype:
+            show(machines.describe_dtypes())
         return need
 
     with waiting(screen, "building the model …"):

@@ -59,10 +59,26 @@ def train_step(
     # The forward pass updates running statistics, before anyone knows whether it is finite.
     buffers = [x for norm in run.norm_layers if norm.training for x in norm.buffers()]
     saved_buffers = [(x, x.clone()) for x in buffers]
-    result = compute_gradients()
-    if run.scale.is_bad_step(result):
+
+    def restore_buffers() -> None:
         for buffer, saved in saved_buffers:
             buffer.copy_(saved)
+
+    result = compute_gradients()
+    # A run that has chosen float16 by itself loses no step to it. It lowers the loss scale as far
+    # as that helps, and then makes a last attempt in float32.
+    can_repeat = run.fallback.repeats_steps
+    while result.overflow and can_repeat:
+        if run.scale.is_bad_step(result):
+            run.fallback.leave_float16(f"step {step} overflows")
+            can_repeat = False
+        else:
+            run.scale.update(overflow=True)
+        restore_buffers()
+        optimizer.zero_grad(set_to_none=True)
+        result = compute_gradients()
+    if run.scale.is_bad_step(result):
+        restore_buffers()
         return SkippedStep(**vars(result))
     if run.scale.update(result.overflow):  # After an overflow, only the loss scale changes.
         run.stopwatch.begin_step()

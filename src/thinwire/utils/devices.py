@@ -157,7 +157,12 @@ def product_name(device: torch.device) -> str:
 def has_bf16(device: torch.device) -> bool:
     """Return whether ``device`` is an accelerator that multiplies bfloat16 without emulation."""
     if device.type == "cuda":
-        return bool(torch.version.hip) or torch.cuda.get_device_properties(device).major >= 8
+        card = torch.cuda.get_device_properties(device)
+        if not torch.version.hip:
+            return bool(card.major >= 8)
+        # AMD has it from RDNA 3 on, and in the Instinct cards, some of which count as 9.0.
+        is_instinct = getattr(card, "gcnArchName", "").startswith(("gfx908", "gfx90a"))
+        return is_instinct or card.major >= 11 or (card.major == 9 and card.minor >= 4)
     if device.type == "mps":
         return torch.backends.mps.is_macos_or_newer(14, 0)
     return device.type == "xpu" and torch.xpu.is_bf16_supported(including_emulation=False)

@@ -315,6 +315,10 @@ class Run:
             self._earlier = None
             self._is_rehearsing = False
 
+    def replace_bfloat16(self, dtype: torch.dtype) -> None:
+        """Let the modules without weights return ``dtype``, as those of a converted stage do."""
+        self._zeros = Zeros(dtype)
+
     def called(self, gate: Gate, args: Any, named: Any) -> Any:
         """Return the output of a module in this stage."""
         if not self._is_running:  # computed again in the backward pass
@@ -395,10 +399,11 @@ class Zeros:
     """Caches the zeros that modules without weights return.
 
     Nothing depends on them, so they are created once for each shape of a stage's inputs, and reused
-    as long as they are not modified.
+    as long as they are not modified. Those in bfloat16 get the dtype ``for_bfloat16``.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, for_bfloat16: torch.dtype = torch.bfloat16) -> None:
+        self._for_bfloat16 = for_bfloat16
         self._outputs: dict[Any, dict[int, tuple[Any, list[Tensor]]]] = {}
         self._current: dict[int, tuple[Any, list[Tensor]]] = {}
         self._tensors: dict[Any, Tensor] = {}
@@ -416,7 +421,7 @@ class Zeros:
     def returned(self, call: int, shapes: Callable[[], Any], device: torch.device) -> Any:
         """Return zeros for a call whose output has these ``shapes``."""
         if torch.is_inference_mode_enabled():  # whose tensors don't tell whether they were changed
-            return tree_map_only(Tensor, lambda x: torch.zeros_like(x, device=device), shapes())
+            return tree_map_only(Tensor, lambda x: self._create(x, device), shapes())
         if call in self._current:
             output, tensors = self._current[call]
             if all(map(_is_unchanged, tensors)):
@@ -431,8 +436,12 @@ class Zeros:
         """The same one for all that have its shape."""
         key = x.shape, x.dtype, device
         if key not in self._tensors or not _is_unchanged(self._tensors[key]):
-            self._tensors[key] = torch.zeros_like(x, device=device)
+            self._tensors[key] = self._create(x, device)
         return self._tensors[key]
+
+    def _create(self, like: Tensor, device: torch.device) -> Tensor:
+        dtype = self._for_bfloat16 if like.dtype == torch.bfloat16 else like.dtype
+        return torch.zeros_like(like, dtype=dtype, device=device)
 
 
 def _is_unchanged(x: Tensor) -> bool:

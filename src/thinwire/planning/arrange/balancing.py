@@ -144,7 +144,7 @@ class Balancer:
                 candidate.recompute_above(rank),
                 self.fixed.offload,
                 site.device.partition(":")[0],
-                site.is_mixed,
+                site.arithmetic,
                 site.math_attention,
                 site.has_fixed_segments,
             )

@@ -21,6 +21,7 @@ from thinwire.planning.resolve.device import select_device
 from thinwire.planning.threads import count_idle_threads
 from thinwire.tasks.registry import task_of
 from thinwire.utils import devices
+from thinwire.utils.products import find_fastest_dtype
 
 #: The given settings that the search does not vary.
 _FIXED_SETTINGS = (
@@ -50,6 +51,7 @@ def prepare_search(
     sites = sites.replace_all(
         device=str(device),
         has_bf16=devices.has_bf16(device),
+        fastest=find_fastest_dtype(device),
         math_attention=unfused_attention_dtypes(config, device),
         has_fixed_segments=devices.has_fixed_segments(device),
     )
@@ -60,7 +62,7 @@ def prepare_search(
         times = timing.time_blocks(fit.config, fit.model, fit.work, device, usable_memory(device))
     else:
         times = timing.from_measurements(fit.work, fit.model, config.parallel.data, measured)
-    sites = fitting.set_autocast(sites.replace_all(times=times), fit.config)
+    sites = fitting.set_arithmetic(sites.replace_all(times=times), fit.config)
     plans = fitting.list_scheme_pairs(config, data, fit.work, math.inf)
     plans = fitting.add_caching_plans(plans, fit, data, sites, FreeSpace())
     gradients = None if config.plan.gradients == BY_REPLICAS else config.plan.gradients

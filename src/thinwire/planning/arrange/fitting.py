@@ -14,6 +14,7 @@ from thinwire.models import adapter_of
 from thinwire.models.shells import edited
 from thinwire.models.tables import token_tables
 from thinwire.models.tracing.watched import Watched
+from thinwire.planning.arithmetic import choose_arithmetic
 from thinwire.planning.arrange.candidates import Candidate, Constraints
 from thinwire.planning.arrange.search import EXACT, Search
 from thinwire.planning.arrange.sites import Sites
@@ -50,15 +51,13 @@ def size_run_at_dtype(config: Config, data: Data, dtype: str) -> SizedRun:
     return SizedRun(config, *estimate_work(config, data))
 
 
-def set_autocast(sites: Sites, config: Config) -> Sites:
-    """Return the sites with autocast where a run with these settings uses it."""
-    precision = config.train.precision
-    always = precision in ("bf16", "fp16")
-    if_bf16 = precision == "auto" and config.has_bf16_vocab
-    updated = [
-        dataclasses.replace(site, is_mixed=always or (if_bf16 and site.has_bf16))
-        for site in sites.sites
-    ]
+def set_arithmetic(sites: Sites, config: Config) -> Sites:
+    """Return the sites with the dtypes in which each computes in a run with these settings."""
+    updated = []
+    for site in sites.sites:
+        fastest = site.fastest or ("bfloat16" if site.has_bf16 else "float32")
+        arithmetic = choose_arithmetic(config, site.device.partition(":")[0], fastest)
+        updated.append(dataclasses.replace(site, arithmetic=arithmetic))
     return dataclasses.replace(sites, sites=updated)
 
 
@@ -97,6 +96,8 @@ def fit_to_memory(
         ]
     tried = []
     for variant, dtype in (*trials, last):
+        if can_narrow and dtype == "bfloat16":
+            variant = _let_devices_choose(variant, sites)
         fit = size_run_at_dtype(variant, data, dtype)
         closest = _find_closest_candidate(fit, sites, fixed)
         if closest is None:
@@ -110,7 +111,7 @@ def fit_to_memory(
             return fit
         tried.append((closest, fit))
     closest, fit = min(tried, key=lambda pair: pair[0].missing)
-    search = Search(fit.work, set_autocast(sites, fit.config), (), fixed=fixed)
+    search = Search(fit.work, set_arithmetic(sites, fit.config), (), fixed=fixed)
     needs = search.balancer.rank_memory(closest)
     used = [sites.sites[k] for k in closest.layout.order]
     devices = [
@@ -139,6 +140,14 @@ def fit_to_memory(
     )
 
 
+def _let_devices_choose(config: Config, sites: Sites) -> Config:
+    """Return the settings in which each accelerator chooses its dtype, unless one is given."""
+    if config.train.precision != "auto" or all(site.device == "cpu" for site in sites.sites):
+        return config
+    train = dataclasses.replace(config.train, precision="fastest")
+    return dataclasses.replace(config.draft(), train=train)
+
+
 def replace_lora_targets(config: Config, targets: str) -> Config:
     """Return the settings with adapters on other layers."""
     lora = dataclasses.replace(config.lora, targets=targets)
@@ -161,7 +170,7 @@ def _count_parameters(config: Config) -> tuple[int, int]:
 
 
 def _find_closest_candidate(fit: SizedRun, sites: Sites, fixed: Constraints) -> Candidate | None:
-    return Search(fit.work, set_autocast(sites, fit.config), (), fixed=fixed).find_closest_fit()
+    return Search(fit.work, set_arithmetic(sites, fit.config), (), fixed=fixed).find_closest_fit()
 
 
 def _suggest_remedies(
@@ -267,6 +276,8 @@ def changed_settings(config: Config, fit: SizedRun, explicit: Mapping[str, Any])
     changes: dict[str, Any] = {}
     if fit.config.model.dtype != explicit.get("model.dtype", DTYPES[0]):
         changes["model.dtype"] = fit.config.model.dtype
+    if fit.config.train.precision != config.train.precision:
+        changes["train.precision"] = fit.config.train.precision
     if fit.config.lora.targets != config.lora.targets:
         changes["lora.targets"] = fit.config.lora.targets
     if "train.accumulate" in explicit:  # which would multiply the micro-batches again

@@ -15,6 +15,7 @@ from typing import Any
 from thinwire.config.config import Config
 from thinwire.config.quantities import link_latency, link_rate, parse_size
 from thinwire.config.spelling import text_of
+from thinwire.planning.arithmetic import Arithmetic
 from thinwire.planning.estimate.work import BlockTiming
 from thinwire.planning.simulation import Host, Network, Route
 from thinwire.utils.console.errors import ConfigError
@@ -38,7 +39,8 @@ class Site:
         memory: The bytes that a run may take.
         times: The seconds of each block of the model.
         device: The name of the device, and ``has_bf16`` whether it multiplies in bfloat16.
-        is_mixed: Whether stages run under autocast there.
+        fastest: The dtype, by name, in which it multiplies fastest, if that has been timed.
+        arithmetic: How the stages of the run compute there.
         index: Its number among the devices of its machine, which follow each other in a list.
         math_attention: The dtypes, by name, in which it has no fused attention for the model.
         has_fixed_segments: Whether its allocator needs a reserve for lack of expandable segments.
@@ -53,7 +55,8 @@ class Site:
     times: Sequence[BlockTiming] = ()
     device: str = "cpu"
     has_bf16: bool = False
-    is_mixed: bool = False
+    fastest: str | None = None
+    arithmetic: Arithmetic = field(default_factory=Arithmetic)
     index: int = 0
     math_attention: tuple[str, ...] = ()
     has_fixed_segments: bool = False

@@ -19,7 +19,7 @@ from thinwire.config.config import Config
 from thinwire.models.joining.mixers import MAX_MIXER_FACTOR
 from thinwire.models.packing import MAX_PADDING
 from thinwire.pipeline.ahead_schedule import AHEAD, USUAL_DEPTH, in_flight
-from thinwire.planning.resolve.device import resolve_precision
+from thinwire.planning.arithmetic import Arithmetic, resolve_arithmetic
 from thinwire.ranks import gather_json
 from thinwire.tasks.base import ActivationBytes, MicrobatchSpec, Model, find_row_tie
 from thinwire.tasks.batches import SampleLengths, Samples
@@ -85,7 +85,7 @@ class RankMemoryModel(NamedTuple):
     threshold: int | None
     offloads: bool
     device_type: str
-    is_mixed: bool
+    arithmetic: Arithmetic
     math_attention: tuple[str, ...]
     has_fixed_segments: bool
 
@@ -105,7 +105,8 @@ class RankMemoryModel(NamedTuple):
         load = MicrobatchSpec(
             1,
             extent.longest,
-            self.is_mixed,
+            self.arithmetic.is_mixed,
+            converted_to=self.arithmetic.converted_to,
             trained=extent.most_trained,
             is_on_cpu=self.device_type == "cpu",
             math_attention=self.math_attention,
@@ -201,7 +202,7 @@ def estimate_need(
         config.recompute_above(replica * config.ranks + position),
         config.train.offload,
         device.type,
-        is_mixed_precision(device, config),
+        resolve_arithmetic(config, device),
         math_attention,
         devices.has_fixed_segments(device),
     )
@@ -215,9 +216,19 @@ def estimate_need(
     return process.estimate_need(sizes, optimizer_bytes(config), extent, activations, borrowed)
 
 
-def is_mixed_precision(device: torch.device, config: Config) -> bool:
-    """Return whether stages on ``device`` run under autocast."""
-    return resolve_precision(device, config) in ("bf16", "fp16")
+def describe_microbatch(
+    config: Config, model: Model, rows: int, positions: int, device: torch.device
+) -> MicrobatchSpec:
+    """Return a micro-batch as a device of this process computes it."""
+    arithmetic = resolve_arithmetic(config, device)
+    return MicrobatchSpec(
+        rows,
+        positions,
+        arithmetic.is_mixed,
+        is_on_cpu=device.type == "cpu",
+        math_attention=model.math_attention_dtypes(device),
+        converted_to=arithmetic.converted_to,
+    )
 
 
 def measure_ratios(
@@ -227,13 +238,9 @@ def measure_ratios(
     # A CPU runs the code that was counted, and MPS records no peak.
     if device.type in ("cpu", "mps") or not positions:
         return {}
-    load = MicrobatchSpec(
-        1,
-        positions,
-        is_mixed_precision(device, config),
-        is_on_cpu=False,
-        math_attention=model.math_attention_dtypes(device),
-    )
+    load = describe_microbatch(config, model, 1, positions, device)
+    if load.converted_to:  # The trial would compute in bfloat16, with other kernels.
+        return {}
     return model.measure_activations(stages, load, device)
 
 

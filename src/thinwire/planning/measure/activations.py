@@ -6,7 +6,7 @@ from typing import Any
 
 from thinwire import ranks
 from thinwire.planning.arrange.candidates import Constraints
-from thinwire.planning.arrange.fitting import SizedRun, set_autocast
+from thinwire.planning.arrange.fitting import SizedRun, set_arithmetic
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.arrange.sites import Sites
 from thinwire.planning.estimate.memory import measure_ratios
@@ -40,7 +40,7 @@ def correct_activations(fit: SizedRun, sites: Sites, fixed: Constraints) -> None
         largest[name] = max(saved), max(transient)
     model.correct_activations(largest)
     if max(map(max, largest.values()), default=1) > 1:
-        search = Search(work, set_autocast(sites, config), (), fixed=fixed)
+        search = Search(work, set_arithmetic(sites, config), (), fixed=fixed)
         closest = search.find_closest_fit()
         # By the count the run fits, if only just. Its trial before the first step decides.
         if closest is None or closest.missing:

@@ -30,6 +30,7 @@ from thinwire.utils import devices
 from thinwire.utils.console.bar import expected, tracked
 from thinwire.utils.console.words import printable
 from thinwire.utils.errors import LinkError
+from thinwire.utils.products import find_fastest_dtype
 from thinwire.utils.ram import available_memory
 
 #: The share of the free memory that a run may plan with; estimates err, and memory fragments.
@@ -66,9 +67,10 @@ def unfused_attention_dtypes(config: Config, device: torch.device) -> tuple[str,
 def _collect_device_facts(config: Config, device: torch.device) -> list[Any]:
     """Return the facts about a device that the other machines are sent."""
     unfused = unfused_attention_dtypes(config, device)  # It comes first, since kernels take memory.
+    fastest = find_fastest_dtype(device)
     free = usable_memory(device)
     has_fixed_segments = devices.has_fixed_segments(device)
-    return [str(device), free, devices.has_bf16(device), unfused, has_fixed_segments]
+    return [str(device), free, devices.has_bf16(device), fastest, unfused, has_fixed_segments]
 
 
 def gather_min_free_disk(config: Config, rank: int) -> float:
@@ -90,13 +92,15 @@ def gather_devices(config: Config) -> tuple[Sites, float]:
     for rank, (host, (_, _, offered)) in enumerate(zip(hosts, replies, strict=True)):
         if hosts.count(host) > 1:
             host += f" {hosts[: rank + 1].count(host)}"
-        for index, (device, free, has_bf16, unfused, has_fixed_segments) in enumerate(offered):
+        for index, facts in enumerate(offered):
+            device, free, has_bf16, fastest, unfused, has_fixed_segments = facts
             name = f"{host} {device}" if len(offered) > 1 else host
             site = Site(
                 name,
                 memory=float(free),
                 device=str(device),
                 has_bf16=bool(has_bf16),
+                fastest=str(fastest),
                 index=index,
                 math_attention=tuple(map(str, unfused)),
                 has_fixed_segments=bool(has_fixed_segments),

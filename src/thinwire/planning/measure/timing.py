@@ -23,7 +23,7 @@ from thinwire.planning.estimate.work import BlockTiming, ModelWorkload, example_
 from thinwire.planning.measure.compute import average_timings, time_stage
 from thinwire.planning.widening import upcast_if_slow
 from thinwire.tasks import cuts
-from thinwire.tasks.base import MicrobatchSpec, Model
+from thinwire.tasks.base import Model
 from thinwire.utils import devices
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.words import one_line
@@ -101,13 +101,7 @@ def _time_block(
     is_large = block.weights > _LARGE_BYTES / 8 and device.type == "cpu"
     begins_short = is_large and model.copy_for_length(_SHORT_TOKENS) is not model
     for rows, width in _iter_trial_shapes(work, begins_short):
-        load = MicrobatchSpec(
-            rows,
-            work.extent.longest,
-            memory.is_mixed_precision(device, config),
-            is_on_cpu=device.type == "cpu",
-            math_attention=model.math_attention_dtypes(device),
-        )
+        load = memory.describe_microbatch(config, model, rows, work.extent.longest, device)
         if tried and sum(block.activations(load)) > free:
             break
         narrow = model.copy_for_length(width)

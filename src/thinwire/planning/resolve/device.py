@@ -12,7 +12,7 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from thinwire.config.config import Config, ConfigError
+from thinwire.config.config import ConfigError
 from thinwire.utils.spec import nearest
 
 if TYPE_CHECKING:
@@ -132,12 +132,3 @@ def unused_gpu_note(name: str, is_explicit: bool = False) -> str | None:
         return note
     reason = nvidia.why_unseen()
     return f"{note}: {reason}" if reason else None
-
-
-def resolve_precision(device: torch.device, config: Config) -> str:
-    """Return the run's ``train.precision``, with ``auto`` decided for ``device``."""
-    from thinwire.utils import devices
-
-    if config.train.precision != "auto":
-        return config.train.precision
-    return "bf16" if config.has_bf16_vocab and devices.has_bf16(device) else "fp32"

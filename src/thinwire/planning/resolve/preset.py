@@ -80,8 +80,8 @@ def choose_preset(
     if KINDS[by_name.build(relevant).model.kind] not in PRETRAINED:
         raise ConfigError("thinwire finetune is for models of the transformers library; use train")
     config = resolve(by_name.build(defaults | relevant | {"nproc": 1}))
-    if rank and not is_arranged and devices.has_bf16(device.select_device(config.device)):
-        defaults["model.dtype"] = "bfloat16"
+    if rank and not is_arranged and "model.dtype" not in explicit:
+        defaults |= _choose_dtypes(config)
     target_lines = []
     if rank and not explicit.keys() & {"lora.targets", "lora.adapter", "lora.layout"}:
         target_lines = _set_default_targets(config, is_arranged, defaults)
@@ -121,6 +121,18 @@ def choose_preset(
         *(batch_lines or [f"{Reason.STEPS} {steps_line}"]),
         f"{Reason.RESULT} {_describe_final_model({**defaults, **explicit})}",
     ]
+
+
+def _choose_dtypes(config: Config) -> Values:
+    """Return the dtypes of a LoRA run whose machines are not measured."""
+    first = device.select_device(config.device)
+    if config.train.precision in ("auto", "fastest"):
+        # Any CUDA card holds bfloat16, and a faster card may be among the run's other ones.
+        if first.type == "cuda" or devices.has_bf16(first):
+            return {"model.dtype": "bfloat16", "train.precision": "fastest"}
+    elif devices.has_bf16(first) or (first.type == "cuda" and config.train.precision == "fp16"):
+        return {"model.dtype": "bfloat16"}
+    return {}
 
 
 def _describe_tuning_method(config: Config, settings: Mapping[str, Any]) -> str:

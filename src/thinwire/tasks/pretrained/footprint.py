@@ -64,10 +64,14 @@ def math_attention_dtypes(hf_config: Any, config: Config, device: torch.device) 
     return tuple(d for d in _ATTENTION_DTYPES if uses_math(d, False) or uses_math(d, True))
 
 
-def attention_dtype(config: Config, is_mixed: bool) -> str:
-    """Return the name of the dtype in which a run computes attention."""
-    if is_mixed:
-        return "float16" if config.train.precision == "fp16" else "bfloat16"
+def _counted_dtype(config: Config, load: MicrobatchSpec) -> str:
+    """Return the name of the dtype in which a micro-batch is counted.
+
+    The model of a converted stage is counted as it is loaded, in bfloat16.
+    """
+    if load.is_mixed:
+        is_float16 = config.train.precision == "fp16" and not load.converted_to
+        return "float16" if is_float16 else "bfloat16"
     return "bfloat16" if config.model.dtype == "bfloat16" else "float32"
 
 
@@ -130,6 +134,10 @@ class ActivationEstimator:
                     held += saved
                 transient = max(transient, rest)
         held += self._repeated_bytes(stage, load)
+        if load.converted_to == "float32":  # At most, all that was counted is twice as large.
+            held *= 2
+            shared *= 2
+            transient = 2 * transient + self._widened_bytes
         hidden = 4 * load.rows * load.positions * self._width
         if stage.stage_index == stage.num_stages - 1:
             # The last input is the decoder's, if the model has one.
@@ -153,6 +161,12 @@ class ActivationEstimator:
             return self._counter.measure(names, inputs, self._computation_of(load), device)
         except Exception:  # noqa: BLE001  The estimate says why the model can't be counted.
             return {}
+
+    @functools.cached_property
+    def _widened_bytes(self) -> int:
+        """The bytes of the largest slice of a matrix that is widened to float32."""
+        sizes = [p.numel() for p in self._model.parameters() if p.dim() == 2]
+        return 4 * min(max(sizes, default=0), VALUES_PER_SLICE)
 
     def _repeated_bytes(self, stage: Any, load: MicrobatchSpec) -> float:
         """Return the bytes that a later stage keeps of computing its per-layer embeddings."""
@@ -280,11 +294,11 @@ class ActivationEstimator:
 
     def _computation_of(self, load: MicrobatchSpec) -> Computation:
         config = self._config
-        dtype = attention_dtype(config, load.is_mixed)
+        dtype = _counted_dtype(config, load)
         return Computation(
             autocast=getattr(torch, dtype) if load.is_mixed else None,
             is_on_cpu=load.is_on_cpu,
-            fuses_attention=dtype not in load.math_attention,
+            fuses_attention=(load.converted_to or dtype) not in load.math_attention,
             is_padded=load.is_uneven and not self._is_joined(load),
             is_joined=self._is_joined(load) or (self._packs and config.data.pack),
         )
@@ -327,7 +341,8 @@ def _logits_memory_bytes(
     chunk_logits = min(load.trained * num_logits, LOGITS_A_CHUNK)
     # An accelerator widens a head in bfloat16 a slice at a time, unless it computes in that dtype.
     widened = 0
-    if config.model.dtype in QUANTIZED and is_plain and not load.is_on_cpu:
+    is_quantized = config.model.dtype in QUANTIZED
+    if (is_quantized and is_plain and not load.is_on_cpu) or load.converted_to == "float32":
         widened = 4 * min(sum(p.numel() for p in head.parameters()), VALUES_PER_SLICE)
     scale, caps = read_scale_and_caps(stage.model_config)
     logit_bytes = 5 if is_plain else 8

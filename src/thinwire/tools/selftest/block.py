@@ -14,6 +14,7 @@ from torch import Tensor
 from thinwire.config import by_name
 from thinwire.models.attention_kernels import heads_of, kernel_of
 from thinwire.planning import precision
+from thinwire.planning.arithmetic import resolve_arithmetic
 from thinwire.planning.arrange.fitting import DTYPES
 from thinwire.planning.estimate import memory
 from thinwire.planning.estimate.work import example_inputs
@@ -21,8 +22,6 @@ from thinwire.planning.measure.compute import time_stage
 from thinwire.planning.measure.survey import USABLE_SHARE
 from thinwire.planning.resolve import consistency, preset
 from thinwire.planning.widening import upcast_if_slow
-from thinwire.tasks.base import MicrobatchSpec
-from thinwire.tasks.pretrained.footprint import attention_dtype
 from thinwire.tasks.pretrained.model import Pretrained, load_hf_config
 from thinwire.tools.selftest.finding import Finding, difference
 from thinwire.utils import devices
@@ -45,7 +44,7 @@ _TIMED_TOKENS = (128, 512, 2048)
 _LONG_S = 1.0  # for both passes, beyond which no more tokens are tried
 _WINDOW_S = 0.3
 #: How far results may be from the CPU's, as a share of their norm. bfloat16 has eight bits.
-_TOLERANCES = {"float32": 1e-3, "bfloat16": 0.05}
+_TOLERANCES = {"float32": 1e-3, "bfloat16": 0.05, "float16": 0.05}
 _RAM_A_WEIGHT = 8  # bytes for the file, the block in float32, and a matrix that is converted
 
 
@@ -89,7 +88,7 @@ def _write_model(folder: Path) -> str | None:
 
 
 def _finding(folder: Path, dtype: str, device: torch.device) -> Finding:
-    if dtype == "bfloat16" and not devices.has_bf16(device):
+    if dtype == "bfloat16" and device.type != "cuda" and not devices.has_bf16(device):
         return Finding("block", True, f"{dtype}: skipped, since the device lacks this dtype")
     devices.release_memory(device)
     try:
@@ -101,11 +100,12 @@ def _finding(folder: Path, dtype: str, device: torch.device) -> Finding:
 
 
 def _model(folder: Path, dtype: str) -> Pretrained:
-    """Return the model with the adapters of ``finetune``."""
+    """Return the model with the adapters and the precision of ``finetune``."""
     values = {
         "model.kind": "causal-lm",
         "model.path": str(folder),
         "model.dtype": dtype,
+        "train.precision": "fastest" if dtype == "bfloat16" else "auto",
         "data.path": str(folder),  # No data are read.
         "lora.rank": preset.RANK,
         "lora.alpha": 2.0 * preset.RANK,
@@ -134,16 +134,19 @@ def _measured(model: Pretrained, device: torch.device) -> Finding:
             break
     after = devices.memory(device)
     peak = after.peak - before.used if after and before else None
-    computed_in = attention_dtype(config, memory.is_mixed_precision(device, config))
+    computed_in = resolve_arithmetic(config, device).dtype
+    # The CPU computes a model in bfloat16 in that dtype, whichever the device has chosen.
+    tolerance = _TOLERANCES[dtype if dtype == "bfloat16" else computed_in]
     plain, masked = (_kernel(model, device, computed_in, has_mask) for has_mask in (False, True))
     text = (
         f"{dtype}: {tokens / seconds:,.0f} tokens a second at {tokens:,} tokens, {error:.1e} from "
         f"the CPU; attention {plain}, with a mask {masked}; peak "
         f"{'unknown' if peak is None else bytes_text(peak)}, "
-        f"estimate {bytes_text(estimates[tokens])}"
+        f"estimate {bytes_text(estimates[tokens])}; products in {computed_in}"
     )
     figures = {
         "dtype": dtype,
+        "products": computed_in,
         "tokens": tokens,
         "tokens_per_s": tokens / seconds,
         "difference": error,
@@ -152,14 +155,12 @@ def _measured(model: Pretrained, device: torch.device) -> Finding:
         "peak": peak,
         "estimate": estimates[tokens],
     }
-    return Finding("block", error <= _TOLERANCES[computed_in], text, figures)
+    return Finding("block", error <= tolerance, text, figures)
 
 
 def _estimate(model: Pretrained, tokens: int, device: torch.device) -> int:
     """Return the bytes that a run would plan for the block, apart from its optimizer."""
-    is_mixed = memory.is_mixed_precision(device, model.config)
-    math_dtypes = model.math_attention_dtypes(device)
-    load = MicrobatchSpec(1, tokens, is_mixed, is_on_cpu=False, math_attention=math_dtypes)
+    load = memory.describe_microbatch(model.config, model, 1, tokens, device)
     held = [(model.estimate_activations(_STAGE, load), 1)]
     return memory.sum_memory(
         *model.estimate_weight_size([_STAGE]), 0, held, device.type, False

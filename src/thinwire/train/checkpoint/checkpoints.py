@@ -315,6 +315,7 @@ class Checkpoints:
             **generator_states(place.device),
             "steps_ms": self._journal.steps_ms,
             "loss_scale": run.scale.to_tensor(),
+            "has_left_float16": torch.tensor(run.fallback.is_done),
         }
         save_file(progress, folder / PROGRESS_FILE)
         values = {

@@ -217,6 +217,8 @@ def _restore_own_shard(
         steps_ms = tuple(map(float, progress["steps_ms"].tolist()))
         if "loss_scale" in progress:  # absent in checkpoints of earlier versions
             run.scale.load_state(progress["loss_scale"])
+        if progress.get("has_left_float16"):
+            run.fallback.leave_float16("the run has overflowed before")
         is_same_exchange = _exchange_settings(old_config) == _exchange_settings(run.config)
         if is_same_exchange:
             run.replicas.load(shard.folder, shard.manifest)

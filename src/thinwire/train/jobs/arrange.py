@@ -74,7 +74,7 @@ def choose_arrangement(
         fit, sites = _fit_to_machines(config, data, sites, fixed, request, place.rank, screen)
         correct_activations(fit, sites, fixed)
         sites = survey.time_devices(sites, fit, place.rank)
-        sites = fitting.set_autocast(sites, fit.config)
+        sites = fitting.set_arithmetic(sites, fit.config)
     with own_group() as group:
         is_fixed = bool({"plan.forward", "plan.backward"} & explicit.keys())
         plans = _list_plans(config, data, fit, sites, is_fixed, place.rank)
@@ -247,7 +247,13 @@ def _choose_initial_dtype(
     """Return the settings with the dtype to try first, and the reason unless it is the default."""
     accelerators = [site for site in sites.sites if site.device != "cpu"]
     allows_bf16 = request.prefers_bf16 and config.lora.rank and "model.dtype" not in request.values
-    if not (allows_bf16 and accelerators and all(site.has_bf16 for site in accelerators)):
+    if config.train.precision in ("auto", "fastest", "fp16"):
+        # Any CUDA card holds bfloat16, and converts it to the dtype in which it multiplies.
+        can_hold = all(site.has_bf16 or site.device.startswith("cuda") for site in accelerators)
+        is_faster = can_hold and any(site.fastest != "float32" for site in accelerators)
+    else:
+        is_faster = all(site.has_bf16 for site in accelerators)
+    if not (allows_bf16 and accelerators and is_faster):
         return config, ""
     model = dataclasses.replace(config.model, dtype="bfloat16")
-    return dataclasses.replace(config.draft(), model=model), "the GPUs support it"
+    return dataclasses.replace(config.draft(), model=model), "16 bits are faster on a GPU"

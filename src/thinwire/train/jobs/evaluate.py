@@ -25,7 +25,7 @@ from thinwire.train.build import Run, build_run
 from thinwire.train.checkpoint.latest import LatestCheckpoint, find_checkpoint
 from thinwire.train.checkpoint.resume import first_replica_shards, load_weights, read_saved_config
 from thinwire.train.checkpoint.run_folder import RunFolder
-from thinwire.train.evaluation import evaluate
+from thinwire.train.evaluation import evaluate, try_float16
 from thinwire.train.place import RankPlace
 from thinwire.train.report import overview
 from thinwire.utils.console.screen import say, waiting
@@ -72,6 +72,7 @@ def evaluate_run(
             _recalibrate_norms(run, run_folder, codec, request, screen)
         if request.generate and len(samples) and not scores:  # first: it may refuse the data
             with run.annotate_oom():
+                try_float16(run, samples)
                 generated = exact_match.score_exact_match(
                     run, run_folder.folder, request.split, request.generate
                 )

@@ -16,11 +16,12 @@ import thinwire as tw
 from thinwire import ranks
 from thinwire.config.config import Config
 from thinwire.network.tls.group import SealedGroup, transport_of
+from thinwire.planning.arithmetic import resolve_arithmetic
 from thinwire.planning.estimate import memory
 from thinwire.planning.measure.link import measure_latency
 from thinwire.tasks.base import Model
 from thinwire.train.place import RankPlace
-from thinwire.utils.console.words import printable
+from thinwire.utils.console.words import listed, printable
 from thinwire.utils.units import bytes_text
 
 _MAX_ROWS = 8  # of the table; the report has all
@@ -31,8 +32,9 @@ class Machines:
     """The facts that the screen and the report give on the machines of a run.
 
     Attributes:
-        ranks: Each rank's ``host``, ``device``, ``layers``, their number as ``blocks``, and its
-            estimated ``need`` and the ``capacity`` of its device in bytes.
+        ranks: Each rank's ``host``, ``device``, the ``dtype`` in which it begins to multiply,
+            ``layers``, their number as ``blocks``, and its estimated ``need`` and the ``capacity``
+            of its device in bytes.
         latency: The measured one-way seconds from the first machine to the farthest.
         bandwidth: The bit/s of the slowest link, if the run was arranged.
         is_relayed: Whether any link passes through a relay.
@@ -43,15 +45,29 @@ class Machines:
     bandwidth: float | None = None
     is_relayed: bool = False
 
+    @property
+    def has_accelerator(self) -> bool:
+        return any(rank["device"] != "cpu" for rank in self.ranks)
+
+    def describe_dtypes(self) -> str:
+        """Return the line that names each device's dtype where there is no table."""
+        parts = [f"{rank['dtype']} on {rank['host']} {rank['device']}" for rank in self.ranks]
+        return printable(f"types: the stages multiply in {listed([*dict.fromkeys(parts)])}")
+
     def to_table(self) -> Table:
         """Return a row for each rank."""
         table = Table(box=None, padding=(0, 2, 0, 0), pad_edge=False, header_style="bold")
-        for heading in ("machine", "device", "memory", "layers"):
+        headings = ["machine", "device", "memory", "layers"]
+        if self.has_accelerator:
+            headings.append("type")
+        for heading in headings:
             table.add_column(heading, no_wrap=True, max_width=26)
         for rank in self.ranks[:_MAX_ROWS]:
             sizes = [bytes_text(rank[name]) for name in ("need", "capacity") if rank[name]]
             size = f"{sizes[0]} in all" if sizes and not rank["need"] else " of ".join(sizes)
-            cells = rank["host"], rank["device"], size, rank["layers"]
+            cells = [rank["host"], rank["device"], size, rank["layers"]]
+            if self.has_accelerator:
+                cells.append(rank["dtype"])
             table.add_row(*(Text(printable(str(cell))) for cell in cells))
         if len(self.ranks) > _MAX_ROWS:
             table.add_row(f"{len(self.ranks) - _MAX_ROWS} more")
@@ -73,6 +89,7 @@ def gather_machines(
     local = {
         "host": socket.gethostname(),
         "device": str(place.device),
+        "dtype": resolve_arithmetic(config, place.device).dtype,
         "layers": ", ".join(map(_format_layers, stages, spans)),
         "blocks": sum(map(len, spans)),
         "need": need and need.total,

@@ -79,7 +79,10 @@ def _describe_model(run: Run) -> str:
     name = Path(config.model.path).absolute().name if config.model.path else config.model.kind
     if config.lora.rank is None:
         return f"{name}, {model.num_parameters:,} parameters"
-    return f"{name} in {config.model.dtype}, with LoRA of rank {config.lora.rank}"
+    dtype = config.model.dtype
+    if dtype == "bfloat16" and any(rank["dtype"] != dtype for rank in run.machines.ranks):
+        dtype = "16 bits"  # The table of machines has the type of each.
+    return f"{name} in {dtype}, with LoRA of rank {config.lora.rank}"
 
 
 def _describe_data(run: Run) -> str:

@@ -126,7 +126,10 @@ def _machine_rows(run_info: Mapping[str, Any], summary: Mapping[str, Any]) -> It
         sizes = [
             _format_bytes(size) if size else "–" for size in (rank["capacity"], rank["need"], peak)
         ]
-        yield [*(str(rank[name]) for name in ("host", "device", "layers")), *sizes, busy]
+        device = str(rank["device"])
+        if device != "cpu" and "dtype" in rank:  # Earlier releases did not record it.
+            device += f" in {rank['dtype']}"
+        yield [str(rank["host"]), device, str(rank["layers"]), *sizes, busy]
 
 
 def _describe_network(machines: Mapping[str, Any]) -> str:
