@@ -5,10 +5,15 @@ log-uniform. All computing is real, and each machine has one core. TRL first run
 configurations, of which the fastest correct one is kept. Two machines are network namespaces, and
 need root. The run ``stages`` has two stages in one process, which is enough to count their bytes.
 
+With ``--device cuda``, both use the first card, and each step is timed until the card has finished.
+TRL gets the card's fastest precision, and the hub's kernels if they work there; ``finetune`` has
+its defaults. The small models leave a GPU idle, so use a published one's sizes with ``--like``.
+
 python -m benchmarks.finetune.against_trl
 python -m benchmarks.finetune.against_trl --lengths 20 100 --runs one
 python -m benchmarks.finetune.against_trl --prompt 400 --lengths 100 100 --runs one
 python -m benchmarks.finetune.against_trl --family qwen3.5 --runs one stages --quick --chats 48
+python -m benchmarks.finetune.against_trl --device cuda --like Qwen/Qwen3-0.6B
 """
 
 from __future__ import annotations
@@ -29,10 +34,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import torch
+
 from benchmarks.common.runs import document, read_run
 from benchmarks.finetune import families
 from thinwire.network.tls.key import Key
 from thinwire.tools.bench.pipeline import shaped
+from thinwire.utils import devices
+from thinwire.utils.console.words import one_line
 
 BATCH = 16
 FAMILY = "qwen3"  # by default
@@ -53,28 +62,33 @@ RUNS = {
     "two-arranged": (2, "--parallel.data 1"),
 }
 DEFAULT_RUNS = ["one", "two-arranged", "two-bf16"]
+#: The dtype of TRL's frozen weights in each precision. Its adapters stay in float32.
+DTYPES = {"fp32": "float32", "bf16": "bfloat16", "fp16": "float16"}
 
 #: A plugin that writes down the positions that pass a block in training, in a file a process.
-#: Each step of the optimizer ends a line.
+#: Each step of the optimizer writes a line, and waits for a GPU, as the clock of TRL does.
 COUNTER = """
-import os, torch, thinwire
+import os, torch, thinwire.utils.devices
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from transformers.modeling_layers import GradientCheckpointingLayer as Block
 
 thinwire.register_optimizer("unused")(lambda params, lr: torch.optim.SGD(params, lr))
 call = Block.__call__
+positions = []
 
-def write(text):
+def end_step(optimizer, *_):
+    thinwire.utils.devices.synchronize(optimizer.param_groups[0]["params"][0].device)
     with open(os.path.join(FOLDER, f"{os.getpid()}.positions"), "a") as file:
-        file.write(text)
+        print(*positions, file=file)
+    positions.clear()
 
 def counted(self, x, *args, **kwargs):
     if self.training and torch.is_grad_enabled() and not x.is_meta and x.shape[-1] == WIDTH:
-        write(f"{x.shape[:-1].numel()} ")
+        positions.append(x.shape[:-1].numel())
     return call(self, x, *args, **kwargs)
 
 Block.__call__ = counted
-register_optimizer_step_post_hook(lambda *_: write("\\n"))
+register_optimizer_step_post_hook(end_step)
 """
 
 
@@ -88,17 +102,29 @@ class Result(NamedTuple):
 
 
 class TrlSetting(NamedTuple):
-    """How TRL divides a batch."""
+    """How TRL divides a batch, and how it computes."""
 
     rows: int  # of a pass
     is_padding_free: bool
+    precision: str = "fp32"
+    use_kernels: bool = False  # those that transformers downloads from the hub
 
 
 def write_inputs(
-    folder: Path, chats: int, shortest: int, longest: int, prompt: int = 0, family: str = FAMILY
+    folder: Path,
+    chats: int,
+    shortest: int,
+    longest: int,
+    prompt: int = 0,
+    family: str = FAMILY,
+    like: str | None = None,
 ) -> None:
-    """Write a model, its tokenizer, the chats with a common system ``prompt``, and the plugin."""
-    families.save_model(family, folder / "model")
+    """Write a model, its tokenizer, the chats with a common system ``prompt``, and the plugin.
+
+    The model has the sizes of the published one ``like``, or else the small ones of its ``family``.
+    """
+    model = families.build_like(like) if like else families.build_small(family)
+    families.save_model(model, folder / "model")
     draw = random.Random(0)
 
     def draw_message(role: str, tokens: int) -> dict[str, str]:
@@ -113,16 +139,22 @@ def write_inputs(
             question = draw_message("user", length // 2)
             answer = draw_message("assistant", length - length // 2 - 1)  # The template ends it.
             print(json.dumps({"messages": [*opening, question, answer]}), file=file)
-    width = families.SIZES[family]["hidden_size"]
+    width = model.config.get_text_config().hidden_size
     (folder / "counter.py").write_text(f"FOLDER = {str(folder)!r}\nWIDTH = {width}\n{COUNTER}")
+
+
+def load_config(folder: Path) -> Any:
+    import transformers
+
+    return transformers.AutoConfig.from_pretrained(folder / "model")
 
 
 def load_model(folder: Path) -> Any:
     """Load the model in its published class, as TRL does."""
     import transformers
 
-    config = transformers.AutoConfig.from_pretrained(folder / "model")
-    return getattr(transformers, config.architectures[0]).from_pretrained(folder / "model")
+    architecture = getattr(transformers, load_config(folder).architectures[0])
+    return architecture.from_pretrained(folder / "model", dtype=torch.float32)
 
 
 def find_lora_targets(folder: Path) -> str | list[str]:
@@ -137,7 +169,6 @@ def find_lora_targets(folder: Path) -> str | list[str]:
 
 def is_padding_free_correct(folder: Path) -> bool:
     """Return whether a chat has the same logits behind another in TRL's row as it has alone."""
-    import torch
     from trl.trainer.sft_trainer import DataCollatorForLanguageModeling
 
     model = load_model(folder)
@@ -153,7 +184,12 @@ def is_padding_free_correct(folder: Path) -> bool:
 
 
 def with_trl(
-    folder: Path, setting: TrlSetting, warm_up: int, steps: int = -1, batch: int = BATCH
+    folder: Path,
+    device: torch.device,
+    setting: TrlSetting,
+    warm_up: int,
+    steps: int = -1,
+    batch: int = BATCH,
 ) -> Result:
     """Train with TRL in this process, for one epoch or so many ``steps``."""
     import datasets
@@ -166,12 +202,19 @@ def with_trl(
 
     class Clock(transformers.TrainerCallback):
         def on_step_begin(self, *args: Any, **kwargs: Any) -> None:
+            devices.synchronize(device)
             self.began = time.perf_counter()
 
         def on_step_end(self, *args: Any, **kwargs: Any) -> None:
+            devices.synchronize(device)
             seconds.append(time.perf_counter() - self.began)
 
-    settings = trl.SFTConfig(
+    class OneDevice(trl.SFTConfig):
+        @property
+        def n_gpu(self) -> int:  # Trainer would give each card a batch of its own.
+            return min(super().n_gpu, 1)
+
+    settings = OneDevice(
         str(folder / "trl"),
         num_train_epochs=1,
         max_steps=steps,
@@ -181,8 +224,14 @@ def with_trl(
         max_length=None,
         assistant_only_loss=True,
         gradient_checkpointing=False,
-        bf16=False,
-        use_cpu=True,
+        model_init_kwargs={
+            "dtype": DTYPES[setting.precision],
+            "device_map": {"": str(device)},
+            "use_kernels": setting.use_kernels,
+        },
+        bf16=setting.precision == "bf16",
+        fp16=setting.precision == "fp16",
+        use_cpu=device.type == "cpu",
         logging_steps=1,
         save_strategy="no",
         report_to=[],
@@ -206,10 +255,12 @@ def with_trl(
     return Result(rate, 1 - tokens[-1] / sum(positions))
 
 
-def finetune(folder: Path, options: str, hosts: Sequence[Any]) -> Path:
+def finetune(
+    folder: Path, options: str, hosts: Sequence[Any], device: torch.device = devices.CPU
+) -> Path:
     """Run ``finetune`` on the ``hosts``, or here if there are none, and return the run folder."""
     out = Path(tempfile.mkdtemp(dir=folder), "run")
-    start = f"finetune model chats.jsonl --train.batch {BATCH} --device cpu"
+    start = f"finetune model chats.jsonl --train.batch {BATCH} --device {device}"
     start += f" --data.validation 0 --train.examples 0 --out {out} {options}"
     lines = [start]
     if hosts:
@@ -217,7 +268,9 @@ def finetune(folder: Path, options: str, hosts: Sequence[Any]) -> Path:
     with contextlib.ExitStack() as stack:
         processes = []
         for core, line in enumerate(lines):
-            command = ["taskset", "-c", str(core), sys.executable, "-m", "thinwire", *line.split()]
+            command = [sys.executable, "-m", "thinwire", *line.split()]
+            if device.type == "cpu":
+                command = ["taskset", "-c", str(core), *command]
             if hosts:
                 command = ["ip", "netns", "exec", hosts[core].namespace, *command]
             log = stack.enter_context((folder / f"{core}.log").open("w"))
@@ -233,17 +286,22 @@ def finetune(folder: Path, options: str, hosts: Sequence[Any]) -> Path:
 
 
 def with_thinwire(
-    folder: Path, options: str, hosts: Sequence[Any], bits_a_second: float, warm_up: int
+    folder: Path,
+    device: torch.device,
+    options: str,
+    hosts: Sequence[Any],
+    bits_a_second: float,
+    warm_up: int,
 ) -> Result:
     """Measure one epoch. Its padding is negative if it computes fewer positions than tokens."""
-    import transformers
-
-    _, steps = read_run(finetune(folder, f"--train.epochs 1 --plugin counter.py {options}", hosts))
+    devices.release_memory(device)  # finetune plans with the memory that TRL has left free.
+    options = f"--train.epochs 1 --plugin counter.py {options}"
+    _, steps = read_run(finetune(folder, options, hosts, device))
     seconds = [step["step_ms"] / 1e3 for step in steps]
     tokens = [step["tokens_per_s"] * step["step_ms"] / 1e3 for step in steps]
     # The newest files are those of the processes that have trained; others have timed the blocks.
     files = sorted(folder.glob("*.positions"), key=os.path.getmtime)[-max(1, len(hosts)) :]
-    config = transformers.AutoConfig.from_pretrained(folder / "model").get_text_config()
+    config = load_config(folder).get_text_config()
     # Only the timed steps count, since the first line also has the trials before training.
     timed = len(steps) - warm_up
     lines = [line for file in files for line in file.read_text().split("\n")[-timed - 1 : -1]]
@@ -255,36 +313,71 @@ def with_thinwire(
     return Result(rate, 1 - sum(tokens[warm_up:]) / positions, busy, sum(sent) / sum(tokens))
 
 
-def fastest_trl(folder: Path, is_quick: bool) -> tuple[TrlSetting, float]:
+def list_precisions(device: torch.device) -> list[str]:
+    """Return the precisions in which TRL may be fastest on a device."""
+    if device.type == "cpu":
+        return ["fp32"]
+    if torch.cuda.get_device_capability(device) >= (8, 0) and not torch.version.hip:
+        return ["bf16"]
+    return ["fp16", "fp32"]  # A card without tensor cores can be slower in float16.
+
+
+def warm_up_trl(folder: Path, device: torch.device, setting: TrlSetting) -> TrlSetting:
+    """Run a first step, which is slow. Return the setting, with the hub's kernels if they work."""
+    if device.type != "cpu":
+        with_kernels = setting._replace(use_kernels=True)
+        try:
+            with_trl(folder, device, with_kernels, 0, steps=1, batch=setting.rows)
+            return with_kernels
+        except Exception as error:  # noqa: BLE001  Their download, import or compiler may fail.
+            print(f"TRL runs without the hub's kernels: {one_line(error)}", file=sys.stderr)
+    with_trl(folder, device, setting, 0, steps=1, batch=setting.rows)
+    return setting
+
+
+def fastest_trl(
+    folder: Path, device: torch.device, is_quick: bool, fixed_rows: int | None
+) -> tuple[TrlSetting, float]:
     """Return the correct setting with which TRL is fastest, and its rate."""
 
     def measure(setting: TrlSetting) -> float:
-        if is_quick:
-            return with_trl(folder, setting, 0, steps=1, batch=max(setting.rows, 4)).rate
-        return with_trl(folder, setting, WARM_UP, steps=WARM_UP + 2).rate
+        devices.release_memory(device)
+        try:
+            if is_quick:
+                return with_trl(folder, device, setting, 0, 1, batch=max(setting.rows, 4)).rate
+            return with_trl(folder, device, setting, WARM_UP, steps=WARM_UP + 2).rate
+        except torch.OutOfMemoryError:
+            return 0.0
 
-    single = TrlSetting(rows=1, is_padding_free=False)
-    with_trl(folder, single, 0, steps=1, batch=1)  # The first step of a process is slow.
-    rates = {single: measure(single)}
-    for is_padding_free in (True, False) if is_padding_free_correct(folder) else (False,):
-        before = rates[single]
-        for rows in (2, 4, 8, 16):
-            setting = TrlSetting(rows, is_padding_free)
-            rates[setting] = measure(setting)
-            if rates[setting] < 0.95 * before:  # More rows only add padding, or masked attention.
-                break
-            before = rates[setting]
-    print({setting: round(rate) for setting, rate in rates.items()}, file=sys.stderr)
+    layouts = []  # the values of padding_free with which more rows are tried
+    if not fixed_rows:
+        layouts = [True, False] if is_padding_free_correct(folder) else [False]
+    rates = {}
+    for precision in list_precisions(device):
+        first = warm_up_trl(folder, device, TrlSetting(fixed_rows or 1, False, precision))
+        rates[first] = measure(first)
+        for is_padding_free in layouts:
+            before = rates[first]
+            for rows in (2, 4, 8, 16):
+                setting = first._replace(rows=rows, is_padding_free=is_padding_free)
+                rates[setting] = measure(setting)
+                if rates[setting] < 0.95 * before:  # More rows add padding, or masked attention.
+                    break
+                before = rates[setting]
+    print({tuple(setting): round(rate) for setting, rate in rates.items()}, file=sys.stderr)
     return max(rates.items(), key=lambda item: item[1])
 
 
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--family", choices=families.SIZES, default=FAMILY)
+    parser.add_argument("--device", choices=("cpu", "cuda"), default="cpu")
+    sizes = parser.add_mutually_exclusive_group()
+    sizes.add_argument("--family", choices=families.SIZES, default=FAMILY)
+    sizes.add_argument("--like", metavar="MODEL", help="use the sizes of this folder or hub id")
     parser.add_argument("--lengths", nargs=2, type=int, default=(40, 800), metavar="TOKENS")
     parser.add_argument("--prompt", type=int, default=0, help="tokens of a common system prompt")
     parser.add_argument("--chats", type=int, default=192)
-    parser.add_argument("--runs", nargs="+", choices=RUNS, default=DEFAULT_RUNS)
+    parser.add_argument("--runs", nargs="+", choices=RUNS)
     parser.add_argument("--turns", type=int, default=3, help="how often each run is repeated")
     parser.add_argument(
         "--quick",
@@ -295,38 +388,50 @@ def parse_options() -> argparse.Namespace:
         "--trl-rows", type=int, choices=(1, 2, 4, 8, 16), help="padded rows, instead of a search"
     )
     parser.add_argument("--json", action="store_true")
-    return parser.parse_args()
+    options = parser.parse_args()
+    is_cpu = options.device == "cpu"
+    options.runs = options.runs or (DEFAULT_RUNS if is_cpu else ["one"])
+    if not is_cpu and any(RUNS[name][0] > 1 for name in options.runs):
+        parser.error("two machines would share one card; choose the runs one or stages")
+    try:
+        options.device = devices.choose(options.device)
+    except ValueError as error:
+        parser.error(f"--device {options.device}: {error}")
+    return options
 
 
 def main() -> None:
     options = parse_options()
+    device = options.device
     warm_up = 1 if options.quick else WARM_UP
     os.environ |= {"THINWIRE_KEY": Key(None).text, "OMP_NUM_THREADS": "1", "TQDM_DISABLE": "1"}
-    import torch
+    import datasets
     import transformers
 
     torch.set_num_threads(1)
+    datasets.disable_progress_bars()
     transformers.logging.set_verbosity_error()
     transformers.logging.disable_progress_bar()
     warnings.simplefilter("ignore", FutureWarning)
     results: dict[str, list[Result]] = {name: [] for name in ("TRL", *options.runs)}
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        write_inputs(folder, options.chats, *options.lengths, options.prompt, options.family)
-        if options.trl_rows:
-            configuration = TrlSetting(options.trl_rows, is_padding_free=False)
-            rate = with_trl(folder, configuration, 0, steps=1, batch=options.trl_rows).rate
-        else:
-            configuration, rate = fastest_trl(folder, options.quick)
-        link = 1.7 * rate * 4 * families.SIZES[options.family]["hidden_size"] / BUSY
+        write_inputs(
+            folder, options.chats, *options.lengths, options.prompt, options.family, options.like
+        )
+        configuration, rate = fastest_trl(folder, device, options.quick, options.trl_rows)
+        link = 1.7 * rate * 4 * load_config(folder).get_text_config().hidden_size / BUSY
         hosts = []
         if any(RUNS[name][0] > 1 for name in options.runs):
             hosts = stack.enter_context(shaped.shaped_hosts(2, link, "5kb", ROUND_TRIP_S / 2))
         for _ in range(options.turns):
-            results["TRL"].append(with_trl(folder, configuration, warm_up))
+            devices.release_memory(device)
+            results["TRL"].append(with_trl(folder, device, configuration, warm_up))
             for name in options.runs:
                 machines, more = RUNS[name]
-                result = with_thinwire(folder, more, hosts if machines > 1 else [], link, warm_up)
+                result = with_thinwire(
+                    folder, device, more, hosts if machines > 1 else [], link, warm_up
+                )
                 results[name].append(result)
             print({name: round(found[-1].rate) for name, found in results.items()}, file=sys.stderr)
     rows = []
@@ -334,10 +439,12 @@ def main() -> None:
         median = Result(*map(statistics.median, zip(*found, strict=True)))
         rows.append({"run": name, **median._asdict(), "rates": [result.rate for result in found]})
     if options.json:
-        facts = {"trl": configuration, "mbit_s": link / 1e6}
+        facts = {"device": devices.describe(device), "trl": configuration, "mbit_s": link / 1e6}
         print(json.dumps(document("finetune.against_trl", rows) | facts, indent=1))
         return
-    print(f"TRL has {configuration}, and the link {link / 1e6:.1f} Mbit/s")
+    print(f"On {devices.describe(device)}, TRL has {configuration}.")
+    if hosts:
+        print(f"The link has {link / 1e6:.1f} Mbit/s.")
     for row in rows:
         print(
             f"{row['run']:13}{row['rate']:7,.0f} tokens a second, "

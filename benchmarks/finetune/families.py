@@ -1,10 +1,11 @@
-"""Random models of about 10 million parameters, with the proportions of published ones."""
+"""Random models with the sizes of published ones, or their proportions at 10 million parameters."""
 
 from __future__ import annotations
 
 import itertools
 import tomllib
 from pathlib import Path
+from typing import Any
 
 SIZES = tomllib.loads(Path(__file__).with_suffix(".toml").read_text())
 VOCABULARY = 4000
@@ -25,14 +26,28 @@ WORDS = [
 ][: VOCABULARY - len(_LETTERS) - 2]
 
 
-def save_model(family: str, folder: Path) -> None:
-    """Write a family's model, and a tokenizer whose template adds only the end of an answer."""
+def build_small(family: str) -> Any:
+    from tests.models import todays
+
+    return todays.build(family, vocab_size=VOCABULARY, initializer_range=0.02, **SIZES[family])
+
+
+def build_like(path: str) -> Any:
+    """Return a random model with the configuration in this folder, or of this id on the hub."""
+    import transformers
+
+    config = transformers.AutoConfig.from_pretrained(path)
+    text = config.get_text_config()
+    text.vocab_size = max(text.vocab_size, VOCABULARY)
+    text.eos_token_id = 0  # as in the tokenizer of save_model
+    return transformers.AutoModelForCausalLM.from_config(config)
+
+
+def save_model(model: Any, folder: Path) -> None:
+    """Write a model, and a tokenizer whose template adds only the end of an answer."""
     import transformers
     from tokenizers import Tokenizer, models, pre_tokenizers
 
-    from tests.models import todays
-
-    model = todays.build(family, vocab_size=VOCABULARY, initializer_range=0.02, **SIZES[family])
     model.save_pretrained(folder)
     # transformers reads the tokenizer of some families as a byte-level BPE, whatever it is.
     tokens = [_END, _SPACE, *_LETTERS, *(_SPACE + word for word in WORDS)]

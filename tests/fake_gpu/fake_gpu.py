@@ -71,6 +71,7 @@ def install(kind, count, memory):
     if kind == "cuda":
         with warnings.catch_warnings(action="ignore"):  # that it replaces the CPU's kernel
             _installed.kernels.impl("histc", _histogram, "CUDA")
+        _installed.kernels.impl("addmm.dtype_out", _add_wide_product, "CUDA")
 
 
 def set_memory(memory):
@@ -219,6 +220,11 @@ def _histogram(x, bins=100, min=0, max=0):
     places = ((values - min) * bins / (max - min)).long().clamp(max=bins - 1)
     inside = ((values >= min) & (values <= max)).to(x.dtype)
     return x.new_zeros(bins).scatter_add_(0, places.clamp(min=0), inside)
+
+
+def _add_wide_product(x, a, b, out_dtype, *, out, **factors):
+    """Add a product of half precision to float32, which only CUDA can and TRL's loss needs."""
+    return out.copy_(x.addmm(a.to(out_dtype), b.to(out_dtype), **factors))
 
 
 def _attention(query, key, value, attn_mask=None, dropout_p=0.0, is_causal=False, **options):
