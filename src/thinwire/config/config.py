@@ -116,7 +116,7 @@ class ModelConfig:
     context: int = setting(
         128,
         "The sequence length in tokens; for pretrained models, the maximum. 0 takes the model's "
-        "limit, but at most 1,024 with packing",
+        "limit, or 8,192 if it has none, but at most 1,024 with packing",
         tasks=(LANGUAGE, *TEXTS),
         otherwise=dict.fromkeys(TEXTS, 0),
         bounds=NOT_NEGATIVE,

@@ -160,6 +160,8 @@ class Switches:
     keeps_table_dtype: bool = _since(6)
     #: Each stage holds the per-layer embeddings of its own blocks, instead of receiving them.
     splits_per_layer_embeddings: bool = _since(6)
+    #: A model without a limit of positions has a default context of 8,192 tokens, instead of 2**30.
+    bounds_unlimited_context: bool = _since(6)
     #: Every pretrained text model has budgets of bits by default, not only a causal one with LoRA.
     budgets_all_texts: bool = _since(6)
     #: One rank owns a tied embedding and sends the rows that a step uses, instead of all ranks

@@ -17,6 +17,7 @@ from thinwire.data.rules import switches
 from thinwire.tasks import cuts
 from thinwire.utils.console.words import printable
 
+NO_LIMIT = 1 << 30  # the positions of a model that takes texts of any length
 _QUICK_LIMITS = 256, 64  # samples to train, and to validate and test on, with --quick
 
 if TYPE_CHECKING:

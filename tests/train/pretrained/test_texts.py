@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 import torch
+import transformers
 
 from tests.models import saved
 from thinwire.cli.train import read_arguments
@@ -18,7 +19,7 @@ from thinwire.data.records import Record
 from thinwire.planning.resolve.consistency import complete_config
 from thinwire.tasks.batches import IGNORED, Samples
 from thinwire.tasks.pretrained.samples import pack_sample_bounds
-from thinwire.tasks.pretrained.texts import Texts
+from thinwire.tasks.pretrained.texts import Texts, resolve_context
 from thinwire.tasks.pretrained.tokens import Tokenizer, tokens_from_lists
 from thinwire.tasks.registry import task_of
 
@@ -405,3 +406,10 @@ def test_what_one_process_has_read_others_take(
     assert torch.equal(one.get_batch(numbers).inputs, same.get_batch(numbers).inputs)
     assert torch.equal(one.get_batch(numbers).target, same.get_batch(numbers).target)
     assert (other.description, other.statistics) == (found.description, found.statistics)
+
+
+@pytest.mark.parametrize("settings", [transformers.BloomConfig, transformers.XLNetConfig])
+def test_a_model_without_a_limit_of_positions_gets_a_finite_context(causal, settings) -> None:
+    config = complete_config(read_arguments([f"--model.path={causal}", f"--data.path={causal}"]))
+    limit = task_of(config).max_positions(settings())
+    assert resolve_context(config, limit, packed=False) == 8192

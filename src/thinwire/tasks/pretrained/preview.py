@@ -10,6 +10,7 @@ from thinwire.config.config import KINDS, SEQ2SEQ, Config, ConfigError
 from thinwire.data.record import Record
 from thinwire.data.records import Records
 from thinwire.data.table import LeftOut
+from thinwire.tasks.base import NO_LIMIT
 from thinwire.tasks.batches import IGNORED
 from thinwire.tasks.pretrained import pairs, texts
 from thinwire.tasks.pretrained.chat_checks import choose_asking
@@ -25,7 +26,7 @@ class Preview:
     def __init__(self, config: Config) -> None:
         task = task_of(config)
         assert isinstance(task, CausalTask)
-        self._config, self._tokenizer, self._limit = config, Tokenizer.from_config(config), 1 << 30
+        self._config, self._tokenizer, self._limit = config, Tokenizer.from_config(config), NO_LIMIT
         #: The classes that the model has already.
         self.classes: list[str] | None = [*config.data.classes] or None
         with contextlib.suppress(ConfigError):  # A tokenizer alone will do.

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from thinwire.config.config import CAUSAL, KINDS, Config, ConfigError
 from thinwire.data.rules import switches
-from thinwire.tasks.base import Data, GenerationSetup, Model, Task, sample_limits
+from thinwire.tasks.base import NO_LIMIT, Data, GenerationSetup, Model, Task, sample_limits
 from thinwire.utils.console.words import counted
 
 if TYPE_CHECKING:
@@ -138,7 +138,7 @@ class CausalTask(Task):
         config = hf_config.get_text_config()
         limit = int(getattr(config, "max_position_embeddings", -1))
         if limit < 0:  # XLNet says in this way that it has no limit.
-            return 1 << 30
+            return NO_LIMIT
         shifted = config.model_type in ("roberta", "xlm-roberta")
         return limit - (config.pad_token_id + 1 if shifted else 0)
 

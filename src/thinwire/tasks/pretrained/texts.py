@@ -21,7 +21,7 @@ from thinwire.data.records import Records
 from thinwire.data.rules import switches
 from thinwire.data.table import LeftOut
 from thinwire.tasks import reading
-from thinwire.tasks.base import Data
+from thinwire.tasks.base import NO_LIMIT, Data
 from thinwire.tasks.batches import spaced_indices
 from thinwire.tasks.pretrained.chat_checks import (
     choose_asking,
@@ -394,6 +394,7 @@ def _hold_out_tail(
 
 
 _PACKED_CONTEXT = 1024
+_UNLIMITED_CONTEXT = 8192  # The stages are declared with this length, so it has to be finite.
 
 
 def resolve_context(config: Config, limit: int, packed: bool) -> int:
@@ -404,6 +405,8 @@ def resolve_context(config: Config, limit: int, packed: bool) -> int:
             f"model.context is {asked}, but {config.model.path} takes at most {limit} tokens; "
             "lower it"
         )
+    if limit == NO_LIMIT and switches(config.data.rules).bounds_unlimited_context:
+        limit = _UNLIMITED_CONTEXT
     return asked or (min(limit, _PACKED_CONTEXT) if packed else limit)
 
 
