@@ -21,6 +21,9 @@ def serving(
     """The server, which huggingface_hub asks meanwhile; ``cache``: where it keeps files."""
     from huggingface_hub import constants
 
+    from thinwire.utils.hub_requests import forget_failures
+
+    forget_failures()  # An earlier server may have had the same port.
     with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
         threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
         url = f"http://127.0.0.1:{server.server_port}"
@@ -44,6 +47,11 @@ class Hub:
         drops: For the next of these, the bytes after which the connection is closed.
         before_last_byte: Called before the last byte of such an answer is sent.
         is_gated: Whether weights are refused, while other files are served.
+        main: The commit of its main branch. All commits have the same files.
+        paths: The path of each request.
+        refusals: For the next GETs of weights, the status and the headers of the answer.
+        flips: How many of the next answers with weights have a wrong last byte.
+        is_down: Whether each request is answered with 503.
     """
 
     folder: Path
@@ -53,6 +61,11 @@ class Hub:
     has_ranges: bool = True
     has_sizes: bool = True
     is_gated: bool = False
+    main: str = "c" * 40
+    paths: list[str] = dataclasses.field(default_factory=list)
+    refusals: list[tuple[int, dict[str, str]]] = dataclasses.field(default_factory=list)
+    flips: int = 0
+    is_down: bool = False
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -61,6 +74,11 @@ class _Handler(BaseHTTPRequestHandler):
     def do_HEAD(self) -> None:
         file = self.hub.folder / self.path.rpartition("/")[2]
         is_weights = file.suffix == ".safetensors"
+        self.hub.paths.append(self.path)
+        if self.hub.is_down:
+            return self._begin(503, {})
+        if self.command == "GET" and is_weights and self.hub.refusals:
+            return self._begin(*self.hub.refusals.pop(0))
         if not file.is_file():
             return self._begin(404, {"X-Error-Code": "EntryNotFound"})
         if is_weights and self.hub.is_gated:
@@ -81,6 +99,9 @@ class _Handler(BaseHTTPRequestHandler):
             self.hub.requests.append((file.name, self.headers.get("Range")))
             if self.hub.drops:
                 content = content[: self.hub.drops.pop(0)]
+            if self.hub.flips:
+                self.hub.flips -= 1
+                content = content[:-1] + bytes([content[-1] ^ 1])
         self._begin(206 if "Content-Range" in headers else 200, headers)
         if self.command == "GET":
             with contextlib.suppress(ConnectionError):
@@ -94,7 +115,9 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _begin(self, status: int, headers: dict[str, str]) -> None:
         self.send_response(status)
-        for name, value in (headers | {"X-Repo-Commit": "c" * 40}).items():
+        named = re.search(r"[0-9a-f]{40}", self.path)
+        commit = named[0] if named else self.hub.main
+        for name, value in (headers | {"X-Repo-Commit": commit}).items():
             self.send_header(name, value)
         self.end_headers()
 

@@ -1,5 +1,6 @@
 """Weights come from the hub late, once, and in spite of interruptions. The hub is a server here."""
 
+import _thread
 import asyncio
 import os
 import shutil
@@ -22,12 +23,13 @@ from tests.models import saved
 from tests.models.families import made
 from thinwire.config import by_name
 from thinwire.launch.agent.guest import Guest
-from thinwire.launch.transfer import inputs, packing
-from thinwire.models import hub_file
+from thinwire.launch.transfer import inputs, packing, prefetch
 from thinwire.models.files import WHOLE, Files
 from thinwire.models.hub import HubError
+from thinwire.planning.resolve.resolve import Launcher, resolve
 from thinwire.tasks.pretrained import untrained_tokens
 from thinwire.tasks.pretrained.model import build_meta_model
+from thinwire.utils import hub_file, hub_requests
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console
 
@@ -37,7 +39,7 @@ MODEL = "somebody/model"
 @pytest.fixture
 def hub(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(hub_file, "_PAUSES_S", (0, 0))
+    monkeypatch.setattr(hub_requests, "_PAUSES_S", (0, 0))
     saved.save(tmp_path / "hub")
     with hubs.of_folder(tmp_path / "hub", tmp_path / "cache", monkeypatch) as served:
         yield served
@@ -106,6 +108,46 @@ def test_a_damaged_beginning_is_fetched_again(hub, tmp_path, content):
     interrupt(hub)
     beginning(tmp_path).write_bytes(content)
     assert is_intact(hub)
+
+
+def test_a_flipped_byte_does_not_enter_the_cache(hub, tmp_path):
+    hub.flips = 2
+    with pytest.raises(HubError, match="damaged twice"):
+        Files(MODEL).need(WHOLE)
+    assert not [*tmp_path.glob("cache/*/blobs/*")]
+    hub.flips = 1
+    assert is_intact(hub)
+
+
+def test_a_refusal_of_the_cdn_is_retried_and_not_taken_for_a_private_model(hub):
+    refusal = [(302, {"Location": f"/cdn/{WHOLE}"}), (403, {})]
+    hub.refusals = refusal * 3
+    with pytest.raises(HubError, match="its file server keeps refusing"):
+        Files(MODEL).need(WHOLE)
+    hub.refusals = refusal * 2
+    assert is_intact(hub)
+
+
+@pytest.mark.parametrize(
+    "headers", [{"RateLimit": '"resolvers";r=0;t=200'}, {"Retry-After": "200"}]
+)
+def test_a_rate_limit_is_announced_and_waited_out(hub, monkeypatch, capsys, headers):
+    slept = []
+    monkeypatch.setattr(time, "sleep", slept.append)
+    monkeypatch.setattr(hub_requests, "_announced_end", 0)
+    hub.refusals = [(429, headers)]
+    assert is_intact(hub)
+    assert 200 <= sum(slept) < 210
+    assert "rate limit" in capsys.readouterr().err
+
+
+def test_a_cached_model_needs_one_request_also_while_the_hub_is_down(hub, capsys):
+    tw.load(MODEL, 0, 1)
+    hub.is_down = True
+    hub.paths.clear()
+    tw.load(MODEL, 0, 1)
+    assert hub.paths == [f"/{MODEL}/resolve/main/config.json"]
+    assert "the cached commit cccccccc" in capsys.readouterr().err
 
 
 def test_a_server_that_ignores_ranges_begins_again(hub):
@@ -198,6 +240,46 @@ def test_room_for_all_shards_is_checked_before_the_first(sharded, monkeypatch):
     tw.load(MODEL, 0, 1)
     room.free = 0
     tw.load(MODEL, 0, 1)  # The cache has them now.
+
+
+def test_shards_arrive_together_under_one_bar_that_reaches_its_end(sharded, monkeypatch):
+    shards = [*sharded.folder.glob("*.safetensors")]
+    sharded.before_last_byte = lambda: until(lambda: len(sharded.requests) > 1)
+    advances = []
+    monkeypatch.setattr(Bar, "advance", lambda bar, amount: advances.append((bar, amount)))
+    Files(MODEL).fetch_shards(path.name for path in shards)
+    assert len({bar for bar, _ in advances}) == 1
+    assert sum(amount for _, amount in advances) == sum(path.stat().st_size for path in shards)
+
+
+def test_an_interrupt_does_not_wait_for_stalled_shards(sharded):
+    released = threading.Event()
+    interrupting = threading.Lock()
+
+    def stall():
+        if interrupting.acquire(blocking=False):
+            _thread.interrupt_main()
+        released.wait()
+
+    sharded.before_last_byte = stall
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            Files(MODEL).fetch_shards(path.name for path in sharded.folder.glob("*.safetensors"))
+    finally:
+        released.set()
+
+
+@pytest.mark.parametrize("is_arranged", [True, False])
+def test_the_starter_prefetches_only_what_its_stage_needs(sharded, tmp_path, is_arranged):
+    saved.tokenizer().save_pretrained(sharded.folder)
+    saved.chats(tmp_path / "chats.jsonl")
+    values = {"model.path": MODEL, "data.path": "chats.jsonl", "lora.rank": 2, "address": "any"}
+    config = resolve(by_name.build(values | {"train.batch": 4}), Launcher(nodes=2))
+    _, names, _ = prefetch.plan_prefetch(config, is_arranged, tmp_path)
+    file_of = Files(MODEL).weights()
+    assert file_of["model.embed_tokens.weight"] in names
+    assert (file_of["model.layers.0.mlp.up_proj.weight"] in names) != is_arranged
+    assert file_of["lm_head.weight"] not in names
 
 
 def settings(tmp_path, model):

@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 
-import huggingface_hub
 import pytest
 from huggingface_hub import constants
 
@@ -21,6 +20,7 @@ from thinwire.config.config import ConfigError
 from thinwire.models.files import INDEX, WHOLE, Files
 from thinwire.models.hub import HubError
 from thinwire.tasks.pretrained.tokens import Tokenizer
+from thinwire.utils.hub_file import HubFile
 
 COMMIT = "0123456789abcdef0123456789abcdef01234567"
 #: What the hub answers for models of these names.
@@ -108,7 +108,7 @@ def test_a_full_disk_is_told_as_that(hub: Path, monkeypatch: pytest.MonkeyPatch)
     def full(*_: object, **__: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(huggingface_hub, "hf_hub_download", full)
+    monkeypatch.setattr(HubFile, "_write", full)
     with pytest.raises(HubError, match=r"the disk is full: .* set HF_HOME to a folder on another"):
         Files("somebody/model").need(WHOLE)
 

@@ -21,6 +21,7 @@ from thinwire.config.config import (
     ConfigError,
     Typed,
 )
+from thinwire.config.model_kind import pin_commit
 from thinwire.config.traffic import spelled_out
 from thinwire.utils.console.parser import Parser
 from thinwire.utils.console.screen import console, say, waiting
@@ -155,7 +156,9 @@ def load_settings(path: str | None, overrides: Mapping[str, Any]) -> dict[str, A
     if "train.warmup" in overrides:
         settings.pop("train.warmup_steps", None)
         settings.pop("train.warmup_limit", None)
-    return adapter_config.completed({**settings, **overrides})
+    if overrides.keys() & {"model.path", "model.revision", "lora.adapter"}:
+        settings.pop("model.commit", None)
+    return pin_commit(adapter_config.completed({**settings, **overrides}))
 
 
 def settings_by_name() -> dict[str, Setting]:

@@ -15,6 +15,7 @@ from thinwire.cli.arguments import load_settings, parse_settings, split_operands
 from thinwire.cli.finishing import finish_export
 from thinwire.config import adapter_config, by_name, resumed_settings, spelling
 from thinwire.config.config import CAUSAL, KINDS, ConfigError
+from thinwire.config.model_kind import pin_commit
 from thinwire.config.requests import ArrangeRequest, Reason
 from thinwire.config.resumed_settings import KEPT
 from thinwire.data import files
@@ -146,6 +147,8 @@ def _add_model_and_data(values: dict[str, Any], positional: Sequence[str]) -> di
             "HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl"
         )
     paths = dict(zip(names, positional, strict=True))
+    if "model.path" in paths and values.get("model.path"):  # It was pinned for that other model.
+        values = {name: value for name, value in values.items() if name != "model.commit"}
     if "model.path" in paths and adapter_config.is_adapter(paths["model.path"]):
         paths["lora.adapter"] = paths.pop("model.path")  # --model.path may name its base.
     values = adapter_config.completed(values | paths)
@@ -160,7 +163,7 @@ def _add_model_and_data(values: dict[str, Any], positional: Sequence[str]) -> di
             files.check(values["data.path"])  # before the slow import of torch
     except DataError as error:
         raise ConfigError(str(error)) from None
-    return values
+    return pin_commit(values)
 
 
 def _apply_preset(

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from thinwire.config.config import ConfigError
-from thinwire.config.model_kind import configuration_of, read_model_file
+from thinwire.config.model_kind import configuration_of, model_source, read_model_file
 from thinwire.utils.console.words import typed
 
 _CONFIG = "adapter_config.json"
@@ -73,8 +74,22 @@ def completed(given: Mapping[str, Any]) -> dict[str, Any]:
             )
     if given.get("model.path") is None:
         values |= _of_base(source, stored)
-    values |= _of_inputs(source, stored, given.get("model.path") or values["model.path"])
-    return values | dict(given)
+    commit = _recorded_commit(source, given)
+    typed_values = {name: value for name, value in given.items() if value is not None}
+    values |= _of_inputs(source, stored, model_source(values | typed_values | commit))
+    return values | dict(given) | commit
+
+
+def _recorded_commit(source: str, given: Mapping[str, Any]) -> dict[str, str]:
+    """Return the commit of the base that an adapter's card records, unless a revision is given.
+
+    The adapters of earlier releases name it nowhere else.
+    """
+    metadata = (read_model_file(source, "README.md") or "").partition("\n---\n")[0]
+    match = re.search(r'^thinwire_base_commit: "([0-9a-f]{40})"$', metadata, re.M)
+    if match is None or given.get("model.revision") or "@" in (given.get("model.path") or ""):
+        return {}
+    return {"model.commit": match[1]}
 
 
 def layout(text: str) -> dict[str, Any]:

@@ -22,7 +22,7 @@ from thinwire.config.config import (
     PlanConfig,
 )
 from thinwire.config.field import Bounds
-from thinwire.config.model_kind import kind_of
+from thinwire.config.model_kind import kind_of, model_source
 from thinwire.config.traffic import TRAFFIC, spelled_out
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.spec import nearest
@@ -135,8 +135,7 @@ def build(values: Mapping[str, Any]) -> Config:
     if given.get("train.optimizer") == BY_TASK:
         del given["train.optimizer"]
     if given.get("model.path") is not None and "model.kind" not in given:
-        source = ModelConfig(path=given["model.path"], revision=given.get("model.revision")).source
-        given["model.kind"] = kind_of(source, "data.label" in given)
+        given["model.kind"] = kind_of(model_source(given), "data.label" in given)
     top: dict[str, Any] = {}
     for name, value in (_suited(given) | given).items():
         if "." in name:

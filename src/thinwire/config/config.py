@@ -133,13 +133,25 @@ class ModelConfig:
         "The branch, tag or commit of a model on the hub. Default: its main branch",
         tasks=PRETRAINED,
     )
+    commit: str | None = setting(
+        None,
+        "The commit from which a run reads its model on the hub. Default: the one that "
+        "model.revision names when the run begins",
+        resumable=True,
+        per_machine=True,
+    )
 
     @property
     def source(self) -> str:
         """The folder or id of the model, as ``Files`` takes it: ``OWNER/NAME@REVISION``."""
         assert self.path is not None
-        is_on_hub = self.revision and not Path(self.path).is_dir()
-        return f"{self.path}@{self.revision}" if is_on_hub else self.path
+        model, _, suffix = self.path.partition("@")
+        revision = self.commit or self.revision
+        is_folder = Path(self.path).is_dir() or Path(self.path).is_absolute()
+        # A commit that is typed behind the id is meant, and checked against that of the run.
+        if not revision or is_folder or re.fullmatch(r"[0-9a-f]{40}", suffix):
+            return self.path
+        return f"{model}@{revision}"
 
 
 @dataclass(frozen=True)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from thinwire.config.config import KINDS
+from thinwire.config.config import KINDS, ModelConfig
 
 BUILT_IN = "thinwire_kind"  # in the configuration of a shrunk model
 _CONFIG = "config.json"
@@ -50,13 +51,36 @@ def configuration_of(source: str, name: str = _CONFIG) -> dict[str, Any]:
 
 def read_model_file(source: str, name: str) -> str | None:
     """Return the text of a model's file without importing torch; None if it can't be read."""
-    path = Path(source) / name
+    path: Path | None = Path(source) / name
     try:
         if not Path(source).exists():
-            from huggingface_hub import hf_hub_download  # which takes a while
+            from thinwire.utils import hub_cache
 
-            repository, _, revision = source.partition("@")
-            path = Path(hf_hub_download(repository, name, revision=revision or None))
-        return path.read_text(encoding="utf-8-sig")
+            model, _, revision = source.partition("@")
+            path = hub_cache.fetch_file(model, name, _find_commit(source) or revision or None)
+        return None if path is None else path.read_text(encoding="utf-8-sig")
     except Exception:  # noqa: BLE001  also what the client's own HTTP library raises
         return None
+
+
+def model_source(values: Mapping[str, Any]) -> str:
+    """Return ``ModelConfig.source`` for dotted settings."""
+    names = ("path", "revision", "commit")
+    return ModelConfig(
+        **{name: values[f"model.{name}"] for name in names if f"model.{name}" in values}
+    ).source
+
+
+def pin_commit(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings of a new run with the commit that its model on the hub has now."""
+    if not values.get("model.path") or Path(values["model.path"]).exists():
+        return dict(values)
+    commit = _find_commit(model_source(values))
+    return {**values, "model.commit": commit} if commit else dict(values)
+
+
+def _find_commit(source: str) -> str | None:
+    from thinwire.utils import hub_cache  # Most commands need none of its imports.
+
+    model, _, revision = source.partition("@")
+    return hub_cache.resolve_commit(model, revision or None)

@@ -82,6 +82,14 @@ def read_run_facts(folder: Path) -> dict[str, Any]:
     return facts if isinstance(facts, dict) else {}
 
 
+def read_base_identity(folder: Path) -> dict[str, Any]:
+    """Return the recorded base. A machine that has only its stages knows it from its backup."""
+    base = read_run_facts(folder).get("base") or read_run_facts(folder / spelling.BACKUP).get(
+        "base"
+    )
+    return base if isinstance(base, dict) else {}
+
+
 def read_command(folder: Path) -> str:
     """Return the name of the command with which the run in ``folder`` was last started."""
     noted = read_run_facts(folder).get("command")
@@ -290,6 +298,10 @@ def read_values(folder: Path, option: str) -> dict[str, Any]:
             f"{option}{folder} holds compared runs; {what} one of them, as {folder / 'compressed'}"
         )
     _find_model(folder, values)
+    # Earlier releases have recorded the commit only in run.json.
+    commit = read_base_identity(folder).get("commit")
+    if isinstance(commit, str):
+        values["model.commit"] = commit
     return begun(values)
 
 

@@ -16,6 +16,7 @@ from safetensors import SafetensorError, safe_open
 from thinwire.models import hub
 from thinwire.models.hub import HubError, fetch, has, nowhere
 from thinwire.models.ranged_file import RangedFile
+from thinwire.utils import hub_cache
 
 WHOLE, INDEX = "model.safetensors", "model.safetensors.index.json"
 SHRUNK = "shrunk.safetensors"  # which transformers must not find: it would make up other layers
@@ -62,6 +63,13 @@ class Files:
             self.source, _, self.revision = self.source.partition("@")
 
     @functools.cached_property
+    def commit(self) -> str | None:
+        """The commit from which all files come; the revision as it is if that can't be resolved."""
+        if self._is_folder:
+            return None
+        return hub_cache.resolve_commit(self.source, self.revision) or self.revision
+
+    @functools.cached_property
     def partial(self) -> Partial | None:
         """None unless this folder holds only the stages of a joining machine."""
         if not self._is_folder or (path := self.find(PARTIAL)) is None:
@@ -79,7 +87,7 @@ class Files:
         """
         if not self._is_folder:
             if name not in self._fetched:
-                self._fetched[name] = fetch(self.source, name, self.revision)
+                self._fetched[name] = fetch(self.source, name, self.commit)
             return self._fetched[name]
         path = Path(self.source) / name
         return path if path.is_file() else None
@@ -155,7 +163,7 @@ class Files:
         if self._is_folder:
             return None
         try:
-            return hub.remote(self.source, name, self.revision)
+            return hub.remote(self.source, name, self.commit)
         except SafetensorError as error:
             raise ValueError(
                 f"{self.source}: {name} is not a valid safetensors file: {error}"
@@ -168,17 +176,14 @@ class Files:
         with contextlib.suppress(NoWeights):  # That is reported after the memory verdict.
             shards = sorted({*self.weights().values()})
             # A machine that has some shards may have all that it needs, and then needs no hub.
-            if not any(hub.is_cached(self.source, name, self.revision) for name in shards):
-                hub.bytes_to_fetch(self.source, shards[:1], self.revision)
+            cached = (hub_cache.is_cached(self.source, name, self.commit) for name in shards)
+            if shards and not any(cached):
+                hub.check_access(self.source, shards[0], self.commit)
 
-    def check_access_and_room(self, shards: Iterable[str]) -> None:
-        """Raise HubError if the hub refuses one of these files, or the disk can't hold them all.
-
-        Only HEAD requests are made, so call this before the first of them is downloaded.
-        """
+    def fetch_shards(self, shards: Iterable[str]) -> None:
+        """Download these files of weights together, before they are read. Raises HubError."""
         if not self._is_folder:
-            size = hub.bytes_to_fetch(self.source, sorted({*shards}), self.revision)
-            hub.check_room(self.source, size)
+            hub.fetch_shards(self.source, sorted({*shards}), self.commit)
 
     def _of_single(self, name: str) -> dict[str, str] | None:
         """Return the result of ``weights`` for a model in one file; None if there is none."""
@@ -215,7 +220,7 @@ class Files:
         """Whether there is such a file, which is not fetched for that."""
         if self._is_folder:
             return self.find(name) is not None
-        return has(self.source, name, self.revision)
+        return has(self.source, name, self.commit)
 
 
 def opened(path: Path) -> Any:

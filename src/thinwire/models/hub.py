@@ -7,13 +7,14 @@ import difflib
 import functools
 import re
 import shutil
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any
 
-from thinwire.models.hub_file import Damaged, HubFile, NoRanges, download_bar, status_of
 from thinwire.models.ranged_file import RangedFile
+from thinwire.utils import hub_cache
 from thinwire.utils.console.words import FULL_DISK
+from thinwire.utils.hub_file import Damaged, HubFile, NoRanges, download_files
+from thinwire.utils.hub_requests import RATE_LIMITED, is_cdn_refusal, may_pass, status_of
 from thinwire.utils.units import bytes_text
 
 _ID = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
@@ -30,41 +31,47 @@ def fetch(model: str, name: str, revision: str | None = None) -> Path | None:
 
     None if the model has no such file. Raises HubError where that can't be found out.
     """
-    from huggingface_hub import constants, hf_hub_download
-    from huggingface_hub.errors import EntryNotFoundError, LocalEntryNotFoundError
+    with _explaining(model, name, revision):
+        return hub_cache.fetch_file(model, name, revision)
+
+
+def fetch_shards(model: str, names: Iterable[str], revision: str | None = None) -> None:
+    """Download those of the files that the cache lacks, a few at once. Raises HubError."""
+    files = plan_download(model, names, revision)
+    with _explaining(model, files[0].name if len(files) == 1 else "a shard", revision):
+        download_files(files)
+
+
+def plan_download(
+    model: str, names: Iterable[str], revision: str | None, is_patient: bool = True
+) -> list[HubFile]:
+    """Return those of the files that the cache lacks; only HEAD requests are made.
+
+    Raises:
+        HubError: The hub refuses one of the files, or the disk can't hold them all.
+    """
+    files = []
+    for name in names:
+        with _explaining(model, name, revision):
+            if file := hub_cache.find_lacking(model, name, revision, is_patient):
+                files.append(file)
+    _check_space(model, sum(file.lacking for file in files))
+    return files
+
+
+@contextlib.contextmanager
+def _explaining(model: str, name: str, revision: str | None) -> Iterator[None]:
+    """Turn the errors of the hub's client into a HubError."""
+    from huggingface_hub.errors import LocalEntryNotFoundError
 
     try:
-        file = _uncached(model, name, revision) if name.endswith(".safetensors") else None
-        # The hub serves the very largest files only through the client's own protocol.
-        if file is not None and (file.size or 0) <= constants.MAX_HTTP_DOWNLOAD_SIZE:
-            file.download()
-        return Path(hf_hub_download(model, name, revision=revision, tqdm_class=_shown(name)))
-    except LocalEntryNotFoundError as error:  # an EntryNotFoundError too, but of the cache alone
-        cause = error.__cause__ or error
-        if status_of(cause) == 404:  # from a mirror, which does not say which item is missing
-            return None
-        raise HubError(_why(model, name, revision, cause)) from None
-    except EntryNotFoundError:
-        return None
+        yield
+    except NoRanges:
+        raise
+    except LocalEntryNotFoundError as error:
+        raise HubError(_why(model, name, revision, error.__cause__ or error)) from None
     except Exception as error:  # noqa: BLE001  also what the client's own HTTP library raises
         raise HubError(_why(model, name, revision, error)) from None
-
-
-def is_cached(model: str, name: str, revision: str | None = None) -> bool:
-    """Return whether the cache has a file of a model, without asking the hub."""
-    from huggingface_hub import try_to_load_from_cache
-
-    return isinstance(try_to_load_from_cache(model, name, revision=revision), str)
-
-
-def _uncached(model: str, name: str, revision: str | None) -> HubFile | None:
-    """Return a file that the hub offers and the cache lacks, or else None."""
-    # After a failure the client asks again, looks into its cache, and raises the fitting error.
-    with contextlib.suppress(Exception):
-        if not is_cached(model, name, revision):
-            file = HubFile.ask(model, name, revision)
-            return None if file.is_cached else file
-    return None
 
 
 def remote(model: str, name: str, revision: str | None = None) -> RangedFile | None:
@@ -73,48 +80,32 @@ def remote(model: str, name: str, revision: str | None = None) -> RangedFile | N
 
     Reading raises HubError, SafetensorError, or NoRanges if the hub sends only whole files.
     """
-    file = _uncached(model, name, revision)
-    return None if file is None else _opened(model, revision, file)
+    with _explaining(model, name, revision):
+        file = hub_cache.find_lacking(model, name, revision)
+    return None if file is None or file.is_cached else _opened(file)
 
 
 @functools.lru_cache(maxsize=8)  # A command asks many times for the names of a model's tensors.
-def _opened(model: str, revision: str | None, file: HubFile) -> RangedFile:
+def _opened(file: HubFile) -> RangedFile:
     def read(start: int, size: int) -> bytearray:
-        try:
+        with _explaining(file.model, file.name, file.commit):
             return file.read(start, size)
-        except NoRanges:
-            raise
-        except Exception as error:  # noqa: BLE001  as in fetch
-            raise HubError(_why(model, file.name, revision, error)) from None
 
     return RangedFile(read)
 
 
-def bytes_to_fetch(model: str, names: Iterable[str], revision: str | None = None) -> int:
-    """Return the bytes that the cache lacks of these files, as far as HEAD requests tell them.
-
-    Raises:
-        HubError: The hub refuses one of the files to this machine, or offline mode is set.
-    """
-    from huggingface_hub.errors import OfflineModeIsEnabled
-
-    total = 0
-    for name in names:
-        if is_cached(model, name, revision):
-            continue
+def check_access(model: str, name: str, revision: str | None = None) -> None:
+    """Raise HubError if the hub refuses a file to this machine, or offline mode is set."""
+    with _explaining(model, name, revision):
         try:
-            total += HubFile.ask(model, name, revision).lacking
-        except Exception as error:  # noqa: BLE001  as in fetch
-            if status_of(error) in (401, 403) or isinstance(error, OfflineModeIsEnabled):
-                raise HubError(_why(model, name, revision, error)) from None
-            # Any other failure may pass, and the download reports it if it does not.
-            if status_of(error) is None:
-                break  # Each further request would wait for its timeout too.
-    return total
+            hub_cache.find_lacking(model, name, revision)
+        except Exception as error:
+            if not may_pass(error):  # The download reports any other failure if it lasts.
+                raise
 
 
-def check_room(model: str, size: int) -> None:
-    """Raise HubError unless the disk of the cache has room for ``size`` bytes of a model."""
+def _check_space(model: str, size: int) -> None:
+    """Raise HubError unless the disk of the cache can hold ``size`` bytes of a model."""
     from huggingface_hub import constants
 
     cache = Path(constants.HF_HUB_CACHE).absolute()
@@ -129,33 +120,11 @@ def check_room(model: str, size: int) -> None:
         )
 
 
-def _shown(name: str) -> Any:
-    """Return the class with which the client shows a download of its own as a ``Bar``."""
-    from huggingface_hub.utils.tqdm import tqdm
-
-    class Shown(tqdm):
-        monitor_interval = 0  # tqdm's monitor is a thread, with which a process can't fork.
-
-        def __init__(self, **options: Any) -> None:
-            total = (options.get("total") or 0) - options.get("initial", 0)
-            self._bar = download_bar(f"fetching {name}", total)
-            super().__init__(**options | {"disable": True})  # type: ignore[no-untyped-call]
-
-        def update(self, n: float | None = 1) -> None:
-            self._bar.advance(n or 0)
-
-        def close(self) -> None:
-            self._bar.__exit__()
-
-    return Shown
-
-
 def has(model: str, name: str, revision: str | None = None) -> bool:
     """Whether the hub says that a model has such a file, which is not fetched."""
-    from huggingface_hub import file_exists
-
     try:
-        return bool(file_exists(model, name, revision=revision))
+        is_cached = hub_cache.is_cached(model, name, revision)
+        return is_cached or hub_cache.find_lacking(model, name, revision) is not None
     except Exception:  # noqa: BLE001  as above
         return False
 
@@ -165,6 +134,13 @@ def _why(model: str, name: str, revision: str | None, error: BaseException) -> s
     from huggingface_hub import constants, errors
 
     hub, cache = constants.ENDPOINT, constants.HF_HUB_CACHE
+    if is_cdn_refusal(error):
+        return (
+            f"{hub} allows the download of {name} of {model}, but its file server keeps refusing "
+            f"it (HTTP {status_of(error)}); try again later, or check your proxy"
+        )
+    if status_of(error) == RATE_LIMITED:
+        return f"the rate limit of {hub} does not end; try again later, or {_LOGIN} to raise it"
     if isinstance(error, errors.GatedRepoError):
         return f"{model} is gated: ask for access at {hub}/{model}, then {_LOGIN}"
     absent = errors.HFValidationError | errors.RepositoryNotFoundError

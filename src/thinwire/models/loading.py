@@ -32,8 +32,8 @@ from thinwire.models.stored_weights import StoredWeights, untie_as_stored
 from thinwire.models.tables import keep_in_ram, token_tables
 from thinwire.models.token_rows import CHANGES
 from thinwire.models.tracing.watched import Watched
-from thinwire.utils import foreign_code
-from thinwire.utils.console.bar import tracked
+from thinwire.utils import foreign_code, hub_cache
+from thinwire.utils.console.bar import Bar
 
 _LOG = logging.getLogger(__name__)
 _NOISE = 65521  # a prime, so that the rows of a matrix that repeats so many values differ
@@ -106,11 +106,13 @@ def load(
     indices = [stage] if isinstance(stage, int) else stage
     if not all(0 <= index < of for index in indices):
         raise ValueError(f"stage {stage} of {of}: stages count from 0 to {of - 1}")
+    files = Files(source, revision)
+    if not Path(source).is_dir():  # The branch may have moved since an earlier call.
+        hub_cache.resolve_commit(files.source, files.revision, refresh=True)
     config = configuration(source, revision, **changes)
     form = dtype if isinstance(dtype, str) and dtype in GROUPS else None
     narrows = form is not None and is_stored_in_bf16(config)
     model = skeleton(source, auto_class, config, torch.float32 if form else dtype)
-    files = Files(source, revision)
     untie_as_stored(model, files)
     if form is not None:
         _freeze_other_tables(model)
@@ -147,7 +149,7 @@ def configuration(source: str | Path, revision: str | None = None, **changes: An
     changes = {"trust_remote_code": False} | changes  # else a terminal is asked
     try:
         config = transformers.AutoConfig.from_pretrained(
-            files.source, revision=files.revision, **changes
+            files.source, revision=files.commit, **changes
         )
     except ValueError as error:
         if _is_unknown_architecture(error):
@@ -268,13 +270,13 @@ def materialise(
     stored = StoredWeights(model, files)
     holding = Holding(stages, model, form, with_experts, narrows, narrows_tables, offloads)
     tensors, read_tensors = holding.tensors, {}
-    files.check_access_and_room(stored.shards(tensors))
+    files.fetch_shards(stored.shards(tensors))
     for name in holding.quantized:
         if form and (parts := received_parts(files, name, holding.shape(name), form)):
             holding.quantize(name, tensors.pop(name), device, parts)
     received = dict(model.named_parameters()) if files.partial else {}
     what = f"loading and quantizing to {form}" if form else "loading the weights"
-    for name, x in tracked(what, stored.read([*tensors], holding.narrow), len(tensors)):
+    for name, x in _read_with_bar(what, stored, tensors, holding.narrow):
         if name in received and not x.is_floating_point():
             raise ValueError(f"{files.source}: {name} was received as {x.dtype}, not as floats")
         if name in holding.quantized and x.shape == tensors[name].shape:
@@ -301,6 +303,17 @@ def materialise(
     _place(stages, read_tensors, holding, device)
     if form and with_experts and (wide := wide_experts(stages)):
         _LOG.warning("note: these experts are not quantized to %s: %s", form, ", ".join(wide))
+
+
+def _read_with_bar(
+    what: str, stored: StoredWeights, tensors: Mapping[str, Tensor], narrowed: Collection[str]
+) -> Iterator[tuple[str, Tensor]]:
+    """Yield the stored ones of ``tensors``, and show the share of their values that is done."""
+    sizes = {name: tensor.numel() for name, tensor in tensors.items() if name in stored}
+    with Bar(what, sum(sizes.values())) as bar:
+        for name, x in stored.read(sizes, narrowed):
+            yield name, x
+            bar.advance(sizes[name])
 
 
 def improvise(

@@ -24,13 +24,13 @@ from thinwire.launch import preparing
 from thinwire.launch.agent.guest import preload_and_check
 from thinwire.launch.agent.joiner import Joiner
 from thinwire.launch.agent.joining import KEY, parse_or_generate_key
-from thinwire.launch.coordinator.coordinator import Coordinator, Policy
+from thinwire.launch.coordinator.coordinator import Coordinator, Policy, RunState
 from thinwire.launch.job import RunOffer
 from thinwire.launch.local import processes
 from thinwire.launch.local.scratch import scratch_folder
 from thinwire.launch.messages import has_calm_screen, notify
 from thinwire.launch.script import checks, entry_point
-from thinwire.launch.transfer import inputs
+from thinwire.launch.transfer import inputs, prefetch
 from thinwire.network import interfaces
 from thinwire.network.tls import dialling, sockets
 from thinwire.network.tls.key import Key, is_weak
@@ -119,24 +119,26 @@ def start_run(config: Config, request: StartRequest, check: Callable[[Config], N
         notify(line)
     with scratch_folder() as scratch:
         request = dataclasses.replace(request, scratch=request.scratch or scratch)
-        setup = _prepare_run(config, request, key)
+        fields = processes.run_in_fork(lambda: _collect_inputs(config, request))
+        download = fields.pop("download")
+        setup = _prepare_run(config, request, key, fields)
         config = by_name.build(setup.offer.settings)
         sources = [inputs.Source(*fields) for fields in setup.offer.sources]
         for line in inputs.describe_sent_files(sources, has_calm_screen()):
             notify(line)
         port = listener.getsockname()[1]
         _print_join_command(request, point, port, key, bool(config.parallel.elastic))
-        code, coordinator = _run_coordinator(config, setup, request, listener, point, key)
+        code, coordinator = _run_coordinator(config, setup, request, listener, point, key, download)
     return _report_traffic_and_result(code, coordinator, setup, request)
 
 
-def _prepare_run(config: Config, request: StartRequest, key: Key) -> Setup:
-    """Read the run's inputs, and make its folder unless it has one or needs none."""
+def _prepare_run(config: Config, request: StartRequest, key: Key, fields: dict[str, Any]) -> Setup:
+    """Make the run's offer of its inputs' ``fields``, and its folder if it needs a new one."""
     from thinwire.launch.coordinator.recovery import Setup
     from thinwire.launch.coordinator.totals import TrafficTotals
     from thinwire.train.checkpoint import metrics, run_folder
 
-    offer, stages = _build_offer(config, request)
+    offer, stages = _build_offer(fields, request)
     if request.generate_job and request.resume:  # By these, the others find their run folders.
         run = run_folder.read_run_info(request.resume)["run"]
         offer = dataclasses.replace(offer, run=run, folder=request.resume.absolute().name)
@@ -189,8 +191,12 @@ def _run_coordinator(
     listener: socket.socket,
     point: MeetingPoint,
     key: Key,
+    download: list[Any] | None,
 ) -> tuple[int, Coordinator]:
-    """Run the coordinator and this machine's agent; returns the exit code and the coordinator."""
+    """Run the coordinator and this machine's agent; returns the exit code and the coordinator.
+
+    ``download`` is the result of ``plan_prefetch``.
+    """
     from thinwire.launch.coordinator.generation import GenerationPolicy
     from thinwire.launch.coordinator.log import log_to_folder
     from thinwire.launch.coordinator.rearranging import ResumingPolicy
@@ -222,6 +228,10 @@ def _run_coordinator(
             agent.relay = point.host, point.port
             report = _make_relay_reporter(point)
             sockets.spawn(dialling.listen_via(agent.relay, request.token, key, door.accept, report))
+        if download is not None:
+            sockets.spawn(
+                prefetch.prefetch(lambda: coordinator.state is RunState.GATHERING, *download)
+            )
         code, _ = await asyncio.gather(agent.serve(), coordinator.serve())
         return code
 
@@ -470,9 +480,10 @@ def _open_listener(config: Config, request: StartRequest) -> tuple[socket.socket
     return listener, MeetingPoint(point.host, listener.getsockname()[1])
 
 
-def _build_offer(config: Config, request: StartRequest) -> tuple[RunOffer, dict[str, Any] | None]:
+def _build_offer(
+    fields: dict[str, Any], request: StartRequest
+) -> tuple[RunOffer, dict[str, Any] | None]:
     """Return what a joining machine is told, and the plan of the stages that are sent."""
-    fields = processes.run_in_fork(lambda: _collect_inputs(config, request))
     stages = fields.pop("stages")
     job = DoctorRequest() if request.is_doctor else request.arrange_job or request.generate_job
     if request.arrange_job and stages:
@@ -487,7 +498,8 @@ def _build_offer(config: Config, request: StartRequest) -> tuple[RunOffer, dict[
 
 
 def _collect_inputs(config: Config, request: StartRequest) -> dict[str, Any]:
-    """Read the data and list the files; returns fields of ``RunOffer``, and the ``stages``."""
+    """Read the data and list the files; returns fields of ``RunOffer``, the ``stages`` that are
+    sent, and the ``download`` that can begin at once."""
     scratch = request.scratch
     assert scratch is not None
     if not (request.script or request.generate_job):
@@ -506,6 +518,7 @@ def _collect_inputs(config: Config, request: StartRequest) -> dict[str, Any]:
     commits = [Path(*s.roots).name for s in sources if s.is_id and s.setting == "model.path"]
     has_own_head = None
     stages = None
+    download = None
     if not request.script and KINDS[config.model.kind] in PRETRAINED:
         from thinwire.launch.transfer import packing
 
@@ -516,6 +529,9 @@ def _collect_inputs(config: Config, request: StartRequest) -> dict[str, Any]:
             root = next(iter(sources[index].roots))
             trained = request.resume if request.generate_job else None
             stages = packing.plan_stage_files(config, root, has_own_head, scratch, trained)
+        elif request.nodes > 1 and not (request.is_doctor or request.generate_job):
+            is_arranged = request.arrange_job is not None or request.rearranging.measures
+            download = prefetch.plan_prefetch(config, is_arranged, scratch)
     settings = by_name.values_of(config)
     if config.data.own:  # Each machine finds its own data, but a resumed run has absolute paths.
         for name in ("data.path", "data.validation"):
@@ -526,6 +542,7 @@ def _collect_inputs(config: Config, request: StartRequest) -> dict[str, Any]:
         "sources": sources,
         "has_own_head": has_own_head,
         "stages": stages,
+        "download": download,
         "revision": next(iter(commits), None),
     }
 

@@ -264,8 +264,8 @@ def _fetch_hub_model(model_id: str, is_sent: bool) -> list[Path]:
     if is_sent:
         with contextlib.suppress(NoWeights):  # That is reported after the memory verdict.
             shards = sorted({*files.weights().values()})
-            files.check_access_and_room(shards)
-            for name in shards:
+            files.fetch_shards(shards)
+            for name in shards:  # One that the hub lacks is an error.
                 files.need(name)
     return [folder]
 

@@ -10,7 +10,7 @@ import contextlib
 import fnmatch
 import json
 import shutil
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +22,7 @@ from thinwire.models.files import INDEX, WHOLE, Files, opened
 from thinwire.models.hub import HubError
 from thinwire.models.loading import configuration
 from thinwire.models.tensor_files import TensorFiles, check_space, layout_of, write_tensors
+from thinwire.utils import hub_cache
 from thinwire.utils.console.words import one_line
 
 _TEMPLATE, _NAMED_TEMPLATES = "chat_template.jinja", "additional_chat_templates"
@@ -31,6 +32,8 @@ PROCESSOR_FILES = (
     *("generation_config.json", "preprocessor_config.json", "processor_config.json"),
     *("*processor_config.json", _TEMPLATE, "chat_template.json", f"{_NAMED_TEMPLATES}/*.jinja"),
     *("tokenizer*.json", "tokenizer.model*", "special_tokens_map.json", "added_tokens.json"),
+    *("tokenizer.json", "tokenizer_config.json", "tokenizer.model", "vocab.json", "vocab.txt"),
+    *("spiece.model", "sentencepiece.bpe.model", "spm.model", "source.spm", "target.spm"),
     *("*vocab*.json", "*vocab*.txt"),
     *("merges.txt", "*.model", "*.spm", "*.tiktoken", "*.tokenizer", "tekken.json", "bpe.codes"),
     *("dict.txt", "emoji.json", "byte_maps.json", "normalizer.json", "word_*.json"),
@@ -63,11 +66,8 @@ def copy_licences(source: str, out: Path) -> None:
 
 def _copy_matching(source: str, out: Path, patterns: tuple[str, ...]) -> None:
     files = Files(source)
-    if not Path(source).is_dir():
-        with contextlib.suppress(HubError):  # the cache has the files that the run has read
-            for name in _list_hub_files(files) or [name for name in patterns if "*" not in name]:
-                if matches_any(name, patterns):
-                    files.find(name)
+    with contextlib.suppress(HubError):  # the cache has the files that the run has read
+        fetch_matching(files, patterns)
     folder = files.need("config.json").parent
     for path in (*folder.iterdir(), *folder.glob(f"{_NAMED_TEMPLATES}/*")):
         name = path.relative_to(folder).as_posix()
@@ -76,13 +76,22 @@ def _copy_matching(source: str, out: Path, patterns: tuple[str, ...]) -> None:
             shutil.copyfile(path, out / name)
 
 
-def _list_hub_files(files: Files) -> list[str]:
-    from huggingface_hub import HfApi
+def fetch_matching(files: Files, patterns: Sequence[str]) -> None:
+    """Download the files of a model on the hub that match a pattern.
 
-    try:
-        return HfApi().list_repo_files(files.source, revision=files.revision)
-    except Exception:  # noqa: BLE001  offline, or a mirror that only serves files
-        return []
+    Raises:
+        HubError: A file that the hub has listed can't be fetched.
+    """
+    if Path(files.source).is_dir():
+        return
+    listed = hub_cache.list_files(files.source, files.commit)
+    for name in listed or [name for name in patterns if "*" not in name]:
+        if matches_any(name, patterns):
+            try:
+                files.find(name)
+            except HubError:
+                if listed:  # Of the names that are guessed, a model has only a few.
+                    raise
 
 
 def copy_config(source: str, trained: Any, out: Path, dtype: torch.dtype | None = None) -> None:
@@ -167,7 +176,7 @@ def copy_weights(files: Files, model: Any, out: Path) -> None:
     shapes = {name: [*tensor.shape] for name, tensor in model.state_dict().items()}
     try:
         weights, quantized = files.weights(), Dequantized(files).parts
-        files.check_access_and_room(weights.values())
+        files.fetch_shards(weights.values())
         paths = [files.need(name) for name in sorted({*weights.values()})]
     except (OSError, ValueError) as error:
         raise ConfigError(f"--model.path: {one_line(error)}") from None

@@ -32,6 +32,7 @@ from thinwire.data.rows import Field
 from thinwire.data.rules import switches
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
+from thinwire.tasks.pretrained.base_files import PROCESSOR_FILES, fetch_matching
 from thinwire.tasks.pretrained.chats import ChatTemplate, TemplateError, common_prefix_length
 from thinwire.tasks.pretrained.template_defaults import add_defaults, read_defaults
 from thinwire.tasks.pretrained.thinking import OFF, ON, Thinking
@@ -524,8 +525,12 @@ def _load_tokenizer(source: str) -> Any:
     origin = Files(source)
     fault, files = "", ["tokenizer.json"]  # which is enough, whatever the class names
     try:
+        place = _fetch_tokenizer_files(origin)
+    except HubError as error:
+        raise ConfigError(f"--model.path: {error}") from None
+    try:
         tokenizer = transformers.AutoTokenizer.from_pretrained(
-            origin.source, revision=origin.revision, trust_remote_code=False
+            place, revision=origin.commit, local_files_only=True, trust_remote_code=False
         )
         names = tokenizer.vocab_files_names.values()
         files = list(dict.fromkeys([*files, *names])) if names else []
@@ -541,6 +546,19 @@ def _load_tokenizer(source: str) -> Any:
     if fault:
         raise ConfigError(f"--model.path: {source} has no tokenizer: {fault}")
     return tokenizer
+
+
+def _fetch_tokenizer_files(origin: Files) -> str:
+    """Return the id or folder from which transformers loads a tokenizer without the hub.
+
+    By itself, it would ask the hub at each load, without a timeout, and show bars of its own.
+    """
+    if Path(origin.source).is_dir():
+        return origin.source
+    folder = origin.need("config.json").parent
+    fetch_matching(origin, PROCESSOR_FILES)
+    # It corrects some tokenizers by their id, but finds other vocabularies only in a folder.
+    return origin.source if (folder / "tokenizer.json").is_file() else str(folder)
 
 
 def iter_chunks(records: Sequence[Record]) -> Iterator[Sequence[Record]]:

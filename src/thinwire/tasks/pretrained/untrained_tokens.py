@@ -16,13 +16,13 @@ from torch import Tensor, nn
 
 from thinwire.config.config import Config
 from thinwire.models.files import Files
-from thinwire.models.hub_file import NoRanges
 from thinwire.models.ranged_file import RangedTensor
 from thinwire.models.stored_weights import StoredWeights
 from thinwire.tasks.pretrained.adapters import add_adapters
 from thinwire.tasks.pretrained.model import build_meta_model, untie_head, wrap_model_errors
 from thinwire.tasks.pretrained.tokens import Tokenizer, Tokens
 from thinwire.utils.console.bar import Bar, tracked
+from thinwire.utils.hub_file import NoRanges
 
 #: A row is untrained if another is nearer than this share of its median distance to all rows. For
 #: <|im_end|>, the share is 0.016 in SmolLM2-135M, and 0.15 in its instruct model.
@@ -97,7 +97,7 @@ def _read_head_rows(model: Any, config: Config, ids: list[int]) -> _Head | None:
             with contextlib.suppress(NoRanges):  # Then the shard has to be downloaded after all.
                 fits = tensor.shape == [*head.weight.shape]
                 return _sample_head_rows(tensor, ids) if fits else None
-        files.check_access_and_room(stored.shards([name]))
+        files.fetch_shards(stored.shards([name]))
         weight = dict(stored.read([name])).get(name)
     if weight is None or weight.shape != head.weight.shape:
         return None

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 from thinwire.config.config import KINDS, PRETRAINED, Config
-from thinwire.config.resumed_settings import is_kept, read_run_facts
-from thinwire.config.spelling import BACKUP
+from thinwire.config.resumed_settings import is_kept, read_base_identity
 from thinwire.train.checkpoint import run_folder
 
 
@@ -30,14 +28,6 @@ def check_base_unchanged(config: Config, folder: Path) -> None:
     # Without adapters, all weights come from the run's checkpoint.
     if config.lora.rank is not None and _has_full_base_model(config):
         provenance.check_base(config.model.source, read_base_identity(folder), str(folder))
-
-
-def read_base_identity(folder: Path) -> dict[str, Any]:
-    """Return the recorded base. A machine that has only its stages knows it from its backup."""
-    base = run_folder.read_run_info(folder).get("base") or read_run_facts(folder / BACKUP).get(
-        "base"
-    )
-    return base if isinstance(base, dict) else {}
 
 
 def _has_full_base_model(config: Config) -> bool:

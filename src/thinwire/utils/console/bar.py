@@ -15,6 +15,7 @@ from rich.text import Text
 
 from thinwire.utils.console import status_line
 from thinwire.utils.console.screen import STATUS, say
+from thinwire.utils.units import bytes_text
 
 T = TypeVar("T")
 _SILENT_S = 2.0  # Faster operations show no progress.
@@ -25,11 +26,15 @@ _REFRESH_S, _PLAIN_S = 0.2, 10.0  # update intervals on a terminal, and elsewher
 class Bar:
     """Shows the progress towards ``total`` in the status line, or else on ``screen``.
 
+    With ``in_bytes``, it also shows the total and the rate.
     It uses no thread, since that would keep a process from forking.
     """
 
-    def __init__(self, what: str, total: float, screen: Console | None = None) -> None:
+    def __init__(
+        self, what: str, total: float, screen: Console | None = None, in_bytes: bool = False
+    ) -> None:
         self._what = what
+        self._in_bytes = in_bytes
         self._total = total
         self._done = 0.0
         self._screen = STATUS[-1] if STATUS else screen
@@ -39,6 +44,7 @@ class Bar:
         self._earlier = status_line.STATE.text
         self._earlier_bar = status_line.STATE.bar
         self._is_shown = False
+        self._is_logged = False
 
     def __enter__(self) -> Bar:
         return self
@@ -52,38 +58,60 @@ class Bar:
 
     def advance(self, amount: float = 1) -> None:
         self._done += amount
+        now = time.monotonic()
         if not 0 <= self._done < self._total:
+            # A log would otherwise end in the middle of a download.
+            if self._is_shown or (self._is_logged and self._in_bytes):
+                self._show(1, self._describe(1, self._rate(now)))
+            self._is_logged = False
             self.__exit__()
             return
         share = self._done / self._total
-        state = f"{100 * share:.0f} %"
+        rate = self._rate(now)
+        state = self._describe(share, rate)
         status_line.report(f"{self._what}: {state}")
-        now = time.monotonic()
-        left = self._left(now)
         if self._screen is None or now < self._due or not share:
             return
+        left = None if rate is None else (self._total - self._done) / rate
         if left is not None:
             state += f"  {clock_text(left)} left"
         if self._screen.is_interactive:
             self._due = now + _REFRESH_S
-            line = Table.grid(padding=(0, 2, 0, 0))
-            line.add_row(Text(self._what), ProgressBar(1, share, 24, complete_style="cyan"), state)
-            self._is_shown = True
-            status_line.STATE.bar = line
-            status_line.draw(self._screen)
+            self._show(share, state)
         elif left is not None and left > _SILENT_S:
             self._due = now + max(_PLAIN_S, (now - self._began + left) / 20)
-            say(self._screen, f"{self._what}: {state}")
+            self._show(share, state)
 
-    def _left(self, now: float) -> float | None:
-        """Estimate the seconds that are left, once there is a rate to go by."""
+    def _describe(self, share: float, rate: float | None) -> str:
+        state = f"{100 * share:.0f} %"
+        if self._in_bytes:
+            state += f" of {bytes_text(self._total)}"
+            if rate is not None:
+                state += f", {bytes_text(rate)}/s"
+        return state
+
+    def _show(self, share: float, state: str) -> None:
+        assert self._screen is not None
+        if not self._screen.is_interactive:
+            self._is_logged = True
+            say(self._screen, f"{self._what}: {state}")
+            return
+        width = 12 if self._in_bytes else 24  # so that the line fits 80 columns
+        line = Table.grid(padding=(0, 2, 0, 0))
+        line.add_row(Text(self._what), ProgressBar(1, share, width, complete_style="cyan"), state)
+        self._is_shown = True
+        status_line.STATE.bar = line
+        status_line.draw(self._screen)
+
+    def _rate(self, now: float) -> float | None:
+        """Return the amount that is done in a second, once there is enough to go by."""
         # The time before the first piece is that of starting, and says nothing of the rate.
         self._first = self._first or (now, self._done)
         seconds = now - self._first[0]
         amount = self._done - self._first[1]
-        if amount < _SETTLED * self._total:
-            return None
-        return seconds * (self._total - self._done) / amount
+        # Half a percent of a large download takes a minute.
+        is_settled = amount >= _SETTLED * self._total or (self._in_bytes and seconds > _SILENT_S)
+        return amount / seconds if is_settled and amount > 0 and seconds > 0 else None
 
 
 def tracked(

@@ -1,0 +1,83 @@
+"""Lets the starting machine download the weights that it is sure to need, while it waits."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+from thinwire.config.config import Config
+from thinwire.launch.messages import notify
+from thinwire.launch.protocol.conversation import TICK_S
+from thinwire.utils import hub_cache
+from thinwire.utils.hub_prefetch import prefetching
+from thinwire.utils.units import bytes_text
+
+
+def plan_prefetch(config: Config, is_arranged: bool, scratch: Path) -> list[Any] | None:
+    """Return the last arguments of ``prefetch`` as JSON values; None if nothing is lacking.
+
+    ``is_arranged`` means that the stages are chosen only after the machines have met.
+    """
+    from thinwire.models import hub
+    from thinwire.models.files import Files
+
+    files = Files(config.model.source)
+    if files.commit is None:
+        return None
+    # Loading the weights reports what is wrong. Not every model names its embedding.
+    with contextlib.suppress(OSError, ValueError, NotImplementedError):
+        shards = {*files.weights().values()}
+        if all(hub_cache.is_cached(files.source, name, files.commit) for name in shards):
+            return None
+        if len(shards) > 1:
+            shards = _find_certain_shards(config, is_arranged, scratch)
+        lacking = hub.plan_download(files.source, sorted(shards), files.commit, is_patient=False)
+        if size := sum(file.lacking for file in lacking):
+            return [f"{files.source}@{files.commit}", [file.name for file in lacking], size]
+    return None
+
+
+def _find_certain_shards(config: Config, is_arranged: bool, scratch: Path) -> set[str]:
+    import thinwire as tw
+    from thinwire.models.cutting import base_of
+    from thinwire.models.files import Files
+    from thinwire.models.stored_weights import StoredWeights
+    from thinwire.tasks.pretrained.model import Pretrained, build_meta_model
+    from thinwire.tasks.registry import task_of
+
+    names: list[str] = []
+    if is_arranged:  # In each arrangement, this machine has the first stage.
+        base = build_meta_model(config)
+        embedding = [*base.get_input_embeddings().parameters()]
+        names += [name for name, x in base.named_parameters() if any(x is y for y in embedding)]
+    else:
+        task = task_of(config)
+        model = task.build_model(config, task.load_data(config, scratch))
+        assert isinstance(model, Pretrained)
+        base = base_of(model.module)
+        for rank in config.ranks_on(0):
+            pipeline_rank = rank // config.parallel.tensor % config.ranks
+            schedule = config.pipeline.schedule
+            for index in tw.stages_of_rank(
+                schedule, pipeline_rank, config.ranks, config.num_stages
+            ):
+                names += model.stages[index].named_tensors()
+    return StoredWeights(base, Files(config.model.source)).shards(names)
+
+
+async def prefetch(
+    is_waiting: Callable[[], bool], source: str, names: Sequence[str], size: int
+) -> None:
+    """Download ``size`` bytes of a model's files, as long as the run waits for its machines.
+
+    Beyond that, the download would spoil the measurement of the link.
+    """
+    notify(f"meanwhile, this machine downloads {bytes_text(size)} of the weights")
+    with prefetching(source, names) as process:
+        while is_waiting() and process.poll() is None:
+            await asyncio.sleep(TICK_S)
+        if process.returncode == 0:
+            notify(f"this machine has downloaded {bytes_text(size)} of the weights")

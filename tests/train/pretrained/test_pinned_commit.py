@@ -1,0 +1,57 @@
+"""A run stays with the commit that its base had on the hub when it began."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+from huggingface_hub import constants
+
+from tests import forks, hubs
+from tests.models import saved
+from thinwire.cli.arguments import load_settings
+from thinwire.config import by_name, resumed_settings
+
+MODEL = "somebody/model"
+FIRST = "c" * 40
+
+
+@pytest.fixture
+def hub(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    saved.save(tmp_path / "hub")
+    with hubs.of_folder(tmp_path / "hub", tmp_path / "cache", monkeypatch) as served:
+        yield served
+
+
+def test_the_commit_of_a_settings_file_holds_only_for_its_own_model(hub):
+    Path("run.toml").write_text(f'[model]\npath = "{MODEL}"\ncommit = "{"a" * 40}"\n')
+    assert load_settings("run.toml", {})["model.commit"] == "a" * 40
+    other = load_settings("run.toml", {"model.path": "somebody/other@v1"})
+    assert by_name.build(other).model.source == f"somebody/other@{FIRST}"
+
+
+@pytest.mark.long
+def test_a_run_and_its_adapter_outlast_a_new_commit(hub, tmp_path, monkeypatch):
+    monkeypatch.setenv("HF_ENDPOINT", constants.ENDPOINT)
+    monkeypatch.setenv("HF_HUB_CACHE", constants.HF_HUB_CACHE)
+    saved.chats(tmp_path / "chats.jsonl")
+    short = ["--steps=1", "--train.batch=4", "--train.examples=0", "--arrange=none", "--device=cpu"]
+    forks.done(
+        "finetune", MODEL, "chats.jsonl", "--out=run", "--model.revision=v1", *short, cwd=tmp_path
+    )
+    adapter = Path("run/adapter/adapter_config.json")
+    settings = json.loads(adapter.read_text())
+    assert settings["revision"] == FIRST
+    # Earlier releases have written the commit to neither of these files.
+    adapter.write_text(json.dumps(settings | {"revision": None}))
+    stored = Path("run/config.toml")
+    stored.write_text(re.sub(r"commit = .*\n", "", stored.read_text()))
+    hub.main = "d" * 40
+    hub.paths.clear()
+    assert load_settings(None, {"lora.adapter": "run/adapter"})["model.commit"] == FIRST
+    assert resumed_settings.continued(Path("run"), {}).model.source == f"{MODEL}@{FIRST}"
+    typed = [f"--model.path={MODEL}", "--model.revision=v1"]
+    forks.done("finetune", "--resume=run", "--steps=2", *typed, cwd=tmp_path)
+    forks.done("export", "run", cwd=tmp_path)
+    assert not hub.paths
