@@ -67,8 +67,10 @@ def test_transformers_and_peft_load_beside_broken_packages(tmp_path):
         (tmp_path / f"{name}-9.0.dist-info").mkdir()
         (tmp_path / f"{name}-9.0.dist-info/METADATA").write_text(f"Name: {name}\nVersion: 9.0\n")
     code = (
-        "import transformers, thinwire, peft\n"
-        "transformers.LlamaForCausalLM, transformers.Gemma3ForConditionalGeneration"
+        "import torch, transformers, thinwire, peft\n"
+        "transformers.LlamaForCausalLM, transformers.Gemma3ForConditionalGeneration\n"
+        "model = torch.nn.Sequential(torch.nn.Linear(2, 2))\n"
+        "peft.get_peft_model(model, peft.LoraConfig(target_modules=['0']))"
     )
     environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(tmp_path), *sys.path])}
     subprocess.run([sys.executable, "-c", code], env=environment, check=True)

@@ -1,12 +1,13 @@
 """Lets transformers and PEFT do without an optional package that is installed but broken.
 
 These libraries import each such package that they find, such as a torchvision that was built for an
-earlier torch. If that fails, the package is hidden, and the library's module is run again. Nothing
-is imported for a trial, so a sound installation loses no time.
+earlier torch. If that fails, the package is hidden, and the library's module is run again. A sound
+installation loses no time, since only what the libraries would import is imported.
 """
 
 from __future__ import annotations
 
+import importlib.util
 import logging
 import sys
 import traceback
@@ -19,6 +20,10 @@ _LIBRARIES = ("transformers", "peft", "accelerate")
 #: The modules in which the libraries remember which packages they have found.
 _FINDINGS = ("transformers.utils.import_utils", "peft.import_utils", "accelerate.utils.imports")
 _REQUIRED = {*_LIBRARIES, *sys.stdlib_module_names, "thinwire", "torch", "numpy", "huggingface_hub"}
+#: The packages that a module imports only when it is used, where no second try is possible.
+_IMPORTED_LATER = {
+    "peft.tuners.lora.model": ("bitsandbytes", "aqlm", "eetq", "gptqmodel", "transformer_engine"),
+}
 #: The packages that torch's own index has a build of for each build of torch.
 _BUILT_WITH_TORCH = ("torchvision", "torchaudio")
 #: The first line of the error of each package that is to blame for a hidden one.
@@ -78,11 +83,15 @@ class _Loader(SourceFileLoader):
             # A package that is missing or hidden is no broken one, but one that is needed.
             if not packages or _is_missing(packages[0], error):
                 raise
-            _hide(packages[0])
             # The innermost package is to blame: timm, for one, fails if torchvision does.
-            _faults.setdefault(packages[-1], str(error).strip().partition("\n")[0] or repr(error))
-            _LOG.info("%s is hidden, since it can't be imported", packages[0], exc_info=True)
+            _hide(packages[0], error, culprit=packages[-1])
             self.exec_module(module)
+            return
+        for package in filter(importlib.util.find_spec, _IMPORTED_LATER.get(self.name, ())):
+            try:
+                importlib.import_module(package)
+            except Exception as error:  # noqa: BLE001  whatever its code raises
+                _hide(package, error, culprit=package)
 
 
 def _list_failed_packages(error: Exception) -> list[str]:
@@ -103,8 +112,10 @@ def _is_missing(package: str, error: Exception) -> bool:
     return is_hidden or (isinstance(error, ModuleNotFoundError) and error.name == package)
 
 
-def _hide(package: str) -> None:
+def _hide(package: str, error: Exception, culprit: str) -> None:
     """Make a package look absent, also to the libraries that have found it before."""
+    _LOG.info("%s is hidden, since it can't be imported", package, exc_info=error)
+    _faults.setdefault(culprit, str(error).strip().partition("\n")[0] or repr(error))
     sys.modules[package] = None  # type: ignore[assignment]  # Python's mark for "not found"
     for module in filter(None, map(sys.modules.get, _FINDINGS)):
         for function in vars(module).values():
