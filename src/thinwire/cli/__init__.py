@@ -65,9 +65,8 @@ def _run_and_report_errors(words: list[str]) -> int:
         _print_message(f"error: {error}")
         return 2
     except ImportError as error:
-        if faults := broken_packages.describe_faults():  # The command needs a hidden package.
-            missing = str(error).strip().partition("\n")[0].partition(". ")[0]
-            _print_message(f"error: {missing}; {faults[0]}")
+        if line := broken_packages.explain_import_error(error):
+            _print_message(f"error: {line}")
             return 2
         if importlib.util.find_spec("torch"):
             raise

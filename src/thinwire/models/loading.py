@@ -32,7 +32,7 @@ from thinwire.models.stored_weights import StoredWeights, untie_as_stored
 from thinwire.models.tables import keep_in_ram, token_tables
 from thinwire.models.token_rows import CHANGES
 from thinwire.models.tracing.watched import Watched
-from thinwire.utils import foreign_code, hub_cache
+from thinwire.utils import broken_packages, foreign_code, hub_cache
 from thinwire.utils.console.bar import Bar
 
 _LOG = logging.getLogger(__name__)
@@ -151,6 +151,10 @@ def configuration(source: str | Path, revision: str | None = None, **changes: An
         config = transformers.AutoConfig.from_pretrained(
             files.source, revision=files.commit, **changes
         )
+    except ImportError as error:
+        if line := broken_packages.explain_import_error(error):
+            raise ValueError(line) from None
+        raise
     except ValueError as error:
         if _is_unknown_architecture(error):
             raise ValueError(

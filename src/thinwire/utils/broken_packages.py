@@ -45,6 +45,15 @@ def describe_faults() -> list[str]:
     ]
 
 
+def explain_import_error(error: ImportError) -> str | None:
+    """Return one line for an error that a hidden package may have caused, if there is one."""
+    if not _faults:
+        return None
+    # The rest of transformers' message advises to install what is installed already.
+    needed = str(error).strip().partition("\n")[0].partition(". ")[0]
+    return "; ".join([needed, *describe_faults()])
+
+
 def _format_remedy(package: str) -> str:
     from importlib import metadata  # which is slow to import
 
@@ -84,7 +93,8 @@ class _Loader(SourceFileLoader):
             if not packages or _is_missing(packages[0], error):
                 raise
             # The innermost package is to blame: timm, for one, fails if torchvision does.
-            _hide(packages[0], error, culprit=packages[-1])
+            culprit = getattr(error, "name", None)
+            _hide(packages[0], error, culprit if culprit in _faults else packages[-1])
             self.exec_module(module)
             return
         for package in filter(importlib.util.find_spec, _IMPORTED_LATER.get(self.name, ())):
