@@ -17,7 +17,6 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-import torch
 
 from tests import forks
 from tests.blocks import ROOT
@@ -38,11 +37,13 @@ SHORT = {
 
 def run_module(name, *words):
     """Do ``python -m`` on a T4, without the slow checks that ``test_selftest.py`` covers."""
+    import fake_gpu
+
     from thinwire.tools.selftest import device_checks
 
     for check in ("_runs", "_codec_times", "_default_link", "_block"):
         setattr(device_checks, check, lambda device: ())
-    vars(torch.cuda.get_device_properties(0)).update(name="Tesla T4", major=7, minor=5)
+    fake_gpu.set_card("Tesla T4", "7.5")
     os.dup2(1, 2)
     sys.argv = [name, *words]
     for command in SHORT.keys() & sys.argv:
@@ -114,6 +115,7 @@ def test_two_cards_train_two_stages_and_are_compared_with_trl(capsys):
     summary = session.read_summary()
     assert [rank["device"] for rank in summary["memory"]] == ["cuda:0", "cuda:1"]
     assert f"val_loss: {summary['val_loss']}" in block["finetune"]
+    assert block["finetune"].count('"dtype": "float16"') == 2
     assert set(re.findall(r"'(\w+\d\d)'", block["trl"])) == {"fp16", "fp32"}
     assert re.search(r"^one .* times TRL", block["trl"], re.M)
 
