@@ -118,7 +118,7 @@ def fit_to_memory(
         f"{bytes_text(need.total)} of the usable {bytes_text(site.memory)} on {site.name}"
         for need, site in zip(needs, used, strict=True)
     ]
-    means = [f"{fit.config.model.dtype} weights"]
+    means = [describe_weights(fit.config)]
     if closest.offloads_tables:
         means.append("embeddings in RAM")
     if closest.recompute:
@@ -138,6 +138,12 @@ def fit_to_memory(
         + ", or ".join(_suggest_remedies(fit, data, sites, fixed, closest))
         + f". With {advice}, each device has less to hold"
     )
+
+
+def describe_weights(config: Config) -> str:
+    """Name the weights of a run. Each GPU may hold those of 16 bits in its own dtype."""
+    may_convert = config.model.dtype == "bfloat16" and config.train.precision in ("fastest", "fp16")
+    return "16-bit weights" if may_convert else f"{config.model.dtype} weights"
 
 
 def _let_devices_choose(config: Config, sites: Sites) -> Config:

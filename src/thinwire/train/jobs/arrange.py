@@ -165,10 +165,10 @@ def _announce_batch(screen: Console, request: ArrangeRequest, best: Candidate) -
 
 def _describe_dtype(config: Config, fit: fitting.SizedRun, reason: str) -> str:
     """Name the dtype of the weights; ``reason`` is the reason for the one that was tried first."""
-    dtype = fit.config.model.dtype
-    if dtype != config.model.dtype:
+    if fit.config.model.dtype != config.model.dtype:
         reason = "nothing wider fits"
-    return f"{dtype} weights ({reason})" if reason else f"{dtype} weights"
+    weights = fitting.describe_weights(fit.config)
+    return f"{weights} ({reason})" if reason else weights
 
 
 def _describe_idle_sites(sites: Sites, best: Candidate) -> str:
@@ -194,7 +194,7 @@ def _fit_to_machines(
     _warn_fewer_lora_targets(screen, config, fit, "would not fit")
     if len(sites.sites) > 1 and not request.again:  # Measuring them takes a while.
         verdict = "verdict: the run fits"
-        say_detail(screen, f"{verdict}, with {fit.config.model.dtype} weights", verdict)
+        say_detail(screen, f"{verdict}, with {fitting.describe_weights(fit.config)}", verdict)
     sites = survey.measure_links(sites, config, rank)
     seconds = _estimate_copy_time(fit, sites)
     if request.fewer_targets and fit.config.lora == config.lora and seconds > _COPY_S:
@@ -256,4 +256,4 @@ def _choose_initial_dtype(
     if not (allows_bf16 and accelerators and is_faster):
         return config, ""
     model = dataclasses.replace(config.model, dtype="bfloat16")
-    return dataclasses.replace(config.draft(), model=model), "16 bits are faster on a GPU"
+    return dataclasses.replace(config.draft(), model=model), "they are faster on a GPU"
