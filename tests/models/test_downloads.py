@@ -29,7 +29,7 @@ from thinwire.models.hub import HubError
 from thinwire.planning.resolve.resolve import Launcher, resolve
 from thinwire.tasks.pretrained import untrained_tokens
 from thinwire.tasks.pretrained.model import build_meta_model
-from thinwire.utils import hub_file, hub_requests
+from thinwire.utils import hub_cache, hub_file, hub_requests
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console
 
@@ -148,6 +148,13 @@ def test_a_cached_model_needs_one_request_also_while_the_hub_is_down(hub, capsys
     tw.load(MODEL, 0, 1)
     assert hub.paths == [f"/{MODEL}/resolve/main/config.json"]
     assert "the cached commit cccccccc" in capsys.readouterr().err
+
+
+def test_a_hub_that_fails_to_list_its_files_still_serves_them(hub):
+    hub.is_down = True
+    assert not hub_cache.list_files(MODEL, hub.main)
+    hub.is_down = False
+    assert Files(MODEL).find("config.json")
 
 
 def test_a_server_that_ignores_ranges_begins_again(hub):

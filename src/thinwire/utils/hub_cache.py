@@ -24,6 +24,7 @@ from thinwire.utils.hub_requests import (
     forget_failures,
     is_cdn_refusal,
     may_pass,
+    raise_recent_failure,
     remember_failure,
     status_of,
 )
@@ -68,7 +69,8 @@ def _look_up_commit(model: str, revision: str) -> str | None:
         ask = functools.partial(
             get_hf_file_metadata, hf_hub_url(model, "config.json", revision=revision)
         )
-        commit = (ask(timeout=_SHORT_TIMEOUT_S) if cached else ask_briefly(ask)).commit_hash
+        found = ask(timeout=_SHORT_TIMEOUT_S) if cached else ask_briefly(ask, is_needed=True)
+        commit = found.commit_hash
     except Exception as error:  # noqa: BLE001  also what the client's HTTP library raises
         commit = _commit_of(error) if _is_missing(error) else None  # An adapter has no such file.
         if cached and may_pass(error):
@@ -113,7 +115,7 @@ def find_lacking(
         return None
     ask = functools.partial(HubFile.ask, model, name, revision)
     try:
-        return Retries().call(ask) if is_patient else ask_briefly(ask)
+        return Retries().call(ask) if is_patient else ask_briefly(ask, is_needed=bool(names))
     except Exception as error:
         if not _is_missing(error):
             raise
@@ -138,9 +140,11 @@ def list_files(model: str, revision: str | None) -> list[str]:
     names = _read_list(model, revision)
     if names is not None:
         return names
-    ask = functools.partial(HfApi().model_info, model, revision=revision, timeout=_SHORT_TIMEOUT_S)
+    # The list is not worth a retry, and its failure says nothing about the hub's files.
     try:
-        names = [file.rfilename for file in ask_briefly(ask, retries=1).siblings or ()]
+        raise_recent_failure()
+        info = HfApi().model_info(model, revision=revision, timeout=_SHORT_TIMEOUT_S)
+        names = [file.rfilename for file in info.siblings or ()]
     except Exception as error:  # noqa: BLE001  as above
         if status_of(error) != 404:
             return []

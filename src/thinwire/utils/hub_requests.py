@@ -77,23 +77,28 @@ class Retries:
                 time.sleep(1)
 
 
-def ask_briefly(request: Callable[[], T], retries: int = 2) -> T:
-    """Return the result of a request that a model in the cache may be able to do without.
+def ask_briefly(request: Callable[[], T], is_needed: bool) -> T:
+    """Return the result of a request, which is repeated for 15 s if it ``is_needed``, or else 3 s.
 
     After the hub has failed, its error is raised again for a while without a request. Otherwise,
     each optional file of a model would cost its own timeouts.
     """
+    raise_recent_failure()
+    try:
+        return Retries(4 if is_needed else 2).call(request)
+    except Exception as error:
+        if may_pass(error):
+            remember_failure(error)
+        raise
+
+
+def raise_recent_failure() -> None:
+    """Raise the hub's last error, if it is taken to be down."""
     from huggingface_hub import constants
 
     failed_at, failure = _FAILURES.get(constants.ENDPOINT, (-math.inf, None))
     if failure is not None and time.monotonic() < failed_at + _DOWN_S:
         raise failure
-    try:
-        return Retries(retries).call(request)
-    except Exception as error:
-        if may_pass(error):
-            remember_failure(error)
-        raise
 
 
 def remember_failure(error: Exception) -> None:
