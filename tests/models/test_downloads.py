@@ -29,7 +29,7 @@ from thinwire.models.hub import HubError
 from thinwire.planning.resolve.resolve import Launcher, resolve
 from thinwire.tasks.pretrained import untrained_tokens
 from thinwire.tasks.pretrained.model import build_meta_model
-from thinwire.utils import hub_cache, hub_file, hub_requests
+from thinwire.utils import hub_cache, hub_requests
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console
 
@@ -179,16 +179,6 @@ def test_a_cache_without_links_has_the_file_once(hub, tmp_path, monkeypatch):
 def test_a_trickle_advances_the_bars_of_two_who_share_one_download(hub, monkeypatch):
     advancing = set()
     monkeypatch.setattr(Bar, "advance", lambda *_: advancing.add(threading.get_ident()))
-    waiting = set()
-    arrived = hub_file.HubFile._arrived
-
-    def look(file):
-        size = arrived(file)
-        waiting.add(threading.get_ident())
-        until(lambda: len(waiting) == 2)  # Both have looked before the first byte comes.
-        return size
-
-    monkeypatch.setattr(hub_file.HubFile, "_arrived", look)
     hub.before_last_byte = lambda: until(lambda: len(advancing) == 2)
     with ThreadPoolExecutor(2) as threads:
         assert all(threads.map(is_intact, [hub, hub]))

@@ -162,7 +162,7 @@ class HubFile:
         lock = folder.parent / ".locks" / folder.name / f"{self.blob.name}.lock"
         lock.parent.mkdir(parents=True, exist_ok=True)
         with contextlib.ExitStack() as held:
-            seen = self._arrived()
+            seen = None
             while True:
                 with contextlib.suppress(TimeoutError):
                     held.enter_context(WeakFileLock(lock, timeout=_POLL_S))
