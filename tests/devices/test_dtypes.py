@@ -4,6 +4,7 @@ import json
 import signal
 import time
 
+import peft
 import pytest
 import torch
 import transformers
@@ -14,6 +15,7 @@ from tests.distributed.test_pretrained import options as llama_on_chats
 from tests.models import saved
 from thinwire.cli.train import read_arguments
 from thinwire.config.requests import ArrangeRequest
+from thinwire.models import lora
 from thinwire.planning import precision
 from thinwire.planning.arithmetic import resolve_arithmetic
 from thinwire.planning.arrange import fitting
@@ -147,6 +149,18 @@ def test_stages_hold_weights_once_in_float16_and_after_it(family, dtype, use_car
         for stage in stages:
             precision._set_arithmetic(stage, precision.Arithmetic(is_converted=True))
     assert sum(p.numel() for p in matrices if p.itemsize > 2) <= 2 * 8 * 64  # Mixtral's routers
+
+
+def test_a_small_change_of_an_adapter_is_not_rounded_away():
+    layer = torch.nn.Sequential(torch.nn.Linear(64, 64, bias=False, dtype=torch.bfloat16))
+    peft.inject_adapter_in_model(peft.LoraConfig(r=1, lora_alpha=1, target_modules=["0"]), layer)
+    lora.cast_small_matrices(layer.to(DEVICE), rounds_once=True)
+    x = torch.rand(512, 64).to(DEVICE, torch.bfloat16)
+    with torch.no_grad():
+        before = layer(x).float()
+        layer[0].lora_A.default.weight.fill_(1 / 32)
+        layer[0].lora_B.default.weight.fill_(1e-4)  # a tenth of the spacing of the results
+        assert float((layer(x) - before).mean()) == pytest.approx(1e-4, rel=0.15)
 
 
 def scale_weights(folder, factors):

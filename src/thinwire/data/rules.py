@@ -170,6 +170,8 @@ class Switches:
     #: Beside quantized blocks, each accelerator multiplies in its fastest dtype. One that
     #: multiplies in float16 holds its weights so, instead of in bfloat16.
     suits_dtype_to_device: bool = _since(6)
+    #: On CUDA, the products of a layer in 16 bits and of its adapter are added before rounding.
+    rounds_lora_once: bool = _since(6)
 
 
 @functools.cache  # Readers ask for each row.

@@ -16,17 +16,22 @@ from peft.utils import ModulesToSaveWrapper
 from torch import Tensor, nn
 from torch.nn import functional
 
-from thinwire.utils._torch_internals import own_parameters
+from thinwire.utils._torch_internals import has_forward_hooks, own_parameters
 
 
 class Linear(lora.Linear):
     """PEFT's layer with one plain adapter; in any other state it runs PEFT's own forward pass."""
+
+    #: Whether a GPU adds the base's product to the adapter's before it rounds them to 16 bits.
+    rounds_once = False
 
     def forward(self, x: Tensor, *args: Any, **kwargs: Any) -> Tensor:
         if self.disable_adapters or self.merged or args or kwargs:
             return super().forward(x, *args, **kwargs)
         (name,) = self.active_adapters
         rows = x.flatten(0, -2)
+        if self.rounds_once and rows.is_cuda and _is_plain_half(self.base_layer):
+            return self._forward_rounding_once(rows, name).unflatten(0, x.shape[:-1])
         result: Tensor = self.base_layer(rows)
         down = cast(Tensor, self.lora_A[name].weight).to(result.dtype)
         up = cast(Tensor, self.lora_B[name].weight).to(result.dtype)
@@ -35,12 +40,34 @@ class Linear(lora.Linear):
         result.addmm_(low, up.T, alpha=self.scaling[name])
         return result.view(*x.shape[:-1], len(up))
 
+    def _forward_rounding_once(self, rows: Tensor, name: str) -> Tensor:
+        """Pass the adapter's product to the base's as its bias.
 
-def cast_small_matrices(model: nn.Module) -> None:
+        Added to a result that is rounded already, any change below half its spacing would be lost.
+        In bfloat16, that is half of the effect of a run's first step.
+        """
+        base = cast(nn.Linear, self.base_layer)
+        dtype = base.weight.dtype
+        down = cast(Tensor, self.lora_A[name].weight).to(dtype)
+        up = cast(Tensor, self.lora_B[name].weight).to(dtype)
+        low = functional.linear(self.lora_dropout[name](rows).to(dtype), down) * self.scaling[name]
+        if base.bias is None:
+            return functional.linear(rows, base.weight, low @ up.T)
+        return functional.linear(rows, base.weight, torch.addmm(base.bias, low, up.T))
+
+
+def _is_plain_half(layer: nn.Module) -> bool:
+    """Return whether a call of ``layer`` is only a product with a weight of 16 bits."""
+    is_plain = type(layer) is nn.Linear and "forward" not in vars(layer)
+    return is_plain and cast(Tensor, layer.weight).itemsize == 2 and not has_forward_hooks(layer)
+
+
+def cast_small_matrices(model: nn.Module, rounds_once: bool = False) -> None:
     """Give the linear LoRA layers of a model the lean forward pass, in place."""
     for module in model.modules():
         if type(module) is lora.Linear:
             module.__class__ = Linear
+            vars(module)["rounds_once"] = rounds_once
 
 
 def keep_masters(model: nn.Module) -> None:

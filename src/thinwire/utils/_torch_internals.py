@@ -62,6 +62,11 @@ def forward_hooks(module: nn.Module) -> Iterable[Any]:
     return module._forward_hooks.values()
 
 
+def has_forward_hooks(module: nn.Module) -> bool:
+    """Return whether any hook runs before or after the module's ``forward``."""
+    return bool(module._forward_hooks or module._forward_pre_hooks)
+
+
 def forget_forward_hooks(module: nn.Module) -> None:
     """Remove the forward hooks of a shallow copy, without changing those of its original."""
     module._forward_hooks = OrderedDict()

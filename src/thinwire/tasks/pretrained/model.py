@@ -238,7 +238,7 @@ def _prepare_lora(model: Any, config: Config, adds_new_layers: bool) -> Any:
     if lora.rank is not None and switches(config.data.rules).mixes_lora_precision:
         from thinwire.models.lora import cast_small_matrices, keep_masters  # which needs PEFT
 
-        cast_small_matrices(model)
+        cast_small_matrices(model, switches(config.data.rules).rounds_lora_once)
         keep_masters(model)
     if lora.tokens is None:
         return peft_model
