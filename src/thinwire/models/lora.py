@@ -31,7 +31,7 @@ class Linear(lora.Linear):
         (name,) = self.active_adapters
         rows = x.flatten(0, -2)
         if self.rounds_once and rows.is_cuda and _is_plain_half(self.base_layer):
-            return self._forward_rounding_once(rows, name).unflatten(0, x.shape[:-1])
+            return self._forward_rounding_once(rows, name).view(*x.shape[:-1], self.out_features)
         result: Tensor = self.base_layer(rows)
         down = cast(Tensor, self.lora_A[name].weight).to(result.dtype)
         up = cast(Tensor, self.lora_B[name].weight).to(result.dtype)
@@ -46,7 +46,7 @@ class Linear(lora.Linear):
         Added to a result that is rounded already, any change below half its spacing would be lost.
         In bfloat16, that is half of the effect of a run's first step.
         """
-        base = cast(nn.Linear, self.base_layer)
+        base: Any = self.base_layer
         dtype = base.weight.dtype
         down = cast(Tensor, self.lora_A[name].weight).to(dtype)
         up = cast(Tensor, self.lora_B[name].weight).to(dtype)
