@@ -31,7 +31,8 @@ class Linear(lora.Linear):
         (name,) = self.active_adapters
         rows = x.flatten(0, -2)
         if self.rounds_once and rows.is_cuda and _is_plain_half(self.base_layer):
-            return self._forward_rounding_once(rows, name).view(*x.shape[:-1], self.out_features)
+            summed = self._forward_rounding_once(rows, name)
+            return summed.view(*x.shape[:-1], summed.shape[-1])
         result: Tensor = self.base_layer(rows)
         down = cast(Tensor, self.lora_A[name].weight).to(result.dtype)
         up = cast(Tensor, self.lora_B[name].weight).to(result.dtype)
