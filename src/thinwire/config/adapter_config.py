@@ -74,22 +74,25 @@ def completed(given: Mapping[str, Any]) -> dict[str, Any]:
             )
     if given.get("model.path") is None:
         values |= _of_base(source, stored)
-    commit = _recorded_commit(source, given)
+    commit = _recorded_commit(source, stored, given)
     typed_values = {name: value for name, value in given.items() if value is not None}
     values |= _of_inputs(source, stored, model_source(values | typed_values | commit))
     return values | dict(given) | commit
 
 
-def _recorded_commit(source: str, given: Mapping[str, Any]) -> dict[str, str]:
-    """Return the commit of the base that an adapter's card records, unless a revision is given.
+def _recorded_commit(
+    source: str, stored: Mapping[str, Any], given: Mapping[str, Any]
+) -> dict[str, str]:
+    """Return the commit of the base that an adapter's card records, unless another is given.
 
     The adapters of earlier releases name it nowhere else.
     """
+    is_own_base = given.get("model.path") in (None, stored.get("base_model_name_or_path"))
+    if not is_own_base or given.get("model.revision") or given.get("model.commit"):
+        return {}
     metadata = (read_model_file(source, "README.md") or "").partition("\n---\n")[0]
     match = re.search(r'^thinwire_base_commit: "([0-9a-f]{40})"$', metadata, re.M)
-    if match is None or given.get("model.revision") or "@" in (given.get("model.path") or ""):
-        return {}
-    return {"model.commit": match[1]}
+    return {"model.commit": match[1]} if match else {}
 
 
 def layout(text: str) -> dict[str, Any]:

@@ -31,6 +31,22 @@ def test_the_commit_of_a_settings_file_holds_only_for_its_own_model(hub):
     assert by_name.build(other).model.source == f"somebody/other@{FIRST}"
 
 
+def test_the_commit_of_an_adapter_holds_only_for_its_own_base(hub):
+    recorded = "a" * 40
+    typed = "b" * 40
+    stored = {"peft_type": "LORA", "r": 2, "lora_alpha": 4, "base_model_name_or_path": MODEL}
+    Path("adapter").mkdir()
+    Path("adapter/adapter_config.json").write_text(json.dumps(stored))
+    Path("adapter/README.md").write_text(f'---\nthinwire_base_commit: "{recorded}"\n---\n')
+    for given, expected in [
+        ({}, recorded),
+        ({"model.path": MODEL}, recorded),
+        ({"model.path": "somebody/other"}, FIRST),
+        ({"model.commit": typed}, typed),
+    ]:
+        assert load_settings(None, {"lora.adapter": "adapter"} | given)["model.commit"] == expected
+
+
 @pytest.mark.long
 def test_a_run_and_its_adapter_outlast_a_new_commit(hub, tmp_path, monkeypatch):
     monkeypatch.setenv("HF_ENDPOINT", constants.ENDPOINT)
