@@ -91,6 +91,11 @@ def test_a_model_that_cannot_be_had_is_one_line_that_says_what_to_do(
     assert "\n" not in str(caught.value)
 
 
+def test_a_model_without_the_commit_of_a_run_is_not_asked_for_a_branch(hub: Path) -> None:
+    with pytest.raises(HubError, match=f"has no commit {COMMIT}; name the id or a folder"):
+        Files("somebody/old", COMMIT).find("config.json")
+
+
 def test_what_the_cache_has_is_enough_without_the_hub(
     hub: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

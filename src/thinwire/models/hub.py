@@ -147,6 +147,8 @@ def _why(model: str, name: str, revision: str | None, error: BaseException) -> s
     if isinstance(error, absent) or status_of(error) in (401, 403):
         return nowhere(model, name)
     if isinstance(error, errors.RevisionNotFoundError):
+        if hub_cache.is_commit(revision):  # A run that has pinned it takes no branch instead.
+            return f"{model} has no commit {revision}; name the id or a folder of that model"
         return f"{model} has no revision '{revision}'; name a branch, tag or commit that it has"
     if _is_disk_full(error):
         return f"the disk is full: there is no room for {name} of {model} in {cache}; {_MAKE_ROOM}"
