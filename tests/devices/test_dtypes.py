@@ -163,6 +163,17 @@ def test_a_small_change_of_an_adapter_is_not_rounded_away():
         assert float((layer(x) - before).mean()) == pytest.approx(1e-4, rel=0.15)
 
 
+def test_a_residual_in_float32_crosses_the_link_as_it_is_declared(use_card, tmp_path):
+    use_card("Tesla T4")
+    small_model(tmp_path, "mamba")
+    words = [f"--model.path={tmp_path}", "--model.kind=causal-lm", "--pipeline.stages=2", *FASTEST]
+    config = read_arguments([*words, "--lora.targets=in_proj"])
+    model = Pretrained(config, 8, ())
+    (stage,) = model.build_stages_on([0], DEVICE)
+    precision.prepare_stage(stage, config, DEVICE, model)
+    assert stage(torch.arange(5, 12, device=DEVICE)[None]).dtype == torch.float32
+
+
 def scale_weights(folder, factors):
     path = folder / "model" / "model.safetensors"
     weights = load_file(path)

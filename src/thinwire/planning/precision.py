@@ -16,6 +16,7 @@ from thinwire.config.config import Config
 from thinwire.models import converting
 from thinwire.pipeline import StepResult
 from thinwire.planning.arithmetic import Arithmetic, resolve_arithmetic
+from thinwire.tasks.base import Model
 from thinwire.tasks.stage import BuiltInStage
 
 _LOG = logging.getLogger(__name__)
@@ -24,10 +25,13 @@ _MAX_SCALE = 2.0**24
 _GROWTH_INTERVAL = 2000  # steps without an overflow after which the scale is doubled
 
 
-def prepare_stage(stage: BuiltInStage, config: Config, device: torch.device) -> BuiltInStage:
+def prepare_stage(
+    stage: BuiltInStage, config: Config, device: torch.device, model: Model | None = None
+) -> BuiltInStage:
     """Apply the run's precision and compiler to ``stage``, which is on ``device``.
 
-    Its outputs have the same dtype on any device, so that neighbouring stages may differ.
+    Its outputs have the same dtype on any device, so that neighbouring stages may differ. A stage
+    that sends them over a link needs its ``model``, which declares those dtypes.
     """
     if config.train.precision == "tf32":
         torch.backends.cuda.matmul.fp32_precision = "tf32"
@@ -41,7 +45,7 @@ def prepare_stage(stage: BuiltInStage, config: Config, device: torch.device) -> 
         arithmetic = Arithmetic(is_converted=True)
     _set_arithmetic(stage, arithmetic)
     if arithmetic.is_mixed or arithmetic.is_converted:
-        _wrap_forward(stage, config, device)
+        _wrap_forward(stage, config, device, model)
     if config.train.compile is not None:
         stage.compile(backend=config.train.compile)
     return stage
@@ -61,11 +65,16 @@ def _set_arithmetic(stage: BuiltInStage, arithmetic: Arithmetic) -> None:
         converting.convert_to_float32(stage)
 
 
-def _wrap_forward(stage: BuiltInStage, config: Config, device: torch.device) -> None:
+def _wrap_forward(
+    stage: BuiltInStage, config: Config, device: torch.device, model: Model | None
+) -> None:
     """Let a stage cast its inputs and outputs, and run under autocast while it is mixed."""
     forward = stage.forward
     is_narrow = config.model.dtype == "bfloat16" and arithmetic_of(stage).is_converted
     sends_bf16 = is_narrow and stage.stage_index < config.num_stages - 1
+    declared: Sequence[Tensor] = ()
+    if sends_bf16 and model is not None:  # Some models keep a tensor in float32, as Mamba does.
+        _, declared = model.meta_stage_io(stage.stage_index, config.num_stages, 1)
 
     def forward_with_casts(*inputs: Tensor, **kwargs: Any) -> Any:
         arithmetic = arithmetic_of(stage)  # It changes if the run falls back from float16.
@@ -79,9 +88,18 @@ def _wrap_forward(stage: BuiltInStage, config: Config, device: torch.device) -> 
                 outputs = forward(*inputs, **kwargs)
         else:
             outputs = forward(*inputs, **kwargs)
+        if declared:
+            return _cast_like(outputs, declared)
         return converting.cast_floats(outputs, torch.bfloat16 if sends_bf16 else torch.float32)
 
     stage.forward = forward_with_casts  # no hook: the stages of one model share those
+
+
+def _cast_like(outputs: Any, declared: Sequence[Tensor]) -> Any:
+    """Give a stage's output, or each of several, the dtype that is declared for it."""
+    if isinstance(outputs, Tensor):
+        return outputs.to(declared[0].dtype)
+    return tuple(x.to(like.dtype) for x, like in zip(outputs, declared, strict=True))
 
 
 def _cast_hidden(x: Tensor, dtype: torch.dtype) -> Tensor:

@@ -450,7 +450,7 @@ def build_stages(config: Config, model: Model, place: RankPlace) -> list[BuiltIn
     if tokens:
         for stage in stages:
             vars(stage)["checkpointing"] = Checkpointing(stage, tokens)
-    return [precision.prepare_stage(stage, config, place.device) for stage in stages]
+    return [precision.prepare_stage(stage, config, place.device, model) for stage in stages]
 
 
 def build_pipeline(
