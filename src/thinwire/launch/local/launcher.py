@@ -189,9 +189,13 @@ class _Aborted(BaseException):
 
 def _supervise_job(workers: Workers, job: Job) -> int | Failure:
     """Let the workers do a job, and return its exit code or its failure."""
+    is_aborted = False
 
     def handle_signal(signum: int, _: object) -> None:
-        if not workers.handle_signal(signum):
+        nonlocal is_aborted
+        # The program timeout signals this process and then its group, so a signal may come twice.
+        if not is_aborted and not workers.handle_signal(signum):
+            is_aborted = True
             raise _Aborted(signum)
 
     with handle_signals(handle_signal), status_line.doing("waiting for this machine's processes"):
