@@ -180,8 +180,12 @@ def measure_links(sites: Sites, config: Config, rank: int) -> Sites:
     transport.close()
     replies = ranks.gather_json(measured)
     links = [(a, b, Route(*route)) for reply in replies for a, b, route in reply]
-    network = Network.from_links(len(machines), links)
-    owners = [number for number, machine in enumerate(machines) for _ in machine]
+    return connect_devices(sites, Network.from_links(len(machines), links))
+
+
+def connect_devices(sites: Sites, network: Network) -> Sites:
+    """Return the devices with their links, from the ``network`` between their machines."""
+    owners = [number for number, machine in enumerate(sites.machines) for _ in machine]
     rates = {
         (a, b): _LOCAL_BANDWIDTH
         if i == j

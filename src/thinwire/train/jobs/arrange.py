@@ -21,7 +21,7 @@ from thinwire.planning.arrange.sites import Sites
 from thinwire.planning.estimate.storage import FreeSpace
 from thinwire.planning.estimate.work import ModelWorkload
 from thinwire.planning.measure import survey
-from thinwire.planning.measure.activations import correct_activations
+from thinwire.planning.measure.surveyor import Surveyor
 from thinwire.planning.resolve.batch_size import OpenBatch
 from thinwire.planning.resolve.replication import expand_local_steps
 from thinwire.tasks.base import Data
@@ -48,6 +48,15 @@ class Arrangement(NamedTuple):
     bandwidth: float | None = None
 
 
+class Choice(NamedTuple):
+    """An arrangement, the run that it was chosen for, and the search in which ``best`` won."""
+
+    arrangement: Arrangement
+    fit: fitting.SizedRun
+    search: Search
+    best: Candidate
+
+
 def choose_arrangement(
     config: Config, data: Data, place: RankPlace, request: ArrangeRequest, screen: Console
 ) -> Arrangement | None:
@@ -56,10 +65,23 @@ def choose_arrangement(
     Raises:
         ConfigError: The run does not fit.
     """
-    # The rate has been resolved already, and must not be left out a second time.
-    explicit = request.values | {"link.rate": Typed(config.link.rate)}
     if processes := Rearrangement(*request.again).processes:  # The user's own layout is back.
+        explicit = _collect_explicit_settings(config, request)
         return None if place.rank else Arrangement(explicit, dict(enumerate(processes)))
+    choice = search_arrangement(config, data, Surveyor(place.rank), request, screen)
+    return None if choice is None else choice.arrangement
+
+
+def _collect_explicit_settings(config: Config, request: ArrangeRequest) -> dict[str, Any]:
+    # The rate has been resolved already, and must not be left out a second time.
+    return request.values | {"link.rate": Typed(config.link.rate)}
+
+
+def search_arrangement(
+    config: Config, data: Data, surveyor: Surveyor, request: ArrangeRequest, screen: Console
+) -> Choice | None:
+    """Like ``choose_arrangement``, but for the machines of ``surveyor``, and with the details."""
+    explicit = _collect_explicit_settings(config, request)
     model = {"model.kind": config.model.kind, "model.path": config.model.path}
     requested = expand_local_steps(by_name.build(explicit | model))
     fixed = Constraints.from_settings(
@@ -67,20 +89,18 @@ def choose_arrangement(
     )
     show_preset(screen, request.lines)
     with waiting(screen, "measuring the machines …"):
-        sites, ram = survey.gather_devices(config)
-        sites = sites.replace_all(ram=ram)
+        sites = surveyor.gather_devices(config)
         config, reason = _choose_initial_dtype(config, request, sites)
         config = _assume_deepest_pipeline(config, request, sites)
-        fit, sites = _fit_to_machines(config, data, sites, fixed, request, place.rank, screen)
-        correct_activations(fit, sites, fixed)
-        sites = survey.time_devices(sites, fit, place.rank)
+        fit, sites = _fit_to_machines(config, data, sites, fixed, request, surveyor, screen)
+        sites = surveyor.add_times(sites, fit, fixed)
         sites = fitting.set_arithmetic(sites, fit.config)
     with own_group() as group:
         is_fixed = bool({"plan.forward", "plan.backward"} & explicit.keys())
-        plans = _list_plans(config, data, fit, sites, is_fixed, place.rank)
+        plans = _list_plans(config, data, fit, sites, is_fixed, surveyor.rank)
         with waiting(screen, "timing the codecs …"):
-            costs = survey.measure_codecs(fit.work, sites, plans, fixed, group)
-        if place.rank:
+            costs = surveyor.time_codecs(fit.work, sites, plans, fixed, group)
+        if surveyor.rank:
             return None
         gradients = None if requested.plan.gradients == BY_REPLICAS else requested.plan.gradients
         build_search = functools.partial(
@@ -88,7 +108,7 @@ def choose_arrangement(
         )
         search, candidates, best = _find_best(build_search, fit.work, fixed, request)
         if not again.is_worth_taking(search, best, request):
-            return Arrangement({}, {})
+            return Choice(Arrangement({}, {}), fit, search, best)
         note = None
         if len(sites.machines) > 1 and not request.again:
             note = report.faster_first_host_note(search.constrain(starter=False), best)
@@ -100,7 +120,8 @@ def choose_arrangement(
     changes |= _announce_batch(screen, request, best)
     rates = [rate for pair, rate in sites.rates.items() if {*pair} <= {*best.layout.order}]
     values = _merge_settings(best, explicit, changes)
-    return Arrangement(values, best.count_processes(sites), min(rates, default=None))
+    arrangement = Arrangement(values, best.count_processes(sites), min(rates, default=None))
+    return Choice(arrangement, fit, search, best)
 
 
 def _list_plans(
@@ -182,7 +203,7 @@ def _fit_to_machines(
     sites: Sites,
     fixed: Constraints,
     request: ArrangeRequest,
-    rank: int,
+    surveyor: Surveyor,
     screen: Console,
 ) -> tuple[fitting.SizedRun, Sites]:
     """Adapt the run to the machines' memory and links; also return the sites with those links."""
@@ -195,7 +216,7 @@ def _fit_to_machines(
     if len(sites.sites) > 1 and not request.again:  # Measuring them takes a while.
         verdict = "verdict: the run fits"
         say_detail(screen, f"{verdict}, with {fitting.describe_weights(fit.config)}", verdict)
-    sites = survey.measure_links(sites, config, rank)
+    sites = surveyor.add_links(sites, config)
     seconds = _estimate_copy_time(fit, sites)
     if request.fewer_targets and fit.config.lora == config.lora and seconds > _COPY_S:
         fewer = fitting.replace_lora_targets(config, request.fewer_targets)
