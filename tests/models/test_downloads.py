@@ -4,6 +4,7 @@ import _thread
 import asyncio
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import threading
@@ -32,6 +33,7 @@ from thinwire.tasks.pretrained.model import build_meta_model
 from thinwire.utils import hub_cache, hub_requests
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console
+from thinwire.utils.signals import handle_signals
 
 MODEL = "somebody/model"
 
@@ -260,7 +262,9 @@ def test_an_interrupt_does_not_wait_for_stalled_shards(sharded):
 
     sharded.before_last_byte = stall
     try:
-        with pytest.raises(KeyboardInterrupt):
+        # A shell starts a command in the background with this signal ignored.
+        default = handle_signals(signal.default_int_handler, [signal.SIGINT])
+        with default, pytest.raises(KeyboardInterrupt):
             Files(MODEL).fetch_shards(path.name for path in sharded.folder.glob("*.safetensors"))
     finally:
         released.set()
