@@ -20,7 +20,7 @@ from unittest import mock
 
 from scripts.api_pages import API_PAGES, ApiPage
 from thinwire import cli
-from thinwire.cli.arguments import format_setting_help
+from thinwire.cli.settings_help import TRAIN_HELP
 from thinwire.config import by_name
 from thinwire.utils.compatibility import has_internal_mark, is_internal
 from thinwire.utils.console.parser import Parser
@@ -86,9 +86,8 @@ def settings() -> Iterator[str]:
     sections: dict[str, list[str]] = {}
     short = {name: f", `--{alias}`" for alias, name in by_name.ALIASES.items()}
     for entry in by_name.settings():
-        row = (
-            f"| `--{entry.name}`{short.get(entry.name, '')} | {_cell(format_setting_help(entry))} |"
-        )
+        text = _cell(TRAIN_HELP.format_whole(entry))
+        row = f"| `--{entry.name}`{short.get(entry.name, '')} | {text} |"
         sections.setdefault(entry.name.rpartition(".")[0], []).append(row)
     for section, rows in sections.items():
         yield f"## `[{section}]`" if section else "## The run"

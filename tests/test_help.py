@@ -9,9 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from tests.forks import done
+from tests.models import saved
 from thinwire import cli
 from thinwire.cli.arguments import parse_settings
-from thinwire.config import by_name, foreign
+from thinwire.cli.settings_help import FINETUNE_HELP, START_HELP
+from thinwire.cli.start_join import _add_multinode_defaults
+from thinwire.config import by_name, foreign, spelling
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.parser import Parser
 from thinwire.utils.console.suggestions import FOREIGN, meant
@@ -50,13 +54,64 @@ for command in {COMMANDS}:
         main([*command.split(), "--help"])
     assert "torch" not in sys.modules, command
 """
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=False)
-    assert (done.returncode, done.stderr) == (0, b"")
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, check=False)
+    assert (ended.returncode, ended.stderr) == (0, b"")
 
 
-def test_help_all_has_every_setting(capsys) -> None:
-    whole = shown("train --help-all", capsys)
+@pytest.mark.parametrize("command", ["train", "finetune", "start", "plan", "data", "shrink"])
+def test_help_all_has_every_setting(command, capsys) -> None:
+    whole = shown(f"{command} --help-all", capsys)
     assert all(f"--{entry.name} " in whole for entry in by_name.settings())
+    assert not re.search(r"\(default( default)? ?\)", " ".join(whole.split()))
+
+
+def test_the_first_help_lists_each_command_once_and_begins_with_fine_tuning(capsys) -> None:
+    text = shown("--help", capsys).partition("usage:")[2]
+    listed = re.findall(r"^  ([a-z]+)  ", text, re.MULTILINE)
+    assert sorted(listed) == sorted(cli.COMMANDS)
+    assert listed[:4] == ["plan", "data", "finetune", "join"]
+
+
+@pytest.mark.parametrize("command", cli.COMMANDS)
+def test_the_first_example_of_a_command_is_its_own(command, capsys) -> None:
+    assert shown(f"{command} --help", capsys).startswith(f"examples:\n  thinwire {command}")
+
+
+@pytest.mark.parametrize(("word", "command"), [("compare", "report"), ("help", "--help")])
+def test_a_word_that_is_no_command_leads_to_the_right_one(word, command, capsys) -> None:
+    assert cli.main([word, "runs/a"]) == 2
+    assert capsys.readouterr().err.endswith(f"did you mean '{command}'?\n")
+
+
+def test_the_settings_that_finetune_cannot_use_come_last(capsys) -> None:
+    last = flags(shown("finetune --help-all", capsys).rpartition("\n\n")[2])
+    assert {"--model.layers", "--data.augment", "--parallel.tensor"} <= last
+    assert not last & {"--data.label", "--data.size", "--model.context", "--train.lr"}
+
+
+def test_the_help_of_start_has_its_timeouts() -> None:
+    for name, value in _add_multinode_defaults({}, 2).items():
+        assert float(START_HELP.defaults[name]) == value
+
+
+@pytest.mark.long
+def test_the_defaults_in_the_help_of_finetune_are_those_of_a_run(tmp_path: Path, capsys) -> None:
+    model = saved.save(tmp_path / "model")
+    chats = saved.chats(tmp_path / "chats.jsonl")
+    done("finetune", model, chats, "--steps", "1", "--out", "run", cwd=tmp_path)
+    used = spelling.read_toml(tmp_path / "run" / spelling.CONFIG_FILE)
+    text = " ".join(shown("finetune --help-all", capsys).split())
+    said = {}
+    for entry in by_name.settings():
+        help_text = FINETUNE_HELP.format_whole(entry)
+        assert help_text in text
+        if (found := re.search(r"\(default ([^\s,]+)[,)]", help_text)) and entry.name in used:
+            said[entry.name] = spelling.from_text(entry, found[1])
+    assert len(said) > 40
+    assert said == {name: used[name] for name in said}
+    assert FINETUNE_HELP.defaults["lora.rank"].startswith(f"{used['lora.rank']};")
+    assert used["lora.alpha"] == 2 * used["lora.rank"]
+    assert float(FINETUNE_HELP.defaults["train.lr"].split(",")[0]) == used["train.lr"]
 
 
 def test_settings_give_way_to_own_options_in_a_help_that_is_too_long() -> None:

@@ -133,12 +133,12 @@ COMMANDS = {
         starts_ranks=True,
     ),
     "train": Command(
-        "train a model in pipeline stages whose links are compressed",
+        "train any model with the settings as they are given",
         "thinwire.cli.train:run",
         starts_ranks=True,
     ),
     "start": Command(
-        "train on machines that join this one, over one port",
+        "do the same, or run a script, on machines that join this one",
         "thinwire.cli.start_join:start",
         starts_ranks=True,
     ),
@@ -152,7 +152,7 @@ COMMANDS = {
         "thinwire.cli.relay:run",
     ),
     "eval": Command(
-        "evaluate a run with its codecs on the links, without, or with others",
+        "score the model of a run on its own data or on other data",
         "thinwire.cli.eval:run",
         starts_ranks=True,
     ),
@@ -165,10 +165,10 @@ COMMANDS = {
         "continue a text with the model of a run", "thinwire.cli.generate:run", starts_ranks=True
     ),
     "export": Command(
-        "write the model of a run as other libraries read it", "thinwire.cli.export:run"
+        "write the model for transformers, llama.cpp or Ollama", "thinwire.cli.export:run"
     ),
     "recalibrate": Command(
-        "estimate the statistics of a run's batch normalizations again",
+        "estimate a run's batch normalization statistics again",
         "thinwire.cli.recalibrate:run",
         starts_ranks=True,
     ),
@@ -178,7 +178,7 @@ COMMANDS = {
         "turn the YAML file of axolotl or TRL into settings", "thinwire.cli.convert:run"
     ),
     "doctor": Command(
-        "measure the machines, links and stages of a run, and say what is wrong with them",
+        "measure machines and links, and say what is wrong with them",
         "thinwire.cli.doctor:run",
         starts_ranks=True,
     ),
@@ -186,7 +186,7 @@ COMMANDS = {
         "show the training samples, and how the data was read", "thinwire.cli.data:run"
     ),
     "plan": Command(
-        "find out on which machines to train, and how, before anything is run",
+        "tell whether a run fits your machines, and how long it takes",
         "thinwire.cli.plan:run",
     ),
     "study": Command(
@@ -196,20 +196,45 @@ COMMANDS = {
     "inspect": Command(
         "show the progress, checkpoints and traffic of a run", "thinwire.cli.inspect:run"
     ),
-    "report": Command("write one web page on runs", "thinwire.train.report.page.report:run"),
-    "watch": Command("show that page while they go on", "thinwire.train.report.page.watch:run"),
+    "report": Command(
+        "list and compare runs, and write a web page on them",
+        "thinwire.train.report.page.report:run",
+    ),
+    "watch": Command(
+        "show a live web page on runs while they train", "thinwire.train.report.page.watch:run"
+    ),
     "check": Command(
         "check codecs, schemes, exchanges and optimizers, your own too",
         "thinwire.tools.check.check_command:run",
     ),
     "bench": Command(
-        "measure what codecs cost on this machine, or what a pipeline gains over a link",
+        "measure what codecs cost, or what a pipeline gains",
         "thinwire.tools.bench.bench_command:run",
     ),
     "selftest": Command(
-        "check that this machine gives the same bytes as others, and trains on its GPU",
+        "check this machine's compression, and training on its GPU",
         "thinwire.tools.selftest.command:run",
     ),
+}
+#: The commands as ``thinwire --help`` lists them.
+_GROUPS = {
+    "to fine-tune a model": ("plan", "data", "finetune", "join", "relay"),
+    "to judge and use the result": ("report", "eval", "chat", "generate", "export"),
+    "to watch and diagnose": ("watch", "inspect", "selftest", "doctor"),
+    "to train with your own settings or script": ("train", "start", "convert"),
+    "to study compression": ("bench", "study", "check", "compensate", "recalibrate", "shrink"),
+}
+#: What to type instead of words that look like commands, but are none.
+_INSTEAD = {
+    "report": ("compare", "diff", "list", "ls", "runs"),
+    "eval": ("evaluate", "score", "test", "validate"),
+    "finetune": ("sft", "tune", "lora"),
+    "finetune --resume RUN": ("resume", "continue"),
+    "export": ("merge", "quantize", "push"),
+    "plan": ("estimate",),
+    "inspect": ("status",),
+    "--help": ("help",),
+    "--version": ("version",),
 }
 _PLATFORM_NOTES = {
     "darwin": "macOS was tested only in a simulation under Linux; see docs/reference/machines.md",
@@ -218,9 +243,13 @@ _PLATFORM_NOTES = {
 _UNTESTED_NOTE = "this system is untested; see docs/reference/machines.md"
 _EXAMPLES = """
 examples:
-  thinwire train                                    the embedded text on two processes
-  thinwire train --quick --compare                  also uncompressed and in bf16
-  thinwire train --help                             its options and more examples
+  thinwire plan Qwen/Qwen3-8B chats.jsonl --cards "RTX 3060, RTX 3060" --upload 20mbit
+  thinwire finetune Qwen/Qwen3-8B chats.jsonl --nodes 2 --out runs/one
+  thinwire join office --key KEY             on the other machine, as shown
+  thinwire report runs/                      compare the runs
+  thinwire eval runs/one other.jsonl --base  check for forgetting
+  thinwire chat runs/one
+  thinwire export runs/one --to gguf         for llama.cpp and Ollama
 """
 
 
@@ -232,7 +261,11 @@ def _run_command(words: list[str]) -> int:
         from thinwire.utils.console.errors import ConfigError
         from thinwire.utils.spec import nearest
 
-        raise ConfigError(f"unknown command '{name}'{nearest(name, COMMANDS)}")
+        hint = nearest(name, COMMANDS)
+        for meant, others in _INSTEAD.items():
+            if name in others:
+                hint = f"; did you mean '{meant}'?"
+        raise ConfigError(f"unknown command '{name}'{hint}")
     command = COMMANDS[name]
     module, _, function = command.function.partition(":")
     # Under torchrun every rank runs this command, and only the first one prints the note.
@@ -248,11 +281,14 @@ def _print_help_or_version(options: Sequence[str]) -> int:
     from thinwire.utils import installation
     from thinwire.utils.console.parser import Parser
 
-    listing = "\n".join(f"  {name}  {command.summary}" for name, command in COMMANDS.items())
+    paragraphs = ["Train PyTorch models over slow networks. Each command has its own --help."]
+    for title, names in _GROUPS.items():
+        rows = [f"  {name}  {COMMANDS[name].summary}" for name in names]
+        paragraphs.append("\n".join([f"{title}:", *rows]))
     parser = Parser(
         prog="thinwire",
         usage="thinwire COMMAND [options]",
-        description=f"Train PyTorch models over slow networks.\n\ncommands:\n{listing}",
+        description="\n\n".join(paragraphs),
         epilog=_EXAMPLES,
     )
     parser.add_argument("--version", action="store_true", help="show the version and the commit")

@@ -8,24 +8,14 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
+from thinwire.cli.settings_help import TRAIN_HELP, SettingsHelp
 from thinwire.config import adapter_config, by_name, foreign, spelling
 from thinwire.config.by_name import Setting
-from thinwire.config.config import (
-    CAUSAL,
-    CLASSIFIER,
-    IMAGE_CLASSIFIER,
-    LANGUAGE,
-    SEQ2SEQ,
-    TOKEN_CLASSIFIER,
-    VISION,
-    ConfigError,
-    Typed,
-)
+from thinwire.config.config import ConfigError, Typed
 from thinwire.config.model_kind import pin_commit
 from thinwire.config.traffic import spelled_out
 from thinwire.utils.console.parser import Parser
 from thinwire.utils.console.screen import console, say, waiting
-from thinwire.utils.console.words import typed
 
 #: The settings that ``--help`` shows, unless a command names others.
 COMMON = (
@@ -33,15 +23,7 @@ COMMON = (
     *("lora.rank", "model.context", "device", "nproc", "plan.forward", "link.rate", "train.quick"),
 )
 FILE_HELP = "a TOML file of settings; options override it"
-_TASK_NAMES = {  # as options call tasks
-    LANGUAGE: "gpt",
-    CAUSAL: "causal-lm",
-    CLASSIFIER: "classifier",
-    TOKEN_CLASSIFIER: "token-classifier",
-    SEQ2SEQ: "seq2seq",
-    IMAGE_CLASSIFIER: "image-classifier",
-    VISION: "resnets",
-}
+_UNUSED_TITLE = "settings that do not apply to this command itself"
 
 
 def show_torch_loading() -> AbstractContextManager[None]:
@@ -78,7 +60,7 @@ def parse_settings(
     common: Collection[str] = COMMON,
     usage: str | None = None,
     operand: tuple[str, str] = ("FILE", FILE_HELP),
-    prefixes: tuple[str, ...] | None = None,
+    settings_help: SettingsHelp = TRAIN_HELP,
 ) -> tuple[str | None, dict[str, Any], dict[str, str]]:
     """Parse the arguments of a command that takes the settings of a run.
 
@@ -89,11 +71,11 @@ def parse_settings(
         examples: The examples with which the help begins; see ``Parser``.
         extras: The help of the command's own options, by their names.
         common: The dotted names of the settings that ``--help`` shows, the most needed first. A
-            mapping also replaces their help where its value is not empty, as for other defaults.
+            mapping also replaces their help where its value is not empty.
         usage: The usage line, such as ``thinwire finetune MODEL DATA [options]``. The
             description then has to explain its positional arguments.
         operand: The name and the help of the positional argument.
-        prefixes: The prefixes of the settings that ``--help-all`` shows. By default it shows all.
+        settings_help: The defaults of the command, and the settings that it uses.
 
     Returns:
         The path of the TOML file, the settings on the command line, and the values of ``extras``.
@@ -112,7 +94,7 @@ def parse_settings(
         argument_default=argparse.SUPPRESS,
     )
     _add_extra_options(parser, operand, extras)
-    _add_setting_options(parser, schema, helps, prefixes)
+    _add_setting_options(parser, schema, helps, settings_help)
     options = parser.read(_join_option_values(arguments, schema, extras))
     parsed = vars(options)
     extra_values = {name: parsed.pop(name) for name in extras if name in parsed}
@@ -192,21 +174,21 @@ def _add_setting_options(
     parser: Parser,
     schema: dict[str, Setting],
     common: Mapping[str, str],
-    prefixes: tuple[str, ...] | None,
+    settings_help: SettingsHelp,
 ) -> None:
     """Add an option for each setting, in a group for each section; see ``parse_settings``."""
     aliases = {name: alias for alias, name in by_name.ALIASES.items()}
-    groups = {"": parser.add_argument_group("run")}
-    for name, setting in schema.items():
-        section = name.rpartition(".")[0]
+    groups = {}
+    for setting in sorted(schema.values(), key=settings_help.is_used, reverse=True):
+        name = setting.name
+        section = name.rpartition(".")[0] or "run"
+        if not settings_help.is_used(setting):
+            section = _UNUSED_TITLE
         if section not in groups:
             groups[section] = parser.add_argument_group(section)
         flags = [f"--{aliases[name]}"] if name in aliases else []
-        if prefixes is None or name.startswith(prefixes):
-            # argparse expands the help as a format string.
-            text = (common.get(name) or format_setting_help(setting)).replace("%", "%%")
-        else:
-            text = argparse.SUPPRESS
+        # argparse expands the help as a format string.
+        text = (common.get(name) or settings_help.format_whole(setting)).replace("%", "%%")
         groups[section].add_argument(
             *flags,
             f"--{name}",
@@ -222,40 +204,7 @@ def _add_setting_options(
             label += " VALUE"
         elif setting.default:  # A flag needs a value only to be switched off.
             label += " true|false"
-        parser.common.append((label, text or _format_short_help(setting)))
-
-
-def format_setting_help(setting: Setting) -> str:
-    """Return the whole help of a setting, with its choices and defaults."""
-    tasks = ""
-    if setting.tasks is not None:
-        tasks = f"{', '.join(_TASK_NAMES[task] for task in setting.tasks)}: "
-    return f"{tasks}{setting.help}{_format_choices(setting)}{_format_default(setting)}"
-
-
-def _format_short_help(setting: Setting) -> str:
-    """Return the first sentence of a setting's help, and its default if that is short."""
-    first, *later = setting.help.split(". ")
-    text = ". ".join([first, *(sentence for sentence in later if sentence.startswith("Default:"))])
-    if len(setting.otherwise) > 1:
-        return f"{text} (the default depends on the model)"
-    if typed(setting.default) in ("false", "default"):
-        return f"{text}{_format_choices(setting)}"
-    return f"{text}{_format_choices(setting)}{_format_default(setting)}"
-
-
-def _format_choices(setting: Setting) -> str:
-    return f"; one of {', '.join(setting.choices)}" if setting.choices else ""
-
-
-def _format_default(setting: Setting) -> str:
-    if setting.default in (None, (), "", "default"):  # the help says what these stand for
-        return ""
-    per_task = [
-        f", with {_TASK_NAMES.get(task, task)} {typed(value)}"
-        for task, value in setting.otherwise.items()
-    ]
-    return f" (default {typed(setting.default)}{''.join(per_task)})"
+        parser.common.append((label, text or settings_help.format_short(setting)))
 
 
 def _join_option_values(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from thinwire.cli.arguments import load_settings, parse_settings
+from thinwire.cli.settings_help import TRAIN_HELP, SettingsHelp
 from thinwire.config import by_name
 from thinwire.config.config import Config
 from thinwire.config.requests import DoctorRequest
@@ -20,6 +21,7 @@ _COMMON = (
     *("model.path", "data.path", "train.batch", "device", "nproc", "address", "machines"),
     *("link.interface", "json"),
 )
+_HELP = SettingsHelp({"link.rate": "none"}, unused=TRAIN_HELP.unused)
 
 
 def run(arguments: Sequence[str]) -> int:
@@ -32,6 +34,8 @@ def run(arguments: Sequence[str]) -> int:
 def parse_doctor_args(arguments: Sequence[str]) -> Config:
     """Parse the arguments of ``thinwire doctor``; links are emulated only on request."""
     summary = "Measure machines, links and stages as a run would use them, and report problems."
-    path, values, _ = parse_settings(arguments, "doctor", summary, _EXAMPLES, common=_COMMON)
+    path, values, _ = parse_settings(
+        arguments, "doctor", summary, _EXAMPLES, common=_COMMON, settings_help=_HELP
+    )
     settings = load_settings(path, values)
     return by_name.build(settings | {"link.rate": values.get("link.rate", "none")})

@@ -12,6 +12,7 @@ from thinwire.cli import start_join
 from thinwire.cli.arguments import load_settings, parse_settings, split_operands
 from thinwire.cli.finetune_line import add_model_and_data, apply_preset
 from thinwire.cli.finishing import finish_export
+from thinwire.cli.settings_help import FINETUNE_HELP
 from thinwire.config import by_name, resumed_settings, spelling
 from thinwire.config.config import CAUSAL, KINDS, ConfigError
 from thinwire.config.requests import ArrangeRequest, Reason
@@ -43,20 +44,10 @@ _OPTIONS = start_join.OPTIONS | {
     "arrange": "auto (the default): measure the machines, and choose how they share the work; "
     "none: take the settings as they are",
 }
-_COMMON = {
-    "out": "",
-    "train.epochs": "The number of passes over the data. Default: 3, and fewer for large data",
-    "train.batch": "The samples of one step. Default: up to 16, or 8 for each stage, as gives "
-    "60 steps or more",
-    "train.lr": "The peak learning rate. Default: 2e-4, or 5e-5 for all weights, and more with a "
-    "batch for many stages",
-    "lora.rank": "The rank of the LoRA adapters; none trains all weights. Default: 16",
-    "model.context": "The maximum length of a sample in tokens. Default: that of the longest",
-    "model.dtype": "float32, bfloat16, int8 or nf4. Default: the widest that fits",
-    "address": "The name at which the other machines reach this one",
-    "device": "cpu, cuda, cuda:N, mps or xpu. Default: an accelerator if there is one",
-    "verbose": "",
-}
+_COMMON = (
+    *("out", "train.epochs", "train.batch", "train.lr", "lora.rank", "model.context"),
+    *("model.dtype", "address", "device", "verbose"),
+)
 _NETWORK_OPTIONS = ("send", "via", "listen")
 
 
@@ -64,7 +55,14 @@ def finetune(arguments: Sequence[str]) -> int:
     """Run ``thinwire finetune`` with these arguments, and return its exit code."""
     positional, arguments = split_operands(arguments, 2, _OPTIONS)
     path, values, options = parse_settings(
-        arguments, "finetune", _DESCRIPTION, _EXAMPLES, _OPTIONS, common=_COMMON, usage=_USAGE
+        arguments,
+        "finetune",
+        _DESCRIPTION,
+        _EXAMPLES,
+        _OPTIONS,
+        common=_COMMON,
+        usage=_USAGE,
+        settings_help=FINETUNE_HELP,
     )
     if "resume" in options:
         if positional or path:

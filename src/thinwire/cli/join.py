@@ -14,7 +14,7 @@ from thinwire.utils.console.parser import Parser
 #: Machines may differ in these, but a joining one gets them from the starting one.
 _RECEIVED = ("address", "data.mix", "json", "plugin")
 _EXAMPLES = """examples:
-  thinwire join office:29500 --key KEY             as thinwire start has shown it
+  thinwire join office:29500 --key KEY             as the first machine has shown it
   thinwire join office --key KEY --device cuda:1   with one of this machine's GPUs
   thinwire join office --key KEY -- --data mine    with further options for a script
 """
@@ -24,11 +24,11 @@ def join(arguments: Sequence[str]) -> int:
     """Run ``thinwire join`` with these arguments, and return its exit code."""
     parser = Parser(
         "thinwire join",
-        "Take part in the run of the machine where thinwire start was typed.\n"
+        "Take part in the run of the machine where thinwire finetune or start was typed.\n"
         "Its plugins, or its script, are run here: join only whom you trust, or add --no-code.",
         epilog=_EXAMPLES,
     )
-    parser.add_argument("host", metavar="HOST", help="the address that thinwire start has shown")
+    parser.add_argument("host", metavar="HOST", help="the name or address of that machine")
     parser.add_argument("--key", help="the run's key (default: THINWIRE_KEY, or else a prompt)")
     parser.add_argument(
         "--no-code",

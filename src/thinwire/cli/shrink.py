@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from thinwire.cli.arguments import parse_settings, show_torch_loading
+from thinwire.cli.settings_help import SettingsHelp
 from thinwire.config.config import ConfigError
 from thinwire.train.checkpoint.new_folder import require_new_path
 
@@ -15,7 +16,7 @@ _EXAMPLES = """examples:
   thinwire train small/train.toml                   fine-tune it, with the settings given here
 """
 _COMMON = ("data.path", "out", "train.batch", "model.context", "device", "json")
-#: The prefixes of the settings that ``--help-all`` shows.
+#: The prefixes of the settings that it uses; the others are only written for ``train``.
 _HELP_PREFIXES = (
     "data.",
     "model.kind",
@@ -43,7 +44,9 @@ def run(arguments: Sequence[str]) -> int:
         _OPTIONS,
         common=_COMMON,
         operand=("MODEL", "a run's folder, or a pretrained model"),
-        prefixes=_HELP_PREFIXES,
+        settings_help=SettingsHelp(
+            {"out": "the name of MODEL with -shrunk"}, prefixes=_HELP_PREFIXES
+        ),
     )
     if source is None:
         raise ConfigError("name a run's folder or a pretrained model, as thinwire shrink runs/one")

@@ -14,6 +14,7 @@ from typing import Any
 from thinwire.cli import relay
 from thinwire.cli.arguments import load_settings, parse_settings, split_operands
 from thinwire.cli.finishing import finish_export, hint_resume_on_abort
+from thinwire.cli.settings_help import START_HELP
 from thinwire.config import by_name, resumed_settings, spelling
 from thinwire.config.address import MeetingPoint, listen_at, parse
 from thinwire.config.config import Config, ConfigError, Typed
@@ -71,7 +72,7 @@ def start(arguments: Sequence[str]) -> int:
     script, words = _extract_script(words, script_args)
     try:
         path, values, options = parse_settings(
-            words, "start", summary, _EXAMPLES, OPTIONS, common=_COMMON
+            words, "start", summary, _EXAMPLES, OPTIONS, common=_COMMON, settings_help=START_HELP
         )
     except UnknownOptionError as error:
         if script and not script_args:

@@ -58,7 +58,10 @@ def read_arguments(arguments: Sequence[str]) -> Config:
 
 def parse_train_args(arguments: Sequence[str]) -> tuple[Config, Path | None]:
     """Parse the arguments of ``thinwire train``: the configuration, and the run to resume."""
-    summary = "Train a model in pipeline stages whose links are compressed."
+    summary = (
+        "Train a model in pipeline stages whose links are compressed. For a pretrained model, "
+        "thinwire finetune has more suitable defaults."
+    )
     path, values, options = parse_settings(
         arguments, "train", summary, _EXAMPLES, {"resume": _RESUME}
     )

@@ -522,7 +522,7 @@ class ParallelConfig:
     )
     elastic: bool | None = setting(
         None,
-        "With start, let replicas leave and join while the others train. Default: true with "
+        "With --nodes, let replicas leave and join while the others train. Default: true with "
         "sync_every or keep_going",
     )
     weight_by_samples: bool = setting(
@@ -538,7 +538,7 @@ class ParallelConfig:
     )
     rearrange: bool = setting(
         True,
-        "With start, arrange the run again when a machine stays away or another one joins. With "
+        "With --nodes, arrange the run again when a machine stays away or another one joins. With "
         "false, the run waits for its machines",
     )
     sampling: str | None = setting(
@@ -603,7 +603,7 @@ class PipelineConfig:
     )
     pause_limit: float = setting(
         12 * 3600.0,
-        "With start, how long a paused run waits for a machine, disk space or memory before it "
+        "With --nodes, how long a paused run waits for a machine, disk space or memory before it "
         "ends, in seconds or with a unit, such as 30min or 12h. With 0 it never pauses",
         bounds=NOT_NEGATIVE,
         per_machine=True,
@@ -652,7 +652,8 @@ class CheckpointConfig:
         per_machine=True,
     )
     copy: bool = setting(
-        True, "With start, copy the checkpoint shards of the other machines to the starting machine"
+        True,
+        "With --nodes, copy the checkpoint shards of the other machines to the starting machine",
     )
     copy_references: str = setting(
         "auto",
@@ -667,7 +668,7 @@ class CheckpointConfig:
     )
     copy_adapter: bool = setting(
         True,
-        "With start, send the whole adapter to one other machine now and then, as a backup; "
+        "With --nodes, send the whole adapter to one other machine now and then, as a backup; "
         "without an adapter, the trained weights if they have up to 1 GB. It needs checkpoint.copy",
     )
     keep_references: bool | None = setting(
@@ -711,8 +712,8 @@ class Config:
     )
     nprocs: str | None = setting(
         None,
-        "With start, the number of processes on each machine in the order of joining, such as 2,1 "
-        "for two GPUs here and one there. It replaces nproc",
+        "With --nodes, the number of processes on each machine in the order of joining, such as "
+        "2,1 for two GPUs here and one there. It replaces nproc",
         resumable=True,
     )
     machines: int | None = setting(
