@@ -31,6 +31,7 @@ nav:
       - guide/rented-gpu.md
       - guide/mac-and-windows.md
       - guide/own-script.md
+      - guide/improve.md
       - guide/use-the-result.md
       - guide/out-of-memory.md
       - guide/slow.md
