@@ -34,7 +34,7 @@ def test_version_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_without_a_command_the_help_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([]) == 0
-    assert "thinwire train" in capsys.readouterr().out
+    assert "thinwire finetune" in capsys.readouterr().out
 
 
 MISTAKES = {
