@@ -118,7 +118,9 @@ def test_what_fits_nowhere_is_refused_with_what_would_fit(tmp_path, capfd):
         ("finetune owner/model chats.jsonl --via relay", "set --nodes"),
         ("finetune --resume nowhere", "is not a run folder"),
         ("train --nprocs 2,1", "--nprocs is for thinwire start"),
-        ("start --arrange yes", "write auto or none"),
+        ("start --arrange yes", "write auto, all or none"),
+        ("start --arrange all --nprocs 2,1", "leave it out, or --nprocs"),
+        ("start --arrange auto --parallel.pipeline 2", "write --arrange all instead"),
         ("start --arrange auto --pipeline.cuts 2", "leave it out, or --pipeline.cuts"),
     ],
 )

@@ -249,7 +249,8 @@ def test_a_late_machine_that_is_no_gain_leaves_the_run_as_it_was(run, trio):
     arrange(run, *machines, late, order=[])
     get_ready(run, *machines)
     code, line = late.ending
-    assert (code, "not make the run faster" in line, line.endswith("AGAIN ON 4")) == (0, True, True)
+    assert (code, "not make the run faster" in line) == (0, True)
+    assert line.endswith("AGAIN ON 4 --arrange all")
     assert machines[1].heard("arranged")[-1]["settings"]["pipeline.cuts"] == "2,3"
     assert [len(machine.heard("go")) for machine in machines] == [3, 3, 3]
 
@@ -259,6 +260,14 @@ def test_a_late_machine_that_is_no_gain_leaves_the_run_as_it_was(run, trio):
     assert len(machines[0].heard("save_and_stop")) == 1
     run.wait(6)
     assert len(machines[0].heard("save_and_stop")) == 2
+
+
+def test_a_run_that_uses_all_machines_puts_no_newcomer_on_trial(run, trio):
+    machines = trio(GivenLayout({}, uses_all=True))
+    late = run.machine("late")
+    save_and_stop(run, *machines)
+    wishes = Rearrangement(*requests_of(late)[-1].again)
+    assert (wishes.uses_all, wishes.steps_left) == (True, 0)
 
 
 def test_a_stop_of_the_user_ends_a_run_that_saves_for_a_newcomer(run, trio):

@@ -42,7 +42,8 @@ _OPTIONS = start_join.OPTIONS | {
     "send": "data, model or data,model: send these to machines that lack them (default: the "
     "data, and the model if it is a folder)",
     "arrange": "auto (the default): measure the machines, and choose how they share the work; "
-    "none: take the settings as they are",
+    "all: the same, but use every machine, even if fewer are faster; none: take the settings as "
+    "they are",
 }
 _COMMON = (
     *("out", "train.epochs", "train.batch", "train.lr", "lora.rank", "model.context"),
@@ -93,13 +94,16 @@ def _start_new_run(
     options.setdefault("arrange", "none" if layout else "auto")
     is_arranged = start_join.should_arrange(options, overrides)
     values, lines, open_choices = apply_preset(overrides, is_arranged, scratch, nodes)
-    if layout:
+    if layout and not is_arranged:
         lines.append(f"{Reason.ARRANGEMENT} none, since --{layout} is given")
     if nodes == 1:
         values.setdefault("link.rate", "none")
     request = None
     if is_arranged:  # The lines are shown together with those on the arrangement.
-        request = ArrangeRequest(values, prefers_bf16=True, lines=lines, **open_choices)
+        uses_all = options["arrange"] == "all"
+        request = ArrangeRequest(
+            values, prefers_bf16=True, lines=lines, uses_all=uses_all, **open_choices
+        )
     else:
         from thinwire.train.report.opening import show_preset
 

@@ -46,9 +46,10 @@ OPTIONS = {
     "via": "the HOST:PORT of a relay, if the others can't reach this machine; see thinwire relay",
     "listen": "the [IP:]PORT to listen at, if it is not the port of --address",
     "arrange": "auto: measure the machines, and choose replicas or a pipeline, the cuts, "
-    "micro-batches and codecs; none (the default): take the settings as they are",
+    "micro-batches and codecs; all: the same, but use every machine, even if fewer are faster; "
+    "none (the default): take the settings as they are",
     "resume": "go on with the run in this folder; the machines meet as before. With another "
-    "number of --nodes, or with --arrange auto, it is arranged again",
+    "number of --nodes, or with --arrange auto or all, it is arranged again",
 }
 #: These settings lay out the processes, which an arrangement does.
 LAYOUT = (
@@ -95,10 +96,13 @@ def start(arguments: Sequence[str]) -> int:
         raise ConfigError("the words after -- are for a script; name a .py file, or -m MODULE")
     is_arranged = should_arrange(options, values)
     if is_arranged and (script or is_doctor):
-        raise ConfigError("--arrange auto is for training, not for a script or the doctor")
+        mode = options["arrange"]
+        raise ConfigError(f"--arrange {mode} is for training, not for a script or the doctor")
     if "resume" in options:
         values, options = restore_network_options(Path(options["resume"]), values, options)
-    arrangement = ArrangeRequest(values) if is_arranged and "resume" not in options else None
+    arrangement = None
+    if is_arranged and "resume" not in options:
+        arrangement = ArrangeRequest(values, uses_all=options["arrange"] == "all")
     return coordinate_run(values, options, arrangement, script, is_doctor)
 
 
@@ -125,16 +129,22 @@ def split_script_args(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
 
 
 def should_arrange(options: Mapping[str, str], values: Mapping[str, Any]) -> bool:
-    """Return whether ``options`` include ``--arrange auto``. Raises ConfigError on a conflict."""
+    """Return whether ``options`` ask to measure the machines. Raises ConfigError on a conflict."""
     mode = options.get("arrange", "none")
-    if mode not in ("auto", "none"):
-        raise ConfigError(f"--arrange {mode}: write auto or none")
+    if mode not in ("auto", "all", "none"):
+        raise ConfigError(f"--arrange {mode}: write auto, all or none")
+    if mode == "none":
+        return False
+    if mode == "all":  # The number of stages still leaves the order and the cuts to choose.
+        values = {name: value for name, value in values.items() if name != "parallel.pipeline"}
     name = find_layout_setting(values)
-    if mode == "auto" and name:
+    if name == "parallel.pipeline":
+        raise ConfigError("--arrange auto chooses the stages itself; write --arrange all instead")
+    if name:
         raise ConfigError(
-            f"--arrange auto lays out the processes itself; leave it out, or --{name}"
+            f"--arrange {mode} lays out the processes itself; leave it out, or --{name}"
         )
-    return mode == "auto"
+    return True
 
 
 def choose_rearranging(
@@ -145,10 +155,10 @@ def choose_rearranging(
     machines = config.machines or 1
     nodes = parse_nodes(options.get("nodes") or str(machines))
     obstacle = "its training is elastic" if _was_elastic(config) else find_obstacle(config)
-    if options.get("arrange") == "auto":
+    if options.get("arrange") in ("auto", "all"):
         if obstacle:
             raise ConfigError(f"this run can't be arranged again, since {obstacle}")
-        return Rearranging.FASTEST
+        return Rearranging.FASTEST if options["arrange"] == "auto" else Rearranging.ALWAYS_ALL
     if values.keys() & {*LAYOUT, "parallel.data", "parallel.elastic"}:
         return Rearranging.LAID_OUT
     if nodes == machines or obstacle:
@@ -255,7 +265,7 @@ def coordinate_run(
     values = values | {"machines": nodes, "address": "any"}
     if resume is None:
         values = _add_multinode_defaults(values, nodes)
-    elif (arrangement := _load_arrange_request(resume, stored)) is not None:
+    elif (arrangement := _load_arrange_request(resume, stored, options)) is not None:
         values = arrangement.values | values
     if arrangement is not None:
         arrangement = dataclasses.replace(arrangement, values=values)
@@ -357,7 +367,9 @@ def _add_multinode_defaults(overrides: dict[str, Any], nodes: int) -> dict[str, 
     return defaults | overrides
 
 
-def _load_arrange_request(folder: Path, stored: Mapping[str, Any]) -> ArrangeRequest | None:
+def _load_arrange_request(
+    folder: Path, stored: Mapping[str, Any], options: Mapping[str, str]
+) -> ArrangeRequest | None:
     """Return the request to arrange the run in ``folder``, unless its training has begun.
 
     ``stored`` are the settings with which the machines were to be measured.
@@ -379,7 +391,10 @@ def _load_arrange_request(folder: Path, stored: Mapping[str, Any]) -> ArrangeReq
     values["link.rate"] = Typed(stored.get("link.rate", "none"))  # It has been resolved already.
     # These hold the contents of files, or paths that are valid in any working folder.
     values |= {name: stored[name] for name in _RESOLVED if name in stored and name in values}
-    return dataclasses.replace(request, values=values)
+    uses_all = options["arrange"] == "all" if "arrange" in options else request.uses_all
+    if not uses_all:
+        values.pop("parallel.pipeline", None)
+    return dataclasses.replace(request, values=values, uses_all=uses_all)
 
 
 @lasting()

@@ -106,6 +106,7 @@ class ArrangeRequest:
         fewer_targets: The ``lora.targets`` to take if adapters on a model's experts are too large.
         open_batch: The fields of a preset's ``OpenBatch``, if a deep pipeline may enlarge it.
         again: The fields of a ``Rearrangement``, if the run has begun.
+        uses_all: Whether every machine has to take part in the first arrangement.
     """
 
     values: dict[str, Any]
@@ -115,6 +116,7 @@ class ArrangeRequest:
     fewer_targets: str | None = None
     open_batch: Sequence[Any] = ()
     again: Sequence[Any] = ()
+    uses_all: bool = False
 
     @property
     def of_survey(self) -> dict[str, Any]:

@@ -176,6 +176,8 @@ def _record_layout(folder: Path, config: Config, request: StartRequest) -> Given
     layout = read_layout(folder, config)
     if request.rearranging is Rearranging.FASTEST:
         layout = layout.leave_to_measuring()
+    elif request.rearranging is Rearranging.ALWAYS_ALL:
+        layout = layout.leave_to_measuring(uses_all=True)
     elif request.rearranging is Rearranging.LAID_OUT:
         layout = GivenLayout.from_config(config)
     if request.resume and not request.arrange_job:
@@ -207,7 +209,7 @@ def _run_coordinator(
         stored = policy(run, setup)
         if not request.rearranging.measures:
             return stored
-        return ResumingPolicy(stored, request.typed, request.rearranging is Rearranging.ON_ALL)
+        return ResumingPolicy(stored, request.typed, request.rearranging is not Rearranging.FASTEST)
 
     policy = RecoveryPolicy
     if request.script:

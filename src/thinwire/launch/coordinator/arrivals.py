@@ -172,8 +172,11 @@ class Arrivals:
 
     def format_left_out(self, count: int) -> str:
         """Return the last line of a machine that has been measured in vain."""
+        layout = self._policy.setup.layout
+        if layout is not None and layout.uses_all:
+            return "this machine is left out, since the run can't be arranged with it"
         reason = "this machine is left out, since it would not make the run faster"
-        return f"{reason}; {self._format_way_in(count)}"
+        return f"{reason}; {self._format_way_in(count)} --arrange all"
 
     def _take_in(self, machine: MachineRecord, layout: GivenLayout) -> None:
         """Let the run save a checkpoint, and then arrange it with a machine that is ready."""

@@ -154,8 +154,8 @@ class RearrangingPolicy(Policy):
         return request
 
     def _amend(self, wishes: Rearrangement) -> Rearrangement:
-        """Put a newcomer on trial, unless it fills a place in the layout that was given."""
-        if not self._newcomers or self._layout.processes:
+        """Put a newcomer on trial, unless the user has asked for it by a layout or for all."""
+        if not self._newcomers or self._layout.processes or self._layout.uses_all:
             return wishes
         collector = self._previous.collector
         steps_left = max(1, collector.saved_step("steps") - collector.saved_step())

@@ -40,6 +40,8 @@ class Constraints(NamedTuple):
         threshold: The least value in ``train.recompute_above``.
         offloads_tables: The value of ``train.offload_embeddings``.
         machines: The numbers of the machines that take part, all of them and no others.
+        uses_all: Whether every machine takes part, as under ``--arrange all``.
+        ranks: The processes of each replica, which is the value of ``parallel.pipeline``.
     """
 
     microbatches: int | None = None
@@ -54,9 +56,13 @@ class Constraints(NamedTuple):
     threshold: int | None = None
     offloads_tables: bool | None = None
     machines: tuple[int, ...] | None = None
+    uses_all: bool = False
+    ranks: int | None = None
 
     @classmethod
-    def from_settings(cls, settings: Mapping[str, Any], starter: bool = False) -> Constraints:
+    def from_settings(
+        cls, settings: Mapping[str, Any], starter: bool = False, uses_all: bool = False
+    ) -> Constraints:
         """Return the constraints that follow from the user's ``settings``."""
         microbatches = settings.get("pipeline.microbatches")
         offload = bool(settings.get("train.offload"))
@@ -78,6 +84,8 @@ class Constraints(NamedTuple):
             settings.get("pipeline.microbatch_tokens"),
             threshold,
             settings.get("train.offload_embeddings"),
+            uses_all=uses_all,
+            ranks=settings.get("parallel.pipeline") if uses_all else None,
         )
 
 

@@ -101,12 +101,7 @@ def fit_to_memory(
         fit = size_run_at_dtype(variant, data, dtype)
         closest = _find_closest_candidate(fit, sites, fixed)
         if closest is None:
-            raise ConfigError(
-                f"these settings can't be arranged on {counted(len(sites.sites), 'device')}: "
-                f"a batch of {fit.work.batch} and {counted(len(fit.work.blocks), 'block')} "
-                "have to suit "
-                "--parallel.data, --pipeline.microbatches and --pipeline.schedule; leave them out"
-            )
+            raise ConfigError(_explain_no_layout(fit.work, sites, fixed))
         if not closest.missing:
             return fit
         tried.append((closest, fit))
@@ -137,6 +132,35 @@ def fit_to_memory(
         f"{verdict}. It would fit "
         + ", or ".join(_suggest_remedies(fit, data, sites, fixed, closest))
         + f". With {advice}, each device has less to hold"
+    )
+
+
+def _explain_no_layout(work: ModelWorkload, sites: Sites, fixed: Constraints) -> str:
+    """Say why there is no arrangement, however much memory the devices have."""
+    machines = len(sites.machines)
+    devices = counted(len(sites.sites), "device")
+    layers = counted(len(work.blocks), "layer")
+    if fixed.uses_all:
+        # Replicas need a sample each, so the remaining machines have to be stages.
+        stages = fixed.ranks or math.ceil(machines / (fixed.replicas or work.batch))
+        if stages > len(work.blocks):
+            return (
+                f"--arrange all needs a pipeline of {stages} stages here, but the model has only "
+                f"{layers}; use fewer machines or stages, or more replicas"
+            )
+        if fixed.ranks and not fixed.replicas and len(sites.sites) % fixed.ranks:
+            return (
+                f"--arrange all can't divide {devices} into pipelines of {fixed.ranks} stages; "
+                "change --parallel.pipeline, or leave it out"
+            )
+    options = ["--parallel.data", "--pipeline.microbatches", "--pipeline.schedule"]
+    if fixed.ranks:
+        options.insert(0, "--parallel.pipeline")
+    if fixed.uses_all:
+        options.insert(0, "--arrange all")
+    return (
+        f"these settings can't be arranged on {devices}: a batch of {work.batch} and {layers} "
+        f"have to suit {listed(options)}; leave them out"
     )
 
 
@@ -190,7 +214,9 @@ def _suggest_remedies(
         best = _find_closest_candidate(other, devices, limits)
         return best is not None and not best.missing
 
-    free = Constraints(offload=fixed.offload, starter=fixed.starter)
+    if fixed.uses_all and can_fit(limits=fixed._replace(uses_all=False, ranks=None)):
+        yield "without --arrange all"
+    free = Constraints(offload=fixed.offload, starter=fixed.starter, uses_all=fixed.uses_all)
     if fixed != free and can_fit(limits=free):
         yield "without your settings of replicas, micro-batches, schedule and checkpointing"
     if fixed.starter and can_fit(limits=fixed._replace(starter=False)):

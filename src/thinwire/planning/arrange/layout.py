@@ -32,11 +32,12 @@ _OF_MEMORY = (
 _PLACING = (
     *("parallel.data", "parallel.tensor", "parallel.shares", "plan.edges", "pipeline.schedule"),
     *("pipeline.stages", "pipeline.stages_per_rank", "pipeline.cuts", "pipeline.ahead"),
+    "parallel.pipeline",
 )
 #: Given with ``--resume``, these are meant for the next arrangement, and may not suit the last.
 FOR_NEXT = (*_OF_MEMORY, *_PLACING)
 _CHOSEN = (*_CODECS, *FOR_NEXT)
-_PROCESSES = ("nproc", "nprocs", "machines", "address", "parallel.pipeline", "link.transport")
+_PROCESSES = ("nproc", "nprocs", "machines", "address", "link.transport")
 
 
 class Rearranging(enum.Enum):
@@ -46,11 +47,12 @@ class Rearranging(enum.Enum):
     LAID_OUT = enum.auto()  # The user has given another layout.
     ON_ALL = enum.auto()  # ``--nodes`` names another number of machines.
     FASTEST = enum.auto()  # ``--arrange auto`` may also leave machines out.
+    ALWAYS_ALL = enum.auto()  # ``--arrange all`` also holds for machines that join later.
 
     @property
     def measures(self) -> bool:
         """Whether the machines are measured."""
-        return self in (Rearranging.ON_ALL, Rearranging.FASTEST)
+        return self in (Rearranging.ON_ALL, Rearranging.FASTEST, Rearranging.ALWAYS_ALL)
 
 
 class GivenLayout(NamedTuple):
@@ -60,11 +62,13 @@ class GivenLayout(NamedTuple):
         settings: Those of the settings that an arrangement would choose.
         processes: The processes of each machine; empty if the run measures its machines.
         homes: For each present machine, its place among those ``processes``.
+        uses_all: Whether a run that measures its machines takes each one, even if that is slower.
     """
 
     settings: dict[str, Any]
     processes: Sequence[int] = ()
     homes: Sequence[int] = ()
+    uses_all: bool = False
 
     @classmethod
     def from_config(cls, config: Config) -> GivenLayout:
@@ -74,11 +78,12 @@ class GivenLayout(NamedTuple):
         settings = {name: values[name] for name in _CHOSEN if name in values}
         return cls(settings, [len(config.ranks_on(k)) for k in machines], [*machines])
 
-    def leave_to_measuring(self) -> GivenLayout:
-        """Return what remains of this layout under ``--arrange auto``."""
-        if not self.processes:
-            return self
-        return GivenLayout(self.select_settings(_CODECS))
+    def leave_to_measuring(self, uses_all: bool = False) -> GivenLayout:
+        """Return what remains of this layout under ``--arrange auto`` or ``--arrange all``."""
+        settings = self.select_settings(_CODECS) if self.processes else dict(self.settings)
+        if not uses_all:
+            settings.pop("parallel.pipeline", None)
+        return GivenLayout(settings, uses_all=uses_all)
 
     def add_settings(self, typed: Mapping[str, Any]) -> GivenLayout:
         """Return the layout with those settings of a ``--resume`` that are to outlast it."""
@@ -115,7 +120,8 @@ def _parse_layout(facts: Mapping[str, Any]) -> GivenLayout | None:
         if "layout" in facts:
             layout = GivenLayout(**facts["layout"])
         else:
-            layout = GivenLayout(facts["arrange"]["values"])
+            request = facts["arrange"]
+            layout = GivenLayout(request["values"], uses_all=bool(request.get("uses_all")))
         settings = {name: value for name, value in layout.settings.items() if name in _CHOSEN}
         by_name.build(settings)
     except (AttributeError, LookupError, TypeError, ValueError):
@@ -150,8 +156,9 @@ def make_request(
     values |= {"parallel.sampling": ",".join(sampling), "parallel.elastic": False}
     if machines is not None:
         values["machines"] = machines
-    # The number of replicas is only a wish, which the layout has.
-    typed = {name: x for name, x in typed.items() if name in FOR_NEXT and name != "parallel.data"}
+    # The numbers of replicas and stages are only wishes, which the layout has.
+    wished = ("parallel.data", "parallel.pipeline")
+    typed = {name: x for name, x in typed.items() if name in FOR_NEXT and name not in wished}
     if machines == len(layout.processes):
         wishes = Rearrangement(processes=layout.processes)
         return ArrangeRequest(values | layout.settings | typed, again=wishes)
@@ -163,7 +170,9 @@ def make_request(
         values = {name: present[name] for name in _LINK_CODECS} | values
     wishes = Rearrangement()
     replicas = layout.settings.get("parallel.data")
-    if sum(layout.processes) != 1:  # A single process is neither a pipeline nor replicas.
+    if not layout.processes:
+        wishes = Rearrangement(replicas=replicas, stages=layout.settings.get("parallel.pipeline"))
+    elif sum(layout.processes) > 1:  # A single process is neither a pipeline nor replicas.
         stages = sum(layout.processes) // replicas if replicas and replicas > 1 else None
         wishes = Rearrangement(replicas=replicas, stages=stages)
     return ArrangeRequest(values, again=wishes)

@@ -194,7 +194,9 @@ def _is_searched(kind: str, fixed: Constraints) -> bool:
     if fixed.every:  # Local steps are a kind of their own.
         return False
     if kind == "data parallel":
-        return fixed.replicas != 1
+        return fixed.replicas != 1 and fixed.ranks in (None, 1)
+    if fixed.uses_all and (kind == "one machine" or fixed.ranks):
+        return False
     return fixed.replicas in (None, 1)
 
 

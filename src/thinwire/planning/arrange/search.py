@@ -151,6 +151,7 @@ class Search:
                 for replicas in range(1, len(sites) + 1):
                     can_sync = replicas > 1 or not fixed.every
                     is_allowed = can_sync and fixed.replicas in (None, replicas)
+                    is_allowed &= fixed.ranks in (None, len(sites) // replicas)
                     # Without a pipeline, the order of the sites makes no difference.
                     key = frozenset(sites) if replicas == len(sites) else (sites, replicas)
                     if len(sites) % replicas == 0 and is_allowed and key not in seen:
@@ -163,7 +164,7 @@ class Search:
         sites = [self.sites.sites[machine[0]] for machine in self.sites.machines]
         first = (0,) if self.fixed.starter else ()
         others = [k for k in self.fixed.machines or range(len(sites)) if k not in first]
-        fewest = len(others) if self.fixed.machines else 1 - len(first)
+        fewest = len(others) if self.fixed.machines or self.fixed.uses_all else 1 - len(first)
         criteria: list[Callable[[Site], float]] = [
             lambda site: sum(sum(t.sample) for t in site.times) / site.speed,
             lambda site: -min(site.up, site.down),

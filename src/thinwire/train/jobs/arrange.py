@@ -1,4 +1,4 @@
-"""``--arrange auto``: measure the machines of a run, and choose how they share the work."""
+"""``--arrange``: measure the machines of a run, and choose how they share the work."""
 
 from __future__ import annotations
 
@@ -84,9 +84,8 @@ def search_arrangement(
     explicit = _collect_explicit_settings(config, request)
     model = {"model.kind": config.model.kind, "model.path": config.model.path}
     requested = expand_local_steps(by_name.build(explicit | model))
-    fixed = Constraints.from_settings(
-        explicit | {"parallel.sync_every": requested.parallel.sync_every}, starter=True
-    )
+    settings = explicit | {"parallel.sync_every": requested.parallel.sync_every}
+    fixed = Constraints.from_settings(settings, starter=True, uses_all=request.uses_all)
     show_preset(screen, request.lines)
     with waiting(screen, "measuring the machines …"):
         sites = surveyor.gather_devices(config)
@@ -194,7 +193,12 @@ def _describe_dtype(config: Config, fit: fitting.SizedRun, reason: str) -> str:
 
 def _describe_idle_sites(sites: Sites, best: Candidate) -> str:
     idle = [site.name for k, site in enumerate(sites.sites) if k not in best.layout.order]
-    return f"note: the run would be no faster with {listed(idle)}" if idle else ""
+    if not idle:
+        return ""
+    note = f"note: the run would be no faster with {listed(idle)}"
+    if len(best.count_processes(sites)) < len(sites.machines):
+        note += "; --arrange all uses every machine"
+    return note
 
 
 def _fit_to_machines(
