@@ -155,3 +155,27 @@ def test_slow_work_shows_the_time_left(terminal, monkeypatch):
             clock[0] += 30
     assert "50 %  1:00 left" in shown.getvalue()
     assert ("\x1b" in shown.getvalue()) == terminal
+
+
+def test_a_folder_of_runs_is_listed_and_compared(tmp_path, capsys):
+    results = {"slow": (1e-4, 2.0, "a"), "fast": (1e-3, 1.5, "a"), "other": (1e-3, 0.1, "b")}
+    for name, (rate, loss, digest) in (results | {"unfinished": (1e-2, None, None)}).items():
+        folder = tmp_path / name
+        folder.mkdir()
+        steps(folder, 3)
+        (folder / "run.json").write_text('{"steps": 9}')
+        (folder / "config.toml").write_text(f'out = "{name}"\n[train]\nlr = {rate}\n')
+        summary = {"steps": 9, "train_s": 1, "val_loss": loss, "data": {"sha256": digest}}
+        if loss:
+            (folder / "summary.json").write_text(json.dumps(summary))
+    for name, files in {"site": ["config.toml"], "damaged": ["config.toml", "run.json"]}.items():
+        (tmp_path / name).mkdir()
+        for file in files:
+            (tmp_path / name / file).write_text('title = "mine"')
+    assert main(["report", str(tmp_path), "-o", str(tmp_path / "all.html")]) == 0
+    out, err = capsys.readouterr()
+    assert out.split()[:4] == ["run", "train.lr", "validation", "loss"]
+    assert "fast has the lowest validation loss, 1.5000, among fast and slow" in out
+    assert "step 3 of 9" in out
+    assert "site is no run" in err
+    assert "run.json is damaged" in err

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from thinwire.train.report.page.comparison import add_comparison
 from thinwire.train.report.page.history import PARSE_ERRORS, History, format_plan
 from thinwire.utils.console.bar import clock_text
 from thinwire.utils.console.errors import ConfigError
@@ -21,20 +22,50 @@ _SCORES = {"loss": "{:.4f}", "accuracy": "{:.2%}", "f1": "{:.2%}", "perplexity":
 
 
 class Runs:
-    """A list of run folders; a folder of ``--compare`` stands for the runs inside it."""
+    """A list of run folders; any other folder stands for the runs inside it.
+
+    Attributes:
+        skipped: Why folders inside those were left out at the last reading.
+    """
 
     def __init__(self, folders: Sequence[Path]) -> None:
         self._folders = folders
         self._histories: dict[Path, History] = {}
+        self.skipped: list[str] = []
 
     def read_all(self) -> list[dict[str, Any]]:
         """Return each run as it stands now. Raises ConfigError."""
-        runs = (run for parent in self._folders for run in _expand_compared_runs(parent))
+        self.skipped = []
+        runs = (run for parent in self._folders for run in self._find_runs(parent))
         folders = [*dict.fromkeys(run.absolute() for run in runs)]
         common = os.path.commonpath([folder.parent for folder in folders])
-        return [
+        pages = [
             self._read_run(folder) | {"name": str(folder.relative_to(common))} for folder in folders
         ]
+        add_comparison(pages)
+        return pages
+
+    def _find_runs(self, folder: Path) -> list[Path]:
+        """Return the run in ``folder``, or else the readable runs in its subfolders."""
+        if (folder / "config.toml").is_file():
+            return _expand_compared_runs(folder)
+        runs = []
+        for child in sorted(filter(os.path.isdir, folder.glob("[!.]*"))):
+            if not _is_run(child):
+                self.skipped.append(f"{child} is no run")
+                continue
+            for run in _expand_compared_runs(child):
+                try:
+                    self._read_run(run.absolute())
+                except ConfigError as error:
+                    self.skipped.append(str(error))
+                else:
+                    runs.append(run)
+        if not runs:
+            raise ConfigError(
+                f"{folder} is no run folder: it has no config.toml, and no readable run inside"
+            )
+        return runs
 
     def _read_run(self, folder: Path) -> dict[str, Any]:
         if folder not in self._histories or self._histories[folder].is_rewritten:
@@ -46,9 +77,17 @@ class Runs:
             raise ConfigError(f"can't read the run {folder}: {one_line(error)}") from None
 
 
+def _is_run(folder: Path) -> bool:
+    """Return whether ``folder`` is a run's. Other programs have a ``config.toml`` too."""
+    try:
+        if (folder / "config.toml").is_file() and (folder / "run.json").is_file():
+            return True
+        return {"model", "plan", "pipeline"} <= _read_json_or_toml(folder / "config.toml").keys()
+    except (OSError, ValueError):
+        return False
+
+
 def _expand_compared_runs(folder: Path) -> list[Path]:
-    if not (folder / "config.toml").is_file():
-        raise ConfigError(f"{folder} is no run folder: it has no config.toml")
     compared = [folder / name for name in ("compressed", "fp32", "bf16")]
     return [run for run in compared if (run / "config.toml").is_file()] or [folder]
 
@@ -79,11 +118,14 @@ def _build_page_data(folder: Path, history: History) -> dict[str, Any]:
         events = [(0, format_plan(plan)), *events]
     traffic = metrics.get("traffic")
     kinds = [*traffic["kinds"], traffic | {"kind": "total"}] if traffic else []
+    if not any(kind["sent_bytes"] for kind in kinds):
+        kinds = []
     scores = [
         (f"{s['loss']:.4f}", f"loss, {name}") for name, s in run_info.get("scores", {}).items()
     ]
     return {
         "state": _describe_status(folder, history, run_info, summary),
+        "val_loss": metrics.get("val_loss", metrics.get("val_loss_codec")),
         "headline": [*_headline_figures(metrics), *scores],
         "results": dict(_result_rows(summary)),
         "bound": summary.get("bound", {}).get("sentence", ""),

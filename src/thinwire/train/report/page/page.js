@@ -35,12 +35,12 @@ function table(head, rows, className = "") {
   return rows.length > 0 && element("table", className, head.some(Boolean) && row("th")(head), rows.map(row("td")));
 }
 
-// A column for each run, of the names in its `field` whose values are `wanted`.
-function sideBySide(field, wanted = () => true) {
+// A column for each run, of the names in its `field`.
+function sideBySide(field) {
   const names = [...new Set(data.runs.flatMap((run) => Object.keys(run[field])))];
   const rows = names.map((name) => [name, ...data.runs.map((run) => run[field][name] ?? "–")]);
   const head = data.runs.map((run) => data.runs.length > 1 && named(run, shortName(run)));
-  return table(["", ...head], rows.filter(([, ...values]) => wanted(values)));
+  return table(["", ...head], rows);
 }
 
 // The place of a chart, which is drawn once it has a width.
@@ -127,6 +127,17 @@ function overview(run) {
   return card(named(run), element("p", "", run.state), element("div", "figures", run.headline.map(figure)));
 }
 
+function comparison() {
+  const { runs } = data;
+  if (runs.length < 2) return null;
+  const names = Object.keys(runs[0].differences);
+  const head = ["", ...runs.map((run) => named(run, shortName(run)))];
+  const rows = names.map((name) => [name, ...runs.map((run) => run.differences[name])]);
+  rows.push(["validation loss", ...runs.map((run) => run.val_loss?.toFixed(4) ?? "–")]);
+  const verdicts = runs.filter((run) => run.verdict).map((run) => element("p", "", run.verdict));
+  return card(names.length ? "Settings that differ" : "The settings of training are the same", table(head, rows), verdicts);
+}
+
 function trafficCards(run) {
   const tables = [
     table(["kind", "sent", "uncompressed", ""], run.kinds),
@@ -157,6 +168,7 @@ function sections() {
   const results = sideBySide("results");
   return [
     element("h1", "", data.live ? "thinwire, live " : "thinwire report", Object.assign(element("span", ""), { id: "lost" })),
+    element("div", "grid lead", comparison()),
     element("div", "grid", runs.map(overview)),
     ...section("Loss", notes.join(" "), [
       lossChart("By step", () => [[1, 1]], { step: 1 }),
@@ -171,7 +183,7 @@ function sections() {
     ...section("What was chosen, and when", "", runs.map(textCard("events", ["after step", ""], "prose"))),
     ...section("Results, settings and versions", "", [
       results && card("", results),
-      card("", sideBySide("settings", (values) => new Set(values).size > 1), sideBySide("versions"), all),
+      card("", sideBySide("versions"), all),
     ]),
   ];
 }

@@ -5,17 +5,21 @@ from __future__ import annotations
 import base64
 import hashlib
 import json
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from thinwire.train.report.page.comparison import format_runs
 from thinwire.train.report.page.content import Runs
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.parser import Parser
+from thinwire.utils.console.words import printable
 
 REPORT = "report.html"
 _EXAMPLES = """examples:
-  thinwire report runs/one                          writes report.html
+  thinwire report runs/                              lists and compares all runs there
+  thinwire report runs/one                           writes report.html
   thinwire report runs/one runs/two --out both.html  compares two runs
 """
 _PAGE = """<!doctype html>
@@ -49,7 +53,11 @@ def _read_assets(*names: str) -> str:
 
 def write_html(folders: Sequence[Path], out: Path) -> None:
     """Write the page of some runs. Raises ConfigError."""
-    content = render_page(Runs(folders).read_all())
+    _write_page(Runs(folders).read_all(), out)
+
+
+def _write_page(runs: list[dict[str, Any]], out: Path) -> None:
+    content = render_page(runs)
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
         out.write_bytes(content)
@@ -63,12 +71,22 @@ def run(arguments: Sequence[str]) -> int:
         "Write an HTML report of one run, or of several together.",
         epilog=_EXAMPLES,
     )
-    parser.add_argument("runs", nargs="+", type=Path, metavar="RUN", help="the folder of a run")
+    parser.add_argument(
+        "runs", nargs="+", type=Path, metavar="RUN", help="the folder of a run, or a folder of runs"
+    )
     parser.add_argument("-o", "--out", type=Path, default=REPORT, help=f"default {REPORT}")
     options = parser.read(arguments)
     out = options.out / REPORT if options.out.is_dir() else options.out
     if out.is_file() and out.suffix.lower() not in (".html", ".htm"):
         raise ConfigError(f"{out} is there, and is no .html; name another file")
-    write_html(options.runs, out)
+    reader = Runs(options.runs)
+    runs = reader.read_all()
+    _write_page(runs, out)
+    for reason in reader.skipped:
+        print(printable(f"left out: {reason}"), file=sys.stderr)
+    # A script that names runs reads the page's path, and nothing else, from the output.
+    are_named = all((folder / "config.toml").is_file() for folder in options.runs)
+    if len(runs) > 1 or not are_named:
+        print(*format_runs(runs), sep="\n", file=sys.stderr if are_named else sys.stdout)
     print(out)
     return 0
