@@ -220,6 +220,10 @@ def _weighted(entry: str) -> tuple[str, float]:
     raise ConfigError(f"--data.mix {entry}: write a path and a weight above 0, as chats.jsonl:3")
 
 
+#: The ``data.validation`` with which ``thinwire eval`` scores all of data that have no such split.
+WHOLE = "<whole>"
+
+
 @dataclass(frozen=True)
 class DataConfig:
     path: str | None = setting(
@@ -365,7 +369,12 @@ class DataConfig:
     @property
     def validation_path(self) -> str | None:
         """The other path that is validated on, if there is one."""
-        return self.validation if isinstance(self.validation, str) else None
+        return self.validation if isinstance(self.validation, str) and not self.is_whole else None
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether the data are only evaluated, so that all of them are validation samples."""
+        return self.validation == WHOLE
 
 
 @dataclass(frozen=True)

@@ -19,7 +19,8 @@ class EvalRequest:
     ``statistics``: a file written by ``recalibrate``. ``recalibrate``: the number of training
     samples on which to estimate running statistics anew for each codec; 0 keeps the trained ones.
     ``save``: write the estimates to the run's folder. ``generate``: the number of prompts whose
-    generated answers are scored.
+    generated answers are scored. ``base``: also score the model without the run's weights.
+    ``names_codecs``: whether the user has asked for ``codecs``, which are then always shown.
     """
 
     codecs: tuple[str, ...] = (OFF, AS_TRAINED)
@@ -28,6 +29,8 @@ class EvalRequest:
     recalibrate: int = 0
     save: bool = False
     generate: int = 0
+    base: bool = False
+    names_codecs: bool = True
 
 
 @dataclasses.dataclass(frozen=True)

@@ -18,7 +18,9 @@ def make_gpt_data_request(data: DataConfig) -> Request:
     """Return the request for the texts of the built-in GPT."""
     assert data.path is not None
     columns = Wanted(labelled=False, plain=True, rules=data.rules)
-    return Request(data.path, columns, data.format, fraction=data.held_out, seed=data.seed)
+    # Its validation text is held in memory, which data that are large enough to be stored exceed.
+    fraction = DataConfig().held_out if data.is_whole else data.held_out
+    return Request(data.path, columns, data.format, fraction=fraction, seed=data.seed)
 
 
 def make_hf_data_request(config: Config, classes: Sequence[str] | None = None) -> Request:

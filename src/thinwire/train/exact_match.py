@@ -14,7 +14,7 @@ import torch
 from thinwire import ranks
 from thinwire.config.config import ConfigError
 from thinwire.models import TextGenerator
-from thinwire.tasks.base import Data, Reply
+from thinwire.tasks.base import Reply
 from thinwire.tasks.pretrained.prompts import Prompt, extract_prompt
 from thinwire.tasks.pretrained.replies import ReplyParser
 from thinwire.tasks.pretrained.texts import Texts, read_eval_records
@@ -25,7 +25,6 @@ from thinwire.utils.console.bar import tracked
 from thinwire.utils.console.screen import console
 from thinwire.utils.console.words import counted
 
-_MAX_REASONS = 10  # reasons that are shown
 _EXTRA_TOKENS = 8  # tokens more than the expected answer has, after which an answer is cut
 _EXTRA_THOUGHT_TOKENS = 256  # more than twice the expected tokens, if the model is to think
 _MAX_CHARS = 200  # characters of a text
@@ -82,15 +81,19 @@ def score_exact_match(run: Run, folder: Path, split: str, max_prompts: int) -> d
     }
 
 
-def format_result(result: dict[str, Any], split: str, data: Data) -> list[str]:
-    """Return the lines that report a result of ``score_exact_match``."""
-    share = f"{100 * result['exact_match']:.1f} % ± {100 * result['standard_error']:.1f}"
-    counts = f"{result['matches']:,} of {counted(result['prompts'], 'prompt')}"
-    lines = [f"{split} exact match with codec off: {share} ({counts})"]
+def format_result(result: dict[str, Any], base: dict[str, Any], split: str) -> list[str]:
+    """Return the lines on a result of ``score_exact_match``, and on the ``base``'s, if any."""
+    rows = {" of the tuned model": result, " of the base model": base} if base else {"": result}
+    lines = []
+    for whose, row in rows.items():
+        share = f"{100 * row['exact_match']:.1f} % ± {100 * row['standard_error']:.1f}"
+        counts = f"{row['matches']:,} of {counted(row['prompts'], 'prompt')}"
+        lines.append(f"{split} exact match{whose}: {share} ({counts})")
     wrong = next((answer for answer in result["answers"] if not answer["exact"]), None)
     if wrong:
         prompt, answer, expected = (_quote(wrong[key]) for key in ("prompt", "answer", "expected"))
-        lines.append(f"first mismatch: {prompt} gave {answer} instead of {expected}")
+        whose = " of the tuned model" if base else ""
+        lines.append(f"first mismatch{whose}: {prompt} gave {answer} instead of {expected}")
     unfinished = sum(answer["is_cut_in_thought"] for answer in result["answers"])
     if unfinished:
         lines.append(
@@ -101,7 +104,7 @@ def format_result(result: dict[str, Any], split: str, data: Data) -> list[str]:
             f"note: left out {counted(result['left_out'], 'row')} without a prompt and an answer "
             "that fit the model's context"
         )
-    return lines + [f"left out of the files: {item}" for item in data.left_out[:_MAX_REASONS]]
+    return lines
 
 
 def _quote(text: str) -> str:

@@ -161,6 +161,9 @@ def load_text(config: DataConfig, context: int, cache_dir: Path | None = None) -
     if corpus.validation:
         train = corpus.stream or _SEPARATOR.join(corpus.texts.values())
         validation = _SEPARATOR.join(corpus.validation.values())
+    elif config.is_whole:
+        validation = _SEPARATOR.join(corpus.texts.values())
+        train = validation
     else:
         train, validation = _split_documents(corpus.texts, config.held_out, config.seed)
     source = config.path or _BUILT_IN

@@ -116,7 +116,9 @@ def load_pairs(config: Config, model: Any, limit: int) -> Pairs:
 
     Raises ConfigError.
     """
-    data, limit = config.data, min(limit, config.model.context or limit)
+    data = config.data
+    if not data.is_whole:
+        limit = min(limit, config.model.context or limit)
     assert data.path is not None
     dataset = read_records(config)
     both: Sequence[Sequence[Record]] = (dataset.train, dataset.validation or ())

@@ -184,7 +184,7 @@ def count_truncated(
     Raises ConfigError for such a text, unless truncation was requested.
     """
     long = [index for index, size in enumerate(sizes) if size > limit]
-    if long and not config.model.context:
+    if long and not (config.model.context or config.data.is_whole):
         raise ConfigError(
             f"{records[long[0]].where} has {sizes[long[0]]:,} tokens, but {config.model.path} "
             f"takes at most {limit:,}; set --model.context {limit} to cut texts there"

@@ -299,7 +299,10 @@ def read_records(
                 data, lambda path: dataclasses.replace(request, path=path).read(), packed
             )
         is_in_memory = request.wanted.tagged or request.wanted.pairs
-        return request.read() if is_in_memory else large.load(request, cache_dir)
+        dataset = request.read() if is_in_memory else large.load(request, cache_dir)
+        if data.is_whole and dataset.validation is None:
+            return dataclasses.replace(dataset, validation=dataset.train)
+        return dataset
     except DataError as error:
         is_held_out = data.validation_path is not None and data.validation_path in str(error)
         raise ConfigError(f"--data.{'validation' if is_held_out else 'path'}: {error}") from None
@@ -405,6 +408,8 @@ def resolve_context(config: Config, limit: int, packed: bool) -> int:
             f"model.context is {asked}, but {config.model.path} takes at most {limit} tokens; "
             "lower it"
         )
+    if config.data.is_whole and not packed:  # The run's context was chosen for its own texts.
+        return min(limit, max(asked, _UNLIMITED_CONTEXT))
     if limit == NO_LIMIT and switches(config.data.rules).bounds_unlimited_context:
         limit = _UNLIMITED_CONTEXT
     return asked or (min(limit, _PACKED_CONTEXT) if packed else limit)

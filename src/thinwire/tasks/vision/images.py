@@ -186,6 +186,8 @@ def _split_indices(raw: RawImages, config: DataConfig) -> tuple[Tensor, Tensor]:
     if raw.num_val:
         indices = torch.arange(count)
         return indices[: -raw.num_val], indices[-raw.num_val :]
+    if config.is_whole:
+        return torch.arange(count), torch.arange(count)
     num_val = min(max(1, round(config.held_out * count)), count - 1)
     if not num_val:
         raise ConfigError(

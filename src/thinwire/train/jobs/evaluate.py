@@ -6,6 +6,7 @@ Weights are read from the newest complete checkpoint; the run itself is not chan
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,19 +19,25 @@ from thinwire.config.config import Config, ConfigError, PlanConfig, RefConfig, R
 from thinwire.config.plans import forward_text, read_edges, write_edges
 from thinwire.config.requests import AS_TRAINED, OFF, EvalRequest
 from thinwire.config.traffic import with_merging
+from thinwire.models.files import Files
 from thinwire.planning.resolve import spec_checks
 from thinwire.tasks.base import Data
+from thinwire.tasks.batches import Samples
 from thinwire.train import exact_match, statistics
 from thinwire.train.build import Run, build_run
 from thinwire.train.checkpoint.latest import LatestCheckpoint, find_checkpoint
 from thinwire.train.checkpoint.resume import first_replica_shards, load_weights, read_saved_config
 from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.train.evaluation import evaluate, try_float16
+from thinwire.train.jobs import own_file
 from thinwire.train.place import RankPlace
 from thinwire.train.report import overview
+from thinwire.train.report.scores import Evaluation
 from thinwire.utils.console.screen import say, waiting
+from thinwire.utils.console.words import Detail, counted
 
 STATISTICS = "statistics-{}.safetensors"
+_MAX_REASONS = 10  # for leaving data out, that are shown
 
 
 def evaluate_run(
@@ -52,51 +59,187 @@ def evaluate_run(
         raise ConfigError(f"{run_folder.folder} has no complete checkpoint to evaluate")
     for line in lines:
         say(screen, f"note: {line}")
-    scores: list[dict[str, Any]] = []
-    generated: dict[str, Any] = {}
-    for codec in request.codecs:
-        plan = build_eval_plan(trained, codec)
-        codec_config = ResolvedConfig.of(config, plan=plan, ref=RefConfig())
-        spec_checks.check_plan(codec_config)
-        with waiting(screen, "building the model …"):
-            run = build_run(codec_config, data, place, run_folder.folder / f"rank-{place.rank}")
-            load_weights(run, run_folder, latest)
-        if request.statistics is not None:
-            _load_batch_norm_stats(run, Path(request.statistics))
-        for line in _load_predictors(run, run_folder, latest):
-            say(screen, f"note: {line}")
-        samples = run.samples.eval_splits.get(request.split)
-        if samples is None:
-            raise ConfigError(f"the data have no {request.split} split; leave --split out")
-        if request.recalibrate:
-            _recalibrate_norms(run, run_folder, codec, request, screen)
-        if request.generate and len(samples) and not scores:  # first: it may refuse the data
-            with run.annotate_oom():
-                try_float16(run, samples)
-                generated = exact_match.score_exact_match(
-                    run, run_folder.folder, request.split, request.generate
-                )
-        with waiting(screen, "validating …"), run.annotate_oom():
-            evaluation = evaluate(run, samples, codec=codec != OFF)
-        run.pipeline.close()
-        scores.append({"codec": codec, "plan": forward_text(plan), **evaluation.scores})
-        spec = "" if codec in (OFF, forward_text(plan)) else f" ({forward_text(plan)})"
-        with_codec = f"with codec {codec}{spec}{_describe_batch_norm_source(request)}"
-        say(screen, f"{request.split} loss {with_codec}: {evaluation}")
+    if request.base:
+        _check_base(config)
+    is_named = config.data.is_whole
+    own = own_file.load_as_trained(config, run_folder.folder, latest) if is_named else None
+    if own is not None and own[0].data.validation == 0:
+        say(screen, f"note: the run has held nothing out, so it was trained on {data.source}")
+    elif own is not None:
+        say(screen, f"note: {data.source} has the run's own data, so the held-out ones are scored")
+        config, data = own
+
+    # Without links, no codec changes anything.
+    shows_codecs = request.names_codecs or config.num_stages > 1 or bool(trained.merge)
+    scorer = _Scorer(run_folder, latest, request, screen)
+    codecs = request.codecs if shows_codecs else (OFF,)
+    for plan, group in _group_codecs(trained, codecs, request.base).items():
+        scorer.score_plan(ResolvedConfig.of(config, plan=plan, ref=RefConfig()), data, place, group)
+
+    count = counted(scorer.samples, "sample")
+    if scorer.is_whole:
+        count = f"all {count}" if scorer.samples > 1 else "the 1 sample"
+    else:
+        count = counted(scorer.samples, "held-out sample")
+    say(screen, f"step {latest.key.step} is scored on {count} of {data.source}")
+    scores = _report_scores(scorer, trained, shows_codecs)
     document = {
         "run": str(run_folder.folder),
         "step": latest.key.step,
         "split": request.split,
+        "samples": scorer.samples,
         "recalibrated": bool(request.recalibrate or request.statistics),
         "scores": [{"split": request.split, **entry} for entry in scores],
     }
-    if generated:
-        document["generated"] = generated
-        for line in exact_match.format_result(generated, request.split, data):
+    if scorer.generated:
+        document["generated"] = scorer.generated
+        for line in exact_match.format_result(
+            scorer.generated, scorer.generated_base, request.split
+        ):
             say(screen, line)
-    for line in codec_off_warnings(trained, request):
+    if scorer.generated_base:
+        document["generated_base"] = scorer.generated_base
+    for line in _list_notes(config, data, request):
+        say(screen, line)
+    for line in codec_off_warnings(trained, request) if shows_codecs else ():
         say(screen, f"note: {line}")
     return document
+
+
+@dataclasses.dataclass
+class _Scorer:
+    """Builds the model of a run, and collects its scores and those of its base.
+
+    Attributes:
+        tuned: The evaluation of the run's weights with each codec.
+        samples: The number of samples that were scored.
+        is_whole: Whether these are all that the data have.
+    """
+
+    run_folder: RunFolder
+    latest: LatestCheckpoint
+    request: EvalRequest
+    screen: Console
+    tuned: dict[str, Evaluation] = dataclasses.field(default_factory=dict)
+    base: Evaluation | None = None
+    generated: dict[str, Any] = dataclasses.field(default_factory=dict)
+    generated_base: dict[str, Any] = dataclasses.field(default_factory=dict)
+    samples: int = 0
+    is_whole: bool = False
+
+    def score_plan(
+        self, config: ResolvedConfig, data: Data, place: RankPlace, codecs: Sequence[str]
+    ) -> None:
+        """Build the model with the plan of ``config``, and score it with ``codecs``."""
+        request = self.request
+        spec_checks.check_plan(config)
+        with waiting(self.screen, "building the model …"):
+            run = build_run(config, data, place, self.run_folder.folder / f"rank-{place.rank}")
+        samples = run.samples.eval_splits.get(request.split)
+        if samples is None:
+            raise ConfigError(f"the data have no {request.split} split; leave --split out")
+        is_first = not self.samples
+        self.samples = len(samples)
+        # A folder may have a validation split of its own.
+        is_as_long = len(samples) == len(run.samples.training) and request.split == "val"
+        self.is_whole = config.data.is_whole and is_as_long
+        if request.base and is_first:  # Until the checkpoint is loaded, the model is the base.
+            self.generated_base = self._generate(run, samples)
+            self.base = self._evaluate(run, samples, OFF)
+
+        load_weights(run, self.run_folder, self.latest)
+        if request.statistics is not None:
+            _load_batch_norm_stats(run, Path(request.statistics))
+        for line in _load_predictors(run, self.run_folder, self.latest):
+            say(self.screen, f"note: {line}")
+        if is_first:
+            self.generated = self._generate(run, samples)
+        for codec in codecs:
+            if request.recalibrate:
+                _recalibrate_norms(run, self.run_folder, codec, request, self.screen)
+            self.tuned[codec] = self._evaluate(run, samples, codec)
+        run.pipeline.close()
+
+    def _evaluate(self, run: Run, samples: Samples, codec: str) -> Evaluation:
+        with waiting(self.screen, "validating …"), run.annotate_oom():
+            return evaluate(run, samples, codec=codec != OFF)
+
+    def _generate(self, run: Run, samples: Samples) -> dict[str, Any]:
+        """Score generated answers, if they are asked for."""
+        if not (self.request.generate and len(samples)):
+            return {}
+        with run.annotate_oom():
+            try_float16(run, samples)
+            return exact_match.score_exact_match(
+                run, self.run_folder.folder, self.request.split, self.request.generate
+            )
+
+
+def _check_base(config: Config) -> None:
+    """Raise ConfigError if this machine has been sent none of the base's weights."""
+    partial = Files(config.model.source).partial
+    if partial and not partial.names:
+        raise ConfigError("--base: this machine lacks the base model; name it with --model.path")
+
+
+def _group_codecs(
+    trained: PlanConfig, codecs: Sequence[str], with_base: bool
+) -> dict[PlanConfig, list[str]]:
+    """Return the plans that are to be built, with their codecs.
+
+    A plan's links can be switched off, so ``off`` and the base need no model of their own, unless
+    all plans merge tokens. They are scored with the first plan.
+    """
+    groups: dict[PlanConfig, list[str]] = {}
+    plans = {codec: build_eval_plan(trained, codec) for codec in codecs if codec != OFF}
+    if OFF in codecs or with_base:
+        unmerged = (plan for plan in plans.values() if not plan.merge)
+        groups[next(unmerged, build_eval_plan(trained, OFF))] = [OFF] if OFF in codecs else []
+    for codec, plan in plans.items():
+        groups.setdefault(plan, []).append(codec)
+    return groups
+
+
+def _report_scores(
+    scorer: _Scorer, trained: PlanConfig, shows_codecs: bool
+) -> list[dict[str, Any]]:
+    """Print the losses, the base's last, and return them as JSON values."""
+    request = scorer.request
+    scores = []
+    for codec in request.codecs:
+        plan = forward_text(build_eval_plan(trained, codec))
+        evaluation = scorer.tuned[codec if shows_codecs else OFF]
+        scores.append({"model": "tuned", "codec": codec, "plan": plan, **evaluation.scores})
+        label = f"{request.split} loss"
+        if request.base:
+            label += " of the tuned model"
+        if shows_codecs:
+            label += f" with codec {codec}" + ("" if codec in (OFF, plan) else f" ({plan})")
+        if shows_codecs or codec == OFF:
+            say(scorer.screen, f"{label}{_describe_batch_norm_source(request)}: {evaluation}")
+    if scorer.base is not None:
+        plan = forward_text(build_eval_plan(trained, OFF))
+        scores.append({"model": "base", "codec": OFF, "plan": plan, **scorer.base.scores})
+        say(scorer.screen, f"{request.split} loss of the base model: {scorer.base}")
+    return scores
+
+
+def _list_notes(config: Config, data: Data, request: EvalRequest) -> list[str]:
+    """Return lines on what the base is, and on the parts of the data that are not scored."""
+    lines = []
+    if request.base and config.model.kind.endswith("classifier"):
+        lines.append("note: a base that has no head for these classes is scored with a random one")
+    if request.base and config.lora.adapter is not None:
+        lines.append(f"note: the base is scored without the adapter {config.lora.adapter}")
+    if request.base and config.model.dtype in ("nf4", "int8"):
+        lines.append(f"note: the base is scored in {config.model.dtype}, as the run has loaded it")
+    if config.data.is_whole:
+        lines += [f"note: {note}" for note in data.notes if not isinstance(note, Detail)]
+        if cut := data.statistics.get("cut"):
+            lines.append(f"note: only the beginning of {counted(cut, 'long text')} is scored")
+    if config.data.is_whole or request.generate:
+        lines += [f"left out of the files: {item}" for item in data.left_out[:_MAX_REASONS]]
+    return lines
 
 
 def _load_batch_norm_stats(run: Run, path: Path) -> None:

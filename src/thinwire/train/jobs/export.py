@@ -68,7 +68,27 @@ def export_run(
     check_destinations(config)
     saved_step = shards[0].manifest["step"]
     _write_export(config, folder, lambda _: open_weights(shards), saved_step, form, out, dtype)
+    if changes := _list_unvalidated_changes(config, form, dtype):
+        line = f"note: these are not the weights that were validated, since {' and '.join(changes)}"
+        say(console(True), f"{line}; the loss and the answers may differ")
     return 0
+
+
+def _list_unvalidated_changes(config: Config, form: str, dtype: str | None) -> list[str]:
+    """Return how the weights of an export differ from those with which the run has computed."""
+    changes = []
+    trained = config.model.dtype
+    if trained in ("nf4", "int8") and form in ("hf", gguf.MERGED):
+        changes.append(
+            f"the adapter was trained on the base in {trained}, but is merged into the original"
+        )
+    # Rounding to float16 keeps three more bits than to bfloat16, and is not worth a note.
+    precise = ["float32", "float16"]
+    if not config.lora.rank:  # Only a merge leaves the values that this type can hold.
+        precise.append(str(trained))
+    if dtype is not None and gguf.DTYPES.get(dtype, dtype) not in precise:
+        changes.append(f"the weights are rounded to {dtype}")
+    return changes
 
 
 def _check_dtype(dtype: str, form: str) -> None:
