@@ -16,7 +16,7 @@ from thinwire.config.requests import ArrangeRequest
 from thinwire.planning.arrange.candidates import Constraints
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.resolve.batch_size import OpenBatch
-from thinwire.planning.resolve.preset import _set_step_defaults, choose_preset
+from thinwire.planning.resolve.preset import _set_result_defaults, _set_step_defaults, choose_preset
 from thinwire.train.jobs.arrange import _find_best
 
 
@@ -159,9 +159,30 @@ def test_gradient_accumulation_needs_more_epochs_for_60_steps() -> None:
     assert of_steps(400, {"train.batch": 10, "train.accumulate": 4})["train.epochs"] == 6
 
 
-def test_the_best_checkpoint_is_kept_unless_nothing_is_held_out() -> None:
-    assert of_steps(400, {})["train.load_best_model_at_end"]
-    assert "train.load_best_model_at_end" not in of_steps(400, {"data.validation": 0})
+@pytest.mark.parametrize(
+    ("held_out", "given", "chosen"),
+    [
+        (0, {}, []),
+        (49, {}, ["train.save_best"]),
+        (50, {}, ["train.load_best_model_at_end"]),
+        (3, {"train.load_best_model_at_end": True}, ["train.load_best_model_at_end"]),
+        (50, {"train.load_best_model_at_end": False}, ["train.save_best"]),
+    ],
+)
+def test_validation_chooses_the_result_only_with_enough_samples(held_out, given, chosen) -> None:
+    values: dict[str, Any] = {}
+    _set_result_defaults(held_out, given, values)
+    assert values == dict.fromkeys(chosen, True)
+
+
+def test_a_validation_file_counts_for_the_context_and_the_result(model, tmp_path) -> None:
+    held = saved.chats(tmp_path / "held.jsonl", 60)
+    turns = [{"role": "user", "content": "a " * 900}, {"role": "assistant", "content": "b"}]
+    with open(held, "a") as file:  # noqa: PTH123
+        print(json.dumps({"messages": turns}), file=file)
+    values = defaults(model, saved.chats(tmp_path / "a.jsonl", 80), {"data.validation": str(held)})
+    assert values["model.context"] > 900
+    assert values["train.load_best_model_at_end"]
 
 
 def test_only_a_run_of_few_long_epochs_is_validated_four_times_in_each() -> None:

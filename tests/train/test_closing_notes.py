@@ -71,6 +71,14 @@ def test_a_loss_over_compressed_links_is_shown_only_where_it_differs():
     ]
 
 
+def test_a_second_validation_loss_of_the_result_is_explained():
+    summary = {"val_loss": 1.0, "val_loss_codec": 1.001, "val_loss_before": 2.0}
+    assert overview.format_results(summary) == [
+        "validation loss 1.0000 after training, 2.0000 before",
+        "over compressed links, as during the run, it is 1.0010",
+    ]
+
+
 def test_the_hit_rate_is_that_of_the_worst_link_with_a_cache():
     links = [{"hit_rate": rate} for rate in (0.75, None, 0.5)]
     summary = {"bits_per_value": {"forward": 4.25, "backward": None}, "links": links}

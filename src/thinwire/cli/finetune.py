@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.cli import start_join
-from thinwire.cli.arguments import load_settings, parse_settings, split_operands
-from thinwire.cli.finetune_line import add_model_and_data, apply_preset
+from thinwire.cli.arguments import load_settings, parse_settings
+from thinwire.cli.finetune_line import add_model_and_data, apply_preset, split_model_and_data
 from thinwire.cli.finishing import finish_export
 from thinwire.cli.settings_help import FINETUNE_HELP
 from thinwire.config import by_name, resumed_settings, spelling
@@ -54,7 +54,7 @@ _NETWORK_OPTIONS = ("send", "via", "listen")
 
 def finetune(arguments: Sequence[str]) -> int:
     """Run ``thinwire finetune`` with these arguments, and return its exit code."""
-    positional, arguments = split_operands(arguments, 2, _OPTIONS)
+    positional, arguments = split_model_and_data(arguments, _OPTIONS)
     path, values, options = parse_settings(
         arguments,
         "finetune",
@@ -178,11 +178,33 @@ def _print_next_commands(code: int, folder: Path, values: Mapping[str, Any]) -> 
     return code
 
 
+def _suggest_other_step(folder: Path, is_adapter: bool) -> Iterator[str]:
+    """Say how to get another model than the last, if validation has not chosen the result."""
+    from thinwire.train.checkpoint.metrics import SUMMARY
+    from thinwire.train.jobs.result import list_local_steps
+
+    summary = json.loads((folder / SUMMARY).read_bytes())
+    if "lowest_validation" not in summary:
+        return
+    step = summary["lowest_validation"]["step"]
+    others = [other for other in list_local_steps(folder) if other != summary["steps"]]
+    if step == summary["steps"] and others:
+        step = others[-1]
+    if step not in others:  # Of a pipeline over several machines, only the result is fetched.
+        yield "to let validation choose the step, train with --train.load-best-model-at-end"
+        return
+    kind = ["--to", "adapter"] if is_adapter else []
+    options = [*kind, "--step", str(step), "--out", str(folder / f"step-{step}")]
+    yield f"for step {step} instead: {shell_line('thinwire', 'export', str(folder), *options)}"
+
+
 def _suggest_next_commands(folder: Path) -> Iterator[str]:
     from thinwire.tasks.pretrained.gguf import can_export
     from thinwire.tasks.pretrained.gguf.hf_converter import find_converter
 
     config = by_name.build(spelling.read_toml(folder / spelling.CONFIG_FILE))
+    if config.train.save_best:
+        yield from _suggest_other_step(folder, bool(config.lora.rank))
     is_causal = KINDS[config.model.kind] == CAUSAL
     if is_causal:
         machines = resumed_settings.count_machines(config)

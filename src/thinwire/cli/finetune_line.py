@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime
+import os
 import re
-from collections.abc import Sequence
+import tomllib
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.config import adapter_config, by_name
+from thinwire.cli.arguments import split_operands
+from thinwire.config import adapter_config, by_name, foreign
 from thinwire.config.config import CAUSAL, KINDS, ConfigError
 from thinwire.config.model_kind import pin_commit
 from thinwire.data import files
@@ -18,15 +22,62 @@ from thinwire.planning.resolve import consistency
 from thinwire.utils.console.screen import console, waiting
 from thinwire.utils.errors import DataError
 
+_MAX_SETTINGS_BYTES = 100_000
+
+
+def split_model_and_data(
+    arguments: Sequence[str], extras: Collection[str]
+) -> tuple[list[str], list[str]]:
+    """Return MODEL with all files of DATA, and the other arguments with a file of settings."""
+    operands, rest = split_operands(arguments, len(arguments), extras)
+    if len(operands) <= 2:
+        return operands, rest
+    settings = [word for word in operands if _is_settings_file(word)]
+    return [word for word in operands if word not in settings], [*settings, *rest]
+
+
+def _is_settings_file(word: str) -> bool:
+    """Tell a file of settings from one of data, by its ending or else by its content."""
+    path = Path(word)
+    if word.lower().endswith((".toml", *foreign.SUFFIXES)):
+        return not path.is_dir()
+    with contextlib.suppress(OSError, ValueError):
+        if path.is_fifo():  # as from a shell's <(…), which can't be read twice as data are
+            return True
+        return path.stat().st_size < _MAX_SETTINGS_BYTES and bool(tomllib.loads(path.read_text()))
+    return False
+
+
+def _join_data_paths(paths: Sequence[str]) -> str:
+    """Return several paths as one value of ``data.path``, in which each file stands once."""
+    distinct: dict[str, str] = {}
+    for path in paths:
+        distinct.setdefault(os.path.realpath(path), path)
+    joined = ",".join(distinct.values())
+    listed = files.split_list(joined)
+    for path in distinct.values():
+        if len(distinct) > 1 and os.path.exists(path) and path not in listed:  # noqa: PTH110
+            raise ConfigError(
+                f"{path} can't be told from the other files, since commas separate their names; "
+                "rename it, or name their folder"
+            )
+    return joined
+
 
 def add_model_and_data(values: dict[str, Any], positional: Sequence[str]) -> dict[str, Any]:
     """Return the settings with MODEL and DATA, which options may have given instead."""
     names = ["model.path", "data.path"]
+    has_model = values.get("model.path") or values.get("lora.adapter")
     if len(positional) < len(names):
-        if values.get("model.path") or values.get("lora.adapter"):
+        if has_model:
             names.remove("model.path")
         if values.get("data.path") or values.get("data.mix"):
             names.remove("data.path")
+    elif has_model and os.path.isfile(positional[0]):  # noqa: PTH113  it may be a long list
+        names.remove("model.path")
+        positional = [_join_data_paths(positional)]
+    else:
+        positional = [positional[0], _join_data_paths(positional[1:])]
     if len(positional) != len(names):
         raise ConfigError(
             "name a model and its data, as in: thinwire finetune "

@@ -126,6 +126,11 @@ class TrainConfig:
     load_best_model_at_end: bool = setting(
         False, "Keep the checkpoint with the lowest validation loss as the run's model"
     )
+    save_best: bool = setting(
+        False,
+        "Also save the checkpoint with the lowest validation loss, for thinwire export --step, "
+        "while the last step is the run's model",
+    )
     early_stopping_patience: int | None = setting(
         None,
         "Stop after this many validations in a row without a lower loss, and keep the best "
@@ -179,7 +184,8 @@ class TrainConfig:
     )
     examples: int = setting(
         0,
-        "The number of held-out prompts whose answers before and after training are shown",
+        "The number of prompts whose answers before and after training are shown",
+        resumable=True,
         tasks=(CAUSAL,),
         bounds=Bounds(0, 100),
     )
@@ -202,4 +208,10 @@ class TrainConfig:
 
     @property
     def keeps_best(self) -> bool:
+        """Whether the run's model is the one with the lowest validation loss."""
         return self.load_best_model_at_end or self.early_stopping_patience is not None
+
+    @property
+    def tracks_best(self) -> bool:
+        """Whether the model with the lowest validation loss is saved."""
+        return self.keeps_best or self.save_best

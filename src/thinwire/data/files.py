@@ -36,6 +36,7 @@ from thinwire.utils.errors import DataError
 
 MOST_NESTED = 3  # archives and compressions around a file
 MOST_UNPACKED = 16 << 30  # bytes of a packed file that is unpacked as a whole
+_MOST_COMMAS = 8  # in the name of a file in a list
 _HEAD = 1 << 16  # bytes; a smaller file is read once
 _BUFFER = 1 << 16
 _PACKED = (".gz", ".bz2", ".xz", ".zst", ".zstd")
@@ -172,7 +173,10 @@ def find(
     for entry in entries(path, rules):
         for file in _matches(entry, left_out, rules, validating):
             for inner in _inside(file, left_out, 0) if packed or file.named else [file]:
-                if (key := (inner.name, entry.spec, file.split)) not in seen:
+                name = inner.name
+                if switches(rules).reads_files_once:
+                    name = os.path.abspath(name)  # noqa: PTH100  which also resolves ".."
+                if (key := (name, entry.spec, file.split)) not in seen:
                     seen.add(key)
                     origin = file.origin + inner.name.removeprefix(file.name)
                     yield dataclasses.replace(
@@ -217,7 +221,27 @@ def entries(path: str, rules: int = RULES) -> list[Entry]:
     """Return the entries of a data path; a name that exists is never taken apart at , or #."""
     if _is_there((whole := _entry(path, rules)).place) and "," not in whole.suffix:
         return [whole]
-    return [_entry(text, rules) for text in filter(None, map(str.strip, path.split(",")))]
+    return [_entry(text, rules) for text in split_list(path)]
+
+
+def split_list(path: str) -> list[str]:
+    """Split a list at its commas, except for those in the name of something that exists."""
+    pieces = path.split(",")
+    names = []
+    start = 0
+    while start < len(pieces):
+        # The longest name goes first, since a beginning of it may exist too.
+        for end in range(min(start + _MOST_COMMAS + 1, len(pieces)), start, -1):
+            name = ",".join(pieces[start:end])
+            if _is_there(name):
+                break
+            name = name.strip()
+            if _is_there(name):
+                break
+        if name:
+            names.append(name)
+        start = end
+    return names
 
 
 def _entry(text: str, rules: int) -> Entry:
@@ -246,7 +270,9 @@ def roots(path: str, rules: int = RULES) -> str:
 def absolute(path: str, rules: int = RULES) -> str:
     """Return ``path`` with its files and folders named so that any working folder finds them."""
     found = entries(path, rules)
-    if len(found) > 1 and (not switches(rules).reads_cards or "," in str(Path.cwd())):
+    # In a list, a name with commas is recognized only without a split behind it.
+    is_ambiguous = "," in str(Path.cwd()) and any(entry.suffix for entry in found)
+    if len(found) > 1 and (not switches(rules).reads_cards or is_ambiguous):
         return path
     return ",".join(
         (str(Path(e.place).absolute()) if Path(e.place).exists() else e.place) + e.suffix
@@ -262,7 +288,8 @@ def check(path: str) -> None:
 
 
 def _is_there(part: str) -> bool:
-    return os.path.exists(Path(part).expanduser())  # noqa: PTH110  a long list is no name of a file
+    # Path would raise an error for a long list, and for a name such as ~draft.jsonl.
+    return os.path.exists(os.path.expanduser(Path(part)))  # noqa: PTH110, PTH111
 
 
 def _matches(entry: Entry, left_out: LeftOver, rules: int, validating: bool) -> Iterator[File]:

@@ -23,7 +23,7 @@ from typing import Any
 
 import psutil
 
-from thinwire.data import files, formats, limits, records
+from thinwire.data import files, formats, leaks, limits, records
 from thinwire.data.columns import Wanted
 from thinwire.data.records import Records
 from thinwire.data.rows import Field
@@ -195,7 +195,10 @@ def _fill(folder: Path, request: Request) -> None:
         assert isinstance(found.train, StoredRecords)
         parts.add("validation")
         disk.patiently((folder / "validation").rename, folder / "unused")
-        found.train.hold_out(folder / "validation", request.fraction, request.seed)
+        held = found.train.hold_out(folder / "validation", request.fraction, request.seed)
+        if switches(request.wanted.rules).finds_leaked_chats:
+            leaked = leaks.removed(found.train, [held], request.wanted.rules) or []
+            found = dataclasses.replace(found, left_out=(*found.left_out, *leaked))
     about = {
         "parts": [name for name in PARTS if name in parts],
         "columns": found.columns,

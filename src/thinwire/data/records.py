@@ -501,7 +501,7 @@ class _Reader:
                 self._left_out.append(LeftOut(f"the {name} split", "no labels", unlabelled))
         if self._switches.removes_leaks:
             held = [part for name, part in parts.items() if name != "train"]
-            if (leaked := leaks.removed(parts["train"], held)) is None:
+            if (leaked := leaks.removed(parts["train"], held, self._wanted.rules)) is None:
                 self._notes[f"{path}: all that is trained on is also validated or tested on"] = None
             self._left_out += leaked or []
         needs_classes = self._wanted.labelled and not self._wanted.has_classes

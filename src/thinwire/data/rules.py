@@ -46,6 +46,11 @@ class Switches:
     skips_unknown_splits: bool = _since(4)
     #: Records that are validated or tested on are not trained on.
     removes_leaks: bool = _since(4)
+    #: Nor is a conversation that differs from a held-out one only in its ids and metadata, or that
+    #: begins with it. This holds for a fraction that is held out too.
+    finds_leaked_chats: bool = _since(6)
+    #: A file that a list names both by its absolute and by its relative path is read once.
+    reads_files_once: bool = _since(6)
     #: A valid CSV file is read as it is, without repairs, and cells may have control characters.
     trusts_valid_tables: bool = _since(4)
     #: The values of parquet and arrow files are read as the JSON that they were made of: Arrow's

@@ -35,13 +35,18 @@ def finish_run(
     bad_steps: BadSteps,
 ) -> dict[str, Any]:
     """Evaluate the run's model, release its resources, and write its summary (collective)."""
-    if 0 < journal.best.step < journal.step:
+    keeps_best = run.config.train.keeps_best
+    validation = None  # of the run's model, if the loop has made it
+    if keeps_best and 0 < journal.best.step < journal.step:
         _load_best_model(run, journal, checkpoints, run_folder, screen)
-    if run.config.is_rearranged and journal.best.step in (0, journal.step):
+    elif not _has_merging_changed_model(run):
+        validation = journal.last_validation.get(journal.step)
+    best_step = journal.best.step if keeps_best else 0
+    if run.config.is_rearranged and best_step in (0, journal.step):
         _rewrite_last_if_moved(run, journal.step, checkpoints, run_folder)
 
     with contextlib.closing(journal.loggers), waiting(screen, "validating …"):
-        scores = evaluate_splits(run)
+        scores = evaluate_splits(run, validation)
         bad_steps.check_final_loss_finite(scores)
         answers = examples.compare_answers()
         summary = build_summary(run, journal, scores)
@@ -56,11 +61,20 @@ def finish_run(
 
     journal.take_over_if_leader()
     # A run may have resumed from a checkpoint that it had written, but not yet recorded.
-    run_folder.update_info(committed=journal.step, best=journal.best.step)
+    run_folder.update_info(committed=journal.step, best=best_step)
     if run.is_leader:
         write_json(run_folder.folder / SUMMARY, replace_non_finite(summary))
         write_report(run_folder.folder, screen)
     return summary
+
+
+def _has_merging_changed_model(run: Run) -> bool:
+    """Return whether the replicas' closing merge may have changed the model that was validated
+    last (collective)."""
+    replicas = run.replicas
+    if not (run.config.train.tracks_best and run.config.parallel.sync_every):
+        return False  # A validation merges replicas that exchange in every step.
+    return any(ranks.gather_json(bool(replicas.buffers) or not replicas.are_in_step))
 
 
 def _load_best_model(

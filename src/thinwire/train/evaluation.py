@@ -83,10 +83,11 @@ def _sum_columns(rows: Iterable[Iterable[float]]) -> list[float]:
     return [sum(column) for column in itertools.zip_longest(*rows, fillvalue=0)]
 
 
-def evaluate_splits(run: Run) -> dict[str, float]:
+def evaluate_splits(run: Run, validation: Evaluation | None = None) -> dict[str, float]:
     """Return the scores of the validation and test splits, named as in the summary (collective).
 
-    Each split is evaluated without the codecs and with them.
+    Each split is evaluated without the codecs and with them. ``validation`` is the validation of
+    the present weights with the codecs, if it has been made already.
     """
     scores: dict[str, float] = {}
     plan = run.config.plan
@@ -94,8 +95,10 @@ def evaluate_splits(run: Run) -> dict[str, float]:
     for name, samples in run.samples.eval_splits.items():
         if not len(samples):
             continue
-        off = evaluate(run, samples, codec=False).scores
-        on = off if exact else evaluate(run, samples, codec=True).scores
-        for suffix, numbers in (("", off), ("_codec", on)):
-            scores |= {f"{name}_{key}{suffix}": value for key, value in numbers.items()}
+        on = validation if name == "val" else None
+        off = on if on and exact else evaluate(run, samples, codec=False)
+        if on is None:
+            on = off if exact else evaluate(run, samples, codec=True)
+        for suffix, evaluation in (("", off), ("_codec", on)):
+            scores |= {f"{name}_{key}{suffix}": x for key, x in evaluation.scores.items()}
     return scores

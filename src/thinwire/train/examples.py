@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 import time
 from typing import Any
@@ -51,7 +52,7 @@ class BeforeAfterAnswers:
     def record_baseline(self, step: int) -> None:
         """Before the first step, keep the answers and the loss in the run folder (collective)."""
         run = self._run
-        with waiting(self._screen, "answering held-out prompts …"):
+        with waiting(self._screen, "answering some prompts …"):
             if run.config.train.examples and not step:
                 try_float16(run, run.samples.validation)
             answers = {} if step else self._generate_answers()
@@ -65,13 +66,28 @@ class BeforeAfterAnswers:
             self._folder.update_info(val_loss_before=loss if math.isfinite(loss) else None)
 
     def compare_answers(self) -> list[dict[str, Any]]:
-        """Return the prompts with both answers, on the first rank (collective in a pipeline)."""
+        """Return the prompts with their answers, on the first rank (collective in a pipeline)."""
         after = self._generate_answers()
         if self._answerer is not None:
             self._answerer.close()
-        before = run_folder.read_run_info(self._folder.folder).get("answers") if after else None
+        if not after:
+            return []
+        before = run_folder.read_run_info(self._folder.folder).get("answers")
         before = before if isinstance(before, dict) else {}
-        return [{"prompt": p, "before": before.get(p), "after": text} for p, text in after.items()]
+        data = self._run.data
+        assert isinstance(data, Texts)
+        examples = []
+        for (prompt, ids), (answer, is_trained) in zip(data.prompts, data.expected, strict=True):
+            expected = self._parser.parse(ids, answer).answer.strip()
+            answers = {"expected": expected, "before": before.get(prompt), "after": after[prompt]}
+            examples.append({"prompt": prompt, **answers, "trained": is_trained})
+        return examples
+
+    @functools.cached_property
+    def _parser(self) -> ReplyParser:
+        config = self._run.config
+        folder = self._folder.folder
+        return ReplyParser.of_run(config, folder, Tokenizer.of_run(config, folder))
 
     def _generate_answers(self) -> dict[str, str]:
         """Return the greedy answer to each prompt; the ranks behind the first only serve it."""
@@ -83,13 +99,11 @@ class BeforeAfterAnswers:
             if generator is None:
                 return answers
             assert isinstance(run.data, Texts)
-            folder = self._folder.folder
-            parser = ReplyParser.of_run(run.config, folder, Tokenizer.of_run(run.config, folder))
             prompts = run.data.prompts
             for prompt, ids in prompts:
                 limit = self._answerer.max_length - len(ids)
                 seconds = _TIME_LIMIT_S / len(prompts)
-                answers[prompt] = _generate_answer(generator, parser, ids, limit, seconds)
+                answers[prompt] = _generate_answer(generator, self._parser, ids, limit, seconds)
         return answers
 
 

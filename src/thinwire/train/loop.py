@@ -258,13 +258,13 @@ def _should_validate(run: Run, step: int, ends_epoch: bool) -> bool:
     """Return whether a validation is due: after an epoch, or every ``train.eval_steps`` steps."""
     config = run.config.train
     interval = config.eval_steps
-    if interval is None and config.keeps_best and run.config.parallel.sync_every:
+    if interval is None and config.tracks_best and run.config.parallel.sync_every:
         interval = run.steps_per_epoch  # The best model must be that of all replicas.
 
     if not len(run.samples.validation):
         return False
     if step == run.steps:  # The closing evaluation follows, but it does not choose the best model.
-        return config.keeps_best
+        return config.tracks_best
     return ends_epoch if interval is None else run.is_due(step, interval)
 
 
@@ -274,7 +274,7 @@ def _run_validation(
     """Validate with the codecs on, and keep track of the best model (collective)."""
     evaluation = evaluate(run, run.samples.validation, codec=True)
     journal.record_validation(step, epoch, evaluation)
-    if run.config.train.keeps_best:
+    if run.config.train.tracks_best:
         journal.best.update(run, step, evaluation.loss)
     checkpoints.record_best_if_saved(step)
 

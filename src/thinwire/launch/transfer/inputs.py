@@ -16,7 +16,7 @@ from rich.console import Console
 from thinwire.config import by_name, plugins
 from thinwire.config.config import Config, ConfigError
 from thinwire.data import cards, hub
-from thinwire.data.files import Entry, data_files, entries, matching
+from thinwire.data.files import Entry, data_files, entries, matching, split_list
 from thinwire.data.places import slashed
 from thinwire.data.rules import switches
 from thinwire.launch.local import processes
@@ -148,7 +148,7 @@ def _numbered_entries(setting: str, path: str, config: Config) -> list[tuple[int
 def _relativize_paths(text: str) -> str:
     """Return a list of paths in which those below the working folder are relative to it."""
     working_folder = f"{Path.cwd().as_posix()}/"
-    return ",".join(part.removeprefix(working_folder) for part in text.split(","))
+    return ",".join(part.removeprefix(working_folder) for part in split_list(text))
 
 
 def _make_code_source(script: Path, sent: Collection[str]) -> Source:
@@ -236,14 +236,19 @@ def _list_entry_files(
 def _expand_paths(text: str) -> list[Path]:
     """Return the paths that ``text`` stands for, or none if one of its parts matches nothing."""
     literal = Path(text).expanduser()
-    if literal.exists():
+    if os.path.exists(literal):  # noqa: PTH110  a long list is no name of a file
         return [literal]
-    matches = [*map(matching, _split_patterns(text))]
+    matches = [*map(_expand_pattern, _split_patterns(text))]
     return [path for paths in matches for path in paths] if all(matches) else []
 
 
 def _split_patterns(text: str) -> list[str]:
-    return [Path(part.strip()).expanduser().as_posix() for part in text.split(",") if part.strip()]
+    return [Path(part).expanduser().as_posix() for part in split_list(text)]
+
+
+def _expand_pattern(pattern: str) -> list[Path]:
+    """Return the matches of a pattern; a name that exists is none, even with ``[`` or ``*``."""
+    return [Path(pattern)] if os.path.exists(pattern) else matching(pattern)  # noqa: PTH110
 
 
 def _matching_patterns(text: str, roots: Collection[str]) -> list[str]:
@@ -251,7 +256,7 @@ def _matching_patterns(text: str, roots: Collection[str]) -> list[str]:
     if os.path.exists(Path(text).expanduser()):  # noqa: PTH110  a long list is no name of a file
         return []
     patterns = _split_patterns(text)
-    return [part for part in patterns if any(p.as_posix() in roots for p in matching(part))]
+    return [part for part in patterns if any(p.as_posix() in roots for p in _expand_pattern(part))]
 
 
 def _fetch_hub_model(model_id: str, is_sent: bool) -> list[Path]:

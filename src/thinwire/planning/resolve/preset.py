@@ -15,7 +15,7 @@ from thinwire.config import by_name
 from thinwire.config.config import CAUSAL, KINDS, PRETRAINED, TEXTS, Config, ConfigError
 from thinwire.config.requests import Reason
 from thinwire.data.conversations import ASSISTANT, completion
-from thinwire.data.record import Record
+from thinwire.data.record import Record, RecordList
 from thinwire.data.stored import StoredRecords
 from thinwire.planning.resolve import device
 from thinwire.planning.resolve.batch_size import MIN_STEPS, OpenBatch, choose_eval_steps
@@ -42,6 +42,9 @@ _MAX_EPOCHS = 10
 _EPOCHS = ((10_000, 1), (3_000, 2), (0, 3))  # from so many samples on
 _EXAMPLES = 3
 _MAX_HELD_OUT = 500
+#: Validation samples from which their loss chooses the result. On fewer it is mostly chance, and in
+#: a small file of facts it is lowest before any fact is learned.
+_MIN_TO_CHOOSE = 50
 _SAMPLED_TEXTS = 4000  # texts that are tokenized to choose the defaults
 _LONGEST_TEXTS = 64  # texts that are tokenized beside them
 _LONG_TOKENS = 4096  # tokens, beyond which one text in a hundred may be truncated
@@ -90,7 +93,7 @@ def choose_preset(
     if KINDS[config.model.kind] == CAUSAL:
         tokenizer = Tokenizer.from_config(config)
         tokenizer.enable_cache()
-        count, data_line, tokens = _set_text_defaults(
+        count, held_out, data_line, tokens = _set_text_defaults(
             config, tokenizer, explicit, defaults, scratch
         )
         if rank and explicit.get("lora.tokens", "") is not None:
@@ -102,15 +105,12 @@ def choose_preset(
                 chosen = resolve(by_name.build(settings | relevant | {"nproc": 1}))
                 CausalTask().load_texts(chosen, scratch, tokenizer)
     else:
-        task = task_of(config)
-        data = task.load_data(config, scratch)
-        count = len(task.build_splits(config, data).training)
-        data_line = data.description
-        classes = data.class_names
+        count, held_out, data_line, classes = _describe_task_data(config, scratch)
     if config.lora.adapter is not None:
         # An incompatible adapter is refused now, before other machines join.
         continued_adapter.load_adapter_weights(config, classes)
     steps_line = _set_step_defaults(count, explicit, defaults)
+    _set_result_defaults(held_out, explicit, defaults)
     batch_lines = _enlarge_batch(config, count, explicit, defaults, None if is_arranged else nodes)
     defaults["export_to"] = str(Path(explicit["out"], "adapter" if rank else "export"))
     return defaults, [
@@ -119,8 +119,18 @@ def choose_preset(
         f"{Reason.DATA} {data_line}",
         *token_lines,
         *(batch_lines or [f"{Reason.STEPS} {steps_line}"]),
-        f"{Reason.RESULT} {_describe_final_model({**defaults, **explicit})}",
+        f"{Reason.RESULT} {_describe_final_model(held_out, explicit, defaults)}",
     ]
+
+
+def _describe_task_data(
+    config: Config, scratch: Path | None
+) -> tuple[int, int, str, Sequence[str]]:
+    """Return the numbers of training and validation samples, a line on them, and their classes."""
+    task = task_of(config)
+    data = task.load_data(config, scratch)
+    splits = task.build_splits(config, data)
+    return len(splits.training), len(splits.validation), data.description, data.class_names
 
 
 def _choose_dtypes(config: Config) -> Values:
@@ -173,13 +183,29 @@ def _set_default_targets(config: Config, is_arranged: bool, defaults: Values) ->
     return [f"adapters: only on {targets}, since those of the experts would have {count:,} values"]
 
 
-def _describe_final_model(settings: Mapping[str, Any]) -> str:
+def _set_result_defaults(held_out: int, explicit: Mapping[str, Any], defaults: Values) -> None:
+    """Let the loss of ``held_out`` validation samples choose the result, if they are enough."""
+    if not held_out or explicit.get("train.early_stopping_patience"):
+        return
+    if explicit.get("train.load_best_model_at_end", held_out >= _MIN_TO_CHOOSE):
+        defaults["train.load_best_model_at_end"] = True
+    else:
+        defaults["train.save_best"] = True
+
+
+def _describe_final_model(held_out: int, explicit: Mapping[str, Any], defaults: Values) -> str:
+    settings = {**defaults, **explicit}
     subject = "the last model"
-    if settings.get("train.load_best_model_at_end"):
+    reason = ""
+    if settings.get("train.load_best_model_at_end") or settings.get(
+        "train.early_stopping_patience"
+    ):
         subject = "the checkpoint with the lowest validation loss, against overfitting,"
+    elif held_out and "train.load_best_model_at_end" not in explicit:
+        reason = f", since it takes {_MIN_TO_CHOOSE} validation samples to choose another"
     if not settings["export_to"]:
-        return f"{subject} is kept"
-    return f"{subject} is exported to {settings['export_to']}"
+        return f"{subject} is kept{reason}"
+    return f"{subject} is exported to {settings['export_to']}{reason}"
 
 
 def _set_text_defaults(
@@ -188,11 +214,12 @@ def _set_text_defaults(
     explicit: Mapping[str, Any],
     defaults: Values,
     scratch: Path | None,
-) -> tuple[int, str, Tokens]:
+) -> tuple[int, int, str, Tokens]:
     """Add the settings of a language model's data.
 
     Returns:
-        The number of training samples, a line on the data, and the tokens of a part of them.
+        The numbers of training and validation samples, a line on the data, and the tokens of a
+        part of them.
     """
     # A table with questions and answers often has a column that joins them, without the template.
     requested_loss = explicit.get("data.loss", "assistant")
@@ -211,14 +238,19 @@ def _set_text_defaults(
         fitting = (n for n in _PACKED_CONTEXTS if tokens >= n * _MIN_PACKS)
         context = min(next(fitting, _PACKED_CONTEXTS[-1]), limit)
         samples = max(1, round(tokens / (explicit.get("model.context") or context)))
+        # The validation texts are taken to have as many tokens for their size as these.
+        share = _record_sizes(splits.validation or ()).sum() / max(1, _record_sizes(records).sum())
+        held_out = math.ceil(samples * share)
         reason = "since texts are packed"
     else:
-        long_texts = tokenizer.encode_for_lm(_longest_records(records), loss)
+        candidates = [record for part in splits.parts.values() for record in _longest_records(part)]
+        long_texts = tokenizer.encode_for_lm(candidates, loss)
         longest = max(sizes.max(), int(long_texts.starts.diff().max()))
         # This is the length of a text. One between two texts would follow a single outlier.
         cap = max(_LONG_TOKENS, int(np.quantile(sizes, 0.99, method="lower")))
         context = min(round_to_bucket(int(min(longest, cap))), limit)
         samples = len(records)
+        held_out = len(splits.validation or ())
         reason = f"since the longest has {longest:,}"
         if longest > context:
             reason += " and is truncated"
@@ -227,13 +259,18 @@ def _set_text_defaults(
         context = explicit["model.context"]
         reason = "as you asked"
     if splits.validation is None:
-        samples -= _set_validation_share(samples, explicit, defaults)
+        held_out = _set_validation_share(samples, explicit, defaults)
+        samples -= held_out
+    line = f"{_describe_records(records, loss)}, in a context of {context:,} tokens, {reason}"
+    return max(1, samples), held_out, line, tokenized
+
+
+def _describe_records(records: RecordList | StoredRecords, loss: str) -> str:
     subject = counted(len(records), "chat")
     if records.are_texts:
         subject = f"{counted(len(records), 'text')} without a chat template"
     scope = "all tokens" if loss == "all" else "the answers only"
-    line = f"{subject}, with the loss on {scope}, in a context of {context:,} tokens, {reason}"
-    return max(1, samples), line, tokenized
+    return f"{subject}, with the loss on {scope}"
 
 
 def _set_validation_share(samples: int, explicit: Mapping[str, Any], defaults: Values) -> int:
@@ -280,9 +317,14 @@ def _unfreeze_untrained_tokens(
     return [f"tokens: the model has never learned to write {names}, whose weights are trained too"]
 
 
+def _record_sizes(records: Sequence[Record]) -> np.ndarray:
+    if isinstance(records, StoredRecords):
+        return records.sizes
+    return np.array([record.size for record in records])
+
+
 def _longest_records(records: Sequence[Record]) -> list[Record]:
-    sizes = records.sizes if isinstance(records, StoredRecords) else [r.size for r in records]
-    return [records[int(index)] for index in np.argsort(sizes)[-_LONGEST_TEXTS:]]
+    return [records[int(index)] for index in np.argsort(_record_sizes(records))[-_LONGEST_TEXTS:]]
 
 
 def _limit_samples(count: int, explicit: Mapping[str, Any]) -> int:
@@ -352,7 +394,6 @@ def _set_step_defaults(count: int, explicit: Mapping[str, Any], defaults: Values
         defaults["train.epochs"] = epochs
     steps = explicit.get("train.steps") or epochs * epoch
     if {**defaults, **explicit}.get("data.validation") != 0:
-        defaults["train.load_best_model_at_end"] = True
         interval = choose_eval_steps(steps, epoch)
         if interval is not None:
             defaults["train.eval_steps"] = interval

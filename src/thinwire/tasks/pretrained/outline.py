@@ -25,7 +25,7 @@ _SPLITS = ("train", "validation", "test")
 _METADATA = (
     *("context", "pad", "classes", "cut"),
     *("sha256", "source", "skipped", "whole", "notes", "left_out", "separator", "date"),
-    *("prompts", "system", "thinking", "arguments"),
+    *("prompts", "expected", "system", "thinking", "arguments"),
 )
 
 
@@ -42,7 +42,7 @@ def to_bytes(texts: Texts, with_tokens: bool = False) -> bytes:
             tensors |= {f"{name}.{key}": t for key, t in entries.items() if t is not None}
     metadata = {name: getattr(texts, name) for name in _METADATA}
     metadata["details"] = find_details(texts.notes)
-    metadata |= {} if with_tokens else {"prompts": (), "system": ""}
+    metadata |= {} if with_tokens else {"prompts": (), "expected": (), "system": ""}
     return save(tensors, metadata={"texts": json.dumps(metadata, default=vars)})
 
 

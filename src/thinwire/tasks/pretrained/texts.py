@@ -14,14 +14,14 @@ from typing import Any
 import torch
 
 from thinwire.config.config import CAUSAL, KINDS, SEQ2SEQ, Config, ConfigError
-from thinwire.data import labels, large
+from thinwire.data import labels, large, leaks
 from thinwire.data.conversations import ASSISTANT, completion, is_pair
 from thinwire.data.record import Record, RecordList
 from thinwire.data.records import Records
 from thinwire.data.rules import switches
 from thinwire.data.table import LeftOut
 from thinwire.tasks import reading
-from thinwire.tasks.base import NO_LIMIT, Data
+from thinwire.tasks.base import NO_LIMIT, Data, sample_limits
 from thinwire.tasks.batches import spaced_indices
 from thinwire.tasks.pretrained.chat_checks import (
     choose_asking,
@@ -31,7 +31,7 @@ from thinwire.tasks.pretrained.chat_checks import (
 from thinwire.tasks.pretrained.large import StoredSplit, make_stored_split
 from thinwire.tasks.pretrained.mix import mix_datasets, split_validation
 from thinwire.tasks.pretrained.parts import SplitBuilder, TextSplit
-from thinwire.tasks.pretrained.prompts import extract_prompt
+from thinwire.tasks.pretrained.prompts import Prompt, extract_prompt
 from thinwire.tasks.pretrained.segments import find_separator
 from thinwire.tasks.pretrained.tags import sort_tags
 from thinwire.tasks.pretrained.tokens import Tokenizer, Tokens, tokens_from_lists
@@ -42,6 +42,8 @@ _NUM_PROBES = 501  # chats whose system prompts are compared
 #: From this many on, whole texts are held out; otherwise the end of the joined texts is.
 _MIN_TEXTS = 10
 _BEGINNING, _SHORT = 16, 256  # tokens of a text that is to be continued, and of a short prompt
+_CONTINUATION = 48  # tokens of such a text that are shown as expected
+_ENOUGH = 4000  # characters that have the tokens for both
 
 
 @dataclasses.dataclass(frozen=True)
@@ -54,7 +56,8 @@ class Texts(Data):
         cut: The number of texts that were truncated to one sample.
         whole: Whether samples are packed with whole texts.
         separator: The token after which a pair of texts has its second token type.
-        prompts: The held-out prompts of ``train.examples``, each as a text and as tokens.
+        prompts: The prompts of ``train.examples``, each as a text and as tokens.
+        expected: For each of them the tokens of the data's answer, and whether it is trained on.
         system: The system prompt that most chats share, or "".
         arguments: The chat template's arguments for most chats; None if no chat is trained.
     """
@@ -75,6 +78,7 @@ class Texts(Data):
     separator: int | None = None
     date: str | None = None
     prompts: Sequence[tuple[str, list[int]]] = ()
+    expected: Sequence[tuple[list[int], bool]] = ()
     system: str = ""
     thinking: str | None = None
     arguments: Mapping[str, Any] | None = None
@@ -132,6 +136,10 @@ def load_texts(
     packed, classes, context = builder.packed, builder.classes, builder.context
     whole = packed and switches(data.rules).packs_whole_chats and not dataset.train.are_texts
     train, validation = _split_records(builder, dataset, is_by_text=not packed or whole)
+    leaked: list[LeftOut] = []
+    if dataset.validation is None and validation and switches(data.rules).finds_leaked_chats:
+        train = RecordList(train)
+        leaked = leaks.removed(train, [RecordList(validation)], data.rules) or []
     training: TextSplit | StoredSplit | None = None
     if data.long_texts is None:  # else the tokens of all texts decide which samples there are
         stored = dataclasses.replace(builder, keeps_all=True)
@@ -157,6 +165,9 @@ def load_texts(
             f"predicted{_missing_assistant_hint(config, train)}{within}; give more, or another "
             f"{advice} or --data.validation"
         )
+    examples = _pick_examples(
+        config, tokenizer, train, validation, val_split, asking.arguments or {}
+    )
     return Texts(
         training,
         val_split,
@@ -177,10 +188,11 @@ def load_texts(
             *_template_notes(config, dataset, tokenizer),
             *dataset.notes,
         ),
-        list_left_out(config, dataset, tokenizer),
+        (*list_left_out(config, dataset, tokenizer), *leaked),
         find_separator(tokenizer.hf) if is_pair(dataset.train[0].content) else None,
         tokenizer.date,
-        _pick_example_prompts(config, tokenizer, validation, val_split, asking.arguments or {}),
+        [(prompt.text, prompt.ids) for prompt, _ in examples],
+        [(prompt.answer, is_trained) for prompt, is_trained in examples],
         common_system_prompt(dataset.train),
         asking.thinking,
         asking.arguments,
@@ -198,32 +210,75 @@ def common_system_prompt(records: Sequence[Record]) -> str:
     return next((prompt for prompt, count in prompts.items() if 2 * count > len(indices)), "")
 
 
-def _pick_example_prompts(
+def _pick_examples(
     config: Config,
     tokenizer: Tokenizer,
-    records: Sequence[Record] | None,
+    train: Sequence[Record],
+    validation: Sequence[Record] | None,
     val_split: TextSplit,
     defaults: Mapping[str, Any],
-) -> list[tuple[str, list[int]]]:
-    """Return held-out chats up to their first answer, or the beginnings of held-out texts.
+) -> list[tuple[Prompt, bool]]:
+    """Return the prompts of ``train.examples``, each with whether it is trained on.
 
-    Short ones are preferred, since all their logits are computed. So are chats that have the
-    template's ``defaults``, since a chat program asks with these.
+    They are held out, except for the last of several, and for those that would be missing.
     """
-    prompts, count = [], config.train.examples
-    beginnings = [] if records or not count else [*val_split.tokens.ids.tensor_split(count)]
-    candidates = [*itertools.islice(records or (), 10 * count)]
+    count = config.train.examples
+    if not count:
+        return []
+    held = _list_prompts(config, tokenizer, validation or (), defaults)
+    if validation is None:  # The end of the joined texts is held out.
+        held = _cut_beginnings(tokenizer, val_split.tokens.ids.tensor_split(count))
+    max_train, _ = sample_limits(config)
+    if max_train:
+        train = [train[index] for index in spaced_indices(len(train), max_train).tolist()]
+    trained = _list_prompts(config, tokenizer, train, defaults)
+    first = max(1, count - 1)
+    examples: dict[str, tuple[Prompt, bool]] = {}
+    for prompts, is_trained, limit in (
+        (held, False, first),
+        (trained, True, count),
+        (held, False, count),
+    ):
+        for prompt in prompts:
+            if len(examples) < limit:
+                examples.setdefault(prompt.text, (prompt, is_trained))
+    return [*examples.values()]
+
+
+def _list_prompts(
+    config: Config, tokenizer: Tokenizer, records: Sequence[Record], defaults: Mapping[str, Any]
+) -> list[Prompt]:
+    """Return some chats up to their first answer, or the beginnings of some texts.
+
+    Short ones come first, since all their logits are computed. Chats that have the template's
+    ``defaults`` are preferred, since a chat program asks with these.
+    """
+    count = config.train.examples
+    candidates = [*itertools.islice(records, 10 * count)]
     usual = [
         r for r in candidates if not defaults or tokenizer.choose_mode(r).arguments == defaults
     ]
+    prompts = []
     for record in usual if len(usual) >= count else candidates:
         if isinstance(record.content, str):
-            beginnings.append(tokenizer.encode_for_lm([record], "all").ids)
+            start = dataclasses.replace(record, content=record.content[:_ENOUGH])
+            prompts += _cut_beginnings(tokenizer, [tokenizer.encode_for_lm([start], "all").ids])
         elif (prompt := extract_prompt(record, tokenizer, config.data.loss)) is not None:
-            prompts.append((prompt.text, prompt.ids))
-    starts = (ids[: min(_BEGINNING, len(ids) // 2)].tolist() for ids in beginnings)
-    prompts += [(tokenizer.hf.decode(ids, skip_special_tokens=True), ids) for ids in starts if ids]
-    return sorted(prompts, key=lambda prompt: max(len(prompt[1]), _SHORT))[:count]
+            prompts.append(prompt)
+    return sorted(prompts, key=lambda prompt: max(len(prompt.ids), _SHORT))
+
+
+def _cut_beginnings(tokenizer: Tokenizer, texts: Iterable[torch.Tensor]) -> list[Prompt]:
+    """Return the beginning of each text as a prompt, whose answer is the continuation."""
+    prompts = []
+    for ids in texts:
+        cut = min(_BEGINNING, len(ids) // 2)
+        if cut:
+            text = tokenizer.hf.decode(ids[:cut].tolist(), skip_special_tokens=True)
+            prompts.append(
+                Prompt(str(text), ids[:cut].tolist(), ids[cut:][:_CONTINUATION].tolist())
+            )
+    return prompts
 
 
 def read_eval_records(config: Config, data: Texts, split: str) -> Sequence[Record]:

@@ -139,7 +139,7 @@ class Checkpoints:
         is_first = not self._has_validated
         self._has_validated = True
         # A run that keeps no best model would save only for this, and the first one is the risk.
-        if KINDS[run.config.model.kind] not in PRETRAINED or not (is_first or train.keeps_best):
+        if KINDS[run.config.model.kind] not in PRETRAINED or not (is_first or train.tracks_best):
             return
         # Validating first averages replicas that differ, and an early stop has to be in the
         # checkpoint that ends the run.
@@ -153,7 +153,8 @@ class Checkpoints:
 
     def record_best_if_saved(self, step: int) -> None:
         """Note the best model, if it is the one that was saved before its validation."""
-        if self._journal.is_unvalidated and self._journal.best.step == step:
+        is_best = self._run.config.train.keeps_best and self._journal.best.step == step
+        if self._journal.is_unvalidated and is_best:
             self._run_folder.update_info(best=step)
         self._journal.is_unvalidated = False
 
@@ -236,7 +237,7 @@ class Checkpoints:
                 raise tw.LinkError(f"rank {rank}: {report['problem']}")
 
         # Phase 2: every shard is on a disk, so the step is committed and older ones are deleted.
-        if best:
+        if best and self._run.config.train.keeps_best:
             self._run_folder.update_info(committed=step, best=best)
         else:
             self._run_folder.update_info(committed=step)

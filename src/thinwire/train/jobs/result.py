@@ -48,6 +48,11 @@ def has_local_result(folder: Path) -> bool:
     return result_step(folder) in _scan_checkpoints(folder)[0]
 
 
+def list_local_steps(folder: Path) -> list[int]:
+    """Return the steps of which this machine has a whole, intact model."""
+    return sorted(_scan_checkpoints(folder)[0])
+
+
 def find_shards(folder: Path, step: int | None = None) -> list[Shard]:
     """Return the shards of the model at ``step``, by default those of the run's result.
 

@@ -146,6 +146,8 @@ class Journal:
         self.clock = StepTimeTotals()
         self.checkpoints = CheckpointTotals()
         self.best = Best()
+        #: The newest validation that this process has made, by its step.
+        self.last_validation: dict[int, Evaluation] = {}
         #: Whether the validation after ``step`` is still to come.
         self.is_unvalidated = False
         self._validated = 0  # the last step whose validation is in the records
@@ -378,6 +380,7 @@ class Journal:
 
     def record_validation(self, step: int, epoch: int, evaluation: Evaluation) -> None:
         """Record a validation with codecs on, after an epoch or ``train.eval_steps``."""
+        self.last_validation = {step: evaluation}
         divergence = self._run.replicas.divergence
         suffix = "" if divergence is None else f"; replicas were {100 * divergence:.2g} % apart"
         if self._run.config.train.eval_steps:

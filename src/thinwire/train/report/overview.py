@@ -265,12 +265,14 @@ def print_results(screen: Console, summary: Mapping[str, Any], folder: Path) -> 
     for line in lines:
         say(screen, line)
     for example in summary.get("examples", ()):
-        for name in filter(example.get, ("prompt", "before", "after")):
+        for name in filter(example.get, ("prompt", "expected", "before", "after")):
             text = " ".join(example[name].split())
             limit = _MAX_CHARS_CALM if is_calm(screen) else _MAX_CHARS
             if len(text) > limit:
                 text = f"{text[:limit].rsplit(' ', 1)[0]} …"
-            print_labelled(screen, f"{name + ':':>7} ", text)
+            if name == "prompt" and example.get("trained"):
+                text += " (from the training data)"
+            print_labelled(screen, f"{name + ':':>9} ", text)
     if VERBOSE.is_set():
         print_traffic(screen, summary["traffic"])
     elif summary["traffic"]["kinds"]:
@@ -350,10 +352,12 @@ def format_results(summary: Mapping[str, Any]) -> list[str]:
             )
             suffix = "" if exact == coded else f"; over compressed links {coded}"
             before = summary.get(f"{split}_loss_before")
-            # ``codec_reliance_warning`` says it if the codecs make a difference.
-            if before is not None:
-                suffix = f" after training, {before:.4f} before"
-            lines.append(f"{name} loss {exact}{suffix}")
+            if before is None:
+                lines.append(f"{name} loss {exact}{suffix}")
+                continue
+            lines.append(f"{name} loss {exact} after training, {before:.4f} before")
+            if suffix:  # The validations during the run have shown that other loss.
+                lines.append(f"over compressed links, as during the run, it is {coded}")
     return lines
 
 
@@ -376,7 +380,12 @@ def format_final_notes(summary: Mapping[str, Any]) -> list[str]:
     ]
     if skipped := summary.get("skipped_steps"):
         lines.append(f"note: {counted(skipped, 'step')} skipped for numbers that were not finite")
-    if best := summary.get("best_step"):
+    if lowest := summary.get("lowest_validation"):
+        lines.append(
+            f"the model is that of the last step, {summary['steps']}; the validation loss, on "
+            f"{counted(lowest['samples'], 'sample')}, was lowest at step {lowest['step']}"
+        )
+    elif best := summary.get("best_step"):
         early = ""
         if summary["steps"] < summary["planned_steps"]:
             early = f"; stopped early after {summary['steps']}, by --train.early-stopping-patience"

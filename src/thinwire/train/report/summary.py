@@ -37,7 +37,12 @@ def build_summary(run: Run, journal: Journal, scores: dict[str, float]) -> dict[
     train_s = per_rank[0]["step_s"]
     coded = links + sent.exchanges + sent.tensor_parallel
     replicas = _summarize_replicas(run, journal)
-    best = {"best_step": journal.best.step, "planned_steps": run.steps} if journal.best.step else {}
+    best: dict[str, Any] = {}
+    if journal.best.step:
+        best = {"best_step": journal.best.step, "planned_steps": run.steps}
+        if not run.config.train.keeps_best:  # ``best_step`` always names the run's model.
+            lowest = {"step": journal.best.step, "samples": len(run.samples.validation)}
+            best |= {"best_step": journal.step, "lowest_validation": lowest}
     return {
         "train_loss": journal.loss,
         **scores,

@@ -136,7 +136,8 @@ def _build_page_data(folder: Path, history: History) -> dict[str, Any]:
             for entry in run_info.get("interruptions", ())
         ],
         "examples": [
-            [str(entry.get(name) or "–") for name in ("prompt", "before", "after")]
+            [str(entry.get(name) or "–") for name in ("prompt", "expected", "before", "after")]
+            + ["training" if entry.get("trained") else "validation"]
             for entry in summary.get("examples", ())
         ],
         "points": history.points,

@@ -175,7 +175,7 @@ function sections() {
       lossChart("By bytes sent", (run) => run.sent, { kB: 1e3, MB: 1e6, GB: 1e9 }),
       lossChart("By time in steps", (run) => run.points, { seconds: 1, minutes: 60, hours: 3600 }),
     ]),
-    ...section("Examples", "Answers to held-out prompts.", runs.map(textCard("examples", ["prompt", "before training", "after training"], "texts"))),
+    ...section("Examples", "Answers to some prompts of the data.", runs.map(textCard("examples", ["prompt", "expected", "before training", "after training", "from"], "texts"))),
     ...section("Machines", "A device is busy while it computes.", runs.map(machineCard)),
     ...section("Interruptions", "", runs.map(textCard("interruptions", ["resumed after step", "at", "cause"], "prose"))),
     ...section("Where a step's time went", "Milliseconds, by step. The wire works beside the rest; “other” is mostly waiting for the step to end elsewhere.", runs.map(timeCard)),
