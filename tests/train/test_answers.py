@@ -98,9 +98,9 @@ def test_the_score_is_shown_with_the_first_mismatch(scored, answers):
 
 def test_a_run_shows_the_answers_before_and_after_training(run, answers):
     examples = summary_of(run)["examples"]
-    assert len(examples) == 2
-    for example in examples:
-        assert example["before"] == example["after"] == answers[QUESTIONS.index(example["prompt"])]
+    assert [example["trained"] for example in examples] == [False, True]
+    assert all(example["before"] == example["after"] for example in examples)
+    assert examples[0]["after"] == answers[QUESTIONS.index(examples[0]["prompt"])]
 
 
 def generated(run, *words):

@@ -91,7 +91,8 @@ def evaluate_splits(run: Run, validation: Evaluation | None = None) -> dict[str,
     """
     scores: dict[str, float] = {}
     plan = run.config.plan
-    exact = plan.forward in ("raw", "off") and not plan.edges and run.tensor_shards is None
+    is_raw = plan.forward in ("raw", "off") and not plan.edges
+    exact = (is_raw or run.config.num_stages == 1) and run.tensor_shards is None
     for name, samples in run.samples.eval_splits.items():
         if not len(samples):
             continue

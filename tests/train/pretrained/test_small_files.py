@@ -21,6 +21,7 @@ from thinwire.utils.errors import DataError
 NAMES = ["a.jsonl", "a.jsonl, copy.jsonl", "b[1].jsonl", " c #2.jsonl"]
 NAMES += [f"one-of-many-files-{number}.jsonl" for number in range(12)]
 SPY = """
+import torch
 import thinwire as tw
 from thinwire.train import evaluation, examples, loop  # The first validation is not counted.
 
@@ -31,9 +32,7 @@ def counting(*arguments, evaluate=evaluation.evaluate, **options):
 
 evaluation.evaluate = loop.evaluate = counting
 
-@tw.register_codec("unused")  # A plugin has to register something.
-class Unused(type(tw.codec("int8"))):
-    pass
+tw.register_optimizer("spy")(torch.optim.SGD)  # A plugin has to register something.
 """
 
 
