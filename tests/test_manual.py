@@ -284,10 +284,7 @@ def test_the_first_commands_run(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "command",
-    ["thinwire selftest", "thinwire plan --quick --link.rate 10mbit"],
-)
+@pytest.mark.parametrize("command", ["thinwire selftest"])
 def test_quick_commands_of_the_guide_run(command: str, tmp_path: Path) -> None:
     guide = (ROOT / "docs" / "guide").glob("*.md")
     assert any(command in commands(page) for page in guide)

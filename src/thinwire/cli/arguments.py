@@ -124,6 +124,20 @@ def split_operands(
     return operands, rest
 
 
+def remove_options(arguments: Sequence[str], *names: str) -> list[str]:
+    """Return the arguments without some options and their values."""
+    words = []
+    rest = list(arguments)
+    while rest:
+        word = rest.pop(0)
+        name, equals, _ = word.removeprefix("--").partition("=")
+        if not word.startswith("--") or name not in names:
+            words.append(word)
+        elif not equals and rest and (name != "json" or rest[0] in ("true", "false")):
+            rest.pop(0)  # This is the option's value; only --json may stand without one.
+    return words
+
+
 def load_settings(path: str | None, overrides: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings in the file ``path``, if there is one, overridden by ``overrides``."""
     if path and path.lower().endswith(foreign.SUFFIXES):

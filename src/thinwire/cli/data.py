@@ -4,15 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
-from thinwire.cli.arguments import FILE_HELP, load_settings, parse_settings
+from thinwire.cli.arguments import load_settings, parse_settings, split_operands
 from thinwire.config import by_name, foreign
 from thinwire.config.config import Config
+from thinwire.config.requests import Reason
 
+_USAGE = "thinwire data [MODEL] DATA [options]"
+_DESCRIPTION = (
+    "Show how DATA is read, and its first samples. With MODEL, show them as\n"
+    "thinwire finetune MODEL DATA trains them. A file of settings may stand for both."
+)
 _EXAMPLES = """examples:
-  thinwire data reviews.csv                         rows, splits, classes, the first samples
-  thinwire data chats.jsonl --model.path HuggingFaceTB/SmolLM2-135M-Instruct --data.loss assistant
-  thinwire data run.toml --json                     the data of a run's settings, as JSON
+  thinwire data Qwen/Qwen3-8B chats.jsonl   the samples as thinwire finetune trains them
+  thinwire data reviews.csv                 rows, splits, classes, the first samples
+  thinwire data run.toml --json             the data of a run's settings, as JSON
 """
 _COMMON = (
     *("model.path", "model.context", "data.format", "data.text", "data.label", "data.loss"),
@@ -24,19 +31,34 @@ def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire data`` with these arguments, and return its exit code."""
     from thinwire.train.jobs.preview import preview_data  # which imports numpy
 
-    return preview_data(parse_data_args(arguments))
+    config, lines = _parse_finetune_line(arguments) or (parse_data_args(arguments), None)
+    return preview_data(config, lines)
+
+
+def _parse_finetune_line(arguments: Sequence[str]) -> tuple[Config, list[str]] | None:
+    """Return the settings of ``finetune MODEL DATA`` and its lines on the data; None without
+    MODEL."""
+    if len(split_operands(arguments, 2, ())[0]) < 2:
+        return None
+    # Without a model, the command has to be quick.
+    from thinwire.cli.finetune_line import add_model_and_data, apply_preset, split_model_and_data
+
+    positional, rest = split_model_and_data(arguments, ())
+    path, values, _ = _parse(rest)
+    values = add_model_and_data(load_settings(path, values), positional)
+    # No sample depends on these, and the search for untrained tokens would read weights.
+    unneeded = {"device": "cpu", "out": None, "lora.tokens": values.get("lora.tokens")}
+    values, lines, _ = apply_preset(values | unneeded, True, None, 1)
+    return by_name.build(values), [line for line in lines if line.startswith(Reason.DATA)]
+
+
+def _parse(arguments: Sequence[str]) -> tuple[str | None, dict[str, Any], dict[str, str]]:
+    return parse_settings(arguments, "data", _DESCRIPTION, _EXAMPLES, common=_COMMON, usage=_USAGE)
 
 
 def parse_data_args(arguments: Sequence[str]) -> Config:
     """Parse the arguments of ``thinwire data``: a path to data, or a settings file with one."""
-    path, values, _ = parse_settings(
-        arguments,
-        "data",
-        "Preview the training data and how it is read.",
-        _EXAMPLES,
-        common=_COMMON,
-        operand=("FILE", f"data, or {FILE_HELP}"),
-    )
+    path, values, _ = _parse(arguments)
     if path is not None and Path(path).suffix not in (".toml", *foreign.SUFFIXES):
         values = {"data.path": path, **values}
         path = None

@@ -32,11 +32,11 @@ def split_model_and_data(
     operands, rest = split_operands(arguments, len(arguments), extras)
     if len(operands) <= 2:
         return operands, rest
-    settings = [word for word in operands if _is_settings_file(word)]
+    settings = [word for word in operands if is_settings_file(word)]
     return [word for word in operands if word not in settings], [*settings, *rest]
 
 
-def _is_settings_file(word: str) -> bool:
+def is_settings_file(word: str) -> bool:
     """Tell a file of settings from one of data, by its ending or else by its content."""
     path = Path(word)
     if word.lower().endswith((".toml", *foreign.SUFFIXES)):
@@ -104,7 +104,7 @@ def add_model_and_data(values: dict[str, Any], positional: Sequence[str]) -> dic
 
 
 def apply_preset(
-    overrides: dict[str, Any], is_arranged: bool, scratch: Path, nodes: int
+    overrides: dict[str, Any], is_arranged: bool, scratch: Path | None, nodes: int
 ) -> tuple[dict[str, Any], list[str], dict[str, Any]]:
     """Return the settings with the preset's defaults, their reasons, and the fields of an
     ``ArrangeRequest`` for the choices that it leaves open."""

@@ -12,9 +12,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.cli.arguments import load_settings, parse_settings
+from thinwire.cli.arguments import load_settings, parse_settings, remove_options
+from thinwire.cli.finetune_line import add_model_and_data, is_settings_file, split_model_and_data
+from thinwire.cli.plan_finetune import plan_finetune
+from thinwire.cli.settings_help import FINETUNE_HELP
 from thinwire.config.by_name import build
-from thinwire.config.config import Config
+from thinwire.config.config import KINDS, PRETRAINED, Config
 from thinwire.launch.agent.mistakes import share_config_errors
 from thinwire.planning.resolve.machine import check_machine
 from thinwire.planning.resolve.resolve import resolve
@@ -23,15 +26,31 @@ from thinwire.utils.console.screen import console, say, waiting
 from thinwire.utils.console.words import listed, shell_line
 from thinwire.utils.units import bytes_text
 
+_USAGE = "thinwire plan MODEL DATA [options]"
+_DESCRIPTION = (
+    "Say whether the run of thinwire finetune MODEL DATA fits, and how long it takes on\n"
+    "one machine and on several. It takes the options of finetune, and needs neither a\n"
+    "GPU nor the weights. With a file of settings instead, it plans thinwire train."
+)
 _EXAMPLES = """examples:
-  thinwire plan run.toml                            two machines on the link of the settings
-  thinwire plan run.toml --links links.toml         machines and links of a file
-  thinwire plan run.toml --links measured --nproc 2  measured first, as by thinwire doctor
-  thinwire plan run.toml --address office           two machines, measured: type it on both
+  thinwire plan Qwen/Qwen3-8B chats.jsonl --cards "RTX 3060, RTX 4090" --upload 20mbit
+  thinwire plan Qwen/Qwen3-8B chats.jsonl                  on this machine
+  thinwire plan Qwen/Qwen3-8B chats.jsonl --upload 20mbit  on two machines like this one
+  thinwire plan run.toml --links links.toml                thinwire train, on machines of a file
 """
-_OPTIONS = {
-    "links": "a file of machines and links, one that thinwire doctor --json has written, or "
-    "measured: measure them first"
+#: The options that only a plan for ``finetune`` has.
+_FINETUNE_OPTIONS = {
+    "cards": 'the card of each machine, as in "RTX 3060, 2x T4, M2 Max 32GB"; name any other as '
+    '"MyCard 16GB 40TFLOPS" (default: the devices of this machine)',
+    "upload": "the bandwidth with which the machines send, such as 20mbit, or one for each "
+    "(default 100mbit)",
+    "nodes": "the number of machines (default: one for each card, and at least 2 with --upload)",
+    "arrange": "auto (the default) takes the machines that make the run faster, and all takes all",
+    **dict.fromkeys(("send", "via", "listen"), "as in thinwire finetune, whose line repeats it"),
+}
+_OPTIONS = _FINETUNE_OPTIONS | {
+    "links": "a file of machines and links, or one that thinwire doctor --json has written. "
+    "Without MODEL DATA, measured runs the doctor first"
 }
 _MEASURED = "measured"
 #: The settings that a plan may choose, and the values that switch them off.
@@ -47,16 +66,7 @@ _DEFAULTS = {
     "parallel.shares": None,
     "pipeline.ahead": None,
 }
-_COMMON = (
-    "model.path",
-    "data.path",
-    "model.dtype",
-    "lora.rank",
-    "train.batch",
-    "model.context",
-    "device",
-    "json",
-)
+_COMMON = ("model.dtype", "lora.rank", "train.epochs", "train.batch", "model.context", "json")
 
 
 @contextlib.contextmanager
@@ -73,11 +83,40 @@ def _collecting_garbage_rarely() -> Iterator[None]:
 @_collecting_garbage_rarely()
 def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire plan`` with these arguments and return its exit code. Raises ConfigError."""
-    description = "Find out on which machines to train a model, and how, before anything is run."
-    with share_config_errors(arguments):
-        path, values, options = parse_settings(
-            arguments, "plan", description, _EXAMPLES, _OPTIONS, common=_COMMON
+    positional, rest = split_model_and_data(arguments, _OPTIONS)
+    if len(positional) == 1 and is_settings_file(positional[0]):
+        positional = []
+        rest = [*arguments]
+    is_finetune = positional or remove_options(arguments, *_FINETUNE_OPTIONS) != [*arguments]
+    if not is_finetune:
+        return _plan_train(arguments)
+    path, values, options = _parse(rest)
+    if options.get("links") == _MEASURED:
+        raise ConfigError(
+            "--links measured is not for MODEL DATA; leave it out, or name a file that "
+            "thinwire doctor --json has written"
         )
+    values = add_model_and_data(load_settings(path, values), positional)
+    return plan_finetune(values, options, arguments, _is_busy())
+
+
+def _parse(arguments: Sequence[str]) -> tuple[str | None, dict[str, Any], dict[str, str]]:
+    return parse_settings(
+        arguments,
+        "plan",
+        _DESCRIPTION,
+        _EXAMPLES,
+        _OPTIONS,
+        common=_COMMON,
+        usage=_USAGE,
+        settings_help=FINETUNE_HELP,
+    )
+
+
+def _plan_train(arguments: Sequence[str]) -> int:
+    """Plan the run that ``thinwire train`` or ``start`` would make with these settings."""
+    with share_config_errors(arguments):
+        path, values, options = _parse(arguments)
         links = options.get("links")
         if links not in (None, _MEASURED) and not Path(links).exists():  # torch takes seconds
             raise ConfigError(f"--links: can't read {links}: No such file or directory")
@@ -93,12 +132,20 @@ def run(arguments: Sequence[str]) -> int:
     return _search_and_print_plan(config, settings, links, measured, arguments)
 
 
+def _read_load() -> float:
+    return os.getloadavg()[0] if hasattr(os, "getloadavg") else 0.0
+
+
+def _is_busy() -> bool:
+    return _read_load() > (os.cpu_count() or 1) / 2
+
+
 def _busy_machine_warning(config: Config) -> str | None:
     """Return a warning if this machine is too busy to time a model on it."""
-    load = os.getloadavg()[0] if hasattr(os, "getloadavg") else 0.0
-    cores = os.cpu_count() or 1
-    if load <= cores / 2:
+    if not _is_busy():
         return None
+    load = _read_load()
+    cores = os.cpu_count() or 1
     ending = "." if config.threads else ", or with --threads 1."
     return (
         f"This machine is busy (load {load:.1f} on {cores} cores), so the model was timed as "
@@ -118,6 +165,15 @@ def _search_and_print_plan(
     from thinwire.planning.arrange.described import prepare_search
 
     screen = console(to_stderr=config.json)
+    if KINDS[config.model.kind] in PRETRAINED:
+        method = "with LoRA" if config.lora.rank else "in full, with all its weights trained"
+        model = config.lora.adapter or config.model.path or "MODEL"
+        line = shell_line("thinwire", "plan", model, config.data.path or "DATA")
+        say(
+            screen,
+            f"This plans thinwire train, which fine-tunes the model {method}. For the run of "
+            f"thinwire finetune, with LoRA and its other defaults: {line}",
+        )
     if links is None:
         machines = sites.from_config(config)
     elif measured is not None:
@@ -133,7 +189,7 @@ def _search_and_print_plan(
         print(json.dumps(report.results_to_dict(search, candidates, best, changes), indent=1))
         return 0
     replaced = ["links", "json", "machines", "address", "nproc", *best.settings, *changes]
-    repeated = _remove_options(arguments, *replaced)
+    repeated = remove_options(arguments, *replaced)
     repeated += _build_reset_options(settings, best.settings)
     for name, value in changes.items():
         repeated += [f"--{name}", str(value)]
@@ -153,7 +209,7 @@ def _run_doctor(arguments: Sequence[str]) -> dict[str, Any]:
 
     They are empty on all machines but the first.
     """
-    options = _remove_options(arguments, "links", "json")
+    options = remove_options(arguments, "links", "json")
     command = [sys.executable, "-m", "thinwire", "doctor", *options, "--json"]
     process = subprocess.run(command, stdout=subprocess.PIPE, check=False)
     if process.returncode:
@@ -169,17 +225,3 @@ def _build_reset_options(
     for name, default in _DEFAULTS.items():
         if requested.get(name) not in (None, default) and name not in settings:
             yield from (f"--{name}", str(default or "none"))
-
-
-def _remove_options(arguments: Sequence[str], *names: str) -> list[str]:
-    """Return the arguments without some options and their values."""
-    words = []
-    rest = list(arguments)
-    while rest:
-        word = rest.pop(0)
-        name, equals, _ = word.removeprefix("--").partition("=")
-        if not word.startswith("--") or name not in names:
-            words.append(word)
-        elif not equals and rest and (name != "json" or rest[0] in ("true", "false")):
-            rest.pop(0)  # This is the option's value; only --json may stand without one.
-    return words

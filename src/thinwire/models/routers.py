@@ -40,6 +40,11 @@ def routers_of(stage: Any, config: Any, coefficient: float | None) -> Routers | 
     return Routers(coefficient, experts, top_k, [*_recorded(stage)]) if coefficient else None
 
 
+def count_active_experts(config: Any) -> int:
+    """Return the experts that a text model's configuration gives each token; 0 if it has none."""
+    return _first(config, _TOP_K)
+
+
 def _first(config: Any, names: tuple[str, ...]) -> int:
     return next((value for name in names if (value := getattr(config, name, None))), 0)
 

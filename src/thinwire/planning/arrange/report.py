@@ -200,10 +200,15 @@ def _is_searched(kind: str, fixed: Constraints) -> bool:
     return fixed.replicas in (None, 1)
 
 
+def is_much_faster(other: Candidate, best: Candidate) -> bool:
+    """Return whether it pays to start a run on the first machine of ``other`` instead."""
+    return bool(other.layout.order[0]) and other.seconds * 1.15 <= best.seconds
+
+
 def faster_first_host_note(search: Search, best: Candidate) -> str | None:
     """Return a note if the run would be much faster with another machine as the first."""
     other = search.choose_simplest(search.find_candidates())
-    if other.seconds * 1.15 > best.seconds or not other.layout.order[0]:
+    if not is_much_faster(other, best):
         return None
     name = search.sites.sites[other.layout.order[0]].name
     subject = f"{name} alone" if len(other.layout.order) == 1 else f"started on {name}, the run"

@@ -120,6 +120,12 @@ def from_config(config: Config) -> Sites:
     return _connect_uniformly([Site(f"machine {k}", bits, bits) for k in range(count)], latency)
 
 
+def from_uploads(names: Sequence[str], uploads: Sequence[float], latency: float) -> Sites:
+    """Return machines that send with these bit/s, and receive as fast as the others send."""
+    sites = [Site(name, rate * _PAYLOAD_SHARE) for name, rate in zip(names, uploads, strict=True)]
+    return _connect_uniformly(sites, latency)
+
+
 def _connect_uniformly(sites: Sequence[Site], latency: float) -> Sites:
     return Sites(sites, [[0.0 if a == b else latency for b in sites] for a in sites])
 

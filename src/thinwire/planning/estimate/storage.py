@@ -85,6 +85,11 @@ class StorageNeed:
     def slot_bytes(self) -> int:
         return self.samples * self.sample_slots
 
+    @property
+    def disk_bytes(self) -> int:
+        """The most that they take on disk, with the copies that checkpoints hold."""
+        return _COPIES * self.slot_bytes
+
 
 def estimate_ref_storage(
     config: Config, model: Model, rank: int, samples: int, variants: int = 1
@@ -170,7 +175,7 @@ def has_space_for_refs(config: Config, need: StorageNeed, free: FreeSpace | None
     if budget is not None:
         ram = budget
     in_ram = need.slot_bytes if limit == 0 else STEPS_IN_RAM * need.step_bytes
-    return in_ram <= ram and _COPIES * need.slot_bytes <= disk
+    return in_ram <= ram and need.disk_bytes <= disk
 
 
 def choose_storage(

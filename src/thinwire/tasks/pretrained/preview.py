@@ -44,7 +44,7 @@ class Preview:
         return [*asking.notes, *texts.loss_notes(self._config, dataset)]
 
     def tokenize_record(self, dataset: Records, record: Record) -> dict[str, Any]:
-        """Return a record's ``tokens``, which of them the loss ``counts``, and these as text."""
+        """Return a record's ``tokens`` and which of them the loss ``counts``, and both as text."""
         config, hf = self._config, self._tokenizer.hf
         if KINDS[config.model.kind] == SEQ2SEQ:
             limit = min(self._limit, config.model.context or self._limit)
@@ -59,4 +59,5 @@ class Preview:
             ids = tokens.ids.tolist()
             counts = [True] * len(ids) if mask is None else mask.tolist()
         learned = hf.decode([token for token, count in zip(ids, counts, strict=True) if count])
-        return {"tokens": hf.convert_ids_to_tokens(ids), "counts": counts, "learned": learned}
+        names = hf.convert_ids_to_tokens(ids)
+        return {"tokens": names, "counts": counts, "learned": learned, "rendered": hf.decode(ids)}

@@ -10,7 +10,7 @@ import itertools
 import json
 import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +18,7 @@ from rich.console import Console
 from rich.text import Text
 
 from thinwire.config import plugins
-from thinwire.config.config import KINDS, PRETRAINED, VISION, Config, ConfigError
+from thinwire.config.config import CAUSAL, KINDS, PRETRAINED, VISION, Config, ConfigError
 from thinwire.data.conversations import FIELDS, TEMPLATE_ARGUMENTS, Message, is_pair
 from thinwire.data.images import pictures
 from thinwire.data.message_parts import REASONING
@@ -28,7 +28,7 @@ from thinwire.data.splits import Part
 from thinwire.data.table import LeftOut
 from thinwire.tasks import reading
 from thinwire.utils.console.screen import console, say
-from thinwire.utils.console.words import counted, listed, printable
+from thinwire.utils.console.words import counted, listed, printable, shell_line
 from thinwire.utils.errors import DataError
 
 _SECONDS = 1.2  # of reading; starting and the table at the end take the rest of two
@@ -42,8 +42,11 @@ _OF_A_CHAT = ("tools", TEMPLATE_ARGUMENTS)  # The first message has these for it
 _BLANKS = re.compile(r"[^\S\v\f\x1c-\x1f\x85]+")  # without the control characters among them
 
 
-def preview_data(config: Config) -> int:
-    """Print a preview of the data; returns the exit code. Raises ConfigError."""
+def preview_data(config: Config, preset_lines: Sequence[str] | None = None) -> int:
+    """Print a preview of the data; returns the exit code. Raises ConfigError.
+
+    ``preset_lines`` are given if the settings are those of ``finetune``, and say what it chose.
+    """
     if config.data.path is None:
         raise ConfigError("name a file or a folder, as thinwire data reviews.csv")
     if config.plugin:
@@ -53,12 +56,17 @@ def preview_data(config: Config) -> int:
     if config.json:
         print(json.dumps(document, indent=2, default=str))
         return 0
+    for line in preset_lines or ():
+        say(screen, line)
     for number, data_set in enumerate(document.get("mix", [document])):
         if number:
             screen.print()
         _print_preview(data_set, screen)
     if config.model.path is None and document["left_out"] and document["columns"]:
         say(screen, "\nA pretrained model may use other columns; name it with --model.path.")
+    if preset_lines is None and config.model.path and KINDS[config.model.kind] == CAUSAL:
+        line = shell_line("thinwire", "data", config.model.path, config.data.path)
+        say(screen, f"\nThese are the samples of thinwire train. For those of finetune: {line}")
     return 0
 
 
@@ -223,6 +231,8 @@ def _print_sample(sample: dict[str, Any], screen: Console) -> None:
         if "text_pair" in sample:
             say(screen, f"  {_shorten_text(sample['text_pair'])}")
     if "learned" in sample:
+        if "messages" in sample:  # The template may add to them, such as a system prompt.
+            say(screen, f"  the model reads: {_shorten_text(sample['rendered'])}")
         line = f"  {counted(len(sample['tokens']), 'token')}"
         if sample["label"] is None:  # else the loss is that of the label
             learned = "all" if all(sample["counts"]) else f"'{_shorten_text(sample['learned'])}'"

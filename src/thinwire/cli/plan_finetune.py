@@ -1,0 +1,266 @@
+"""``thinwire plan MODEL DATA``: plan the run that ``finetune`` would make, and print the answer."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from thinwire.cli import start_join
+from thinwire.cli.arguments import remove_options
+from thinwire.cli.finetune_line import apply_preset
+from thinwire.config.config import ConfigError, LinkConfig
+from thinwire.config.requests import ArrangeRequest, Reason
+from thinwire.launch.local.scratch import scratch_folder
+from thinwire.planning.arrange.cards import Card, parse_cards
+from thinwire.utils.console.errors import DoesNotFitError
+from thinwire.utils.console.screen import console, say, waiting
+from thinwire.utils.console.words import counted, listed, one_line, shell_line
+from thinwire.utils.units import bytes_text, parse_latency, parse_rate
+
+if TYPE_CHECKING:
+    from thinwire.planning.measure.absent import Copies
+
+_LATENCY = "20ms"  # one way, between two homes
+_UNLIMITED = 1e11  # bit/s
+#: These describe the machines. In the line of a run, the settings of the link would emulate one.
+_OF_THE_PLAN = ("cards", "upload", "links", "link.rate", "link.latency", "json")
+_OF_SEVERAL = ("send", "via", "listen", "address")
+_KINDS = {"pipeline": "as a pipeline", "data parallel": "as replicas", "one machine": ""}
+
+Document = dict[str, Any]
+
+
+def plan_finetune(
+    values: dict[str, Any], options: dict[str, str], arguments: Sequence[str], is_busy: bool
+) -> int:
+    """Print the plan for the settings and options of ``arguments``, and return the exit code.
+
+    Raises:
+        ConfigError: The run does not fit, or an argument is invalid.
+    """
+    _check_is_arranged(values, options)
+    cards = parse_cards(options["cards"]) if "cards" in options else []
+    if "links" in options and options.keys() & {"cards", "upload"}:
+        raise ConfigError("--links describes the machines; leave it out, or --cards and --upload")
+    uploads = _parse_uploads(options.get("upload") or values.get("link.rate"))
+    nodes = _count_machines(options.get("nodes") or values.get("machines"), cards, uploads)
+    latency = values.get("link.latency", LinkConfig.latency if "link.rate" in values else _LATENCY)
+    cards = cards * nodes if len(cards) == 1 else cards
+    settings = {name: x for name, x in values.items() if name not in ("machines", "address")}
+    settings["link.rate"] = "none"
+    if cards:  # This computer need not have a GPU.
+        settings["device"] = "cpu"
+    if not Path(values["model.path"]).is_dir():
+        settings.setdefault("lora.tokens", None)  # The search for them would fetch weights.
+    with scratch_folder() as scratch:
+        settings, lines, open_choices = apply_preset(settings, True, scratch, nodes)
+        from thinwire.train.jobs.forecast import forecast_run
+
+        surveyor = _build_surveyor(options.get("links"), nodes, cards, uploads, latency)
+        uses_all = options.get("arrange") == "all"
+        request = ArrangeRequest(settings, prefers_bf16=True, uses_all=uses_all, **open_choices)
+        try:
+            with waiting(console(to_stderr=True), "planning the run …"):
+                plan = forecast_run(request, surveyor, scratch)
+        except DoesNotFitError as error:
+            if values.get("json"):
+                print(json.dumps({"fits": False, "error": str(error)}, indent=1))
+            raise
+    plan["machines"] = [site.name for site in surveyor.machines.sites]
+    plan["from_data_sheets"] = bool(cards)
+    plan["cards"] = [card._asdict() for card in cards]
+    plan["command"] = _build_command(values, arguments, len(plan["chosen"]["machines"]))
+    plan["notes"] = [*_list_assumptions(plan, options, uploads, latency, is_busy)]
+    if values.get("json"):
+        print(json.dumps(plan, indent=1))
+        return 0
+    screen = console(to_stderr=False)
+    for line in lines:
+        if not line.startswith((Reason.STEPS, Reason.RESULT, Reason.EXPORT)):
+            say(screen, line)
+    if plan["lora_targets"] not in (None, settings.get("lora.targets")):
+        say(screen, f"adapters: only on {plan['lora_targets']}, since more would be too large")
+    say(screen, f"steps: {plan['steps']:,}, each of {counted(plan['batch'], 'sample')}")
+    for paragraph in _describe_result(plan), _describe_files(plan, values, surveyor), plan["notes"]:
+        screen.print()
+        for line in paragraph:
+            say(screen, line)
+    first, *others = plan["chosen"]["machines"]
+    say(screen, f"\nStart it on {first}: {plan['command']}")
+    if others:
+        say(screen, f"It shows the line to type on {listed(others)}.")
+    return 0
+
+
+def _check_is_arranged(values: Mapping[str, Any], options: Mapping[str, str]) -> None:
+    layout = start_join.find_layout_setting(values)
+    if layout and options.get("arrange") != "all":
+        raise ConfigError(
+            f"a plan chooses the layout itself; leave --{layout} out. --arrange all uses every "
+            "machine"
+        )
+    if not start_join.should_arrange({"arrange": "auto", **options}, values):
+        raise ConfigError("a plan chooses the layout itself; leave --arrange none out")
+
+
+def _parse_uploads(text: str | None) -> list[float]:
+    """Return the bit/s in a list of rates, which is empty without one."""
+    try:
+        return [parse_rate(x.strip()) or _UNLIMITED for x in text.split(",")] if text else []
+    except ValueError as error:
+        raise ConfigError(f"--upload: {one_line(error)}") from None
+
+
+def _count_machines(given: str | int | None, cards: Sequence[Card], rates: Sequence[float]) -> int:
+    """Return the number of machines. A single card or rate stands for those of all machines."""
+    if given is not None:
+        nodes = start_join.parse_nodes(str(given))
+    elif len(cards) > 1:
+        nodes = len(cards)
+    else:  # Who names a link asks about a second machine.
+        nodes = max(2, len(rates)) if rates else 1
+    for name, items, noun in ("cards", cards, "card"), ("upload", rates, "rate"):
+        if len(items) not in (0, 1, nodes):
+            raise ConfigError(
+                f"--{name} has {counted(len(items), noun)} for {counted(nodes, 'machine')}; "
+                "name one for all, or one for each"
+            )
+    return nodes
+
+
+def _build_surveyor(
+    links: str | None, nodes: int, cards: Sequence[Card], uploads: list[float], latency: str
+) -> Copies:
+    from thinwire.planning.arrange import sites
+    from thinwire.planning.measure.absent import Copies, DataSheets
+
+    if links is not None:
+        machines = sites.read_links_file(Path(links))[0]
+        if nodes not in (1, len(machines.sites)):
+            raise ConfigError(f"--links {links} has the number of machines; leave --nodes out")
+        return Copies(machines)
+    names = [card.name for card in cards]
+    # Equal cards are told apart by their numbers.
+    names = [x if names.count(x) == 1 else f"{x} #{k + 1}" for k, x in enumerate(names)]
+    names = names or ["this machine", *(f"machine {k + 1}" for k in range(1, nodes))]
+    uploads = uploads or _parse_uploads(LinkConfig.rate)
+    if len(uploads) == 1:
+        uploads = uploads * nodes
+    try:
+        machines = sites.from_uploads(names, uploads, parse_latency(latency))
+    except ValueError as error:
+        raise ConfigError(f"--link.latency: {one_line(error)}") from None
+    return DataSheets(machines, cards) if cards else Copies(machines)
+
+
+def _build_command(values: Mapping[str, Any], arguments: Sequence[str], nodes: int) -> str:
+    """Return the line of the run on so many machines. It measures them, and so chooses again."""
+    left_out = [*_OF_THE_PLAN, "nodes", "machines", *(_OF_SEVERAL if nodes == 1 else ())]
+    words = remove_options(arguments, *left_out)
+    if nodes > 1:
+        words += ["--nodes", str(nodes)]
+    elif values.get("machines") and remove_options(arguments, "machines") == [*arguments]:
+        words += ["--nodes", "1"]  # A file of settings has more.
+    if "link.rate" in values and remove_options(arguments, "link.rate") == [*arguments]:
+        words += ["--link.rate", "none"]  # A file of settings has a rate.
+    return shell_line("thinwire", "finetune", *words)
+
+
+def _describe_result(plan: Document) -> Iterator[str]:
+    """Say whether the run fits, and how long it takes on one machine and on all."""
+    from thinwire.planning.arrange.report import format_duration
+
+    chosen = plan["chosen"]
+
+    def describe_time(way: Document) -> str:
+        parts = [f"about {format_duration(3600 * way['hours'])}"]
+        if len(way["devices"]) > 1:
+            parts.append(_KINDS.get(way["kind"], f"as {way['kind']}"))
+        if way["weights"] != chosen["weights"]:
+            parts.append(f"but only with {way['weights']}")
+        return ", ".join(parts)
+
+    needs = [
+        f"{bytes_text(device['needs'])} of {bytes_text(device['has'])} on {device['name']}"
+        for device in chosen["devices"]
+    ]
+    yield f"It fits, with {chosen['weights']}, and needs about {listed(needs)}."
+    for way in plan["alone"]:
+        yield f"On {way['machines'][0]} alone, training takes {describe_time(way)}."
+    count = len(plan["machines"])
+    if count == 1:
+        return
+    if not plan["alone"]:
+        yield "It fits no machine alone."
+    if 1 < len(chosen["machines"]) < count:
+        yield f"On {listed(chosen['machines'])}, it takes {describe_time(chosen)}."
+    everywhere = "both machines" if count == 2 else f"all {count} machines"
+    if plan["all"] is None:
+        yield f"It can't be shared by {everywhere}."
+    else:
+        yield f"On {everywhere}, it takes {describe_time(plan['all'])}."
+    idle = [name for name in plan["machines"] if name not in chosen["machines"]]
+    if idle:
+        yield f"It is not worth adding {listed(idle)}."
+
+
+def _describe_files(plan: Document, values: Mapping[str, Any], surveyor: Copies) -> Iterator[str]:
+    """Say what is downloaded or sent before the first step, and what the disk has to hold."""
+    from thinwire.planning.arrange.report import format_duration
+
+    size = plan["model_bytes"]
+    first, *others = plan["chosen"]["machines"]
+    if Path(values["model.path"]).is_dir():
+        line = "download: nothing, since the model is a folder"
+        if others:
+            nbytes = plan["others_weight_bytes"]
+            rate = surveyor.machines.sites[plan["machines"].index(first)].up
+            line += (
+                f"; up to {bytes_text(nbytes)} of it are sent to machines that lack it, in "
+                f"{format_duration(8 * nbytes / rate)}"
+            )
+    elif size is None:
+        line = "download: the hub has not told the size of the model's files"
+    else:
+        line = f"download: the model's files have {bytes_text(size)}"
+        if others:
+            line += ", and each machine fetches those with its layers"
+        if plan["download_bytes"] < size:
+            line += f"; this computer has {bytes_text(size - plan['download_bytes'])} of them"
+    yield line
+    parts = [f"{bytes_text(plan['checkpoint_bytes'])} for checkpoints and the result"]
+    if size:
+        parts.insert(0, f"{bytes_text(size)} for the model")
+    if plan["reference_bytes"]:
+        parts.append(f"{bytes_text(plan['reference_bytes'])} for cached activations")
+    yield f"disk: {'each machine needs ' if others else ''}up to {listed(parts)}"
+
+
+def _list_assumptions(
+    plan: Document, options: Mapping[str, str], uploads: list[float], latency: str, is_busy: bool
+) -> Iterator[str]:
+    """Say where the figures come from."""
+    count = len(plan["machines"])
+    if plan["from_data_sheets"]:
+        yield (
+            "The cards' memory and all times are estimates from data sheets, and were not "
+            "measured; a time may be off by a factor of two."
+        )
+    elif count == 1:
+        yield "The memory and the speed were measured on this machine."
+    elif "links" in options:
+        yield f"This machine was measured, and {options['links']} describes the others."
+    else:
+        yield "This machine was measured, and the others are taken to be like it."
+    if is_busy and not plan["from_data_sheets"]:
+        yield "This machine is busy, so it was timed as slower than it is."
+    yield "The times leave out loading, validation and checkpoints."
+    if count == 1:
+        yield "To see whether a second machine is worth it, add its link, as --upload 20mbit."
+    elif "links" not in options:
+        assumed = f"a latency of {latency} each way (--link.latency)"
+        if not uploads:
+            assumed = f"an upload of {LinkConfig.rate} (--upload) and {assumed}"
+        yield f"The link is taken to have {assumed}."

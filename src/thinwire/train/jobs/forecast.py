@@ -1,0 +1,137 @@
+"""``thinwire plan MODEL DATA``: arrange the run of ``finetune`` on machines that are not there."""
+
+from __future__ import annotations
+
+import dataclasses
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from thinwire.config import by_name
+from thinwire.config.config import Config, ConfigError
+from thinwire.config.requests import ArrangeRequest
+from thinwire.pipeline.single_process import process_group
+from thinwire.planning.arrange import fitting, report
+from thinwire.planning.arrange.candidates import Candidate
+from thinwire.planning.arrange.search import Search
+from thinwire.planning.estimate import disk
+from thinwire.planning.measure.absent import Copies
+from thinwire.planning.resolve.resolve import resolve
+from thinwire.planning.threads import count_idle_threads
+from thinwire.tasks.base import Data
+from thinwire.tasks.cuts import stage_blocks
+from thinwire.tasks.registry import task_of
+from thinwire.train.jobs.arrange import Choice, search_arrangement
+from thinwire.utils.console.screen import console
+
+
+def forecast_run(request: ArrangeRequest, surveyor: Copies, scratch: Path) -> dict[str, Any]:
+    """Return the plan of a run as JSON values; see docs/reference/planning.md.
+
+    Raises:
+        ConfigError: The run does not fit, or a setting is invalid.
+    """
+    config = resolve(by_name.build(request.of_survey))
+    torch.set_num_threads(count_idle_threads(config))
+    data = task_of(config).load_data(config, scratch)
+    with process_group():
+        choice = _arrange(config, data, surveyor, request)
+        fit = choice.fit
+        search = choice.search.constrain(starter=False)  # The user is yet to choose the first.
+        candidates = search.find_candidates()
+        best = search.choose_simplest(candidates)
+        if not report.is_much_faster(best, choice.best):
+            best = choice.best
+        alone = _list_single_machines(choice, search, candidates, surveyor)
+        if not alone:
+            alone = _arrange_largest_alone(config, data, choice, surveyor, request)
+    machines = len(search.sites.machines)
+    on_all = [x for x in (best, *candidates) if len(x.count_processes(search.sites)) == machines]
+    on_all = [x for x in on_all if x.every <= 1 or search.fixed.every]
+    files = disk.measure_model_files(config.model.source)
+    changes = fitting.changed_settings(config, fit, request.values)
+    return report.results_to_dict(search, candidates, best, changes) | {
+        "fits": True,
+        "dtype": fit.config.model.dtype,
+        "batch": search.work.batch,
+        "lora_targets": fit.config.lora.targets if fit.config.lora.rank else None,
+        "trained_parameters": fit.work.parameters,
+        "chosen": _describe_way(fit, search, best, surveyor),
+        "alone": alone,
+        "all": _describe_way(fit, search, on_all[0], surveyor) if on_all else None,
+        "model_bytes": files and files.total,
+        "download_bytes": files and files.lacking,
+        "others_weight_bytes": _count_weights_of_others(search, best),
+        "checkpoint_bytes": disk.estimate_checkpoint_bytes(fit),
+        "reference_bytes": disk.estimate_reference_bytes(fit, data, best),
+    }
+
+
+def _arrange(config: Config, data: Data, surveyor: Copies, request: ArrangeRequest) -> Choice:
+    choice = search_arrangement(config, data, surveyor, request, console(True, quiet=True))
+    assert choice is not None  # This is the first rank.
+    return choice
+
+
+def _describe_way(
+    fit: fitting.SizedRun, search: Search, candidate: Candidate, surveyor: Copies
+) -> dict[str, Any]:
+    sites = search.sites
+    used = [sites.sites[k] for k in candidate.layout.order]
+    needs = search.balancer.rank_memory(candidate)
+    return {
+        "kind": candidate.kind,
+        "machines": [surveyor.machines.sites[k].name for k in candidate.count_processes(sites)],
+        "weights": fitting.describe_weights(fit.config),
+        "hours": candidate.seconds / 3600,
+        "devices": [
+            {"name": site.name, "needs": need.total, "has": site.memory}
+            for site, need in zip(used, needs, strict=True)
+        ],
+    }
+
+
+def _list_single_machines(
+    choice: Choice, search: Search, candidates: list[Candidate], surveyor: Copies
+) -> list[dict[str, Any]]:
+    """Describe the run on each machine that holds it alone."""
+    ways = []
+    for number in range(len(search.sites.machines)):
+        for candidate in (choice.best, *candidates):
+            if [*candidate.count_processes(search.sites)] == [number] and candidate.every <= 1:
+                ways.append(_describe_way(choice.fit, search, candidate, surveyor))
+                break
+    return ways
+
+
+def _arrange_largest_alone(
+    config: Config, data: Data, choice: Choice, surveyor: Copies, request: ArrangeRequest
+) -> list[dict[str, Any]]:
+    """Describe the run on the machine with the most memory, where narrower weights may fit."""
+    sites = choice.search.sites
+    memories = [sum(sites.sites[k].memory for k in machine) for machine in sites.machines]
+    work = choice.fit.work
+    frozen = sum(block.weights - block.tables - 4 * block.parameters for block in work.blocks)
+    is_narrowest = choice.fit.config.model.dtype == fitting.DTYPES[-1]
+    if is_narrowest and frozen > max(memories):  # which spares a large model a long search
+        return []
+    largest = surveyor.select_machine(memories.index(max(memories)))
+    values = {name: x for name, x in request.values.items() if not name.startswith("parallel.")}
+    try:
+        alone = _arrange(config, data, largest, dataclasses.replace(request, values=values))
+    except ConfigError:
+        return []
+    return [_describe_way(alone.fit, alone.search, alone.best, largest)]
+
+
+def _count_weights_of_others(search: Search, candidate: Candidate) -> int:
+    """Return the bytes of the weights that all machines but the first one hold."""
+    layout = candidate.layout
+    first = next(iter(candidate.count_processes(search.sites).values()))
+    total = 0
+    for rank in range(first, len(layout.order)):
+        for stage in search.balancer.stages_at(candidate, rank % layout.ranks):
+            blocks = stage_blocks(candidate.stops, stage)
+            total += sum(search.work.blocks[index].weights for index in blocks)
+    return total

@@ -1,0 +1,83 @@
+"""``plan MODEL DATA`` and ``data MODEL DATA`` speak of the run that ``finetune`` makes."""
+
+import json
+import shlex
+
+import pytest
+import transformers
+
+from tests import forks, hubs
+from tests.train.pretrained.finetuning import prepare
+from thinwire.cli import main
+from thinwire.config import spelling
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("forecast")
+    prepare(folder)
+    return folder
+
+
+def test_the_printed_line_makes_the_planned_run(home):
+    words = ["base", "chats.jsonl", "--train.epochs=1", "--out=run", "--train.examples=0"]
+    plan = json.loads(forks.done("plan", *words, "--link.rate=1mbit", "--json", cwd=home).stdout)
+    assert plan["machines"] == ["this machine", "machine 2"]
+    assert shlex.split(plan["command"]) == ["thinwire", "finetune", *words]
+    forks.done(*shlex.split(plan["command"])[1:], cwd=home)
+    run = spelling.read_toml(home / "run" / "config.toml")
+    assert run["model.dtype"] == plan["dtype"]
+    assert run["lora.targets"] == plan["lora_targets"]
+    assert run["train.batch"] == plan["batch"]
+    assert json.loads((home / "run" / "summary.json").read_text())["steps"] == plan["steps"]
+
+
+def test_a_model_without_weights_is_split_over_cards_that_are_not_here(home):
+    # Its 0.9 billion parameters take 1.8 GB in 16 bits, and each card has 1.5 GB to offer.
+    config = transformers.AutoConfig.from_pretrained(home / "base").to_dict()
+    config |= {"hidden_size": 4096, "intermediate_size": 16384, "num_hidden_layers": 4}
+    transformers.AutoTokenizer.from_pretrained(home / "base").save_pretrained(home / "large")
+    (home / "large" / "config.json").write_text(json.dumps(config))
+    words = ["large", "chats.jsonl", "--device", "cuda", "--cards", "2x 3060 2GB"]
+    out = forks.done("plan", *words, "--upload", "20mbit,none", "--arrange=all", cwd=home).stdout
+    assert "It fits, with 16-bit weights" in out
+    assert "as a pipeline" in out
+    assert "but only with int8 weights" in out
+    assert "estimates from data sheets" in out
+    assert "thinwire finetune large chats.jsonl --device cuda --arrange=all --nodes 2\n" in out
+
+
+def test_weights_on_the_hub_are_counted_and_not_downloaded(home, tmp_path, monkeypatch, capfd):
+    monkeypatch.chdir(home)
+    with hubs.of_folder(home / "base", tmp_path, monkeypatch) as hub:
+        assert main(["plan", "someone/base", "chats.jsonl", "--cards=T4", "--json"]) == 0
+    plan = json.loads(capfd.readouterr().out)
+    assert plan["download_bytes"] == (home / "base" / "model.safetensors").stat().st_size
+    assert all(byte_range for _, byte_range in hub.requests)
+    assert not [*tmp_path.rglob("*.safetensors")]
+
+
+def test_data_shows_the_template_and_the_loss_on_the_answers(home):
+    out = forks.done("data", "base", "chats.jsonl", "--json", cwd=home).stdout
+    sample = json.loads(out)["samples"][0]
+    tokenizer = transformers.AutoTokenizer.from_pretrained(home / "base")
+    ids = tokenizer.apply_chat_template(sample["messages"])["input_ids"]
+    assert sample["rendered"] == tokenizer.decode(ids)
+    assert "green one" in sample["learned"]
+    assert not sample["counts"][0]
+
+
+@pytest.mark.parametrize(
+    ("words", "says"),
+    [
+        (["--cards=T4,T4", "--nodes=3"], "2 cards for 3 machines"),
+        (["--upload=fast"], "--upload: 'fast' is no link rate"),
+        (["--nproc=2"], "leave --nproc out"),
+    ],
+)
+def test_a_wrong_description_is_refused_in_one_line(home, monkeypatch, capfd, words, says):
+    monkeypatch.chdir(home)
+    assert main(["plan", "base", "chats.jsonl", *words]) == 2
+    assert says in capfd.readouterr().err
