@@ -33,10 +33,10 @@ _DESCRIPTION = (
     "GPU nor the weights. With a file of settings instead, it plans thinwire train."
 )
 _EXAMPLES = """examples:
-  thinwire plan Qwen/Qwen3-8B chats.jsonl --cards "RTX 3060, RTX 4090" --upload 20mbit
-  thinwire plan Qwen/Qwen3-8B chats.jsonl                  on this machine
-  thinwire plan Qwen/Qwen3-8B chats.jsonl --upload 20mbit  on two machines like this one
-  thinwire plan run.toml --links links.toml                thinwire train, on machines of a file
+  thinwire plan Qwen/Qwen3-8B chats.jsonl --cards "3060, 4090" --upload 20mbit
+  thinwire plan Qwen/Qwen3-8B chats.jsonl             on this machine
+  thinwire plan Qwen/Qwen3-8B chats.jsonl --nodes 2   on two like this one
+  thinwire plan run.toml --links links.toml           for thinwire train
 """
 #: The options that only a plan for ``finetune`` has.
 _FINETUNE_OPTIONS = {

@@ -75,7 +75,15 @@ def plan_finetune(
     plan["notes"] = [*_list_assumptions(plan, options, uploads, latency, is_busy)]
     if values.get("json"):
         print(json.dumps(plan, indent=1))
-        return 0
+    else:
+        _print_plan(plan, lines, settings, surveyor)
+    return 0
+
+
+def _print_plan(
+    plan: Document, lines: Sequence[str], settings: Mapping[str, Any], surveyor: Copies
+) -> None:
+    """Print a plan after the ``lines`` of the preset, which has chosen the ``settings``."""
     screen = console(to_stderr=False)
     for line in lines:
         if not line.startswith((Reason.STEPS, Reason.RESULT, Reason.EXPORT)):
@@ -83,7 +91,8 @@ def plan_finetune(
     if plan["lora_targets"] not in (None, settings.get("lora.targets")):
         say(screen, f"adapters: only on {plan['lora_targets']}, since more would be too large")
     say(screen, f"steps: {plan['steps']:,}, each of {counted(plan['batch'], 'sample')}")
-    for paragraph in _describe_result(plan), _describe_files(plan, values, surveyor), plan["notes"]:
+    files = _describe_files(plan, settings["model.path"], surveyor)
+    for paragraph in _describe_result(plan), files, plan["notes"]:
         screen.print()
         for line in paragraph:
             say(screen, line)
@@ -91,7 +100,6 @@ def plan_finetune(
     say(screen, f"\nStart it on {first}: {plan['command']}")
     if others:
         say(screen, f"It shows the line to type on {listed(others)}.")
-    return 0
 
 
 def _check_is_arranged(values: Mapping[str, Any], options: Mapping[str, str]) -> None:
@@ -206,13 +214,13 @@ def _describe_result(plan: Document) -> Iterator[str]:
         yield f"It is not worth adding {listed(idle)}."
 
 
-def _describe_files(plan: Document, values: Mapping[str, Any], surveyor: Copies) -> Iterator[str]:
+def _describe_files(plan: Document, model: str, surveyor: Copies) -> Iterator[str]:
     """Say what is downloaded or sent before the first step, and what the disk has to hold."""
     from thinwire.planning.arrange.report import format_duration
 
     size = plan["model_bytes"]
     first, *others = plan["chosen"]["machines"]
-    if Path(values["model.path"]).is_dir():
+    if Path(model).is_dir():
         line = "download: nothing, since the model is a folder"
         if others:
             nbytes = plan["others_weight_bytes"]
