@@ -108,6 +108,7 @@ def test_the_defaults_in_the_help_of_finetune_are_those_of_a_run(tmp_path: Path,
         if (found := re.search(r"\(default ([^\s,]+)[,)]", help_text)) and entry.name in used:
             said[entry.name] = spelling.from_text(entry, found[1])
     assert len(said) > 40
+    assert FINETUNE_HELP.defaults.keys() <= {entry.name for entry in by_name.settings()}
     assert said == {name: used[name] for name in said}
     assert FINETUNE_HELP.defaults["lora.rank"].startswith(f"{used['lora.rank']};")
     assert used["lora.alpha"] == 2 * used["lora.rank"]

@@ -132,6 +132,7 @@ FINETUNE_HELP = SettingsHelp(
         "machines": "that of --nodes",
         "device": "auto",
         "export_to": "the folder adapter of the run, or export for all weights",
+        "model.path": "the argument MODEL",
         "model.kind": "that of MODEL",
         "model.dtype": "the widest that fits, or bfloat16 if that is faster",
         "model.context": "the length of the longest chat; 128 to 1,024 for plain texts",
