@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from thinwire.cli.arguments import load_settings, parse_settings, split_operands
+from thinwire.cli.settings_help import FINETUNE_HELP
 from thinwire.config import by_name, foreign
 from thinwire.config.config import Config
 from thinwire.config.requests import Reason
@@ -14,7 +16,8 @@ from thinwire.config.requests import Reason
 _USAGE = "thinwire data [MODEL] DATA [options]"
 _DESCRIPTION = (
     "Show how DATA is read, and its first samples. With MODEL, show them as\n"
-    "thinwire finetune MODEL DATA trains them. A file of settings may stand for both."
+    "thinwire finetune MODEL DATA trains them. A file of settings may stand for both.\n"
+    "The defaults below are those with MODEL; without it, those of thinwire train apply."
 )
 _EXAMPLES = """examples:
   thinwire data Qwen/Qwen3-8B chats.jsonl   the samples as thinwire finetune trains them
@@ -24,6 +27,9 @@ _EXAMPLES = """examples:
 _COMMON = (
     *("model.path", "model.context", "data.format", "data.text", "data.label", "data.loss"),
     *("data.pack", "data.validation", "data.chat_template", "data.thinking", "json"),
+)
+_HELP = dataclasses.replace(
+    FINETUNE_HELP, prefixes=("model.", "data.", "lora.adapter", "train.", "json", "plugin")
 )
 
 
@@ -53,7 +59,15 @@ def _parse_finetune_line(arguments: Sequence[str]) -> tuple[Config, list[str]] |
 
 
 def _parse(arguments: Sequence[str]) -> tuple[str | None, dict[str, Any], dict[str, str]]:
-    return parse_settings(arguments, "data", _DESCRIPTION, _EXAMPLES, common=_COMMON, usage=_USAGE)
+    return parse_settings(
+        arguments,
+        "data",
+        _DESCRIPTION,
+        _EXAMPLES,
+        common=_COMMON,
+        usage=_USAGE,
+        settings_help=_HELP,
+    )
 
 
 def parse_data_args(arguments: Sequence[str]) -> Config:
