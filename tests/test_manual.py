@@ -146,7 +146,7 @@ def test_the_settings_of_every_run_resolve(page: Path, tmp_path: Path, monkeypat
         if verb not in ("train", "start", "finetune") or any(x in command for x in NO_SETTINGS):
             continue
         if verb == "finetune":
-            (model, data), words = split_operands(words, 2, MEETING)
+            (model, data, *_), words = split_operands(words, len(words), MEETING)
             words += ["--model.path", model, "--data.path", data, "--lora.rank", "16"]
             if "--data.own" in command:  # for which it arranges replicas
                 words += ["--parallel.data", "2", "--parallel.pipeline", "1"]
