@@ -76,12 +76,7 @@ def evaluate_run(
     for plan, group in _group_codecs(trained, codecs, request.base).items():
         scorer.score_plan(ResolvedConfig.of(config, plan=plan, ref=RefConfig()), data, place, group)
 
-    count = counted(scorer.samples, "sample")
-    if scorer.is_whole:
-        count = f"all {count}" if scorer.samples > 1 else "the 1 sample"
-    else:
-        count = counted(scorer.samples, "held-out sample")
-    say(screen, f"step {latest.key.step} is scored on {count} of {data.source}")
+    say(screen, f"step {latest.key.step} is scored on {_describe_samples(scorer, config, data)}")
     scores = _report_scores(scorer, trained, shows_codecs)
     document = {
         "run": str(run_folder.folder),
@@ -198,6 +193,18 @@ def _group_codecs(
     for codec, plan in plans.items():
         groups.setdefault(plan, []).append(codec)
     return groups
+
+
+def _describe_samples(scorer: _Scorer, config: Config, data: Data) -> str:
+    """Return how many samples were scored, and where they are from."""
+    source = data.source
+    if scorer.request.split == "val":
+        source = config.data.validation_path or source
+    if not scorer.is_whole:
+        return f"{counted(scorer.samples, 'held-out sample')} of {source}"
+    if scorer.samples == 1:
+        return f"the 1 sample of {source}"
+    return f"all {scorer.samples:,} samples of {source}"
 
 
 def _report_scores(

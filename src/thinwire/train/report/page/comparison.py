@@ -17,13 +17,11 @@ _MAX_SETTINGS = 8  # of a run, on the terminal
 def add_comparison(runs: Sequence[dict[str, Any]]) -> None:
     """Add to each run its ``differences`` from the others, and a ``verdict`` on its loss."""
     names = dict.fromkeys([*_LEADING, *(name for run in runs for name in run["settings"])])
-    groups: dict[str, list[dict[str, Any]]] = {}
+    groups: dict[object, list[dict[str, Any]]] = {}
     for run in runs:
         run.update(differences={}, verdict="")
-        # The digest covers the tokens and which of them count, so only such losses compare.
-        digest = run["summary"].get("data", {}).get("sha256")
-        if digest and run["summary"].get("val_loss") is not None:
-            groups.setdefault(digest, []).append(run)
+        if "data" in run["summary"] and run["summary"].get("val_loss") is not None:
+            groups.setdefault(_identify_validation(run), []).append(run)
     for name in names:
         values = [run["settings"].get(name, "–") for run in runs]
         if len({*values}) == 1 or name in _INCIDENTAL or name.startswith("checkpoint."):
@@ -44,14 +42,28 @@ def add_comparison(runs: Sequence[dict[str, Any]]) -> None:
             )
 
 
+def _identify_validation(run: Mapping[str, Any]) -> object:
+    """Return a key that complete runs share if their validation losses can be compared."""
+    settings = run["settings"]
+    data = run["summary"]["data"]
+    key = [settings.get("train.quick")]  # which validates on fewer samples
+    held_out = settings.get("data.validation", "")
+    if PurePath(
+        held_out
+    ).is_absolute():  # With a file to validate on, the training data may differ.
+        names = "data.validation", "data.loss", "data.pack", "data.chat_template", "model.kind"
+        return *key, data.get("validation_tokens"), *map(settings.get, names)
+    return *key, data.get("sha256")  # It covers the tokens, and which of them count.
+
+
 def _mark_lowest(group: Sequence[dict[str, Any]], total: int) -> None:
-    """Give a verdict to the best of some runs that have the same samples."""
+    """Give a verdict to the best of some runs that are validated alike."""
     lowest = min(run["summary"]["val_loss"] for run in group)
     best = [run for run in group if run["summary"]["val_loss"] == lowest]
     verb = "has" if len(best) == 1 else "share"
     among = ""
     if len(group) < total:
-        among = f", among {listed([run['name'] for run in group])}, which have the same samples"
+        among = f", among {listed([run['name'] for run in group])}, which are validated alike"
     names = listed([run["name"] for run in best])
     best[0]["verdict"] = f"{names} {verb} the lowest validation loss, {lowest:.4f}{among}."
 
