@@ -183,7 +183,7 @@ def verdict(name: str, folder: Path, options: argparse.Namespace) -> str:
     stages_on_gpu.save_tokenizer(folder / "hub", 1000)
     write_chats(folder / "chats.jsonl", 500, 2000)
     with machines(folder, CARDS[name], options.mbit * 1e6) as (first, second):
-        line = first.line("verdict|error")
+        line = first.line("the run fits|error")
         return f"{line}; {first.cpu_seconds:.0f} and {second.cpu_seconds:.0f} CPU seconds"
 
 

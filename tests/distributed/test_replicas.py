@@ -195,12 +195,16 @@ def test_exchanges_beside_the_steps_go_on_after_a_stop(pool: Pool, tmp_path: Pat
 
 
 CHANGES = {
-    "fewer": (2, ["--parallel.data=1"], "written by 2 stages on 4 processes, now 2 on 2"),
-    "more": (6, ["--parallel.data=3", "--nproc=6"], "now 2 on 6"),
+    "fewer": (
+        2,
+        ["--parallel.data=1"],
+        "2 stages on 4 processes, and now has 2 stages on 2 processes",
+    ),
+    "more": (6, ["--parallel.data=3", "--nproc=6"], "now has 2 stages on 6 processes"),
     "of one stage": (
         3,
         ["--parallel.data=3", "--parallel.pipeline=1"],
-        "now 1 on 3, in 3 replicas instead of 2",
+        "now has 1 stage on 3 processes, in 3 replicas instead of 2",
     ),
     "other gradients": (4, ["--gradients=int8"], "exchange between replicas has changed"),
     "by themselves": (4, ["--parallel.sync-every=2"], "exchange between replicas has changed"),

@@ -217,10 +217,15 @@ def test_a_run_of_which_every_checkpoint_is_damaged_is_not_begun_anew(
 
 
 OTHERS = {
-    "2 to 4": (2, 4, ["--nproc=4"], "written by 2 stages on 2 processes, now 4 on 4"),
-    "4 to 2": (4, 2, ["--nproc=2"], "written by 4 stages on 4 processes, now 2 on 2"),
-    "2 to 1": (2, 1, ["--link.transport=memory"], "written by 2 stages on 2 processes, now 2 on 1"),
-    "1 stage a rank to 2": (2, 2, ["--pipeline.stages=4"], "now 4 on 2"),
+    "2 to 4": (2, 4, ["--nproc=4"], "2 stages on 2 processes, and now has 4 stages on 4 processes"),
+    "4 to 2": (4, 2, ["--nproc=2"], "4 stages on 4 processes, and now has 2 stages on 2 processes"),
+    "2 to 1": (
+        2,
+        1,
+        ["--link.transport=memory"],
+        "2 stages on 2 processes, and now has 2 stages on 1 process",
+    ),
+    "1 stage a rank to 2": (2, 2, ["--pipeline.stages=4"], "now has 4 stages on 2 processes"),
 }
 
 

@@ -79,7 +79,7 @@ def test_finetune_shows_the_answers_that_peft_gives_with_its_export(more, tmp_pa
         assert (starter.wait(), joiner.wait()) == (0, 0), desk.shown
         shown, examples = desk.shown, json.loads(starter.out.read_text())["examples"]
     reasons = r"method: .*\ndata: .*\nsteps: .*\nresult: .*\nexport: .*\n"
-    assert re.search(reasons + "(verdict|machines|arr)", shown)
+    assert re.search(reasons + "(the run fits|machines|arr)", shown)
     tokenizer = transformers.AutoTokenizer.from_pretrained(base)
     model = transformers.AutoModelForCausalLM.from_pretrained(base)
     for when in ("before", "after"):

@@ -371,7 +371,7 @@ def test_a_rank_that_waits_says_for_whom_and_why(run, is_connected, why):
     run.rank(desk).says("waiting", name="rank of laptop", is_connected=is_connected)
     run.wait()
     run.wait(1)
-    assert desk.lines[-1] == f"rank 0 on desk waits for rank 1 on laptop, {why}"
+    assert desk.lines[-1] == f"process 0 on desk waits for process 1 on laptop, {why}"
 
 
 @pytest.mark.parametrize(

@@ -92,9 +92,9 @@ def test_a_machine_that_loads_is_waited_for_while_it_progresses(tmp_path, pause,
         second = cluster.join(PAUSE=str(pause))
         assert [first.wait(100), second.wait(30)] == [code, code], cluster.shown()
         if code:
-            assert re.search(r"rank 1 on .* has made no progress for 8 s", first.err.read_text())
+            assert re.search(r"process 1 on .* has made no progress for 8 s", first.err.read_text())
         else:
-            assert re.search(r"rank 1 on .*: fetching: \d+ %", first.out.read_text())
+            assert re.search(r"process 1 on .*: fetching: \d+ %", first.out.read_text())
             assert re.search(r"\] fetching: \d+ %", second.out.read_text())
 
 

@@ -324,8 +324,8 @@ def test_three_unlike_gpus_lose_the_middle_one_and_take_it_back(tmp_path):
         middle = join("middle", 2e9)
         cluster.until(lambda: "is arranged for 3 machines" in log.read_text(), 120)
         cluster.completes(first, middle, last)
-        assert "now 2 on 2" in first.out.read_text()
-        assert "now 3 on 3" in first.out.read_text()
+        assert "now has 2 stages on 2 processes" in first.out.read_text()
+        assert "now has 3 stages on 3 processes" in first.out.read_text()
 
     assert spelling.read_toml(cluster.run / "config.toml")["pipeline.cuts"] == "2,3"
     assert (tmp_path / "last/runs/run-joined/rank-2/step-00000030").exists()
@@ -397,7 +397,7 @@ def test_a_released_run_of_two_machines_resumes_on_one(release, case, tmp_path):
     shutil.unpack_archive(ARCHIVES[release], tmp_path)
     home = tmp_path / case / "first"
     shown = forks.done("finetune", "--resume=run", "--nodes=1", cwd=home).stdout
-    assert "now 1 on 1" in shown
+    assert "now has 1 stage on 1 process" in shown
     # No codec is left between the stages or the replicas.
     assert losses_of(home / "run") == pytest.approx(LOSSES[release][case], abs=0.02)
     assert (home / "run/adapter/adapter_model.safetensors").exists()

@@ -36,7 +36,7 @@ def hold_answer(*_):
 #: What differs from run to run, and what is stored in its place.
 VARYING = {
     r"(?m)^(epoch \S+ +)?(step \S+) .* loss .* tokens/s .* left.*": r"\2 BAR",
-    r"(?m)^ *(prompt:|expected:|before:|after:|codecs) .*(\n {8}.*)*": r"\1 …",
+    r"(?m)^ *(prompt:|expected:|before:|after:|sending) .*(\n {8}.*)*": r"\1 …",
     r"(?m)^over compressed links, .*(\n  .*)*\n": "",
     r"(?m)^(the model is that of the last step, \d+);.*(\n  .*)*": r"\1 …",
     r"(?m)^(for step \d+ instead|to let validation choose).*(\n  .*)*": "ANOTHER STEP",

@@ -15,7 +15,7 @@ from thinwire.pipeline.single_process import own_group
 from thinwire.planning import measure
 from thinwire.planning.arrange.candidates import OFF, Constraints
 from thinwire.planning.arrange.sites import Site, Sites
-from thinwire.planning.estimate.work import BlockTiming, CodingTimes
+from thinwire.planning.estimate.work import CodingTimes
 from thinwire.planning.measure import link, survey
 from thinwire.planning.simulation import EdgeCost, MessageCost
 from thinwire.utils.errors import LinkError
@@ -135,11 +135,3 @@ def test_invalid_plans_and_times_of_another_rank_are_refused(plans, times):
         pytest.raises(LinkError, match="has sent invalid"),
     ):
         survey.measure_codecs(WORK, SITES, [DELTA], Constraints(), None)
-
-
-def test_devices_of_one_product_share_their_mean_time_unless_one_is_much_slower():
-    block = BlockTiming((1.0, 2.0), (10.0, 20.0), 4.0)
-    products = ["RTX 3060", "RTX 3060", "RTX 3060", "RTX 4060"]
-    timings = [[block.scale(factor)] for factor in (1.0, 1.25, 2.0, 0.875)]
-    expected = [[block.scale(factor)] for factor in (1.125, 1.125, 2.0, 0.875)]
-    assert survey.average_like_devices(products, timings) == expected

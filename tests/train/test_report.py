@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import io
 import json
+import math
 from pathlib import Path
 from typing import Any
 
@@ -220,6 +221,28 @@ def test_on_a_bare_link_its_cost_is_what_even_the_least_waiting_rank_waited() ->
         for w in (0.4, 0.2)
     ]
     assert compute_step_costs(ranks, steps=10, hops=1, config=bare).link_ms == pytest.approx(20)
+
+
+@pytest.mark.parametrize(
+    ("sizes", "step_s", "sending_s", "link_ms"),
+    [
+        ([64], 24.0, math.inf, 0),  # The stages take turns.
+        ([64], 24.1, math.inf, 100),
+        ([96, 32], 21.1, math.inf, 100),  # Three quarters of one stage's work overlap nothing.
+        ([64] * 4, 45.0, math.inf, 30_000),
+        ([64] * 4, 45.0, 0.1, 100),  # The bytes can't have taken longer.
+    ],
+)
+def test_waiting_for_another_stage_is_not_the_time_of_the_link(
+    sizes: list[int], step_s: float, sending_s: float, link_ms: float
+) -> None:
+    bare = dataclasses.replace(CONFIG, link=LinkConfig(rate="none"))
+    rank = {"step_s": step_s, "compute_s": 12.0, "codec_s": 0.0, "wait_s": step_s - 12}
+    found = compute_step_costs([rank, rank], 1, 1, bare, 0.0, sizes, sending_s)
+    assert found.link_ms == pytest.approx(link_ms)
+    sentence = describe_bottleneck(found, LINKS, bare)
+    assert sentence.startswith("Compute bounds") == (link_ms < 12_000)
+    assert ("for the work of other stages" in sentence) == (link_ms < 12_000)
 
 
 def test_a_run_without_links_is_bound_by_compute() -> None:

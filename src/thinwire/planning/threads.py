@@ -80,6 +80,11 @@ def _threads_per_process(cores: int, processes: int) -> int:
     return max(1, int(min([cores, *cpu_quotas()])) // processes)
 
 
+def count_usable_cores() -> float:
+    """Return the cores that this process may use, within the quota of a container."""
+    return min([len(_allowed_cores()), *cpu_quotas()])
+
+
 def _allowed_cores() -> set[int]:
     if hasattr(os, "sched_getaffinity"):
         return os.sched_getaffinity(0)

@@ -78,7 +78,7 @@ def _describe_progress_or_raise(rank: int, progress: dict[str, Any], timeout: fl
     """Return a line on a rank's progress. Raises LinkError if it has failed or is stalled."""
     if "failed" in progress:
         raise LinkError(f"rank {rank} has failed before the first step")
-    who = f"rank {rank} on {printable(str(progress['host']))[:64]}"
+    who = f"process {rank} on {printable(str(progress['host']))[:64]}"
     text = printable(str(progress["text"]))[:200]
     if float(progress["idle"]) > timeout:
         raise LinkError(f"{who} has made no progress for {timeout:g} s ({text})")

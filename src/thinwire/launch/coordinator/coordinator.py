@@ -358,7 +358,7 @@ class Coordinator:
         ranks = self.live_ranks([slot])
         watched = {self.slot_name(slot): machine}
         if machine.link.silent < GONE_S and not machine.is_silent:
-            watched |= {f"rank {rank} on {machine.host}": r for rank, r in ranks.items()}
+            watched |= {f"process {rank} on {machine.host}": r for rank, r in ranks.items()}
         for name, record in watched.items():
             if record.is_silent != (record.link.silent > SILENT_S):
                 record.is_silent = not record.is_silent

@@ -47,8 +47,8 @@ def _iter_rank_wait_notices(run: Coordinator) -> Iterator[Wait]:
                 continue  # Silence has a line of its own.
             source = run.slots[run.config.machine_of(waiter.rank)]
             target = run.slots[run.config.machine_of(other.rank)]
-            awaited = f"rank {other.rank} on {target.host}"
-            line = f"rank {waiter.rank} on {source.host} waits for {awaited}"
+            awaited = f"process {other.rank} on {target.host}"
+            line = f"process {waiter.rank} on {source.host} waits for {awaited}"
             if is_connected:
                 yield Wait(Detail(f"{line}, which is busy"), -1, target)
             else:

@@ -292,7 +292,8 @@ def _list_plugin_files(root: Path) -> list[str]:
 
 
 def _fingerprint_files(root: Path, names: list[str], screen: Console) -> dict[str, list[Any]]:
-    with Bar(f"reading {root.name}", _total_size(root / name for name in names), screen) as bar:
+    label = f"checking the files in {root.absolute().name or root}"
+    with Bar(label, _total_size(root / name for name in names), screen) as bar:
         return {name: mark for name in names if (mark := fingerprint(root / name, bar))}
 
 

@@ -428,9 +428,16 @@ class Balancer:
             lambda option: (missing(option), sorted(self.busy_seconds(option), reverse=True)),
             lambda option: (missing(option), self.estimate_step_time(option)),
         ]
+        if self.has_busy_site(candidate):
+            # With few micro-batches, the shortest step would leave that site a single block.
+            costs.pop()
         for cost in costs if candidate.cuts else ():
             candidate = _minimize_cost(candidate, cost)
         return candidate
+
+    def has_busy_site(self, candidate: Candidate) -> bool:
+        """Return whether the timings of a candidate's devices are in doubt."""
+        return any(self.sites[site].is_busy for site in candidate.layout.order)
 
 
 def _move_block(stops: Sequence[int], source: int, target: int) -> tuple[int, ...]:

@@ -124,7 +124,7 @@ def explain_choices(
     lines = [
         f"machines: {machines}",
         f"arrangement: {arrangement}",
-        f"memory: about {needs} beside the libraries, with {means}, which is {reason}",
+        f"memory: about {needs} without the libraries, with {means}, which is {reason}",
     ]
     if len(best.layout.order) > 1:
         codecs = _format_codecs(best)
@@ -145,6 +145,8 @@ def _describe_machines(search: Search) -> str:
         part = f"{name} offers {bytes_text(site.memory)}"
         if len(sites) > 1:
             part += f" at speed {min(step_seconds) / seconds:.2f}"
+        if site.is_busy:
+            part += " (it seems busy)"
         parts.append(part)
     if len(search.sites.machines) > 1:
         rate = min(search.sites.rates.values())

@@ -98,7 +98,8 @@ class Search:
                     usual = replace(candidate, plan=self._allowed_plans(candidate)[-1])
                     promising[len(layout.order), layout.replicas, alone].append(usual)
         ways: list[Candidate] = []
-        for candidates in promising.values():
+        for fitting in promising.values():
+            candidates = [x for x in fitting if not self._is_serial_by_chance(x)] or fitting
             candidates.sort(key=self._estimate_step_time)
             simulated = map(self._simulate_run, candidates[:_SIMULATED])
             best = min(simulated, key=lambda candidate: candidate.seconds)
@@ -126,6 +127,11 @@ class Search:
             return loss, candidate.seconds
 
         return min(steady, key=complexity)
+
+    def _is_serial_by_chance(self, candidate: Candidate) -> bool:
+        """Return whether the stages of a candidate take turns, on timings that are in doubt."""
+        microbatches = len(candidate.sizes) or candidate.microbatches
+        return bool(candidate.cuts) and microbatches == 1 and self.balancer.has_busy_site(candidate)
 
     def _allowed_plans(self, candidate: Candidate) -> Sequence[tuple[str, str]]:
         """Return the plans whose bits suit a candidate's links; one plan is the user's."""
@@ -233,6 +239,8 @@ class Search:
 
         Balanced stages are not always best: a longer first stage works while the others drain.
         """
+        if self.balancer.has_busy_site(candidate):
+            return candidate
         best = self._tune_depth(candidate)
         for cut, direction in itertools.product(range(len(candidate.cuts)), (1, -1)):
             while True:

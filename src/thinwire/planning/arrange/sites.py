@@ -45,6 +45,7 @@ class Site:
         math_attention: The dtypes, by name, in which it has no fused attention for the model.
         has_fixed_segments: Whether its allocator needs a reserve for lack of expandable segments.
         ram: The free RAM of its machine, in bytes.
+        is_busy: Whether it was timed as slower than a like device, which may not last.
     """
 
     name: str
@@ -61,6 +62,7 @@ class Site:
     math_attention: tuple[str, ...] = ()
     has_fixed_segments: bool = False
     ram: float = math.inf
+    is_busy: bool = False
 
 
 @dataclass(frozen=True)

@@ -65,7 +65,7 @@ class MemoryNeed:
         return MemoryNeed(*(left + right for left, right in pairs))
 
     def __str__(self) -> str:
-        names = "weights", "gradients", "optimizer state", "activations", "runtime"
+        names = "weights", "gradients", "optimizer state", "activations", "reserve"
         sizes = zip(names, dataclasses.astuple(self), strict=True)
         parts = ", ".join(f"{name} {bytes_text(size)}" for name, size in sizes if size)
         return f"{bytes_text(self.total)} ({parts})"
@@ -433,11 +433,17 @@ def precheck_memory(config: Config) -> str | None:
     return "; ".join(_describe_memory(config, rank, rank, need) for rank, need in needs.items())
 
 
-def _describe_memory(config: Config, rank: int, local_rank: int, need: MemoryNeed) -> str:
+def _describe_memory(
+    config: Config, rank: int, local_rank: int, need: MemoryNeed, libraries: int = 0
+) -> str:
     device = devices.choose(config.device, local_rank)
     stages = _format_stages(_stages_at(config, _pipeline_position(config, rank)))
     capacity = device_capacity(device)
-    line = f"memory of {stages}: about {need} {_format_location(device)}"
+    line = f"memory of {stages}: about {need}"
+    if libraries:
+        need = dataclasses.replace(need, runtime=need.runtime + libraries)
+        line += f" and {bytes_text(libraries)} for the libraries, together {bytes_text(need.total)}"
+    line += f" {_format_location(device)}"
     if capacity:
         line += f", which has {bytes_text(capacity)}"
     if capacity and need.total > capacity:
@@ -475,9 +481,8 @@ def check_and_log_memory(
     stages = [s for other in ranks for s in _stages_at(config, _pipeline_position(config, other))]
     model.correct_activations(measure_ratios(config, model, stages, extent.longest, current))
     need = _check_memory(config, model, ranks, extent, unfused)[rank]
-    if config.is_on_cpu:
-        need = dataclasses.replace(need, runtime=need.runtime + resident_memory()[0])
-    line = _describe_memory(config, rank, ranks.index(rank), need)
+    libraries = resident_memory()[0] if config.is_on_cpu else 0
+    line = _describe_memory(config, rank, ranks.index(rank), need, libraries)
     is_detail = isinstance(line, Detail)  # Neither a longer line nor JSON keeps the mark.
     if tables := _count_tables_in_ram(config, model, rank):
         line += f"; {bytes_text(tables)} of embeddings in RAM"
@@ -485,7 +490,7 @@ def check_and_log_memory(
         line += f"; {bytes_text(ref_bytes)} of references in RAM"
     for text, is_marked in dict(gather_json([line, is_detail])).items():
         log(Detail(text) if is_marked else text)
-    return need
+    return dataclasses.replace(need, runtime=need.runtime + libraries)
 
 
 def gather_memory_stats(need: MemoryNeed | None, device: torch.device) -> list[dict[str, Any]]:

@@ -22,10 +22,12 @@ from thinwire.planning.arrange.fitting import SizedRun
 from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.estimate import storage
 from thinwire.planning.estimate.work import BlockTiming, CodingTimes, ModelWorkload, PlanCosts
+from thinwire.planning.measure.like_devices import DeviceTiming, settle_timings
 from thinwire.planning.measure.link import SETTLING_S, is_measurement_list, measure_sustained_link
 from thinwire.planning.measure.timing import time_blocks
 from thinwire.planning.resolve import budgets
 from thinwire.planning.simulation import Network, Route
+from thinwire.planning.threads import count_usable_cores
 from thinwire.utils import devices
 from thinwire.utils.console.bar import expected, tracked
 from thinwire.utils.console.words import printable
@@ -38,7 +40,6 @@ USABLE_SHARE = 0.92
 _ALL_PAIRS = 6  # up to this many machines, all pairs are measured, and not only those of the first
 #: A pass takes as long as so many tokens do, which keeps a device 90 % busy with 512 tokens.
 _FIXED_TOKENS = 50
-_TIMING_NOISE = 1.3  # Short timings of equal devices differ by up to this factor.
 _LOCAL_BANDWIDTH = 4e9  # bit/s between two processes of a machine
 
 
@@ -116,35 +117,26 @@ def time_devices(sites: Sites, fit: SizedRun, rank: int) -> Sites:
     """
     if len(sites.sites) == 1:
         return dataclasses.replace(sites, sites=[_set_nominal_times(sites.sites[0], fit)])
-    ranks.barrier()
-    local = []
-    for device, k in zip(local_devices(fit.config), sites.machines[rank], strict=True):
-        free = sites.sites[k].memory
-        times = time_blocks(fit.config, fit.model, fit.work, devices.activate(device), free)
-        local.append([f"{device.type} {devices.product_name(device)}", times])
-    gathered = [*itertools.chain(*ranks.gather_json(local))]
-    products = [str(product) for product, _ in gathered]
-    timings = [[*map(_parse_timing, times)] for _, times in gathered]
-    pairs = zip(sites.sites, average_like_devices(products, timings), strict=True)
-    timed = [dataclasses.replace(site, times=times) for site, times in pairs]
-    return dataclasses.replace(sites, sites=timed)
+
+    def time_all() -> list[DeviceTiming]:
+        ranks.barrier()
+        local = []
+        for device, k in zip(local_devices(fit.config), sites.machines[rank], strict=True):
+            free = sites.sites[k].memory
+            times = time_blocks(fit.config, fit.model, fit.work, devices.activate(device), free)
+            local.append([_describe_product(device), times])
+        gathered = itertools.chain(*ranks.gather_json(local))
+        return [DeviceTiming(str(name), [*map(_parse_timing, times)]) for name, times in gathered]
+
+    return dataclasses.replace(sites, sites=settle_timings(sites.sites, time_all))
 
 
-def average_like_devices(
-    products: Sequence[str], timings: Sequence[Sequence[BlockTiming]]
-) -> list[Sequence[BlockTiming]]:
-    """Give devices of one product the mean of their timings, if noise explains the difference."""
-    totals = [sum(sum(block.fixed) + sum(block.sample) for block in times) for times in timings]
-    averaged = list(timings)
-    for product in set(products):
-        same = [k for k, other in enumerate(products) if other == product]
-        fastest = min(totals[k] for k in same)
-        alike = [k for k in same if totals[k] <= _TIMING_NOISE * fastest]
-        by_block = zip(*(timings[k] for k in alike), strict=True)
-        mean = [BlockTiming.average(block) for block in by_block]
-        for k in alike:
-            averaged[k] = mean
-    return averaged
+def _describe_product(device: torch.device) -> str:
+    """Return a name that devices share if they should be equally fast when they are idle."""
+    cores = count_usable_cores()
+    if device.type != "cpu":
+        cores = min(cores, 1)  # One core feeds an accelerator.
+    return f"{device.type} {devices.product_name(device)} with {cores:g} cores"
 
 
 def _set_nominal_times(site: Site, fit: SizedRun) -> Site:

@@ -122,7 +122,7 @@ def _sample_head_rows(tensor: RangedTensor, ids: list[int]) -> _Head:
         if is_wanted:
             runs.append((first, stop))
         first = stop
-    parts = [tensor.rows(*run) for run in tracked("reading the head", runs, len(runs))]
+    parts = [tensor.rows(*run) for run in tracked("reading the output layer", runs, len(runs))]
     return _Head(torch.cat(parts), is_read.nonzero().flatten(), is_typical[is_read])
 
 
@@ -132,7 +132,7 @@ def _untrained_mask(head: _Head, ids: list[int]) -> Tensor:
     rows = head.weight[indices].float()
     total = torch.zeros(head.weight.shape[1])
     parts = []
-    with Bar("comparing the rows of the head", len(head.weight)) as bar:
+    with Bar("looking for untrained tokens", len(head.weight)) as bar:
         for first in range(0, len(head.weight), _CHUNK_ROWS):
             chunk = head.weight[first : first + _CHUNK_ROWS].float()
             total += chunk[head.is_typical[first : first + _CHUNK_ROWS]].sum(0)

@@ -356,8 +356,9 @@ def _restore_by_name(
     now = run.place.replicas
     replicas = "" if before == now else f", in {counted(now, 'replica')} instead of {before}"
     line = (
-        f"written by {counted(stages, 'stage')} on {counted(processes, 'process')}, now "
-        f"{run.config.num_stages} on {run.place.world_size}{replicas}: {effects}"
+        f"the run had {counted(stages, 'stage')} on {counted(processes, 'process')}, and now has "
+        f"{counted(run.config.num_stages, 'stage')} on {counted(run.place.world_size, 'process')}"
+        f"{replicas}: {effects}"
     )
     state = dict(metadata["journal"])
     if step < run.steps:  # its times were measured on other processes

@@ -218,8 +218,8 @@ def _fit_to_machines(
         )
     _warn_fewer_lora_targets(screen, config, fit, "would not fit")
     if len(sites.sites) > 1 and not request.again:  # Measuring them takes a while.
-        verdict = "verdict: the run fits"
-        say_detail(screen, f"{verdict}, with {fitting.describe_weights(fit.config)}", verdict)
+        line = "the run fits into memory"
+        say_detail(screen, f"{line}, with {fitting.describe_weights(fit.config)}", line)
     sites = surveyor.add_links(sites, config)
     seconds = _estimate_copy_time(fit, sites)
     if request.fewer_targets and fit.config.lora == config.lora and seconds > _COPY_S:

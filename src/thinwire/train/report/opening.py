@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -58,19 +59,30 @@ def _describe_run_setup(run: Run) -> Iterator[tuple[str, str]]:
     link = _describe_link(run)
     if link:
         yield "link", link
-    codecs = []
+    sent = []
     if config.num_stages > 1:
-        forward = abbreviate_budget_spec(forward_text(config.plan))
-        codecs += [
-            f"activations {forward}",
-            f"gradients {abbreviate_budget_spec(config.plan.backward)}",
-        ]
+        sent.append(f"activations {describe_codec(forward_text(config.plan))}")
+        sent.append(f"gradients {describe_codec(config.plan.backward)}")
     if config.parallel.data > 1:
-        every = config.parallel.sync_every
-        when = f" every {counted(every, 'step')}" if every else ""
-        codecs.append(f"{config.parallel.data} replicas average in {config.plan.gradients}{when}")
-    if codecs:
-        yield "codecs", ", ".join(codecs)
+        replicas = f"{config.parallel.data} replicas"
+        codec = describe_codec(config.plan.gradients)
+        if config.parallel.sync_every:
+            steps = counted(config.parallel.sync_every, "step")
+            sent.append(f"the updates of {replicas} {codec}, every {steps}")
+        else:
+            sent.append(f"the gradients of {replicas} {codec}")
+    if sent:
+        yield "sending", ", ".join(sent)
+
+
+def describe_codec(spec: str) -> str:
+    """Say in words how a codec sends values. One that is no plain number of bits is named."""
+    if spec in ("off", "raw"):
+        return "uncompressed"
+    if match := re.fullmatch(r"(?:int|bf|fp)(\d+)(:[\w=,.]+)?", spec):
+        return f"in {counted(int(match[1]), 'bit')}"
+    budget = abbreviate_budget_spec(spec)
+    return f"with {spec}" if budget == spec else f"in {budget}"
 
 
 def _describe_model(run: Run) -> str:

@@ -7,8 +7,11 @@ four is the bottleneck.
 from __future__ import annotations
 
 import dataclasses
+import math
 import os
 import re
+import statistics
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from thinwire.config.config import BY_REPLICAS, Config
@@ -20,6 +23,7 @@ from thinwire.tasks.registry import task_of
 
 _UNPAID = " Prediction saves no time unless the link is the bottleneck: by=off disables it."
 _NARROWER = (6, 4, 3, 2)  # bits to try next, one after the other
+_NOTABLE_SHARE = 0.25  # of a step, from which the waits between stages are named
 _MIN_SLOWDOWN = 1.5  # the slowdown from which a comparison is worth running
 
 
@@ -53,13 +57,20 @@ class StepCosts:
 
 
 def compute_step_costs(
-    per_rank: list[dict[str, float]], steps: int, hops: int, config: Config, latency_s: float = 0.0
+    per_rank: list[dict[str, float]],
+    steps: int,
+    hops: int,
+    config: Config,
+    latency_s: float = 0.0,
+    microbatches: Sequence[int] = (),
+    sending_s: float = math.inf,
 ) -> StepCosts:
     """Compute the costs from each rank's ``step_s``, ``compute_s``, ``codec_s``, ``wait_s``,
     ``link_s`` and ``exchange_s``.
 
-    The time of an emulated link is measured. For a real link it is the shortest waiting time of any
-    rank. Latency is the emulated one plus the ``latency_s`` one-way seconds.
+    The time of an emulated link is measured. That of a real link is estimated from the waits and
+    the sizes of the ``microbatches``, and is at most the ``sending_s`` that all bytes of the run
+    need. Latency is the emulated one plus the ``latency_s`` one-way seconds.
     """
 
     def ms_per_step(name: str) -> list[float]:
@@ -75,7 +86,8 @@ def compute_step_costs(
     if link_rate(config.link) is not None:
         link_ms = max(ms_per_step("link_s"))
     elif hops or several:
-        link_ms = max(0.0, min(ms_per_step("wait_s")) - latency_ms)
+        waited_ms = 1e3 * estimate_link_wait(per_rank, config, microbatches) / steps
+        link_ms = min(max(0.0, waited_ms - latency_ms), 1e3 * sending_s / steps)
     return StepCosts(
         step_ms=max(ms_per_step("step_s")),
         compute_ms=max(ms_per_step("compute_s")),
@@ -86,6 +98,22 @@ def compute_step_costs(
         exchange_ms=max(ms_per_step("exchange_s")) if several else 0.0,
         hidden_ms=max(1e3 * rank.get("hidden_s", 0.0) / steps for rank in per_rank),
     )
+
+
+def estimate_link_wait(
+    per_rank: Sequence[Mapping[str, float]], config: Config, microbatches: Sequence[int] = ()
+) -> float:
+    """Return the time that the ranks have waited for real links, and not for each other's work.
+
+    ``microbatches`` has the sizes of those of a typical step; by default they are equal.
+    """
+    sizes = microbatches or [1] * config.pipeline.microbatches
+    busy = [rank["compute_s"] + rank["codec_s"] for rank in per_rank]
+    whole_pipeline = statistics.mean(busy) * min(config.ranks, len(busy))
+    # Even without links, the busiest stage idles while the others fill and drain the pipeline.
+    bubble = max(0.0, whole_pipeline - max(busy)) * max(sizes) / sum(sizes)
+    unexplained = max(rank["step_s"] for rank in per_rank) - max(busy) - bubble
+    return max(0.0, min(unexplained, *(rank["wait_s"] for rank in per_rank)))
 
 
 def describe_bottleneck(costs: StepCosts, links: list[dict[str, Any]], config: Config) -> str:
@@ -99,13 +127,17 @@ def describe_bottleneck(costs: StepCosts, links: list[dict[str, Any]], config: C
         averaging = f", and replicas took {costs.exchange_ms:.0f} ms of it to average"
         if costs.hidden_ms:
             averaging += f", and {costs.hidden_ms:.0f} ms beside it"
+    idling = ""
+    idle_ms = costs.wait_ms - costs.link_ms - costs.latency_ms - costs.exchange_ms
+    if config.ranks > 1 and idle_ms > _NOTABLE_SHARE * costs.step_ms:
+        idling = f"; a stage waits {idle_ms:.0f} ms for the work of other stages"
     # Means cost little, and a weighted scheme can't do without its table.
     predicts = any(re.search(r"by=(?!mean\b|token,weighted)", link["codec"]) for link in links)
     unpaid = _UNPAID if by != "link" and predicts else ""
     return (
         f"{name} bounds this run: of {costs.step_ms:.0f} ms a step, compute takes "
         f"{costs.compute_ms:.0f} ms, the link {costs.link_ms:.0f} ms, latency "
-        f"{costs.latency_ms:.0f} ms and the codec {costs.codec_ms:.0f} ms{averaging}; "
+        f"{costs.latency_ms:.0f} ms and the codec {costs.codec_ms:.0f} ms{averaging}{idling}; "
         f"next try {flag}{reason}.{unpaid}"
     )
 

@@ -13,6 +13,7 @@ from thinwire.planning.estimate import memory
 from thinwire.train.checkpoint.manifest import software_versions
 from thinwire.train.report import step_costs
 from thinwire.train.report.journal import Journal
+from thinwire.train.report.timeline import estimate_microbatch_sizes
 from thinwire.train.report.traffic import gather_reference_reports, gather_traffic
 
 if TYPE_CHECKING:
@@ -33,7 +34,11 @@ def build_summary(run: Run, journal: Journal, scores: dict[str, float]) -> dict[
     pipeline = dataclasses.replace(run.config.pipeline, ahead=journal.depth)
     config = dataclasses.replace(run.config.draft(), pipeline=pipeline)
     latency_s = run.machines.latency or 0.0
-    costs = step_costs.compute_step_costs(per_rank, timed, hops, config, latency_s)
+    bandwidth = run.machines.bandwidth
+    sending_s = 8 * sent.total["sent_bytes"] / bandwidth if bandwidth else math.inf
+    costs = step_costs.compute_step_costs(
+        per_rank, timed, hops, config, latency_s, estimate_microbatch_sizes(run), sending_s
+    )
     train_s = per_rank[0]["step_s"]
     coded = links + sent.exchanges + sent.tensor_parallel
     replicas = _summarize_replicas(run, journal)

@@ -3,19 +3,30 @@ run."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from thinwire import ranks
+from thinwire.tasks.microbatches import Microbatching, estimate_run_lengths
 from thinwire.train.checkpoint.manifest import software_versions
 from thinwire.train.checkpoint.metrics import MetricsWriter
+from thinwire.train.report.step_costs import estimate_link_wait
 
 if TYPE_CHECKING:
     from thinwire.train.build import Run
 _MAX_RECORDS = 200  # per run
 _MIN_STEPS = 10  # between two records, since each costs a round trip
 _TIMERS = ("compute_s", "codec_s", "wait_s", "link_s", "step_s")
+
+
+def estimate_microbatch_sizes(run: Run) -> Sequence[int]:
+    """Return the tokens of each micro-batch in a typical step; nothing if their number is fixed."""
+    config = run.config
+    if config.ranks == 1 or config.pipeline.microbatch_tokens is None:
+        return ()
+    extent = estimate_run_lengths(config, run.samples.training, run.model)
+    return Microbatching.from_config(config, run.model).estimate_step_tokens(extent)
 
 
 class StepTimeLog:
@@ -28,6 +39,7 @@ class StepTimeLog:
         self._writer = None if folder is None else MetricsWriter(folder, done, "times.jsonl")
         self._sums = dict.fromkeys(_TIMERS, 0.0)
         self._steps = 0
+        self._sizes = estimate_microbatch_sizes(run)
         self.write({"step": done, "versions": software_versions(), "stopped": False})
 
     def add_step(
@@ -47,15 +59,15 @@ class StepTimeLog:
         self._steps = 0
         stage_indices = [stage.stage_index for stage in run.stages]
         times = ranks.gather_json([stage_indices, *means], run.groups.pipeline)
-        # As in the summary, the time of a real link is the shortest wait of any rank.
-        min_wait = min(waiting for _, _, _, waiting, _, _ in times)
+        per_rank = [dict(zip(_TIMERS, values, strict=True)) for _, *values in times]
+        link_wait = round(estimate_link_wait(per_rank, run.config, self._sizes), 2)
         rows = [
             {
                 "stages": stages,
                 "compute": compute,
                 "codec": codec,
                 "waiting": waiting,
-                "wire": wire if run.busy_s else min_wait,
+                "wire": wire if run.busy_s else link_wait,
                 "other": round(max(0, total - compute - codec - waiting), 2),
             }
             for stages, compute, codec, waiting, wire, total in times
