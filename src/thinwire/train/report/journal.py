@@ -266,14 +266,15 @@ class Journal:
         self.clock.add_step(result.tokens, step_s, cpu_s, link_s, timers)
         processed = self._count_step_tokens(step, result.tokens / targets if targets else 1.0)
         self.clock.processed += processed
+        if is_logged:
+            self._traffic = gather_traffic(self._run)
+            self._timeline.step_bytes = self._traffic.total["sent_bytes"] / self.clock.steps
         self._timeline.add_step(step, before, self.clock.seconds_by_activity(), is_last)
         self.compute_s = timers["compute_s"]
         self.exchange_s = timers["exchange_s"]
         self.tokens += result.tokens
         if result.tokens and math.isfinite(result.loss):
             self.loss = result.loss
-        if is_logged:
-            self._traffic = gather_traffic(self._run)
         self._show_progress(step, epoch, result, is_logged)
         record = {
             "step": step,

@@ -3,6 +3,7 @@ run."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -40,6 +41,7 @@ class StepTimeLog:
         self._sums = dict.fromkeys(_TIMERS, 0.0)
         self._steps = 0
         self._sizes = estimate_microbatch_sizes(run)
+        self.step_bytes = math.inf  # This is the mean traffic of a step, once it has been counted.
         self.write({"step": done, "versions": software_versions(), "stopped": False})
 
     def add_step(
@@ -60,14 +62,16 @@ class StepTimeLog:
         stage_indices = [stage.stage_index for stage in run.stages]
         times = ranks.gather_json([stage_indices, *means], run.groups.pipeline)
         per_rank = [dict(zip(_TIMERS, values, strict=True)) for _, *values in times]
-        link_wait = round(estimate_link_wait(per_rank, run.config, self._sizes), 2)
+        link_wait = estimate_link_wait(per_rank, run.config, self._sizes)
+        if run.machines.bandwidth:
+            link_wait = min(link_wait, 8e3 * self.step_bytes / run.machines.bandwidth)
         rows = [
             {
                 "stages": stages,
                 "compute": compute,
                 "codec": codec,
                 "waiting": waiting,
-                "wire": wire if run.busy_s else link_wait,
+                "wire": wire if run.busy_s else round(link_wait, 2),
                 "other": round(max(0, total - compute - codec - waiting), 2),
             }
             for stages, compute, codec, waiting, wire, total in times
