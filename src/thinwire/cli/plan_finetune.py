@@ -90,7 +90,10 @@ def _print_plan(
             say(screen, line)
     if plan["lora_targets"] not in (None, settings.get("lora.targets")):
         say(screen, f"adapters: only on {plan['lora_targets']}, since more would be too large")
-    say(screen, f"steps: {plan['steps']:,}, each of {counted(plan['batch'], 'sample')}")
+    steps = f"steps: {plan['steps']:,}, each of {counted(plan['batch'], 'sample')}"
+    if settings.get("train.epochs") and not settings.get("train.steps"):
+        steps += f", in {counted(settings['train.epochs'], 'epoch')}"
+    say(screen, steps)
     files = _describe_files(plan, settings["model.path"], surveyor)
     for paragraph in _describe_result(plan), files, plan["notes"]:
         screen.print()
@@ -194,7 +197,7 @@ def _describe_result(plan: Document) -> Iterator[str]:
         f"{bytes_text(device['needs'])} of {bytes_text(device['has'])} on {device['name']}"
         for device in chosen["devices"]
     ]
-    yield f"It fits, with {chosen['weights']}, and needs about {listed(needs)}."
+    yield f"It fits, with {chosen['weights']}, and beside the libraries needs {listed(needs)}."
     for way in plan["alone"]:
         yield f"On {way['machines'][0]} alone, training takes {describe_time(way)}."
     count = len(plan["machines"])
@@ -256,6 +259,9 @@ def _list_assumptions(
             "The cards' memory and all times are estimates from data sheets, and were not "
             "measured; a time may be off by a factor of two."
         )
+        # Many cards are sold with several sizes under one name.
+        sizes = dict.fromkeys(f"{x['gigabytes']:g} GB for the {x['name']}" for x in plan["cards"])
+        yield f'It assumes {listed([*sizes])}; write another size as in "RTX 4060 Ti 16GB".'
     elif count == 1:
         yield "The memory and the speed were measured on this machine."
     elif "links" in options:

@@ -202,7 +202,7 @@ def _describe_final_model(held_out: int, explicit: Mapping[str, Any], defaults: 
     ):
         subject = "the checkpoint with the lowest validation loss, against overfitting,"
     elif held_out and "train.load_best_model_at_end" not in explicit:
-        reason = f", since it takes {_MIN_TO_CHOOSE} validation samples to choose another"
+        reason = f", since it takes {_MIN_TO_CHOOSE} validation samples to choose the best step"
     if not settings["export_to"]:
         return f"{subject} is kept{reason}"
     return f"{subject} is exported to {settings['export_to']}{reason}"

@@ -228,6 +228,10 @@ def _report_scores(
         plan = forward_text(build_eval_plan(trained, OFF))
         scores.append({"model": "base", "codec": OFF, "plan": plan, **scorer.base.scores})
         say(scorer.screen, f"{request.split} loss of the base model: {scorer.base}")
+        if OFF in scorer.tuned:
+            change = scorer.tuned[OFF].loss - scorer.base.loss
+            direction = "raised" if change > 0 else "lowered"
+            say(scorer.screen, f"training has {direction} the loss by {abs(change):.4f}")
     return scores
 
 

@@ -62,6 +62,10 @@ def preview_data(config: Config, preset_lines: Sequence[str] | None = None) -> i
         if number:
             screen.print()
         _print_preview(data_set, screen)
+    share = config.data.validation
+    is_held_out = isinstance(share, float) and share and not document["splits"]["validation"]
+    if preset_lines is not None and is_held_out:
+        say(screen, f"\nfinetune holds out {100 * config.data.held_out:.2g} % to validate on.")
     if config.model.path is None and document["left_out"] and document["columns"]:
         say(screen, "\nA pretrained model may use other columns; name it with --model.path.")
     if preset_lines is None and config.model.path and KINDS[config.model.kind] == CAUSAL:

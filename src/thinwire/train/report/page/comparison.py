@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import PurePath
 from typing import Any
 
-from thinwire.utils.console.words import listed, printable
+from thinwire.utils.console.words import counted, listed, printable
 
 #: These say where a run writes and what it shows, and do not change the model.
 _INCIDENTAL = ("out", "export_to", "push", "log", "trace", "json", "verbose", "address", "threads")
@@ -66,6 +66,10 @@ def _mark_lowest(group: Sequence[dict[str, Any]], total: int) -> None:
         among = f", among {listed([run['name'] for run in group])}, which are validated alike"
     names = listed([run["name"] for run in best])
     best[0]["verdict"] = f"{names} {verb} the lowest validation loss, {lowest:.4f}{among}."
+    # Runs record this if their validation samples are too few to choose a step by.
+    if few := best[0]["summary"].get("lowest_validation"):
+        samples = counted(few["samples"], "sample")
+        best[0]["verdict"] += f" It rests on {samples}, so a small difference may be chance."
 
 
 def format_runs(runs: Sequence[Mapping[str, Any]]) -> list[str]:
