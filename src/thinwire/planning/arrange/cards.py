@@ -12,14 +12,18 @@ _MAX_CARDS = 64
 _RUNTIME_BYTES = 0.5e9  # that CUDA takes before the free memory is measured
 _APPLE_SHARE = 2 / 3  # of its RAM that macOS lets a GPU take, at least
 #: Words that tell no two cards apart.
-_FILLERS = re.compile(r"nvidia|geforce|tesla|quadro|amd|radeon|apple|mac(book)?|[rg]tx|rx|[\W_]")
+_FILLERS = re.compile(
+    r"nvidia|geforce|tesla|quadro|amd|radeon|[rg]tx|rx|sxm\d?|pcie|hbm\de?"
+    r"|apple|mac(book)?\s*(pro|air|mini|studio)?|[\W_]"
+)
 _NUMBER = r"(?<![a-z\d.])(\d{1,4}(?:\.\d+)?)\s*"
 _FIGURES = {
     "bandwidth": re.compile(rf"{_NUMBER}gb/s"),
     "gigabytes": re.compile(rf"{_NUMBER}g(?:i?b)?\b"),
     "tflops": re.compile(rf"{_NUMBER}tflops?\b"),
 }
-_COUNT = re.compile(r"([1-9]\d?)\s*[x×]\s*(.+)", re.IGNORECASE)
+#: The number of equal cards, before their name or behind it.
+_COUNT = re.compile(r"^([1-9]\d?)\s*[x×]|(?<![a-z])[x×]\s*([1-9]\d?)$", re.IGNORECASE)
 _BANDWIDTH_PER_TFLOPS = 10  # in GB/s, which is usual for a card with tensor cores
 
 
@@ -111,10 +115,11 @@ CARDS = (
 def parse_cards(text: str) -> list[Card]:
     """Return the cards of a list such as ``2x rtx3060, M2 Max 64GB``. Raises ConfigError."""
     cards = []
-    for entry in re.split(r",|\band\b", text):
+    for entry in re.split(r"[,+]|\band\b", text):
         entry = entry.strip()
-        if match := _COUNT.fullmatch(entry):
-            cards += [_parse_card(match[2])] * int(match[1])
+        if match := _COUNT.search(entry):
+            name = _COUNT.sub("", entry, count=1).strip()
+            cards += [_parse_card(name)] * int(match[1] or match[2])
         elif entry:
             cards.append(_parse_card(entry))
     if not 1 <= len(cards) <= _MAX_CARDS:
