@@ -49,6 +49,13 @@ def test_a_model_without_weights_is_split_over_cards_that_are_not_here(home):
     assert "thinwire finetune large chats.jsonl --device cuda --arrange=all --nodes 2\n" in out
 
 
+def test_a_given_number_of_stages_is_planned(home):
+    words = ["base", "chats.jsonl", "--parallel.pipeline=2"]
+    plan = json.loads(forks.done("plan", *words, "--cards=2x T4", "--json", cwd=home).stdout)
+    assert plan["chosen"]["kind"] == "pipeline"
+    assert shlex.split(plan["command"])[2:] == [*words, "--arrange", "all", "--nodes", "2"]
+
+
 def test_weights_on_the_hub_are_counted_and_not_downloaded(home, tmp_path, monkeypatch, capfd):
     monkeypatch.chdir(home)
     with hubs.of_folder(home / "base", tmp_path, monkeypatch) as hub:

@@ -40,6 +40,10 @@ def plan_finetune(
     Raises:
         ConfigError: The run does not fit, or an argument is invalid.
     """
+    if values.get("parallel.pipeline") and "arrange" not in options:
+        # Without this option, the run would measure nothing, and differ from its plan.
+        options = options | {"arrange": "all"}
+        arguments = [*arguments, "--arrange", "all"]
     _check_is_arranged(values, options)
     cards = parse_cards(options["cards"]) if "cards" in options else []
     if "links" in options and options.keys() & {"cards", "upload"}:
@@ -106,8 +110,8 @@ def _print_plan(
 
 
 def _check_is_arranged(values: Mapping[str, Any], options: Mapping[str, str]) -> None:
-    layout = start_join.find_layout_setting(values)
-    if layout and options.get("arrange") != "all":
+    others = {name: value for name, value in values.items() if name != "parallel.pipeline"}
+    if layout := start_join.find_layout_setting(others):
         raise ConfigError(
             f"a plan chooses the layout itself; leave --{layout} out. --arrange all uses every "
             "machine"
