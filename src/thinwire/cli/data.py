@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -37,21 +38,27 @@ def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire data`` with these arguments, and return its exit code."""
     from thinwire.train.jobs.preview import preview_data  # which imports numpy
 
-    config, lines = _parse_finetune_line(arguments) or (parse_data_args(arguments), None)
-    return preview_data(config, lines)
-
-
-def _parse_finetune_line(arguments: Sequence[str]) -> tuple[Config, list[str]] | None:
-    """Return the settings of ``finetune MODEL DATA`` and its lines on the data; None without
-    MODEL."""
     if len(split_operands(arguments, 2, ())[0]) < 2:
-        return None
-    # Without a model, the command has to be quick.
-    from thinwire.cli.finetune_line import add_model_and_data, apply_preset, split_model_and_data
+        return preview_data(parse_data_args(arguments))
+    return preview_data(*_parse_several_operands(arguments))
+
+
+def _parse_several_operands(arguments: Sequence[str]) -> tuple[Config, list[str] | None]:
+    """Return the settings, and with MODEL the lines of ``finetune`` on the data."""
+    # With one operand, the command has to be quick.
+    from thinwire.cli.finetune_line import (
+        add_model_and_data,
+        apply_preset,
+        join_data_paths,
+        split_model_and_data,
+    )
 
     positional, rest = split_model_and_data(arguments, ())
     path, values, _ = _parse(rest)
-    values = add_model_and_data(load_settings(path, values), positional)
+    values = load_settings(path, values)
+    if positional and all(map(os.path.isfile, positional)):  # A model is never a file.
+        return by_name.build(values | {"data.path": join_data_paths(positional)}), None
+    values = add_model_and_data(values, positional)
     # No sample depends on these, and the search for untrained tokens would read weights.
     unneeded = {"device": "cpu", "out": None, "lora.tokens": values.get("lora.tokens")}
     values, lines, _ = apply_preset(values | unneeded, True, None, 1)

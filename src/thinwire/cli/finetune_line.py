@@ -11,7 +11,7 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.cli.arguments import split_operands
+from thinwire.cli.arguments import settings_by_name, split_operands
 from thinwire.config import adapter_config, by_name, foreign
 from thinwire.config.config import CAUSAL, KINDS, ConfigError
 from thinwire.config.model_kind import pin_commit
@@ -44,11 +44,14 @@ def is_settings_file(word: str) -> bool:
     with contextlib.suppress(OSError, ValueError):
         if path.is_fifo():  # as from a shell's <(…), which can't be read twice as data are
             return True
-        return path.stat().st_size < _MAX_SETTINGS_BYTES and bool(tomllib.loads(path.read_text()))
+        if path.stat().st_size < _MAX_SETTINGS_BYTES:
+            # Data may happen to be TOML too, such as lines of "x = 1".
+            known = {name.partition(".")[0] for name in settings_by_name()}
+            return not known.isdisjoint(tomllib.loads(path.read_text()))
     return False
 
 
-def _join_data_paths(paths: Sequence[str]) -> str:
+def join_data_paths(paths: Sequence[str]) -> str:
     """Return several paths as one value of ``data.path``, in which each file stands once."""
     distinct: dict[str, str] = {}
     for path in paths:
@@ -75,9 +78,9 @@ def add_model_and_data(values: dict[str, Any], positional: Sequence[str]) -> dic
             names.remove("data.path")
     elif has_model and os.path.isfile(positional[0]):  # noqa: PTH113  it may be a long list
         names.remove("model.path")
-        positional = [_join_data_paths(positional)]
+        positional = [join_data_paths(positional)]
     else:
-        positional = [positional[0], _join_data_paths(positional[1:])]
+        positional = [positional[0], join_data_paths(positional[1:])]
     if len(positional) != len(names):
         raise ConfigError(
             "name a model and its data, as in: thinwire finetune "

@@ -5,12 +5,15 @@ import shlex
 from pathlib import Path
 
 import pytest
+import transformers
 from huggingface_hub import ModelCard
+from PIL import Image
 
 from tests import forks
 from tests.train.pretrained.finetuning import chat, prepare, summary_of, write_rows
 from tests.train.pretrained.test_finetuned_model import chosen, loaded
-from thinwire.cli.finetune_line import _join_data_paths, split_model_and_data
+from thinwire.cli import main
+from thinwire.cli.finetune_line import join_data_paths, split_model_and_data
 from thinwire.config import by_name
 from thinwire.data import files, records
 from thinwire.data.columns import Wanted
@@ -52,17 +55,17 @@ def read(path):
 
 
 def test_each_file_is_read_once_and_from_any_folder(home, monkeypatch):
-    path = _join_data_paths([*NAMES, "./a.jsonl", str(home / NAMES[2]), "one-*.jsonl"])
+    path = join_data_paths([*NAMES, "./a.jsonl", str(home / NAMES[2]), "one-*.jsonl"])
     assert [record.path for record in read(path)] == NAMES
     stored = files.absolute(path)
     assert len(read(stored)) == len(NAMES)
-    stored = files.absolute(_join_data_paths(NAMES))
+    stored = files.absolute(join_data_paths(NAMES))
     monkeypatch.chdir(home.parent)
     assert [Path(record.path).name for record in read(stored)] == NAMES
 
 
 def test_a_sent_copy_has_all_files(home):
-    config = by_name.build({"data.path": _join_data_paths(NAMES)})
+    config = by_name.build({"data.path": join_data_paths(NAMES)})
     (source,) = inputs.list_sources(config, None, ["data"], console(False))
     assert [*source.roots] == source.patterns == NAMES
 
@@ -72,7 +75,7 @@ def test_an_error_names_its_file_and_line():
     with Path(NAMES[1]).open("a") as file:
         file.write('{"messages": [}\n' + json.dumps({"messages": chat("a", "b")}))
     with pytest.raises(DataError, match=r"^a\.jsonl, copy\.jsonl line 2"):
-        read(_join_data_paths(NAMES))
+        read(join_data_paths(NAMES))
 
 
 @pytest.mark.usefixtures("home")
@@ -82,6 +85,32 @@ def test_a_file_of_settings_is_no_data(name):
     words = ["base", "a.jsonl", name, "--steps", "3", "*.csv"]
     operands, rest = split_model_and_data(words, ())
     assert (operands, rest[0], len(rest)) == (["base", "a.jsonl", "*.csv"], name, 2)
+
+
+@pytest.mark.usefixtures("home")
+@pytest.mark.parametrize(("name", "text"), [("sums.txt", "x = 1\ny = 2\n"), ("a.json", '["red"]')])
+def test_data_that_happen_to_be_toml_are_no_settings(name, text):
+    Path(name).write_text(text)
+    assert split_model_and_data(["base", "a.jsonl", name], ()) == (["base", "a.jsonl", name], [])
+
+
+def test_several_files_are_previewed_without_a_model(tmp_path, capsys):
+    paths = [tmp_path / "a.jsonl", tmp_path / "b.jsonl"]
+    for path in paths:
+        write_rows(path, [{"messages": chat(path.stem, "red")}])
+    assert main(["data", *map(str, paths), "--json"]) == 0
+    samples = json.loads(capsys.readouterr().out)["samples"]
+    assert [sample["messages"][0]["content"] for sample in samples] == ["a", "b"]
+
+
+def test_the_images_of_a_pretrained_classifier_are_previewed(tmp_path, capsys):
+    transformers.ViTConfig().save_pretrained(tmp_path / "vit")
+    for name in "cat", "dog":
+        (tmp_path / "images" / name).mkdir(parents=True)
+        Image.new("RGB", (8, 8)).save(tmp_path / "images" / name / "one.png")
+    model = f"--model.path={tmp_path / 'vit'}", "--model.kind=image-classifier"
+    assert main(["data", str(tmp_path / "images"), *model, "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["classes"] == {"cat": 1, "dog": 1}
 
 
 def test_a_held_out_fraction_does_not_begin_a_trained_chat(tmp_path):

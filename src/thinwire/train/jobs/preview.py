@@ -18,7 +18,15 @@ from rich.console import Console
 from rich.text import Text
 
 from thinwire.config import plugins
-from thinwire.config.config import CAUSAL, KINDS, PRETRAINED, VISION, Config, ConfigError
+from thinwire.config.config import (
+    CAUSAL,
+    IMAGE_CLASSIFIER,
+    KINDS,
+    PRETRAINED,
+    VISION,
+    Config,
+    ConfigError,
+)
 from thinwire.data.conversations import FIELDS, TEMPLATE_ARGUMENTS, Message, is_pair
 from thinwire.data.images import pictures
 from thinwire.data.message_parts import REASONING
@@ -86,7 +94,7 @@ def build_data_preview(config: Config) -> dict[str, Any]:
             described = build_data_preview(dataclasses.replace(config.draft(), data=data))
             data_sets.append(described | {"share": weight / sum(weights.values())})
         return data_sets[0] | {"mix": data_sets}
-    is_vision = KINDS[config.model.kind] == VISION
+    is_vision = KINDS[config.model.kind] in (VISION, IMAGE_CLASSIFIER)
     try:
         if is_vision or (config.model.path is None and pictures.are_meant(path, config.data.rules)):
             return _build_image_preview(path, config.data.label, config.data.rules)
