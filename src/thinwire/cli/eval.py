@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from thinwire.cli.finetune_line import join_data_paths
 from thinwire.cli.stored_run import SAMPLES, SPLITS, build_run_parser, load_run_config, parse_count
 from thinwire.config import resumed_settings, spelling
 from thinwire.config.config import CAUSAL, KINDS, PRETRAINED, WHOLE, Config, ConfigError
@@ -36,9 +37,10 @@ def parse_eval_args(arguments: Sequence[str]) -> tuple[Config, Path, EvalRequest
     """Parse the arguments of ``thinwire eval``: settings, the run's folder, and the request."""
     summary = "Score a trained run on its held-out data or on another file, and beside its base."
     parser = build_run_parser("eval", summary, _EXAMPLES)
+    parser.usage = "thinwire eval RUN [DATA ...] [options]"
     other = "other data, all of which are scored (default: the run's held-out data)"
-    # With nargs="?", argparse would refuse it after an option.
-    parser.add_argument("file", metavar="[DATA]", help=other).required = False
+    # With nargs="*", argparse would refuse them after an option.
+    parser.add_argument("files", nargs="+", metavar="DATA", help=other).required = False
     parser.add_argument("--base", action="store_true", help="also score the base model")
     parser.add_argument(
         "--codec",
@@ -64,10 +66,10 @@ def parse_eval_args(arguments: Sequence[str]) -> tuple[Config, Path, EvalRequest
         "--prompts", metavar="N", help=f"how many; it implies --generate (default {_PROMPT_COUNT})"
     )
     options = vars(parser.read(arguments))
-    if file := options.pop("file", None):
+    if files := options.pop("files", None):
         if "data.path" in options:
-            raise ConfigError(f"{file} and --data.path both name the data; give one")
-        options["data.path"] = file
+            raise ConfigError(f"{files[0]} and --data.path both name the data; give one")
+        options["data.path"] = join_data_paths(files)
     codecs = options.pop("codec", None)
     if options.get("statistics") and options.get("recalibrate"):
         raise ConfigError("--statistics and --recalibrate exclude each other; give one")

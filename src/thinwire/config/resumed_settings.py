@@ -257,12 +257,19 @@ def is_kept(source: str) -> bool:
 
 def _classes_of(folder: Path, values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the classes of a trained classifier, since other data may order them differently."""
+    is_classifier = values.get("model.kind") in ("classifier", "token-classifier")
+    classes = read_classes(folder) if is_classifier else ()
+    return {"data.classes": classes} if classes else {}
+
+
+def read_classes(folder: Path) -> tuple[str, ...]:
+    """Return the classes of a run's pretrained classifier, if its folder has them."""
     kept = folder / KEPT / "config.json"
-    if values.get("model.kind") not in ("classifier", "token-classifier") or not kept.is_file():
-        return {}
+    if not kept.is_file():
+        return ()
     try:
         names = json.loads(kept.read_text(encoding="utf-8"))["id2label"]
-        return {"data.classes": tuple(str(names[str(place)]) for place in range(len(names)))}
+        return tuple(str(names[str(place)]) for place in range(len(names)))
     except (OSError, ValueError, KeyError, TypeError):
         raise ConfigError(f"{kept} does not list the classes of the run") from None
 

@@ -2,12 +2,14 @@
 
 import json
 import random
+import re
 import shutil
 
 import peft
 import pytest
 import torch
 import transformers
+from PIL import Image
 
 from tests.forks import done
 from tests.models import saved
@@ -94,6 +96,24 @@ def test_the_losses_of_a_whole_file_are_those_of_transformers_and_peft(
     assert "codec" not in shown
 
 
+def test_several_files_are_scored_together(folder, run):
+    paths = [folder / "two.jsonl", folder / "three.jsonl"]
+    chats = write_chats(paths[0], 2, 3) + write_chats(paths[1], 3, 3)
+    document, _ = evaluate(run, "--base", *map(str, paths))
+    base = loss_of(load(folder / "model"), folder, chats)
+    assert document["scores"][-1]["loss"] == pytest.approx(base, abs=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("name", "says"),
+    [("test", "5 samples of .*not on its test split"), ("validation", "validation split.*has 1 ")],
+)
+def test_a_split_that_is_not_scored_is_named(run, tmp_path, name, says):
+    write_chats(tmp_path / "train.jsonl", 5, 3)
+    write_chats(tmp_path / f"{name}.jsonl", 1, 3)
+    assert re.search(says, " ".join(evaluate(run, str(tmp_path))[1].split()))
+
+
 def test_the_runs_own_file_is_known_under_another_name_and_after_a_move(folder, run):
     renamed = shutil.copy(folder / "chats.jsonl", folder / "renamed.jsonl")
     copied, _ = evaluate(run, str(renamed))
@@ -103,6 +123,22 @@ def test_the_runs_own_file_is_known_under_another_name_and_after_a_move(folder, 
     assert copied == moved
     assert moved["scores"][0]["loss"] == pytest.approx(summary_of(run)["val_loss"], abs=1e-5)
     assert "held-out samples" in shown
+
+
+@pytest.mark.long
+def test_a_few_images_of_other_classes_are_scored_with_a_warning(tmp_path):
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_attention_heads": 2}
+    config = transformers.ViTConfig(**sizes, num_hidden_layers=1, image_size=16, patch_size=8)
+    transformers.ViTForImageClassification(config).save_pretrained(tmp_path / "vit")
+    for name, count in ("own/cat", 8), ("own/dog", 8), ("other/dog", 1), ("other/fox", 2):
+        (tmp_path / name).mkdir(parents=True)
+        for number in range(count):
+            image = Image.frombytes("RGB", (16, 16), random.randbytes(768))
+            image.save(tmp_path / name / f"{number}.png")
+    done("finetune", "vit", "own", "--steps=1", "--nproc=1", "--out=run", cwd=tmp_path)
+    document, shown = evaluate(tmp_path / "run", str(tmp_path / "other"))
+    assert document["samples"] == 3
+    assert "dog and fox, which are taken for the run's cat and dog" in " ".join(shown.split())
 
 
 @pytest.mark.long

@@ -113,7 +113,7 @@ class VisionTask(Task):
     def check_sample_count(self, config: Config, data: Data, count: int) -> None:
         microbatches = config.pipeline.microbatches
         minimum = self.min_rows * microbatches
-        if count < minimum:
+        if count < minimum and not config.data.is_whole:
             raise ConfigError(
                 f"{data.source}: {counted(count, 'image')} to train on, fewer than the {minimum} "
                 f"of a step of {microbatches} micro-batches; give more images or lower "

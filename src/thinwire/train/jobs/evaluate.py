@@ -18,6 +18,7 @@ import thinwire as tw
 from thinwire.config.config import Config, ConfigError, PlanConfig, RefConfig, ResolvedConfig
 from thinwire.config.plans import forward_text, read_edges, write_edges
 from thinwire.config.requests import AS_TRAINED, OFF, EvalRequest
+from thinwire.config.resumed_settings import read_classes
 from thinwire.config.traffic import with_merging
 from thinwire.models.files import Files
 from thinwire.planning.resolve import spec_checks
@@ -34,7 +35,7 @@ from thinwire.train.place import RankPlace
 from thinwire.train.report import overview
 from thinwire.train.report.scores import Evaluation
 from thinwire.utils.console.screen import say, waiting
-from thinwire.utils.console.words import Detail, counted
+from thinwire.utils.console.words import Detail, counted, listed
 
 STATISTICS = "statistics-{}.safetensors"
 _MAX_REASONS = 10  # for leaving data out, that are shown
@@ -68,6 +69,8 @@ def evaluate_run(
     elif own is not None:
         say(screen, f"note: {data.source} has the run's own data, so the held-out ones are scored")
         config, data = own
+    elif is_named and config.model.kind == "image-classifier":
+        _check_classes(data, run_folder.folder, screen)
 
     # Without links, no codec changes anything.
     shows_codecs = request.names_codecs or config.num_stages > 1 or bool(trained.merge)
@@ -108,7 +111,8 @@ class _Scorer:
     Attributes:
         tuned: The evaluation of the run's weights with each codec.
         samples: The number of samples that were scored.
-        is_whole: Whether these are all that the data have.
+        is_whole: Whether these are all that the data have, apart from a test split.
+        has_test: Whether the data have such a split.
     """
 
     run_folder: RunFolder
@@ -121,6 +125,7 @@ class _Scorer:
     generated_base: dict[str, Any] = dataclasses.field(default_factory=dict)
     samples: int = 0
     is_whole: bool = False
+    has_test: bool = False
 
     def score_plan(
         self, config: ResolvedConfig, data: Data, place: RankPlace, codecs: Sequence[str]
@@ -138,6 +143,7 @@ class _Scorer:
         # A folder may have a validation split of its own.
         is_as_long = len(samples) == len(run.samples.training) and request.split == "val"
         self.is_whole = config.data.is_whole and is_as_long
+        self.has_test = bool(len(run.samples.eval_splits.get("test", ())))
         if request.base and is_first:  # Until the checkpoint is loaded, the model is the base.
             self.generated_base = self._generate(run, samples)
             self.base = self._evaluate(run, samples, OFF)
@@ -177,6 +183,17 @@ def _check_base(config: Config) -> None:
         raise ConfigError("--base: this machine lacks the base model; name it with --model.path")
 
 
+def _check_classes(data: Data, folder: Path, screen: Console) -> None:
+    """Warn if images have other classes than the run, since they are matched by their order."""
+    trained = read_classes(folder)
+    if trained and trained != tuple(data.class_names):
+        say(
+            screen,
+            f"warning: {data.source} has the classes {listed(data.class_names)}, which are taken "
+            f"for the run's {listed(trained)}, in that order",
+        )
+
+
 def _group_codecs(
     trained: PlanConfig, codecs: Sequence[str], with_base: bool
 ) -> dict[PlanConfig, list[str]]:
@@ -200,8 +217,14 @@ def _describe_samples(scorer: _Scorer, config: Config, data: Data) -> str:
     source = data.source
     if scorer.request.split == "val":
         source = config.data.validation_path or source
-    if not scorer.is_whole:
+    samples = counted(scorer.samples, "sample")
+    if not config.data.is_whole:
         return f"{counted(scorer.samples, 'held-out sample')} of {source}"
+    if not scorer.is_whole:
+        split = "validation" if scorer.request.split == "val" else "test"
+        return f"only the {split} split of {source}, which has {samples}"
+    if scorer.has_test:
+        return f"{samples} of {source}, but not on its test split, which --split test scores"
     if scorer.samples == 1:
         return f"the 1 sample of {source}"
     return f"all {scorer.samples:,} samples of {source}"
