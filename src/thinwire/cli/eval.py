@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import dataclasses
+import functools
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
+from thinwire.cli import several_machines, start_join
 from thinwire.cli.finetune_line import join_data_paths
-from thinwire.cli.stored_run import SAMPLES, SPLITS, build_run_parser, load_run_config, parse_count
-from thinwire.config import resumed_settings, spelling
+from thinwire.cli.stored_run import SAMPLES, SPLITS, build_run_parser, extract_settings, parse_count
+from thinwire.config import by_name, resumed_settings, spelling
 from thinwire.config.config import CAUSAL, KINDS, PRETRAINED, WHOLE, Config, ConfigError
 from thinwire.config.requests import AS_TRAINED, OFF, EvalRequest
-from thinwire.launch.agent.mistakes import share_config_errors
 from thinwire.launch.local import launcher
+from thinwire.launch.messages import notify
 
 _EXAMPLES = """examples:
   thinwire eval runs/one --base                   the tuned model and its base
@@ -20,7 +24,7 @@ _EXAMPLES = """examples:
   thinwire eval runs/one --generate               also exact matches of generated answers
   thinwire eval runs/one --recalibrate            with re-estimated batch norm statistics
   thinwire eval runs/one --nproc 4                across processes, as it was trained
-  thinwire eval runs/one --address office         across two machines: type it on both
+  thinwire eval runs/one --nodes 2                shows the line for the other machine
 """
 _PROMPT_COUNT = 200
 
@@ -28,13 +32,29 @@ _PROMPT_COUNT = 200
 def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire eval`` with these arguments, and return its exit code."""
     words = ["eval", *arguments]
-    with share_config_errors(words):
-        config, folder, request = parse_eval_args(arguments)
-        return launcher.launch(config, folder, request, words)
+    with several_machines.share_errors_unless_joined(words):
+        options = _parse_options(arguments)
+        network = several_machines.pop_options(options)
+        values, folder, request = _build_request(options)
+        nodes = several_machines.count_nodes(folder, network)
+        if nodes == 1:
+            config = resumed_settings.evaluated(folder, values)
+            return launcher.launch(config, folder, request, words)
+        # This machine does that before the others join, since it decides which files they get.
+        request = dataclasses.replace(request, finds_own_data=False)
+        load_config = functools.partial(_load_joined_config, folder, request)
+        return start_join.coordinate_stored_job(
+            folder, request, nodes, values, network, load_config
+        )
 
 
 def parse_eval_args(arguments: Sequence[str]) -> tuple[Config, Path, EvalRequest]:
     """Parse the arguments of ``thinwire eval``: settings, the run's folder, and the request."""
+    values, folder, request = _build_request(_parse_options(arguments))
+    return resumed_settings.evaluated(folder, values), folder, request
+
+
+def _parse_options(arguments: Sequence[str]) -> dict[str, Any]:
     summary = "Score a trained run on its held-out data or on another file, and beside its base."
     parser = build_run_parser("eval", summary, _EXAMPLES)
     parser.usage = "thinwire eval RUN [DATA ...] [options]"
@@ -65,7 +85,12 @@ def parse_eval_args(arguments: Sequence[str]) -> tuple[Config, Path, EvalRequest
     parser.add_argument(
         "--prompts", metavar="N", help=f"how many; it implies --generate (default {_PROMPT_COUNT})"
     )
-    options = vars(parser.read(arguments))
+    several_machines.add_options(parser)
+    return vars(parser.read(arguments))
+
+
+def _build_request(options: dict[str, Any]) -> tuple[dict[str, Any], Path, EvalRequest]:
+    """Return the settings that replace those of the run, its folder, and the request."""
     if files := options.pop("files", None):
         if "data.path" in options:
             raise ConfigError(f"{files[0]} and --data.path both name the data; give one")
@@ -76,6 +101,11 @@ def parse_eval_args(arguments: Sequence[str]) -> tuple[Config, Path, EvalRequest
     prompts = parse_count(options.pop("prompts", None), "prompts", _PROMPT_COUNT)
     if not prompts and options.get("generate"):
         prompts = _PROMPT_COUNT
+    folder = Path(options["run"])
+    values = extract_settings(options)
+    config = resumed_settings.evaluated(folder, values)
+    # Without links, no codec changes anything.
+    has_links = config.pipeline.stages != 1 or bool(config.plan.merge)
     request = EvalRequest(
         tuple(dict.fromkeys(codecs or (OFF, AS_TRAINED))),
         options.pop("split"),
@@ -83,22 +113,40 @@ def parse_eval_args(arguments: Sequence[str]) -> tuple[Config, Path, EvalRequest
         parse_count(options.pop("recalibrate", None)),
         generate=prompts,
         base=options.pop("base", False),
-        names_codecs=bool(codecs),
+        shows_codecs=bool(codecs) or has_links,
     )
-    config, folder = load_run_config(dict(options))
     if request.base:
-        options["model.path"] = _find_base(config, folder)
-    if "data.path" in options:
-        options["data.validation"] = WHOLE
+        values["model.path"] = _find_base(config, folder)
+    if "data.path" in values:
+        values["data.validation"] = WHOLE
         if KINDS[config.model.kind] == CAUSAL:  # No token of a long text is left out.
-            options["data.long_texts"] = "split"
-    config, _ = load_run_config(options)
+            values["data.long_texts"] = "split"
     if request.generate and config.model.kind != "causal-lm":
         raise ConfigError(
             f"--generate needs a pretrained causal language model, but the run has "
             f"the kind {config.model.kind}"
         )
-    return config, folder, request
+    return values, folder, request
+
+
+def _load_joined_config(folder: Path, request: EvalRequest, values: dict[str, Any]) -> Config:
+    """Return the settings with which several machines score a run. Raises ConfigError."""
+    trained = by_name.build(resumed_settings.read_values(folder, ""))
+    if request.statistics is not None:
+        raise ConfigError("--statistics is not sent to other machines; use --recalibrate instead")
+    if trained.data.own and "data.path" not in values:
+        raise ConfigError(
+            f"the data of {folder} stay on each machine, but --nodes sends what it scores; name a "
+            "file that the others may see"
+        )
+    values = values | {"data.own": False}
+    config = resumed_settings.evaluated(folder, values, generates=bool(request.generate))
+    if 1 < trained.num_stages != config.num_stages:
+        notify(
+            f"note: the model has {config.num_stages} stages here and had {trained.num_stages} in "
+            "training, so a codec acts on other links"
+        )
+    return config
 
 
 def _find_base(config: Config, folder: Path) -> str:

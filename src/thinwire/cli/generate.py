@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
+import functools
 import math
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.cli import start_join
-from thinwire.cli.stored_run import build_run_parser, extract_settings, get_setting_help
+from thinwire.cli import several_machines, start_join
+from thinwire.cli.stored_run import build_run_parser, extract_settings
 from thinwire.config import by_name, resumed_settings
 from thinwire.config.config import CAUSAL, KINDS, Config, ConfigError
 from thinwire.config.requests import OFF, GenerateRequest
-from thinwire.launch.agent.mistakes import share_config_errors
 from thinwire.launch.local import launcher
 from thinwire.utils.console.parser import Parser
 
@@ -28,22 +27,12 @@ _DESCRIPTION = (
     "the time per token, and how much of it is spent on the links."
 )
 _DEFAULTS = GenerateRequest("")
-_NETWORK_OPTIONS = {
-    "nodes": "the number of machines, this one included; the others type thinwire join, and "
-    "meet this one as in training",
-    "via": start_join.OPTIONS["via"],
-    "listen": start_join.OPTIONS["listen"],
-}
 
 
 def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire generate`` with these arguments, and return its exit code."""
     words = ["generate", *arguments]
-    is_joined = any(
-        word.partition("=")[0][2:] in _NETWORK_OPTIONS for word in arguments if word[:2] == "--"
-    )
-    # Under --address alone, the same line is typed on machines that wait for this one.
-    with contextlib.nullcontext() if is_joined else share_config_errors(words):
+    with several_machines.share_errors_unless_joined(words):
         return launch_generation(_parse_options(arguments), _DEFAULTS, words)
 
 
@@ -83,11 +72,7 @@ def build_parser(
         text = f"{meaning} (default {getattr(defaults, name)})"
         parser.add_argument(*flags, dest=name, type=kind, metavar="VALUE", help=text)
     parser.add_argument("--codec", help=f"codec for hidden states (default: {codec})")
-    for name, text in _NETWORK_OPTIONS.items():
-        parser.add_argument(f"--{name}", metavar="VALUE", help=text)
-    parser.add_argument(
-        "--link.ports", dest="link.ports", metavar="VALUE", help=get_setting_help("link.ports")
-    )
+    several_machines.add_options(parser)
     return parser
 
 
@@ -121,26 +106,21 @@ def launch_generation(
     options: dict[str, Any], defaults: GenerateRequest, words: Sequence[str]
 ) -> int:
     """Generate on this machine, or with those that join it; returns the exit code."""
-    network = {name: options.pop(name) for name in _NETWORK_OPTIONS if name in options}
+    network = several_machines.pop_options(options)
     values, folder, request = _build_request(options, defaults)
-    stored = by_name.build(resumed_settings.read_values(folder, ""))
+    load_config = functools.partial(_load_config, folder, request=request)
     if request.converses:
         values.setdefault("link.rate", "none")  # Nobody wants to talk over an emulated link.
-    has_address = bool(network.keys() - {"nodes"}) or (request.converses and "address" in values)
-    default_nodes = max(2, resumed_settings.count_machines(stored)) if has_address else 1
-    nodes = start_join.parse_nodes(network.get("nodes", str(default_nodes)))
-    if nodes == 1:
-        if has_address:
-            raise ConfigError(
-                "--via, --address and --listen are for several machines; raise --nodes"
-            )
-        if request.converses:  # Further processes are of use only for further GPUs.
-            ranks = min(stored.ranks, len(stored.ranks_on(0)))
-            values.setdefault("nproc", 1 if stored.device == "cpu" else ranks)
-        return launcher.launch(_load_config(folder, values, request), folder, request, words)
-    values, network = start_join.restore_network_options(folder, values, network)
-    config = _load_config(folder, values | {"machines": nodes, "address": "any"}, request)
-    return start_join.coordinate_generation(config, folder, request, values.get("address"), network)
+    nodes = several_machines.count_nodes(folder, network, request.converses and "address" in values)
+    if nodes > 1:
+        return start_join.coordinate_stored_job(
+            folder, request, nodes, values, network, load_config
+        )
+    if request.converses:  # Further processes are of use only for further GPUs.
+        stored = by_name.build(resumed_settings.read_values(folder, ""))
+        ranks = min(stored.ranks, len(stored.ranks_on(0)))
+        values.setdefault("nproc", 1 if stored.device == "cpu" else ranks)
+    return launcher.launch(load_config(values), folder, request, words)
 
 
 def _validate_request(request: GenerateRequest) -> None:

@@ -7,7 +7,7 @@ import dataclasses
 import functools
 import json
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +18,7 @@ from thinwire.cli.settings_help import START_HELP
 from thinwire.config import by_name, resumed_settings, spelling
 from thinwire.config.address import MeetingPoint, listen_at, parse
 from thinwire.config.config import Config, ConfigError, Typed
-from thinwire.config.requests import ArrangeRequest, GenerateRequest, from_json
+from thinwire.config.requests import ArrangeRequest, StoredRunRequest, from_json
 from thinwire.launch import preparing
 from thinwire.launch.messages import show_activity
 from thinwire.launch.script import entry_point
@@ -308,29 +308,46 @@ def coordinate_run(
     return code
 
 
-def coordinate_generation(
-    config: Config,
+def coordinate_stored_job(
     folder: Path,
-    job: GenerateRequest,
-    address: str | None,
+    job: StoredRunRequest,
+    nodes: int,
+    values: Mapping[str, Any],
     options: Mapping[str, str],
+    load_config: Callable[[dict[str, Any]], Config],
 ) -> int:
-    """Let other machines join, to generate with the run in ``folder``; returns the exit code."""
+    """Let other machines join, to evaluate or generate with a run; returns the exit code.
+
+    Args:
+        folder: The run's folder.
+        job: What the ranks are to do.
+        nodes: The number of machines, this one included.
+        values: The settings that have been given.
+        options: Those of ``via`` and ``listen`` that have been given.
+        load_config: Returns the job's settings, given those that replace the stored ones.
+    """
     from thinwire.launch.agent import meeting  # which imports torch
 
+    values, options = restore_network_options(folder, values, options)
+    config = load_config(values | {"machines": nodes, "address": "any"})
+    address = values.get("address")
+    sent = ["data"]  # The others have deleted what they received in training.
+    model = config.model.path
     # The model is sent if it was in training, or if the run has never had other machines.
-    default = "model" if config.model.path and Path(config.model.path).is_dir() else ""
+    default = "model" if model and Path(model).is_dir() else ""
+    if "model" in options.get("send", default).split(",") or resumed_settings.is_kept(model or ""):
+        sent.append("model")
     request = meeting.StartRequest(
-        nodes=config.machines or 1,
+        nodes=nodes,
         address=address,
-        sent={"model"} & {*options.get("send", default).split(",")},
+        sent=sent,
         resume=folder,
         listen=options.get("listen"),
         via=options.get("via"),
         token=_get_relay_token(options, address, folder),
-        generate_job=job,
+        stored_job=job,
     )
-    with show_activity(True, "starting", is_verbose=False):  # stdout has only the answers.
+    with show_activity(True, "starting", is_verbose=False):  # stdout has only the results.
         check = functools.partial(preparing.check_setup, request=job)
         return meeting.start_run(config, request, check).code
 

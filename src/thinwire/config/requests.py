@@ -20,7 +20,8 @@ class EvalRequest:
     samples on which to estimate running statistics anew for each codec; 0 keeps the trained ones.
     ``save``: write the estimates to the run's folder. ``generate``: the number of prompts whose
     generated answers are scored. ``base``: also score the model without the run's weights.
-    ``names_codecs``: whether the user has asked for ``codecs``, which are then always shown.
+    ``shows_codecs``: whether each codec is scored, or else ``off`` stands for all.
+    ``finds_own_data``: whether the ranks check if the named data are the run's own.
     """
 
     codecs: tuple[str, ...] = (OFF, AS_TRAINED)
@@ -30,7 +31,8 @@ class EvalRequest:
     save: bool = False
     generate: int = 0
     base: bool = False
-    names_codecs: bool = True
+    shows_codecs: bool = True
+    finds_own_data: bool = True
 
 
 @dataclasses.dataclass(frozen=True)
@@ -127,8 +129,10 @@ class ArrangeRequest:
         return {n: x for n, x in self.values.items() if not n.startswith(_CHOSEN)} | {"nproc": 1}
 
 
+#: The jobs that read a trained run, and leave it as it is.
+StoredRunRequest = EvalRequest | GenerateRequest
 #: None stands for training.
-Request = EvalRequest | GenerateRequest | DoctorRequest | ArrangeRequest | None
+Request = StoredRunRequest | DoctorRequest | ArrangeRequest | None
 
 
 def as_json(request: Request) -> dict[str, Any] | None:

@@ -141,10 +141,13 @@ def is_early_export(out: Path) -> bool:
     return b", trained with thinwire" in card and b"thinwire_run" not in card
 
 
-def evaluated(folder: Path, given: dict[str, Any]) -> Config:
+def evaluated(folder: Path, given: dict[str, Any], generates: bool = False) -> Config:
     """The settings with which the run in ``folder`` is evaluated: all its stages in one process,
     unless more are asked for. Plugins that are given go beside those of the run that are still
     there, or instead of one of the same file name. Raises ConfigError where it is no run's folder.
+
+    Machines that join keep the run's stages if they can. A job that ``generates`` text needs one
+    stage in each process there.
     """
     values = read_values(folder, "")
     plugins, own = given.get("plugin", ()), values.get("plugin", ())
@@ -164,6 +167,9 @@ def evaluated(folder: Path, given: dict[str, Any]) -> Config:
         values |= _classes_of(folder, values)
         if values.get("data.validation") == 0:  # or nothing of them would be evaluated
             del values["data.validation"]
+    layout = {}
+    if given.get("address") == "any":
+        layout = _lay_out_evaluation(folder, by_name.build(values), given, generates)
     apart = (given.get("nproc") or 1) * _machines(given) > 1
     values |= {
         "link.transport": "gloo" if apart else "memory",
@@ -175,7 +181,21 @@ def evaluated(folder: Path, given: dict[str, Any]) -> Config:
     }
     for name in (*_MEETING, "pipeline.stages_per_rank", "threads", *_OF_TRAINING):
         values.pop(name, None)
-    return by_name.build(values | given)
+    return by_name.build(values | layout | given)
+
+
+def _lay_out_evaluation(
+    folder: Path, before: Config, given: Mapping[str, Any], generates: bool
+) -> dict[str, Any]:
+    """Return the settings that spread the stages of a run over the machines that join."""
+    layout = _lay_out_one_stage_each(folder, before, given)
+    processes = layout["pipeline.stages"]
+    if before.num_stages % processes or (generates and before.num_stages != processes):
+        return layout | {"plan.edges": None}  # Those are links between other stages.
+    layout |= {"pipeline.stages": before.num_stages, "pipeline.cuts": before.pipeline.cuts}
+    if processes == before.ranks:  # The schedule decides which stages a process has.
+        layout["pipeline.schedule"] = before.pipeline.schedule
+    return layout
 
 
 def continued(folder: Path, given: dict[str, Any]) -> Config:
@@ -189,6 +209,21 @@ def continued(folder: Path, given: dict[str, Any]) -> Config:
     before = by_name.build(values)
     if not given.get("plugin"):  # The run's codecs or its architecture may come from its own.
         given = given | {"plugin": tuple(file for file in before.plugin if Path(file).is_file())}
+    values |= {
+        "link.transport": "gloo",
+        "pipeline.schedule": "GPipe",  # which takes any number of stages
+        "plan.auto": "",
+        "parallel.data": 1,
+    }
+    for name in (*_MEETING, "pipeline.stages_per_rank", "threads", *_OF_TRAINING):
+        values.pop(name, None)
+    return by_name.build(values | _lay_out_one_stage_each(folder, before, given) | given)
+
+
+def _lay_out_one_stage_each(
+    folder: Path, before: Config, given: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return the processes and the cuts of one replica that has one stage in each process."""
     machines = _machines(given)
     stages = 1 if before.model.kind == "seq2seq" else before.num_stages  # it answers as a whole
     counts = [given.get("nproc") or (stages if machines == 1 else 1)] * machines
@@ -196,25 +231,19 @@ def continued(folder: Path, given: dict[str, Any]) -> Config:
     if is_joined and machines == count_machines(before) and "nproc" not in given:
         # Each device takes what it has held in training.
         counts = [len(before.ranks_on(machine)) for machine in range(machines)]
-    nproc = counts[0]
     processes = sum(counts)
-    values |= {
-        "nproc": nproc,
-        "link.transport": "gloo",
+    layout: dict[str, Any] = {
+        "nproc": counts[0],
         "pipeline.stages": processes,
-        "pipeline.schedule": "GPipe",  # which takes any number of stages
-        "plan.auto": "",
-        "parallel.data": 1,
+        "pipeline.cuts": None,
     }
-    for name in (*_MEETING, "pipeline.stages_per_rank", "threads", "pipeline.cuts", *_OF_TRAINING):
-        values.pop(name, None)
     if len({*counts}) > 1:
-        values |= {"nproc": None, "nprocs": ",".join(map(str, counts))}
+        layout |= {"nproc": None, "nprocs": ",".join(map(str, counts))}
     if processes == before.num_stages:
-        values["pipeline.cuts"] = before.pipeline.cuts
+        layout["pipeline.cuts"] = before.pipeline.cuts
     elif processes == before.ranks > 1:
-        values["pipeline.cuts"] = _joined_cuts(folder, processes)
-    return by_name.build(values | given)
+        layout["pipeline.cuts"] = _joined_cuts(folder, processes)
+    return layout
 
 
 def count_machines(config: Config) -> int:

@@ -9,7 +9,7 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from thinwire.config.requests import GenerateRequest, from_json
+from thinwire.config.requests import GenerateRequest, StoredRunRequest, from_json
 
 
 @dataclasses.dataclass(frozen=True)
@@ -39,6 +39,11 @@ class RunOffer:
     again: str = "the same line"
     revision: str | None = None
     has_own_head: bool | None = None
+
+    @property
+    def is_stored_job(self) -> bool:
+        """Whether the job only reads a trained run, as ``eval``, ``generate`` and ``chat`` do."""
+        return isinstance(from_json(self.request), StoredRunRequest)
 
     @property
     def is_generation(self) -> bool:

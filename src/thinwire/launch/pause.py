@@ -13,7 +13,7 @@ _WAKING_S = 30.0  # for a machine that has slept to find its network and the oth
 
 def is_recoverable(offer: RunOffer, config: Config) -> bool:
     """Return whether a job is training in which all machines return to one checkpoint together."""
-    return offer.run is not None and not offer.is_generation and not config.parallel.elastic
+    return offer.run is not None and not offer.is_stored_job and not config.parallel.elastic
 
 
 def can_pause(offer: RunOffer, config: Config) -> bool:

@@ -19,7 +19,14 @@ from thinwire.config import by_name
 from thinwire.config.address import PORT, MeetingPoint, address_of, is_here, listen_at, parse
 from thinwire.config.config import KINDS, PRETRAINED, Config, ConfigError, ResolvedConfig
 from thinwire.config.quantities import link_ports
-from thinwire.config.requests import ArrangeRequest, DoctorRequest, GenerateRequest, as_json
+from thinwire.config.requests import (
+    ArrangeRequest,
+    DoctorRequest,
+    EvalRequest,
+    GenerateRequest,
+    StoredRunRequest,
+    as_json,
+)
 from thinwire.launch import preparing
 from thinwire.launch.agent.guest import preload_and_check
 from thinwire.launch.agent.joiner import Joiner
@@ -65,7 +72,7 @@ class StartRequest:
         arrange_job: The job that chooses the run's settings, once the machines have joined.
         scratch: The command's temporary folder, if it has read the data already.
         command: The name that was typed, which the line that resumes the run repeats.
-        generate_job: The job of ``generate`` or ``chat`` with the run in ``resume``.
+        stored_job: The job of ``eval``, ``generate`` or ``chat`` with the run in ``resume``.
         rearranging: Whether and how the run in ``resume`` is arranged again.
         typed: The settings that have been given with ``--resume``.
     """
@@ -82,7 +89,7 @@ class StartRequest:
     arrange_job: ArrangeRequest | None = None
     scratch: Path | None = None
     command: str = "start"
-    generate_job: GenerateRequest | None = None
+    stored_job: StoredRunRequest | None = None
     rearranging: Rearranging = Rearranging.NO
     typed: Mapping[str, Any] = dataclasses.field(default_factory=dict)
 
@@ -101,9 +108,7 @@ def start_run(config: Config, request: StartRequest, check: Callable[[Config], N
     The caller shows the summary of a complete run, since its traffic is known only at the end.
     ``check`` is called with the resolved settings. Raises ConfigError.
     """
-    has_no_key = (
-        request.generate_job and request.resume and not (request.resume / _KEY_FILE).exists()
-    )
+    has_no_key = request.stored_job and request.resume and not (request.resume / _KEY_FILE).exists()
     key = _load_or_create_key(None if has_no_key else request.resume)
     listener, point = _open_listener(config, request)
     consistency.check_out_folder(config)
@@ -139,10 +144,10 @@ def _prepare_run(config: Config, request: StartRequest, key: Key, fields: dict[s
     from thinwire.train.checkpoint import metrics, run_folder
 
     offer, stages = _build_offer(fields, request)
-    if request.generate_job and request.resume:  # By these, the others find their run folders.
+    if request.stored_job and request.resume:  # By these, the others find their run folders.
         run = run_folder.read_run_info(request.resume)["run"]
         offer = dataclasses.replace(offer, run=run, folder=request.resume.absolute().name)
-    if request.script or request.is_doctor or request.generate_job:
+    if request.script or request.is_doctor or request.stored_job:
         return Setup(
             offer, request.nodes, None, TrafficTotals({}), lambda nodes: offer.again, stages
         )
@@ -199,11 +204,11 @@ def _run_coordinator(
 
     ``download`` is the result of ``plan_prefetch``.
     """
-    from thinwire.launch.coordinator.generation import GenerationPolicy
     from thinwire.launch.coordinator.log import log_to_folder
     from thinwire.launch.coordinator.rearranging import ResumingPolicy
     from thinwire.launch.coordinator.recovery import RecoveryPolicy
     from thinwire.launch.coordinator.scripts import ScriptPolicy
+    from thinwire.launch.coordinator.stored_run import GenerationPolicy, StoredRunPolicy
 
     def make_policy(run: Coordinator) -> Policy:
         stored = policy(run, setup)
@@ -214,8 +219,10 @@ def _run_coordinator(
     policy = RecoveryPolicy
     if request.script:
         policy = ScriptPolicy
-    elif request.generate_job:
+    elif isinstance(request.stored_job, GenerateRequest):
         policy = GenerationPolicy
+    elif request.stored_job:
+        policy = StoredRunPolicy
     host, port, *_ = listener.getsockname()
     address = "127.0.0.1" if host in ("::", "0.0.0.0") else host, port
     coordinators = []  # It has to be made inside the event loop.
@@ -487,7 +494,7 @@ def _build_offer(
 ) -> tuple[RunOffer, dict[str, Any] | None]:
     """Return what a joining machine is told, and the plan of the stages that are sent."""
     stages = fields.pop("stages")
-    job = DoctorRequest() if request.is_doctor else request.arrange_job or request.generate_job
+    job = DoctorRequest() if request.is_doctor else request.arrange_job or request.stored_job
     if request.arrange_job and stages:
         job = dataclasses.replace(
             request.arrange_job, sent=(stages["folder"], fields["has_own_head"])
@@ -504,19 +511,23 @@ def _collect_inputs(config: Config, request: StartRequest) -> dict[str, Any]:
     sent, and the ``download`` that can begin at once."""
     scratch = request.scratch
     assert scratch is not None
-    if not (request.script or request.generate_job):
+    if not (request.script or request.stored_job):
         is_final = request.arrange_job is None
         resumed = request.resume if is_final else None
         resolved = ResolvedConfig.of(config)
         config = preparing.resolve_plan(resolved, scratch, resumed, is_final, is_final)
-    if request.generate_job and request.resume:  # before another machine fetches weights in vain
+    # A stored run is checked here, before another machine fetches weights in vain.
+    if isinstance(request.stored_job, EvalRequest) and request.resume:
+        from thinwire.train.jobs.evaluate import prepare_evaluation
+
+        config = prepare_evaluation(config, request.resume, scratch)
+    elif isinstance(request.stored_job, GenerateRequest) and request.resume:
         from thinwire.train.jobs.generate import prepare_generation
 
-        prepare_generation(config, request.resume, request.generate_job)
+        prepare_generation(config, request.resume, request.stored_job)
+    has_data = not isinstance(request.stored_job, GenerateRequest)
     script = next(iter(request.script), None)
-    sources = inputs.list_sources(
-        config, script, request.sent, console(True), scratch, has_data=not request.generate_job
-    )
+    sources = inputs.list_sources(config, script, request.sent, console(True), scratch, has_data)
     commits = [Path(*s.roots).name for s in sources if s.is_id and s.setting == "model.path"]
     has_own_head = None
     stages = None
@@ -529,9 +540,9 @@ def _collect_inputs(config: Config, request: StartRequest) -> dict[str, Any]:
         if sources[index].is_sent:
             sources[index] = sources[index]._replace(by_stage=True)
             root = next(iter(sources[index].roots))
-            trained = request.resume if request.generate_job else None
+            trained = None if has_data else request.resume
             stages = packing.plan_stage_files(config, root, has_own_head, scratch, trained)
-        elif request.nodes > 1 and not (request.is_doctor or request.generate_job):
+        elif request.nodes > 1 and not (request.is_doctor or request.stored_job):
             is_arranged = request.arrange_job is not None or request.rearranging.measures
             download = prefetch.plan_prefetch(config, is_arranged, scratch)
     settings = by_name.values_of(config)

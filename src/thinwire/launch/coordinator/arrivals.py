@@ -293,7 +293,7 @@ class Arrivals:
         suffix = f"; waiting for {counted(missing, 'more machine')}" if missing > 0 else ""
         line = f"{run.slot_name(slot)} has joined{suffix}"
         run.announce(
-            Detail(line) if self._policy.alerts or self._policy.offer.is_generation else line
+            Detail(line) if self._policy.alerts or self._policy.offer.is_stored_job else line
         )
         if not self._policy.is_complete():
             self.send_stages(slot)

@@ -17,7 +17,14 @@ from typing import Any
 
 from thinwire.config import by_name, resumed_settings
 from thinwire.config.config import Config, ResolvedConfig
-from thinwire.config.requests import ArrangeRequest, DoctorRequest, Request, as_json
+from thinwire.config.requests import (
+    ArrangeRequest,
+    DoctorRequest,
+    EvalRequest,
+    Request,
+    StoredRunRequest,
+    as_json,
+)
 from thinwire.launch import messages, preparing
 from thinwire.launch.job import Job
 from thinwire.launch.local import processes
@@ -165,10 +172,28 @@ def _run_job(
         )
         workers.restart(config, config.parallel.keep_going)
         result = _supervise_job(workers, job)
+    if isinstance(result, Failure) and result.cause and _has_nodes_option(request) and folder:
+        result = _advise_more_machines(result, folder)
     code = _report_result(workers, result)
     if code and is_new and folder is not None:
         run_folder.clear_if_unstarted(folder)
     return code
+
+
+def _has_nodes_option(request: Request) -> bool:
+    """Return whether the job is that of ``eval``, ``generate`` or ``chat``."""
+    is_recalibration = isinstance(request, EvalRequest) and request.save
+    return isinstance(request, StoredRunRequest) and not is_recalibration
+
+
+def _advise_more_machines(failure: Failure, folder: Path) -> Failure:
+    """Return a lack of memory with the advice that suits the trained run in ``folder``."""
+    trained = by_name.build(resumed_settings.read_values(folder, ""))
+    nodes = max(2, resumed_settings.count_machines(trained))
+    return failure._replace(
+        reason=f"{failure.cause}. You can close other programs that use the memory, or spread the "
+        f"model over several machines with --nodes {nodes}"
+    )
 
 
 def _oom_overrides(workers: Workers, job: Job, result: int | Failure) -> dict[str, Any]:

@@ -272,7 +272,8 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
         reason = f"rank {rank} was ended by SIGKILL"
         failure = Failure(1, reason, killed=True, expected=False, time=time.time())
         if count_oom_kills() <= min(self._oom_kills, default=math.inf):
-            return failure._replace(reason=f"{reason}, whose usual cause is a lack of RAM")
+            reason += ", whose usual cause is a lack of RAM"
+            return failure._replace(reason=reason, cause=reason)
         reason += ", since the RAM had run out"
         available = available_memory()
         if available is not None:

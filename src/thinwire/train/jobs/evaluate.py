@@ -21,24 +21,35 @@ from thinwire.config.requests import AS_TRAINED, OFF, EvalRequest
 from thinwire.config.resumed_settings import read_classes
 from thinwire.config.traffic import with_merging
 from thinwire.models.files import Files
+from thinwire.pipeline.single_process import process_group
 from thinwire.planning.resolve import spec_checks
 from thinwire.tasks.base import Data
 from thinwire.tasks.batches import Samples
+from thinwire.tasks.registry import task_of
 from thinwire.train import exact_match, statistics
 from thinwire.train.build import Run, build_run
 from thinwire.train.checkpoint.latest import LatestCheckpoint, find_checkpoint
 from thinwire.train.checkpoint.resume import first_replica_shards, load_weights, read_saved_config
-from thinwire.train.checkpoint.run_folder import RunFolder
+from thinwire.train.checkpoint.run_folder import RunFolder, open_read_only
 from thinwire.train.evaluation import evaluate, try_float16
 from thinwire.train.jobs import own_file
 from thinwire.train.place import RankPlace
 from thinwire.train.report import overview
 from thinwire.train.report.scores import Evaluation
-from thinwire.utils.console.screen import say, waiting
+from thinwire.utils.console.screen import console, say, waiting
 from thinwire.utils.console.words import Detail, counted, listed
 
 STATISTICS = "statistics-{}.safetensors"
 _MAX_REASONS = 10  # for leaving data out, that are shown
+
+
+def prepare_evaluation(config: Config, folder: Path, scratch: Path) -> Config:
+    """Read the data before other machines join, and return the settings of those to be scored."""
+    with waiting(console(config.json), "reading the data …"):
+        data = task_of(config).load_data(config, scratch)
+    with process_group():
+        run_folder = open_read_only(config, folder, 0, 0)
+        return own_file.prefer_held_out(config, data, run_folder, console(config.json))[0]
 
 
 def evaluate_run(
@@ -62,18 +73,12 @@ def evaluate_run(
         say(screen, f"note: {line}")
     if request.base:
         _check_base(config)
-    is_named = config.data.is_whole
-    own = own_file.load_as_trained(config, run_folder.folder, latest) if is_named else None
-    if own is not None and own[0].data.validation == 0:
-        say(screen, f"note: the run has held nothing out, so it was trained on {data.source}")
-    elif own is not None:
-        say(screen, f"note: {data.source} has the run's own data, so the held-out ones are scored")
-        config, data = own
-    elif is_named and config.model.kind == "image-classifier":
+    if request.finds_own_data:
+        config, data = own_file.prefer_held_out(config, data, run_folder, screen)
+    if config.data.is_whole and config.model.kind == "image-classifier":
         _check_classes(data, run_folder.folder, screen)
 
-    # Without links, no codec changes anything.
-    shows_codecs = request.names_codecs or config.num_stages > 1 or bool(trained.merge)
+    shows_codecs = request.shows_codecs
     scorer = _Scorer(run_folder, latest, request, screen)
     codecs = request.codecs if shows_codecs else (OFF,)
     for plan, group in _group_codecs(trained, codecs, request.base).items():

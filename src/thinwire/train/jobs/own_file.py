@@ -6,22 +6,40 @@ import dataclasses
 import filecmp
 from pathlib import Path
 
+from rich.console import Console
+
 from thinwire import ranks
 from thinwire.config import by_name, resumed_settings
 from thinwire.config.config import Config, ConfigError, ResolvedConfig
 from thinwire.tasks.base import Data
 from thinwire.tasks.registry import task_of
-from thinwire.train.checkpoint.latest import LatestCheckpoint
+from thinwire.train.checkpoint.latest import scan_shards
+from thinwire.train.checkpoint.run_folder import RunFolder
+from thinwire.utils.console.screen import say
 
 
-def load_as_trained(
-    config: Config, folder: Path, latest: LatestCheckpoint
-) -> tuple[Config, Data] | None:
-    """Return the settings and the data with the run's own splits (collective).
+def prefer_held_out(
+    config: Config, data: Data, run_folder: RunFolder, screen: Console
+) -> tuple[Config, Data]:
+    """Return the settings and the data to score: with the run's splits, if they are its own.
 
-    Returns None if ``config.data.path`` has other data than those of the run in ``folder``.
+    This is collective.
     """
-    trained = by_name.build(resumed_settings.read_values(folder, ""))
+    own = _load_as_trained(config, run_folder) if config.data.is_whole else None
+    if own is None:
+        return config, data
+    if own[0].data.validation == 0:
+        say(screen, f"note: the run has held nothing out, so it was trained on {data.source}")
+        return config, data
+    say(screen, f"note: {data.source} has the run's own data, so the held-out ones are scored")
+    return own
+
+
+def _load_as_trained(config: Config, run_folder: RunFolder) -> tuple[Config, Data] | None:
+    """Return the settings and the data with the run's own splits, or None for other data."""
+    trained = by_name.build(resumed_settings.read_values(run_folder.folder, ""))
+    if trained.data.own and not config.data.own:  # Other machines may get only the named file.
+        return None
     is_copy = _is_same_file(str(config.data.path), trained.data.path)
     path = trained.data.path if is_copy else config.data.path
     train = dataclasses.replace(
@@ -36,7 +54,8 @@ def load_as_trained(
         data = None
 
     # If the run's file has moved, only the digest in the checkpoint tells.
-    digests = [shard.manifest.get("text") for shard in latest.shards.values()]
+    checkpoints = scan_shards(run_folder, with_backup=True).shards.values()
+    digests = [shard.manifest.get("text") for shards in checkpoints for shard in shards.values()]
     is_own = data is not None and (is_copy or data.sha256 in digests)
     answers = ranks.gather_json([data is not None, is_own])
     if data is None or not all(is_read for is_read, _ in answers):

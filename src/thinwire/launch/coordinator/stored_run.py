@@ -1,4 +1,4 @@
-"""The policy of ``generate`` and ``chat``, whose conversation is lost with any of their ranks."""
+"""The policies of ``eval``, ``generate`` and ``chat``, whose work is lost with any rank."""
 
 from __future__ import annotations
 
@@ -11,20 +11,8 @@ from thinwire.launch.coordinator.recovery import RecoveryPolicy
 from thinwire.launch.local.workers import Failure
 
 
-class GenerationPolicy(RecoveryPolicy):
+class StoredRunPolicy(RecoveryPolicy):
     """Ends the command on all machines when one is lost. A silent one is waited for."""
-
-    def tick(self) -> None:
-        local = self.run.slots.get(0)
-        if local and local.exit_cause and local.exit_cause.code == 128 + signal.SIGINT:
-            raise RunOver(
-                0, self.completion_message(local)
-            )  # Ctrl-C at the prompt is a way to leave.
-        super().tick()
-
-    def pending_waits(self) -> Iterator[Wait]:
-        # Ranks wait for each other for as long as the user thinks.
-        return (wait for wait in super().pending_waits() if wait.progress >= 0 or not wait.machine)
 
     def silence_hint(self, slot: int, is_machine: bool = True) -> str:
         return super().silence_hint(slot, is_machine=False)
@@ -36,6 +24,20 @@ class GenerationPolicy(RecoveryPolicy):
         if not self.is_dispensable(slot):
             self.run.fail(1, f"{self.run.slot_name(slot)} has left; type the same lines again")
         super().halt_group(slot)
+
+
+class GenerationPolicy(StoredRunPolicy):
+    """Also lets the user take any time to type, and leave with Ctrl-C."""
+
+    def tick(self) -> None:
+        local = self.run.slots.get(0)
+        if local and local.exit_cause and local.exit_cause.code == 128 + signal.SIGINT:
+            raise RunOver(0, self.completion_message(local))
+        super().tick()
+
+    def pending_waits(self) -> Iterator[Wait]:
+        # Ranks wait for each other for as long as the user thinks.
+        return (wait for wait in super().pending_waits() if wait.progress >= 0 or not wait.machine)
 
     def completion_message(self, result: MachineRecord) -> str:
         return f"the conversation on {result.host} has ended"

@@ -1,0 +1,41 @@
+"""``thinwire eval --nodes`` gives the scores that ``thinwire eval`` gives on one machine."""
+
+import json
+
+import pytest
+
+from tests import forks
+from tests.machines.networks import TOKEN, relay_on
+from tests.machines.test_chat import FINETUNE, prepare
+from tests.models import saved
+from tests.network.nets import Net
+
+EVAL = ["eval", "run", "other.jsonl", "--base", "--json"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_tied", [False, True])
+def test_two_homes_score_another_file_with_the_stages_that_they_have(tmp_path, is_tied):
+    layout = ["--pipeline.schedule=V1F1B", "--arrange=none"] if is_tied else ["--pipeline.cuts=1"]
+    # A single process also compresses the link between the two middle stages of a V schedule.
+    scoring = [*EVAL, "--codec=off" if is_tied else "--prompts=3"]
+    with Net(tmp_path) as net:
+        public = net.public("public")
+        one = net.home("one")
+        other = net.home("other")
+        relay_on(public)
+        prepare(one.folder, tie_word_embeddings=is_tied)
+        saved.chats(one.folder / "other.jsonl", 7)
+        words = [*FINETUNE, *layout, "--nodes=2", f"--via={public.outer}:4000"]
+        net.completes(one.typed(*words, THINWIRE_RELAY_TOKEN=TOKEN), other.joins(one))
+        tensors = {*other.folder.glob("thinwire-received/*/*/*.safetensors")}
+        first = one.typed(*scoring, "--nodes=2")
+        net.completes(first, other.joins(one))
+        together = json.loads(first.out.read_text())
+    assert tensors
+    assert {*other.folder.glob("thinwire-received/*/*/*.safetensors")} == tensors
+    assert not [*other.folder.rglob("other.jsonl")]
+    alone = json.loads(forks.done(*scoring, cwd=one.folder).stdout)
+    losses = [[row["loss"] for row in result.pop("scores")] for result in (together, alone)]
+    assert losses[0] == pytest.approx(losses[1], rel=1e-5)
+    assert together == alone
