@@ -67,6 +67,7 @@ SUITES = {
         "whole runs on a simulated Apple GPU",
         f"{BOTH_CORES} -m gpu tests/devices",
         environment=_path("tests/fake_gpu") | {"FAKE_GPU": "mps"},
+        is_sampled=True,
     ),
     "oldest": Suite(
         "finetune with the oldest transformers, PEFT and Accelerate that are allowed",
