@@ -1,4 +1,4 @@
-"""Runs the README's two lines on two test hosts, and draws the first one's terminal as an SVG.
+"""Fine-tunes a small model on two test hosts, and draws the first one's terminal as an SVG.
 
 It needs root, iproute2, nftables and tmux, and takes about five minutes on two cores.
 
@@ -22,7 +22,9 @@ from tests.terminals import COLUMNS, Terminal
 
 ROOT = Path(__file__).parents[1]
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-LINE = f"finetune {MODEL} examples/chats.jsonl --nodes 2 --out runs/chats"
+# This model fits each host, so it is split only on request.
+SPLIT = "--nodes 2 --arrange all --parallel.pipeline 2"
+LINE = f"finetune {MODEL} examples/chats.jsonl {SPLIT} --out runs/chats"
 #: The width and the height of a letter, and the margin, in pixels.
 WIDTH = 8.4
 HEIGHT = 19

@@ -46,7 +46,7 @@ VARYING = {
     r"(?m)^traffic: .*": "traffic: …",
     r"(?m)^\[\d+:\d\d\]": "[CLOCK]",
     r"(?m)^(model +base in) \w+": r"\1 DTYPE",
-    r"(?m)(B +)[\d, -]+$": r"\1LAYERS",
+    r"(?m)(B +)[\d, -]+(?= +bfloat16$)": r"\1LAYERS",
     r"[\d.]+ [kMG]?B\b": "SIZE",
     r"127.0.0.1:\d+": "ADDRESS",
     r"perplexity [\d.]+|[\d,]+\.\d+": "NUMBER",
@@ -145,7 +145,8 @@ def test_the_screens_and_the_report_of_a_start_a_recovery_a_stop_and_an_end(tmp_
         assert_as_stored("end", desk, laptop)
         converse(cluster)
     (page,) = Runs([cluster.run]).read_all()
-    assert [row[:2] for row in page["machines"]] == [["desk", "cuda:0"], ["laptop", "cuda:0"]]
+    device = "cuda:0 in bfloat16"
+    assert [row[:2] for row in page["machines"]] == [["desk", device], ["laptop", device]]
     assert [row[0] for row in page["interruptions"]] == ["2", "4"]
     assert page["summary"]["bound"]["latency_ms"] > 0
     assert len(page["examples"]) == 1
