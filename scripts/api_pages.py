@@ -38,7 +38,8 @@ API_PAGES = (
         "Run a pipeline",
         "These classes train and evaluate with pipeline parallelism over compressed links.",
         {
-            "Pipelines": "tw.Pipeline tw.StepResult tw.EvalResult tw.TokenLoss tw.ClassLoss",
+            "Pipelines": "tw.Pipeline tw.StepResult tw.EvalResult",
+            "Objectives": "tw.Objective tw.TokenLoss tw.ClassLoss",
             "Compression of the links": "tw.Plan tw.default_forward tw.Storage",
             "PyTorch's stages and schedules": (
                 "tw.PipelineStage tw.build_schedule tw.stages_of_rank tw.SCHEDULES"

@@ -63,6 +63,7 @@ if TYPE_CHECKING:
     from thinwire.pipeline import SCHEDULES as SCHEDULES
     from thinwire.pipeline import ClassLoss as ClassLoss
     from thinwire.pipeline import EvalResult as EvalResult
+    from thinwire.pipeline import Objective as Objective
     from thinwire.pipeline import Pipeline as Pipeline
     from thinwire.pipeline import PipelineStage as PipelineStage
     from thinwire.pipeline import Plan as Plan
@@ -139,6 +140,7 @@ _HOMES = {
         "SCHEDULES",
         "ClassLoss",
         "EvalResult",
+        "Objective",
         "Pipeline",
         "PipelineStage",
         "Plan",

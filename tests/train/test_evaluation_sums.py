@@ -21,9 +21,8 @@ def scored(*inputs, target, **options):
     """The loss of a sample is its label, and the multiples of 5 are classified correctly."""
     labels = [label for label in target.tolist() if label >= 0]
     correct = [label for label in labels if label % 5 == 0]
-    return SimpleNamespace(
-        loss_sum=sum(labels), tokens=len(labels), correct=len(correct), counts=()
-    )
+    totals = {"accuracy": (len(correct), len(labels))}
+    return SimpleNamespace(loss_sum=sum(labels), tokens=len(labels), metric_totals=totals)
 
 
 def replica(shares, shard=0, others=(), own=False, is_tolerant=False):
@@ -42,7 +41,7 @@ def replica(shares, shard=0, others=(), own=False, is_tolerant=False):
 
 def test_a_short_last_batch_counts_by_its_samples():
     found = evaluate(replica(shares=[5]), SAMPLES, codec=False)
-    assert (found.loss, found.accuracy) == pytest.approx((55 / 11, 3 / 11))
+    assert (found.loss, found.metrics["accuracy"]) == pytest.approx((55 / 11, 3 / 11))
 
 
 @pytest.mark.parametrize(
@@ -54,13 +53,14 @@ def test_replicas_take_the_samples_in_turn_by_their_shares(shard, taken):
 
 
 def test_replicas_with_their_own_data_count_by_their_samples():
-    found = evaluate(replica([2, 3], others=[[45, 2, 1]], own=True), SAMPLES, codec=False)
-    assert (found.loss, found.accuracy) == pytest.approx(((55 + 45) / 13, (3 + 1) / 13))
+    other = {"loss": [45, 2], "accuracy": [1, 2]}
+    found = evaluate(replica([2, 3], others=[other], own=True), SAMPLES, codec=False)
+    assert (found.loss, found.metrics["accuracy"]) == pytest.approx(((55 + 45) / 13, (3 + 1) / 13))
 
 
 def test_a_replica_that_got_no_samples_changes_no_accuracy():
-    found = evaluate(replica([11, 3], others=[[0.0, 0]]), SAMPLES, codec=False)
-    assert found.accuracy == pytest.approx(3 / 11)
+    found = evaluate(replica([11, 3], others=[{"loss": [0.0, 0]}]), SAMPLES, codec=False)
+    assert found.metrics["accuracy"] == pytest.approx(3 / 11)
 
 
 def test_a_replica_evaluates_all_samples_alone_if_others_may_be_lost():

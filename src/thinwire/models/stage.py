@@ -207,7 +207,7 @@ class ModelStage(nn.Module):
     def chunk_head(self) -> None:
         """Compute the head of a causal language model in chunks, to save memory.
 
-        A ``Pipeline`` with a ``TokenLoss`` then computes the head only at the trained positions,
+        A ``Pipeline`` with an ``Objective`` then computes the head only at the trained positions,
         and never materializes the full logits. The loss and the gradients change only by rounding.
         Call it on the last stage, after its weights are loaded.
 

@@ -2,6 +2,7 @@
 
 from thinwire.pipeline.engine import SCHEDULES, build_schedule, check_microbatches, stages_of_rank
 from thinwire.pipeline.loss import ClassLoss, TokenLoss
+from thinwire.pipeline.objective import Objective
 from thinwire.pipeline.pipeline import Pipeline
 from thinwire.pipeline.plan import OFF, Plan, default_forward
 from thinwire.pipeline.references import Storage
@@ -13,6 +14,7 @@ __all__ = [
     "SCHEDULES",
     "ClassLoss",
     "EvalResult",
+    "Objective",
     "Pipeline",
     "PipelineStage",
     "Plan",

@@ -19,6 +19,7 @@ from thinwire.pipeline.request import (
     Request,
     context_digests,
     context_error,
+    extras_error,
     input_error,
     keys_of,
     row_lengths,
@@ -232,6 +233,8 @@ class Agreement:
                     f"rank {self._rank} was given a target of {target.shape[0]} rows, "
                     f"the first stage {header['rows']}"
                 )
+            if extras_fault := extras_error(request.extras, header["rows"]):
+                return f"rank {self._rank}: {extras_fault}"
         return self._frozen.changed() if request.train else None
 
 

@@ -1,4 +1,4 @@
-"""The output layer of a language model and its cross-entropy, a chunk of positions at a time.
+"""The output layer of a language model and its log-probabilities, a chunk of positions at a time.
 
 With a large vocabulary, the logits of a micro-batch and their gradients take more memory than the
 rest of a stage. Here only the trained positions pass the head, and the gradient of each chunk is
@@ -9,16 +9,30 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.utils.checkpoint import checkpoint
 
 LOGITS_A_CHUNK = 1 << 25  # 134 MB in float32; 220 positions with Qwen's vocabulary
 
 
+class TokenScores(NamedTuple):
+    """What a model says of each target. Each tensor is like the target, and 0 where it is ignored.
+
+    Attributes:
+        log_probs: The log-probability of the target. Only this has a gradient.
+        statistics: If they were asked for, the entropy, the mean logit, and 1 if the target is the
+            likeliest token.
+    """
+
+    log_probs: Tensor
+    statistics: Sequence[Tensor] = ()
+
+
 class _WithGradients(torch.autograd.Function):
-    """Return a loss whose gradients with respect to ``inputs`` are known already."""
+    """Return a loss, or one for each row of an input, whose gradients are known already."""
 
     @staticmethod
     def forward(ctx: Any, loss: Tensor, gradients: Sequence[Tensor], *inputs: Tensor) -> Tensor:
@@ -33,8 +47,8 @@ class _WithGradients(torch.autograd.Function):
 class ChunkedHead:
     """The head of a last stage, which declares it in its attribute ``chunked_head``.
 
-    A ``Pipeline`` with a ``TokenLoss`` then calls the stage with ``hidden=True``, and gives the
-    hidden states that it returns to ``cross_entropy``.
+    A ``Pipeline`` with an ``Objective`` then calls the stage with ``hidden=True``, and the
+    objective gives the hidden states to ``cross_entropy`` or ``score``.
 
     Args:
         layer: The output layer, which may be trained, tied or adapted.
@@ -77,14 +91,12 @@ class ChunkedHead:
 
     def cross_entropy(self, hidden: Tensor, target: Tensor, ignore_index: int) -> Tensor:
         """Return the summed loss of ``hidden`` [rows, positions, width] for int64 ``target``."""
-        (places,) = (target.flatten() != ignore_index).nonzero(as_tuple=True)
-        hidden = hidden.flatten(0, -2).index_select(0, places)
-        target = target.flatten().index_select(0, places)[:, None]
+        _, hidden, target = _select_targets(hidden, target, ignore_index)
         learned = [p for p in self._layer.parameters() if p.requires_grad]
         losses, of_hidden, of_learned = [], [], list[Tensor]()
         for x, y in zip(hidden.detach().split(self._rows), target.split(self._rows), strict=True):
-            loss, gradients = self._chunk(x.requires_grad_(), y, learned)
-            losses.append(loss)
+            token_losses, gradients, _ = self._chunk(x.requires_grad_(), y, learned)
+            losses.append(token_losses.sum())
             of_hidden += gradients[:1]
             for total, gradient in zip(of_learned, gradients[1:], strict=False):
                 total.add_(gradient)
@@ -94,21 +106,84 @@ class ChunkedHead:
         if not torch.is_grad_enabled():
             return loss
         known = [torch.cat(of_hidden), *of_learned]
-        attach: Callable[..., Tensor] = _WithGradients.apply
-        return attach(loss, known, hidden, *learned)
+        return _attach_gradients(loss, known, hidden, *learned)
+
+    def score(
+        self, hidden: Tensor, target: Tensor, ignore_index: int, with_statistics: bool = False
+    ) -> TokenScores:
+        """Return the scores of int64 ``target`` for ``hidden`` [rows, positions, width]."""
+        places, hidden, wanted = _select_targets(hidden, target, ignore_index)
+        is_trained = any(p.requires_grad for p in self._layer.parameters())
+        losses = []
+        statistics = []
+        for x, y in zip(hidden.split(self._rows), wanted.split(self._rows), strict=True):
+            if is_trained and torch.is_grad_enabled():
+                # The gradient of the head is a weighted sum over the tokens, and their weights are
+                # known only later. So the backward pass computes the logits again.
+                losses.append(checkpoint(self._compute_losses, x, y, use_reentrant=False))
+                with torch.no_grad():
+                    columns = self._chunk(x, y, (), True)[2] if with_statistics else []
+            else:
+                leaf = x.detach().requires_grad_()
+                token_losses, gradients, columns = self._chunk(leaf, y, (), with_statistics)
+                losses.append(_attach_gradients(token_losses, gradients, x))
+            statistics.append(columns)
+
+        def spread(chunks: Sequence[Tensor]) -> Tensor:
+            values = torch.cat(list(chunks)).flatten()
+            return values.new_zeros(target.numel()).index_copy(0, places, values).view_as(target)
+
+        return TokenScores(-spread(losses), [*map(spread, zip(*statistics, strict=True))])
+
+    def _compute_wide_logits(self, hidden: Tensor) -> Tensor:
+        logits = self.logits(hidden)
+        wide = torch.promote_types(logits.dtype, torch.float32)
+        # Without a layer, the logits are the caller's, and must not be overwritten.
+        return logits.to(wide, copy=logits is hidden)
+
+    def _compute_losses(self, hidden: Tensor, target: Tensor) -> Tensor:
+        return -self._compute_wide_logits(hidden).log_softmax(1).gather(1, target)
 
     def _chunk(
-        self, hidden: Tensor, target: Tensor, learned: Sequence[Tensor]
-    ) -> tuple[Tensor, list[Tensor]]:
-        """Return the loss of a chunk and, in training, its gradients: of ``hidden``, then of the
-        parameters."""
-        logits = self.logits(hidden)
-        logits = logits.to(torch.promote_types(logits.dtype, torch.float32))
+        self,
+        hidden: Tensor,
+        target: Tensor,
+        learned: Sequence[Tensor],
+        with_statistics: bool = False,
+    ) -> tuple[Tensor, list[Tensor], list[Tensor]]:
+        """Compute the losses of a chunk while its logits exist.
+
+        Returns:
+            The loss of each token, [tokens, 1]. In training, the gradients of their sum: for
+            ``hidden``, and then for ``learned``. The ``statistics`` of ``TokenScores``.
+        """
+        logits = self._compute_wide_logits(hidden)
         values = logits.detach()  # the backward pass does not read them, so they are overwritten
-        right = values.sub_(values.amax(1, keepdim=True)).gather(1, target)
-        sums = values.exp_().sum(1, keepdim=True)
-        loss = (sums.log() - right).sum()
+        largest = values.amax(1, keepdim=True)
+        right = values.sub_(largest).gather(1, target)
+        shifted = values
+        values = values.exp() if with_statistics else values.exp_()
+        sums = values.sum(1, keepdim=True)
+        log_sums = sums.log()
+        statistics = []
+        if with_statistics:
+            mean = shifted.mean(1, keepdim=True) + largest
+            entropy = log_sums - shifted.mul_(values).sum(1, keepdim=True) / sums
+            statistics = [entropy, mean, (right == 0).to(mean.dtype)]
+        losses = log_sums - right
         if not torch.is_grad_enabled():
-            return loss, []
+            return losses, [], statistics
         values.div_(sums).scatter_add_(1, target, torch.full_like(sums, -1))
-        return loss, [*torch.autograd.grad(logits, [hidden, *learned], values)]
+        return losses, [*torch.autograd.grad(logits, [hidden, *learned], values)], statistics
+
+
+_attach_gradients: Callable[..., Tensor] = _WithGradients.apply
+
+
+def _select_targets(
+    hidden: Tensor, target: Tensor, ignore_index: int
+) -> tuple[Tensor, Tensor, Tensor]:
+    """Return the flat places of the valid targets, their hidden states, and them as a column."""
+    (places,) = (target.flatten() != ignore_index).nonzero(as_tuple=True)
+    hidden = hidden.flatten(0, -2).index_select(0, places)
+    return places, hidden, target.flatten().index_select(0, places)[:, None]

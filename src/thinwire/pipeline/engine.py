@@ -16,7 +16,8 @@ from torch.distributed.pipelining import schedules
 from torch.nn.parallel import DistributedDataParallel
 
 from thinwire.pipeline.ahead_schedule import AHEAD, ScheduleAhead1F1B
-from thinwire.pipeline.loss import TokenLoss, adds_up
+from thinwire.pipeline.loss import adds_up
+from thinwire.pipeline.objective import Objective
 from thinwire.pipeline.torch_internals import loss_of as loss_of
 from thinwire.pipeline.torch_internals import microbatches_of as microbatches_of
 from thinwire.pipeline.torch_internals import missing
@@ -177,9 +178,9 @@ def build_schedule(
 ) -> Any:
     """Create a PyTorch pipeline schedule over the stages of this rank.
 
-    The gradients are those of the batch's mean loss, regardless of ``n_microbatches``. With
-    ``TokenLoss``, or a loss with ``reduction="sum"``, the losses of the micro-batches are summed
-    instead.
+    The gradients are those of the batch's mean loss, regardless of ``n_microbatches``. With an
+    ``Objective`` such as ``TokenLoss``, or a loss with ``reduction="sum"``, the losses of the
+    micro-batches are summed instead.
 
     Args:
         name: The name of the schedule, a key of ``SCHEDULES``.
@@ -263,7 +264,7 @@ def schedule_name(schedule: Any) -> str:
 
 def has_mean_loss(schedule: Any) -> bool:
     """Return whether a step's loss is the mean over its micro-batches, not the sum."""
-    return schedule.scale_grads and not isinstance(loss_of(schedule), TokenLoss)
+    return schedule.scale_grads and not isinstance(loss_of(schedule), Objective)
 
 
 @contextlib.contextmanager

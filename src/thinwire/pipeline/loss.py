@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 import torch
 from torch import Tensor
 
-from thinwire.pipeline.chunked_head import ChunkedHead
+from thinwire.pipeline.objective import MetricSums, Objective
 
 
-class TokenLoss:
+class TokenLoss(Objective):
     """Cross-entropy loss, averaged over the valid tokens of the whole batch.
 
     Each micro-batch's loss is the sum over its tokens, divided by ``count``, the number of valid
@@ -26,29 +28,18 @@ class TokenLoss:
         loss = loss_fn(logits, target)
     """
 
-    #: Set by a ``Pipeline`` during a step in which the last stage returns hidden states.
-    head: ChunkedHead | None = None
-
-    def __init__(self, ignore_index: int = -100) -> None:
-        self.ignore_index = ignore_index
-        self.count: float = 1
-
-    def tokens(self, target: Tensor) -> int:
-        """Return the number of tokens in ``target`` that are not ``ignore_index``."""
-        return int((target != self.ignore_index).sum())
-
-    def __call__(self, output: Tensor, target: Tensor) -> Tensor:
-        """Compute the loss of one micro-batch.
+    def sum_loss(
+        self, output: Tensor, target: Tensor, extras: Mapping[str, Tensor]
+    ) -> tuple[Tensor, MetricSums]:
+        """Return the summed cross-entropy of one micro-batch, without metrics.
 
         Args:
             output: The logits, of shape [rows, ..., vocabulary].
             target: The token ids, int64 [rows, ...].
-
-        Returns:
-            The summed cross-entropy divided by ``count``, as a scalar tensor.
+            extras: Not used.
         """
         if self.head is not None:
-            return self.head.cross_entropy(output, target, self.ignore_index) / (self.count or 1)
+            return self.head.cross_entropy(output, target, self.ignore_index), {}
         wide = torch.promote_types(output.dtype, torch.float32)
         total = torch.nn.functional.cross_entropy(
             output.reshape(-1, output.shape[-1]).to(wide),
@@ -56,7 +47,7 @@ class TokenLoss:
             ignore_index=self.ignore_index,
             reduction="sum",
         )
-        return total / (self.count or 1)
+        return total, {}
 
 
 def adds_up(loss_fn: object) -> bool:
@@ -64,14 +55,14 @@ def adds_up(loss_fn: object) -> bool:
 
     As in torch, a loss function says so by an attribute ``reduction`` that is "sum".
     """
-    return isinstance(loss_fn, TokenLoss) or getattr(loss_fn, "reduction", "mean") == "sum"
+    return isinstance(loss_fn, Objective) or getattr(loss_fn, "reduction", "mean") == "sum"
 
 
 class ClassLoss(TokenLoss):
     """A ``TokenLoss`` for classification, with one label for each row.
 
     While gradients are disabled, it also counts the correct predictions, which ``Pipeline.eval``
-    returns as ``EvalResult.correct``.
+    returns as ``EvalResult.correct``, and as the metric ``accuracy``.
 
     Args:
         ignore_index: The label of rows that do not count.
@@ -96,17 +87,25 @@ class ClassLoss(TokenLoss):
         """The number of correct predictions in evaluation, followed by any counts of a subclass."""
         return [self.correct]
 
-    def __call__(self, output: Tensor, target: Tensor) -> Tensor:
-        """Compute the loss of one micro-batch, and count correct predictions in evaluation.
+    @property
+    def takes_hidden_states(self) -> bool:
+        """False, since the predictions are read from the logits."""
+        return False
+
+    def sum_loss(
+        self, output: Tensor, target: Tensor, extras: Mapping[str, Tensor]
+    ) -> tuple[Tensor, MetricSums]:
+        """Return the summed cross-entropy of one micro-batch and, in evaluation, its accuracy.
 
         Args:
             output: The logits, of shape [rows, classes].
             target: The labels, int64 [rows].
-
-        Returns:
-            The summed cross-entropy divided by ``count``, as a scalar tensor.
+            extras: Not used.
         """
-        if not torch.is_grad_enabled():
-            # ignored rows have a target that is not a class, so they never match
-            self.correct += int((output.argmax(-1) == target).sum())
-        return super().__call__(output, target)
+        total, _ = super().sum_loss(output, target, extras)
+        if torch.is_grad_enabled():
+            return total, {}
+        # Ignored rows have a target that is not a class, so they never match.
+        correct = int((output.argmax(-1) == target).sum())
+        self.correct += correct
+        return total, {"accuracy": (correct, self.tokens(target))}

@@ -41,7 +41,14 @@ from thinwire.pipeline.failures import Failures, reason_of
 from thinwire.pipeline.frozen import Frozen
 from thinwire.pipeline.gradients import Gradients, Replicas, TensorShards
 from thinwire.pipeline.link.boundary import StepPlan
-from thinwire.pipeline.loss import ClassLoss, TokenLoss
+from thinwire.pipeline.loss import ClassLoss
+from thinwire.pipeline.objective import (
+    MetricTotals,
+    Objective,
+    add_metric_totals,
+    divide_metric_totals,
+    warn_of_whole_logits,
+)
 from thinwire.pipeline.placement import HOST, Placement, check_coding
 from thinwire.pipeline.plan import Plan, Schemes
 from thinwire.pipeline.references import LinkReferences, Storage
@@ -70,6 +77,7 @@ class _RankReport(NamedTuple):
     references: Any
     frozen: Any
     expectations: Any
+    metrics: MetricTotals
 
 
 class _Fault(NamedTuple):
@@ -204,6 +212,7 @@ class Pipeline:
         name, first = engine.schedule_name(self.schedule), self.stages[0]
         engine.check_microbatches(name, first.num_stages, first.group_size, self.n_microbatches)
         engine.check_modules(name, [s.submod for s in self.stages])
+        warn_of_whole_logits(engine.loss_of(self.schedule), [s.submod for s in self.stages])
         return name
 
     def _share_tied_rows(self, name: str | None) -> TiedRows | None:
@@ -572,6 +581,7 @@ class Pipeline:
         context: Mapping[str, Tensor] | None = None,
         count: int | None = None,
         microbatch_shapes: Sequence[Sequence[int]] | None = None,
+        extras: Mapping[str, Tensor] | None = None,
     ) -> StepResult:
         """Run the forward and backward passes of one batch (collective).
 
@@ -600,14 +610,16 @@ class Pipeline:
             measure: Whether to measure the compression error for ``fidelity_reports``.
             context: The tensors from which both ends of a link may predict, by name, such as
                 ``token`` and ``target``. Each is int64 [rows] or [rows, positions].
-            count: The number of valid targets in the batches of all replicas, by which a
-                ``TokenLoss`` is divided. By default, each replica divides by its own number.
+            count: The number of valid targets in the batches of all replicas, by which an
+                ``Objective`` is divided. By default, each replica divides by its own number.
             microbatch_shapes: For each micro-batch, its number of rows and then the number of
                 positions that it takes of each input, such as ``[(3, 40), (1, 700)]``. The
                 micro-batches take the batch's rows in order, and there may be fewer of them than
                 the schedule has. ``target`` and ``context`` are narrowed like the last input. Only
                 the rank of the first stage needs them, and no edge may be ``off``. By default, the
                 rows are split evenly and keep the width of the batch.
+            extras: Further tensors for an ``Objective`` by name, each of shape [rows, ...]. They
+                are divided like ``target``, and only the rank of the last stage needs them.
 
         Returns:
             A ``StepResult`` with the loss and the global gradient norm.
@@ -629,15 +641,12 @@ class Pipeline:
             measure=measure,
             context=context,
             shapes=microbatch_shapes,
+            extras=extras,
         )
-        return self._run_train_step(self._plan_step(request), inputs, target, count)
+        return self._run_train_step(self._plan_step(request), request, count)
 
     def _run_train_step(
-        self,
-        plan: StepPlan,
-        inputs: Sequence[Tensor],
-        target: Tensor | None,
-        num_targets: int | None,
+        self, plan: StepPlan, request: Request, num_targets: int | None
     ) -> StepResult:
         """Run a training step, after all ranks have agreed on its plan."""
         self._frozen.accept()
@@ -649,19 +658,22 @@ class Pipeline:
             scale = (plan.loss_scale or 1.0) * divisor
             if routers := self._router_loss:
                 routers.begin_step(plan, scale / len(plan.microbatches))
-            self._losses = self._run_schedule(plan, inputs, target, num_targets)
+            self._losses, metrics = self._run_schedule(plan, request, num_targets)
             if self.tied_rows is not None:
                 self.tied_rows.end_step()
             loss = self._reduce_losses(self._losses, plan)
             aux_loss = routers.end_step() if routers else None
-            totals = loss, self._count_target_tokens(target), self._stop_requested
+            totals = loss, self._count_target_tokens(request.target), self._stop_requested, metrics
             replicas = self._gradients.gather(old_grads, scale, totals, plan.step)
             result = self._reduce_and_clip(plan, *_reduce_replicas(replicas))
             self._gradients.commit_or_discard(not result.overflow)
             if result.overflow:
                 for parameter, grad in old_grads:
                     parameter.grad = grad
-            return dataclasses.replace(result, aux_loss=aux_loss)
+            if aux_loss is None:
+                return result
+            named = {**result.metrics, "aux_loss": aux_loss}
+            return dataclasses.replace(result, aux_loss=aux_loss, metrics=named)
 
     def _plan_step(self, request: Request) -> StepPlan:
         """Return the step's plan; if this replica refuses it, notify the other replicas."""
@@ -680,6 +692,7 @@ class Pipeline:
         codec: bool = True,
         context: Mapping[str, Tensor] | None = None,
         microbatch_shapes: Sequence[Sequence[int]] | None = None,
+        extras: Mapping[str, Tensor] | None = None,
     ) -> EvalResult:
         """Run the forward pass of one batch without gradients (collective).
 
@@ -693,6 +706,7 @@ class Pipeline:
             context: The tensors to predict from, as in ``step``. Predictions use the tables that
                 were learned in training, and do not update them.
             microbatch_shapes: The rows and positions of each micro-batch, as in ``step``.
+            extras: Further tensors for an ``Objective``, as in ``step``.
 
         Returns:
             An ``EvalResult``, which is the same on all ranks.
@@ -706,6 +720,7 @@ class Pipeline:
             codec=codec,
             context=context,
             shapes=microbatch_shapes,
+            extras=extras,
         )
         plan = self._agreement.plan(request)
         modes = [(m, m.training) for s in self.stages for m in s.submod.modules()]
@@ -714,20 +729,22 @@ class Pipeline:
                 for stage in self.stages:
                     stage.submod.eval()
                 with torch.no_grad():
-                    losses = self._run_schedule(plan, inputs, target)
+                    losses, metrics = self._run_schedule(plan, request)
             finally:
                 for module, mode in modes:  # one by one, as users may set parts of a stage to eval
                     module.training = mode
+            counts = self._loss.counts if isinstance(self._loss, ClassLoss) else []
             sums = [self._reduce_losses(losses, plan), self._count_target_tokens(target)]
-            sums += self._loss.counts if isinstance(self._loss, ClassLoss) else []
-            by_rank = self._control.gather_result(sums)
+            by_rank = self._control.gather_result([*sums, counts, metrics])
             self._flush_and_reset_timeout()
-        counts = [sum(column) for column in zip(*(rest for _, _, *rest in by_rank), strict=True)]
+        rank_losses, rank_tokens, rank_counts, rank_metrics = zip(*by_rank, strict=True)
+        counts = [sum(column) for column in zip(*rank_counts, strict=True)]
         return EvalResult(
-            math.fsum(loss for loss, *_ in by_rank),
-            sum(tokens for _, tokens, *_ in by_rank),
+            math.fsum(rank_losses),
+            sum(rank_tokens),
             counts[0] if counts else None,
             tuple(counts[1:]),
+            add_metric_totals(rank_metrics),
         )
 
     def _reduce_losses(self, losses: Sequence[float], plan: StepPlan) -> float:
@@ -762,19 +779,19 @@ class Pipeline:
         return num_targets / (1 if self._replicas is None else self._replicas.size)
 
     def _count_target_tokens(self, target: Tensor | None) -> int:
-        has_tokens = self._last_stage is not None and isinstance(self._loss, TokenLoss)
+        has_tokens = self._last_stage is not None and isinstance(self._loss, Objective)
         return self._loss.tokens(target) if has_tokens else 0
 
     def _run_schedule(
-        self,
-        plan: StepPlan,
-        inputs: Sequence[Tensor],
-        target: Tensor | None,
-        num_targets: int | None = None,
-    ) -> list[float]:
-        """Run the schedule, and return the micro-batches' losses if the last stage is here."""
-        if isinstance(self._loss, TokenLoss) and target is not None:
+        self, plan: StepPlan, request: Request, num_targets: int | None = None
+    ) -> tuple[list[float], MetricTotals]:
+        """Run the schedule. If the last stage is here, return its losses and its metrics."""
+        inputs = request.inputs
+        target = request.target
+        if isinstance(self._loss, Objective) and target is not None:
             self._loss.count = self._loss_divisor(target, num_targets) if plan.train else 1
+            self._loss.metric_sums = []
+            self._loss.microbatch_extras = {}
         if isinstance(self._loss, ClassLoss):
             self._loss.reset()
         self._begin_step(plan)
@@ -796,13 +813,19 @@ class Pipeline:
                 args = [_to_stage_device(x, self._first_stage) for x in inputs]
             if self._last_stage is not None:
                 target = _to_stage_device(target, self._last_stage)
-                if is_uneven and target is not None and self._loss is not None:
-                    target = stack.enter_context(uneven.target_given(self.schedule, plan, target))
+                extras = {
+                    name: devices.upload(x, self._last_stage.device)
+                    for name, x in (request.extras or {}).items()
+                }
+                if (is_uneven or extras) and target is not None and self._loss is not None:
+                    given = uneven.target_given(self.schedule, plan, target, extras)
+                    target = stack.enter_context(given)
                 kwargs |= {"target": target, "losses": losses}
             run(*args, **kwargs)
         for end in self._ends:
             end.outgoing.wait_for_encoding()
-        return devices.numbers(losses[: len(plan.microbatches)])
+        metrics = self._loss.take_metric_totals() if isinstance(self._loss, Objective) else {}
+        return devices.numbers(losses[: len(plan.microbatches)]), metrics
 
     def _count_forwards_ahead(self, plan: StepPlan) -> int:
         """Return the most forward passes that a stage runs before it needs a gradient."""
@@ -817,7 +840,7 @@ class Pipeline:
     def _fuse_head_and_loss(self) -> Iterator[None]:
         """Move the head of the last stage into the loss within the block, if both allow it."""
         last, loss = self._last_stage, self._loss
-        if last is None or type(loss) is not TokenLoss:  # a subclass may read the logits
+        if last is None or not (isinstance(loss, Objective) and loss.takes_hidden_states):
             yield
             return
         loss.head = getattr(last.submod, "chunked_head", None)
@@ -844,9 +867,11 @@ class Pipeline:
         if plan.train and self.link_schemes.has_row_state:
             self._references.fetch(plan)
 
-    def _reduce_and_clip(self, plan: StepPlan, loss: float, tokens: int, stop: bool) -> StepResult:
+    def _reduce_and_clip(
+        self, plan: StepPlan, loss: float, tokens: int, stop: bool, metrics: MetricTotals
+    ) -> StepResult:
         """Exchange losses and norms, clip, and check that the gradient is finite."""
-        reports = self._gather_reports(plan, loss, tokens, stop)
+        reports = self._gather_reports(plan, loss, tokens, stop, metrics)
         self._frozen.conclude(report.frozen for report in reports)
         if self.link_schemes.has_row_state:
             references = [report.references for report in reports]
@@ -873,10 +898,11 @@ class Pipeline:
             end.incoming.end_step()
         self._expectations.conclude(report.expectations for report in reports)
         self._gradients.clip(norm, self.max_grad_norm)
-        return StepResult(loss, tokens, norm, stop)
+        totals = add_metric_totals(report.metrics for report in reports)
+        return StepResult(loss, tokens, norm, stop, metrics=divide_metric_totals(totals))
 
     def _gather_reports(
-        self, plan: StepPlan, loss: float, tokens: int, stop: bool
+        self, plan: StepPlan, loss: float, tokens: int, stop: bool, metrics: MetricTotals
     ) -> list[_RankReport]:
         flagged = [(end.outgoing.place.edge, end.outgoing.nonfinite_at) for end in self._ends]
         slices = self._gradients.tensor_shards
@@ -890,6 +916,7 @@ class Pipeline:
             self._references.report(plan) if self.link_schemes.has_row_state else None,
             self._frozen.report(),
             self._expectations.report(),
+            metrics,
         )
         self._extend_timeout()
         return [_RankReport(*values) for values in self._control.gather_result(list(report))]
@@ -935,7 +962,7 @@ def _to_stage_device(x: Tensor | None, stage: PipelineStage) -> Tensor | None:
     return devices.upload(x, stage.device) if isinstance(x, Tensor) else x
 
 
-def _reduce_replicas(replicas: Sequence[Sequence[Any]]) -> tuple[float, int, bool]:
-    """Combine the replicas' losses, numbers of valid targets, and requests to stop."""
-    losses, tokens, stops = zip(*replicas, strict=True)
-    return math.fsum(losses) / len(replicas), sum(tokens), any(stops)
+def _reduce_replicas(replicas: Sequence[Sequence[Any]]) -> tuple[float, int, bool, MetricTotals]:
+    """Combine the replicas' losses, numbers of valid targets, requests to stop, and metrics."""
+    losses, tokens, stops, metrics = zip(*replicas, strict=True)
+    return math.fsum(losses) / len(replicas), sum(tokens), any(stops), add_metric_totals(metrics)

@@ -48,6 +48,7 @@ class Request:
     measure: bool = False
     context: Any = None
     shapes: Any = None
+    extras: Any = None
 
     @property
     def prefix_rows(self) -> list[int]:
@@ -160,6 +161,16 @@ def context_error(context: Any, rows: int | None) -> str | None:
                 f"{what} must be int64 of shape ({rows},) or ({rows}, positions), not "
                 f"{tensor.dtype} of shape {tuple(tensor.shape)}"
             )
+    return None
+
+
+def extras_error(extras: Any, rows: int) -> str | None:
+    """Return an error message for the ``extras`` of ``rows`` rows, or None if they are valid."""
+    if not isinstance(extras, Mapping | None):
+        return f"extras must be a dictionary of tensors, not {_kind_of(extras)}"
+    for name, tensor in (extras or {}).items():
+        if not isinstance(tensor, Tensor) or tensor.is_meta or tensor.shape[:1] != (rows,):
+            return f"extras[{name!r}] must be a tensor with {rows} rows, like the target"
     return None
 
 

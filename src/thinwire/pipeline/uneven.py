@@ -8,7 +8,7 @@ tensors up by these numbers, and the stages skip the numbers that a step does no
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -16,6 +16,7 @@ from torch import Tensor
 
 from thinwire.pipeline.agreement import narrow_like_input
 from thinwire.pipeline.link.boundary import StepPlan
+from thinwire.pipeline.objective import Objective
 from thinwire.pipeline.stage import PipelineStage
 from thinwire.pipeline.torch_internals import loss_of, microbatches_of, replace_loss
 from thinwire.utils import devices
@@ -37,18 +38,25 @@ def inputs_given(stage: PipelineStage, plan: StepPlan, inputs: Sequence[Tensor])
 
 
 @contextlib.contextmanager
-def target_given(schedule: Any, plan: StepPlan, target: Tensor) -> Iterator[Tensor]:
-    """Let the loss take its micro-batches from ``target``, and yield the schedule's target."""
+def target_given(
+    schedule: Any, plan: StepPlan, target: Tensor, extras: Mapping[str, Tensor]
+) -> Iterator[Tensor]:
+    """Let the loss take its rows of ``target`` and ``extras``, and yield the schedule's target."""
     loss_fn = loss_of(schedule)
     batch_widths = plan.positions_of or (plan.seq_len,)
-    targets = target.split([microbatch.rows for microbatch in plan.microbatches])
+    rows = [microbatch.rows for microbatch in plan.microbatches]
+
+    def take_rows(x: Tensor, number: int) -> Tensor:
+        part = x.narrow(0, sum(rows[:number]), rows[number])
+        return narrow_like_input(part, batch_widths, plan.microbatches[number].widths)
 
     def loss_by_number(output: Any, numbers: Tensor) -> Any:
         number = int(numbers)
-        if number >= len(targets):
+        if number >= len(rows):
             return torch.zeros(())
-        widths = plan.microbatches[number].widths
-        return loss_fn(output, narrow_like_input(targets[number], batch_widths, widths))
+        if isinstance(loss_fn, Objective):
+            loss_fn.microbatch_extras = {name: take_rows(x, number) for name, x in extras.items()}
+        return loss_fn(output, take_rows(target, number))
 
     with replace_loss(schedule, loss_by_number):
         yield torch.arange(microbatches_of(schedule))

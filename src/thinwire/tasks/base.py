@@ -536,8 +536,8 @@ class Task(ABC):
             "--to safetensors"
         )
 
-    def build_loss(self, model: Model) -> tw.TokenLoss:
-        """Return the loss, which is the mean over the valid targets of a batch."""
+    def build_loss(self, model: Model) -> tw.Objective:
+        """Return the objective. Its ``tokens`` must agree with ``count_targets`` of the samples."""
         import thinwire as tw
         from thinwire.tasks.batches import IGNORED
 

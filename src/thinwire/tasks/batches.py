@@ -6,11 +6,12 @@ communication.
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -32,6 +33,7 @@ class Batch:
         lengths: The argument of ``tw.Pipeline.step``.
         decoder_inputs: The second text of an encoder-decoder model, int64 ``[rows, …]``.
         decoder_lengths: The valid positions in each row of ``decoder_inputs``.
+        extras: Further tensors for the objective by name, each ``[rows, …]``.
     """
 
     inputs: Tensor
@@ -40,6 +42,14 @@ class Batch:
     lengths: Tensor | None  # None: all positions of all rows
     decoder_inputs: Tensor | None = None
     decoder_lengths: Tensor | None = None
+    extras: Mapping[str, Tensor] = dataclasses.field(default_factory=dict)
+
+    def select_rows(self, rows: Tensor) -> Batch:
+        """Return the batch with these rows, in their order."""
+        tensors: dict[str, Any] = {
+            name: x[rows] for name, x in vars(self).items() if isinstance(x, Tensor)
+        }
+        return Batch(**tensors, extras={name: x[rows] for name, x in self.extras.items()})
 
     def model_inputs(self, device: torch.device | None = None) -> tuple[Tensor, ...]:
         """Return the inputs of the first stage."""

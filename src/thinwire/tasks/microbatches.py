@@ -157,9 +157,7 @@ class Microbatching(NamedTuple):
         for rows in groups:
             by_input = zip(*(sizes[row] for row in rows), strict=True)
             shapes.append((len(rows), *map(max, by_input)))
-        order = torch.tensor([*itertools.chain(*groups)])
-        tensors = {name: x[order] for name, x in vars(batch).items() if x is not None}
-        return dataclasses.replace(batch, **tensors), shapes
+        return batch.select_rows(torch.tensor([*itertools.chain(*groups)])), shapes
 
     def _split_with_prefixes(self, batch: Batch) -> tuple[Batch, list[Shape]]:
         prompts = shared_prefixes.tokens_before_targets(batch)

@@ -130,4 +130,5 @@ def _gather_spans(
     positions = torch.arange(int(lengths.max()))
     index = rows[:, None], (starts[:, None] + positions).clamp(max=batch.inputs.shape[1] - 1)
     target = batch.target[index].masked_fill(positions >= lengths[:, None], IGNORED)
-    return Batch(batch.inputs[index], target, ids, lengths)
+    extras = {name: x[rows] for name, x in batch.extras.items()}
+    return Batch(batch.inputs[index], target, ids, lengths, extras=extras)

@@ -208,6 +208,7 @@ class Run:
             codec=codec,
             context=self.prediction_context(batch) if codec else None,
             microbatch_shapes=shapes,
+            extras=batch.extras,
         )
         result = run_pass()
         if math.isfinite(result.loss_sum) or not self.fallback.is_pending:

@@ -1,13 +1,10 @@
-"""Evaluates held-out samples: their mean loss, and their accuracy if they have labels."""
+"""Evaluates held-out samples: their mean loss, and the metrics of the objective."""
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Iterable
-
 from thinwire.config.config import ConfigError
+from thinwire.pipeline.objective import MetricTotals, add_metric_totals, divide_metric_totals
 from thinwire.tasks.batches import Samples, iter_eval_batches
-from thinwire.tasks.pretrained.entities import f1_score
 from thinwire.train.build import Run
 from thinwire.train.report.scores import Evaluation
 from thinwire.utils.console.bar import tracked
@@ -45,22 +42,19 @@ def evaluate(run: Run, samples: Samples, codec: bool) -> Evaluation:
     min_rows = run.microbatching.min_samples
     batches = iter_eval_batches(samples, sizes[shard], min_rows, before, after)
 
-    # The loss and its targets. Labelled samples add the correct ones, and the counts for F1.
-    sums: list[float] = [0.0, 0]
+    totals: MetricTotals = {"loss": (0.0, 0)}
     for batch in tracked("validating", batches, len(samples) / (before + sizes[shard] + after)):
         result = run.evaluate_batch(batch, samples, codec)
-        scored = () if result.correct is None else (result.correct, *result.counts)
-        sums = _sum_columns([sums, [result.loss_sum, result.tokens, *scored]])
+        loss = {"loss": (result.loss_sum, result.tokens)}
+        totals = add_metric_totals([totals, loss, result.metric_totals])
 
     # Taking the timers resets them, since an evaluation is no part of a step.
     run.pipeline.take_timers()
     replicas.take_timers()
     if is_divided or config.data.own:
-        sums = _sum_columns(replicas.gather(sums))
-    loss_sum, count, *correct = sums
-    accuracy = correct[0] / count if correct and count else None
-    loss = loss_sum / max(count, 1)
-    return Evaluation(loss, accuracy, run.task.has_perplexity, f1_score(correct[1:]))
+        totals = add_metric_totals(replicas.gather(totals))
+    metrics = divide_metric_totals(totals)
+    return Evaluation(metrics.pop("loss"), metrics, run.task.has_perplexity)
 
 
 def try_float16(run: Run, samples: Samples) -> None:
@@ -76,11 +70,6 @@ def try_float16(run: Run, samples: Samples) -> None:
     batch = next(iter(iter_eval_batches(samples, rows, run.microbatching.min_samples, 0, 0)))
     with run.pipeline.preserve_step_state():
         run.evaluate_batch(batch, samples, codec=False)
-
-
-def _sum_columns(rows: Iterable[Iterable[float]]) -> list[float]:
-    """Return the sum of each column. Some rows may lack the last columns."""
-    return [sum(column) for column in itertools.zip_longest(*rows, fillvalue=0)]
 
 
 def evaluate_splits(run: Run, validation: Evaluation | None = None) -> dict[str, float]:

@@ -154,4 +154,5 @@ def _forward_backward(
         count=num_targets,
         loss_scale=run.scale.value,
         microbatch_shapes=shapes,
+        extras=samples.extras,
     )

@@ -13,7 +13,7 @@ from thinwire.cli.train import read_arguments
 from thinwire.planning.resolve.consistency import complete_config
 from thinwire.tasks.batches import IGNORED
 from thinwire.tasks.pretrained import exporting
-from thinwire.tasks.pretrained.entities import EntityLoss, extract_entities, f1_score
+from thinwire.tasks.pretrained.entities import EntityLoss, extract_entities
 from thinwire.tasks.registry import task_of
 
 TAGS = ["O", "B-COLOUR", "I-COLOUR"]
@@ -51,9 +51,8 @@ def test_f1_is_of_whole_entities() -> None:
     loss, right = EntityLoss(TAGS), torch.tensor([[1, 2, 0, IGNORED, 1], [0, 1, 0, 0, 0]])
     told = torch.tensor([[1, 0, 0, 1, 1], [0, 1, 0, 0, 0]])  # the first lacks its second word
     with torch.no_grad():
-        loss(torch.nn.functional.one_hot(told, 3).float(), right)
-    assert loss.counts == [8, 2, 3, 3]
-    assert f1_score(loss.counts[1:]) == pytest.approx(2 / 3)
+        _, metrics = loss.sum_loss(torch.nn.functional.one_hot(told, 3).float(), right, {})
+    assert metrics == {"accuracy": (8, 9), "f1": (2 * 2, 3 + 3)}
 
 
 def test_it_learns_tags_in_stages_and_is_exported_with_their_names(tmp_path: Path) -> None:

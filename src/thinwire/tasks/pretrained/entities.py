@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import torch
 from torch import Tensor
 
 import thinwire as tw
+from thinwire.pipeline.objective import MetricSums
 
 Entity = tuple[int, int, str]
 _LAST = ("E", "L", "S", "U")  # prefixes of an entity's last word, in tags that mark it
@@ -36,38 +37,28 @@ def extract_entities(tags: Sequence[str]) -> set[Entity]:
 class EntityLoss(tw.ClassLoss):
     """A ``ClassLoss`` with one tag for each word; ``names`` are the names of the tags.
 
-    In evaluation it also counts the correct, the predicted and the true entities.
+    In evaluation it also reports the F1 score of whole entities.
     """
 
     def __init__(self, names: Sequence[str], ignore_index: int = -100) -> None:
         self._names = names
         super().__init__(ignore_index)
 
-    def reset(self) -> None:
-        super().reset()
-        self._entities = [0, 0, 0]
-
-    @property
-    def counts(self) -> list[int]:
-        return [*super().counts, *self._entities]
-
-    def __call__(self, output: Tensor, target: Tensor) -> Tensor:
+    def sum_loss(
+        self, output: Tensor, target: Tensor, extras: Mapping[str, Tensor]
+    ) -> tuple[Tensor, MetricSums]:
         """``output`` [rows, positions, tags] logits, ``target`` [rows, positions] int64."""
-        if not torch.is_grad_enabled():
-            for predicted, gold in zip(output.argmax(-1), target, strict=True):
-                mask = gold != self.ignore_index
-                expected, detected = (
-                    extract_entities([self._names[tag] for tag in row[mask].tolist()])
-                    for row in (gold, predicted)
-                )
-                numbers = len(expected & detected), len(detected), len(expected)
-                self._entities = [a + b for a, b in zip(self._entities, numbers, strict=True)]
-        return super().__call__(output, target)
-
-
-def f1_score(counts: Sequence[float]) -> float | None:
-    """Return the F1 score from the counts of ``EntityLoss``, or None if there are no counts."""
-    if not counts:
-        return None
-    correct, predicted, expected = counts
-    return 2 * correct / max(1, predicted + expected)
+        total, metrics = super().sum_loss(output, target, extras)
+        if torch.is_grad_enabled():
+            return total, metrics
+        correct = 0
+        named = 0  # the predicted and the true entities together
+        for predicted, gold in zip(output.argmax(-1), target, strict=True):
+            mask = gold != self.ignore_index
+            expected, detected = (
+                extract_entities([self._names[tag] for tag in row[mask].tolist()])
+                for row in (gold, predicted)
+            )
+            correct += len(expected & detected)
+            named += len(expected) + len(detected)
+        return total, {**metrics, "f1": (2 * correct, named)}

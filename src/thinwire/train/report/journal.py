@@ -9,6 +9,7 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -23,7 +24,7 @@ from thinwire.train.checkpoint.stop import Stopped
 from thinwire.train.report.details import format_shares
 from thinwire.train.report.loggers import Loggers, parse_logger_names
 from thinwire.train.report.progress import Progress, default_log_interval
-from thinwire.train.report.scores import Best, Evaluation
+from thinwire.train.report.scores import Best, Evaluation, format_metrics
 from thinwire.train.report.timeline import StepTimeLog
 from thinwire.train.report.trace import Trace
 from thinwire.train.report.traffic import Traffic, gather_traffic
@@ -141,6 +142,9 @@ class Journal:
 
     Every rank has one, since gathering counters is collective; only rank 0 writes and prints.
     """
+
+    #: The metrics of the step that ``loss`` is of.
+    metrics: Mapping[str, float] = MappingProxyType({})
 
     def __init__(self, run: Run, run_folder: RunFolder, screen: Console, done: int = 0) -> None:
         self.clock = StepTimeTotals()
@@ -275,11 +279,13 @@ class Journal:
         self.tokens += result.tokens
         if result.tokens and math.isfinite(result.loss):
             self.loss = result.loss
+            self.metrics = result.metrics
         self._show_progress(step, epoch, result, is_logged)
         record = {
             "step": step,
             "epoch": epoch,
             "loss": result.loss,
+            **result.metrics,
             "grad_norm": result.grad_norm,
             "lr": lr,
             self._unit: result.tokens,
@@ -287,11 +293,9 @@ class Journal:
             "step_ms": 1e3 * step_s,
             "timers_ms": {name.removesuffix("_s"): 1e3 * s for name, s in timers.items()},
         }
-        if result.aux_loss is not None:
-            record["aux_loss"] = result.aux_loss
         if is_logged:
             record |= self._traffic_record()
-            self.loggers.log(record)
+            self.loggers.log(record, result.metrics)
             self._logged = (self.clock.processed, self.clock.step_s)
         if is_measured:
             record["fidelity"] = self._run.pipeline.fidelity_reports()
@@ -392,8 +396,7 @@ class Journal:
         record: dict[str, Any] = {"step": step, "epoch": epoch, "val_loss_codec": evaluation.loss}
         if divergence is not None:
             record["replicas_apart"] = divergence
-        if evaluation.accuracy is not None:
-            record["val_accuracy_codec"] = evaluation.accuracy
+        record |= {f"val_{name}_codec": value for name, value in evaluation.metrics.items()}
         if step != self._validated:  # A resumed run may repeat its last validation.
             self.loggers.log(record)
             self._write_record(record)
@@ -438,6 +441,8 @@ class Journal:
             "health": vars(self.health),
             "clock": self.clock.seconds_by_activity() | counts,
         }
+        if self.metrics:
+            state["metrics"] = {n: x for n, x in self.metrics.items() if math.isfinite(x)}
         if self.best.step:
             state["best"] = vars(self.best)
         if self.is_unvalidated:
@@ -455,6 +460,7 @@ class Journal:
         self.loss = math.nan if state["loss"] is None else state["loss"]
         if "health" in state:  # Older runs lack it.
             self.health = _Health(**state["health"])
+        self.metrics = state.get("metrics", {})
         self.best = Best(**state.get("best", {}))
         self.is_unvalidated = state.get("unvalidated") == self.step
         self.clock = StepTimeTotals(**state["clock"], steps_ms=list(steps_ms))
@@ -475,6 +481,7 @@ class Journal:
             sent=self._traffic.total["sent_bytes"] * self._run.place.tensor_size,
             left_s=(self._steps - step) * statistics.fmean(recent) / 1e3,
             replicas=self._run.place.replicas,
+            metrics=format_metrics(result.metrics),
         )
         self._live.show(str(progress), is_logged and self._should_print(step), progress)
 

@@ -8,7 +8,7 @@ import importlib.util
 import math
 import os
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from thinwire.config.by_name import values_of
@@ -17,17 +17,7 @@ from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.utils.console.words import one_line
 from thinwire.utils.spec import nearest
 
-_STEP_METRICS = (
-    "loss",
-    "aux_loss",
-    "grad_norm",
-    "lr",
-    "epoch",
-    "step_ms",
-    "tokens_per_s",
-    "images_per_s",
-    "texts_per_s",
-)
+_STEP_METRICS = ("loss", "grad_norm", "lr", "epoch", "step_ms")
 
 
 class Logger(NamedTuple):
@@ -96,11 +86,15 @@ class Loggers:
             with self._disable_on_error(name):
                 self._open[name] = _OPENERS[name](run_folder, config, done)
 
-    def log(self, record: Mapping[str, Any]) -> None:
-        """Pass on the scalars of a record, as ``metrics.jsonl`` has them."""
+    def log(self, record: Mapping[str, Any], metrics: Collection[str] = ()) -> None:
+        """Pass on the usual scalars of a record of ``metrics.jsonl``, and its ``metrics``."""
         if not self._open:
             return
-        values = {f"train/{name}": record[name] for name in _STEP_METRICS if name in record}
+        values = {
+            f"train/{name}": value
+            for name, value in record.items()
+            if name in _STEP_METRICS or name in metrics or name.endswith("_per_s")
+        }
         values |= {
             n.replace("_", "/", 1): x for n, x in record.items() if n.startswith(("val_", "test_"))
         }

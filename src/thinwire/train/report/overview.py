@@ -27,6 +27,7 @@ from thinwire.tasks.microbatches import Microbatching, estimate_run_lengths
 from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint.metrics import read_metrics
 from thinwire.train.report.details import format_shares
+from thinwire.train.report.metric_names import read_scores
 from thinwire.train.report.opening import print_labelled
 from thinwire.train.report.page import report
 from thinwire.train.report.scores import format_scores
@@ -341,15 +342,8 @@ def format_results(summary: Mapping[str, Any]) -> list[str]:
         if not _are_losses_finite(summary, split):
             lines.append(f"{name} loss is not finite for some of its samples")
         elif f"{split}_loss" in summary:
-            exact, coded = (
-                format_scores(
-                    summary[f"{split}_loss{codec}"],
-                    summary.get(f"{split}_accuracy{codec}"),
-                    summary.get(f"{split}_perplexity{codec}"),
-                    summary.get(f"{split}_f1{codec}"),
-                )
-                for codec in ("", "_codec")
-            )
+            exact = format_scores(read_scores(summary, split))
+            coded = format_scores(read_scores(summary, split, "_codec"))
             suffix = "" if exact == coded else f"; over compressed links {coded}"
             before = summary.get(f"{split}_loss_before")
             if before is None:

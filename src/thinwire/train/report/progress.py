@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from rich.console import Console, ConsoleOptions, RenderResult
@@ -23,6 +24,7 @@ class Progress:
 
     ``per_s`` is the throughput in ``unit``, such as tokens. ``sent`` counts all bytes on the links
     of one of the ``replicas``. ``left_s`` estimates the seconds of the remaining steps.
+    ``metrics`` are those of the objective, each formatted with its name.
     """
 
     epoch: int
@@ -35,6 +37,7 @@ class Progress:
     sent: int
     left_s: float
     replicas: int = 1
+    metrics: Sequence[str] = ()
 
     def __str__(self) -> str:
         return _GAP.join(self._format_fields().values())
@@ -42,7 +45,15 @@ class Progress:
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         """Render the line with a bar after the step, and drop fields that do not fit."""
         parts = self._format_fields()
-        for name in ("epoch", "sent", "speed", "loss", "left"):
+        for name in (
+            "epoch",
+            "sent",
+            *self.metrics[:0:-1],
+            "speed",
+            *self.metrics[:1],
+            "loss",
+            "left",
+        ):
             if len(_GAP.join(parts.values())) > options.max_width - _MIN_BAR_WIDTH:
                 del parts[name]
         first = _GAP.join(parts.pop(name) for name in ("epoch", "step") if name in parts)
@@ -61,6 +72,7 @@ class Progress:
             "epoch": f"epoch {self.epoch}/{self.epochs}",
             "step": f"step {self.step}/{self.steps}",
             "loss": f"loss {self.loss:.4f}",
+            **{metric: metric for metric in self.metrics},
             "speed": f"{self.per_s:,.{digits}f} {self.unit}/s",
             "sent": f"{bytes_text(self.sent)} sent{whose}",
             "left": f"{clock_text(self.left_s)} left",

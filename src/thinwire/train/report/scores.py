@@ -2,66 +2,62 @@
 
 from __future__ import annotations
 
+import itertools
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from thinwire import ranks
+from thinwire.train.report.metric_names import is_share
 
 if TYPE_CHECKING:
     from thinwire.train.build import Run
+
+_MAX_LOSS = 700.0  # The exponential of a larger loss may overflow.
+_METRICS_A_LINE = 2  # An objective names its most telling metrics first.
 
 
 @dataclass(frozen=True)
 class Evaluation:
     """The result of an evaluation.
 
-    ``loss`` is in nats per target. ``accuracy`` is from 0 to 1, or None if the task has none.
-    ``tokens`` says that the targets are tokens, so that there is a perplexity. ``f1`` is the F1
-    score of named entities.
+    Attributes:
+        loss: The mean loss of a target.
+        metrics: The metrics of the objective, by name.
+        tokens: Whether the loss is in nats per token, so that there is a perplexity.
     """
 
     loss: float
-    accuracy: float | None
+    metrics: Mapping[str, float]
     tokens: bool = False
-    f1: float | None = None
 
     @property
     def scores(self) -> dict[str, float]:
         """The scores by name, as JSON values."""
-        scores = {"loss": self.loss}
-        if self.accuracy is not None:
-            scores["accuracy"] = self.accuracy
-        if self.f1 is not None:
-            scores["f1"] = self.f1
+        scores = {"loss": self.loss, **self.metrics}
         if self.tokens:
             scores["perplexity"] = math.exp(min(self.loss, _MAX_LOSS))
         return scores
 
     def __str__(self) -> str:
-        return format_scores(**self.scores)
+        return format_scores(self.scores)
 
 
-_MAX_LOSS = 700.0  # The exponential of a larger loss may overflow.
+def format_metrics(metrics: Mapping[str, float]) -> list[str]:
+    """Format the metrics that a line shows, each after its name: ``accuracy 85.42 %``."""
+    texts = []
+    for name, value in itertools.islice(metrics.items(), _METRICS_A_LINE):
+        label = "F1" if name == "f1" else name
+        texts.append(f"{label} {100 * value:.2f} %" if is_share(name) else f"{label} {value:.4g}")
+    return texts
 
 
-def format_scores(
-    loss: float,
-    accuracy: float | None = None,
-    perplexity: float | None = None,
-    f1: float | None = None,
-) -> str:
-    """Format a loss with the scores that are given: ``0.4210 (accuracy 85.42 %)``."""
-    scores = []
-    if accuracy is not None:
-        scores.append(f"accuracy {100 * accuracy:.2f} %")
-    if f1 is not None:
-        scores.append(f"F1 {100 * f1:.2f} %")
-    if perplexity is not None:
-        scores.append(f"perplexity {perplexity:.4g}")
-    if not scores:
-        return f"{loss:.4f}"
-    return f"{loss:.4f} ({', '.join(scores)})"
+def format_scores(scores: Mapping[str, float]) -> str:
+    """Format the loss with the first other scores: ``0.4210 (accuracy 85.42 %)``."""
+    metrics = format_metrics({name: x for name, x in scores.items() if name != "loss"})
+    loss = f"{scores['loss']:.4f}"
+    return f"{loss} ({', '.join(metrics)})" if metrics else loss
 
 
 @dataclass

@@ -50,6 +50,7 @@ def build_summary(run: Run, journal: Journal, scores: dict[str, float]) -> dict[
             best |= {"best_step": journal.step, "lowest_validation": lowest}
     return {
         "train_loss": journal.loss,
+        **{f"train_{name}": value for name, value in journal.metrics.items()},
         **scores,
         **replicas,
         **_gather_halp_saturation(run),

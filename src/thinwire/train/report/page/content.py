@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from thinwire.train.report.metric_names import is_share, read_scores
 from thinwire.train.report.page.comparison import add_comparison
 from thinwire.train.report.page.history import PARSE_ERRORS, History, format_plan
 from thinwire.utils.console.bar import clock_text
@@ -18,7 +19,6 @@ from thinwire.utils.console.words import one_line
 
 _DIRECTIONS = {"forward": "{0} → {1}, activations", "backward": "{1} → {0}, gradients"}
 _SUFFIX_LABELS = {"_before": " before training", "": "", "_codec": ", compressed links"}
-_SCORES = {"loss": "{:.4f}", "accuracy": "{:.2%}", "f1": "{:.2%}", "perplexity": "{:.4g}"}
 
 
 class Runs:
@@ -235,15 +235,16 @@ def _headline_figures(metrics: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     if milliseconds := metrics.get("step_ms_median", metrics.get("step_ms")):
         caption = "a step, median" if "step_ms_median" in metrics else "a step"
         yield f"{milliseconds:,.0f} ms", caption
-    for unit in ("tokens", "images", "texts"):
-        if rate := metrics.get(f"{unit}_per_s"):
+    for name, rate in metrics.items():
+        if name.endswith("_per_s") and rate:
             digits = 1 if rate < 10 else 0
-            yield f"{rate:,.{digits}f}", f"{unit} a second"
+            yield f"{rate:,.{digits}f}", f"{name.removesuffix('_per_s')} a second"
 
 
 def _result_rows(summary: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     for split, title in (("val", "validation"), ("test", "test"), ("train", "last training")):
-        for score, form in _SCORES.items():
+        for score in read_scores(summary, split):
+            form = "{:.4f}" if score == "loss" else "{:.2%}" if is_share(score) else "{:.4g}"
             for suffix, how in _SUFFIX_LABELS.items():
                 value = summary.get(f"{split}_{score}{suffix}")
                 if value is not None:
