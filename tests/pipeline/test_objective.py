@@ -11,6 +11,7 @@ import thinwire as tw
 from tests.pipeline.test_uneven import LENGTHS, SHAPES, TARGET, TOKENS, layers
 from thinwire.pipeline import chunked_head
 from thinwire.pipeline.chunked_head import ChunkedHead
+from thinwire.pipeline.link.boundary import Layout
 from thinwire.pipeline.single_process import process_group
 from thinwire.train.report.metric_names import read_scores
 from thinwire.train.report.scores import format_scores
@@ -135,3 +136,47 @@ def test_reports_find_and_print_metrics_of_any_name():
     summary = {"val_loss": 1.0, "val_a/b": 0.25, "val_my_accuracy": 0.5, "val_a/b_codec": 0.75}
     assert format_scores(read_scores(summary, "val")) == "1.0000 (a/b 0.25, my_accuracy 50.00 %)"
     assert read_scores(summary, "val", "_codec") == {"a/b": 0.75}
+
+
+class Doubled(nn.Module):
+    """Hands its values on twice, the second time in a scheme that depends on the link's."""
+
+    def __init__(self, is_first):
+        super().__init__()
+        self.layer = nn.Embedding(11, 8) if is_first else nn.Linear(8, 11)
+        both = [Layout(0, True), Layout(0, True, self.choose_scheme)]
+        self.layouts = (None, both) if is_first else (both, None)
+
+    @staticmethod
+    def choose_scheme(link_scheme):
+        return tw.scheme("bf16" if link_scheme == tw.scheme("raw") else "fp16")
+
+    def forward(self, x, second=None):
+        self.received = x, second
+        y = self.layer(x)
+        return (y, y.detach().clone()) if second is None else y
+
+
+def test_a_tensor_may_have_a_scheme_of_its_own_that_follows_its_link():
+    first, last = Doubled(True), Doubled(False)
+    hidden = torch.empty(6, 12, 8, requires_grad=True), torch.empty(6, 12, 8)
+    ends = [TOKENS, hidden, torch.empty(6, 12, 11, requires_grad=True)]
+    sent = first.layer(TOKENS).detach()
+    with process_group():
+        stages = [
+            tw.PipelineStage(module, k, 2, input_args=ends[k], output_args=ends[k + 1])
+            for k, module in enumerate([first, last])
+        ]
+        schedule = tw.build_schedule("LoopedBFS", stages, 1, tw.TokenLoss())
+        plan = tw.Plan("raw", "raw")
+        pipeline = tw.Pipeline(schedule, stages, plan, transport=tw.MemoryTransport())
+        for run in (pipeline.step, pipeline.eval):
+            run(TOKENS, target=TARGET)
+            assert torch.equal(last.received[0], sent)
+            assert torch.equal(last.received[1], sent.bfloat16().float())
+        pipeline.eval(TOKENS, target=TARGET, codec=False)
+        assert torch.equal(last.received[1], sent)
+        pipeline.recode(tw.Plan("int8", "raw"))
+        pipeline.step(TOKENS, target=TARGET)
+        assert torch.equal(last.received[1], sent.half().float())
+        pipeline.close()

@@ -261,7 +261,8 @@ class Connector:
         names = Names(self._name(own_index), self._name(neighbour))
         boundaries = stage.outputs if downstream else stage.inputs
         transport = self.transport.endpoint(self.address(own_index))
-        device = placement.coding_device(stage, schemes, self.coding)
+        own_schemes = filter(None, (b.own_scheme(one) for b in boundaries for one in schemes))
+        device = placement.coding_device(stage, [*schemes, *own_schemes], self.coding)
 
         def link(kind: type[Any], direction: Direction) -> Any:
             return kind(

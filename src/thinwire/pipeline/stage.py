@@ -49,6 +49,7 @@ class PipelineStage(pipelining.PipelineStage):
     is the number of valid positions in each row, int64 [rows], or None if all positions are valid.
     For packed rows, it is int64 [rows, texts] on the host. If the module has an attribute
     ``layouts``, that is a pair with a ``Layout`` for each input and a ``Layout`` for each output.
+    A ``Layout`` may give its tensor another scheme than that of the link.
 
     Args:
         submodule: The module that this stage runs.

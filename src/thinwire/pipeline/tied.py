@@ -55,7 +55,7 @@ class TiedGradients:
         owned = [tie for tie in self.ties if tie.owners[0] == self._control.rank]
         sent = 2 * sum(self.exchange.nbytes(tie.parameter.shape) for tie in owned)
         others = microbatches * sum(
-            link.scheme.row_nbytes(math.prod(boundary.shape), boundary.dtype)
+            link.scheme_of(boundary.index).row_nbytes(math.prod(boundary.shape), boundary.dtype)
             for end in ends
             for link in end.links
             for boundary in link.boundaries

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
+
+from thinwire.schemes import Scheme
 
 
 class Layout(NamedTuple):
@@ -15,11 +17,13 @@ class Layout(NamedTuple):
     sizes.
 
     ``input`` is the index of the model's input that has as many positions, in the second dimension.
-    ``is_hidden`` is whether the tensor is an activation, which is compressed.
+    ``is_hidden`` is whether the tensor is an activation, which is compressed. ``scheme`` gives it a
+    scheme of its own, as a function of its link's. That scheme is used without state.
     """
 
     input: int | None
     is_hidden: bool
+    scheme: Callable[[Scheme], Scheme] | None = None
 
 
 @dataclasses.dataclass(frozen=True)
@@ -49,6 +53,13 @@ class Boundary:
         if self.layout is not None:
             is_hidden = self.layout.is_hidden
         return self.dtype.is_floating_point and self.batched and is_hidden
+
+    def own_scheme(self, link_scheme: Scheme) -> Scheme | None:
+        """Return the tensor's scheme on a link with ``link_scheme``, or None if it takes that."""
+        if self.layout is None or self.layout.scheme is None:
+            return None
+        # References and predictions are agreed on, saved and compared for a link as a whole.
+        return self.layout.scheme(link_scheme).stateless()
 
     def shape_for(self, rows: int, seq_len: int | None) -> tuple[int, ...]:
         """Return the largest shape for a micro-batch of ``rows`` sequences of ``seq_len``

@@ -77,6 +77,16 @@ class LinkEnd(ABC):
         self.tensor_kind = "activation" if place.direction == Direction.FORWARD else "gradient"
 
     @functools.cached_property
+    def _own_schemes(self) -> dict[int, Scheme]:
+        """The schemes of the tensors that do not take the link's, by their index."""
+        schemes = {b.index: b.own_scheme(self.scheme) for b in self.boundaries}
+        return {index: scheme for index, scheme in schemes.items() if scheme is not None}
+
+    def scheme_of(self, index: int) -> Scheme:
+        """Return the scheme with which a boundary tensor is sent in training."""
+        return self._own_schemes.get(index, self.scheme)
+
+    @functools.cached_property
     def stores(self) -> dict[int, ReferenceStore]:
         """The stored references, by index of the boundary tensor."""
         stores = {index: state.store for index, state in self.states.items()}
@@ -152,14 +162,15 @@ class LinkEnd(ABC):
             return
         if not scheme.follows(self.scheme):
             raise ValueError(f"a link can't change from {self.scheme} to {scheme} during a run")
-        for index, state in self.states.items():
-            fresh = scheme.sender() if self.role == "sender" else scheme.receiver()
-            fresh.succeed(state)
-            self.states = {**self.states, index: fresh}
         self.scheme = scheme
         self._most.clear()
-        for derived in ("_keeps_no_scale", "by_slot", "_evaluated"):
+        for derived in ("_keeps_no_scale", "by_slot", "_evaluated", "_own_schemes"):
             self.__dict__.pop(derived, None)
+        for index, state in self.states.items():
+            own = self.scheme_of(index)
+            fresh = own.sender() if self.role == "sender" else own.receiver()
+            fresh.succeed(state)
+            self.states = {**self.states, index: fresh}
 
     @abstractmethod
     def add_cpu_time(self, seconds: float) -> None:
@@ -228,7 +239,7 @@ class LinkEnd(ABC):
             lengths = tuple([min(n, shape[1]) * (width // shape[1]) for n in mb.lengths])
             padded = True
         seeds = _no_seeds(mb.rows)
-        if self.scheme.stochastic:
+        if self.scheme_of(boundary.index).stochastic:
             keys: Sequence[Any] = mb.keys or [f"{microbatch}.{row}" for row in range(mb.rows)]
             drawn = [_seed(self.plan, self.place, boundary.index, key) for key in keys]
             seeds = torch.tensor(drawn, dtype=torch.int64)
@@ -269,13 +280,13 @@ class LinkEnd(ABC):
         """Return this link's keys for a batch of these samples."""
         return range(len(sample_ids)) if self.by_slot else sample_ids
 
-    def active_scheme(self) -> Scheme:
-        """Return the scheme for this step: stateless in evaluation, raw if exact values are
+    def active_scheme(self, boundary: Boundary) -> Scheme:
+        """Return a tensor's scheme in this step: stateless in evaluation, raw if exact values are
         requested."""
-        if self.plan.train:
-            return self.scheme
-        if not self.plan.codec:
+        if not (self.plan.train or self.plan.codec):
             return Value(RAW)
+        if self.plan.train or boundary.index in self._own_schemes:
+            return self.scheme_of(boundary.index)
         return self._evaluated if self._informed else self.scheme.stateless()
 
     @functools.cached_property
@@ -290,7 +301,7 @@ class LinkEnd(ABC):
         state = self.states[boundary.index]
         if self.plan.train:
             return state, microbatch
-        scheme = self.active_scheme()
+        scheme = self.active_scheme(boundary)
         end: Sender | Receiver = scheme.sender() if self.role == "sender" else scheme.receiver()
         if end.learned is None or state.learned is None:
             return end, microbatch
@@ -332,7 +343,7 @@ class LinkEnd(ABC):
 
     def payload_limit(self, boundary: Boundary, shape: tuple[int, ...]) -> int:
         """Return the maximum size of the payloads of a tensor of this shape."""
-        scheme = self.active_scheme()
+        scheme = self.active_scheme(boundary)
         if boundary.coded and scheme != Value(RAW) and not self.plan.dense:
             most = scheme.told_nbytes(shape)
             return most + shape[0] * scheme.row_nbytes(math.prod(shape[1:]), torch.float32)

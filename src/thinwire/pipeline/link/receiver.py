@@ -43,7 +43,9 @@ class LinkReceiver(LinkEnd):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self.states: dict[int, Receiver] = {
-            b.index: self.scheme.receiver() for b in self.boundaries if b.coded and self.travels(b)
+            b.index: self.scheme_of(b.index).receiver()
+            for b in self.boundaries
+            if b.coded and self.travels(b)
         }
         self.window = 1
         self.deadline = 60.0
@@ -217,7 +219,7 @@ class LinkReceiver(LinkEnd):
             if len(sections) != 1 or head.codec != "raw" or head.kind != Kind.VALUE:
                 raise FrameError(f"boundary tensor {boundary.index} should travel as it is")
             return RAW.decode(head.payload, shape, head.dtype).to(boundary.dtype)
-        visit, scheme = self.visit(boundary, microbatch, shape), self.active_scheme()
+        visit, scheme = self.visit(boundary, microbatch, shape), self.active_scheme(boundary)
         state, number = self.state_for(boundary, microbatch, visit)
         y: Tensor = state.decode(sections, number, visit)
         fault = fault_of_tensor(y, shape)

@@ -92,7 +92,9 @@ class LinkSender(LinkEnd):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self.states: dict[int, Sender] = {
-            b.index: self.scheme.sender() for b in self.boundaries if b.coded and self.travels(b)
+            b.index: self.scheme_of(b.index).sender()
+            for b in self.boundaries
+            if b.coded and self.travels(b)
         }
         self.counters = LinkCounters(
             self.place.edge,
@@ -285,7 +287,7 @@ class LinkSender(LinkEnd):
         self, boundary: Boundary, x: Tensor, microbatch: int, out: Tensor | None
     ) -> list[Section]:
         visit = self.visit(boundary, microbatch, tuple(x.shape))
-        scheme = self.active_scheme()
+        scheme = self.active_scheme(boundary)
         if scheme == _EXACT and self.plan.train:
             check_finite(x, scheme, visit.valid)
         state, number = self.state_for(boundary, microbatch, visit)
