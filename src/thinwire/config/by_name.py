@@ -33,6 +33,7 @@ _ADAPTED = "int4:symmetric,round=stochastic"
 ALIASES = {
     "steps": "train.steps",
     "quick": "train.quick",
+    "dpo": "train.dpo",
     "forward": "plan.forward",
     "backward": "plan.backward",
     "gradients": "plan.gradients",
@@ -230,6 +231,7 @@ def _suited(given: Mapping[str, Any]) -> dict[str, Any]:
     chosen = given.get(optimizer.name, optimizer.otherwise.get(task, optimizer.default))
     under = [task, chosen.partition("(")[0].strip()]
     under += [] if given.get("lora.rank") is None else ["lora"]
+    under += ["dpo"] if given.get("train.dpo") else []
     under += [] if given.get("address") is None else ["address"]
     return {
         entry.name: entry.otherwise[one]

@@ -461,6 +461,13 @@ class PlanConfig:
         tasks=(IMAGE_CLASSIFIER,),
         bounds=NOT_NEGATIVE,
     )
+    difference: str | None = setting(
+        None,
+        "With --dpo, the codec in which the reference's activations are sent, as their difference "
+        "from the policy's. Default: entropy with 1.8 bits fewer than plan.forward has, but at "
+        "least 1.4, and exact on exact links",
+        tasks=(CAUSAL,),
+    )
 
 
 @dataclass(frozen=True)
@@ -827,6 +834,7 @@ class Config:
         """Whether the settings let a micro-batch hold its samples' prefix only once."""
         is_causal = KINDS[self.model.kind] == CAUSAL
         has_prompts = is_causal and self.data.loss != "all" and not self.data.pack
+        has_prompts = has_prompts or self.train.dpo
         can_vary = self.has_own_widths and self.train.compile is None
         return self.pipeline.share_prefix and has_prompts and can_vary
 

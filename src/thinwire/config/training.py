@@ -39,7 +39,13 @@ class TrainConfig:
     lr: float = setting(
         1e-3,
         "The peak learning rate",
-        otherwise={**dict.fromkeys(PRETRAINED, 5e-5), "sgd": 0.1, "halp": 0.05, "lora": 2e-4},
+        otherwise={
+            **dict.fromkeys(PRETRAINED, 5e-5),
+            "sgd": 0.1,
+            "halp": 0.05,
+            "lora": 2e-4,
+            "dpo": 1e-5,
+        },
         bounds=POSITIVE,
         resumable=True,
     )
@@ -204,6 +210,24 @@ class TrainConfig:
         "pass needs. The results do not change",
         tasks=TEXTS,
         resumable=True,
+    )
+    dpo: bool = setting(
+        False,
+        "Train on pairs of a chosen and a rejected answer, by direct preference optimization",
+        tasks=(CAUSAL,),
+    )
+    beta: float = setting(
+        0.1,
+        "With --dpo, the factor of the rewards. A larger one keeps the model nearer to its start",
+        tasks=(CAUSAL,),
+        bounds=POSITIVE,
+    )
+    loss_type: str = setting(
+        "sigmoid",
+        "With --dpo, the loss of a pair, as in TRL. ipo and sigmoid_norm divide by the lengths of "
+        "the answers",
+        ("sigmoid", "hinge", "ipo", "sigmoid_norm"),
+        tasks=(CAUSAL,),
     )
 
     @property

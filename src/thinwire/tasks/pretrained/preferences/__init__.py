@@ -1,0 +1,1 @@
+"""Direct preference optimization (DPO): its samples, its reference model and its loss."""
