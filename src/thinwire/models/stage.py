@@ -5,6 +5,7 @@ from __future__ import annotations
 import collections
 import copy
 import functools
+import itertools
 import json
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -30,6 +31,7 @@ from thinwire.models.releases import outdated
 from thinwire.models.routers import routers_of
 from thinwire.pipeline import PipelineStage
 from thinwire.pipeline.chunked_head import ChunkedHead
+from thinwire.pipeline.request import row_lengths
 from thinwire.pipeline.router_loss import Routers
 from thinwire.utils import devices
 from thinwire.utils.compatibility import Internal, internal, renamed
@@ -85,6 +87,7 @@ class ModelStage(nn.Module):
         cache: Any = None,
         hidden: bool = False,
         prefix_rows: Internal[int] = 0,
+        branches: Internal[bool] = False,
     ) -> Any:
         """Run this stage.
 
@@ -102,6 +105,13 @@ class ModelStage(nn.Module):
             The tensor or tuple of tensors that the next stage takes, or the logits.
         """
         run = self._until_head if hidden else functools.partial(self.model_part.run, self)
+        if (prefix_rows or branches) and not self.joining.shares_prefixes:
+            raise ValueError(
+                f"stage {self.stage_index} got a shared prefix, but can't compute one; install the "
+                "same version of transformers on all machines, or add --pipeline.share-prefix false"
+            )
+        if lengths is not None and branches:
+            return self._with_branches(run, inputs, lengths)
         if lengths is not None and prefix_rows:  # These leading rows hold a prefix of all others.
             return self._with_prefix(run, inputs, lengths, prefix_rows)
         if self.checkpointing is not None:
@@ -140,18 +150,31 @@ class ModelStage(nn.Module):
         self, run: Callable[..., Any], inputs: tuple[Tensor, ...], lengths: Tensor, prefix_rows: int
     ) -> Any:
         """Run all rows as one, in which each text attends to the prefix and to itself."""
-        if not self.joining.shares_prefixes:
-            raise ValueError(
-                f"stage {self.stage_index} got a shared prefix, but can't compute one; install the "
-                "same version of transformers on all machines, or add --pipeline.share-prefix false"
-            )
         sizes = lengths.tolist()
         if self.checkpointing is not None:
             self.checkpointing.choose(sum(sizes))
-        texts = JoinedTexts([sizes[prefix_rows:]], sum(sizes), sum(sizes[:prefix_rows]))
+        texts = JoinedTexts.from_groups([(sum(sizes[:prefix_rows]), *sizes[prefix_rows:])])
         return run_unpadded(
             lambda x, _: self._run_joined(run, x, texts), inputs, lengths, texts.width
         )
+
+    def _with_branches(
+        self, run: Callable[..., Any], inputs: tuple[Tensor, ...], lengths: Tensor
+    ) -> Any:
+        """Run packed rows in which the first of three or more texts is a prefix of the others."""
+        rows = ([size for size in row if size] for row in lengths.view(len(lengths), -1).tolist())
+        groups = (sizes if len(sizes) > 2 else [0, *sizes] for sizes in rows)
+        if self.checkpointing is not None:
+            self.checkpointing.choose(int(lengths.sum()))
+
+        def run_pass(x: tuple[Tensor, ...], totals: Tensor | None) -> Any:
+            count = 1 if totals is None else totals.numel()
+            texts = JoinedTexts.from_groups(itertools.islice(groups, count))
+            return self._run_joined(run, x, texts)
+
+        totals = row_lengths(lengths)
+        tokens = max(self.tokens_per_pass or 0, inputs[0].shape[1])
+        return run_unpadded(run_pass, inputs, totals, tokens)
 
     def _run_packed(
         self,
@@ -179,7 +202,7 @@ class ModelStage(nn.Module):
         like = inputs[0]
         if not like.is_floating_point():
             like = torch.empty(0, dtype=next(self.parameters()).dtype, device=like.device)
-        planned = max(planned, texts.prefix + (self.tokens_per_pass or 0))
+        planned = max(planned, texts.longest_prefix + (self.tokens_per_pass or 0))
         with self.joining.keep_apart(self, self.model_config, texts, like, planned) as arguments:
             self._arguments = arguments
             try:

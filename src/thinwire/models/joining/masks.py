@@ -8,6 +8,7 @@ would cost more there.
 from __future__ import annotations
 
 import enum
+import itertools
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -72,9 +73,9 @@ def make_arguments(
         may_split_windows: Whether it may do so in layers with a window too.
     """
     config = config.get_text_config()
-    positions, owners = devices.upload(texts.label_tokens(), like.device)
-    keys = owners[:, None, None, :]
-    visible = ((keys == 0) | (keys == owners[:, None, :, None])).tril()
+    positions, last_seers = devices.upload(texts.label_tokens(), like.device)
+    columns = torch.arange(texts.width, device=like.device)
+    visible = (columns[:, None] <= last_seers[:, None, None, :]).tril()
     windows = find_windows(config, texts)
 
     def finish(visible: Tensor, has_window: bool) -> Tensor:
@@ -86,7 +87,7 @@ def make_arguments(
         mask: Any = visible.as_subclass(_TextsMask)
         mask.has_window = has_window
         if texts.is_one_full_row and (may_split_windows or not has_window):
-            mask.sizes = [texts.prefix, *texts.rows[0]]
+            mask.groups = [(prefix, *sizes) for _, prefix, sizes in texts.iter_groups()]
         return mask  # type: ignore[no-any-return]
 
     def limit(kind: str) -> Tensor:
@@ -112,7 +113,8 @@ def make_arguments(
 class _TextsMask(Tensor):
     """A mask with which torch's fused attention runs text by text wherever that is cheaper."""
 
-    sizes: Sequence[int] = ()  # of the prefix and then of each text, if attention may be split
+    #: If attention may be split, the length of each prefix and then of the texts that continue it.
+    groups: Sequence[Sequence[int]] = ()
     has_window = False
     _bias: Tensor | None = None
 
@@ -125,7 +127,7 @@ class _TextsMask(Tensor):
         with as_plain_tensors():
             if func is not functional.scaled_dot_product_attention or not isinstance(mask, cls):
                 return func(*args, **kwargs)
-            if mask.sizes and _goes_by_text(args, mask):
+            if mask.groups and _goes_by_text(args, mask):
                 return _attend_by_text(args, mask, kwargs)
             return func(*args, **kwargs | {"attn_mask": mask.bias(dtype_of(args[0]))})
 
@@ -144,8 +146,8 @@ def _goes_by_text(tensors: Sequence[Tensor], mask: _TextsMask) -> bool:
     """A CPU saves the masked pairs. A GPU saves launches, unless a mask costs its fused kernel."""
     query, key, value = tensors
     if query.is_cpu:
-        prefix, *texts = mask.sizes
-        return len(texts) * prefix <= _MOST_COPIES * sum(mask.sizes)
+        copied = sum(len(texts) * prefix for prefix, *texts in mask.groups)
+        return copied <= _MOST_COPIES * sum(map(sum, mask.groups))
     if mask.has_window:  # Each text would need a mask too.
         return False
     masked = kernel_for(query, key, value, is_masked=True)
@@ -161,24 +163,30 @@ def _attend_by_text(tensors: Sequence[Tensor], mask: _TextsMask, options: dict[s
         output = functional.scaled_dot_product_attention(query, key, value, **options | masking)
         return output.transpose(1, 2)  # The model wants this layout, and gets it without a copy.
 
-    prefix, *texts = zip(*(x.split([*mask.sizes], dim=2) for x in tensors), strict=True)
-    shared = start = mask.sizes[0]
+    sizes = [size for group in mask.groups for size in group]
+    pieces = zip(*(x.split(sizes, dim=2) for x in tensors), strict=True)
+    start = 0
     outputs = []
-    if shared:
-        window = mask[0, 0, :shared, :shared] if mask.has_window else None
-        outputs.append(attend(prefix[0], prefix[1], prefix[2], window))
-    for query, key, value in texts:
-        span = slice(start, start + query.shape[2])
-        start = span.stop
+    for group in mask.groups:
+        prefix, *texts = itertools.islice(pieces, len(group))
+        shared = group[0]
+        before = slice(start, start + shared)
+        start = before.stop
         if shared:
-            key = torch.cat([prefix[1], key], dim=2)
-            value = torch.cat([prefix[2], value], dim=2)
-        if not (shared or mask.has_window):
-            outputs.append(attend(query, key, value))
-        elif query.is_cpu:
-            visible = torch.cat([mask[0, 0, span, :shared], mask[0, 0, span, span]], dim=1)
-            outputs.append(attend(query, key, value, visible))
-        else:  # Without a mask, there must be a query for each key.
-            queries = torch.cat([prefix[0], query], dim=2)
-            outputs.append(attend(queries, key, value)[:, shared:])
+            window = mask[0, 0, before, before] if mask.has_window else None
+            outputs.append(attend(prefix[0], prefix[1], prefix[2], window))
+        for query, key, value in texts:
+            span = slice(start, start + query.shape[2])
+            start = span.stop
+            if shared:
+                key = torch.cat([prefix[1], key], dim=2)
+                value = torch.cat([prefix[2], value], dim=2)
+            if not (shared or mask.has_window):
+                outputs.append(attend(query, key, value))
+            elif query.is_cpu:
+                visible = torch.cat([mask[0, 0, span, before], mask[0, 0, span, span]], dim=1)
+                outputs.append(attend(query, key, value, visible))
+            else:  # Without a mask, there must be a query for each key.
+                queries = torch.cat([prefix[0], query], dim=2)
+                outputs.append(attend(queries, key, value)[:, shared:])
     return torch.cat(outputs, dim=1).transpose(1, 2)

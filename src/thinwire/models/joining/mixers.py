@@ -47,7 +47,7 @@ class WholeTexts:
 
     def __init__(self, texts: JoinedTexts, device: torch.device, planned: int = 0) -> None:
         self._shape = len(texts.rows), texts.width
-        self._has_prefix = texts.prefix > 0
+        self._has_prefix = texts.longest_prefix > 0
         planned = max(planned, len(texts.rows) * texts.width)
         self._batches = []
         # For each token of the rows, its place in the flattened outputs of all batches.
@@ -56,8 +56,11 @@ class WholeTexts:
         for group in _group_by_length(texts.locate_texts(), MAX_MIXER_FACTOR * planned):
             places = pad_sequence(group, batch_first=True)
             numbers = torch.arange(places.numel()).view_as(places)
-            numbers[:, : texts.prefix] = torch.arange(texts.prefix)
+            # Each copy of a prefix takes the numbers of the first one.
+            firsts = torch.full((sources.numel(),), places.numel())
             for text, row in zip(group, numbers, strict=True):
+                firsts[text] = torch.minimum(firsts[text], row[: len(text)])
+                row[: len(text)] = firsts[text]
                 sources.view(-1)[text] = total + row[: len(text)]
                 row[len(text) :] = 0
             total += places.numel()

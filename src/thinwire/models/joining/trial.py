@@ -67,7 +67,7 @@ class Joining(NamedTuple):
         may_split = self.splits_packed_rows and (
             self.splits_windows or not find_windows(config, texts)
         )
-        may_split = (may_split or texts.prefix > 0) and not torch.compiler.is_compiling()
+        may_split = (may_split or texts.longest_prefix > 0) and not torch.compiler.is_compiling()
         arguments = make_arguments(
             config, self.mask_form, texts, like, may_split, self.splits_windows
         )
@@ -117,7 +117,7 @@ def _isolate_trial() -> Iterator[None]:
 def _run_trial(model: Any) -> Joining:
     """Try each form of mask, first with a shared prefix and then without."""
     vocabulary = model.config.get_text_config().vocab_size
-    shared = JoinedTexts([_RESTS], _PREFIX + sum(_RESTS), _PREFIX)
+    shared = JoinedTexts.from_groups([(_PREFIX, *_RESTS)])
     # Special tokens lie at either end of a vocabulary.
     tokens = vocabulary // 4 + torch.arange(shared.width) % max(vocabulary // 2, 1)
     texts = [tokens[places] for places in shared.locate_texts()]
