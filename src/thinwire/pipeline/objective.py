@@ -10,7 +10,7 @@ from types import MappingProxyType
 import torch
 from torch import Tensor
 
-from thinwire.pipeline.chunked_head import ChunkedHead
+from thinwire.pipeline.chunked_head import ChunkedHead, TokenScores
 from thinwire.utils import devices
 from thinwire.utils.compatibility import Internal, internal
 
@@ -94,8 +94,15 @@ class Objective:
             output: The logits or, with a chunked head, the hidden states: [rows, positions, ...].
             target: The token ids, int64 [rows, positions].
         """
+        return self.score_tokens(output, target).log_probs
+
+    @internal
+    def score_tokens(
+        self, output: Tensor, target: Tensor, with_statistics: bool = False
+    ) -> TokenScores:
+        """Return the log-probabilities of ``log_probs``, and statistics of the logits."""
         head = self.head or ChunkedHead(torch.nn.Identity(), output.shape[-1])
-        return head.score(output, target, self.ignore_index).log_probs
+        return head.score(output, target, self.ignore_index, with_statistics)
 
     def __call__(self, output: Tensor, target: Tensor) -> Tensor:
         """Return the result of ``sum_loss`` for one micro-batch, divided by ``count``."""

@@ -96,10 +96,13 @@ def _wrap_forward(
 
 
 def _cast_like(outputs: Any, declared: Sequence[Tensor]) -> Any:
-    """Give a stage's output, or each of several, the dtype that is declared for it."""
+    """Give a stage's output, or each of several, the dtype that is declared for it.
+
+    Further tensors may be declared, which ``Model.wrap_stage`` adds later.
+    """
     if isinstance(outputs, Tensor):
         return outputs.to(declared[0].dtype)
-    return tuple(x.to(like.dtype) for x, like in zip(outputs, declared, strict=True))
+    return tuple(x.to(like.dtype) for x, like in zip(outputs, declared, strict=False))
 
 
 def _cast_hidden(x: Tensor, dtype: torch.dtype) -> Tensor:

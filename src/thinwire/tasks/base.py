@@ -18,6 +18,8 @@ from thinwire.tasks import cuts
 from thinwire.utils.console.words import printable
 
 NO_LIMIT = 1 << 30  # the positions of a model that takes texts of any length
+#: Before the name of a trained tensor, this names a copy of the value with which the run began.
+INITIAL_PREFIX = "initial."
 _QUICK_LIMITS = 256, 64  # samples to train, and to validate and test on, with --quick
 
 if TYPE_CHECKING:
@@ -180,7 +182,8 @@ def may_send_rows(config: Config) -> bool:
     from thinwire.pipeline.plan import exact_or
 
     is_open = config.plan.tied is None or bool(exact_or(str(exchange(config.plan.tied)), ""))
-    return is_open and switches(config.data.rules).sends_tied_rows
+    # The reference of DPO would need its own rows of the embedding.
+    return is_open and not config.train.dpo and switches(config.data.rules).sends_tied_rows
 
 
 def find_row_tie(config: Config, ties: Sequence[TiedParameter]) -> TiedParameter | None:
@@ -214,6 +217,8 @@ class Model(ABC):
     can_pack = False
     #: Whether the texts of a micro-batch can attend to one copy of their prefix.
     shares_prefixes = False
+    #: Whether the stages take the rows of ``Samples.share_prompts``.
+    shares_prompts = False
 
     @property
     @abstractmethod
@@ -296,6 +301,9 @@ class Model(ABC):
     def reduce_memory(self, stages: Sequence[BuiltInStage]) -> None:  # noqa: B027  optional
         """Configure loaded stages to use less memory in a pipeline."""
 
+    def wrap_stage(self, stage: BuiltInStage) -> None:  # noqa: B027  optional
+        """Add any further passes that the objective needs to a stage that has its precision."""
+
     @property
     def vocab_size(self) -> int:
         """The number of different tokens in its inputs; the built-in GPT reads bytes."""
@@ -317,6 +325,10 @@ class Model(ABC):
     @abstractmethod
     def named_tensors(self, stages: Sequence[BuiltInStage]) -> dict[str, Tensor]:
         """Return the parameters and buffers of some stages by names that do not depend on cuts."""
+
+    def constant_tensors(self, stages: Sequence[BuiltInStage]) -> dict[str, Tensor]:
+        """Return the tensors that a run never changes, but saves since its base lacks them."""
+        return {}
 
     @property
     def ties(self) -> Sequence[TiedParameter]:

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from thinwire.models.initial_weights import seeded_generator
+from thinwire.tasks.base import Model
 
 IGNORED = -100  # the target of positions that the loss ignores
 _PROBE_ROWS = 32  # samples at a time, to find their size
@@ -109,6 +110,10 @@ class Samples(ABC):
     def pad_batch(self, batch: Batch, rows: int) -> Batch:
         """Pad ``batch`` to ``rows`` rows of one shape; the added rows have no valid target."""
 
+    def share_prompts(self) -> Samples:
+        """Return the same samples, in rows that hold a prompt only once if they have it twice."""
+        return self
+
     def max_width(self) -> int:
         """Return the width of the widest batch of texts, or 0 for other samples."""
         inputs = self.get_batch(spaced_indices(len(self), _PROBE_ROWS)).inputs
@@ -153,6 +158,13 @@ class Splits:
     training: Samples
     validation: Samples
     test: Samples | None = None
+
+    def suit_model(self, model: Model) -> Splits:
+        """Return the splits with the rows that the stages of ``model`` take."""
+        if not model.shares_prompts:
+            return self
+        test = None if self.test is None else self.test.share_prompts()
+        return Splits(self.training.share_prompts(), self.validation.share_prompts(), test)
 
     @property
     def eval_splits(self) -> dict[str, Samples]:

@@ -1,4 +1,4 @@
-"""Finds the task of a run from the kind of its model."""
+"""Finds the task of a run from the kind of its model, and from its objective."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from thinwire.config.config import (
 from thinwire.tasks.base import Task
 from thinwire.tasks.gpt.task import GptTask
 from thinwire.tasks.pretrained.image_task import ImageClassifier
+from thinwire.tasks.pretrained.preferences.task import PreferenceTask
 from thinwire.tasks.pretrained.seq2seq_task import Seq2Seq
 from thinwire.tasks.pretrained.task import CausalTask, TextClassifier
 from thinwire.tasks.pretrained.token_task import TokenClassifier
@@ -30,8 +31,10 @@ _TASKS: dict[str, Task] = {
     IMAGE_CLASSIFIER: ImageClassifier(),
     VISION: VisionTask(),
 }
+_PREFERENCES = PreferenceTask()
 
 
 def task_of(config: Config) -> Task:
     """Return the task of a run with these settings."""
-    return _TASKS[KINDS[config.model.kind]]
+    kind = KINDS[config.model.kind]
+    return _PREFERENCES if config.train.dpo and kind == CAUSAL else _TASKS[kind]

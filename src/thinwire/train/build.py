@@ -87,8 +87,9 @@ class Run:
     embedding: TiedEmbedding = dataclasses.field(default_factory=TiedEmbedding)
 
     def named_tensors(self) -> dict[str, Tensor]:
-        """Return the parameters and buffers that this rank trains and saves, by name."""
-        return self.embedding.drop_borrowed(self.model.named_tensors(self.stages))
+        """Return the parameters and buffers that this rank saves, by name."""
+        trained = self.embedding.drop_borrowed(self.model.named_tensors(self.stages))
+        return trained | self.model.constant_tensors(self.stages)
 
     def collect_state(self) -> dict[str, weights.Entry]:
         """Return the weights and optimizer state of this rank's stages.
@@ -303,8 +304,8 @@ def build_run(
         saved_bytes: The space that a resumed run takes on the disk of ``rank_folder``.
     """
     task = task_of(config)
-    samples = task.build_splits(config, data)
     model = task.build_model(config, data)
+    samples = task.build_splits(config, data).suit_model(model)
     _check_samples(config, data, samples)
     microbatching = Microbatching.from_config(config, model, place.data_shard, samples.training)
     count = len(samples.training)
@@ -451,7 +452,9 @@ def build_stages(config: Config, model: Model, place: RankPlace) -> list[BuiltIn
     if tokens:
         for stage in stages:
             vars(stage)["checkpointing"] = Checkpointing(stage, tokens)
-    return [precision.prepare_stage(stage, config, place.device, model) for stage in stages]
+    for stage in stages:
+        model.wrap_stage(precision.prepare_stage(stage, config, place.device, model))
+    return stages
 
 
 def build_pipeline(

@@ -107,6 +107,7 @@ def _sync_new_replicas(
     if lacking and group.rank in (0, *lacking):
         peers = group.without(set(range(1, group.size)) - set(lacking))
         is_sender = peers.rank == 0
+        tensors = tensors | run.model.constant_tensors(run.stages)
         entries = weights.collect_entries(tensors, run.optimizer) if is_sender else {}
         blobs = [weights.serialize_entry(entry) for entry in entries.values()]
         sizes = peers.gather([len(blob) for blob in blobs])[0]

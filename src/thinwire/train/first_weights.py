@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from thinwire import ranks
+from thinwire.tasks.base import INITIAL_PREFIX
 from thinwire.train.build import Run
 from thinwire.train.checkpoint import weights
 
@@ -14,7 +15,7 @@ def load_initial_adapter(run: Run) -> None:
     """
     from thinwire.tasks.pretrained import continued_adapter
 
-    names = ranks.gather_json(sorted(run.named_tensors()))
+    names = ranks.gather_json(sorted({n.removeprefix(INITIAL_PREFIX) for n in run.named_tensors()}))
     if run.place.rank:
         local_names = names[run.place.rank]
         entries = {name: weights.deserialize_entry(ranks.receive_bytes(0)) for name in local_names}
@@ -24,5 +25,5 @@ def load_initial_adapter(run: Run) -> None:
         for rank, rank_names in enumerate(names[1:], 1):
             for name in rank_names:
                 ranks.send_bytes(weights.serialize_entry(entries[name]), rank)
-    run.load_state(entries)
+    run.load_state(entries | {INITIAL_PREFIX + name: entry for name, entry in entries.items()})
     run.replicas.reset_exchange(0)

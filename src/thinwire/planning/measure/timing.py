@@ -92,6 +92,7 @@ def _time_block(
     model.reduce_memory([stage])
     eager = dataclasses.replace(config, train=dataclasses.replace(config.train, compile=None))
     stage = precision.prepare_stage(stage, eager, device)
+    model.wrap_stage(stage)
     block = work.blocks[index]
     usual = work.extent.usual
     trained = work.extent.trained

@@ -293,6 +293,7 @@ class Pretrained(Model):
             add_noise = functools.partial(_add_neftune_noise, alpha)
             reader.get_input_embeddings().register_forward_hook(add_noise)
         self.module = _prepare_lora(model, config, adds_new_layers=source is None)
+        self.freeze_adapted(model)
         if isinstance(adapter, Watched) and _splits_per_layer_embeddings(config):
             adapter = adapter.split_per_layer_embeddings(model)
         trained = edited(model, dict.fromkeys(self.towers)) if self.towers else model
@@ -306,14 +307,14 @@ class Pretrained(Model):
         # A model whose stages hand over anything else than values for each position is left alone.
         layouts = [x for stage in self.stages for side in stage.layouts or () for x in side or ()]
         is_causal = KINDS[config.model.kind] == CAUSAL
-        self._is_by_position = is_causal and all(layout.input == 0 for layout in layouts)
+        self.is_by_position = is_causal and all(layout.input == 0 for layout in layouts)
         self._joining = Joining()
-        if self._is_by_position:
+        if self.is_by_position:
             is_traced = isinstance(adapter, Watched)
             self._joining = choose_joining(self.stages[0], config, context, is_traced)
         for stage in self.stages:
             stage.joining = self._joining
-        self.can_pack = self._is_by_position and all(stage.packs for stage in self.stages)
+        self.can_pack = self.is_by_position and all(stage.packs for stage in self.stages)
         self._shorter: dict[int, Pretrained] = {}
         self.is_stochastic = config.model.dropout > 0 or config.lora.dropout > 0 or bool(alpha)
         # Each copy of a prefix would draw its own noise.
@@ -341,6 +342,9 @@ class Pretrained(Model):
             f"{config.model.path} has weights{which} that are tied across pipeline ranks, and "
             f"local steps would make their copies diverge; leave out {setting}"
         )
+
+    def freeze_adapted(self, model: nn.Module) -> None:
+        """Freeze further parameters once the model has its adapters. By default there are none."""
 
     def example_input(self) -> Tensor | None:
         """Return an input for finding the cuts, if the configuration does not give its shape."""
@@ -548,7 +552,7 @@ class Pretrained(Model):
     def reduce_memory(self, stages: Sequence[Any]) -> None:
         """Skip padding and compute the head in chunks, unless the run began otherwise."""
         config, last = self.config, stages[-1]
-        if config.has_own_widths and self._is_by_position:
+        if config.has_own_widths and self.is_by_position:
             for stage in stages:
                 stage.tokens_per_pass = config.pipeline.microbatch_tokens or MICROBATCH_TOKENS
         is_last = last.stage_index == config.num_stages - 1
@@ -573,25 +577,25 @@ class Pretrained(Model):
         return (self.meta_input(rows),)
 
     def meta_boundary(self, edge: int, rows: int) -> Tensor:
-        return self._stage_outputs(rows)[edge][0]
+        return self.trace_outputs(rows)[edge][0]
 
     def meta_output(self, rows: int) -> Tensor:
-        return self._stage_outputs(rows)[-1][0]
+        return self.trace_outputs(rows)[-1][0]
 
     def meta_stage_io(
         self, stage_index: int, num_stages: int, rows: int
     ) -> tuple[tuple[Tensor, ...], tuple[Tensor, ...]]:
-        crossing = [self.all_meta_inputs(rows), *self._stage_outputs(rows)]
+        crossing = [self.all_meta_inputs(rows), *self.trace_outputs(rows)]
         return crossing[stage_index], crossing[stage_index + 1]
 
     def boundary_numel(self, edge: int) -> int:
-        return sum(x.numel() for x in self._stage_outputs(1)[edge] if x.is_floating_point())
+        return sum(x.numel() for x in self.trace_outputs(1)[edge] if x.is_floating_point())
 
     def has_gradients(self, edge: int) -> bool:
-        return any(x.requires_grad for x in self._stage_outputs(1)[edge])
+        return any(x.requires_grad for x in self.trace_outputs(1)[edge])
 
     @functools.lru_cache(maxsize=16)  # noqa: B019  a run has one model
-    def _stage_outputs(self, rows: int) -> list[tuple[Tensor, ...]]:
+    def trace_outputs(self, rows: int) -> list[tuple[Tensor, ...]]:
         """Return the outputs of each stage."""
         return [*self.stages[-1].trace_boundaries(self.all_meta_inputs(rows))][1:]
 

@@ -10,7 +10,7 @@ import importlib.util
 import json
 import logging
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
     import thinwire as tw
     from thinwire.tasks.batches import Splits
+    from thinwire.tasks.pretrained.model import Pretrained
     from thinwire.tasks.pretrained.tokens import Tokenizer
 
 _REQUIRED_PACKAGES = ("transformers", "huggingface_hub")
@@ -202,15 +203,20 @@ class CausalTask(Task):
         training = build_samples(data.train, max_train)
         return Splits(training, build_samples(data.validation, max_eval), test)
 
+    def make_model(self, config: Config, context: int, classes: Sequence[str]) -> Pretrained:
+        """Return the model for texts of up to ``context`` tokens, without its weights."""
+        from thinwire.tasks.pretrained.model import Pretrained
+
+        return Pretrained(config, context, classes)
+
     def build_model(self, config: Config, data: Data) -> Model:
         from thinwire.models.cutting import base_of
         from thinwire.models.linear_attention import avoid_whole_layer_kernels
-        from thinwire.tasks.pretrained.model import Pretrained
         from thinwire.tasks.pretrained.segments import add_token_type_hooks
         from thinwire.tasks.pretrained.texts import Texts
 
         assert isinstance(data, Texts)
-        model = Pretrained(config, data.context, data.classes)
+        model = self.make_model(config, data.context, data.classes)
         if data.separator is not None:
             add_token_type_hooks(base_of(model.module), data.separator)
         if config.lora.rank is not None:
@@ -233,13 +239,13 @@ class CausalTask(Task):
         return lines
 
     def build_model_before_data(self, config: Config) -> Model | None:
-        from thinwire.tasks.pretrained.model import Pretrained, load_hf_config
+        from thinwire.tasks.pretrained.model import load_hf_config
         from thinwire.tasks.pretrained.texts import resolve_context
 
         with contextlib.suppress(ConfigError):  # which loading the data reports
             if KINDS[config.model.kind] == CAUSAL:
                 limit = self.max_positions(load_hf_config(config))
-                return Pretrained(config, resolve_context(config, limit, config.data.pack), ())
+                return self.make_model(config, resolve_context(config, limit, config.data.pack), ())
         return None
 
     def build_generation(self, config: Config, folder: Path) -> GenerationSetup:

@@ -1,0 +1,101 @@
+"""A pretrained model whose stages compute the policy and the reference of DPO."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from thinwire.config.config import Config
+from thinwire.models import token_rows
+from thinwire.tasks.base import INITIAL_PREFIX, Undivided
+from thinwire.tasks.pretrained.model import Pretrained
+from thinwire.tasks.pretrained.preferences import reference
+
+
+class PreferenceModel(Pretrained):
+    """A language model with LoRA, for ``PairSamples`` with texts of up to ``context`` tokens.
+
+    Its own ``context`` is the width of a row, which holds two texts.
+    """
+
+    def __init__(self, config: Config, context: int) -> None:
+        # The two passes would drop different values, and their difference would be mostly noise.
+        without_dropout = dataclasses.replace(
+            config.draft(),
+            model=dataclasses.replace(config.model, dropout=0.0),
+            lora=dataclasses.replace(config.lora, dropout=0.0),
+        )
+        super().__init__(without_dropout, context, ())
+        if not self.is_by_position:
+            raise Undivided(
+                f"{config.model.path} can't be cut for --dpo, since its blocks hand on more than "
+                "values for each position",
+                "--nproc 1, or replicas by --parallel.data",
+            )
+        self.context = 2 * context
+        # A row has a prefix of its own, so it can't continue one of the micro-batch too.
+        self.shares_prompts = self.shares_prefixes
+        self.shares_prefixes = False
+        trained = self.named_tensors(self.stages)
+        #: Whether the reference needs a copy of the trained tensors. Otherwise it is the base.
+        self.has_copies = config.lora.adapter is not None or any(".lora_" not in n for n in trained)
+
+    def freeze_adapted(self, model: nn.Module) -> None:
+        """Keep the token rows of a continued adapter, which a few answers would only distort."""
+        for _, layer in token_rows.layers_of(model):
+            layer.token_changes.requires_grad_(False)
+
+    def wrap_stage(self, stage: Any) -> None:
+        inputs, outputs = super().meta_stage_io(stage.stage_index, stage.num_stages, 1)
+        stage.forward = reference.ReferencePass(
+            stage, inputs, outputs, self.has_copies, self.shares_prompts
+        )
+        spec = self.config.plan.difference
+        entering, leaving = stage.layouts or (None, None)
+        if stage.stage_index > 0:
+            entering = reference.describe_layouts(inputs, entering, spec)
+        if stage.stage_index < stage.num_stages - 1:
+            leaving = reference.describe_layouts(outputs, leaving, spec)
+        stage.layouts = entering, leaving
+
+    def use_reference_head(self) -> contextlib.AbstractContextManager[None]:
+        """Return a context in which the last stage has the reference's weights."""
+        passes = self.stages[-1].forward
+        assert isinstance(passes, reference.ReferencePass)
+        return passes.use_reference()
+
+    def constant_tensors(self, stages: Sequence[Any]) -> dict[str, Tensor]:
+        """Return the frozen token rows, and the reference's copies of the trained tensors."""
+        constants = {}
+        for stage in stages:
+            for name, tensor in stage.named_tensors().items():
+                if name.endswith(token_rows.CHANGES):
+                    constants[name] = tensor
+                elif tensor.requires_grad and self.has_copies:
+                    constants[INITIAL_PREFIX + name] = reference.frozen_copy(tensor)
+        return constants
+
+    def meta_stage_io(
+        self, stage_index: int, num_stages: int, rows: int
+    ) -> tuple[tuple[Tensor, ...], tuple[Tensor, ...]]:
+        inputs, outputs = super().meta_stage_io(stage_index, num_stages, rows)
+        if stage_index < num_stages - 1:
+            outputs = reference.add_differences(outputs)
+        return reference.add_differences(inputs), outputs
+
+    @functools.lru_cache(maxsize=16)  # noqa: B019  a run has one model
+    def trace_outputs(self, rows: int) -> list[tuple[Tensor, ...]]:
+        """Trace a single text, since a whole row may have more positions than the model takes."""
+        text = torch.empty(rows, -(-self.context // 2), dtype=torch.int64, device="meta")
+        _, *outputs = self.stages[-1].trace_boundaries([text])
+
+        def widen(x: Tensor) -> Tensor:
+            return x.new_empty(rows, self.context, *x.shape[2:]).requires_grad_(x.requires_grad)
+
+        return [tuple(map(widen, tensors)) for tensors in outputs]

@@ -1,0 +1,55 @@
+"""The task of training a causal language model on pairs of a chosen and a rejected answer."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from thinwire.config.config import Config
+from thinwire.tasks.base import Data, Model, sample_limits
+from thinwire.tasks.pretrained.task import CausalTask
+
+if TYPE_CHECKING:
+    import thinwire as tw
+    from thinwire.tasks.batches import Splits
+    from thinwire.tasks.pretrained.model import Pretrained
+
+
+class PreferenceTask(CausalTask):
+    """Direct preference optimization. Its ``Texts`` have two texts for each pair."""
+
+    unit = "pairs"
+    has_perplexity = False
+    path_help = "a table with chosen and rejected answers, as .jsonl, .csv or .parquet"
+
+    def build_splits(self, config: Config, data: Data) -> Splits:
+        from thinwire.tasks.batches import Splits
+        from thinwire.tasks.pretrained.parts import TextSplit
+        from thinwire.tasks.pretrained.preferences.samples import PairSamples
+        from thinwire.tasks.pretrained.texts import Texts
+
+        assert isinstance(data, Texts)
+        assert isinstance(data.train, TextSplit)
+        max_train, max_eval = sample_limits(config)
+
+        def build_samples(split: TextSplit, limit: int | None) -> PairSamples:
+            return PairSamples(split.tokens, data.context, data.pad, limit)
+
+        return Splits(
+            build_samples(data.train, max_train),
+            build_samples(data.validation, max_eval),
+            None if data.test is None else build_samples(data.test, max_eval),
+        )
+
+    def make_model(self, config: Config, context: int, classes: Sequence[str]) -> Pretrained:
+        from thinwire.tasks.pretrained.preferences.model import PreferenceModel
+
+        return PreferenceModel(config, context)
+
+    def build_loss(self, model: Model) -> tw.Objective:
+        from thinwire.tasks.pretrained.preferences.loss import PreferenceLoss
+        from thinwire.tasks.pretrained.preferences.model import PreferenceModel
+
+        assert isinstance(model, PreferenceModel)
+        train = model.config.train
+        return PreferenceLoss(train.beta, train.loss_type, model.use_reference_head)
