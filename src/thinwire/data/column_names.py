@@ -32,6 +32,12 @@ PAIRS = (
     ("source", "target"),
 )
 REJECTED = {"rejected", "non preferred output"}
+#: The chosen and the rejected answer of a preference pair.
+PREFERENCES = (
+    *(("chosen", "rejected"), ("preferred output", "non preferred output")),
+    *(("chosen response", "rejected response"), ("response chosen", "response rejected")),
+    *(("chosen answer", "rejected answer"), ("text chosen", "text rejected")),
+)
 CHOICES = {"choices", "options"}
 HISTORIES = {"history"}
 TOOLS = {"tools", "functions"}

@@ -38,6 +38,12 @@ class NestedError(NoColumnError):
     reason = "texts that are nested in an unknown form"
 
 
+class NoPairsError(NoColumnError):
+    """A table that has no preference pairs, though the run needs them."""
+
+    reason = "no chosen and rejected answers"
+
+
 @dataclasses.dataclass(frozen=True)
 class Columns:
     """The roles of a table's columns.
@@ -51,6 +57,8 @@ class Columns:
         part: The column that names the split.
         good: The column that marks the answers to learn.
         scores: The column that would be the label if it had classes.
+        rejected: The column that takes the place of ``answer``, or else of ``text``, for the other
+            side of a preference pair. It is ``answer`` itself if that lists both answers.
     """
 
     kind: Literal["text", "messages", "exchange", "tags", "pair"]
@@ -64,12 +72,13 @@ class Columns:
     good: str | None = None
     scores: str | None = None
     template_arguments: str | None = None
+    rejected: str | None = None
 
     @functools.cached_property
     def used(self) -> frozenset[str | None]:
         """The columns that are read."""
         others = self.answer, self.system, self.history, self.tools, self.label, self.part
-        return frozenset({*self.text, *others, self.good, self.template_arguments})
+        return frozenset({*self.text, *others, self.good, self.template_arguments, self.rejected})
 
     @functools.cached_property
     def frame(self) -> tuple[str, ...]:
@@ -103,6 +112,7 @@ class Columns:
             "pair": f"pairs of texts in {text}",
         }[self.kind]
         others = {"last answers": self.answer} if self.kind == "messages" else {}
+        others["rejected answers"] = self.rejected
         others |= {"system": self.system, "history": self.history, "tools": self.tools}
         others["template arguments"] = self.template_arguments
         found += f", only those that '{self.good}' calls good" if self.good else ""
@@ -128,6 +138,7 @@ class Wanted:
         rules: The value of ``data.rules``, by which files belong to splits.
         completions: Whether the start of an answer is marked, since only the answer is learned.
         has_classes: Whether the classes are known beforehand.
+        preferences: Whether the records are pairs of a chosen and a rejected answer.
     """
 
     text: str | None = None
@@ -142,6 +153,7 @@ class Wanted:
     rules: int = RULES
     completions: bool = False
     has_classes: bool = False
+    preferences: bool = False
 
 
 def recognised(names: Sequence[str], rows: Rows, wanted: Wanted, where: str) -> Columns:
@@ -149,6 +161,8 @@ def recognised(names: Sequence[str], rows: Rows, wanted: Wanted, where: str) -> 
     finder = _Finder(names, rows, wanted, where)
     if wanted.exact:
         return finder.exact()
+    if wanted.preferences:
+        return finder.preferences()
     label = finder.label()
     try:
         found = finder.text_pair(label) or finder.content(label)
@@ -265,6 +279,72 @@ class _Finder:
             label = self.named(self.wanted.label or "label", "label")
         return self._column(text, label)
 
+    def preferences(self) -> Columns:
+        """The columns of a prompt, if it has any, and of its chosen and its rejected answer."""
+        answers = self.preference_answers()
+        prompts = None
+        if self.wanted.text:
+            names = [self.named(name.strip(), "text") for name in self.wanted.text.split(",")]
+            if len(names) > 2 or (len(names) == 2 and answers is None):
+                answers = names[-2], names[-1]
+            prompts = [name for name in names if name not in (answers or ())]
+        if answers is None:
+            raise self._no_preferences()
+        chosen, rejected = answers
+        if prompts is None:
+            prompts = self._preference_prompts()
+        found = self._column(chosen, None)
+        if prompts:
+            found = self._with_system(Columns("exchange", tuple(prompts), chosen))
+        elif chosen == rejected:
+            raise self._no_preferences()
+        found = dataclasses.replace(found, rejected=rejected)
+        self._check_media(found)
+        return dataclasses.replace(found, part=self.part(found.used))
+
+    def preference_answers(self) -> tuple[str, str] | None:
+        """The columns of the chosen and the rejected answers, if they have usual names."""
+        for chosen, rejected in column_names.PREFERENCES:
+            if (ones := self._called({chosen})) and (others := self._called({rejected})):
+                return ones[0], others[0]
+        for name in self._called({"output"}):  # LLaMA-Factory used to list both answers there.
+            values = self._values(name)
+            if values and all(_are_texts(value) and len(value) == 2 for value in values):
+                return name, name
+        return None
+
+    def _preference_prompts(self) -> list[str]:
+        """The column of a pair's prompt and those of its context; none if the answers have it."""
+        usual = [name for name in self._called(column_names.PROMPTS) if self._values(name)]
+        prompts = [name for name in usual if plain(name) == "prompt"]
+        # A conversation that ends with an answer is a copy of the chosen one.
+        prompts = prompts or [
+            name
+            for name in self._called(column_names.CHATS)
+            if self._is_chat(name) and not self._ends_with_answers(name)
+        ]
+        prompts = prompts or [n for n in usual if plain(n) not in column_names.FURTHER] or usual
+        if len(prompts) > 1:
+            raise self._ambiguous(prompts, "the prompt", "text")
+        if not prompts or plain(prompts[0]) == "prompt":  # TRL reads no other column.
+            return prompts
+        further = [name for name in self._called(column_names.FURTHER) if name not in prompts]
+        return prompts + [name for name in further if self._is_further(name, prompts[0])]
+
+    def _no_preferences(self) -> DataError:
+        has_answers = self._called(column_names.ANSWERS | column_names.CHATS)
+        for name in self._called(column_names.GOOD) if has_answers else ():
+            if all(truth(value) is not None for value in self._values(name)):
+                return DataError(
+                    f"{self.where}: '{name}' rates single answers, as for KTO, which is not built; "
+                    "--dpo needs the columns 'chosen' and 'rejected', and without it the good "
+                    "answers are learned"
+                )
+        return NoPairsError(
+            f"{self.where}: --dpo needs the columns 'chosen' and 'rejected', but there is "
+            f"{', '.join(self.names)}; name others with --data.text PROMPT,CHOSEN,REJECTED"
+        )
+
     def text_pair(self, label: str | None) -> Columns | None:
         """The two texts that a classifier reads together, if there are two."""
         given, labelled = self.wanted.text, self.wanted.labelled
@@ -301,14 +381,7 @@ class _Finder:
         if found.kind in ("text", "pair") or self.wanted.labelled:
             return found
         others = {n: plain(n) for n in self.names if n not in found.used and self._values(n)}
-        for name, called in others.items():
-            has_media = called in column_names.MEDIA and any(map(_is_medium, self._values(name)))
-            if has_media and not self.wanted.text:
-                columns = ",".join([*found.text, *filter(None, [found.answer])])
-                raise DataError(
-                    f"{self.where}: the conversations come with '{name}', but only texts can be "
-                    f"trained on; to leave them out, set --data.text {columns}"
-                )
+        self._check_media(found)
         answers = [name for name, called in others.items() if called in column_names.ANSWERS]
         if found.kind == "messages" and len(answers) == 1:
             found = dataclasses.replace(found, answer=answers[0])
@@ -318,6 +391,17 @@ class _Finder:
             if called in column_names.GOOD and self._is_flag(n, found)
         ]
         return dataclasses.replace(found, good=good[0]) if good else found
+
+    def _check_media(self, found: Columns) -> None:
+        """Refuse conversations with images or sound, unless the user has named the columns."""
+        for name in self._called(column_names.MEDIA):
+            has_media = name not in found.used and any(map(_is_medium, self._values(name)))
+            if has_media and not self.wanted.text:
+                columns = ",".join([*found.text, *filter(None, [found.answer])])
+                raise DataError(
+                    f"{self.where}: the conversations come with '{name}', but only texts can be "
+                    f"trained on; to leave them out, set --data.text {columns}"
+                )
 
     def _is_flag(self, name: str, found: Columns) -> bool:
         """Whether a column is mostly true or false; 0 and 1 count in the columns of TRL's KTO."""
@@ -528,15 +612,17 @@ class _Finder:
     def _continued(self, chat: str) -> Columns | None:
         """Conversations whose last answer is in a column of its own, beside a worse one."""
         chosen = self._called({"chosen"})
-        if not chosen or not self._called(column_names.REJECTED):
+        if not chosen or not self._called(column_names.REJECTED) or self._ends_with_answers(chat):
             return None
+        return self._with_system(Columns("exchange", (chat,), chosen[0]))
+
+    def _ends_with_answers(self, chat: str) -> bool:
+        """Whether some conversation in a column ends with a message of the assistant."""
         rules = rules_for_finding_chats(self.wanted.rules)
         # A malformed conversation is reported with its line when its row is read.
         chats = [x for x in self._values(chat) if conversations.is_conversation(x, rules)]
         last = [conversations.read(value, rules)[-1]["role"] for value in chats]
-        if conversations.ASSISTANT in last:
-            return None
-        return self._with_system(Columns("exchange", (chat,), chosen[0]))
+        return conversations.ASSISTANT in last
 
     def _preferred(self) -> Columns | None:
         """Return the column with the preferred one of two whole conversations."""

@@ -25,6 +25,9 @@ class Record:
             template.
         unfinished: Whether the next record continues this text.
         tags: The tags of its words, for token classification.
+        rejected: For a preference pair, the prompt with the rejected answer. ``content`` is then
+            the prompt with the chosen one.
+        prompt_length: The number of messages, or of characters, in the prompt of such a pair.
     """
 
     content: Any
@@ -34,6 +37,8 @@ class Record:
     exchange: bool = False
     unfinished: bool = False
     tags: tuple[Tag, ...] = ()
+    rejected: Any = None
+    prompt_length: int = 0
 
     @property
     def where(self) -> str:
@@ -43,9 +48,19 @@ class Record:
     @property
     def size(self) -> int:
         """How many characters its texts have."""
+        if self.rejected is not None:
+            return sum(side.size for side in self.sides)
         if isinstance(self.content, str):
             return len(self.content)
         return sum(len(message["content"]) for message in self.content)
+
+    @property
+    def sides(self) -> tuple[Record, ...]:
+        """A record for each answer of a preference pair, the chosen one first; else this record."""
+        if self.rejected is None:
+            return (self,)
+        contents = self.content, self.rejected
+        return tuple(dataclasses.replace(self, content=one, rejected=None) for one in contents)
 
 
 class RecordList(list[Record]):

@@ -436,6 +436,7 @@ class _Reader:
         """For a folder with texts and tables, return only the texts if they are the larger."""
         wanted, texts = self._wanted, contents.documents
         needs_tables = wanted.labelled or wanted.text or wanted.tagged or wanted.pairs
+        needs_tables = needs_tables or wanted.preferences
         has_both = contents.tables and texts
         if not self._switches.weighs_texts_against_tables or needs_tables or not has_both:
             return contents
@@ -458,6 +459,11 @@ class _Reader:
     def _read_texts(self, path: str, documents: Sequence[Document], parts: Sequence[Part]) -> None:
         """Texts that are files of their own, whose folders may be classes."""
         exact, labelled = self._wanted.exact, self._wanted.labelled
+        if self._wanted.preferences and documents:
+            raise DataError(
+                f"{documents[0].path} is a plain text; --dpo needs a table with the columns "
+                "'chosen' and 'rejected'"
+            )
         if self._wanted.tagged and documents:
             raise DataError(
                 f"{documents[0].path} is a plain text, whose words have no tags; give a CoNLL "

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from thinwire.data import columns, conversations, labels, limits, tagged
+from thinwire.data import columns, conversations, labels, limits, preferences, tagged
 from thinwire.data.columns import Columns, Wanted
 from thinwire.data.conversations import ASSISTANT, SYSTEM, USER, Message
 from thinwire.data.grid import has_value
@@ -127,6 +127,8 @@ class RowReader:
                 self.account.unused[name, unused.get(name) or found.why_unused(name)] += 1
         if not isinstance(record.content, str) and not conversations.is_pair(record.content):
             self._count_fields(record)
+            for rejected in record.sides[1:]:
+                self._count_fields(rejected, record.prompt_length)
             if self.wanted.plain:
                 record.content = BETWEEN.join(str(m["content"]) for m in record.content)
                 record.exchange = False
@@ -156,6 +158,8 @@ class RowReader:
             if isinstance(record, str):
                 raise conversations.EmptyError(record, record)
             return record
+        if found.rejected is not None:
+            return self._preference(place, row, found, unused)
         if found.good and is_filled(row.get(found.good)) and not truth(row[found.good]):
             raise conversations.EmptyError("", f"an answer that '{found.good}' does not call good")
         content, is_exchange = self._content(place, row, found, unused)
@@ -169,6 +173,33 @@ class RowReader:
             if label is None:
                 raise conversations.EmptyError("", "no label")
         return Record(content, label, self.table.path, place, is_exchange)
+
+    def _preference(
+        self, place: str, row: Mapping[str, Any], found: Columns, unused: dict[str, str]
+    ) -> Record:
+        """Return the record of a preference pair. Each side is read as if it were the only one."""
+        name = str(found.rejected)
+        other_columns = dataclasses.replace(found, text=(name,))
+        if found.kind == "exchange":
+            other_columns = dataclasses.replace(found, answer=name)
+        other_row = row
+        try:
+            if found.answer == name:
+                row, other_row = (
+                    {**row, name: x} for x in preferences.unpack_answers(row.get(name))
+                )
+            chosen, is_exchange = self._content(place, row, found, unused)
+            rejected, _ = self._content(place, other_row, other_columns, unused)
+            record = Record(chosen, None, self.table.path, place, is_exchange, rejected=rejected)
+            # As in TRL, the texts of a column 'prompt' get no chat template.
+            is_plain = found.text == ("prompt",) and not found.frame and not self.wanted.text
+            return preferences.mark_prompt(record, is_plain)
+        except conversations.EmptyError:
+            raise
+        except ValueError as error:
+            if isinstance(error, DataError):
+                raise
+            raise self._wrong(place, name, error) from None
 
     def _content(
         self, place: str, row: Mapping[str, Any], found: Columns, unused: dict[str, str]
@@ -268,9 +299,9 @@ class RowReader:
             return "role", conversations.COMPLETION, conversations.TEMPLATE_ARGUMENTS
         return "role", conversations.COMPLETION
 
-    def _count_fields(self, record: Record) -> None:
+    def _count_fields(self, record: Record, start: int = 0) -> None:
         messages, fields = record.content, self.account.fields
-        for place, message in enumerate(messages):
+        for place, message in enumerate(messages[start:], start):
             is_usual = message["role"] in (USER, ASSISTANT) or self.wanted.plain
             if is_usual and len(message) == 2:
                 continue

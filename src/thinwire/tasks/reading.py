@@ -40,8 +40,9 @@ def make_hf_data_request(config: Config, classes: Sequence[str] | None = None) -
         tagged=kind == TOKEN_CLASSIFIER,
         pairs=kind == SEQ2SEQ,
         rules=data.rules,
-        completions=data.loss == "completion",
+        completions=data.loss == "completion" or config.train.dpo,
         has_classes=bool(classes),
+        preferences=config.train.dpo,
     )
     names = tuple(classes or ())
     return Request(data.path, columns, form, data.validation_path, names, data.held_out, data.seed)

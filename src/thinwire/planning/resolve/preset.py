@@ -28,6 +28,7 @@ from thinwire.tasks.pretrained.adapters import (
     count_expert_lora_params,
 )
 from thinwire.tasks.pretrained.model import build_meta_model, load_hf_config
+from thinwire.tasks.pretrained.preferences.tokens import encode_pair
 from thinwire.tasks.pretrained.samples import round_to_bucket
 from thinwire.tasks.pretrained.task import CausalTask
 from thinwire.tasks.pretrained.tokens import Tokenizer, Tokens
@@ -39,6 +40,7 @@ from thinwire.utils.console.words import counted
 RANK = 16
 _BATCHES = (16, 8, 4)
 _MAX_EPOCHS = 10
+_MAX_PAIR_EPOCHS = 3  # DPO soon overfits.
 _EPOCHS = ((10_000, 1), (3_000, 2), (0, 3))  # from so many samples on
 _EXAMPLES = 3
 _MAX_HELD_OUT = 500
@@ -90,7 +92,9 @@ def choose_preset(
         target_lines = _set_default_targets(config, is_arranged, defaults)
     token_lines = []
     classes: Sequence[str] = ()
-    if KINDS[config.model.kind] == CAUSAL:
+    if config.train.dpo:
+        count, held_out, data_line = _set_pair_defaults(config, explicit, defaults)
+    elif KINDS[config.model.kind] == CAUSAL:
         tokenizer = Tokenizer.from_config(config)
         tokenizer.enable_cache()
         count, held_out, data_line, tokens = _set_text_defaults(
@@ -113,8 +117,9 @@ def choose_preset(
     _set_result_defaults(held_out, explicit, defaults)
     batch_lines = _enlarge_batch(config, count, explicit, defaults, None if is_arranged else nodes)
     defaults["export_to"] = str(Path(explicit["out"], "adapter" if rank else "export"))
+    objective = f"DPO with beta {config.train.beta:g}; " if config.train.dpo else ""
     return defaults, [
-        f"{Reason.METHOD} {_describe_tuning_method(config, defaults | relevant)}",
+        f"{Reason.METHOD} {objective}{_describe_tuning_method(config, defaults | relevant)}",
         *target_lines,
         f"{Reason.DATA} {data_line}",
         *token_lines,
@@ -245,15 +250,9 @@ def _set_text_defaults(
     else:
         candidates = [record for part in splits.parts.values() for record in _longest_records(part)]
         long_texts = tokenizer.encode_for_lm(candidates, loss)
-        longest = max(sizes.max(), int(long_texts.starts.diff().max()))
-        # This is the length of a text. One between two texts would follow a single outlier.
-        cap = max(_LONG_TOKENS, int(np.quantile(sizes, 0.99, method="lower")))
-        context = min(round_to_bucket(int(min(longest, cap))), limit)
+        context, reason = _choose_context(sizes, int(long_texts.starts.diff().max()), limit)
         samples = len(records)
         held_out = len(splits.validation or ())
-        reason = f"since the longest has {longest:,}"
-        if longest > context:
-            reason += " and is truncated"
     defaults["model.context"] = context
     if explicit.get("model.context"):
         context = explicit["model.context"]
@@ -263,6 +262,43 @@ def _set_text_defaults(
         samples -= held_out
     line = f"{_describe_records(records, loss)}, in a context of {context:,} tokens, {reason}"
     return max(1, samples), held_out, line, tokenized
+
+
+def _set_pair_defaults(
+    config: Config, explicit: Mapping[str, Any], defaults: Values
+) -> tuple[int, int, str]:
+    """Add the settings of preference pairs; return their numbers in both splits, and a line."""
+    splits = texts.read_records(config)
+    tokenizer = Tokenizer.from_config(config)
+    sizes = np.array([encode_pair(x, tokenizer).length for x in _sample_records(splits.train)])
+    candidates = [pair for part in splits.parts.values() for pair in _longest_records(part)]
+    longest = max(encode_pair(pair, tokenizer).length for pair in candidates)
+    limit = CausalTask().max_positions(load_hf_config(config))
+    context, reason = _choose_context(sizes, longest, limit)
+    defaults |= {"model.context": context, "train.examples": _EXAMPLES}
+    if explicit.get("model.context"):
+        context = explicit["model.context"]
+        reason = "as you asked"
+    samples = len(splits.train)
+    held_out = len(splits.validation or ())
+    if splits.validation is None:
+        held_out = _set_validation_share(samples, explicit, defaults)
+        samples -= held_out
+    subject = f"{counted(len(splits.train), 'pair')} of a chosen and a rejected answer"
+    line = f"{subject}, each with its prompt in a context of {context:,} tokens, {reason}"
+    return max(1, samples), held_out, line
+
+
+def _choose_context(sizes: np.ndarray, longest: int, limit: int) -> tuple[int, str]:
+    """Return the context for whole texts, of which some have ``sizes``, and the reason for it."""
+    longest = max(int(sizes.max()), longest)
+    # This is the length of a text. One between two texts would follow a single outlier.
+    cap = max(_LONG_TOKENS, int(np.quantile(sizes, 0.99, method="lower")))
+    context = min(round_to_bucket(min(longest, cap)), limit)
+    reason = f"since the longest has {longest:,}"
+    if longest > context:
+        reason += " and is truncated"
+    return context, reason
 
 
 def _describe_records(records: RecordList | StoredRecords, loss: str) -> str:
@@ -389,8 +425,10 @@ def _set_step_defaults(count: int, explicit: Mapping[str, Any], defaults: Values
     defaults["train.batch"] = batch
     batch = min(count, explicit.get("train.batch", batch) * explicit.get("train.accumulate", 1))
     epoch = max(1, -(-count // batch))
+    has_pairs = explicit.get("train.dpo")
+    max_epochs = _MAX_PAIR_EPOCHS if has_pairs else _MAX_EPOCHS
     if "train.epochs" not in explicit:  # Small data get more epochs, to reach enough steps.
-        epochs = max(epochs, min(_MAX_EPOCHS, -(-MIN_STEPS // epoch)))
+        epochs = max(epochs, min(max_epochs, -(-MIN_STEPS // epoch)))
         defaults["train.epochs"] = epochs
     steps = explicit.get("train.steps") or epochs * epoch
     if {**defaults, **explicit}.get("data.validation") != 0:
@@ -404,4 +442,5 @@ def _set_step_defaults(count: int, explicit: Mapping[str, Any], defaults: Values
     else:
         reason = "which is all that so few samples are good for"
     length = "" if explicit.get("train.steps") else f" in {counted(epochs, 'epoch')}"
-    return f"about {steps:,}{length}, each of {counted(batch, 'sample')}, {reason}"
+    size = counted(batch, "pair" if has_pairs else "sample")
+    return f"about {steps:,}{length}, each of {size}, {reason}"

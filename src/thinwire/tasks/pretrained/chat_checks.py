@@ -51,9 +51,8 @@ def choose_asking(config: Config, records: Sequence[Record], tokenizer: Tokenize
     """
     if KINDS[config.model.kind] != CAUSAL:
         return Asking()
-    chats = [
-        r for r in _records_to_inspect(records) if tokenizer.uses_template(r, config.data.loss)
-    ]
+    sides = (side for record in _records_to_inspect(records) for side in record.sides)
+    chats = [side for side in sides if tokenizer.uses_template(side, config.data.loss)]
     if not chats:
         return Asking()
     modes = [tokenizer.choose_mode(chat) for chat in chats]

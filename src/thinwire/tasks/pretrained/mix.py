@@ -15,18 +15,27 @@ from thinwire.data.records import Records
 from thinwire.data.rules import switches
 
 _PASSAGE = re.compile(r".{1,2000}[^\n]{0,2000}\n*", re.DOTALL)
+_MIN_PROMPTS = 10  # With fewer, one prompt's pairs would be too much to hold out.
 
 
 def split_validation(
     records: Sequence[Record], fraction: float, seed: int
 ) -> tuple[list[Record], list[Record]]:
-    """Return the training and validation texts. Equal texts are always in the same split."""
+    """Return the training and validation texts. Equal texts are always in the same split.
 
-    def hash_record(record: Record) -> bytes:
-        content = json.dumps(record.content, sort_keys=True)
-        return hashlib.sha256(f"{seed}:{content}".encode()).digest()
+    So are preference pairs with equal prompts, unless there are only a few prompts.
+    """
 
-    keys = [hash_record(record) for record in records]
+    def hash_content(content: object) -> bytes:
+        return hashlib.sha256(f"{seed}:{json.dumps(content, sort_keys=True)}".encode()).digest()
+
+    keys = [hash_content(record.content) for record in records]
+    if records[0].rejected is not None:
+        prompts = [
+            hash_content(pair.content[: pair.prompt_length] or pair.content) for pair in records
+        ]
+        if len(set(prompts)) >= _MIN_PROMPTS:
+            keys = prompts
     distinct = sorted(set(keys))
     held_keys = set(distinct[: min(max(1, round(fraction * len(distinct))), len(distinct) - 1)])
     if not held_keys:

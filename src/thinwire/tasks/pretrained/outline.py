@@ -25,7 +25,7 @@ _SPLITS = ("train", "validation", "test")
 _METADATA = (
     *("context", "pad", "classes", "cut"),
     *("sha256", "source", "skipped", "whole", "notes", "left_out", "separator", "date"),
-    *("prompts", "expected", "system", "thinking", "arguments"),
+    *("prompts", "expected", "system", "thinking", "arguments", "has_pairs"),
 )
 
 

@@ -98,6 +98,18 @@ class SplitBuilder:
         labels = torch.tensor(list(map(self.class_index, records)))
         return TextSplit(tokens, labels, compress_locations(records))
 
+    def list_notes(self) -> list[str]:
+        """Return a note on the texts that were split or left out, if there are any."""
+        longer = f"of more than {self.context:,} tokens"
+        counts = [
+            (self.num_chunked, "text", f"{longer} split into several samples"),
+            (self.dropped, "text", f"{longer} dropped"),
+            (self.unlearned, "text", "in which no token counts for the loss"),
+            (self.masked, "sample", "left out in which no token counts for the loss"),
+        ]
+        note = ", ".join(f"{counted(count, noun)} {what}" for count, noun, what in counts if count)
+        return [note] if note else []
+
     def drop_long(self, records: Sequence[Record]) -> list[Record]:
         """Return the records that fit into a sample, and count the others as dropped."""
         sizes = self.tokenizer.encode_for_lm(records, self.config.data.loss).starts.diff().tolist()

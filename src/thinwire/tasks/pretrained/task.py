@@ -314,5 +314,5 @@ def _token_cache_key(config: Config) -> str:
     model = dataclasses.asdict(config.model) | {"dtype": None}
     date = config.data.date or datetime.date.today().isoformat()
     data = dataclasses.asdict(config.data) | {"date": date, "thinking": None}
-    settings = model, data, config.train.examples
+    settings = model, data, config.train.examples, config.train.dpo
     return hashlib.sha256(json.dumps(settings).encode()).hexdigest()[:16]

@@ -31,6 +31,7 @@ from thinwire.tasks.pretrained.chat_checks import (
 from thinwire.tasks.pretrained.large import StoredSplit, make_stored_split
 from thinwire.tasks.pretrained.mix import mix_datasets, split_validation
 from thinwire.tasks.pretrained.parts import SplitBuilder, TextSplit
+from thinwire.tasks.pretrained.preferences.tokens import PreferenceBuilder, extract_pair_prompt
 from thinwire.tasks.pretrained.prompts import Prompt, extract_prompt
 from thinwire.tasks.pretrained.segments import find_separator
 from thinwire.tasks.pretrained.tags import sort_tags
@@ -60,6 +61,7 @@ class Texts(Data):
         expected: For each of them the tokens of the data's answer, and whether it is trained on.
         system: The system prompt that most chats share, or "".
         arguments: The chat template's arguments for most chats; None if no chat is trained.
+        has_pairs: Whether every two texts are the sides of a preference pair.
     """
 
     train: TextSplit | StoredSplit
@@ -82,6 +84,7 @@ class Texts(Data):
     system: str = ""
     thinking: str | None = None
     arguments: Mapping[str, Any] | None = None
+    has_pairs: bool = False
 
     @property
     def class_names(self) -> Sequence[str]:  # type: ignore[override]
@@ -90,9 +93,12 @@ class Texts(Data):
     @property
     def description(self) -> str:
         text = f"{self.source}, {self.train.description}"
+        if self.has_pairs:
+            pairs = counted(len(self.train.tokens) // 2, "pair")
+            text = f"{self.source}, {pairs} with {len(self.train.tokens.ids):,} tokens"
         if self.classes:
             text += f", {counted(len(self.classes), 'class')}"
-        if self.cut:
+        if self.cut and not self.has_pairs:  # A note counts the pairs that are cut.
             text += f", {counted(self.cut, 'text')} cut at {self.context} tokens"
         return text
 
@@ -141,7 +147,8 @@ def load_texts(
         train = RecordList(train)
         leaked = leaks.removed(train, [RecordList(validation)], data.rules) or []
     training: TextSplit | StoredSplit | None = None
-    if data.long_texts is None:  # else the tokens of all texts decide which samples there are
+    # In the other cases, the tokens of all texts decide which samples there are.
+    if data.long_texts is None and not config.train.dpo:
         stored = dataclasses.replace(builder, keeps_all=True)
         training = make_stored_split(stored, train, packed and not whole)
     training = training or builder.build_split(train)
@@ -160,6 +167,11 @@ def load_texts(
     if empty := [purpose for purpose, split in needed.items() if split and not split.has_targets]:
         advice = "--model.context" if builder.num_truncated or builder.dropped else "--data.loss"
         within = f" in the first {context:,} tokens of its texts" if builder.num_truncated else ""
+        if config.train.dpo:
+            raise ConfigError(
+                f"--data.path: {data.path} has no pair to {empty[0]} on: "
+                f"{'; '.join(builder.list_notes())}; give more, or a larger --model.context"
+            )
         raise ConfigError(
             f"--data.path: {data.path} has nothing to {empty[0]} on: no token that is to be "
             f"predicted{_missing_assistant_hint(config, train)}{within}; give more, or another "
@@ -182,10 +194,10 @@ def load_texts(
         whole,
         (
             *asking.notes,
-            *_long_text_notes(builder),
+            *builder.list_notes(),
             *([training.note] if isinstance(training, StoredSplit) else []),
             *loss_notes(config, dataset),
-            *_template_notes(config, dataset, tokenizer),
+            *template_notes(config, dataset, tokenizer),
             *dataset.notes,
         ),
         (*list_left_out(config, dataset, tokenizer), *leaked),
@@ -196,6 +208,7 @@ def load_texts(
         common_system_prompt(dataset.train),
         asking.thinking,
         asking.arguments,
+        config.train.dpo,
     )
 
 
@@ -260,7 +273,9 @@ def _list_prompts(
     ]
     prompts = []
     for record in usual if len(usual) >= count else candidates:
-        if isinstance(record.content, str):
+        if record.rejected is not None:
+            prompts += filter(None, [extract_pair_prompt(record, tokenizer)])
+        elif isinstance(record.content, str):
             start = dataclasses.replace(record, content=record.content[:_ENOUGH])
             prompts += _cut_beginnings(tokenizer, [tokenizer.encode_for_lm([start], "all").ids])
         elif (prompt := extract_prompt(record, tokenizer, config.data.loss)) is not None:
@@ -297,31 +312,22 @@ def loss_notes(config: Config, dataset: Records) -> list[str]:
     return [f"--data.loss {config.data.loss} has no effect, since the data are plain texts"]
 
 
-def _template_notes(config: Config, dataset: Records, tokenizer: Tokenizer) -> list[str]:
+def template_notes(config: Config, dataset: Records, tokenizer: Tokenizer) -> list[str]:
     """Return a note if a language model learns questions and answers without a chat template."""
     first = dataset.train[0]
-    if KINDS[config.model.kind] != CAUSAL or not first.exchange:
+    if config.train.dpo and isinstance(first.content, str) and tokenizer.hf.chat_template:
+        reason = "since the pairs are plain texts; for chat programs, give them as messages"
+        if "prompt" in dataset.columns:
+            reason += ", or set --data.text prompt"
+    elif KINDS[config.model.kind] != CAUSAL or not first.exchange:
         return []
-    if not tokenizer.hf.chat_template:
+    elif not tokenizer.hf.chat_template:
         reason = "since the model has none; ask it the bare question, or set --data.chat-template"
     elif config.data.loss == "completion" and completion(first.content)[1]:
         reason = "since --data.loss is completion; for chat programs, set --data.loss assistant"
     else:
         return []
     return [f"no chat template is used, {reason}"]
-
-
-def _long_text_notes(builder: SplitBuilder) -> list[str]:
-    """Return a note on the texts that were split or left out, if there are any."""
-    longer = f"of more than {builder.context:,} tokens"
-    counts = [
-        (builder.num_chunked, "text", f"{longer} split into several samples"),
-        (builder.dropped, "text", f"{longer} dropped"),
-        (builder.unlearned, "text", "in which no token counts for the loss"),
-        (builder.masked, "sample", "left out in which no token counts for the loss"),
-    ]
-    note = ", ".join(f"{counted(count, noun)} {what}" for count, noun, what in counts if count)
-    return [note] if note else []
 
 
 def _check_vocab(
@@ -349,11 +355,11 @@ def read_records(
     data, request = config.data, reading.make_hf_data_request(config, model_classes)
     try:
         if data.mix:
-            packed = KINDS[config.model.kind] == CAUSAL and data.pack
+            packed = KINDS[config.model.kind] == CAUSAL and data.pack and not config.train.dpo
             return mix_datasets(
                 data, lambda path: dataclasses.replace(request, path=path).read(), packed
             )
-        is_in_memory = request.wanted.tagged or request.wanted.pairs
+        is_in_memory = request.wanted.tagged or request.wanted.pairs or config.train.dpo
         dataset = request.read() if is_in_memory else large.load(request, cache_dir)
         if data.is_whole and dataset.validation is None:
             return dataclasses.replace(dataset, validation=dataset.train)
@@ -371,6 +377,9 @@ def make_builder(
     model_classes: Sequence[str] | None,
 ) -> SplitBuilder:
     """Return the builder that tokenizes ``dataset``; the arguments are as in ``load_texts``."""
+    if config.train.dpo:
+        context = resolve_context(config, limit, packed=False)
+        return PreferenceBuilder(config, tokenizer, (), context, packed=False)
     is_causal = KINDS[config.model.kind] == CAUSAL
     packed = is_causal and config.data.pack
     classes = () if is_causal else _resolve_classes(config, dataset, model_classes)
@@ -423,8 +432,8 @@ def _split_records(
     if dataset.validation is not None or data.validation == 0:
         return dataset.train, dataset.validation or ()
     train: Sequence[Record] = dataset.train
-    if data.long_texts == "drop":
-        train = builder.drop_long(train)  # so that no long text is held out
+    if data.long_texts == "drop" or builder.config.train.dpo:
+        train = builder.drop_long(train)  # so that no text is held out that is then left out
         if not train:
             return train, ()
     if len(train) < _MIN_TEXTS and not is_by_text:
@@ -458,6 +467,7 @@ _UNLIMITED_CONTEXT = 8192  # The stages are declared with this length, so it has
 def resolve_context(config: Config, limit: int, packed: bool) -> int:
     """Return the maximum number of tokens in a sample."""
     asked = config.model.context
+    packed = packed and not config.train.dpo
     if asked > limit:
         raise ConfigError(
             f"model.context is {asked}, but {config.model.path} takes at most {limit} tokens; "

@@ -293,6 +293,11 @@ class Tokenizer:
         tokenize = self._encode_records if self._cache is None else self._encode_cached
         return concat_tokens([tokenize(chunk, loss) for chunk in iter_chunks(records)])
 
+    def encode_whole(self, record: Record) -> list[int]:
+        """Return the tokens that ``encode_for_lm`` gives one record."""
+        ids: list[int] = self._encode_records([record], "all").ids.tolist()
+        return ids
+
     def enable_cache(self) -> None:
         """Cache the results of ``encode_for_lm``, so that no text is tokenized twice."""
         self._cache = {}
