@@ -86,7 +86,7 @@ SUITES = {
     "zoo": Suite("the most used architectures", f"{BOTH_CORES} tests/zoo.py", is_sampled=True),
     "parity": Suite(
         "fine-tuning beside transformers, PEFT and TRL",
-        f"{BOTH_CORES} tests/parity.py",
+        f"{BOTH_CORES} tests/parity.py tests/parity_dpo.py",
         is_sampled=True,
     ),
     "bitsandbytes": Suite(
