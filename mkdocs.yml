@@ -32,6 +32,7 @@ nav:
       - guide/mac-and-windows.md
       - guide/own-script.md
       - guide/improve.md
+      - guide/preferences.md
       - guide/use-the-result.md
       - guide/out-of-memory.md
       - guide/slow.md

@@ -4,6 +4,8 @@ torchrun --nproc-per-node 2 examples/dpo.py HuggingFaceTB/SmolLM2-135M-Instruct 
 thinwire start examples/dpo.py --parallel.sync-every 10 -- MODEL pairs.jsonl
 
 Each line of the file has a prompt, a chosen answer and a rejected one. A fifth is held out.
+Each machine holds the whole model here. `thinwire finetune MODEL pairs.jsonl --dpo` needs no
+script, and splits a model that fits no machine.
 """
 
 import argparse

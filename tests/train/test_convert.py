@@ -122,7 +122,54 @@ def test_a_file_that_spells_out_trls_defaults_changes_nothing(write):
     assert [line for line in left if not foreign.is_harmless(line)] == []
 
 
-@pytest.mark.parametrize("name", ["DPO", "KTO", "GRPO", "RLOO", "Distillation", "Reward"])
+def test_a_file_with_the_defaults_of_dpotrainer_keeps_them(write):
+    trl = pytest.importorskip("trl")
+    dpo = trl.DPOConfig(use_cpu=True)
+    expected = {
+        "train.dpo": True,
+        "train.beta": dpo.beta,
+        "train.loss_type": dpo.loss_type[0],
+        "train.lr": dpo.learning_rate,
+        "model.context": dpo.max_length,
+        "data.pack": False,
+        "lora.dropout": 0,
+    }
+    spelled = defaults_of(trl.DPOConfig, trl.ModelConfig)
+    for content, name in ((spelled, "a.yml"), ({}, "dpo.yml")):
+        values, left = foreign.convert(write(content | TRL | {"use_peft": True}, name))
+        assert {name: values.get(name) for name in expected} == expected
+        assert [line for line in left if not foreign.is_harmless(line)] == []
+
+
+@pytest.mark.parametrize(
+    ("content", "beta", "loss", "changes"),
+    [
+        (TRL | {"use_peft": True, "loss_type": ["hinge"], "beta": 0.3}, 0.3, "hinge", []),
+        (TRL | {"loss_type": "ipo", "rpo_alpha": 1}, 0.1, "ipo", ["use_peft", "rpo_alpha"]),
+        (TRL | {"use_peft": True, "beta": 0.2}, 0.2, "sigmoid", ["beta"]),
+        (LORA | {"rl": "dpo", "rl_beta": 0.05}, 0.05, "sigmoid", []),
+        (
+            with_data(path="a/set", type="chatml.intel", field_chosen="good")
+            | {"rl": "ipo", "adapter": "lora"},
+            0.1,
+            "ipo",
+            ["datasets[0].type", "datasets[0].field_chosen"],
+        ),
+    ],
+)
+def test_a_file_for_dpo_keeps_its_loss_and_names_the_rest(write, content, beta, loss, changes):
+    values, left = foreign.convert(write(content))
+    assert (values["train.beta"], values["train.loss_type"]) == (beta, loss)
+    assert [line.partition(":")[0] for line in left if not foreign.is_harmless(line)] == changes
+
+
+@pytest.mark.parametrize("loss", ["robust", ["sigmoid", "sft"]])
+def test_other_losses_of_dpo_are_refused_by_name(write, loss):
+    with pytest.raises(ConfigError, match=r"(robust|sigmoid,sft) has no counterpart"):
+        foreign.convert(write(TRL | {"loss_type": loss}))
+
+
+@pytest.mark.parametrize("name", ["KTO", "GRPO", "RLOO", "Distillation", "Reward"])
 def test_the_settings_of_trls_other_trainers_are_refused(write, name):
     trl = pytest.importorskip("trl")
     with pytest.raises(ConfigError, match="only supervised fine-tuning"):
@@ -132,14 +179,14 @@ def test_the_settings_of_trls_other_trainers_are_refused(write, name):
 @pytest.mark.parametrize(
     "content",
     [
-        AXOLOTL | {"rl": "dpo"},
+        *(AXOLOTL | {"rl": method} for method in ("kto", "orpo", "grpo", "simpo")),
         AXOLOTL | {"process_reward_model": True},
         AXOLOTL | {"model_type": "AutoModelForSequenceClassification"},
         AXOLOTL | {"kd_trainer": True},
         with_data(path="a/set", type="bradley_terry.chat_template"),
         TRL | {"beta": 0.0},
-        TRL | {"loss_type": ["sigmoid"]},
-        TRL | {"output_dir": "runs/Qwen2-0.5B-DPO"},
+        TRL | {"beta": 0.1, "output_dir": "runs/orpo"},
+        TRL | {"output_dir": "runs/Qwen2-0.5B-KTO"},
     ],
 )
 def test_other_methods_are_refused_in_one_line(write, content, capsys):

@@ -14,6 +14,7 @@ from thinwire.config.by_name import Setting
 from thinwire.config.config import ConfigError, Typed
 from thinwire.config.model_kind import pin_commit
 from thinwire.config.traffic import spelled_out
+from thinwire.utils.console.errors import UnknownOptionError
 from thinwire.utils.console.parser import Parser
 from thinwire.utils.console.screen import console, say, waiting
 
@@ -21,8 +22,13 @@ from thinwire.utils.console.screen import console, say, waiting
 COMMON = (
     *("model.path", "data.path", "out", "train.epochs", "train.steps", "train.batch", "train.lr"),
     *("lora.rank", "model.context", "device", "nproc", "plan.forward", "link.rate", "train.quick"),
+    "train.dpo",
 )
 FILE_HELP = "a TOML file of settings; options override it"
+#: Options with which other tools choose a method, and the methods that we lack.
+_METHOD_OPTIONS = ("rl", "stage")
+_OTHER_METHODS = ("kto", "orpo", "cpo", "simpo", "ppo", "grpo")
+_FLAG_WORDS = ("true", "false", "yes", "no", "on", "off", "0", "1")
 _UNUSED_TITLE = "settings that do not apply to this command itself"
 
 
@@ -117,7 +123,7 @@ def split_operands(
     arguments: Sequence[str], count: int, extras: Collection[str]
 ) -> tuple[list[str], list[str]]:
     """Return the first ``count`` words that belong to no option, and the other arguments."""
-    words = _join_option_values(arguments, settings_by_name(), [*extras, "config"])
+    words = _join_option_values(arguments, settings_by_name(), [*extras, "config"], operands=2)
     indices = [index for index, word in enumerate(words) if not word.startswith("-")][:count]
     operands = [words[index] for index in indices]
     rest = [word for index, word in enumerate(words) if index not in indices]
@@ -162,7 +168,20 @@ def settings_by_name() -> dict[str, Setting]:
 
 
 class _SettingsParser(Parser):
-    """A parser that recognizes the options of other trainers that can be left out."""
+    """A parser that recognizes the options of other trainers that have no counterpart."""
+
+    def unknown_option(self, option: str) -> ConfigError:
+        name = option.lstrip("-").lower()
+        if name in _OTHER_METHODS:
+            return UnknownOptionError(
+                f"unknown option {option}; {name.upper()} is not built, but --dpo trains on pairs "
+                "of a chosen and a rejected answer"
+            )
+        if name in _METHOD_OPTIONS:
+            return UnknownOptionError(
+                f"unknown option {option}; did you mean '--dpo'? Without it, training is supervised"
+            )
+        return super().unknown_option(option)
 
     def is_ignorable_option(self, option: str) -> bool:
         name = option.lstrip("-").replace("-", "_")
@@ -222,12 +241,16 @@ def _add_setting_options(
 
 
 def _join_option_values(
-    arguments: Sequence[str], schema: dict[str, Setting], extras: Collection[str]
+    arguments: Sequence[str],
+    schema: dict[str, Setting],
+    extras: Collection[str],
+    operands: int = 0,
 ) -> list[str]:
     """Join each option and its value into one word, ``--name=value``.
 
     A flag may stand alone, with a config file after it, and a value may begin with a minus;
-    argparse would misread both.
+    argparse would misread both. The first ``operands``, such as MODEL and DATA, may follow a flag
+    even if they do not look like files, as in ``--dpo gpt2``.
     """
     long_names = by_name.ALIASES | {name: name for name in schema}
     joined: list[str] = []
@@ -237,8 +260,10 @@ def _join_option_values(
         name = long_names.get(word[2:]) if word.startswith("--") else None
         takes_word = name is not None or word.removeprefix("--") in extras
         if name is not None and bool in schema[name].alternatives:
-            value = rest.pop(0) if rest and _is_flag_value(rest[0]) else "true"
-            word = f"{word}={value}"
+            has_value = bool(rest) and _is_flag_value(rest[0])
+            if has_value and sum(not x.startswith("-") for x in joined) < operands:
+                has_value = rest[0].lower() in _FLAG_WORDS
+            word = f"{word}={rest.pop(0) if has_value else 'true'}"
         elif takes_word and rest and not rest[0].startswith("--"):
             word = f"{word}={rest.pop(0)}"
         joined.append(word)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from thinwire.cli.arguments import show_torch_loading
 from thinwire.cli.stored_run import LOCAL_SETTINGS, SPLITS, get_setting_help, load_run_config
-from thinwire.config.config import PLUGIN_HELP, Config
+from thinwire.config.config import PLUGIN_HELP, Config, ConfigError
 from thinwire.train.checkpoint.new_folder import require_new_path
 from thinwire.utils.console.parser import Parser, within
 
@@ -62,6 +62,8 @@ def parse_compensate_args(arguments: Sequence[str]) -> tuple[Config, Path, argpa
     # Here --out names the repaired run, and must not be taken for the stored run's setting.
     run_options = {name: value for name, value in vars(options).items() if name != "out"}
     config, folder = load_run_config(run_options)
+    if config.train.dpo:
+        raise ConfigError(f"{folder} was trained with --dpo, which compensate does not support")
     codec = "".join(character if character.isalnum() else "-" for character in options.to)
     options.out = require_new_path(options.out, folder / f"compensated-{codec}")
     return config, folder, options

@@ -9,12 +9,13 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.cli import several_machines, start_join
+from thinwire.cli.arguments import settings_by_name
 from thinwire.cli.finetune_line import join_data_paths
 from thinwire.cli.stored_run import SAMPLES, SPLITS, build_run_parser, extract_settings, parse_count
 from thinwire.config import by_name, resumed_settings, spelling
 from thinwire.config.config import CAUSAL, KINDS, PRETRAINED, WHOLE, Config, ConfigError
 from thinwire.config.requests import AS_TRAINED, OFF, EvalRequest
-from thinwire.launch.local import launcher
+from thinwire.launch.local import launcher, processes
 from thinwire.launch.messages import notify
 
 _EXAMPLES = """examples:
@@ -115,11 +116,24 @@ def _build_request(options: dict[str, Any]) -> tuple[dict[str, Any], Path, EvalR
         base=options.pop("base", False),
         shows_codecs=bool(codecs) or has_links,
     )
+    is_dpo = config.train.dpo
+    if is_dpo and "data.path" in values and processes.run_in_fork(lambda: _lacks_pairs(config)):
+        is_dpo = False
+        defaults = {name: settings_by_name()[name].default for name in by_name.DPO_SETTINGS}
+        values |= defaults | {"train.dpo": False, "data.loss": "assistant"}
+        notify(f"note: {config.data.path} has no pairs, so it gets the ordinary loss, not DPO's")
+    if is_dpo and request.base:
+        raise ConfigError(
+            "--base: the scores of pairs are a comparison with the reference already; leave it "
+            "out, or name a file of ordinary chats"
+        )
     if request.base:
         values["model.path"] = _find_base(config, folder)
     if "data.path" in values:
         values["data.validation"] = WHOLE
-        if KINDS[config.model.kind] == CAUSAL:  # No token of a long text is left out.
+        if (
+            KINDS[config.model.kind] == CAUSAL and not is_dpo
+        ):  # No token of a long text is left out.
             values["data.long_texts"] = "split"
     if request.generate and config.model.kind != "causal-lm":
         raise ConfigError(
@@ -127,6 +141,18 @@ def _build_request(options: dict[str, Any]) -> tuple[dict[str, Any], Path, EvalR
             f"the kind {config.model.kind}"
         )
     return values, folder, request
+
+
+def _lacks_pairs(config: Config) -> bool:
+    """Return whether the data have no chosen and rejected answers. Raises DataError."""
+    from thinwire.data.columns import NoPairsError
+    from thinwire.tasks.reading import make_hf_data_request
+
+    try:
+        make_hf_data_request(config).read()
+    except NoPairsError:
+        return True
+    return False
 
 
 def _load_joined_config(folder: Path, request: EvalRequest, values: dict[str, Any]) -> Config:

@@ -35,6 +35,7 @@ _EXAMPLES = """examples:
   thinwire finetune HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl
   thinwire finetune Qwen/Qwen3-8B chats.jsonl --nodes 2   shows the line for the other machine
   thinwire finetune runs/one/adapter more.jsonl
+  thinwire finetune runs/one/adapter pairs.jsonl --dpo
   thinwire finetune --resume runs/one
 """
 _OPTIONS = start_join.OPTIONS | {
@@ -47,7 +48,7 @@ _OPTIONS = start_join.OPTIONS | {
 }
 _COMMON = (
     *("out", "train.epochs", "train.batch", "train.lr", "lora.rank", "model.context"),
-    *("model.dtype", "address", "device", "verbose"),
+    *("train.dpo", "model.dtype", "address", "device", "verbose"),
 )
 _NETWORK_OPTIONS = ("send", "via", "listen")
 
@@ -209,7 +210,8 @@ def _suggest_next_commands(folder: Path) -> Iterator[str]:
     if is_causal:
         machines = resumed_settings.count_machines(config)
         nodes = ["--nodes", str(machines)] if machines > 1 else []
-        if config.data.loss == "assistant" or resumed_settings.read_run_facts(folder).get("system"):
+        system = resumed_settings.read_run_facts(folder).get("system")
+        if system or resumed_settings.has_learned_answers(config, folder):
             yield f"to talk to the model: {shell_line('thinwire', 'chat', str(folder), *nodes)}"
         else:
             line = shell_line("thinwire", "generate", str(folder), "PROMPT", *nodes)

@@ -66,7 +66,10 @@ _DEFAULTS = {
     "parallel.shares": None,
     "pipeline.ahead": None,
 }
-_COMMON = ("model.dtype", "lora.rank", "train.epochs", "train.batch", "model.context", "json")
+_COMMON = (
+    *("model.dtype", "lora.rank", "train.epochs", "train.batch", "model.context", "train.dpo"),
+    "json",
+)
 
 
 @contextlib.contextmanager

@@ -146,7 +146,8 @@ FINETUNE_HELP = SettingsHelp(
         "data.validation": "0.05 of the samples, but 3 to 500, and at most a fifth",
         "train.epochs": "3; down to 1 for large data, and up to 10 for small data",
         "train.batch": "4 to 16 by the size of the data, and up to 8 for each stage",
-        "train.lr": "2e-4, or 5e-5 for all weights, and more with a batch for many stages",
+        "train.lr": "2e-4, 1e-5 with --dpo, or 5e-5 for all weights; more with a batch for many "
+        "stages",
         "train.precision": "the fastest type of each GPU",
         "train.eval_steps": "chosen by the number of steps",
         "train.load_best_model_at_end": "true from 50 validation samples on",

@@ -57,7 +57,10 @@ LAYOUT = (
     *("parallel.inprocess", "pipeline.stages", "pipeline.stages_per_rank", "pipeline.cuts"),
     *("link.transport", "plan.edges", "compare", "data.own"),
 )
-_COMMON = ("model.path", "data.path", "out", "train.epochs", "train.batch", "device", "address")
+_COMMON = (
+    *("model.path", "data.path", "out", "train.epochs", "train.batch", "device", "address"),
+    "train.dpo",
+)
 _RESOLVED = (
     *("model.path", "data.path", "data.validation", "data.mix"),
     *("data.chat_template", "lora.adapter", "plugin"),

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from thinwire.config.config import ConfigError
+from thinwire.config.config import ConfigError, LoraConfig
 from thinwire.config.model_kind import configuration_of, model_source, read_model_file
 from thinwire.utils.console.words import typed
 
@@ -32,6 +32,10 @@ _KINDS = {"SEQ_CLS": "classifier", "TOKEN_CLS": "token-classifier"}
 #: These decide the shapes and the meaning of the adapter's weights.
 _FIXED = ("lora.rank", "lora.alpha", "lora.targets", "lora.modules_to_save", "lora.layout")
 MERGE = "merge it with thinwire export --to hf or PEFT's merge_and_unload, and fine-tune that"
+NO_NEW_TOKENS = (
+    "--dpo trains no rows of tokens, and only keeps those of an adapter; leave --lora.tokens out, "
+    "or first train them without --dpo"
+)
 
 
 def is_adapter(source: str) -> bool:
@@ -72,6 +76,10 @@ def completed(given: Mapping[str, Any]) -> dict[str, Any]:
                 f"--{name} can't change in the adapter {source}, where it is "
                 f"{typed(values[name])}; leave the setting out, or {MERGE}"
             )
+    if given.get("train.dpo"):
+        asked, trained = (LoraConfig(tokens=x.get("lora.tokens")) for x in (given, values))
+        if not {*asked.token_ids} <= {*trained.token_ids}:
+            raise ConfigError(NO_NEW_TOKENS)
     if given.get("model.path") is None:
         values |= _of_base(source, stored)
     commit = _recorded_commit(source, stored, given)

@@ -13,6 +13,7 @@ from typing import Any
 from thinwire.config.config import (
     AUTO,
     BY_TASK,
+    CAUSAL,
     KINDS,
     LAYERS,
     MICROBATCH_TOKENS,
@@ -30,6 +31,8 @@ from thinwire.utils.spec import nearest
 _AUTOMATIC = ("forward", "backward", "gradients")
 _POLICIES = ("lgreco", "gravac", "accordion")
 _ADAPTED = "int4:symmetric,round=stochastic"
+#: The settings that have a meaning only with ``train.dpo``.
+DPO_SETTINGS = ("train.beta", "train.loss_type", "plan.difference")
 ALIASES = {
     "steps": "train.steps",
     "quick": "train.quick",
@@ -231,7 +234,7 @@ def _suited(given: Mapping[str, Any]) -> dict[str, Any]:
     chosen = given.get(optimizer.name, optimizer.otherwise.get(task, optimizer.default))
     under = [task, chosen.partition("(")[0].strip()]
     under += [] if given.get("lora.rank") is None else ["lora"]
-    under += ["dpo"] if given.get("train.dpo") else []
+    under += ["dpo"] if given.get("train.dpo") and task == CAUSAL else []
     under += [] if given.get("address") is None else ["address"]
     return {
         entry.name: entry.otherwise[one]

@@ -269,6 +269,7 @@ class DataConfig:
         "Pack several texts into one sample, without attention between them. With false, each "
         "text is a sample",
         tasks=(CAUSAL,),
+        otherwise={"dpo": False},
     )
     validation: float | str = setting(
         0.05,

@@ -82,6 +82,11 @@ def read_run_facts(folder: Path) -> dict[str, Any]:
     return facts if isinstance(facts, dict) else {}
 
 
+def has_learned_answers(config: Config, folder: Path) -> bool:
+    """Return whether the run in ``folder`` was trained on the answers in chats."""
+    return config.data.loss == "assistant" or bool(read_run_facts(folder).get("chats"))
+
+
 def read_base_identity(folder: Path) -> dict[str, Any]:
     """Return the recorded base. A machine that has only its stages knows it from its backup."""
     base = read_run_facts(folder).get("base") or read_run_facts(folder / spelling.BACKUP).get(

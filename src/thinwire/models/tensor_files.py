@@ -39,6 +39,10 @@ class TensorFiles(Mapping[str, Tensor]):
         except ValueError as error:
             raise ConfigError(one_line(error)) from None
 
+    def leave_out(self, prefix: str) -> None:
+        """Forget the tensors whose names begin with ``prefix``."""
+        self._paths = {n: path for n, path in self._paths.items() if not n.startswith(prefix)}
+
     def __getitem__(self, name: str) -> Tensor:
         try:
             with opened(self._paths[name]) as file:  # A file that stays open keeps what was read.

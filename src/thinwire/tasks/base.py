@@ -477,6 +477,10 @@ class Task(ABC):
         """Return lines for the overview of a run on how its model is trained on ``device``."""
         return []
 
+    def explain_scores(self, scores: Mapping[str, float], samples: int) -> str | None:
+        """Return a sentence on what the scores of so many samples mean, if they need one."""
+        return None
+
     def build_model_before_data(self, config: Config) -> Model | None:
         """Return the run's model if its weights are known without the data."""
         return None

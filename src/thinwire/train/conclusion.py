@@ -20,6 +20,7 @@ from thinwire.train.checkpoint.run_folder import RunFolder, read_run_info
 from thinwire.train.evaluation import evaluate_splits
 from thinwire.train.examples import BeforeAfterAnswers
 from thinwire.train.report.journal import Journal
+from thinwire.train.report.metric_names import read_scores
 from thinwire.train.report.overview import write_report
 from thinwire.train.report.summary import build_summary
 from thinwire.utils.console.screen import say, waiting
@@ -52,6 +53,8 @@ def finish_run(
         summary = build_summary(run, journal, scores)
         if answers:
             summary["examples"] = answers
+        if explanation := _explain_validation(run, scores):
+            summary["explanation"] = explanation
         before = read_run_info(run_folder.folder).get("val_loss_before")
         if isinstance(before, float):
             summary["val_loss_before"] = before
@@ -66,6 +69,16 @@ def finish_run(
         write_json(run_folder.folder / SUMMARY, replace_non_finite(summary))
         write_report(run_folder.folder, screen)
     return summary
+
+
+def _explain_validation(run: Run, scores: dict[str, float]) -> str | None:
+    """Return the task's sentence on the validation scores, if it has one (collective)."""
+    if "val_loss" not in scores:
+        return None
+    samples = len(run.samples.validation)
+    if run.config.data.own:  # The scores are those of all replicas' samples.
+        samples = sum(run.replicas.gather(samples))
+    return run.task.explain_scores(read_scores(scores, "val"), samples)
 
 
 def _has_merging_changed_model(run: Run) -> bool:

@@ -15,6 +15,7 @@ from thinwire import ranks
 from thinwire.config.config import ConfigError
 from thinwire.models import TextGenerator
 from thinwire.tasks.base import Reply
+from thinwire.tasks.pretrained.preferences.tokens import extract_pair_prompt
 from thinwire.tasks.pretrained.prompts import Prompt, extract_prompt
 from thinwire.tasks.pretrained.replies import ReplyParser
 from thinwire.tasks.pretrained.texts import Texts, read_eval_records
@@ -127,7 +128,10 @@ def _load_prompts(
     prompts: list[Prompt] = []
     left_out = 0
     for record in read_eval_records(run.config, run.data, split):
-        prompt = extract_prompt(record, tokenizer, run.config.data.loss)
+        if run.data.has_pairs:
+            prompt = extract_pair_prompt(record, tokenizer)
+        else:
+            prompt = extract_prompt(record, tokenizer, run.config.data.loss)
         if (
             prompt
             and _parse_expected(prompt, parser).answer.strip()

@@ -38,6 +38,8 @@ class BeforeAfterAnswers:
         self._answerer: Answerer | None = None
         if isinstance(run.data, Texts):  # ``thinwire chat`` begins with it.
             folder.update_info(system=run.data.system)
+            if run.data.has_pairs:  # Their data.loss does not tell whether they are chats.
+                folder.update_info(chats=run.data.arguments is not None)
         if not run.config.train.examples:
             return
         reason = why_cannot_generate(run)

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.config.config import ConfigError
-from thinwire.config.foreign import data, methods, model, training
+from thinwire.config.foreign import data, dpo, methods, model, training
 from thinwire.config.foreign.notes import is_harmless as is_harmless
 from thinwire.config.foreign.section import Section, read
 
@@ -14,7 +14,7 @@ SUFFIXES = (".yml", ".yaml")
 
 
 def convert(path: Path) -> tuple[dict[str, Any], list[str]]:
-    """Convert a file for supervised fine-tuning; what it leaves out gets that tool's default.
+    """Convert a file for supervised fine-tuning or DPO; absent settings get its tool's defaults.
 
     Args:
         path: A YAML file of axolotl, of TRL, or of recipes built on TRL (alignment-handbook).
@@ -24,13 +24,14 @@ def convert(path: Path) -> tuple[dict[str, Any], list[str]]:
         followed. The lines that change the result come first; ``is_harmless`` tells them apart.
 
     Raises:
-        ConfigError: The file is malformed, or is for another method, such as DPO.
+        ConfigError: The file is malformed, or is for another method, such as KTO.
     """
     content = read(path)
     if not content.keys() & {"base_model", "model_name_or_path"}:
         raise ConfigError(f"{path} has neither base_model (axolotl) nor model_name_or_path (TRL)")
     file = Section(path, "base_model" in content, content)
-    methods.check(file)
+    if methods.identify_dpo(file):
+        dpo.convert(file)
     model.convert(file)
     data.convert(file)
     training.convert(file)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 
 from thinwire.config.config import DataConfig
+from thinwire.config.foreign import dpo
 from thinwire.config.foreign.section import Section
 from thinwire.config.foreign.sources import paths_of
 
@@ -41,6 +42,24 @@ def _of_axolotl(file: Section) -> None:
     else:
         _hold_out(file, "val_set_size")
     every = [*entries, *tests]
+    if "train.dpo" in values:
+        for entry in every:
+            dpo.convert_entry(entry)
+        _long_rows(file, [])
+    else:
+        _convert_types(file, entries, tests, is_pretraining)
+    _template(file, every)
+    for entry in every:
+        entry.section("message_property_mappings").close()
+        entry.close()
+
+
+def _convert_types(
+    file: Section, entries: list[Section], tests: list[Section], is_pretraining: bool
+) -> None:
+    """Convert how axolotl makes samples of the rows in supervised fine-tuning."""
+    values = file.values
+    every = [*entries, *tests]
     types = [_type(entry, "pretrain" if is_pretraining else "") for entry in every]
     has_prompts = any(kind not in ("", *_PLAIN) for kind in types)
     values["data.loss"] = "all" if file.flag("train_on_inputs") or not has_prompts else "assistant"
@@ -49,10 +68,6 @@ def _of_axolotl(file: Section) -> None:
     if values["data.loss"] == "all" and {kind.partition(":")[0] for kind in types} == {"alpaca"}:
         columns = ["instruction"]  # or a column named text would be taken instead
     _columns(file, columns)
-    _template(file, every)
-    for entry in every:
-        entry.section("message_property_mappings").close()
-        entry.close()
 
 
 def _type(entry: Section, default: str) -> str:
@@ -101,6 +116,9 @@ def _of_trl(file: Section) -> None:
         _mixer(file)
     elif "dataset_name" in file.rest:
         _named(file)
+    if "train.dpo" in values:
+        _template(file, [])
+        return
     if column := file.text("dataset_text_field"):
         values["data.text"] = column
     only_completion = file.flag("completion_only_loss", True)
@@ -154,7 +172,8 @@ def _mixture(file: Section) -> None:
         columns.append(selected[0] if len(selected) == 1 else "")
         entry.close()
     _train_on(file, paths)
-    _columns(file, columns)
+    if "train.dpo" not in file.values:
+        _columns(file, columns)
     _hold_out(mixture, "test_split_size")
     if shares:
         file.values["data.mix"] = tuple(shares)

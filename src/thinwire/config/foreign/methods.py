@@ -1,4 +1,4 @@
-"""Refuse files for other methods than supervised fine-tuning of a language model."""
+"""Tell files for supervised fine-tuning and for DPO apart, and refuse those for other methods."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import PurePosixPath
 from thinwire.config.foreign import notes
 from thinwire.config.foreign.section import Section
 
-_PREFERENCES = "training on preferences or rewards"
+_PREFERENCES = "another way to train on preferences or rewards"
 _SCORES = "a reward model or a classifier"
 _DISTILLATION = "distillation"
 #: How the lines begin that give a method away. A file of TRL does not name its trainer.
@@ -29,23 +29,63 @@ _OF_TRL = {
 }
 _ONLY_OF_SFT = {"packing", "dataset_text_field", "assistant_only_loss", "completion_only_loss"}
 _NAMED = re.compile(r"(?<![a-z])(dpo|kto|orpo|cpo|ppo|grpo|rloo|gkd|prm|reward)(?![a-z])")
-_ONLY = "thinwire converts only supervised fine-tuning of language models"
+_ONLY = "thinwire converts only supervised fine-tuning and DPO of language models"
+#: Of the signs above, these are a part of DPO, in today's releases or in earlier ones.
+_OF_DPO = re.compile(
+    r"rl: (dpo|ipo)$|dpo_|beta:|loss_type|ref_model|sync_ref_model|precompute_ref|reference_free"
+    r"|ld_alpha|rpo_alpha|f_(alpha_)?divergence|label_smoothing:|loss_weights|use_weighting"
+    r"|discopop|max_(prompt|completion)_length|generate_during_eval|disable_dropout"
+)
+#: No other trainer of TRL that gets so far has one of these.
+_ONLY_OF_DPO = {"loss_type", "precompute_ref_log_probs", "label_smoothing", "f_divergence_type"}
 
 
-def check(file: Section) -> None:
-    """Raise ConfigError if the file is for DPO, GRPO, a reward model, distillation or the like."""
+def identify_dpo(file: Section) -> bool:
+    """Return whether the file is for DPO, and not for supervised fine-tuning.
+
+    Raises:
+        ConfigError: It is for KTO, GRPO, a reward model, distillation or the like.
+    """
     signs = [*_OF_BOTH.items(), *(() if file.is_axolotl else _OF_TRL.items())]
-    for method, pattern in signs:
-        for name, value in file.rest.items():
-            if value is not False and re.match(pattern, notes.line_of(name, value)):
-                file.refuse(name, value, f"is for {method}; {_ONLY}")
-    if file.is_axolotl or file.rest.keys() & _ONLY_OF_SFT:
-        return
-    out = file.rest.get("output_dir")  # with all defaults, only the names tell a DPO file from SFT
-    names = {"the file's name": file.path.name}
-    names |= {"output_dir": PurePosixPath(out).name} if isinstance(out, str) else {}
-    for where, name in names.items():
-        found = _NAMED.search(name.lower())
-        if found and "sft" not in name.lower():
-            why = f"suggests {found[1]} training; {_ONLY}. If it is that, add 'packing: false'"
+    found = [
+        (name, method)
+        for method, pattern in signs
+        for name, value in file.rest.items()
+        if value is not False and re.match(pattern, notes.line_of(name, value))
+    ]
+    named = _find_named_methods(file)
+    if file.is_axolotl:
+        is_dpo = file.rest.get("rl") in ("dpo", "ipo")
+    else:
+        is_certain = "dpo" in named or any(name in _ONLY_OF_DPO for name, _ in found)
+        is_dpo = is_certain or bool(file.rest.get("beta") and not named)
+        if is_dpo and not is_certain:
+            instead = "the file is taken for one of DPOTrainer, although others have a beta too"
+            file.differs("beta", file.rest["beta"], instead)
+    for name, method in found:
+        if not (is_dpo and _OF_DPO.match(notes.line_of(name, file.rest[name]))):
+            file.refuse(name, file.rest[name], f"is for {method}; {_ONLY}")
+    for method, (where, name) in named.items():
+        if "dpo" not in named:
+            why = f"suggests {method} training; {_ONLY}. For the first, add 'packing: false'"
             file.refuse(where, name, why)
+    return is_dpo
+
+
+def _find_named_methods(file: Section) -> dict[str, tuple[str, str]]:
+    """Return the methods in the names of a file of TRL, each with its place and the whole name.
+
+    If a file has all defaults, nothing else tells its trainer.
+    """
+    if file.is_axolotl or file.rest.keys() & _ONLY_OF_SFT:
+        return {}
+    names = {"the file's name": file.path.name}
+    out = file.rest.get("output_dir")
+    if isinstance(out, str):
+        names["output_dir"] = PurePosixPath(out).name
+    methods = {}
+    for where, name in names.items():
+        match = _NAMED.search(name.lower())
+        if match and "sft" not in name.lower():
+            methods[match[1]] = where, name
+    return methods

@@ -30,6 +30,10 @@ _WITHOUT_EFFECT = (  # how their lines begin
     r"lora_fan_in_fan_out|lora_task_type|eot_tokens|truncation_mode: keep_start",
     r"length_column_name|pretrain_multipack_attn: True|train_sampling_strategy: random",
     r"loss_type: (chunked_)?nll|label_smoothing_factor: 0(\.0)?$",
+    # DPO: ways to compute the same, and the parameters of features that are named if they are on.
+    r"precompute_ref_|(dpo_)?(use_logits_to_keep|generate_during_eval)|dpo_(padding_free|use_liger)",
+    r"(dpo_)?label_smoothing: 0(\.0)?$|f_divergence_type: reverse_kl|f_alpha_divergence|discopop_",
+    r"ref_model_(mixup_alpha|sync_steps)|(dpo_)?loss_weights: 1(\.0)?$",
     # Kernels, memory and parallelism.
     r"(flash|sdp|xformers|flex|eager|sage)_att|flash_optimum|\w*attn_impl|experts_implementation",
     r"(use_)?liger_|cut_cross_entropy|chunked_cross_entropy|\w+_kernels?:|use_(scatter|sonic)moe",

@@ -27,6 +27,9 @@ REFUSED = {
     ("own data", "keep-going"): _ALL_SIZES,
     ("own data", "timed rounds"): _ALL_SIZES,
     ("own data", "split replica"): "the stages of a replica need the same samples",
+    ("dpo", "neftune"): "its noise would drown the small difference from the reference",
+    ("dpo", "compile"): "a stage swaps its weights for the reference's in each pass",
+    ("dpo", "packing"): "each pair is a sample of its own",
 }
 
 
@@ -88,6 +91,9 @@ def _list_used_features(config: Config) -> dict[str, str]:
         "timed rounds": parallel.sync_seconds and "--parallel.sync-seconds",
         "split replica": _has_split_replicas(config) and "a replica on several machines",
         "compile": train.compile and "--train.compile",
+        "dpo": train.dpo and "--dpo",
+        "neftune": train.neftune_noise_alpha and "--train.neftune-noise-alpha",
+        "packing": config.data.pack and "--data.pack true",
         "compare": config.compare and "--compare",
         "export": config.export_to and "--export-to",
     }

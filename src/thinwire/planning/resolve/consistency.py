@@ -11,7 +11,8 @@ import os
 from pathlib import Path
 
 from thinwire.config import address, chat_template, resumed_settings
-from thinwire.config.by_name import settings
+from thinwire.config.adapter_config import NO_NEW_TOKENS
+from thinwire.config.by_name import DPO_SETTINGS, settings
 from thinwire.config.config import (
     BY_MODEL,
     KINDS,
@@ -55,6 +56,7 @@ def complete_config(config: Config, world_size: int | None = None) -> Config:
     _check_paths(config, task)
     config = _fill_in_machines(config, world_size)
     _check_task_settings(config)
+    _check_dpo_settings(config)
     config = chat_template.included(config)
     task.check_config(config)
     requested_pipeline = config.pipeline
@@ -215,6 +217,25 @@ def _check_task_settings(config: Config) -> None:
                 f"--{entry.name} {shown} is a setting of {kinds}, but model.kind is "
                 f"{kind}; leave it out or change --model.kind"
             )
+
+
+def _check_dpo_settings(config: Config) -> None:
+    """Raise ConfigError if DPO lacks adapters, or if its settings are given without it."""
+    lora = config.lora
+    if not config.train.dpo:
+        for entry in settings():
+            if entry.name in DPO_SETTINGS and entry.of(config) != entry.default:
+                raise ConfigError(
+                    f"--{entry.name} {entry.of(config)} is a setting of DPO; add --dpo, or leave "
+                    "it out"
+                )
+    elif lora.rank is None:
+        raise ConfigError(
+            "--dpo trains only adapters, since the frozen weights are its reference; set "
+            "--lora.rank 16"
+        )
+    elif lora.tokens is not None and lora.adapter is None:
+        raise ConfigError(NO_NEW_TOKENS)
 
 
 def _check_paths(config: Config, task: Task) -> None:

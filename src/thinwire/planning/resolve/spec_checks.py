@@ -47,6 +47,7 @@ def check_plan(config: Config) -> None:
     replication.check_optimizer(config)
     replication.check_sync_seconds(config)
     _check_link_schemes(config)
+    _check_difference(config.plan.difference)
     traffic.tensor_parallel_codecs(config)
     combinations.check_features(config)
     if config.train.compile is not None:  # the list takes long to import
@@ -57,6 +58,23 @@ def check_plan(config: Config) -> None:
                 f"--train.compile: torch has no backend '{config.train.compile}'{hint}; usual is "
                 "inductor"
             )
+
+
+def _check_difference(spec: str | None) -> None:
+    """Raise ConfigError unless ``plan.difference`` needs nothing but the tensor that it sends."""
+    import thinwire as tw
+
+    if spec is None:
+        return
+    try:
+        scheme = tw.scheme(spec)
+    except tw.SpecError as error:
+        raise ConfigError(f"--plan.difference: {one_line(error)}") from None
+    if scheme != scheme.stateless() or scheme.takes or scheme.shared_mask is not None:
+        raise ConfigError(
+            f"--plan.difference {spec}: the difference needs a plain codec, without a cache or a "
+            "prediction, such as entropy:2 or int8"
+        )
 
 
 def _check_link_schemes(config: Config) -> None:

@@ -86,6 +86,13 @@ def evaluate_run(
 
     say(screen, f"step {latest.key.step} is scored on {_describe_samples(scorer, config, data)}")
     scores = _report_scores(scorer, trained, shows_codecs)
+    # Other data than the run's own are held out as well, since it was not trained on them.
+    first = next(iter(scorer.tuned.values()))
+    explanation = task_of(config).explain_scores(
+        scorer.tuned.get(OFF, first).scores, scorer.samples
+    )
+    if explanation:
+        say(screen, explanation)
     document = {
         "run": str(run_folder.folder),
         "step": latest.key.step,
@@ -307,7 +314,9 @@ def _describe_batch_norm_source(request: EvalRequest) -> str:
 def build_eval_plan(trained: PlanConfig, codec: str) -> PlanConfig:
     """Return the plan for evaluating with a codec: without references, and without gradients."""
     merged, rest = (trained.merge, codec) if codec == AS_TRAINED else with_merging(codec)
-    return dataclasses.replace(_replace_codec(trained, rest), merge=merged or 0)
+    difference = trained.difference if codec == AS_TRAINED else None
+    plan = _replace_codec(trained, rest)
+    return dataclasses.replace(plan, merge=merged or 0, difference=difference)
 
 
 def _replace_codec(trained: PlanConfig, codec: str) -> PlanConfig:

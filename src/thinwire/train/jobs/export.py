@@ -22,6 +22,7 @@ from thinwire.config.config import KINDS, VISION, Config, ConfigError
 from thinwire.config.plans import OFF, forward_text
 from thinwire.models.files import Files
 from thinwire.models.tensor_files import TensorFiles, check_space, layout_of, write_tensors
+from thinwire.tasks.base import INITIAL_PREFIX
 from thinwire.tasks.pretrained import exporting, gguf, provenance
 from thinwire.tasks.pretrained.base_files import matches_any
 from thinwire.tasks.pretrained.gguf import hf_converter
@@ -165,7 +166,7 @@ def gather_and_export(config: Config, place: RankPlace, run_folder: RunFolder) -
             _send_file(files[shard])
 
     def collect_weights(scratch: Path) -> Mapping[str, Tensor]:
-        return TensorFiles([*files.values(), *_receive_files([*remote.values()], scratch)])
+        return _open_model_files([*files.values(), *_receive_files([*remote.values()], scratch)])
 
     if place.rank == 0:
         _write_final_export(config, run_folder.folder, collect_weights, latest.key.step)
@@ -264,7 +265,15 @@ def _write_export(
         as_trained = by_name.build(spelling.read_toml(folder / spelling.CONFIG_FILE))
         recorded = provenance.make_card_metadata(read_run_info(folder)["run"], step, base)
         usage = model_usage.describe_usage(config, folder, form, temporary)
-        publish.write_model_card(as_trained, form, step, temporary, recorded, usage.markdown)
+        publish.write_model_card(
+            as_trained,
+            form,
+            step,
+            temporary,
+            recorded,
+            usage.markdown,
+            result.read_explanation(folder, step),
+        )
     values = sum(tensor.numel() for tensor in layout.values())
     merged = ", merged into their base" if form in ("hf", gguf.MERGED) and config.lora.rank else ""
     content = f"{values:,} values in {len(weights)} tensors{merged}"
@@ -351,4 +360,10 @@ def _print_gguf_commands(screen: Console, form: str, folder: Path, out: Path) ->
 
 def open_weights(shards: list[checkpoint_part.Shard]) -> Mapping[str, Tensor]:
     """Return the weights of a checkpoint by name; each is read when it is asked for."""
-    return TensorFiles(shard.folder / MODEL_FILE for shard in shards)
+    return _open_model_files([shard.folder / MODEL_FILE for shard in shards])
+
+
+def _open_model_files(paths: Sequence[Path]) -> Mapping[str, Tensor]:
+    weights = TensorFiles(paths)
+    weights.leave_out(INITIAL_PREFIX)  # Only training needs the values with which it began.
+    return weights

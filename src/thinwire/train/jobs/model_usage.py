@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from thinwire.config.config import CAUSAL, IMAGE_CLASSIFIER, KINDS, PRETRAINED, SEQ2SEQ, Config
+from thinwire.config.resumed_settings import has_learned_answers
 from thinwire.models.files import SHRUNK
 from thinwire.tasks.pretrained import gguf
 from thinwire.tasks.pretrained.chat_setup import ChatSetup, load_chat_setup
@@ -89,7 +90,7 @@ def _write_code(config: Config, folder: Path, form: str, setup: ChatSetup) -> li
     else:
         lines.append(f"model = {load}(folder)")
     lines += ["tokenizer = transformers.AutoTokenizer.from_pretrained(folder)", ""]
-    if setup.template and (config.data.loss == "assistant" or setup.system):
+    if setup.template and (has_learned_answers(config, folder) or setup.system):
         lines.append("messages = [")
         if setup.system:
             lines.append(f'    {{"role": "system", "content": {setup.system!r}}},')

@@ -35,8 +35,9 @@ def write_model_card(
     folder: Path,
     metadata: Mapping[str, Any] | None = None,
     usage: str = "",
+    validation: str = "",
 ) -> None:
-    """Write the model card ``README.md``, with ``metadata`` and ``usage`` but no local paths."""
+    """Write the model card ``README.md``, with the given parts but no local paths."""
     # A local folder has no id, and the hub refuses a path in its place.
     base = _parse_hub_id(config.model.path)[0] if KINDS[config.model.kind] in PRETRAINED else None
     train = config.train
@@ -47,6 +48,8 @@ def write_model_card(
     tags = ["thinwire"]
     if lora.rank:
         tags.append("lora")
+    if train.dpo:
+        tags.append("dpo")
     if form in gguf.FORMS:
         tags.append("gguf")
     # Entries of ``head`` and ``facts`` whose value is false are left out.
@@ -59,6 +62,8 @@ def write_model_card(
         **(metadata or {}),
     }
     facts = {
+        "Method": train.dpo and _describe_dpo(config),
+        "Validation": validation,
         "Steps": f"{step} of {train.batch} samples",
         "Optimizer": f"`{train.optimizer}`, learning rate {train.lr:g}, {train.schedule}",
         "LoRA": lora.rank and f"rank {lora.rank}, alpha {lora.alpha:g}, on {config.model.dtype}",
@@ -73,6 +78,17 @@ def write_model_card(
     if usage:
         lines += ["", usage]
     (folder / "README.md").write_bytes("\n".join([*lines, ""]).encode())
+
+
+def _describe_dpo(config: Config) -> str:
+    adapter = config.lora.adapter
+    reference = "the base model"
+    if adapter is not None:
+        is_on_hub = re.fullmatch(_REPO_ID, adapter) and not Path(adapter).exists()
+        name = adapter if is_on_hub else Path(adapter).name
+        reference = f"the adapter `{name}`, with which the training began"
+    loss = f"the loss `{config.train.loss_type}` and beta {config.train.beta:g}"
+    return f"DPO with {loss}; the reference is {reference}"
 
 
 def _parse_hub_id(source: str | None) -> tuple[str | None, str | None]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
 import sys
 from pathlib import Path
 
@@ -41,6 +43,14 @@ def describe_step(folder: Path, step: int) -> str:
     facts = run_folder.read_run_info(folder)
     best = ", the best in validation" if step == facts.get("best") else ""
     return f"note: this is the model of step {step} of {facts.get('steps', step)}{best}"
+
+
+def read_explanation(folder: Path, step: int) -> str:
+    """Return the sentence on a run's validation, if it has one and ``step`` is its result."""
+    with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+        if step == result_step(folder):
+            return str(json.loads((folder / metrics.SUMMARY).read_bytes())["explanation"])
+    return ""
 
 
 def has_local_result(folder: Path) -> bool:

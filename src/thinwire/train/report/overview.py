@@ -352,6 +352,8 @@ def format_results(summary: Mapping[str, Any]) -> list[str]:
             lines.append(f"{name} loss {exact} after training, {before:.4f} before")
             if suffix:  # The validations during the run have shown that other loss.
                 lines.append(f"over compressed links, as during the run, it is {coded}")
+    if "explanation" in summary:
+        lines.append(summary["explanation"])
     return lines
 
 

@@ -59,6 +59,8 @@ FOREIGN = {
     "--train.compile": "torch_compile_backend",
     "--train.seed | --seed": "seed",
     "--train.router_loss": "router_aux_loss_coef",
+    "--train.beta": "dpo_beta rl_beta pref_beta",
+    "--train.loss_type": "dpo_loss_type pref_loss",
     "--train.log_every": "logging_steps logging_strategy steps_per_report",
     "--train.eval_steps": "eval_strategy evaluation_strategy evals_per_epoch steps_per_eval",
     "--checkpoint.every": "save_steps save_strategy saves_per_epoch save_every",

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from thinwire.config.config import Config
 from thinwire.tasks.base import Data, Model, sample_limits
 from thinwire.tasks.pretrained.task import CausalTask
+from thinwire.utils.console.words import counted
 
 if TYPE_CHECKING:
+    import torch
+
     import thinwire as tw
     from thinwire.tasks.batches import Splits
     from thinwire.tasks.pretrained.model import Pretrained
@@ -45,6 +49,30 @@ class PreferenceTask(CausalTask):
         from thinwire.tasks.pretrained.preferences.model import PreferenceModel
 
         return PreferenceModel(config, context)
+
+    def describe_model(self, config: Config, model: Model, device: torch.device) -> list[str]:
+        lora = config.lora
+        reference = "the base model"
+        if lora.adapter is not None:
+            reference = f"a frozen copy of the adapter {lora.adapter}"
+        line = f"note: DPO with beta {config.train.beta:g}; its reference is {reference}"
+        if lora.tokens is not None:
+            line += "; the adapter's token rows stay frozen"
+        if lora.dropout or config.model.dropout:
+            line += "; dropout is off, since the two passes would drop different values"
+        return [line, *super().describe_model(config, model, device)]
+
+    def explain_scores(self, scores: Mapping[str, float], samples: int) -> str | None:
+        from thinwire.tasks.pretrained.preferences.loss import ACCURACY
+
+        if not math.isfinite(scores["loss"]):
+            return None
+        share = scores[ACCURACY]
+        return (
+            f"the chosen answer is preferred in {round(share * samples):,} of "
+            f"{counted(samples, 'held-out pair')} ({100 * share:.1f} %): compared with the "
+            "reference, it has gained more probability than the rejected one"
+        )
 
     def build_loss(self, model: Model) -> tw.Objective:
         from thinwire.tasks.pretrained.preferences.loss import PreferenceLoss
