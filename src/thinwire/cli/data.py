@@ -27,7 +27,7 @@ _EXAMPLES = """examples:
 """
 _COMMON = (
     *("model.path", "model.context", "data.format", "data.text", "data.label", "data.loss"),
-    *("data.pack", "data.validation", "data.chat_template", "data.thinking", "json"),
+    *("data.pack", "data.validation", "data.chat_template", "data.thinking", "train.dpo", "json"),
 )
 _HELP = dataclasses.replace(
     FINETUNE_HELP, prefixes=("model.", "data.", "lora.adapter", "train.", "json", "plugin")

@@ -87,6 +87,8 @@ class Columns:
 
     def why_unused(self, name: str) -> str:
         """Return the reason why a column is left out."""
+        if self.rejected is not None:
+            return "not used"
         if plain(name) in column_names.REJECTED:
             return "only the chosen answers are learned"
         if plain(name) in column_names.GOOD and self.kind != "text":
@@ -112,7 +114,10 @@ class Columns:
             "pair": f"pairs of texts in {text}",
         }[self.kind]
         others = {"last answers": self.answer} if self.kind == "messages" else {}
-        others["rejected answers"] = self.rejected
+        if self.rejected is not None and self.answer is None:
+            found += f" and '{self.rejected}', whose common beginning is the prompt"
+        else:
+            others["rejected answers"] = self.rejected
         others |= {"system": self.system, "history": self.history, "tools": self.tools}
         others["template arguments"] = self.template_arguments
         found += f", only those that '{self.good}' calls good" if self.good else ""
@@ -193,6 +198,34 @@ def extended(
         if own.kind == earlier.kind and own.label == earlier.label and own.used > earlier.used:
             return own
     return earlier
+
+
+def describe_unlearned_preferences(
+    found: Columns, names: Sequence[str], rows: Rows, wanted: Wanted
+) -> str | None:
+    """Return a note if a language model is trained on a table without heeding its preferences."""
+    if wanted.preferences or wanted.labelled or wanted.tagged or wanted.pairs:
+        return None
+    answers = _Finder(names, rows, wanted, "").preference_answers()
+    if answers is None:
+        if found.good is None:
+            return None
+        return (
+            f"KTO is not built, so only the answers that '{found.good}' calls good are learned, "
+            "and the bad ones are left out"
+        )
+    chosen, rejected = answers
+    if chosen == rejected and chosen == found.answer:
+        return (
+            f"the two texts in '{chosen}' are learned as one JSON list; if they are a chosen and a "
+            "rejected answer, train with --dpo"
+        )
+    if chosen in found.used and rejected not in found.used:
+        return (
+            "only the chosen answers are learned; to learn to prefer them to the rejected ones, "
+            "train with --dpo"
+        )
+    return "the chosen and the rejected answers are not compared; for that, train with --dpo"
 
 
 def is_usual(name: str) -> bool:
@@ -334,7 +367,8 @@ class _Finder:
     def _no_preferences(self) -> DataError:
         has_answers = self._called(column_names.ANSWERS | column_names.CHATS)
         for name in self._called(column_names.GOOD) if has_answers else ():
-            if all(truth(value) is not None for value in self._values(name)):
+            ratings = [truth(value) for value in self._values(name)]
+            if ratings and None not in ratings:
                 return DataError(
                     f"{self.where}: '{name}' rates single answers, as for KTO, which is not built; "
                     "--dpo needs the columns 'chosen' and 'rejected', and without it the good "
@@ -717,9 +751,11 @@ class _Finder:
 
     def _ambiguous(self, names: Iterable[str], what: str, option: str) -> DataError:
         *most, last = (f"'{name}'" for name in names)
+        could_compare = not (self.wanted.preferences or self.wanted.labelled)
+        hint = ", or train with --dpo" if could_compare and self.preference_answers() else ""
         return DataError(
             f"{self.where}: {', '.join(most)} or {last} could be {what}; choose with "
-            f"--data.{option}"
+            f"--data.{option}{hint}"
         )
 
     def _no_text(self) -> DataError:

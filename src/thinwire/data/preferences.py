@@ -6,21 +6,30 @@ import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
+from thinwire.data import conversations
 from thinwire.data.conversations import COMPLETION, EmptyError, Message
 from thinwire.data.record import Record
 
 
 def unpack_answers(cell: Any) -> list[Any]:
-    """Return the chosen and the rejected answer of a cell that lists both. Raises ValueError."""
-    if not cell:
-        raise EmptyError("", "no answer")
+    """Return the chosen and the rejected answer of a cell that lists both. Raises EmptyError."""
     if not isinstance(cell, list) or len(cell) != 2:
-        raise ValueError("is not a list of a chosen and a rejected answer")
+        raise EmptyError("", "no list of two answers")
     return cell
 
 
+def lacks_prompt(chat: Sequence[Message], prompt: Any, rules: int) -> bool:
+    """Return whether ``prompt`` is a conversation that the whole ``chat`` does not repeat."""
+    if any(COMPLETION in message for message in chat):  # The answer was appended to the prompt.
+        return False
+    if not conversations.is_conversation(prompt, rules):
+        return False
+    last = conversations.read(prompt, rules)[-1]
+    return all(message["content"] != last["content"] for message in chat)
+
+
 def mark_prompt(pair: Record, is_plain: bool) -> Record:
-    """Return a pair with the length of its prompt. Raises ValueError.
+    """Return a pair with the length of its prompt. Raises EmptyError.
 
     Args:
         pair: Two texts, or two conversations in which ``exchange`` may have marked the answers.
@@ -28,7 +37,7 @@ def mark_prompt(pair: Record, is_plain: bool) -> Record:
     """
     chosen, rejected = pair.content, pair.rejected
     if isinstance(chosen, str) != isinstance(rejected, str):
-        raise ValueError("and the chosen answer must both be texts, or both be conversations")
+        raise EmptyError("", "a text against a conversation")
     if isinstance(chosen, str):
         return dataclasses.replace(pair, prompt_length=_find_implicit_prompt(chosen, rejected))
     if is_plain and chosen[-1].get(COMPLETION) == rejected[-1].get(COMPLETION) == "text":

@@ -402,6 +402,11 @@ class _Reader:
             self._described.append(reader.columns)
             note = f"{table.path}: {reader.columns.described}"
             self._notes[Detail(note) if reader.columns.is_usual else note] = None
+        advice = columns.describe_unlearned_preferences(
+            reader.columns, sample.columns, sample.rows, self._wanted
+        )
+        if advice is not None:  # It goes first, since a run shows only a few notes.
+            self._notes = {advice: None} | self._notes
         for why, count in (account.lacking + Counter(table.omitted.values())).items():
             self._lacking[table.path, why] += count
         self._unused += account.unused

@@ -183,23 +183,19 @@ class RowReader:
         if found.kind == "exchange":
             other_columns = dataclasses.replace(found, answer=name)
         other_row = row
-        try:
-            if found.answer == name:
-                row, other_row = (
-                    {**row, name: x} for x in preferences.unpack_answers(row.get(name))
-                )
-            chosen, is_exchange = self._content(place, row, found, unused)
-            rejected, _ = self._content(place, other_row, other_columns, unused)
-            record = Record(chosen, None, self.table.path, place, is_exchange, rejected=rejected)
-            # As in TRL, the texts of a column 'prompt' get no chat template.
-            is_plain = found.text == ("prompt",) and not found.frame and not self.wanted.text
-            return preferences.mark_prompt(record, is_plain)
-        except conversations.EmptyError:
-            raise
-        except ValueError as error:
-            if isinstance(error, DataError):
-                raise
-            raise self._wrong(place, name, error) from None
+        if found.answer == name:
+            row, other_row = ({**row, name: x} for x in preferences.unpack_answers(row.get(name)))
+        chosen, is_exchange = self._content(place, row, found, unused)
+        rejected, _ = self._content(place, other_row, other_columns, unused)
+        asked = row.get(found.text[0])
+        if is_exchange and preferences.lacks_prompt(chosen, asked, self.wanted.rules):
+            unused[found.text[0]] = "the answer is a whole conversation"
+        record = Record(chosen, None, self.table.path, place, is_exchange, rejected=rejected)
+        # As in TRL, the texts of a column 'prompt' get no chat template.
+        is_plain = columns.plain(found.text[0]) == "prompt" and not (
+            found.frame or self.wanted.text
+        )
+        return preferences.mark_prompt(record, is_plain)
 
     def _content(
         self, place: str, row: Mapping[str, Any], found: Columns, unused: dict[str, str]

@@ -128,7 +128,8 @@ def _check_prompts(chats: Sequence[Record], tokenizer: Tokenizer, loss: str) -> 
     notes = []
     for index in spaced_indices(len(chats), _NUM_CHECKED).tolist():
         chat = chats[index]
-        places = find_answers(chat)
+        # Of a side of a preference pair, only the answer to its prompt is trained.
+        places = [chat.prompt_length] if chat.prompt_length else find_answers(chat)
         if not places:
             continue
         trained = tokenizer.encode_for_lm([chat], loss).ids.tolist()

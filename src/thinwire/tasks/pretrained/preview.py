@@ -41,23 +41,35 @@ class Preview:
     def list_notes(self, dataset: Records) -> list[str]:
         """Return the notes of a run that need few tokens."""
         asking = choose_asking(self._config, dataset.train, self._tokenizer)
+        if self._config.train.dpo:
+            return [*asking.notes, *texts.template_notes(self._config, dataset, self._tokenizer)]
         return [*asking.notes, *texts.loss_notes(self._config, dataset)]
 
     def tokenize_record(self, dataset: Records, record: Record) -> dict[str, Any]:
-        """Return a record's ``tokens`` and which of them the loss ``counts``, and both as text."""
-        config, hf = self._config, self._tokenizer.hf
+        """Return a record's ``tokens`` and which of them the loss ``counts``, and both as text.
+
+        For a preference pair, ``rejected`` has the same of its other side.
+        """
+        config = self._config
         if KINDS[config.model.kind] == SEQ2SEQ:
             limit = min(self._limit, config.model.context or self._limit)
             pair_builder = pairs.PairBuilder(config, self._tokenizer, None, limit)
             (source,), (target,) = pair_builder.tokenize_pairs([record])
-            ids, counts = [*source, *target], [False] * len(source) + [True] * len(target)
-        else:
-            classes = self.classes or (None if record.tags else [*dataset.classes])
-            builder = texts.make_builder(config, self._tokenizer, dataset, self._limit, classes)
-            tokens = dataclasses.replace(builder, keeps_all=True).build_split([record]).tokens
-            mask = tokens.loss_mask if tokens.targets is None else tokens.targets != IGNORED
-            ids = tokens.ids.tolist()
-            counts = [True] * len(ids) if mask is None else mask.tolist()
+            return self._describe([*source, *target], [False] * len(source) + [True] * len(target))
+        classes = self.classes or (None if record.tags else [*dataset.classes])
+        builder = texts.make_builder(config, self._tokenizer, dataset, self._limit, classes)
+        tokens = dataclasses.replace(builder, keeps_all=True).build_split([record]).tokens
+        mask = tokens.loss_mask if tokens.targets is None else tokens.targets != IGNORED
+        ids = tokens.ids.tolist()
+        counts = [True] * len(ids) if mask is None else mask.tolist()
+        if record.rejected is None:
+            return self._describe(ids, counts)
+        start = int(tokens.starts[1])
+        rejected = self._describe(ids[start:], counts[start:])
+        return self._describe(ids[:start], counts[:start]) | {"rejected": rejected}
+
+    def _describe(self, ids: list[int], counts: list[bool]) -> dict[str, Any]:
+        hf = self._tokenizer.hf
         learned = hf.decode([token for token, count in zip(ids, counts, strict=True) if count])
         names = hf.convert_ids_to_tokens(ids)
         return {"tokens": names, "counts": counts, "learned": learned, "rendered": hf.decode(ids)}

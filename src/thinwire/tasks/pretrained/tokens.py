@@ -264,6 +264,21 @@ class Tokenizer:
         """Return the prompt that a chat program sends after the first ``count`` messages."""
         return self.encode_verbatim(self.render_chat(record, record.content[:count], True))
 
+    def encode_default_prompt(self, record: Record, count: int) -> list[int] | None:
+        """Return that prompt as it is if nothing but given arguments switch thinking on or off.
+
+        Returns None if there is no switch, or if it changes more than the generation prompt.
+        """
+        if self.thinking is None or self.thinking.switch is None:
+            return None
+        messages = record.content[:count]
+        given = self._given_arguments | (messages[0].get(TEMPLATE_ARGUMENTS) or {})
+        template = self._template_with(given, bool(messages[0].get("tools")))
+        with self._naming_errors(record):
+            if template.render(messages) != self.render_chat(record, messages):
+                return None
+            return self.encode_verbatim(template.render(messages, prompt=True))
+
     @property
     def end_of_turn(self) -> int | None:
         """The added token with which the chat template ends the last answer, if there is one."""

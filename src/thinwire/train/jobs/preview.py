@@ -77,7 +77,8 @@ def preview_data(config: Config, preset_lines: Sequence[str] | None = None) -> i
     if config.model.path is None and document["left_out"] and document["columns"]:
         say(screen, "\nA pretrained model may use other columns; name it with --model.path.")
     if preset_lines is None and config.model.path and KINDS[config.model.kind] == CAUSAL:
-        line = shell_line("thinwire", "data", config.model.path, config.data.path)
+        flags = ["--dpo"] if config.train.dpo else []
+        line = shell_line("thinwire", "data", config.model.path, config.data.path, *flags)
         say(screen, f"\nThese are the samples of thinwire train. For those of finetune: {line}")
     return 0
 
@@ -167,7 +168,7 @@ def _build_text_preview(config: Config, path: str) -> dict[str, Any]:
         "splits": {name: len(dataset.parts.get(name, ())) for name in _SPLITS},
         "classes": dataset.classes,
         "samples": [
-            _record_to_dict(row) | (model.tokenize_record(dataset, row) if model else {})
+            _describe_sample(row, model.tokenize_record(dataset, row) if model else {})
             for row in first
         ],
         "left_out": [vars(item) for item in left_out],
@@ -183,6 +184,15 @@ def _guess_omission_reason(field: Field) -> str | None:
 def _truncate_record(record: Record) -> Record:
     is_long = isinstance(record.content, str) and not record.tags and record.size > _MAX_CHARS
     return dataclasses.replace(record, content=record.content[:_MAX_CHARS]) if is_long else record
+
+
+def _describe_sample(record: Record, tokens: dict[str, Any]) -> dict[str, Any]:
+    """Describe a record and its tokens; a preference pair has its other side as ``rejected``."""
+    sample = _record_to_dict(record) | tokens
+    if record.rejected is not None:
+        sample["prompt_length"] = record.prompt_length
+        sample["rejected"] = _record_to_dict(record.sides[1]) | tokens.get("rejected", {})
+    return sample
 
 
 def _record_to_dict(record: Record) -> dict[str, Any]:
@@ -234,6 +244,9 @@ def _print_sample(sample: dict[str, Any], screen: Console) -> None:
     screen.print(Text("\n" + printable(f"{Path(sample['where'])}{label}"), style="bold"))
     if "image" in sample:
         return
+    if "rejected" in sample:
+        _print_pair(sample, screen)
+        return
     if "messages" in sample:
         for heading, text in _list_chat_lines(sample):
             say(screen, f"  {printable(heading)}: {_shorten_text(text)}")
@@ -250,6 +263,27 @@ def _print_sample(sample: dict[str, Any], screen: Console) -> None:
             learned = "all" if all(sample["counts"]) else f"'{_shorten_text(sample['learned'])}'"
             line += f"; the loss counts {learned}"
         say(screen, line)
+
+
+def _print_pair(pair: dict[str, Any], screen: Console) -> None:
+    """Print the prompt of a preference pair once, and then each answer."""
+    length = pair["prompt_length"]
+    sides = {"chosen": pair, "rejected": pair["rejected"]}
+    if "messages" in pair:
+        lines = [*_list_chat_lines(pair | {"messages": pair["messages"][:length]})]
+        for name, side in sides.items():
+            answer = _list_chat_lines({"messages": side["messages"][length:]})
+            lines += [(f"{name}, {heading}", text) for heading, text in answer]
+        if "rendered" in pair:
+            lines.append(("the model reads", pair["rendered"]))
+    else:
+        lines = [("prompt", pair["text"][:length])]
+        lines += [(name, side["text"][length:]) for name, side in sides.items()]
+    for heading, text in lines:
+        say(screen, f"  {printable(heading)}: {_shorten_text(text)}")
+    for name, side in sides.items() if "tokens" in pair else ():
+        size = counted(len(side["tokens"]), "token")
+        say(screen, f"  {name}: {size}; the loss counts '{_shorten_text(side['learned'])}'")
 
 
 def _list_chat_lines(sample: dict[str, Any]) -> Iterator[tuple[str, str]]:

@@ -36,7 +36,13 @@ class EncodedPair(NamedTuple):
 def encode_pair(pair: Record, tokenizer: Tokenizer) -> EncodedPair:
     """Tokenize a pair. Its prompt ends where either side departs from the prompt's own tokens."""
     sides = _pin_sides(pair, tokenizer)
-    prompt = _encode_prompt(sides[0], tokenizer)
+    prompt = None
+    if tokenizer.uses_template(pair, "all"):
+        # TRL does not switch thinking off for such data, so it counts an empty thought as answer.
+        prompt = tokenizer.encode_default_prompt(
+            _choose_leader(pair, tokenizer), pair.prompt_length
+        )
+    prompt = prompt or _encode_prompt(sides[0], tokenizer)
     texts = [tokenizer.encode_whole(side) for side in sides]
     prompt_length = min(common_prefix_length(prompt, ids) for ids in texts)
     chosen, rejected = (torch.tensor(ids, dtype=torch.int32) for ids in texts)
@@ -55,14 +61,18 @@ def extract_pair_prompt(pair: Record, tokenizer: Tokenizer) -> Prompt | None:
     return Prompt(text, prompt, ids[start:]) if prompt else None
 
 
+def _choose_leader(pair: Record, tokenizer: Tokenizer) -> Record:
+    """Return the side whose mode both are written in: thinking is on if either has a thought."""
+    return max(pair.sides, key=lambda side: tokenizer.choose_mode(side).thinks)
+
+
 def _pin_sides(pair: Record, tokenizer: Tokenizer) -> list[Record]:
-    """Return both sides so that they are written alike: thinking is on if either has a thought."""
+    """Return both sides as they are tokenized: texts with EOS, or chats in the same mode."""
     sides = pair.sides
     if isinstance(pair.content, str):
         end = tokenizer.hf.eos_token or ""
         return [dataclasses.replace(x, content=x.content.removesuffix(end) + end) for x in sides]
-    leader = max(sides, key=lambda side: tokenizer.choose_mode(side).thinks)
-    first = tokenizer.pin_mode(leader).content[0]
+    first = tokenizer.pin_mode(_choose_leader(pair, tokenizer)).content[0]
     return [dataclasses.replace(side, content=[first, *side.content[1:]]) for side in sides]
 
 
@@ -140,14 +150,15 @@ class PreferenceBuilder(SplitBuilder):
         return TextSplit(tokens, places=compress_locations(records))
 
     def list_notes(self) -> list[str]:
-        """Return notes on the pairs that were cut or left out, or that teach nothing."""
+        """Return a note on the pairs that were cut or left out, or that teach nothing."""
         context = f"{self.context:,} tokens"
         counts = [
-            (self.num_truncated, f"with an answer that is cut where the context of {context} ends"),
+            (self.num_truncated, f"with an answer cut at the context of {context}"),
             (self.dropped, f"of more than {context} dropped"),
             (self.num_long_prompts, f"dropped whose prompt fills the context of {context}"),
             (self.masked, "dropped in which an answer has no token"),
-            (self.num_equal, "with equal answers, from which nothing is learned"),
-            (self.num_cut_equal, "whose answers are equal up to the cut, so nothing is learned"),
+            (self.num_equal, "with equal answers, which teach nothing"),
+            (self.num_cut_equal, "with answers that the cut makes equal"),
         ]
-        return [f"{counted(count, 'pair')} {what}" for count, what in counts if count]
+        note = "; ".join(f"{counted(count, 'pair')} {what}" for count, what in counts if count)
+        return [note] if note else []
