@@ -196,7 +196,7 @@ def _search_and_print_plan(
     repeated += _build_reset_options(settings, best.settings)
     for name, value in changes.items():
         repeated += [f"--{name}", str(value)]
-    report.print_results(screen, machines, candidates, best, shell_line(*repeated))
+    report.print_results(screen, machines, candidates, best, shell_line(*repeated), search.work)
     needs = listed([bytes_text(need.total) for need in search.balancer.rank_memory(best)])
     dtype = changes.get("model.dtype", config.model.dtype)
     say(screen, f"It needs about {needs} of memory beside the libraries, with {dtype} weights.")

@@ -94,7 +94,7 @@ def _print_plan(
             say(screen, line)
     if plan["lora_targets"] not in (None, settings.get("lora.targets")):
         say(screen, f"adapters: only on {plan['lora_targets']}, since more would be too large")
-    steps = f"steps: {plan['steps']:,}, each of {counted(plan['batch'], 'sample')}"
+    steps = f"steps: {plan['steps']:,}, each of {counted(plan['batch'], plan['batch_counts'])}"
     if settings.get("train.epochs") and not settings.get("train.steps"):
         steps += f", in {counted(settings['train.epochs'], 'epoch')}"
     say(screen, steps)

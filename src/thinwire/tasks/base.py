@@ -8,7 +8,7 @@ here imports torch before data are read.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
@@ -133,6 +133,7 @@ class MicrobatchSpec(NamedTuple):
         spread: How many times its positions they may have when each has its prefix, and all are
             padded to one width.
         prefix: The tokens that these texts may share.
+        has_statistics: Whether the head computes the statistics of ``ChunkedHead.score``.
     """
 
     rows: float
@@ -147,6 +148,21 @@ class MicrobatchSpec(NamedTuple):
     converted_to: str | None = None
     spread: float = 1.0
     prefix: int = 0
+    has_statistics: bool = False
+
+
+class SideTensor(NamedTuple):
+    """A float32 tensor that accompanies the activations on each edge that has gradients.
+
+    It has their shape, but neither references nor a gradient.
+
+    Attributes:
+        name: What screens call it.
+        choose_spec: Returns its scheme on an edge with a given forward scheme, which may be off.
+    """
+
+    name: str
+    choose_spec: Callable[[str], str]
 
 
 class ShardedLayer(NamedTuple):
@@ -219,6 +235,13 @@ class Model(ABC):
     shares_prefixes = False
     #: Whether the stages take the rows of ``Samples.share_prompts``.
     shares_prompts = False
+    #: The texts in the row of a sample, each of which may be as long as ``--model.context``.
+    texts_per_sample = 1
+    #: The forward passes of a micro-batch in a stage whose output has gradients. All but one are
+    #: added by ``wrap_stage``, and have no backward pass.
+    forward_passes = 1
+    #: What these further passes hand to the next stage.
+    side_tensor: SideTensor | None = None
 
     @property
     @abstractmethod
@@ -331,6 +354,11 @@ class Model(ABC):
         return {}
 
     @property
+    def constant_bytes(self) -> int:
+        """The bytes of the ``constant_tensors`` of all stages, which need not be loaded."""
+        return 0
+
+    @property
     def ties(self) -> Sequence[TiedParameter]:
         """The trainable parameters that several stages share."""
         return ()
@@ -366,6 +394,12 @@ class Model(ABC):
     def has_gradients(self, edge: int) -> bool:
         """Return whether gradients cross an edge; they do not if all earlier layers are frozen."""
         return self.meta_boundary(edge, 1).requires_grad
+
+    def find_side_tensor(self, edges: Iterable[int]) -> SideTensor | None:
+        """Return the ``side_tensor`` if it crosses any of these edges."""
+        if self.side_tensor is None or not any(map(self.has_gradients, edges)):
+            return None
+        return self.side_tensor
 
 
 class Reply(NamedTuple):
@@ -430,6 +464,8 @@ class Task(ABC):
     #: The unit of throughput, and the noun for the data in messages.
     unit: ClassVar[str]
     noun: ClassVar[str]
+    #: The noun for that which ``train.batch`` counts.
+    sample_noun: ClassVar[str] = "sample"
     #: The message for a run that finds other data than it was trained on.
     mismatch_message: ClassVar[str]
     #: A description of the files that ``data.path`` names.

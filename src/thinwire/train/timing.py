@@ -11,6 +11,7 @@ import thinwire as tw
 from thinwire import ranks
 from thinwire.config.config import Config
 from thinwire.planning import measure
+from thinwire.planning.simulation import MessageCost
 from thinwire.tasks.base import Model
 from thinwire.tasks.stage import BuiltInStage
 from thinwire.train.build import build_stages
@@ -79,3 +80,15 @@ def measure_edge_costs(
             )
         costs.append(by_shape[shape])
     return costs
+
+
+def measure_side_costs(
+    config: Config, model: Model, forward: str, group: dist.ProcessGroup | None
+) -> list[MessageCost]:
+    """Return what the model's side tensor adds to a message in the scheme ``forward``, by edge."""
+    assert model.side_tensor is not None
+    plan = model.side_tensor.choose_spec(forward), "raw"
+    return [
+        cost.edge.forward if model.has_gradients(edge) else MessageCost(0.0)
+        for edge, cost in enumerate(measure_edge_costs(config, model, plan, group))
+    ]

@@ -55,6 +55,7 @@ class Balancer:
         self._weights = [0, *itertools.accumulate(block.weights for block in work.blocks)]
         self._trained = [0, *itertools.accumulate(block.parameters for block in work.blocks)]
         self._tables = [0, *itertools.accumulate(block.tables for block in work.blocks)]
+        self._frozen = [block.has_gradients for block in work.blocks].count(False)
         self._activations = functools.cache(self._stage_activations)
         self._block_memory = functools.cache(
             lambda load: [b.activations(load) for b in work.blocks]
@@ -77,7 +78,13 @@ class Balancer:
             sums[blocks.stop] - sums[blocks.start] for sums in self._sums[site]
         )
         forward = forward_fixed + rows * forward_sample
-        return StageTimes(forward, backward_fixed + rows * backward_sample + recompute * forward)
+        passes = self.work.forward_passes if blocks.stop > self._frozen else 1
+        if passes > 1 and blocks.start < self._frozen:
+            # Frozen blocks are timed with one pass, but take part in all passes of their stage.
+            frozen = self.estimate_pass_times(site, rows, range(blocks.start, self._frozen), 0.0)
+            forward += (passes - 1) * frozen.forward
+        backward = backward_fixed + rows * backward_sample + recompute * forward / passes
+        return StageTimes(forward, backward)
 
     def optimizer_time(self, site: int, blocks: range) -> float:
         """Return the seconds of the optimizer's step for some blocks."""

@@ -234,11 +234,13 @@ def _suggest_remedies(
                 yield f"with {option}--model.dtype {dtype}"
                 break
 
+    texts = fit.model.texts_per_sample
+
     def fits_context(tokens: int) -> bool:
-        shorter = dataclasses.replace(work, extent=work.extent._replace(longest=tokens))
+        shorter = dataclasses.replace(work, extent=work.extent._replace(longest=texts * tokens))
         return can_fit(fit._replace(work=shorter))
 
-    contexts = [work.extent.longest >> halvings for halvings in range(1, 32)]
+    contexts = [(work.extent.longest // texts) >> halvings for halvings in range(1, 32)]
     contexts = [tokens for tokens in contexts if tokens >= _MIN_CONTEXT]
     # Counting the activations of a length takes seconds, and least for the shortest.
     if work.can_recompute and contexts and fits_context(contexts[-1]):

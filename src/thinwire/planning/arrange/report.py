@@ -50,7 +50,12 @@ def _candidate_to_dict(
 
 
 def print_results(
-    screen: Console, sites: Sites, candidates: Sequence[Candidate], best: Candidate, arguments: str
+    screen: Console,
+    sites: Sites,
+    candidates: Sequence[Candidate],
+    best: Candidate,
+    arguments: str,
+    work: ModelWorkload | None = None,
 ) -> None:
     """Print the results. The command line's ``arguments`` are repeated in the run's commands."""
     table = Table(box=None, padding=(0, 2, 0, 0), pad_edge=False)
@@ -66,7 +71,7 @@ def print_results(
         table.add_row(
             f"{'→ ' if candidate == best else ''}{candidate.kind}",
             escape(", ".join(name.removeprefix("machine ") for name in names)),
-            escape(_format_codecs(candidate)),
+            escape(_format_codecs(candidate, work)),
             f"{1e3 * candidate.step:,.0f} ms",
             format_duration(candidate.seconds),
             f"{candidate.nbytes / 1e9:,.{3 if candidate.nbytes < 1e10 else 0}f}",
@@ -127,7 +132,7 @@ def explain_choices(
         f"memory: about {needs} without the libraries, with {means}, which is {reason}",
     ]
     if len(best.layout.order) > 1:
-        codecs = _format_codecs(best)
+        codecs = _format_codecs(best, search.work)
         lines.append(f"codecs: {codecs}, the finest of those that make the run fastest")
     return lines
 
@@ -217,12 +222,15 @@ def faster_first_host_note(search: Search, best: Candidate) -> str | None:
     return f"note: {subject} would be {best.seconds / other.seconds:.1f} times as fast"
 
 
-def _format_codecs(candidate: Candidate) -> str:
+def _format_codecs(candidate: Candidate, work: ModelWorkload | None) -> str:
     """Name the schemes of activations, and of gradients between replicas."""
     schemes = []
     if candidate.layout.ranks > 1:
-        pair = " / ".join(map(abbreviate_budget_spec, candidate.plan))
-        schemes.append("torch's own" if candidate.plan == OFF else pair)
+        forward, backward = map(abbreviate_budget_spec, candidate.plan)
+        if work and work.side_tensor and work.blocks[candidate.cuts[-1] - 1].has_gradients:
+            added = abbreviate_budget_spec(work.side_tensor.choose_spec(candidate.plan[0]))
+            forward += f" + {added}"
+        schemes.append("torch's own" if candidate.plan == OFF else f"{forward} / {backward}")
     if candidate.layout.replicas > 1:
         gradients = candidate.gradients.replace(":symmetric", "").replace(",round=stochastic", "")
         schemes.append(gradients + (f", every {candidate.every}" if candidate.every > 1 else ""))

@@ -59,9 +59,10 @@ def estimate_block_times(fit: SizedRun, card: Card, dtype: str) -> list[BlockTim
         if is_quantized:
             moved += _UNPACKED_BYTES * matrices.values
         fixed = matrices.products * _LAUNCH_S + moved / bandwidth
-        sample = tokens * forward / flops, tokens * backward / flops
+        passes = fit.work.forward_passes if block.has_gradients else 1
+        sample = passes * tokens * forward / flops, tokens * backward / flops
         update = _UPDATE_BYTES * block.parameters / bandwidth
-        times.append(BlockTiming((fixed, fixed), sample, update))
+        times.append(BlockTiming((passes * fixed, fixed), sample, update))
     return times
 
 

@@ -46,7 +46,7 @@ def measure_model_files(source: str) -> ModelFiles | None:
 
 def estimate_checkpoint_bytes(fit: SizedRun) -> float:
     """Return the most bytes of a run's checkpoints and of its result."""
-    return (_CHECKPOINTS * (4 + fit.work.state) + 4) * fit.work.parameters
+    return _CHECKPOINTS * fit.work.checkpoint_bytes + 4 * fit.work.parameters
 
 
 def estimate_reference_bytes(fit: SizedRun, data: Data, candidate: Candidate) -> int:

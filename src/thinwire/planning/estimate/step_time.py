@@ -166,6 +166,10 @@ def _estimate_edge_cost(config: Config, model: Model, number: int, cached: float
         forward = back = 4.0 * values
     else:
         forward, back = (sample_bytes(values, scheme, cached) for scheme in schemes)
+    side = model.find_side_tensor([number])
+    if side is not None:
+        spec = side.choose_spec("off" if schemes is None else str(schemes[0]))
+        forward += tw.scheme(spec).stateless().nbytes_at(0, model.meta_boundary(number, 1).numel())
     gradient = MessageCost(rows * back) if model.has_gradients(number) else None
     return EdgeCost(MessageCost(rows * forward), gradient, is_managed=schemes is not None)
 
@@ -189,8 +193,9 @@ def time_stages(
             examples, _ = short.meta_stage_io(stage.stage_index, config.num_stages, rows)
             inputs = [torch.zeros_like(x, device=device) for x in examples]
             forward = factor * min(time_one_pass(stage, inputs)[0] for _ in range(_REPEATS))
-            # a backward takes twice a forward, where there is something to learn
-            costs.append(StageTimes(forward, 2 * _trainable_share(stage) * forward))
+            # a backward takes twice one forward pass, where there is something to learn
+            backward = 2 * _trainable_share(stage) * forward / model.forward_passes
+            costs.append(StageTimes(forward, backward))
     for module, training in modes:  # one by one: those of frozen blocks may differ
         module.training = training
     return costs

@@ -22,7 +22,14 @@ from thinwire.planning.resolve import budgets
 from thinwire.planning.resolve.choosing import build_sampler
 from thinwire.planning.simulation import EdgeCost, MessageCost
 from thinwire.schemes.base import LATER
-from thinwire.tasks.base import ActivationBytes, Data, MicrobatchSpec, Model, find_row_tie
+from thinwire.tasks.base import (
+    ActivationBytes,
+    Data,
+    MicrobatchSpec,
+    Model,
+    SideTensor,
+    find_row_tie,
+)
 from thinwire.tasks.batches import SampleLengths
 from thinwire.tasks.microbatches import estimate_run_lengths
 from thinwire.tasks.registry import task_of
@@ -105,6 +112,7 @@ class ModelWorkload:
         recomputes_by_size: Whether activation checkpointing can depend on a micro-batch's tokens.
         tables: The bytes that a process with all blocks may keep in RAM; a tied head may not.
         embedding: The one of ``ties`` that the last block owns, and whose rows the first borrows.
+        forward_passes: See ``Model``, as for ``side_tensor`` and ``constant_bytes``.
     """
 
     blocks: Sequence[BlockWork]
@@ -122,11 +130,19 @@ class ModelWorkload:
     recomputes_by_size: bool = False
     tables: int = 0
     embedding: tuple[int, ...] | None = None
+    forward_passes: int = 1
+    side_tensor: SideTensor | None = None
+    constant_bytes: int = 0
 
     @property
     def parameters(self) -> int:
         """The number of trainable parameters in the whole model."""
         return sum(block.parameters for block in self.blocks) - sum(map(math.prod, self.ties))
+
+    @property
+    def checkpoint_bytes(self) -> float:
+        """The bytes of one checkpoint."""
+        return (4 + self.state) * self.parameters + self.constant_bytes
 
 
 def make_per_block_config(config: Config) -> Config:
@@ -169,6 +185,9 @@ def estimate_work(config: Config, data: Data) -> tuple[ModelWorkload, Model]:
         recomputes_by_size=bool(extent.lengths) and KINDS[config.model.kind] != SEQ2SEQ,
         tables=model.estimate_table_size(range(config.num_stages)),
         embedding=None if row_tie is None else row_tie.shape,
+        forward_passes=model.forward_passes,
+        side_tensor=model.side_tensor,
+        constant_bytes=model.constant_bytes,
     )
     return work, model
 
@@ -229,6 +248,7 @@ class PlanCosts:
         self._group = group
         self.site_times: dict[tuple[str, str], Sequence[CodingTimes]] = {}
         self._costs: dict[tuple[str, str], tuple[CodingCost, int]] = {}
+        self._sides: dict[tuple[str, str], tuple[int, tuple[str, str]]] = {}
 
     def _measure_plan(self, plan: tuple[str, str]) -> tuple[CodingCost, int]:
         """Return the cost of a plan for one sample, and the number of values in that."""
@@ -238,6 +258,12 @@ class PlanCosts:
             shape = min(length, max(1, _TIMED_VALUES // math.prod(rest))), *rest
             self._costs[plan] = measure_coding(*plan, (1, *shape), 2, self._group), math.prod(shape)
         return self._costs[plan]
+
+    def list_plans_to_time(self, plan: tuple[str, str]) -> list[tuple[str, str]]:
+        """Return the plan that is timed for ``plan``, and then that for any side tensor."""
+        timed = budgets.pair_to_time(plan)
+        side = self._work.side_tensor
+        return [timed] if side is None else [timed, (side.choose_spec(timed[0]), "raw")]
 
     def local_coding_times(self, plan: tuple[str, str]) -> CodingTimes:
         """Return the times of a plan on this machine."""
@@ -271,9 +297,11 @@ class PlanCosts:
         """
         block = self._work.blocks[cut - 1]
         values = rows * math.prod(block.shape)
+        has_side = self._work.side_tensor is not None and block.has_gradients
         if plan[0] == "off":
             gradient = MessageCost(4 * values) if block.has_gradients else None
-            return EdgeCost(MessageCost(4 * values), gradient, is_managed=False)
+            tensors = 2 if has_side else 1
+            return EdgeCost(MessageCost(4 * values * tensors), gradient, is_managed=False)
         cost, measured = self._measure_plan(plan)
         assert cost.edge.backward is not None
         upper, lower = (self._times_at_site(plan, site) for site in ends)
@@ -292,11 +320,26 @@ class PlanCosts:
             extra = scheme.nbytes_at(1, measured) - scheme.nbytes_at(LATER, measured)
             epochs = max(1, self._work.steps / self._work.first_steps - 1)
             forward = dataclasses.replace(forward, nbytes=forward.nbytes + extra / epochs)
+        if has_side:
+            forward += self._estimate_side_message(plan, measured, ends)
         share = values * self._work.extent.valid / measured
         backward_share = share if block.has_gradients else 0.0
         return EdgeCost(
             _scale_message_cost(forward, share), _scale_message_cost(backward, backward_share)
         )
+
+    def _estimate_side_message(
+        self, plan: tuple[str, str], values: int, ends: Sequence[int]
+    ) -> MessageCost:
+        """Return what the side tensor adds to a message with the ``values`` that are timed."""
+        if plan not in self._sides:
+            assert self._work.side_tensor is not None
+            spec = self._work.side_tensor.choose_spec(plan[0])
+            timed = self.list_plans_to_time(plan)[1]
+            self._sides[plan] = tw.scheme(spec).stateless().nbytes_at(0, values), timed
+        nbytes, timed = self._sides[plan]
+        upper, lower = (self._times_at_site(timed, site) for site in ends)
+        return MessageCost(nbytes, upper.encode_forward, lower.decode_forward)
 
     def step_overhead(self, plan: tuple[str, str], sites: Sequence[int]) -> float:
         """Return the other seconds that a plan adds to a step of a pipeline on these sites."""

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.models.packing import as_tuple
+from thinwire.pipeline.chunked_head import ChunkedHead
 from thinwire.tasks.batches import IGNORED
 from thinwire.utils import devices
 
@@ -76,9 +77,9 @@ def time_one_pass(
         outputs = as_tuple(stage(*inputs))
     else:
         hidden = stage(*inputs, hidden=True)
-        target = torch.full(hidden.shape[:2], IGNORED)
+        target = torch.full((len(inputs[0]), hidden.shape[1]), IGNORED)
         target[:, : math.ceil(trained * target.shape[1])] = 0
-        outputs = (head.cross_entropy(hidden, target.to(device), IGNORED),)
+        outputs = (_compute_head(head, hidden, target.to(device)),)
     devices.synchronize(device)
     half = time.perf_counter()
     learning = [y for y in outputs if y.requires_grad]
@@ -86,6 +87,17 @@ def time_one_pass(
         torch.autograd.backward(learning, [torch.ones_like(y) for y in learning])
         devices.synchronize(device)
     return half - start, time.perf_counter() - half
+
+
+def _compute_head(head: ChunkedHead, hidden: Tensor, target: Tensor) -> Tensor:
+    """Return a loss for ``hidden``, whose rows beyond those of ``target`` are of further passes."""
+    if len(hidden) == len(target):
+        return head.cross_entropy(hidden, target, IGNORED)
+    trained, *others = hidden.split(len(target))
+    with torch.no_grad():
+        for rows in others:
+            head.score(rows, target, IGNORED)
+    return head.score(trained, target, IGNORED, with_statistics=True).log_probs.sum()
 
 
 def measure_flops(device: torch.device) -> float:

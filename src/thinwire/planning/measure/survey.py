@@ -25,7 +25,6 @@ from thinwire.planning.estimate.work import BlockTiming, CodingTimes, ModelWorkl
 from thinwire.planning.measure.like_devices import DeviceTiming, settle_timings
 from thinwire.planning.measure.link import SETTLING_S, is_measurement_list, measure_sustained_link
 from thinwire.planning.measure.timing import time_blocks
-from thinwire.planning.resolve import budgets
 from thinwire.planning.simulation import Network, Route
 from thinwire.planning.threads import count_usable_cores
 from thinwire.utils import devices
@@ -215,8 +214,8 @@ def measure_codecs(
     # Only a pipeline uses the plans, and it needs two devices in each replica.
     least_replicas = fixed.replicas or (2 if fixed.every else 1)
     may_cut = len(work.blocks) > 1 and len(sites.sites) >= 2 * least_replicas
-    timed = dict.fromkeys(map(budgets.pair_to_time, plans))
-    coded = [plan for plan in timed if may_cut and plan[0] != "off"]
+    managed = [plan for plan in plans if may_cut and plan[0] != "off"]
+    coded = [*dict.fromkeys(timed for plan in managed for timed in costs.list_plans_to_time(plan))]
     coded = _parse_plans(ranks.gather_json(coded)[0])
     for plan in tracked("timing the codecs", coded, len(coded)):
         replies = ranks.gather_json([float(seconds) for seconds in costs.local_coding_times(plan)])

@@ -56,9 +56,11 @@ class OpenBatch(NamedTuple):
         epoch = math.ceil(self.samples / batch)
         return self.steps or self.epochs * epoch, epoch
 
-    def enlarge(self, batch: int, stages: int) -> tuple[dict[str, Any], list[str]]:
+    def enlarge(
+        self, batch: int, stages: int, noun: str = "sample"
+    ) -> tuple[dict[str, Any], list[str]]:
         """Return the settings that change with a ``batch`` for so many ``stages`` in all replicas,
-        and a line that says why, if any."""
+        and a line that says why, if any. ``noun`` is the word for a sample."""
         if batch == self.batch:
             return {}, []
         steps, epoch = self.count_steps(batch)
@@ -66,7 +68,7 @@ class OpenBatch(NamedTuple):
         if self.sets_eval_steps:
             settings["train.eval_steps"] = choose_eval_steps(steps, epoch)
         line = (
-            f"batch: {batch} samples instead of {self.batch}, so that {stages} stages "
+            f"batch: {batch} {noun}s instead of {self.batch}, so that {stages} stages "
             f"wait less for each other; that makes about {counted(steps, 'step')}"
         )
         if self.lr is not None:

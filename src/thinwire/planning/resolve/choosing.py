@@ -87,7 +87,8 @@ def _choose_forward_scheme(config: Config, data: Data, log: Callable[[str], None
     )
     if largest > _MAX_CACHED_BYTES:
         forward = one_epoch
-        reason = f"caching {len(training):,} samples would take {largest / 1e9:,.0f} GB a rank"
+        cached = counted(len(training), task.sample_noun)
+        reason = f"caching {cached} would take {largest / 1e9:,.0f} GB a rank"
     if forward == "tile" and config.pipeline.schedule == V_SCHEDULE:
         forward = TILE_ON_A_V
         reason += f" and {V_SCHEDULE} crosses each link twice"
@@ -99,6 +100,9 @@ def _choose_forward_scheme(config: Config, data: Data, log: Callable[[str], None
         forward = list_run_budgets(config, caches)[-1][0]
         bits = budgets.abbreviate_budget_spec(forward)
         reason = f"{bits} suffice for {counted(len(links), 'link')}"
+        if side := model.find_side_tensor(link.edge for link in links):
+            added = budgets.abbreviate_budget_spec(side.choose_spec(forward))
+            reason += f", with {side.name} in {added}"
         if visits >= _MIN_VISITS and not (caches or model.is_stochastic):
             reason += "; AQ-SGD would send less with a larger --ref.disk and --ref.budget"
     has_links = config.ranks > 1 or config.link.transport == "memory"

@@ -35,6 +35,11 @@ class MessageCost:
     encode: float = 0.0
     decode: float = 0.0
 
+    def __add__(self, other: MessageCost) -> MessageCost:
+        return MessageCost(
+            self.nbytes + other.nbytes, self.encode + other.encode, self.decode + other.decode
+        )
+
 
 @dataclass(frozen=True)
 class EdgeCost:

@@ -83,6 +83,7 @@ class CodecChooser:
         errors: A scheme and its measured error, by edge and direction (``order.FORWARD`` or
             ``BACKWARD``).
         first_errors: The same for first visits, by edge.
+        side: For each forward scheme and for off, what a side tensor adds at each edge, if any.
     """
 
     job: StepSpec
@@ -92,6 +93,7 @@ class CodecChooser:
     overhead: float = 0.0
     errors: dict[tuple[int, int], tuple[str, float]] = dataclasses.field(default_factory=dict)
     first_errors: dict[int, tuple[str, float]] = dataclasses.field(default_factory=dict)
+    side: Mapping[str, Sequence[MessageCost]] = dataclasses.field(default_factory=dict)
     _counts_first: bool = False
 
     def step_seconds(self, pairs: Mapping[int, Pair], first: bool = False) -> float:
@@ -110,18 +112,23 @@ class CodecChooser:
     def build_edge_cost(self, number: int, pair: Pair, first: bool = False) -> EdgeCost:
         """Return the messages on an edge under a pair of schemes."""
         if pair == OFF_PAIR:
-            return EdgeCost(self.raw[number], self.raw[number], is_managed=False)
+            forward = self._add_side_tensor(self.raw[number], number, OFF)
+            return EdgeCost(forward, self.raw[number], is_managed=False)
         return EdgeCost(
             self._forward_message_cost(number, pair[0], first), self.coded[pair[1]][number]
         )
 
     def _forward_message_cost(self, edge: int, spec: str, first: bool) -> MessageCost:
         usual, new = _split_first_visit_codec(spec)
-        message = self.coded[spec if spec in self.coded else usual][edge]
+        measured = spec if spec in self.coded else usual
+        message = self.coded[measured][edge]
         if first and new is not None:
             nbytes = codec(new).row_nbytes(int(self.raw[edge].nbytes / 4), torch.float32)
             message = dataclasses.replace(message, nbytes=float(nbytes))
-        return message
+        return self._add_side_tensor(message, edge, measured)
+
+    def _add_side_tensor(self, message: MessageCost, edge: int, spec: str) -> MessageCost:
+        return message + self.side[spec][edge] if spec in self.side else message
 
     def choose(
         self, pairs: Mapping[int, Pair], can_disable: bool = False, is_first: bool = True
@@ -180,7 +187,10 @@ class CodecChooser:
 
     def _send_time(self, edge: int, direction: int, spec: str) -> float:
         """Return the seconds for which a scheme's message occupies its link."""
-        return self._link_seconds(edge, direction, self.coded[spec][edge].nbytes)
+        message = self.coded[spec][edge]
+        if direction == 0:
+            message = self._add_side_tensor(message, edge, spec)
+        return self._link_seconds(edge, direction, message.nbytes)
 
     def _link_seconds(self, edge: int, direction: int, nbytes: float) -> float:
         network = self.job.network

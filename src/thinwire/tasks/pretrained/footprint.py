@@ -94,6 +94,7 @@ class ActivationEstimator:
         counter: The counter of its blocks.
         make_inputs: Returns its inputs on the meta device, for a number of rows and positions.
         packs: Whether its texts can share a row.
+        texts_per_sample: The texts in the row of a sample.
     """
 
     def __init__(
@@ -103,14 +104,16 @@ class ActivationEstimator:
         counter: BlockCounter,
         make_inputs: Callable[[int, int], Sequence[Tensor]],
         packs: bool,
+        texts_per_sample: int = 1,
     ) -> None:
         self._model = model
         self._text_config = model.config.get_text_config()
-        self._width: int = getattr(self._text_config, "hidden_size", 0)
+        self.width: int = getattr(self._text_config, "hidden_size", 0)
         self._config = config
         self._counter = counter
         self._make_inputs = make_inputs
         self._packs = packs
+        self._texts_per_sample = texts_per_sample
         self._counts: dict[tuple[_Shape, Computation], dict[str, list[BlockBytes]]] = {}
         self._blocks: dict[int, dict[str, bool]] = {}
         self._can_count = True
@@ -138,7 +141,7 @@ class ActivationEstimator:
             held *= 2
             shared *= 2
             transient = 2 * transient + self._widened_bytes
-        hidden = 4 * load.rows * load.positions * self._width
+        hidden = 4 * load.rows * load.positions * self.width
         if stage.stage_index == stage.num_stages - 1:
             # The last input is the decoder's, if the model has one.
             positions = self._make_inputs(1, load.positions)[-1].shape[1]
@@ -221,6 +224,8 @@ class ActivationEstimator:
         tokens = load.rows * load.positions
         limit = self._config.pipeline.microbatch_tokens
         planned = load.prefix + limit if limit else max(tokens, load.prefix + MICROBATCH_TOKENS)
+        if self._texts_per_sample > 1:  # The texts of a sample stay together beyond any limit.
+            planned = max(tokens, planned + load.positions // self._texts_per_sample)
         kept = min(load.spread, MAX_KEPT_FACTOR * planned / tokens)
         return kept, min(load.spread, MAX_MIXER_FACTOR * planned / tokens)
 
@@ -279,6 +284,9 @@ class ActivationEstimator:
 
     def _shape_of(self, load: MicrobatchSpec) -> _Shape:
         tokens = math.ceil(load.rows * load.positions)
+        if self._texts_per_sample > 1 and not self._packs:  # Each text has a pass of its own.
+            longest = math.ceil(load.positions / self._texts_per_sample)
+            return _Shape(math.ceil(tokens / longest), min(tokens, longest))
         if load.rows <= 1:
             return _Shape(1, tokens)
         if not self._is_joined(load):
@@ -350,4 +358,8 @@ def _logits_memory_bytes(
         logit_bytes = 17 if is_plain else 12
     elif scale != 1:
         logit_bytes = 9
+    if load.has_statistics:
+        # They need the logits beside their exponentials. A head that is trained is computed again
+        # instead, with a log-softmax and its two gradients.
+        logit_bytes += 8 if learned else 4
     return logit_bytes * chunk_logits + copies * learned + widened

@@ -540,7 +540,7 @@ class Pretrained(Model):
             return self.copy_for_length(positions).all_meta_inputs(rows)
 
         return footprint.ActivationEstimator(
-            model, self.config, counter, make_inputs, self.can_pack
+            model, self.config, counter, make_inputs, self.can_pack, self.texts_per_sample
         )
 
     def block_range(self, stage_index: int) -> range:

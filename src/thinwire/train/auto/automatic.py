@@ -274,8 +274,10 @@ def choose_initial_plan(
     if not automatic:
         return config, None
     task = task_of(config)
-    extent = estimate_run_lengths(config, task.build_splits(config, data).training)
-    timed, model = make_timing_setup(config, task.build_model(config, data), extent)
+    model = task.build_model(config, data)
+    samples = task.build_splits(config, data).suit_model(model)
+    extent = estimate_run_lengths(config, samples.training)
+    timed, model = make_timing_setup(config, model, extent)
     links = list_links(config)
     if "gradients" in automatic:
         specs = _EXCHANGE_BITS

@@ -11,6 +11,7 @@ from typing import Any
 
 from thinwire import ranks
 from thinwire.config.config import Config
+from thinwire.config.plans import OFF
 from thinwire.pipeline.single_process import own_group
 from thinwire.planning.estimate.step_time import LinkRanks, build_step_spec, estimate_tied_traffic
 from thinwire.planning.measure.link import PROBES, measure_link, probe_link
@@ -19,7 +20,12 @@ from thinwire.planning.simulation.widths import CodecChooser, pairs_to_measure
 from thinwire.tasks.base import Model
 from thinwire.train.build import Run, build_transports
 from thinwire.train.place import RankPlace
-from thinwire.train.timing import measure_edge_costs, measure_links_in_turn, time_stages
+from thinwire.train.timing import (
+    measure_edge_costs,
+    measure_links_in_turn,
+    measure_side_costs,
+    time_stages,
+)
 
 _TOLERANCE = 1.01  # finer gradients are taken where a step takes at most this much longer
 _MIN_SPEEDUP = 1.1  # how much faster steps must be for a resumed run to change its exchange
@@ -82,15 +88,13 @@ def measure_pipeline(
         rows=tied_rows,
     )
     rows = config.microbatch_rows
-    coded = {
-        spec: [MessageCost(*values) for values in by_edge]
-        for spec, by_edge in codings["messages"].items()
-    }
+    coded = _parse_message_costs(codings["messages"])
+    side = _parse_message_costs(codings["side"])
     raw = [
         MessageCost(4.0 * rows * model.boundary_numel(edge))
         for edge in range(config.num_stages - 1)
     ]
-    return CodecChooser(job, ladders, coded, raw, codings["overhead"]), slowest_routes
+    return CodecChooser(job, ladders, coded, raw, codings["overhead"], side=side), slowest_routes
 
 
 def _measure_links(
@@ -120,7 +124,16 @@ def _measure_coding_costs(
         messages[forward] = [_message_cost_to_json(cost.edge.forward) for cost in costs]
         messages[backward] = [_message_cost_to_json(cost.edge.backward) for cost in costs]
         overheads += [cost.overhead for cost in costs]
-    return {"messages": messages, "overhead": statistics.median(overheads)}
+    side = {}
+    if model.side_tensor is not None and ladders[0]:
+        for forward in (*ladders[0], OFF):
+            side_costs = measure_side_costs(config, model, forward, group)
+            side[forward] = [*map(_message_cost_to_json, side_costs)]
+    return {"messages": messages, "side": side, "overhead": statistics.median(overheads)}
+
+
+def _parse_message_costs(messages: Mapping[str, Any]) -> dict[str, list[MessageCost]]:
+    return {spec: [MessageCost(*x) for x in by_edge] for spec, by_edge in messages.items()}
 
 
 def _message_cost_to_json(message: MessageCost | None) -> list[float]:

@@ -25,6 +25,7 @@ from thinwire.planning.measure.surveyor import Surveyor
 from thinwire.planning.resolve.batch_size import OpenBatch
 from thinwire.planning.resolve.replication import expand_local_steps
 from thinwire.tasks.base import Data
+from thinwire.tasks.registry import task_of
 from thinwire.train.place import RankPlace
 from thinwire.train.report.opening import show_preset
 from thinwire.utils.console import status_line
@@ -116,7 +117,7 @@ def search_arrangement(
     if note:
         say(screen, note)
     changes = fitting.changed_settings(config, fit, explicit)
-    changes |= _announce_batch(screen, request, best)
+    changes |= _announce_batch(screen, request, best, task_of(config).sample_noun)
     rates = [rate for pair, rate in sites.rates.items() if {*pair} <= {*best.layout.order}]
     values = _merge_settings(best, explicit, changes)
     arrangement = Arrangement(values, best.count_processes(sites), min(rates, default=None))
@@ -173,12 +174,14 @@ def _find_best(
     return search, candidates, search.choose_simplest(alike or candidates)
 
 
-def _announce_batch(screen: Console, request: ArrangeRequest, best: Candidate) -> dict[str, Any]:
+def _announce_batch(
+    screen: Console, request: ArrangeRequest, best: Candidate, noun: str
+) -> dict[str, Any]:
     """Say why the batch is larger than the preset's, if it is; return the settings that change."""
     if not request.open_batch:
         return {}
     open_batch = OpenBatch(*request.open_batch)
-    settings, lines = open_batch.enlarge(sum(best.shares), len(best.layout.order))
+    settings, lines = open_batch.enlarge(sum(best.shares), len(best.layout.order), noun)
     show_preset(screen, lines)
     return settings
 
@@ -235,7 +238,7 @@ def _estimate_copy_time(fit: fitting.SizedRun, sites: Sites) -> float:
     machines = len(sites.machines)
     if machines == 1 or not fit.config.checkpoint.copy:
         return 0.0
-    nbytes = (4 + fit.work.state) * fit.work.parameters * (machines - 1) / machines
+    nbytes = fit.work.checkpoint_bytes * (machines - 1) / machines
     return 8 * nbytes / min(rate for (_, target), rate in sites.rates.items() if target == 0)
 
 

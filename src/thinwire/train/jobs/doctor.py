@@ -27,7 +27,12 @@ from thinwire.tasks.base import Data, Model
 from thinwire.tasks.microbatches import estimate_run_lengths, make_timing_setup
 from thinwire.tasks.registry import task_of
 from thinwire.train.place import RankPlace
-from thinwire.train.timing import measure_edge_costs, measure_links_in_turn, time_stages
+from thinwire.train.timing import (
+    measure_edge_costs,
+    measure_links_in_turn,
+    measure_side_costs,
+    time_stages,
+)
 
 _ALL_PAIRS = 6  # up to this many ranks, all pairs are measured, not only those that communicate
 _LANES = 4
@@ -52,8 +57,10 @@ def run_doctor(config: Config, data: Data, place: RankPlace, screen: Console) ->
     links = _measure_links(config, place, screen)
     ranks.barrier()  # all compute at the same time, as in training
     task = task_of(config)
-    extent = estimate_run_lengths(config, task.build_splits(config, data).training)
-    config, model = make_timing_setup(config, task.build_model(config, data), extent)
+    model = task.build_model(config, data)
+    samples = task.build_splits(config, data).suit_model(model)
+    extent = estimate_run_lengths(config, samples.training)
+    config, model = make_timing_setup(config, model, extent)
     stages = _measure_stages(config, model, place, extent.trained)
     facts |= {"speed": measure.measure_flops(place.device), "stages": stages}
     facts_of_ranks = ranks.gather_json(facts)
@@ -145,7 +152,13 @@ def _measure_coding(
             if message is not None and (direction == "forward" or model.has_gradients(edge)):
                 row = {"edge": edge, "direction": direction, "codec": spec}
                 rows.append(row | dataclasses.asdict(message))
-    return rows
+    if model.side_tensor is not None:
+        spec = model.side_tensor.choose_spec(config.plan.forward)
+        for edge, message in enumerate(measure_side_costs(config, model, plan[0], group)):
+            if message.nbytes:
+                row = {"edge": edge, "direction": "forward", "codec": spec}
+                rows.append(row | dataclasses.asdict(message))
+    return sorted(rows, key=lambda row: (row["edge"], row["direction"] == "backward"))
 
 
 def _print_report(screen: Console, document: dict[str, Any]) -> None:

@@ -62,6 +62,8 @@ def _describe_run_setup(run: Run) -> Iterator[tuple[str, str]]:
     sent = []
     if config.num_stages > 1:
         sent.append(f"activations {describe_codec(forward_text(config.plan))}")
+        if side := run.model.find_side_tensor(range(config.num_stages - 1)):
+            sent.append(f"{side.name} {describe_codec(side.choose_spec(config.plan.forward))}")
         sent.append(f"gradients {describe_codec(config.plan.backward)}")
     if config.parallel.data > 1:
         replicas = f"{config.parallel.data} replicas"
@@ -98,7 +100,7 @@ def _describe_model(run: Run) -> str:
 
 
 def _describe_data(run: Run) -> str:
-    training = counted(len(run.samples.training), "sample")
+    training = counted(len(run.samples.training), run.task.sample_noun)
     text = f"{training} to train, {len(run.samples.validation):,} to validate"
     if run.config.data.loss != "all":
         text += ", loss on the answers"

@@ -85,25 +85,24 @@ def format_overview(
     pipeline = config.pipeline
     link = config.link
     task = task_of(config)
+    noun = task.sample_noun
     training_samples = len(samples.training)
     left_out = build_sampler(config, task, samples.training).num_dropped
     validated = f"{len(samples.validation):,}" if len(samples.validation) else "none"
-    counts = [f"{counted(training_samples, 'sample')} to train", f"{validated} to validate"]
+    counts = [f"{counted(training_samples, noun)} to train", f"{validated} to validate"]
     if samples.test is not None:
         counts.append(f"{len(samples.test):,} to test")
     emulated = f"{link.rate}, {link.latency}, emulated"
     if link_rate(link) is None:
         emulated = "not emulated"
-    edges = f"; edges {config.plan.edges}" if config.plan.edges else ""
-    schemes = f"; forward {forward_text(config.plan)}, backward {config.plan.backward}{edges}"
     carrier = "encrypted" if isinstance(dist.group.WORLD, SealedGroup) else link.transport
     layout = describe_layout(config)
     text: list[str] = [
         Detail(f"model: {model.num_parameters:,} parameters{model.adapter_summary} in {layout}"),
         Detail(f"{task.noun}: {data.description}, {listed(counts)}, sha256 {data.sha256[:12]}"),
-        Detail(f"links: {carrier}, {emulated}{schemes if config.num_stages > 1 else ''}"),
+        Detail(f"links: {carrier}, {emulated}{_describe_schemes(config, model)}"),
         Detail(
-            f"training: {counted(steps, 'step')} of {counted(config.train.batch, 'sample')} on "
+            f"training: {counted(steps, 'step')} of {counted(config.train.batch, noun)} on "
             f"{devices.kind_of('auto') if config.device == 'auto' else config.device}"
         ),
     ]
@@ -130,13 +129,25 @@ def format_overview(
     text += _format_model_data_notes(model, data)
     if left_out:
         text.append(
-            f"note: each epoch leaves out {counted(left_out, 'sample')}, too few for "
+            f"note: each epoch leaves out {counted(left_out, noun)}, too few for "
             f"{counted(pipeline.microbatches, 'micro-batch')}, but not always the same"
         )
     idle_note = _idle_stages_note(config, samples.training, model)
     if idle_note:
         text.append(idle_note)
     return text
+
+
+def _describe_schemes(config: Config, model: Model) -> str:
+    """Return the clause on the schemes of a pipeline, which is empty for a single stage."""
+    plan = config.plan
+    if config.num_stages == 1:
+        return ""
+    forward = forward_text(plan)
+    if side := model.find_side_tensor(range(config.num_stages - 1)):
+        forward += f" and {side.name} in {side.choose_spec(plan.forward)}"
+    edges = f"; edges {plan.edges}" if plan.edges else ""
+    return f"; forward {forward}, backward {plan.backward}{edges}"
 
 
 def _describe_tensor_parallel(config: Config) -> str:
@@ -173,6 +184,7 @@ def few_steps_warning(config: Config, samples: Splits, steps: int) -> str | None
     if steps >= _FEW_STEPS or train.steps is not None or train.quick:
         return None
     is_packed = is_causal and config.data.pack
+    noun = "packed sample" if is_packed else task_of(config).sample_noun
     changes = []
     if is_packed:
         changes.append("set --data.pack false")
@@ -187,7 +199,7 @@ def few_steps_warning(config: Config, samples: Splits, steps: int) -> str | None
         advice += "; thinwire finetune has defaults for fine-tuning"
     return (
         f"warning: this run has only {counted(steps, 'optimizer step')}, from "
-        f"{counted(len(samples.training), 'packed sample' if is_packed else 'sample')} in batches "
+        f"{counted(len(samples.training), noun)} in batches "
         f"of {train.batch:,} for {counted(train.epochs, 'epoch')}, so the model may learn little; "
         f"{advice}"
     )
@@ -245,11 +257,12 @@ def describe_replicas(config: Config) -> str:
             averaged += f", during the next {counted(parallel.overlap, 'step')}"
         if parallel.sync_seconds:
             averaged += "; a slow one leaves out steps"
+    noun = task_of(config).sample_noun
     is_redivided = [share for share, _ in config.sampled_replicas] != [*config.shares]
     sampling = "the same ones" if parallel.shards == "fixed" and not is_redivided else "any of them"
-    shares = f"{counted(config.replica_batch, 'sample')} of a step each"
+    shares = f"{counted(config.replica_batch, noun)} of a step each"
     if len({*config.shares}) > 1:
-        shares = f"{listed([*map(str, config.shares)])} samples of a step"
+        shares = f"{listed([*map(str, config.shares)])} {noun}s of a step"
     return f"replicas: {shares}, {sampling} in all epochs; they average {averaged}"
 
 

@@ -5,17 +5,30 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
-from collections.abc import Sequence
+import math
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+import thinwire as tw
 from thinwire.config.config import Config
+from thinwire.config.plans import OFF
 from thinwire.models import token_rows
-from thinwire.tasks.base import INITIAL_PREFIX, Undivided
+from thinwire.tasks.base import (
+    INITIAL_PREFIX,
+    ActivationBytes,
+    MicrobatchSpec,
+    SideTensor,
+    Undivided,
+)
 from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.tasks.pretrained.preferences import reference
+
+#: Of the reference's hidden states: its input and output, and at the head also their gradient.
+_COPIES_IN_A_PASS = 2
+_COPIES_AT_THE_HEAD = 3
 
 
 class PreferenceModel(Pretrained):
@@ -23,6 +36,9 @@ class PreferenceModel(Pretrained):
 
     Its own ``context`` is the width of a row, which holds two texts.
     """
+
+    texts_per_sample = 2
+    forward_passes = 2
 
     def __init__(self, config: Config, context: int) -> None:
         # The two passes would drop different values, and their difference would be mostly noise.
@@ -39,12 +55,20 @@ class PreferenceModel(Pretrained):
                 "--nproc 1, or replicas by --parallel.data",
             )
         self.context = 2 * context
+        self._longest_text = context
+        self.side_tensor = SideTensor("the reference model's difference", self._choose_difference)
         # A row has a prefix of its own, so it can't continue one of the micro-batch too.
         self.shares_prompts = self.shares_prefixes
         self.shares_prefixes = False
         trained = self.named_tensors(self.stages)
         #: Whether the reference needs a copy of the trained tensors. Otherwise it is the base.
         self.has_copies = config.lora.adapter is not None or any(".lora_" not in n for n in trained)
+
+    def _choose_difference(self, forward: str) -> str:
+        if forward == OFF:  # torch sends all tensors as they are.
+            return "raw"
+        spec = self.config.plan.difference
+        return str(reference.choose_difference_scheme(spec, tw.scheme(forward)))
 
     def freeze_adapted(self, model: nn.Module) -> None:
         """Keep the token rows of a continued adapter, which a few answers would only distort."""
@@ -80,6 +104,42 @@ class PreferenceModel(Pretrained):
                 elif tensor.requires_grad and self.has_copies:
                     constants[INITIAL_PREFIX + name] = reference.frozen_copy(tensor)
         return constants
+
+    @property
+    def constant_bytes(self) -> int:
+        tensors = {n: t for stage in self.stages for n, t in stage.named_tensors().items()}
+        rows = sum(t.nbytes for name, t in tensors.items() if name.endswith(token_rows.CHANGES))
+        return rows + self._count_copied_bytes(self.stages)
+
+    def _count_copied_bytes(self, stages: Sequence[Any]) -> int:
+        return sum(t.nbytes for t in self.named_tensors(stages).values()) if self.has_copies else 0
+
+    def estimate_weight_size(self, indices: Sequence[int]) -> tuple[int, int]:
+        size, trained = super().estimate_weight_size(indices)
+        return size + self._count_copied_bytes([self.stages[index] for index in indices]), trained
+
+    def estimate_activations(self, index: int, load: MicrobatchSpec) -> ActivationBytes:
+        positions = load.positions or self.context
+        texts = 2 * max(load.texts, math.ceil(load.rows))
+        # A recurrent layer sees each text with its prompt, and padded to the longest one.
+        spread = min(2 * load.spread, texts * self._longest_text / (load.rows * positions))
+        load = load._replace(texts=texts, is_uneven=True, spread=spread, has_statistics=True)
+        size = super().estimate_activations(index, load)
+        is_last = index == len(self.stages) - 1
+        if not (is_last or self.has_gradients(index)):
+            return size
+        # The reference keeps no activations. It adds a difference to each boundary, and the last
+        # stage returns its rows, which get a gradient of zeros.
+        hidden = 4 * load.rows * positions * self._activations.width
+        copies = _COPIES_AT_THE_HEAD if is_last else _COPIES_IN_A_PASS
+        return ActivationBytes(size.held, size.boundary + hidden, size.transient + copies * hidden)
+
+    def measure_activations(
+        self, indices: Sequence[int], load: MicrobatchSpec, device: torch.device
+    ) -> Mapping[str, tuple[float, float]]:
+        """Try a single text, since a whole row may have more positions than the model takes."""
+        text = load._replace(positions=min(load.positions, self._longest_text))
+        return super().measure_activations(indices, text, device)
 
     def meta_stage_io(
         self, stage_index: int, num_stages: int, rows: int

@@ -23,6 +23,7 @@ class PreferenceTask(CausalTask):
     """Direct preference optimization. Its ``Texts`` have two texts for each pair."""
 
     unit = "pairs"
+    sample_noun = "pair"
     has_perplexity = False
     path_help = "a table with chosen and rejected answers, as .jsonl, .csv or .parquet"
 
