@@ -82,7 +82,8 @@ class LinkCounters:
     had cached them, and ``rested_values`` is the number of their values. ``gained`` holds the
     prediction gains of the measured steps. ``overhead`` is the number of bytes that the transport
     adds to each message, in both directions. ``value_bytes`` is the average size of a value as
-    PyTorch would send it.
+    PyTorch would send it. ``side_values`` are the training values of tensors with a scheme of their
+    own, which are never cached.
     """
 
     edge: int
@@ -97,6 +98,7 @@ class LinkCounters:
     gained: Gained = dataclasses.field(default_factory=dict)
     overhead: int = 0
     value_bytes: float = 4.0
+    side_values: int = 0
 
     def __post_init__(self) -> None:
         collected = _collected  # Another thread may end the collection meanwhile.
@@ -139,6 +141,7 @@ class LinkCounters:
             "codec": self.codec,
             "rested": self.rested,
             "rested_values": self.rested_values,
+            "side_values": self.side_values,
             "gained": self.gained,
             **{name: dataclasses.asdict(getattr(self, name)) for name in SUMS},
             "kinds": {kind.name.lower(): dataclasses.asdict(self.kinds[kind]) for kind in Kind},
@@ -148,6 +151,7 @@ class LinkCounters:
         """Add the counts of a saved ``state``."""
         self.rested += state["rested"]
         self.rested_values += state["rested_values"]
+        self.side_values += state.get("side_values", 0)  # Earlier releases had none.
         for name, sums in state["gained"].items():
             gains = self.gained.setdefault(name, [0.0, 0.0])
             self.gained[name] = [a + b for a, b in zip(gains, sums, strict=True)]
@@ -161,7 +165,7 @@ class LinkCounters:
         """The fraction of values whose sample was cached, including those of skipped micro-batches,
         or None before the first value."""
         repeated = sum(self.kinds[kind].values for kind in _LATER) + self.rested_values
-        visited = self.training.values + self.rested_values
+        visited = self.training.values - self.side_values + self.rested_values
         return repeated / visited if visited else None
 
     def _sent(self, tally: Tally) -> int:
@@ -185,6 +189,7 @@ class LinkCounters:
             "header_bytes": t.header_bytes,
             "raw_bytes": t.raw_bytes,
             "values": t.values,
+            "side_values": self.side_values,
             "bits_per_value": t.bits_per_value,
             "steady_bits_per_value": self.steady.bits_per_value,
             "hit_rate": self.hit_rate,

@@ -221,6 +221,8 @@ class LinkSender(LinkEnd):
                 for section in self._encode_tensor(boundary, tensor, microbatch, out):
                     sections.append(section)
                     values.append(self._count_values(section, boundary, microbatch))
+                    if self.plan.train and boundary.layout and boundary.layout.scheme:
+                        self.counters.side_values += values[-1]
                     out = None if out is None else out[section.payload.numel() :]
         place = self.place_of(microbatch)
         ready: Any = None

@@ -409,12 +409,12 @@ def full_cache_warning(summary: Mapping[str, Any]) -> str | None:
     plan = summary["config"]["plan"]
     if summary["config"]["data"]["augment"] != "none" and not summary["config"]["data"]["variants"]:
         return None  # nothing that was sent could have been of use again
-    shares = [
-        link["kinds"]["value"]["values"] / link["values"]
-        for link in summary["links"]
-        if has_references(plan[link["direction"]]) and "value" in link["kinds"]
-    ]
-    if not shares:
+    shares = []
+    for link in summary["links"]:
+        if has_references(plan[link["direction"]]) and "value" in link["kinds"]:
+            side = link.get("side_values", 0)  # These are always sent as values.
+            shares.append((link["kinds"]["value"]["values"] - side) / (link["values"] - side))
+    if not any(shares):
         return None
     disk = summary["config"]["ref"]["disk"]
     uses_disk = disk is not None and parse_size(disk, "--ref.disk") != 0
