@@ -11,9 +11,10 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils.checkpoint import checkpoint
 
 import thinwire as tw
-from tests.devices.common import CLOSE, KIND, on_an_accelerator, on_cuda, simulated
+from tests.devices.common import CLOSE, KIND, document, on_an_accelerator, on_cuda, simulated
 from tests.models import saved, todays
 from tests.models.test_experts import save
+from tests.planning.test_preferences import WORDS, write_pairs
 from tests.train.pretrained.test_memory import settings
 from thinwire.models import attention_kernels
 from thinwire.models.joining import masks
@@ -139,6 +140,22 @@ def test_the_estimate_is_just_above_the_peak(family, dtype, tmp_path):
     for recomputes in (False, True):
         estimate = sum(model.estimate_activations(0, load._replace(recomputes=recomputes)))
         assert 1 <= estimate / peak_of_training(stage, recomputes) <= 1.2
+
+
+@pytest.mark.long
+@on_cuda
+@pytest.mark.parametrize("family", ["llama", "qwen3.5"])
+def test_a_run_on_preferences_stays_just_below_its_estimate(family, tmp_path):
+    if family == "llama":
+        saved.save(tmp_path / "base", hidden_size=128, max_position_embeddings=64)
+    else:
+        todays.save(family, tmp_path / "base")
+    write_pairs(tmp_path / "pairs.jsonl")
+    words = [*WORDS, "--nproc=2", f"--device={KIND}", "--steps=2", "--train.batch=8"]
+    summary = document("finetune", *words, "--pipeline.microbatch-tokens=128", cwd=tmp_path)
+    for rank in summary["memory"]:
+        print(rank, sum(rank["estimate"].values()) / rank["device_peak"])
+        assert 1 <= sum(rank["estimate"].values()) / rank["device_peak"] <= 1.4
 
 
 @pytest.mark.long

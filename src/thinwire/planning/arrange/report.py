@@ -164,7 +164,7 @@ def _describe_layout(search: Search, best: Candidate) -> str:
     names = [search.sites.sites[site].name for site in best.layout.order]
     if len(names) == 1:
         return f"{names[0]} alone"
-    shares = f"{listed([*map(str, best.shares)])} samples of a step"
+    shares = f"{listed([*map(str, best.shares)])} {search.work.sample_noun}s of a step"
     if not best.cuts:
         return f"replicas on {listed(names)}, with {shares}"
     stages = (search.balancer.stages_at(best, position) for position in range(best.layout.ranks))

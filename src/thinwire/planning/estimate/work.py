@@ -113,6 +113,7 @@ class ModelWorkload:
         tables: The bytes that a process with all blocks may keep in RAM; a tied head may not.
         embedding: The one of ``ties`` that the last block owns, and whose rows the first borrows.
         forward_passes: See ``Model``, as for ``side_tensor`` and ``constant_bytes``.
+        sample_noun: See ``Task``.
     """
 
     blocks: Sequence[BlockWork]
@@ -133,6 +134,7 @@ class ModelWorkload:
     forward_passes: int = 1
     side_tensor: SideTensor | None = None
     constant_bytes: int = 0
+    sample_noun: str = "sample"
 
     @property
     def parameters(self) -> int:
@@ -188,6 +190,7 @@ def estimate_work(config: Config, data: Data) -> tuple[ModelWorkload, Model]:
         forward_passes=model.forward_passes,
         side_tensor=model.side_tensor,
         constant_bytes=model.constant_bytes,
+        sample_noun=task.sample_noun,
     )
     return work, model
 

@@ -25,7 +25,6 @@ from thinwire.planning.measure.surveyor import Surveyor
 from thinwire.planning.resolve.batch_size import OpenBatch
 from thinwire.planning.resolve.replication import expand_local_steps
 from thinwire.tasks.base import Data
-from thinwire.tasks.registry import task_of
 from thinwire.train.place import RankPlace
 from thinwire.train.report.opening import show_preset
 from thinwire.utils.console import status_line
@@ -117,7 +116,7 @@ def search_arrangement(
     if note:
         say(screen, note)
     changes = fitting.changed_settings(config, fit, explicit)
-    changes |= _announce_batch(screen, request, best, task_of(config).sample_noun)
+    changes |= _announce_batch(screen, request, best, fit.work.sample_noun)
     rates = [rate for pair, rate in sites.rates.items() if {*pair} <= {*best.layout.order}]
     values = _merge_settings(best, explicit, changes)
     arrangement = Arrangement(values, best.count_processes(sites), min(rates, default=None))

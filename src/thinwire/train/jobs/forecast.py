@@ -55,7 +55,7 @@ def forecast_run(request: ArrangeRequest, surveyor: Copies, scratch: Path) -> di
         "fits": True,
         "dtype": fit.config.model.dtype,
         "batch": search.work.batch,
-        "batch_counts": task_of(config).sample_noun,
+        "batch_counts": fit.work.sample_noun,
         "lora_targets": fit.config.lora.targets if fit.config.lora.rank else None,
         "trained_parameters": fit.work.parameters,
         "chosen": _describe_way(fit, search, best, surveyor),
