@@ -108,7 +108,7 @@ class ActivationEstimator:
     ) -> None:
         self._model = model
         self._text_config = model.config.get_text_config()
-        self.width: int = getattr(self._text_config, "hidden_size", 0)
+        self._width: int = getattr(self._text_config, "hidden_size", 0)
         self._config = config
         self._counter = counter
         self._make_inputs = make_inputs
@@ -141,7 +141,7 @@ class ActivationEstimator:
             held *= 2
             shared *= 2
             transient = 2 * transient + self._widened_bytes
-        hidden = 4 * load.rows * load.positions * self.width
+        hidden = 4 * load.rows * load.positions * self._width
         if stage.stage_index == stage.num_stages - 1:
             # The last input is the decoder's, if the model has one.
             positions = self._make_inputs(1, load.positions)[-1].shape[1]

@@ -459,6 +459,11 @@ class Pretrained(Model):
         config: Any = base_of(self.module).config
         return getattr(config.get_text_config(), "vocab_size", 1)
 
+    @property
+    def hidden_size(self) -> int:
+        config: Any = base_of(self.module).config
+        return getattr(config.get_text_config(), "hidden_size", 0)
+
     def build_stages(self, indices: Sequence[int]) -> list[Any]:
         return self.build_stages_on(indices, torch.device("cpu"))
 

@@ -130,7 +130,7 @@ class PreferenceModel(Pretrained):
             return size
         # The reference keeps no activations. It adds a difference to each boundary, and the last
         # stage returns its rows, which get a gradient of zeros.
-        hidden = 4 * load.rows * positions * self._activations.width
+        hidden = 4 * load.rows * positions * self.hidden_size
         copies = _COPIES_AT_THE_HEAD if is_last else _COPIES_IN_A_PASS
         return ActivationBytes(size.held, size.boundary + hidden, size.transient + copies * hidden)
 
