@@ -1,6 +1,7 @@
 """Memory as a device has it: its attention kernel, its experts and its allocator."""
 
 import contextlib
+import functools
 import sys
 from unittest import mock
 
@@ -11,10 +12,9 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils.checkpoint import checkpoint
 
 import thinwire as tw
-from tests.devices.common import CLOSE, KIND, document, on_an_accelerator, on_cuda, simulated
+from tests.devices.common import CLOSE, KIND, on_an_accelerator, on_cuda, simulated
 from tests.models import saved, todays
 from tests.models.test_experts import save
-from tests.planning.test_preferences import WORDS, write_pairs
 from tests.train.pretrained.test_memory import settings
 from thinwire.models import attention_kernels
 from thinwire.models.joining import masks
@@ -27,6 +27,7 @@ from thinwire.planning.measure import survey
 from thinwire.planning.measure.compute import time_one_pass
 from thinwire.tasks.base import MicrobatchSpec
 from thinwire.tasks.pretrained.model import Pretrained
+from thinwire.tasks.pretrained.preferences.model import PreferenceModel
 from thinwire.utils import devices
 
 pytestmark = on_an_accelerator
@@ -145,17 +146,28 @@ def test_the_estimate_is_just_above_the_peak(family, dtype, tmp_path):
 @pytest.mark.long
 @on_cuda
 @pytest.mark.parametrize("family", ["llama", "qwen3.5"])
-def test_a_run_on_preferences_stays_just_below_its_estimate(family, tmp_path):
+def test_the_estimate_of_a_pair_is_just_above_its_peak(family, tmp_path):
     if family == "llama":
-        saved.save(tmp_path / "base", hidden_size=128, max_position_embeddings=64)
+        saved.save(tmp_path, hidden_size=64, intermediate_size=192, vocab_size=2000)
     else:
-        todays.save(family, tmp_path / "base")
-    write_pairs(tmp_path / "pairs.jsonl")
-    words = [*WORDS, "--nproc=2", f"--device={KIND}", "--steps=2", "--train.batch=8"]
-    summary = document("finetune", *words, "--pipeline.microbatch-tokens=128", cwd=tmp_path)
-    for rank in summary["memory"]:
-        print(rank, sum(rank["estimate"].values()) / rank["device_peak"])
-        assert 1 <= sum(rank["estimate"].values()) / rank["device_peak"] <= 1.4
+        todays.save(family, tmp_path)
+    words = [f"--device={KIND}", "--data.pack=false", "--lora.rank=2", "--lora.targets=all-linear"]
+    config = settings(tmp_path, *words, "--dpo")
+    model = PreferenceModel(config, 128)
+    lengths = torch.tensor([[64, 64, 64]])  # of the prompt and both answers
+    load = MicrobatchSpec(1, 192, is_on_cpu=False)
+    estimates = [sum(model.estimate_activations(index, load)) for index in range(2)]
+    stages = model.build_stages_on([0, 1], DEVICE)
+    model.reduce_memory(stages)
+    for index, stage in enumerate(stages):
+        model.wrap_stage(precision.prepare_stage(stage, config, DEVICE, model))
+        stage.forward = functools.partial(stage.forward, lengths=lengths)
+
+        def train(stage=stage, index=index):
+            time_one_pass(stage, example_inputs(model.copy_for_length(192), index, 2, 1, DEVICE))
+
+        train()  # This makes the gradients, which are no activations.
+        assert 1 <= estimates[index] / peak_of(train) <= 1.25
 
 
 @pytest.mark.long

@@ -393,7 +393,8 @@ def _enlarge_batch(
         defaults[OPEN_BATCH] = list(open_batch)
         return []
     stages, replicas = _count_stages({**defaults, **explicit}, nodes)
-    settings, lines = open_batch.enlarge(open_batch.size_for(stages, replicas), stages * replicas)
+    batch = open_batch.size_for(stages, replicas)
+    settings, lines = open_batch.enlarge(batch, stages * replicas, task_of(config).sample_noun)
     defaults |= settings
     return lines
 
