@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 import itertools
 import os
@@ -171,7 +170,7 @@ def gather_and_export(config: Config, place: RankPlace, run_folder: RunFolder) -
     if place.rank == 0:
         _write_final_export(config, run_folder.folder, collect_weights, latest.key.step)
     elif run_folder.local_rank == 0:
-        _mark_export_done(config, run_folder.folder)
+        _mark_export_done(run_folder.folder)
 
 
 def export_local_copy(config: Config, folder: Path) -> None:
@@ -198,12 +197,14 @@ def _write_final_export(
             f"the disk of {out} has no room for the export; free some space, or write it to "
             f"another disk with: {command}"
         ) from None
-    _mark_export_done(config, folder)
+    _mark_export_done(folder)
 
 
-def _mark_export_done(config: Config, folder: Path) -> None:
+def _mark_export_done(folder: Path) -> None:
     """Note that the export is done: repeating or extending the run must not upload again."""
-    metrics.write_config(folder, dataclasses.replace(config.draft(), export_to=None, push=None))
+    # The settings that the run had may have been lowered for lack of memory.
+    stored = spelling.read_toml(folder / spelling.CONFIG_FILE)
+    metrics.write_config(folder, by_name.build(stored | {"export_to": None, "push": None}))
 
 
 def _send_file(path: Path) -> None:
