@@ -77,7 +77,7 @@ def train_theirs(base, model, **settings):
         str(base.parent / "trl"),
         max_length=CONTEXT,
         lr_scheduler_type="constant",
-        gradient_checkpointing=False,
+        activation_checkpointing=False,
         router_aux_loss_coef=0.0,
         **parity.ONE_STEP | steps | settings,
     )
@@ -87,6 +87,10 @@ def train_theirs(base, model, **settings):
         train_dataset=parity.rows_of(base.parent / "pairs.jsonl"),
         processing_class=transformers.AutoTokenizer.from_pretrained(base),
     )
+    for key, parameter in model.named_parameters():
+        if key.endswith("trainable_tokens_delta.default"):  # TRL's reference would lack these rows.
+            parameter.requires_grad_(False)
+            model.get_parameter(key.removesuffix("default") + "ref").data.copy_(parameter)
     trainer.train()
     model.delete_adapter("ref")
     return trainer.state.log_history[:2]
@@ -107,9 +111,6 @@ def compare_continued(name, folder, stages, options=(), trl=None, **adapter_sett
     adapter = save_adapter(base, name, **adapter_settings)
     ours = train_ours(base, folder / "run", stages, f"--lora.adapter={adapter}", *options)
     trained = load_adapted(base, name, adapter)
-    for key, parameter in trained.named_parameters():
-        if "trainable_tokens" in key:
-            parameter.requires_grad_(False)
     theirs = train_theirs(base, trained, **trl or {})
     assert_same_training(base, name, ours, theirs, trained, load_adapted(base, name, adapter))
 
@@ -135,7 +136,7 @@ def test_a_new_adapter_is_trained_as_by_trl(name, tmp_path):
                     parameter.zero_()
         return model
 
-    (tmp_path / "adapter").rename(adapter := tmp_path / "start")
+    adapter = adapter.rename(tmp_path / "start")
     ours = train_ours(base, tmp_path / "run", 3, *options)
     trained = load_initial()
     theirs = train_theirs(base, trained)

@@ -106,6 +106,7 @@ def test_start_and_join_train_on_sent_data_and_save_at_ctrl_c(starts, joins, tmp
         address = f"127.0.0.1:{cluster.port}"
         words = [*TINY, "--data.path=texts.tar", "--send=data", "--steps=100000", "--out=run"]
         words += ["--link.interface=lo", f"--address={address}"]
+        words += ["--pipeline.pause-limit=0"]  # Otherwise the run waits for a machine that stops.
         cluster.started += [
             cluster.enter_context(on(starts, tmp_path / "first", "start", *words)),
             cluster.enter_context(on(joins, tmp_path / "second", "join", address)),

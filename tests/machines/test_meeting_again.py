@@ -179,6 +179,9 @@ def test_a_machine_with_an_ascii_locale_receives_a_file_with_an_accent(tmp_path)
     with Cluster(tmp_path) as cluster:
         first = cluster.start(*TINY, f"--data.path={data.name}", "--send=data", "--steps=2")
         words = [sys.executable, "-m", "thinwire", "join", f"127.0.0.1:{cluster.port}"]
-        subprocess.run(words, cwd=tmp_path, env=environment, timeout=200, check=True)
+        joined = subprocess.run(
+            words, cwd=tmp_path, env=environment, timeout=200, check=True, capture_output=True
+        )
         cluster.completes(first)
-    assert [file.name for file in tmp_path.glob("thinwire-received/*/*.txt")] == [data.name]
+    # The machine deletes the file when the run is complete.
+    assert re.search(rf"thinwire-received/\w+/{data.name}", joined.stdout.decode())

@@ -157,12 +157,13 @@ def test_replicas_and_frozen_stages_take_the_steps_of_one_stage(tmp_path, pool):
     split = [*options, "--pipeline.cuts=1", "--forward=delta(raw,first=raw)", "--backward=raw"]
     summary = train_in_process(split, tmp_path / "split")
     assert summary["links"][0]["rested"] > 0
-    for name in ("replicas", "split"):
+    # A skipped stage's outputs are read from references in half precision.
+    for name, error in (("replicas", 1e-4), ("split", 2e-3)):
         for step, expected in zip(
             steps_of(tmp_path / name), steps_of(tmp_path / "one"), strict=True
         ):
             for key in ("loss", "grad_norm", "rewards/chosen", "entropy", "pairs"):
-                assert step[key] == pytest.approx(expected[key], abs=1e-4), (name, key)
+                assert step[key] == pytest.approx(expected[key], abs=error), (name, key)
 
 
 def test_the_engine_and_the_reports_know_nothing_of_preferences():
