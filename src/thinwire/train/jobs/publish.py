@@ -84,8 +84,11 @@ def _describe_dpo(config: Config) -> str:
     adapter = config.lora.adapter
     reference = "the base model"
     if adapter is not None:
-        is_on_hub = re.fullmatch(_REPO_ID, adapter) and not Path(adapter).exists()
-        name = adapter if is_on_hub else Path(adapter).name
+        path = Path(adapter)
+        name = path.name
+        is_on_hub = re.fullmatch(_REPO_ID, adapter) and not path.exists()
+        if is_on_hub or name == "adapter":  # Every run of finetune has a folder of that name.
+            name = "/".join(path.parts[-2:])
         reference = f"the adapter `{name}`, with which the training began"
     loss = f"the loss `{config.train.loss_type}` and beta {config.train.beta:g}"
     return f"DPO with {loss}; the reference is {reference}"
