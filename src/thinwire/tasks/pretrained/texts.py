@@ -355,7 +355,7 @@ def read_records(
     data, request = config.data, reading.make_hf_data_request(config, model_classes)
     try:
         if data.mix:
-            packed = KINDS[config.model.kind] == CAUSAL and data.pack and not config.train.dpo
+            packed = KINDS[config.model.kind] == CAUSAL and data.pack
             return mix_datasets(
                 data, lambda path: dataclasses.replace(request, path=path).read(), packed
             )
@@ -467,7 +467,6 @@ _UNLIMITED_CONTEXT = 8192  # The stages are declared with this length, so it has
 def resolve_context(config: Config, limit: int, packed: bool) -> int:
     """Return the maximum number of tokens in a sample."""
     asked = config.model.context
-    packed = packed and not config.train.dpo
     if asked > limit:
         raise ConfigError(
             f"model.context is {asked}, but {config.model.path} takes at most {limit} tokens; "
