@@ -23,6 +23,7 @@ from thinwire.models.quantized import parameters_of
 from thinwire.network.tls.group import SealedGroup, transport_of
 from thinwire.pipeline.single_process import own_group
 from thinwire.planning import measure
+from thinwire.planning.resolve.budgets import abbreviate_budget_spec
 from thinwire.tasks.base import Data, Model
 from thinwire.tasks.microbatches import estimate_run_lengths, make_timing_setup
 from thinwire.tasks.registry import task_of
@@ -220,7 +221,7 @@ def _build_coding_table(rows: list[dict[str, Any]]) -> Table:
         table.add_row(
             str(row["edge"]),
             row["direction"],
-            row["codec"],
+            abbreviate_budget_spec(row["codec"]),
             f"{row['nbytes'] / 1e3:,.1f}",
             f"{1e3 * row['encode']:.2f} ms",
             f"{1e3 * row['decode']:.2f} ms",
