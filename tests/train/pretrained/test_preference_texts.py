@@ -163,6 +163,18 @@ def test_pairs_that_are_cut_dropped_or_equal_are_counted(model, tmp_path):
     assert "4 pairs" in outline.from_bytes(outline.to_bytes(found)).description
 
 
+def test_a_single_usable_pair_is_refused_with_the_fate_of_the_others(model, tmp_path):
+    path = write(tmp_path, [LENGTHS[0], LENGTHS[-1]])
+    with pytest.raises(ConfigError, match=r"only one pair to train on \(1 pair dropped whose"):
+        load(model, path, 6, data__validation=0.1)
+
+
+def test_pairs_whose_prompt_is_in_an_unknown_column_are_counted(model, tmp_path):
+    path = write(tmp_path, [{"cue": "one two", "chosen": "red is", "rejected": "blue is"}])
+    assert load(model, path, 16).notes[0].startswith("1 pair without a prompt")
+    assert "without a prompt" not in str(load(model, path, 16, data__text="cue").notes)
+
+
 def test_long_pairs_can_be_dropped_but_not_split(model, tmp_path):
     path = write(tmp_path, LENGTHS)
     found = load(model, path, 6, data__long_texts="drop")

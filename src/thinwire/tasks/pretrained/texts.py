@@ -436,6 +436,12 @@ def _split_records(
         train = builder.drop_long(train)  # so that no text is held out that is then left out
         if not train:
             return train, ()
+    if builder.config.train.dpo and len(train) == 1:
+        dropped = "".join(f" ({note})" for note in builder.list_notes())
+        raise ConfigError(
+            f"--data.path: {data.path} has only one pair to train on{dropped}; give more, so that "
+            "some can be kept for validation, or set --data.validation 0"
+        )
     if len(train) < _MIN_TEXTS and not is_by_text:
         return train, None
     return split_validation(train, data.held_out, data.seed)

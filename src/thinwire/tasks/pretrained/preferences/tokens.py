@@ -97,11 +97,13 @@ class PreferenceBuilder(SplitBuilder):
         num_long_prompts: The number of pairs that were dropped since the prompt fills the context.
         num_equal: The number of pairs whose answers are equal.
         num_cut_equal: The number of pairs whose answers differ only beyond the context.
+        num_unprompted: The number of pairs without a prompt, whose column may have been missed.
     """
 
     num_long_prompts: int = 0
     num_equal: int = 0
     num_cut_equal: int = 0
+    num_unprompted: int = 0
     # The entries hold their records, so that no other record can get the same id.
     _encoded: dict[int, tuple[Record, EncodedPair]] = dataclasses.field(default_factory=dict)
 
@@ -134,6 +136,7 @@ class PreferenceBuilder(SplitBuilder):
         records = records if self.keeps_all else self.drop_long(records)
         if not records:
             return TextSplit(tokens_from_lists([]))
+        self.num_unprompted += sum(not record.prompt_length for record in records)
         texts, masks = [], []
         for pair in map(self.encode, records):
             sides = pair.chosen[: self.context], pair.rejected[: self.context]
@@ -159,6 +162,7 @@ class PreferenceBuilder(SplitBuilder):
             (self.masked, "dropped in which an answer has no token"),
             (self.num_equal, "with equal answers, which teach nothing"),
             (self.num_cut_equal, "with answers that the cut makes equal"),
+            (self.num_unprompted, "without a prompt (if a column has it, set --data.text COLUMN)"),
         ]
         note = "; ".join(f"{counted(count, 'pair')} {what}" for count, what in counts if count)
         return [note] if note else []
