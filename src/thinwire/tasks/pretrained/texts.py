@@ -271,7 +271,7 @@ def _list_prompts(
     usual = [
         r for r in candidates if not defaults or tokenizer.choose_mode(r).arguments == defaults
     ]
-    prompts = []
+    prompts: list[Prompt] = []
     for record in usual if len(usual) >= count else candidates:
         if record.rejected is not None:
             prompts += filter(None, [extract_pair_prompt(record, tokenizer)])

@@ -137,7 +137,8 @@ class PreferenceBuilder(SplitBuilder):
         if not records:
             return TextSplit(tokens_from_lists([]))
         self.num_unprompted += sum(not record.prompt_length for record in records)
-        texts, masks = [], []
+        texts: list[Tensor] = []
+        masks: list[Tensor] = []
         for pair in map(self.encode, records):
             sides = pair.chosen[: self.context], pair.rejected[: self.context]
             if pair.length > self.context:
