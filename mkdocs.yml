@@ -43,6 +43,7 @@ nav:
       - methods/README.md
       - methods/activations.md
       - methods/prediction.md
+      - methods/dpo.md
       - methods/gradients.md
       - methods/local-steps.md
       - methods/model-parallel.md

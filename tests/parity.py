@@ -166,13 +166,13 @@ def fully_tuned(base, name):
     return sft(base, read(base, name))
 
 
-def assert_same_step(found, expected, before):
+def assert_same_step(found, expected, before, tolerance=1e-4):
     """Compare the gradients, relative to the largest."""
     found, expected, before = (model.state_dict() for model in (found, expected, before))
     largest = max(float((expected[key] - x).abs().max()) for key, x in before.items())
     assert largest > 0
     for key, x in expected.items():
-        assert float((found[key] - x).abs().max()) <= 1e-4 * largest, key
+        assert float((found[key] - x).abs().max()) <= tolerance * largest, key
 
 
 def assert_same_logits(found, expected):

@@ -18,7 +18,7 @@ from thinwire.pipeline.single_process import process_group
 
 LLAMA = "LlamaForCausalLM"
 QWEN = "Qwen3_5ForConditionalGeneration"
-RATE = 0.02
+RATE = 0.005  # With a larger one, the second step would magnify the rounding of the first.
 METRICS = [
     *("loss", "grad_norm", "entropy", "mean_token_accuracy"),
     *("rewards/accuracies", "rewards/margins"),
@@ -89,7 +89,7 @@ def train_theirs(base, model, **settings):
     )
     for key, parameter in model.named_parameters():
         if key.endswith("trainable_tokens_delta.default"):  # TRL's reference would lack these rows.
-            parameter.requires_grad_(False)
+            parameter.register_hook(torch.zeros_like)  # PEFT would unfreeze them in each step.
             model.get_parameter(key.removesuffix("default") + "ref").data.copy_(parameter)
     trainer.train()
     model.delete_adapter("ref")
@@ -97,13 +97,15 @@ def train_theirs(base, model, **settings):
 
 
 def assert_same_training(base, name, ours, theirs, trained, start):
+    # With this random model, TRL differs from itself by 2e-4 if it accumulates gradients.
+    tolerance = 1e-3 if name.startswith("Gemma4") else 1e-4
     for our_step, their_step in zip(ours, theirs, strict=True):
         expected = {key: their_step[key] for key in METRICS if key in their_step}
         assert len(expected) >= len(METRICS) - 1  # The norm is logged only with clipping.
-        assert {key: our_step[key] for key in expected} == pytest.approx(expected, 1e-4, 1e-4)
+        assert {key: our_step[key] for key in expected} == pytest.approx(expected, tolerance, 1e-4)
     assert ours[1]["rewards/margins"] != 0
     found = load_adapted(base, name, parity.exported(base.parent / "run", "adapter"))
-    parity.assert_same_step(found, trained, start)
+    parity.assert_same_step(found, trained, start, tolerance)
 
 
 def compare_continued(name, folder, stages, options=(), trl=None, **adapter_settings):
@@ -164,7 +166,12 @@ def test_the_layout_of_a_step_changes_nothing(name, option, tmp_path):
 
 
 @pytest.mark.parametrize(
-    "settings", [{"trainable_token_indices": [5, 6]}, {"modules_to_save": ["lm_head"]}], ids=str
+    "settings",
+    [
+        {"trainable_token_indices": {"embed_tokens": [5, 6], "lm_head": [5, 6]}},
+        {"modules_to_save": ["lm_head"]},
+    ],
+    ids=str,
 )
 def test_the_reference_has_the_rows_and_the_head_of_the_adapter(settings, tmp_path):
     compare_continued("Qwen2ForCausalLM", tmp_path, 2, **settings)
