@@ -71,7 +71,7 @@ def load_adapted(base, name, adapter):
     return peft.PeftModel.from_pretrained(parity.read(base, name), adapter, is_trainable=True)
 
 
-def train_theirs(base, model, **settings):
+def train_theirs(base, model, reference=None, **settings):
     steps = {"max_steps": 2, "learning_rate": RATE, "per_device_train_batch_size": PAIRS}
     config = DPOConfig(
         str(base.parent / "trl"),
@@ -83,6 +83,7 @@ def train_theirs(base, model, **settings):
     )
     trainer = DPOTrainer(
         model,
+        reference,
         args=config,
         train_dataset=parity.rows_of(base.parent / "pairs.jsonl"),
         processing_class=transformers.AutoTokenizer.from_pretrained(base),
@@ -92,8 +93,17 @@ def train_theirs(base, model, **settings):
             parameter.register_hook(torch.zeros_like)  # PEFT would unfreeze them in each step.
             model.get_parameter(key.removesuffix("default") + "ref").data.copy_(parameter)
     trainer.train()
-    model.delete_adapter("ref")
     return trainer.state.log_history[:2]
+
+
+def select_adapter(model):
+    """Return a module with the adapter's parameters. Ours also has unchanged rows of the head."""
+    parameters = {
+        key.replace(".", "/"): parameter
+        for key, parameter in model.named_parameters()
+        if ".default" in key and "lm_head.token_adapter" not in key
+    }
+    return torch.nn.ParameterDict(parameters)
 
 
 def assert_same_training(base, name, ours, theirs, trained, start):
@@ -105,7 +115,7 @@ def assert_same_training(base, name, ours, theirs, trained, start):
         assert {key: our_step[key] for key in expected} == pytest.approx(expected, tolerance, 1e-4)
     assert ours[1]["rewards/margins"] != 0
     found = load_adapted(base, name, parity.exported(base.parent / "run", "adapter"))
-    parity.assert_same_step(found, trained, start, tolerance)
+    parity.assert_same_step(*map(select_adapter, (found, trained, start)), tolerance)
 
 
 def compare_continued(name, folder, stages, options=(), trl=None, **adapter_settings):
@@ -141,7 +151,7 @@ def test_a_new_adapter_is_trained_as_by_trl(name, tmp_path):
     adapter = adapter.rename(tmp_path / "start")
     ours = train_ours(base, tmp_path / "run", 3, *options)
     trained = load_initial()
-    theirs = train_theirs(base, trained)
+    theirs = train_theirs(base, trained, parity.read(base, name))
     assert_same_training(base, name, ours, theirs, trained, load_initial())
 
 
@@ -168,7 +178,7 @@ def test_the_layout_of_a_step_changes_nothing(name, option, tmp_path):
 @pytest.mark.parametrize(
     "settings",
     [
-        {"trainable_token_indices": {"embed_tokens": [5, 6], "lm_head": [5, 6]}},
+        {"trainable_token_indices": [5, 6]},
         {"modules_to_save": ["lm_head"]},
     ],
     ids=str,
