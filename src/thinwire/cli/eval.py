@@ -131,9 +131,8 @@ def _build_request(options: dict[str, Any]) -> tuple[dict[str, Any], Path, EvalR
         values["model.path"] = _find_base(config, folder)
     if "data.path" in values:
         values["data.validation"] = WHOLE
-        if (
-            KINDS[config.model.kind] == CAUSAL and not is_dpo
-        ):  # No token of a long text is left out.
+        # No token of a long text is left out.
+        if KINDS[config.model.kind] == CAUSAL and not is_dpo:
             values["data.long_texts"] = "split"
     if request.generate and config.model.kind != "causal-lm":
         raise ConfigError(

@@ -12,7 +12,7 @@ from thinwire.tasks.pretrained.large import StoredSplit, WindowSamples
 from thinwire.tasks.pretrained.pairs import Pairs, PairSamples
 from thinwire.tasks.pretrained.parts import TextSplit
 from thinwire.tasks.pretrained.places import Place, decompress_locations
-from thinwire.tasks.pretrained.preferences import samples as preferences
+from thinwire.tasks.pretrained.preferences.samples import PreferenceSamples
 from thinwire.tasks.pretrained.samples import TextSamples
 from thinwire.tasks.pretrained.texts import Texts
 from thinwire.utils.console.words import listed, printable
@@ -58,7 +58,7 @@ def _truncate_list(items: list[str], limit: int) -> list[str]:
 
 def _find_source_locations(data: Data, samples: Samples, indices: Sequence[int]) -> list[Place]:
     """Return the places of all texts in these samples, or nothing if they are not known."""
-    if isinstance(samples, preferences.PairSamples) and isinstance(data, Texts):
+    if isinstance(samples, PreferenceSamples) and isinstance(data, Texts):
         assert isinstance(data.train, TextSplit)
         pairs = spaced_indices(len(samples.tokens) // 2, samples.limit)[list(indices)].tolist()
         return [] if data.train.places is None else decompress_locations(data.train.places, pairs)

@@ -18,7 +18,7 @@ from thinwire.pipeline.single_process import process_group
 from thinwire.planning.resolve.budgets import default_schemes
 from thinwire.tasks.batches import IGNORED
 from thinwire.tasks.pretrained.preferences.reference import choose_difference_scheme
-from thinwire.tasks.pretrained.preferences.samples import PairSamples
+from thinwire.tasks.pretrained.preferences.samples import PreferenceSamples
 from thinwire.tasks.pretrained.tokens import Tokens
 from thinwire.train.jobs.export import export_run
 
@@ -69,7 +69,7 @@ def steps_of(run):
 )
 def test_a_pair_is_one_row(shares, inputs, target, lengths):
     ids = torch.tensor([1, 2, 3, 4, 5, 1, 2, 3, 6])
-    samples = PairSamples(Tokens(ids, torch.tensor([0, 5, 9]), ids > 3), 8, 0, None, shares)
+    samples = PreferenceSamples(Tokens(ids, torch.tensor([0, 5, 9]), ids > 3), 8, 0, None, shares)
     batch = samples.get_batch(torch.tensor([0]))
     padding = [0] * (16 - len(inputs))
     assert batch.inputs.tolist() == [inputs + padding]

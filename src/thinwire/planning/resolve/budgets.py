@@ -150,9 +150,7 @@ def parse_bit_budget(spec: str) -> float | None:
 def abbreviate_budget_spec(spec: str) -> str:
     """Name a default budget by its bits, since its spec is long. Other specs stay as they are."""
     bits = parse_bit_budget(spec)
-    if bits is None or not (
-        spec in _FORWARDS or spec in (f"tokenwise:{bits:g}", f"entropy:{bits:g}")
-    ):
+    if bits is None or spec not in (*_FORWARDS, f"tokenwise:{bits:g}", f"entropy:{bits:g}"):
         return spec
     if not is_caching_budget(spec):
         return f"{bits:g} bits"

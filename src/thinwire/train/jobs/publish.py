@@ -15,6 +15,7 @@ from thinwire.config.plans import forward_text
 from thinwire.models.files import INDEX, SHRUNK, WHOLE, Files
 from thinwire.tasks.pretrained import gguf
 from thinwire.tasks.pretrained.base_files import PROCESSOR_FILES, matches_any
+from thinwire.tasks.registry import task_of
 from thinwire.train.jobs.model_usage import PIPELINE_TAGS
 from thinwire.utils.console.words import one_line, printable
 
@@ -64,7 +65,7 @@ def write_model_card(
     facts = {
         "Method": train.dpo and _describe_dpo(config),
         "Validation": validation,
-        "Steps": f"{step} of {train.batch} samples",
+        "Steps": f"{step} of {train.batch} {task_of(config).sample_noun}s",
         "Optimizer": f"`{train.optimizer}`, learning rate {train.lr:g}, {train.schedule}",
         "LoRA": lora.rank and f"rank {lora.rank}, alpha {lora.alpha:g}, on {config.model.dtype}",
         "Shrunk": is_shrunk and "`thinwire.load(folder, 0, 1)` reads it",

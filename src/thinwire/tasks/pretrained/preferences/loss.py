@@ -19,7 +19,7 @@ ACCURACY = "rewards/accuracies"
 
 
 class PreferenceLoss(tw.Objective):
-    """The mean loss of the pairs in a batch of ``PairSamples``.
+    """The mean loss of the pairs in a batch of ``PreferenceSamples``.
 
     Args:
         beta: The factor of the rewards.

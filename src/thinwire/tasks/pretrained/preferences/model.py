@@ -32,7 +32,7 @@ _COPIES_AT_THE_HEAD = 3
 
 
 class PreferenceModel(Pretrained):
-    """A language model with LoRA, for ``PairSamples`` with texts of up to ``context`` tokens.
+    """A model with LoRA for ``PreferenceSamples``, whose texts have up to ``context`` tokens.
 
     Its own ``context`` is the width of a row, which holds two texts.
     """

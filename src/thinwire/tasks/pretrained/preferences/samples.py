@@ -20,7 +20,7 @@ ANSWER_LENGTHS = ("chosen_length", "rejected_length")
 
 
 @dataclasses.dataclass(eq=False)
-class PairSamples(Samples):
+class PreferenceSamples(Samples):
     """Rows with the prompt and the chosen answer, and then the prompt and the rejected answer.
 
     Attributes:
@@ -64,7 +64,7 @@ class PairSamples(Samples):
     def __len__(self) -> int:
         return len(self._starts)
 
-    def share_prompts(self) -> PairSamples:
+    def share_prompts(self) -> PreferenceSamples:
         return self if self.shares_prompts else dataclasses.replace(self, shares_prompts=True)
 
     def max_width(self) -> int:

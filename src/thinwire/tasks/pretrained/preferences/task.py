@@ -30,15 +30,15 @@ class PreferenceTask(CausalTask):
     def build_splits(self, config: Config, data: Data) -> Splits:
         from thinwire.tasks.batches import Splits
         from thinwire.tasks.pretrained.parts import TextSplit
-        from thinwire.tasks.pretrained.preferences.samples import PairSamples
+        from thinwire.tasks.pretrained.preferences.samples import PreferenceSamples
         from thinwire.tasks.pretrained.texts import Texts
 
         assert isinstance(data, Texts)
         assert isinstance(data.train, TextSplit)
         max_train, max_eval = sample_limits(config)
 
-        def build_samples(split: TextSplit, limit: int | None) -> PairSamples:
-            return PairSamples(split.tokens, data.context, data.pad, limit)
+        def build_samples(split: TextSplit, limit: int | None) -> PreferenceSamples:
+            return PreferenceSamples(split.tokens, data.context, data.pad, limit)
 
         return Splits(
             build_samples(data.train, max_train),
