@@ -240,7 +240,7 @@ class HubFile:
         headers = build_hf_headers() | {"Accept-Encoding": "identity"}
         if byte_range:
             headers["Range"] = f"bytes={byte_range}"
-        # The hub redirects to an address that expires, so each request asks it anew. The session
+        # The hub redirects to an address that expires, so each request asks it again. The session
         # does not pass the token on to another host.
         url = hf_hub_url(self.model, self.name, revision=self.commit)
         timeout = constants.HF_HUB_DOWNLOAD_TIMEOUT
