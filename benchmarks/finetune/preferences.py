@@ -66,7 +66,7 @@ def time_trl(folder: Path, batch: int, pairs_a_pass: int) -> float:
         per_device_train_batch_size=pairs_a_pass,
         gradient_accumulation_steps=batch // pairs_a_pass,
         max_length=None,
-        gradient_checkpointing=False,
+        activation_checkpointing=False,
         bf16=False,
         use_cpu=True,
         save_strategy="no",
