@@ -158,23 +158,24 @@ class ChunkedHead:
             ``hidden``, and then for ``learned``. The ``statistics`` of ``TokenScores``.
         """
         logits = self._compute_wide_logits(hidden)
-        values = logits.detach()  # the backward pass does not read them, so they are overwritten
-        largest = values.amax(1, keepdim=True)
-        right = values.sub_(largest).gather(1, target)
-        shifted = values
-        values = values.exp() if with_statistics else values.exp_()
-        sums = values.sum(1, keepdim=True)
+        largest = logits.detach().amax(1, keepdim=True)
+        # The backward pass does not read the logits, so they are overwritten.
+        shifted = logits.detach().sub_(largest)
+        right = shifted.gather(1, target)
+        # The entropy needs both tensors. Without it, one chunk of memory is enough.
+        exponentials = shifted.exp() if with_statistics else shifted.exp_()
+        sums = exponentials.sum(1, keepdim=True)
         log_sums = sums.log()
         statistics = []
         if with_statistics:
             mean = shifted.mean(1, keepdim=True) + largest
-            entropy = log_sums - shifted.mul_(values).sum(1, keepdim=True) / sums
+            entropy = log_sums - shifted.mul_(exponentials).sum(1, keepdim=True) / sums
             statistics = [entropy, mean, (right == 0).to(mean.dtype)]
         losses = log_sums - right
         if not torch.is_grad_enabled():
             return losses, [], statistics
-        values.div_(sums).scatter_add_(1, target, torch.full_like(sums, -1))
-        return losses, [*torch.autograd.grad(logits, [hidden, *learned], values)], statistics
+        of_logits = exponentials.div_(sums).scatter_add_(1, target, torch.full_like(sums, -1))
+        return losses, [*torch.autograd.grad(logits, [hidden, *learned], of_logits)], statistics
 
 
 _attach_gradients: Callable[..., Tensor] = _WithGradients.apply

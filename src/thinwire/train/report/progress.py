@@ -45,15 +45,10 @@ class Progress:
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         """Render the line with a bar after the step, and drop fields that do not fit."""
         parts = self._format_fields()
-        for name in (
-            "epoch",
-            "sent",
-            *self.metrics[:0:-1],
-            "speed",
-            *self.metrics[:1],
-            "loss",
-            "left",
-        ):
+        # The first metric is the most telling one, so it outlasts the speed.
+        telling = self.metrics[:1]
+        others = self.metrics[1:]
+        for name in ("epoch", "sent", *reversed(others), "speed", *telling, "loss", "left"):
             if len(_GAP.join(parts.values())) > options.max_width - _MIN_BAR_WIDTH:
                 del parts[name]
         first = _GAP.join(parts.pop(name) for name in ("epoch", "step") if name in parts)
