@@ -118,6 +118,15 @@ def set_allocator_settings(settings: str) -> None:
     torch._C._accelerator_setAllocatorSettings(settings)
 
 
+def skip_flight_recorder(backend: str) -> None:
+    """Keep torch 2.16 and newer from attaching their flight recorder to the groups of a backend.
+
+    The recorder fails on a group that is written in Python. The environment variable that turns it
+    off would not do, since scripts set that themselves.
+    """
+    getattr(torch.distributed.distributed_c10d, "_FR_SELF_RECORDING_BACKENDS", set()).add(backend)
+
+
 def has_fast_cpu_products(dtype: torch.dtype) -> bool:
     """Return whether oneDNN multiplies matrices of bfloat16 or float16 on this CPU."""
     if not torch.backends.mkldnn.is_available():

@@ -288,6 +288,8 @@ def preload_and_check(config: Config, trains: bool, keep_device: bool = True) ->
     import torch
 
     from thinwire import reference_hashes
+    from thinwire.pipeline import engine
+    from thinwire.planning.simulation.trial import check_backend
 
     torch.set_num_threads(1)  # or this process could not fork
     preparing.warn_broken_packages()
@@ -302,6 +304,8 @@ def preload_and_check(config: Config, trains: bool, keep_device: bool = True) ->
     if trains:
         plugins.load_all(config.plugin, quiet=True)
         check_machine(config)
+    if not engine.is_tested():
+        processes.run_in_fork(check_backend)
     difference = reference_hashes.first_difference()
     if difference:
         raise ConfigError(f"{difference}; see thinwire selftest")

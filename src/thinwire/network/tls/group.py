@@ -27,6 +27,7 @@ from thinwire.network.tls.collectives import Collectives, Combine, as_bytes, fro
 from thinwire.network.tls.node import Node
 from thinwire.network.tls.transport import SealedTransport
 from thinwire.network.transport import Transport, TransportError
+from thinwire.utils._torch_internals import skip_flight_recorder
 
 BACKEND = "thinwire"
 _COMBINE: dict[str, Combine] = dict.fromkeys(("SUM", "AVG", "PREMUL_SUM"), torch.add)
@@ -57,6 +58,7 @@ class World:
         self.has_failed = False
         devices = ["cpu", "cuda", "mps", "xpu"]
         dist.Backend.register_backend(BACKEND, self._create, extended_api=True, devices=devices)
+        skip_flight_recorder(BACKEND)
 
     def _create(self, options: Any, _: Any) -> SealedGroup:
         members = [self.names[rank] for rank in options.global_ranks_in_group] or self.names

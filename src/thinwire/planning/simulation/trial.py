@@ -1,7 +1,8 @@
-"""Check that pipelines work with the installed release of torch, before a run begins."""
+"""Checks that pipelines and process groups work with this release of torch, before a run."""
 
 from __future__ import annotations
 
+import contextlib
 import logging
 
 import torch
@@ -9,9 +10,14 @@ import torch.distributed as dist
 from torch import nn
 
 from thinwire.network import MemoryTransport
+from thinwire.network.tls.group import init_process_group
+from thinwire.network.tls.key import Key
+from thinwire.network.tls.node import Node
 from thinwire.pipeline import Pipeline, PipelineStage, Plan, build_schedule, engine
 from thinwire.pipeline.single_process import process_group
 from thinwire.planning.simulation.order import order
+from thinwire.utils.console.errors import ConfigError
+from thinwire.utils.console.words import describe_error
 from thinwire.utils.errors import EngineError
 
 _FEATURES = 3
@@ -19,6 +25,7 @@ _ROWS = 4
 _MICROBATCHES = 2
 _STEPS = 2
 _TOLERANCE = 1e-5
+_TIMEOUT_S = 30.0
 
 
 def check_engine() -> None:
@@ -42,10 +49,42 @@ def check_engine() -> None:
     except EngineError:
         raise
     except Exception as error:  # noqa: BLE001  whatever torch raises, it is the reason
-        first = (str(error).strip().splitlines() or [""])[0]
-        engine.refuse(f"a trial ended in {type(error).__name__}: {first}")
+        engine.refuse(f"a trial ended in {describe_error(error)}")
     finally:
         log.setLevel(level)
+
+
+def check_backend() -> None:
+    """Raise ConfigError, in one line, if this release of torch can't use the encrypted links.
+
+    The trial registers the backend and leaves threads behind, so ranks must not be forked from a
+    process that has run it.
+    """
+    try:
+        # The node has no port and no peer, so nothing leaves this process.
+        with contextlib.closing(Node(Key(), ("", 0), "", ports=())) as node:
+            init_process_group(node, [node.card.name], _TIMEOUT_S)
+            for group in (dist.group.WORLD, dist.new_group([0])):
+                _run_collectives(group)
+            dist.destroy_process_group()
+    except Exception as error:  # noqa: BLE001  whatever torch raises, it is the reason
+        raise ConfigError(
+            f"torch {torch.__version__} does not work with the process groups that join thinwire's "
+            f"machines: a trial ended in {describe_error(error)}; install a tested release: "
+            f"pip install 'torch=={engine.TESTED_TORCH[1]}.*'"
+        ) from None
+
+
+def _run_collectives(group: dist.ProcessGroup | None) -> None:
+    """Call the collectives that runs use, and those of DDP, in a group of one rank."""
+    x = torch.ones(_FEATURES)
+    dist.all_reduce(x, group=group)
+    dist.broadcast(x, 0, group)
+    dist.all_gather([torch.empty_like(x)], x, group)
+    dist.barrier(group)
+    # A norm has weights, and draws no random numbers for them.
+    model = nn.parallel.DistributedDataParallel(nn.LayerNorm(_FEATURES), process_group=group)
+    model(x).sum().backward()
 
 
 def _train_tiny_pipeline() -> None:

@@ -68,6 +68,12 @@ def one_line(error: BaseException) -> str:
     return printable(" ".join(str(error).split()))
 
 
+def describe_error(error: BaseException) -> str:
+    """Return the class of an exception, and the first line of its text."""
+    first = str(error).strip().partition("\n")[0]
+    return f"{type(error).__name__}: {printable(first)}"
+
+
 def printable(text: str) -> str:
     """Replace control characters, including newlines, by Python's escapes."""
     return "".join(
