@@ -38,8 +38,8 @@ def install(monkeypatch, model, name, kernel):
 @pytest.mark.parametrize(
     ("family", "packages"),
     [
-        ("qwen3.5", "causal-conv1d flash-linear-attention"),
-        ("nemotron-h", "causal-conv1d mamba-ssm"),
+        ("qwen3.5", "flash-linear-attention"),
+        ("nemotron-h", "--no-build-isolation mamba-ssm"),
     ],
 )
 def test_the_missing_packages_are_named(family, packages):
@@ -53,7 +53,7 @@ def test_only_a_run_on_cuda_has_the_line(tmp_path):
     model = Pretrained(config, 8, ())
     assert CausalTask().describe_model(config, model, torch.device("cpu")) == []
     (line,) = CausalTask().describe_model(config, model, torch.device("cuda"))
-    assert line.startswith("kernels: without causal-conv1d and mamba-ssm")
+    assert line.startswith("kernels: without mamba-ssm")
 
 
 def test_a_model_without_recurrent_layers_gets_no_line():
@@ -62,9 +62,6 @@ def test_a_model_without_recurrent_layers_gets_no_line():
 
 def test_installed_kernels_are_said_to_be_used(monkeypatch):
     model = todays.build("qwen3.5")
-    for name in ("causal_conv1d_fn", "causal_conv1d_update"):
-        install(monkeypatch, model, name, lambda x: x)
-    assert describe_kernels(model).endswith(": pip install flash-linear-attention")
     for name in ("torch_chunk_gated_delta_rule", "torch_recurrent_gated_delta_rule"):
         install(monkeypatch, model, name, lambda x: x)
     assert describe_kernels(model) == "kernels: the recurrent layers use fast-kernels"

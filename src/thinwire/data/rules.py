@@ -12,7 +12,7 @@ import dataclasses
 import functools
 from typing import Any
 
-RULES = 6  # the rules of a new run
+RULES = 7  # the rules of a new run
 
 
 def _since(rules: int) -> Any:
@@ -177,6 +177,8 @@ class Switches:
     suits_dtype_to_device: bool = _since(6)
     #: On CUDA, the products of a layer in 16 bits and of its adapter are added before rounding.
     rounds_lora_once: bool = _since(6)
+    #: Attention with sinks, as in gpt-oss, takes a fused kernel, which rounds differently.
+    fuses_attention_sinks: bool = _since(7)
 
 
 @functools.cache  # Readers ask for each row.

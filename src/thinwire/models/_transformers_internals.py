@@ -26,6 +26,8 @@ class OptionalKernel(NamedTuple):
 
 #: The attribute of a block that holds its function for activation checkpointing.
 CHECKPOINT_FUNCTION = "_gradient_checkpointing_func"
+#: The function of a model's source file that computes its attention without a fused kernel.
+EAGER_ATTENTION = "eager_attention_forward"
 
 _MUTING = threading.RLock()  # so that two threads can't restore each other's replacement
 

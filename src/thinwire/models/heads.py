@@ -58,6 +58,7 @@ def _probe(stage: Any, layer: nn.Module) -> tuple[Tensor, Tensor] | None:
 
     entering, _ = stage.arguments(torch.empty(1, _POSITIONS, dtype=torch.int64))
     with evaluating(stage), torch.no_grad(), layer.register_forward_pre_hook(replace):
-        logits = stage(*(torch.zeros_like(x, device=device) for x in entering))
+        # A call of the stage itself would make torch.compile trace it for this shape.
+        logits = stage.forward(*(torch.zeros_like(x, device=device) for x in entering))
     is_plain = len(given) == 1 and given[0].shape[:-1] == (1, _POSITIONS)
     return (given[0], logits) if is_plain else None

@@ -1,30 +1,161 @@
-"""The CUDA kernels of other packages, which transformers calls in linear attention and Mamba."""
+"""The CUDA kernels of other packages, which transformers calls in linear attention and Mamba.
+
+transformers takes any kernel that can be imported. Such a kernel may still fail, for lack of a
+compiler or of support for a card or a dtype, so each is tried before it is used.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import inspect
+import logging
+import os
 import platform
+import shutil
 import sys
-from collections.abc import Iterator
+import sysconfig
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from pathlib import Path
 from types import ModuleType
+from typing import Any
 
-from torch import nn
+import torch
+from torch import Tensor, nn
+from torch.autograd.graph import saved_tensors_hooks
 
 from thinwire.models._transformers_internals import OptionalKernel, as_optional_kernel
+from thinwire.models.counting.training import list_tensors
+from thinwire.utils import devices
+from thinwire.utils._torch_internals import tree_map_only
+from thinwire.utils.console import status_line
+from thinwire.utils.console.words import describe_error
+
+_LOG = logging.getLogger(__name__)
+_NEED_NVCC = ("causal-conv1d", "mamba-ssm")  # pip builds these from their source.
+_CONVOLUTION = "causal-conv1d"  # Its kernels save little, since torch's own convolution is one too.
+_TRIED_POSITIONS = 256  # These are several chunks of any kernel.
+_COMPILING_S = 4 * 3600.0  # A trial counts as progress for so long.
+#: The packages whose failure this process has reported.
+_failed: set[str] = set()
+
+
+class _TriedKernel:
+    """Calls a kernel for each kind of arguments that has passed a trial, and else plain torch."""
+
+    def __init__(self, function: Callable[..., Any], kernel: OptionalKernel) -> None:
+        self.kernel = kernel
+        self._function = function
+        self._works: dict[Hashable, bool] = {}
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        tensors = list_tensors((args, kwargs))
+        device = tensors[0].device
+        trains = torch.is_grad_enabled() and any(x.requires_grad for x in tensors)
+        kind = device, trains, *(x.dtype for x in tensors)
+        if kind not in self._works:
+            is_accelerator = device.type not in ("cpu", "meta")
+            self._works[kind] = is_accelerator and self._passes_trial(args, kwargs, device)
+        return (self._function if self._works[kind] else self.kernel.fallback)(*args, **kwargs)
+
+    def _passes_trial(self, args: Any, kwargs: Any, device: torch.device) -> bool:
+        package = self.kernel.distribution
+        activity = f"compiling the kernels of {package}, which takes minutes the first time"
+        try:
+            with status_line.doing(activity, _COMPILING_S):
+                _run_on_copies(self._function, args, kwargs)
+                devices.synchronize(device)
+        except torch.OutOfMemoryError:
+            raise  # Plain torch would need even more.
+        except Exception as error:  # noqa: BLE001  A compiler or a kernel can raise anything.
+            if package not in _failed:
+                _LOG.warning(
+                    "note: a kernel of %s fails on %s (%s), so slower plain torch replaces it%s",
+                    package,
+                    device,
+                    describe_error(error),
+                    _advise_on_compiler(),
+                )
+            _failed.add(package)
+            return False
+        return True
+
+
+def _run_on_copies(function: Callable[..., Any], args: Any, kwargs: Any) -> None:
+    """Run a function forward, and backward if it has gradients. It may change its arguments."""
+    args, kwargs = tree_map_only(
+        Tensor, lambda x: x.detach().requires_grad_(x.requires_grad).clone(), (args, kwargs)
+    )
+    # The hooks hide the trial from activation checkpointing, which counts the saved tensors.
+    with saved_tensors_hooks(Tensor.detach, lambda x: x):
+        outputs = [y for y in list_tensors(function(*args, **kwargs)) if y.requires_grad]
+    if outputs:
+        with torch.autocast(outputs[0].device.type, enabled=False):
+            torch.autograd.backward(outputs, [*map(torch.ones_like, outputs)])
+
+
+def _advise_on_compiler() -> str:
+    """Return the end of a note, if this machine lacks what Triton builds its launcher with."""
+    has_compiler = any(map(shutil.which, (os.environ.get("CC", "gcc"), "clang")))
+    if has_compiler and Path(sysconfig.get_path("include"), "Python.h").exists():
+        return ""
+    return "; Triton needs a C compiler and Python's headers: apt install gcc python3-dev"
+
+
+def guard_kernels(model: nn.Module) -> None:
+    """Let each installed kernel of a model's classes pass a trial first, in this whole process."""
+    for source, name, kernel in _find_kernels(model):
+        function = getattr(source, name)
+        if kernel.is_installed and not isinstance(function, _TriedKernel):
+            setattr(source, name, _TriedKernel(function, kernel))
+
+
+def compile_kernels(stages: Iterable[Any], trains: bool, generates: bool = True) -> None:
+    """Call the kernels of some stages, so that they are compiled and tried now and not in a step.
+
+    No weight, gradient or random number changes.
+    """
+    for stage in stages:
+        if not any(kernel.is_installed for _, _, kernel in _find_kernels(stage)):
+            continue
+        layer, convolution = next(_find_recurrent_layers(stage))
+        like = convolution.weight
+        if like.is_cpu:
+            continue
+        width = stage.model_config.get_text_config().hidden_size
+        x = like.new_zeros(1, _TRIED_POSITIONS, width, requires_grad=True)
+        states = devices.generator_states(like.device)
+        for with_gradients in dict.fromkeys((trains, False)):
+            # A layer that needs further arguments tries its kernels at its first real call.
+            with (
+                torch.set_grad_enabled(with_gradients),
+                stage.autocast(),
+                contextlib.suppress(TypeError),
+            ):
+                layer(x)
+        devices.set_generator_states(states, like.device)
+        if generates:
+            with contextlib.suppress(ValueError):  # The stage can't generate.
+                stage.new_cache()  # The trial of the cache generates a few tokens.
 
 
 def describe_kernels(model: nn.Module) -> str | None:
-    """Return a line on whether a model has its kernels on CUDA, or None if it needs none."""
+    """Return a line on whether a model has its kernels on CUDA.
+
+    It is None if the model needs none, or if a note has said that they fail.
+    """
     kernels = [kernel for _, _, kernel in _find_kernels(model)]
-    if not kernels:
-        return None
-    missing = sorted({kernel.distribution for kernel in kernels if not kernel.is_installed})
+    installed = sorted({kernel.distribution for kernel in kernels if kernel.is_installed})
+    missing = sorted({x.distribution for x in kernels if not x.is_installed} - {_CONVOLUTION})
     if not missing:
-        installed = sorted({kernel.distribution for kernel in kernels})
+        if not installed or _failed.intersection(installed):
+            return None
         return f"kernels: the recurrent layers use {' and '.join(installed)}"
     line = f"kernels: without {' and '.join(missing)}, the recurrent layers are slow"
     if platform.system() != "Linux":
         return f"{line}; these kernels need Linux"
+    if any(package in _NEED_NVCC for package in missing):
+        return f"{line}; with CUDA's nvcc: pip install --no-build-isolation {' '.join(missing)}"
     return f"{line}; to speed them up: pip install {' '.join(missing)}"
 
 
@@ -41,16 +172,21 @@ def avoid_whole_layer_kernels(model: nn.Module) -> None:
             setattr(source, name, kernel.fallback)
 
 
+def _find_recurrent_layers(model: nn.Module) -> Iterator[tuple[nn.Module, nn.Conv1d]]:
+    """Yield each layer that may call such kernels, with the short convolution that marks it."""
+    for layer in model.modules():
+        for part in layer.children():
+            if isinstance(part, nn.Conv1d):
+                yield layer, part
+
+
 def _find_kernels(model: nn.Module) -> Iterator[tuple[ModuleType, str, OptionalKernel]]:
     """Yield the optional kernels in the source files of a model's recurrent layers, by name."""
-    # A model may have attention alone although its file has kernels. Each layer that calls them
-    # has a short convolution.
-    layers = (
-        layer
-        for layer in model.modules()
-        if any(isinstance(part, nn.Conv1d) for part in layer.children())
-    )
-    for source in {sys.modules[type(layer).__module__] for layer in layers}:
+    # A model may have attention alone although its file has kernels.
+    names = {type(layer).__module__ for layer, _ in _find_recurrent_layers(model)}
+    for source in map(sys.modules.__getitem__, names):
         for name, function in list(vars(source).items()):
-            if kernel := as_optional_kernel(function):
+            is_guarded = isinstance(function, _TriedKernel)
+            kernel = function.kernel if is_guarded else as_optional_kernel(function)
+            if kernel is not None:
                 yield source, name, kernel

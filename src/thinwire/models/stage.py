@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import contextlib
 import copy
 import functools
 import itertools
@@ -71,6 +72,8 @@ class ModelStage(nn.Module):
     tokens_per_pass: Internal[int | None] = None
     #: Chooses the blocks with activation checkpointing, if not all of them have it.
     checkpointing: Internal[Checkpointing | None] = None
+    #: Returns the context in which a run lets the stage compute, so that trials do the same.
+    autocast: Internal[Callable[[], Any]] = contextlib.nullcontext
     #: Arguments that the model gets in the current pass, instead of those of the adapter.
     _arguments: Mapping[str, Any] = {}
     model_part: Internal[Part]
@@ -237,7 +240,8 @@ class ModelStage(nn.Module):
         Raises:
             ValueError: The head cannot be separated from the model.
         """
-        self.chunked_head = head_of(self, self.model_config)
+        with self.autocast():
+            self.chunked_head = head_of(self, self.model_config)
 
     def merge_tokens(self, count: int) -> None:
         """Merge similar tokens of a vision transformer before each cut.
@@ -280,7 +284,8 @@ class ModelStage(nn.Module):
         """
         if self.model_part.new_cache is None:
             raise ValueError(f"{self.whole_class.__name__} can't continue a text token by token")
-        return self.model_part.new_cache(self)
+        with self.autocast():
+            return self.model_part.new_cache(self)
 
     @property
     def whole_class(self) -> type[nn.Module]:

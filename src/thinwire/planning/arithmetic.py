@@ -10,7 +10,7 @@ from thinwire import optim
 from thinwire.config.config import Config
 from thinwire.data.rules import switches
 from thinwire.utils import devices
-from thinwire.utils.products import find_fastest_dtype
+from thinwire.utils.products import find_fastest_dtype, propose_dtype
 
 _HALF_DTYPES = {"bf16": "bfloat16", "fp16": "float16"}
 
@@ -34,10 +34,11 @@ class Arithmetic(NamedTuple):
         return self.dtype if self.is_converted else None
 
 
-def resolve_arithmetic(config: Config, device: torch.device) -> Arithmetic:
-    """Return how the stages of a run compute on a device of this process."""
+def resolve_arithmetic(config: Config, device: torch.device, may_time: bool = True) -> Arithmetic:
+    """Return how the stages of a run compute on a device, on which this ``may_time`` products."""
     if config.uses_fastest_dtype:
-        return choose_arithmetic(config, device.type, find_fastest_dtype(device))
+        fastest = find_fastest_dtype(device) if may_time else propose_dtype(device)
+        return choose_arithmetic(config, device.type, fastest)
     # Runs with earlier rules have begun in bfloat16 on every AMD card.
     has_bf16 = devices.has_bf16(device) or (device.type == "cuda" and bool(torch.version.hip))
     return choose_arithmetic(config, device.type, "bfloat16" if has_bf16 else "float32")

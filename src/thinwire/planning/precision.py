@@ -3,6 +3,7 @@ underflowing."""
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 from collections.abc import Sequence
@@ -14,8 +15,10 @@ from torch import Tensor
 from thinwire import ranks
 from thinwire.config.config import Config
 from thinwire.models import converting
+from thinwire.models.linear_attention import compile_kernels
 from thinwire.pipeline import StepResult
 from thinwire.planning.arithmetic import Arithmetic, resolve_arithmetic
+from thinwire.planning.waiting import wait_for_all_ranks
 from thinwire.tasks.base import Model
 from thinwire.tasks.stage import BuiltInStage
 
@@ -76,6 +79,12 @@ def _wrap_forward(
     if sends_bf16 and model is not None:  # Some models keep a tensor in float32, as Mamba does.
         _, declared = model.meta_stage_io(stage.stage_index, config.num_stages, 1)
 
+    def autocast() -> contextlib.AbstractContextManager[Any]:
+        arithmetic = arithmetic_of(stage)
+        if not arithmetic.is_mixed:
+            return contextlib.nullcontext()
+        return torch.autocast(device.type, getattr(torch, arithmetic.dtype))
+
     def forward_with_casts(*inputs: Tensor, **kwargs: Any) -> Any:
         arithmetic = arithmetic_of(stage)  # It changes if the run falls back from float16.
         dtype = getattr(torch, arithmetic.dtype)
@@ -83,16 +92,14 @@ def _wrap_forward(
             inputs = converting.cast_floats(inputs, dtype)
         elif config.has_bf16_vocab and (arithmetic.is_converted or dtype == torch.bfloat16):
             inputs = tuple(_cast_hidden(x, dtype) for x in inputs)
-        if arithmetic.is_mixed:
-            with torch.autocast(device.type, dtype):
-                outputs = forward(*inputs, **kwargs)
-        else:
+        with autocast():
             outputs = forward(*inputs, **kwargs)
         if declared:
             return _cast_like(outputs, declared)
         return converting.cast_floats(outputs, torch.bfloat16 if sends_bf16 else torch.float32)
 
     stage.forward = forward_with_casts  # no hook: the stages of one model share those
+    vars(stage)["autocast"] = autocast
 
 
 def _cast_like(outputs: Any, declared: Sequence[Tensor]) -> Any:
@@ -123,6 +130,7 @@ class Fallback:
     """
 
     def __init__(self, config: Config, stages: Sequence[BuiltInStage], rank: int) -> None:
+        self._config = config
         self._stages = [stage for stage in stages if arithmetic_of(stage).dtype == "float16"]
         # Replicas that exchange gradients overflow together, and those with local steps do not.
         is_first_of_replica = rank % (config.ranks * config.parallel.tensor) == 0
@@ -143,6 +151,9 @@ class Fallback:
             _set_arithmetic(stage, Arithmetic(is_converted=arithmetic_of(stage).is_converted))
         if self._is_shown:
             _LOG.warning("note: %s, so the stages in float16 fall back to float32", cause)
+        if self._config.parallel.data == 1:  # Other replicas need not be here, and can't wait.
+            with wait_for_all_ranks(self._config.pipeline.first_deadline):
+                compile_kernels(self._stages, trains=True, generates=False)
 
 
 class LossScale:

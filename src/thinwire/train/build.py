@@ -21,11 +21,13 @@ from thinwire.config.config import Config, ConfigError, ResolvedConfig, TrainCon
 from thinwire.config.plans import plan_of
 from thinwire.config.quantities import link_latency, link_rate
 from thinwire.models.activation_checkpointing import Checkpointing
+from thinwire.models.linear_attention import compile_kernels
 from thinwire.network.tls.group import transport_of
 from thinwire.optim.registry import OptimizerSpec
 from thinwire.planning import precision
 from thinwire.planning.estimate import memory, storage
 from thinwire.planning.resolve.choosing import build_sampler
+from thinwire.planning.waiting import wait_for_all_ranks
 from thinwire.tasks.base import Data, Model, Task
 from thinwire.tasks.batches import Batch, BatchSampler, Samples, Splits
 from thinwire.tasks.microbatches import Microbatching, divide_among_replicas
@@ -39,7 +41,6 @@ from thinwire.train.report.machine_table import Machines
 from thinwire.train.slices import TensorParallelShards
 from thinwire.train.tied_embedding import TiedEmbedding, choose_embedding_owner
 from thinwire.train.trial_step import dry_run_longest_batches
-from thinwire.train.waiting import wait_for_all_ranks
 from thinwire.utils import devices
 from thinwire.utils.console.words import Detail, counted
 
@@ -330,10 +331,7 @@ def build_run(
 
     groups = create_groups(config)
     transport, between, busy_s = build_transports(config, place)
-    with wait_for_all_ranks(config.pipeline.first_deadline):
-        stages = build_stages(config, model, place)
-        if try_batches:
-            dry_run_longest_batches(config, model, stages, samples, place)
+    stages = _load_stages(config, model, samples, place, try_batches)
     fallback = precision.Fallback(config, stages, place.rank)
     embedding = choose_embedding_owner(config, model, stages, place.device)
     slices = None
@@ -400,6 +398,19 @@ def build_run(
     )
 
 
+def _load_stages(
+    config: Config, model: Model, samples: Splits, place: RankPlace, trains: bool
+) -> list[BuiltInStage]:
+    """Build this rank's stages and try them, for which the other ranks wait (collective)."""
+    with wait_for_all_ranks(config.pipeline.first_deadline):
+        stages = build_stages(config, model, place)
+        with out_of_memory.annotate_oom(place.device, stages):
+            compile_kernels(stages, trains, generates=bool(config.train.examples) or not trains)
+        if trains:
+            dry_run_longest_batches(config, model, stages, samples, place)
+    return stages
+
+
 def build_transports(
     config: Config, place: RankPlace
 ) -> tuple[tw.Transport, tw.Transport | None, Callable[[], float] | None]:
@@ -447,13 +458,15 @@ def build_stages(config: Config, model: Model, place: RankPlace) -> list[BuiltIn
     )
     with out_of_memory.annotate_oom(place.device):
         stages = model.build_stages_on(indices, place.device)
+        for stage in stages:
+            precision.prepare_stage(stage, config, place.device, model)
         model.reduce_memory(stages)
     tokens = config.recompute_above(place.rank)
     if tokens:
         for stage in stages:
             vars(stage)["checkpointing"] = Checkpointing(stage, tokens)
     for stage in stages:
-        model.wrap_stage(precision.prepare_stage(stage, config, place.device, model))
+        model.wrap_stage(stage)
     return stages
 
 

@@ -3,16 +3,22 @@
 These libraries import each such package that they find, such as a torchvision that was built for an
 earlier torch. If that fails, the package is hidden, and the library's module is run again. A sound
 installation loses no time, since only what the libraries would import is imported.
+
+Packages of GPU kernels are imported quietly. They complain in each process and on every machine,
+whereas a run says once what it needs and lacks.
 """
 
 from __future__ import annotations
 
+import contextlib
 import importlib.util
 import logging
+import os
 import sys
 import traceback
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from pathlib import Path
 from types import ModuleType
 
 _LOG = logging.getLogger(__name__)
@@ -24,6 +30,7 @@ _REQUIRED = {*_LIBRARIES, *sys.stdlib_module_names, "thinwire", "torch", "numpy"
 _IMPORTED_LATER = {
     "peft.tuners.lora.model": ("bitsandbytes", "aqlm", "eetq", "gptqmodel", "transformer_engine"),
 }
+_KERNEL_PACKAGES = ("bitsandbytes", "fla")
 #: The packages that torch's own index has a build of for each build of torch.
 _BUILT_WITH_TORCH = ("torchvision", "torchaudio")
 #: The first line of the error of each package that is to blame for a hidden one.
@@ -72,12 +79,13 @@ class _Finder:
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if name.partition(".")[0] not in _LIBRARIES:
+        if name.partition(".")[0] not in _LIBRARIES and name not in _KERNEL_PACKAGES:
             return None
         spec = PathFinder.find_spec(name, path, target)
         if spec is None or spec.origin is None or type(spec.loader) is not SourceFileLoader:
             return None
-        spec.loader = _Loader(name, spec.origin)
+        loader = _QuietLoader if name in _KERNEL_PACKAGES else _Loader
+        spec.loader = loader(name, spec.origin)
         return spec
 
 
@@ -102,6 +110,41 @@ class _Loader(SourceFileLoader):
                 importlib.import_module(package)
             except Exception as error:  # noqa: BLE001  whatever its code raises
                 _hide(package, error, culprit=package)
+
+
+class _QuietLoader(SourceFileLoader):
+    """Runs a package without its output, and without the hub."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        with contextlib.ExitStack() as stack:
+            with contextlib.suppress(OSError):  # A process may have no stderr.
+                stack.enter_context(_dropping_stderr())
+            if self.name == "bitsandbytes":
+                # On a CPU with AVX-512, it would download a CPU kernel from the hub and run it.
+                stack.enter_context(_hiding("kernels"))
+            super().exec_module(module)
+
+
+@contextlib.contextmanager
+def _dropping_stderr() -> Iterator[None]:
+    """Drop what is written to the descriptor, which a compiler that Triton starts inherits."""
+    with os.fdopen(os.dup(2), "wb") as original, Path(os.devnull).open("wb") as nowhere:
+        os.dup2(nowhere.fileno(), 2)
+        try:
+            yield
+        finally:
+            os.dup2(original.fileno(), 2)
+
+
+@contextlib.contextmanager
+def _hiding(package: str) -> Iterator[None]:
+    imported = {package: sys.modules[package]} if package in sys.modules else {}
+    sys.modules[package] = None  # type: ignore[assignment]  # Python's mark for "not found"
+    try:
+        yield
+    finally:
+        del sys.modules[package]
+        sys.modules.update(imported)
 
 
 def _list_failed_packages(error: Exception) -> list[str]:

@@ -126,11 +126,13 @@ def indexed(device: torch.device) -> torch.device:
 
 
 def activate(device: torch.device) -> torch.device:
-    """Make ``device`` the current one of this thread, configure its allocator, and return it."""
+    """Make ``device`` the current one of this thread, configure it for a run, and return it."""
     if device.type != "cpu":
         torch.accelerator.set_device_index(device)
     if device.type == "cuda":
         _configure_allocator(device)
+        # cuDNN's attention builds a plan for each new width, and micro-batches have their own.
+        torch.backends.cuda.enable_cudnn_sdp(False)
     elif device.type == "mps":
         _forbid_swapping()
     return device

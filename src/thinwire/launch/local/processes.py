@@ -5,6 +5,7 @@ They are forked from this process if that is safe, since torch takes seconds to 
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import functools
 import gc
@@ -83,6 +84,7 @@ def preload_and_wait(modules: Iterable[str], clean_up: Callable[[], None] = lamb
     reader.start()
     preload_modules(modules)
     gc.freeze()  # Each search for garbage would otherwise visit all modules again.
+    atexit.register(gc.unfreeze)  # Triton's bindings report what is never collected as leaked.
     reader.join()
 
 

@@ -20,6 +20,7 @@ from thinwire.models.joining.mixers import MAX_MIXER_FACTOR
 from thinwire.models.packing import MAX_PADDING
 from thinwire.pipeline.ahead_schedule import AHEAD, USUAL_DEPTH, in_flight
 from thinwire.planning.arithmetic import Arithmetic, resolve_arithmetic
+from thinwire.planning.waiting import wait_for_all_ranks
 from thinwire.ranks import gather_json
 from thinwire.tasks.base import ActivationBytes, MicrobatchSpec, Model, find_row_tie
 from thinwire.tasks.batches import SampleLengths, Samples
@@ -188,9 +189,13 @@ def estimate_need(
     device: torch.device,
     extent: SampleLengths,
     replica: int = 0,
-    math_attention: tuple[str, ...] = (),
+    is_own_device: bool = False,
 ) -> MemoryNeed | None:
-    """Estimate the memory at a ``position`` in a replica; None if the model has no estimate."""
+    """Estimate the memory at a ``position`` in a replica; None if the model has no estimate.
+
+    A process tries only its own device, since a context on another would take memory there. Other
+    devices are taken to have fused attention, and the dtype that their generation suggests.
+    """
     stages = _stages_at(config, position)
     sizes = model.estimate_weight_size(stages)
     if sizes is None:
@@ -202,8 +207,8 @@ def estimate_need(
         config.recompute_above(replica * config.ranks + position),
         config.train.offload,
         device.type,
-        resolve_arithmetic(config, device),
-        math_attention,
+        resolve_arithmetic(config, device, may_time=is_own_device),
+        model.math_attention_dtypes(device) if is_own_device else (),
         devices.has_fixed_segments(device),
     )
     activations = {}
@@ -314,11 +319,11 @@ def _check_memory(
     model: Model,
     ranks: Sequence[int],
     extent: SampleLengths,
-    math_attention: Mapping[torch.device, tuple[str, ...]] | None = None,
+    own_device: torch.device | None = None,
 ) -> dict[int, MemoryNeed]:
     """Return the needs of ``ranks``, the processes of this machine in their order.
 
-    Devices that ``math_attention`` does not list are taken to have fused attention.
+    Nothing is computed on any device but ``own_device``.
 
     Raises:
         ConfigError: A device cannot hold its processes.
@@ -329,8 +334,7 @@ def _check_memory(
         device = devices.choose(config.device, local_rank)
         position = _pipeline_position(config, rank)
         replica = _replica_index(config, rank)
-        unfused = (math_attention or {}).get(device, ())
-        need = estimate_need(config, model, position, device, extent, replica, unfused)
+        need = estimate_need(config, model, position, device, extent, replica, device == own_device)
         if need is not None:
             needs[rank] = need
             sharing[device].append(rank)
@@ -473,14 +477,12 @@ def check_and_log_memory(
     """
     if model.estimate_weight_size([]) is None:
         return None
-    # A process asks only its own device, since it would take memory for a context on the others.
     current = devices.indexed(torch.device(devices.kind_of(config.device)))
-    device = devices.choose(config.device, ranks.index(rank))
-    unfused = {device: model.math_attention_dtypes(current)}
     extent = estimate_run_lengths(config, samples, model)
     stages = [s for other in ranks for s in _stages_at(config, _pipeline_position(config, other))]
-    model.correct_activations(measure_ratios(config, model, stages, extent.longest, current))
-    need = _check_memory(config, model, ranks, extent, unfused)[rank]
+    with wait_for_all_ranks(config.pipeline.first_deadline):  # Kernels may be compiled.
+        model.correct_activations(measure_ratios(config, model, stages, extent.longest, current))
+    need = _check_memory(config, model, ranks, extent, current)[rank]
     libraries = resident_memory()[0] if config.is_on_cpu else 0
     line = _describe_memory(config, rank, ranks.index(rank), need, libraries)
     is_detail = isinstance(line, Detail)  # Neither a longer line nor JSON keeps the mark.

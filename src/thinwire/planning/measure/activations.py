@@ -12,6 +12,7 @@ from thinwire.planning.arrange.sites import Sites
 from thinwire.planning.estimate.memory import measure_ratios
 from thinwire.planning.measure.link import is_measurement_list
 from thinwire.planning.measure.survey import local_devices
+from thinwire.planning.waiting import wait_for_all_ranks
 from thinwire.utils import devices
 from thinwire.utils.errors import LinkError
 
@@ -24,10 +25,11 @@ def correct_activations(fit: SizedRun, sites: Sites, fixed: Constraints) -> None
     """
     config, work, model = fit
     stages = range(len(work.blocks))
-    local = [
-        measure_ratios(config, model, stages, work.extent.longest, devices.activate(device))
-        for device in local_devices(config)
-    ]
+    with wait_for_all_ranks(config.pipeline.first_deadline):  # Kernels may be compiled.
+        local = [
+            measure_ratios(config, model, stages, work.extent.longest, devices.activate(device))
+            for device in local_devices(config)
+        ]
     measured = []
     for rank, reply in enumerate(ranks.gather_json(local)):
         if not (isinstance(reply, list) and all(map(_are_ratios, reply))):

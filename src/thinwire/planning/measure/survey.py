@@ -27,6 +27,7 @@ from thinwire.planning.measure.link import SETTLING_S, is_measurement_list, meas
 from thinwire.planning.measure.timing import time_blocks
 from thinwire.planning.simulation import Network, Route
 from thinwire.planning.threads import count_usable_cores
+from thinwire.planning.waiting import wait_for_all_ranks
 from thinwire.utils import devices
 from thinwire.utils.console.bar import expected, tracked
 from thinwire.utils.console.words import printable
@@ -120,10 +121,11 @@ def time_devices(sites: Sites, fit: SizedRun, rank: int) -> Sites:
     def time_all() -> list[DeviceTiming]:
         ranks.barrier()
         local = []
-        for device, k in zip(local_devices(fit.config), sites.machines[rank], strict=True):
-            free = sites.sites[k].memory
-            times = time_blocks(fit.config, fit.model, fit.work, devices.activate(device), free)
-            local.append([_describe_product(device), times])
+        with wait_for_all_ranks(fit.config.pipeline.first_deadline):  # Kernels may be compiled.
+            for device, k in zip(local_devices(fit.config), sites.machines[rank], strict=True):
+                free = sites.sites[k].memory
+                times = time_blocks(fit.config, fit.model, fit.work, devices.activate(device), free)
+                local.append([_describe_product(device), times])
         gathered = itertools.chain(*ranks.gather_json(local))
         return [DeviceTiming(str(name), [*map(_parse_timing, times)]) for name, times in gathered]
 

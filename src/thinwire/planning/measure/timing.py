@@ -89,9 +89,9 @@ def _time_block(
 ) -> BlockTiming:
     """Time a block on a small and a large micro-batch, and fit a line through both times."""
     stage = model.build_dummy_stage(index, device)
-    model.reduce_memory([stage])
     eager = dataclasses.replace(config, train=dataclasses.replace(config.train, compile=None))
     stage = precision.prepare_stage(stage, eager, device)
+    model.reduce_memory([stage])
     model.wrap_stage(stage)
     block = work.blocks[index]
     usual = work.extent.usual

@@ -279,7 +279,10 @@ class ActivationEstimator:
     @functools.cached_property
     def _loops_over_positions(self) -> bool:
         """Whether a recurrent layer takes its positions one by one, and not in chunks."""
-        few, more = (self._counter.count_operations(self._make_inputs(1, n)) for n in (8, 16))
+        # Both shapes have the same tokens, since more of them would reach more experts, and these
+        # take more operators too.
+        few = self._counter.count_operations(self._make_inputs(2, 8))
+        more = self._counter.count_operations(self._make_inputs(1, 16))
         return more - few >= 8 * _LOOP_OPERATIONS
 
     def _shape_of(self, load: MicrobatchSpec) -> _Shape:

@@ -30,11 +30,13 @@ from thinwire.config.resumed_settings import is_kept
 from thinwire.data.rules import switches
 from thinwire.models import adapter_of, split, token_rows
 from thinwire.models.attention_kernels import prefer_fused_kernels
+from thinwire.models.attention_sinks import fuse_attention_with_sinks
 from thinwire.models.counting.blocks import BlockCounter, Correction
 from thinwire.models.cutting import Balance, base_of
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
 from thinwire.models.joining.trial import Joining
+from thinwire.models.linear_attention import guard_kernels
 from thinwire.models.loading import allocate, configuration, improvise, materialise, skeleton
 from thinwire.models.shells import edited, kept
 from thinwire.models.stored_weights import StoredWeights, untie_as_stored
@@ -114,8 +116,11 @@ def build_meta_model(
         _check_kind(config.model.kind, hf_config)
         dtype = torch.bfloat16 if config.model.dtype == "bfloat16" else torch.float32
         model = skeleton(source, auto_class, hf_config, dtype)
+        guard_kernels(model)
         adapter_of(model, example)
     prefer_fused_kernels()
+    if switches(config.data.rules).fuses_attention_sinks:
+        fuse_attention_with_sinks(model)
     return model
 
 

@@ -13,6 +13,7 @@ from thinwire import ranks
 from thinwire.config.config import Config, ResolvedConfig
 from thinwire.config.requests import ArrangeRequest, DoctorRequest, GenerateRequest, Request
 from thinwire.planning import threads
+from thinwire.planning.waiting import wait_for_all_ranks
 from thinwire.train.checkpoint import base_model, run_folder
 from thinwire.train.checkpoint.stop import Stopped
 from thinwire.train.jobs import compare, export
@@ -22,7 +23,6 @@ from thinwire.train.jobs.generate import run_generation
 from thinwire.train.jobs.start import ProcessInfo
 from thinwire.train.loop import train
 from thinwire.train.place import RankPlace
-from thinwire.train.waiting import wait_for_all_ranks
 from thinwire.utils.console.screen import console, say_detail, waiting
 
 

@@ -16,6 +16,8 @@ from thinwire.codecs.budget import BudgetCodec
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.requests import GenerateRequest
 from thinwire.models import TextGenerator, Token
+from thinwire.models.linear_attention import compile_kernels
+from thinwire.planning.waiting import wait_for_all_ranks
 from thinwire.tasks.base import GenerationSetup, Reply
 from thinwire.tasks.registry import task_of
 from thinwire.train import out_of_memory
@@ -28,7 +30,6 @@ from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.train.jobs import conversation, result
 from thinwire.train.jobs.start import ProcessInfo
 from thinwire.train.place import RankPlace
-from thinwire.train.waiting import wait_for_all_ranks
 from thinwire.utils.console import status_line
 from thinwire.utils.console.reply_printer import ReplyPrinter
 from thinwire.utils.console.screen import console, say, say_detail, waiting
@@ -132,6 +133,7 @@ def _load_stage(
     timeout = config.pipeline.first_deadline
     with wait_for_all_ranks(timeout), out_of_memory.annotate_oom(place.device):
         (stage,) = generation.model.build_stages_on([place.rank], place.device)
+        compile_kernels([stage], trains=False)
     tensors = generation.model.named_tensors([stage])
     # Without adapters, the copies would be a second model.
     may_switch = config.lora.rank is not None and (request.base or request.converses)

@@ -82,10 +82,14 @@ def report(text: str) -> None:
 
 
 @contextlib.contextmanager
-def doing(text: str) -> Iterator[None]:
-    """Report ``text`` inside this context, and the earlier activity after it."""
+def doing(text: str, grace_s: float = 0.0) -> Iterator[None]:
+    """Report ``text`` inside this context, and the earlier activity after it.
+
+    Work that can't report its progress counts as progressing for ``grace_s`` seconds.
+    """
     before = STATE.text
     report(text)
+    STATE.moved += grace_s
     try:
         yield
     finally:
