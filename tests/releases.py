@@ -1,14 +1,16 @@
-"""What a release of torch can break: the suite ``torch`` runs these on one of its own."""
+"""What a release of torch can break: the suite ``torch`` runs these in the plain install."""
 
 from __future__ import annotations
 
 import dataclasses
 import os
+import re
 import socket
 import subprocess
 import sys
 
 import pytest
+import torch
 
 from tests import test_plan
 from tests.blocks import ROOT
@@ -16,13 +18,20 @@ from tests.distributed import test_automatic, test_data_parallel, test_frozen, t
 from tests.distributed.pool import Pool
 from tests.distributed.runs import TINY, text_in
 from tests.distributed.setup import Case, merged, run
+from tests.machines import test_script_contract, test_scripts
 from tests.pipeline import test_engine
-from thinwire.pipeline.engine import SCHEDULES, SINGLE
+from thinwire.pipeline.engine import SCHEDULES, SINGLE, TESTED_TORCH
 from thinwire.train.checkpoint.metrics import read_metrics
 
 pytestmark = pytest.mark.timeout(300)
 
-test_the_engine = test_engine.test_the_hooks_of_this_torch_are_those_that_we_override
+cluster = test_scripts.cluster
+unknown_release = test_engine.unknown_release
+
+test_the_trial_of_the_engine = test_engine.test_a_later_release_with_the_same_engine_is_taken
+test_the_trial_of_the_backend = test_engine.test_the_backend_passes_its_trial
+test_a_script = test_script_contract.test_a_module_finds_what_it_finds_under_torchrun
+test_a_script_with_fsdp2 = test_scripts.test_fsdp2_ends_with_the_weights_of_torchrun
 test_a_mean_loss = test_losses.test_a_mean_loss_has_the_gradients_of_torchs_own_pipeline
 test_a_frozen_stage = test_frozen.test_what_torch_hands_to_a_frozen_stage_is_taken_at_each_visit
 test_the_hook_of_ddp = test_data_parallel.test_without_loss_the_hook_is_torch_s_ddp
@@ -30,6 +39,56 @@ test_fsdp2 = test_data_parallel.test_fsdp2_without_loss_is_fsdp2
 test_fsdp2_in_few_bits = test_data_parallel.test_fsdp2_takes_few_bits
 test_auto = test_automatic.test_a_rank_of_two_stages_changes_its_plan_too
 test_doctor_and_plan = test_plan.test_what_doctor_has_measured_counts_for_the_model_too
+
+
+OWN_GROUPS = """
+os.environ["TORCH_FR_BUFFER_SIZE"] = "2000"  # as torchtitan does
+dist.init_process_group("gloo")
+mesh = dist.init_device_mesh("cpu", (2, 1), mesh_dim_names=("data", "tensor"))
+for group in (None, dist.new_group([0, 1], backend="gloo"), mesh.get_group("data")):
+    x = torch.tensor([rank + 1.0])
+    dist.all_reduce(x, group=group)
+    assert x == 3
+    y = torch.zeros(1)
+    sending = dist.P2POp(dist.isend, x + rank, 1 - rank, group)
+    for work in dist.batch_isend_irecv([sending, dist.P2POp(dist.irecv, y, 1 - rank, group)]):
+        work.wait()
+    assert y == 4 - rank
+    both = torch.zeros(2)
+    dist.all_gather_into_tensor(both, y, group)
+    dist.all_to_all_single(both, both + rank, group=group)
+    dist.reduce_scatter_tensor(y, both, group=group)
+    assert y == 7 + 2 * rank
+    gathered = None if rank else [None, None]
+    dist.gather_object(rank, gathered, 0, group)
+    assert rank or gathered == [0, 1]
+if hasattr(dist, "gather_single"):
+    dist.set_timeout(datetime.timedelta(seconds=100))
+    dist.gather_single(y, None if rank else both)
+    assert rank or both.tolist() == [7, 9]
+step(DDP(net, process_group=group), torch.optim.SGD(net.parameters(), 0.1))
+dist.destroy_process_group(dist.new_subgroups(1)[0])
+dist.destroy_process_group()
+Path("done").touch()
+"""
+
+
+@pytest.mark.skipif(bool(os.environ.get("TORCH")), reason="TORCH asks for another release")
+def test_pip_has_installed_the_newest_torch_that_the_readme_names() -> None:
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    assert re.findall(r"torch (\d+\.\d+) to (\d+\.\d+)", readme) == [TESTED_TORCH]
+    assert torch.__version__ >= TESTED_TORCH[1], "does a constraint cap pip's torch here?"
+
+
+def test_torchs_own_operations_cross_an_encrypted_link(cluster) -> None:
+    words = ["--train.steps=2", "--arrange=none", "--forward=off", "--backward=off"]
+    cluster.completes(cluster.train(*words), cluster.join())
+    assert len(cluster.losses()) == 2
+
+
+def test_a_script_makes_groups_of_its_own(cluster, tmp_path) -> None:
+    cluster.completes(*test_script_contract.launched(cluster, OWN_GROUPS))
+    assert len([*tmp_path.glob("*/done")]) == 2
 
 
 @pytest.mark.parametrize("schedule", SCHEDULES)

@@ -10,9 +10,10 @@ import torch
 from torch.distributed import pipelining
 
 import thinwire as tw
+from tests.forks import Fork
 from thinwire.cli import main
 from thinwire.pipeline import engine
-from thinwire.planning.simulation.trial import check_engine
+from thinwire.planning.simulation.trial import check_backend, check_engine
 
 
 def test_the_hooks_of_this_torch_are_those_that_we_override() -> None:
@@ -52,6 +53,25 @@ def test_a_later_release_with_another_engine_is_refused_before_a_run_begins(
     assert line.startswith("thinwire: error: torch 3.1.0a0+git12ab has another pipelining engine")
     assert line.endswith("install torch 2.13 to 2.16 (codecs work with this one too)")
     assert not (tmp_path / "run").exists()
+
+
+def test_the_backend_passes_its_trial(tmp_path: Path) -> None:
+    with Fork(check_backend, tmp_path) as trial:
+        assert (trial.wait(60), trial.err.read_text()) == (0, "")
+
+
+def start_with_other_groups() -> int:
+    torch.__version__ = "3.1.0"
+    torch.distributed.all_gather = lambda tensors, x, group: group.gather_in_a_new_way()
+    return main(["start", "--quick", "--address=127.0.0.1", "--listen=127.0.0.1:29587"])
+
+
+def test_a_later_release_that_breaks_the_backend_is_refused_in_one_line(tmp_path: Path) -> None:
+    with Fork(start_with_other_groups, tmp_path) as command:
+        assert command.wait(60) == 2
+        (line,) = command.err.read_text().splitlines()
+    assert "gather_in_a_new_way" in line
+    assert line.endswith("pip install 'torch==2.16.*'")
 
 
 def test_a_release_without_a_name_that_we_read_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

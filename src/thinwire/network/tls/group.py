@@ -169,6 +169,10 @@ class SealedGroup(dist.ProcessGroup):
     The methods are those that ``torch.distributed`` calls, with its names and arguments.
     """
 
+    # torch asks a group's backend for these.
+    supports_coalescing = False
+    supports_splitting = False
+
     def __init__(self, world: World, members: Sequence[str], name: str, timeout: float) -> None:
         self.transport = transport = SealedTransport(world.node, members, "torch")
         super().__init__(transport.address, transport.size)  # type: ignore[call-arg]
@@ -195,6 +199,16 @@ class SealedGroup(dist.ProcessGroup):
     def _device_types(self) -> list[torch.device]:
         accelerator = torch.accelerator.current_accelerator()
         return [torch.device("cpu")] if accelerator is None else [torch.device("cpu"), accelerator]
+
+    def get_backend(self, device: torch.device) -> Any:
+        """Return the group itself, which is its own backend on every device."""
+        return self
+
+    _get_backend = get_backend
+
+    def set_timeout(self, timeout: timedelta) -> None:
+        self.default_timeout = min(timeout.total_seconds(), self._world.most_s)
+        self._collectives = Collectives(self.transport, self.default_timeout, self._world.absences)
 
     def get_group_store(self) -> Any:
         return self._store
@@ -298,6 +312,11 @@ class SealedGroup(dist.ProcessGroup):
             self._collectives.gather(xs[0], ys, [root])
 
         return self._start(run, inputs, outputs[0] if outputs else [])
+
+    def gather_single(self, output: Any, input: Any, opts: Any) -> dist.Work:
+        is_root = opts.rootRank == self._own
+        outputs = [output.view(len(self._all), -1).unbind()] if is_root else []
+        return self.gather(outputs, [input], opts)
 
     def scatter(self, outputs: Any, inputs: Any, opts: Any) -> dist.Work:  # type: ignore[override]
         root = opts.rootRank

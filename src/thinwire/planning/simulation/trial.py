@@ -82,6 +82,8 @@ def _run_collectives(group: dist.ProcessGroup | None) -> None:
     dist.broadcast(x, 0, group)
     dist.all_gather([torch.empty_like(x)], x, group)
     dist.barrier(group)
+    # torch's schedules exchange tensors in this way. The receive has no sender, and is dropped.
+    dist.batch_isend_irecv([dist.P2POp(dist.irecv, x, 0, group)])
     # A norm has weights, and draws no random numbers for them.
     model = nn.parallel.DistributedDataParallel(nn.LayerNorm(_FEATURES), process_group=group)
     model(x).sum().backward()
