@@ -14,6 +14,7 @@ import platform
 import shutil
 import sys
 import sysconfig
+import warnings
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from pathlib import Path
 from types import ModuleType
@@ -62,7 +63,11 @@ class _TriedKernel:
         package = self.kernel.distribution
         activity = f"compiling the kernels of {package}, which takes minutes the first time"
         try:
-            with status_line.doing(activity, _COMPILING_S):
+            # The warnings of a compiler are meant for the authors of the kernel.
+            with (
+                status_line.doing(activity, _COMPILING_S),
+                warnings.catch_warnings(action="ignore"),
+            ):
                 _run_on_copies(self._function, args, kwargs)
                 devices.synchronize(device)
         except torch.OutOfMemoryError:

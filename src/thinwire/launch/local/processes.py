@@ -266,17 +266,15 @@ def start_worker(
     command = [sys.executable, *unbuffered, "-m", "thinwire", *argv]
     # Ctrl-C reaches all processes of a console on Windows, except those in a group of their own.
     flags = getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0)
+    environment = os.environ.copy()
+    if target is not None:
+        # CUDA's allocator warns whenever it has to empty its cache, which is usual on a full card.
+        environment.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
+    start = functools.partial(
+        subprocess.Popen, command, stdin=subprocess.PIPE, creationflags=flags, env=environment
+    )
     if stderr is None:
         # Python's own descriptors are not inherited in either case.
-        closes = stdin.shared_stdin_fd() is None
-        return subprocess.Popen(
-            command, stdin=subprocess.PIPE, creationflags=flags, close_fds=closes
-        )
+        return start(close_fds=stdin.shared_stdin_fd() is None)
     with stderr.open("wb") as stderr_file:
-        return subprocess.Popen(
-            command,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.DEVNULL,
-            stderr=stderr_file,
-            creationflags=flags,
-        )
+        return start(stdout=subprocess.DEVNULL, stderr=stderr_file)

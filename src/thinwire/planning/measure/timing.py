@@ -61,6 +61,8 @@ def time_blocks(
                 window = _WINDOW_S * max(0.25, (1 + len(others)) / len(blocks))
                 spare = free - sizes[first]
                 timing = _time_block(config, model, work, first, device, spare, window)
+                if device.type != "cpu":  # A stage refers to itself, and would stay on the device.
+                    devices.release_memory(device)
             elif first == last:
                 # The head is multiplied only where there are targets.
                 head = work.extent.trained * (sizes[last] / sizes[smallest] - 1)
