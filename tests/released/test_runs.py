@@ -3,27 +3,26 @@
 import json
 import re
 import shutil
-import zipfile
 from pathlib import Path
 
 import pytest
 
 from tests.released import store
 
-ARCHIVES = {path.stem: path for path in sorted(Path(__file__).parent.glob("*.zip"))}
-LOSSES = {
-    release: json.loads(zipfile.Path(path, "losses.json").read_text())
-    for release, path in ARCHIVES.items()
+ARCHIVES = {
+    path.stem: path
+    for path in sorted(Path(__file__).parent.iterdir())
+    if path.suffix in (".zip", ".txz")
 }
+LOSSES = {release: store.read_losses(path) for release, path in ARCHIVES.items()}
 
 
 @pytest.mark.long_except(
     "69e97e5-*",
     "126108d-sparseloco",
     "126108d-local-spec",
-    "a89ab461-nf4",
-    "a89ab461-finetune-pipeline",
     "bea3ee4c-weighted-prefix",
+    "3cc7fdf6-finetune-reasoning",
 )
 @pytest.mark.parametrize(
     ("release", "case"), [(release, case) for release in LOSSES for case in LOSSES[release]]
@@ -37,3 +36,6 @@ def test_a_stored_run_resumes(release, case, pool, tmp_path):
     if case.endswith("-prefix"):
         summary = next((tmp_path / case).rglob("summary.json"))
         assert json.loads(summary.read_text())["prefix_saving"] > 0.1
+    if case.startswith("rearranged"):
+        info = json.loads((tmp_path / case / "first/run/run.json").read_text())
+        assert len(info["machines"]["ranks"]) == 2  # It began on three.
