@@ -19,6 +19,14 @@ from thinwire.planning.arrange.cards import CARDS, parse_cards
         ("MacBook Pro M3 Pro, Mac mini M4", [("M3 Pro", 18), ("M4", 16)]),
         ("Apple M2 Max 64GB", [("M2 Max", 64)]),
         ("Arc 16GB 40TFLOPS 560GB/s", [("ARC", 16)]),
+        ("3070ti, 3090 Ti, 5060", [("RTX 3070 Ti", 8), ("RTX 3090 Ti", 24), ("RTX 5060", 8)]),
+        ("NVIDIA GeForce RTX 4080 SUPER, A4000", [("RTX 4080 Super", 16), ("RTX A4000", 16)]),
+        ("NVIDIA GeForce RTX 4070 Laptop GPU, 4070", [("RTX 4070 Laptop", 8), ("RTX 4070", 12)]),
+        ("NVIDIA GeForce RTX 3050 6GB Laptop GPU", [("RTX 3050 Laptop", 6)]),
+        ("4060 mobile, laptop rtx4060, 4060M, 4060 Max-Q / Mobile", [("RTX 4060 Laptop", 8)] * 4),
+        ("2x 5070 Ti (notebook), 5070ti-m", [("RTX 5070 Ti Laptop", 12)] * 3),
+        ("RTX 4050, 3050 Ti", [("RTX 4050 Laptop", 6), ("RTX 3050 Ti Laptop", 4)]),
+        ("My laptop 8GB 20TFLOPS", [("MY LAPTOP", 8)]),
     ],
 )
 def test_a_card_is_found_as_people_write_it(text, expected):
@@ -26,7 +34,15 @@ def test_a_card_is_found_as_people_write_it(text, expected):
 
 
 def test_each_card_of_the_table_is_found_by_its_name():
-    assert parse_cards(",".join(card.name for card in CARDS)) == [*CARDS]
+    assert [parse_cards(card.name) for card in CARDS] == [[card] for card in CARDS]
+
+
+@pytest.mark.parametrize(
+    "text", ["NVIDIA RTX A4000 Laptop GPU", "2060 mobile", "GeForce RTX 2070 with Max-Q Design"]
+)
+def test_an_unknown_laptop_card_is_not_taken_for_the_desktop_card(text):
+    with pytest.raises(ConfigError, match="is not known"):
+        parse_cards(text)
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ from tests import forks, hubs
 from tests.train.pretrained.finetuning import prepare
 from thinwire.cli import main
 from thinwire.config import spelling
+from thinwire.planning.arrange.report import format_duration
 
 pytestmark = pytest.mark.long
 
@@ -47,6 +48,33 @@ def test_a_model_without_weights_is_split_over_cards_that_are_not_here(home):
     assert "but only with int8 weights" in out
     assert "estimates from data sheets" in out
     assert "thinwire finetune large chats.jsonl --device cuda --arrange=all --nodes 2\n" in out
+
+
+def test_a_card_in_float16_also_has_the_time_of_a_run_in_float32(home, monkeypatch, capfd):
+    config = transformers.AutoConfig.from_pretrained(home / "base")
+    config.update({"hidden_size": 2048, "intermediate_size": 8192})
+    config.save_pretrained(home / "wide")
+    transformers.AutoTokenizer.from_pretrained(home / "base").save_pretrained(home / "wide")
+    monkeypatch.chdir(home)
+    # The P100 multiplies in float32, and is given the figures that a T4 has in that dtype.
+    words = ["plan", "wide", "chats.jsonl", "--cards=T4, P100 8.1TFLOPS 320GB/s"]
+    assert main([*words, "--json"]) == 0
+    t4, twin = json.loads(capfd.readouterr().out)["alone"]
+    assert t4["hours"] < t4["float32_hours"] == pytest.approx(twin["hours"])
+    assert twin["float32_hours"] is None
+    assert main(words) == 0
+    out = capfd.readouterr().out
+    fast, slow = (format_duration(3600 * way["hours"]) for way in (t4, twin))
+    assert f"On T4 alone, training takes about {fast} in float16 or {slow} in float32." in out
+    assert f"On P100 alone, training takes about {slow}." in out
+    assert "if the model overflows" in out
+
+
+def test_a_given_float16_has_no_time_in_float32(home, monkeypatch, capfd):
+    monkeypatch.chdir(home)
+    words = ["base", "chats.jsonl", "--cards=T4", "--train.precision=fp16", "--json"]
+    assert main(["plan", *words]) == 0
+    assert json.loads(capfd.readouterr().out)["chosen"]["float32_hours"] is None
 
 
 def test_a_given_number_of_stages_is_planned(home):

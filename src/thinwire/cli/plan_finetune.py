@@ -191,6 +191,8 @@ def _describe_result(plan: Document) -> Iterator[str]:
 
     def describe_time(way: Document) -> str:
         parts = [f"about {format_duration(3600 * way['hours'])}"]
+        if way["float32_hours"]:
+            parts[0] += f" in float16 or {format_duration(3600 * way['float32_hours'])} in float32"
         if len(way["devices"]) > 1:
             parts.append(_KINDS.get(way["kind"], f"as {way['kind']}"))
         if way["weights"] != chosen["weights"]:
@@ -266,6 +268,13 @@ def _list_assumptions(
         # Many cards are sold with several sizes under one name.
         sizes = dict.fromkeys(f"{x['gigabytes']:g} GB for the {x['name']}" for x in plan["cards"])
         yield f'It assumes {listed([*sizes])}; write another size as in "RTX 4060 Ti 16GB".'
+        if any(
+            way and way["float32_hours"] for way in (plan["all"], plan["chosen"], *plan["alone"])
+        ):
+            yield (
+                "A card in float16 changes to float32 if the model overflows, as Gemma does; its "
+                "activations then need up to twice the memory."
+            )
     elif count == 1:
         yield "The memory and the speed were measured on this machine."
     elif "links" in options:

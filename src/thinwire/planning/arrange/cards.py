@@ -13,9 +13,11 @@ _RUNTIME_BYTES = 0.5e9  # that CUDA takes before the free memory is measured
 _APPLE_SHARE = 2 / 3  # of its RAM that macOS lets a GPU take, at least
 #: Words that tell no two cards apart.
 _FILLERS = re.compile(
-    r"nvidia|geforce|tesla|quadro|amd|radeon|[rg]tx|rx|sxm\d?|pcie|hbm\de?"
+    r"nvidia|geforce|tesla|quadro|amd|radeon|[rg]tx|rx|sxm\d?|pcie|hbm\de?|gpu"
     r"|apple|mac(book)?\s*(pro|air|mini|studio)?|[\W_]"
 )
+#: The marks of a laptop's card, which is another chip than the desktop card of the same number.
+_LAPTOP = re.compile(r"laptop|mobile|notebook|maxq|(?:(?<=\d{4})|(?<=ti))m$")
 _NUMBER = r"(?<![a-z\d.])(\d{1,4}(?:\.\d+)?)\s*"
 _FIGURES = {
     "bandwidth": re.compile(rf"{_NUMBER}gb/s"),
@@ -69,9 +71,11 @@ CARDS = (
     Card("RTX 3060", 12, "bfloat16", 25, 12.7, 360),
     Card("RTX 3060 Ti", 8, "bfloat16", 32, 16.2, 448),
     Card("RTX 3070", 8, "bfloat16", 41, 20.3, 448),
+    Card("RTX 3070 Ti", 8, "bfloat16", 43, 21.7, 608),
     Card("RTX 3080", 10, "bfloat16", 60, 29.8, 760),
     Card("RTX 3080 Ti", 12, "bfloat16", 68, 34.1, 912),
     Card("RTX 3090", 24, "bfloat16", 71, 35.6, 936),
+    Card("RTX 3090 Ti", 24, "bfloat16", 80, 40.0, 1008),
     Card("RTX 4060", 8, "bfloat16", 30, 15.1, 272),
     Card("RTX 4060 Ti", 8, "bfloat16", 44, 22.1, 288),
     Card("RTX 4070", 12, "bfloat16", 58, 29.1, 504),
@@ -79,12 +83,16 @@ CARDS = (
     Card("RTX 4070 Ti", 12, "bfloat16", 80, 40.1, 504),
     Card("RTX 4070 Ti Super", 16, "bfloat16", 88, 44.1, 672),
     Card("RTX 4080", 16, "bfloat16", 97, 48.7, 717),
+    Card("RTX 4080 Super", 16, "bfloat16", 104, 52.2, 736),
     Card("RTX 4090", 24, "bfloat16", 165, 82.6, 1008),
+    Card("RTX 5050", 8, "bfloat16", 26, 13.2, 320),
+    Card("RTX 5060", 8, "bfloat16", 38, 19.2, 448),
     Card("RTX 5060 Ti", 16, "bfloat16", 47, 23.7, 448),
     Card("RTX 5070", 12, "bfloat16", 62, 30.9, 672),
     Card("RTX 5070 Ti", 16, "bfloat16", 88, 43.9, 896),
     Card("RTX 5080", 16, "bfloat16", 113, 56.3, 960),
     Card("RTX 5090", 32, "bfloat16", 210, 104.8, 1792),
+    Card("RTX A4000", 16, "bfloat16", 77, 19.2, 448),
     Card("RTX A6000", 48, "bfloat16", 155, 38.7, 768),
     Card("RX 7900 XTX", 24, "bfloat16", 123, 61.4, 960),
     Card("P100", 16, "float32", 9.3, 9.3, 732),
@@ -96,6 +104,25 @@ CARDS = (
     Card("L40S", 45, "bfloat16", 362, 91.6, 864),
     Card("A100", 40, "bfloat16", 312, 19.5, 1555),
     Card("H100", 80, "bfloat16", 756, 51.2, 2000),
+    # The maker of a laptop sets the power of its card, so one may have a higher or lower rate.
+    Card("RTX 3050 Laptop", 4, "bfloat16", 11, 5.5, 192),
+    Card("RTX 3050 Ti Laptop", 4, "bfloat16", 11, 5.3, 192),
+    Card("RTX 3060 Laptop", 6, "bfloat16", 22, 10.9, 336),
+    Card("RTX 3070 Laptop", 8, "bfloat16", 32, 16.0, 448),
+    Card("RTX 3070 Ti Laptop", 8, "bfloat16", 33, 16.6, 448),
+    Card("RTX 3080 Laptop", 8, "bfloat16", 38, 19.0, 448),
+    Card("RTX 3080 Ti Laptop", 16, "bfloat16", 37, 18.7, 512),
+    Card("RTX 4050 Laptop", 6, "bfloat16", 18, 9.0, 192),
+    Card("RTX 4060 Laptop", 8, "bfloat16", 23, 11.6, 256),
+    Card("RTX 4070 Laptop", 8, "bfloat16", 31, 15.6, 256),
+    Card("RTX 4080 Laptop", 12, "bfloat16", 49, 24.7, 432),
+    Card("RTX 4090 Laptop", 16, "bfloat16", 66, 33.0, 576),
+    Card("RTX 5050 Laptop", 8, "bfloat16", 15, 7.7, 384),
+    Card("RTX 5060 Laptop", 8, "bfloat16", 19, 9.7, 384),
+    Card("RTX 5070 Laptop", 8, "bfloat16", 26, 13.1, 384),
+    Card("RTX 5070 Ti Laptop", 12, "bfloat16", 34, 17.0, 672),
+    Card("RTX 5080 Laptop", 16, "bfloat16", 46, 23.0, 896),
+    Card("RTX 5090 Laptop", 24, "bfloat16", 64, 31.8, 896),
     Card("M1", 8, "bfloat16", 2.6, 2.6, 68, "mps"),
     Card("M1 Pro", 16, "bfloat16", 5.2, 5.2, 200, "mps"),
     Card("M1 Max", 32, "bfloat16", 10.4, 10.4, 400, "mps"),
@@ -139,7 +166,9 @@ def _parse_card(text: str) -> Card:
         raise ConfigError(f"--cards: {text!r} is too little to train on; check its figures")
     known = {_FILLERS.sub("", card.name.lower()): card for card in CARDS}
     key = _FILLERS.sub("", name)
-    card = known.get(key)
+    if _LAPTOP.search(key):
+        key = _LAPTOP.sub("", key) + "laptop"
+    card = known.get(key) or known.get(f"{key}laptop")  # Some are only made for laptops.
     if card is None:
         if not figures.keys() >= {"gigabytes", "tflops"}:
             nearest = [known[x].name for x in difflib.get_close_matches(key, known, cutoff=0)]

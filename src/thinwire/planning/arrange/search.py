@@ -101,7 +101,7 @@ class Search:
         for fitting in promising.values():
             candidates = [x for x in fitting if not self._is_serial_by_chance(x)] or fitting
             candidates.sort(key=self._estimate_step_time)
-            simulated = map(self._simulate_run, candidates[:_SIMULATED])
+            simulated = map(self.simulate_run, candidates[:_SIMULATED])
             best = min(simulated, key=lambda candidate: candidate.seconds)
             ways += self._iter_codec_variants(self._tune_cuts(best))
         return sorted(ways, key=lambda candidate: candidate.seconds)
@@ -116,7 +116,7 @@ class Search:
         fast = [option for option in allowed if option.seconds <= allowed[0].seconds * _TOLERANCE]
         fewest = min(len(option.layout.order) for option in fast)
         fast = [option for option in fast if len(option.layout.order) == fewest]
-        slowed = [self._simulate_run(option, _BAD_DAY).seconds for option in fast]
+        slowed = [self.simulate_run(option, _BAD_DAY).seconds for option in fast]
         limit = min(slowed) * _TOLERANCE
         steady = [option for option, seconds in zip(fast, slowed, strict=True) if seconds <= limit]
         plans = [OFF, *self.plans]
@@ -232,7 +232,7 @@ class Search:
             deep = self._tune_depth(replace(candidate, plan=plan))
             for spec, every in exchanges:
                 variant = replace(deep, gradients=spec, every=every)
-                yield self._add_network_time_shares(self._simulate_run(variant))
+                yield self._add_network_time_shares(self.simulate_run(variant))
 
     def _tune_cuts(self, candidate: Candidate) -> Candidate:
         """Move the cuts block by block, as long as that saves time in a simulation.
@@ -251,7 +251,7 @@ class Search:
                 moved = self.balancer.fit_recompute(replace(best, stops=tuple(stops)))
                 if moved.missing:
                     break
-                moved = self._simulate_run(moved)
+                moved = self.simulate_run(moved)
                 if moved.seconds * _MIN_SPEEDUP > best.seconds:
                     break
                 best = moved
@@ -261,18 +261,18 @@ class Search:
 
     def _tune_depth(self, candidate: Candidate) -> Candidate:
         """Let stages run further ahead as long as that fits and saves time."""
-        best = self._simulate_run(candidate)
+        best = self.simulate_run(candidate)
         for depth in _DEPTHS if candidate.ahead and not self.fixed.ahead else ():
             deeper = self.balancer.fit_recompute(replace(candidate, ahead=depth))
             if depth >= 2 * candidate.microbatches or deeper.missing:
                 break
-            deeper = self._simulate_run(deeper)
+            deeper = self.simulate_run(deeper)
             if deeper.seconds * _MIN_SPEEDUP > best.seconds:
                 break
             best = deeper
         return best
 
-    def _simulate_run(self, candidate: Candidate, widening: float = 1.0) -> Candidate:
+    def simulate_run(self, candidate: Candidate, widening: float = 1.0) -> Candidate:
         """Fill in the seconds and bytes of the run, whose first epoch may send more."""
         work = self.work
         later, later_bytes = self._simulate_step(candidate, widening=widening)

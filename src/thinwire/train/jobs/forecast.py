@@ -16,7 +16,8 @@ from thinwire.planning.arrange import fitting, report
 from thinwire.planning.arrange.candidates import Candidate
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.estimate import disk
-from thinwire.planning.measure.absent import Copies
+from thinwire.planning.estimate.card_times import estimate_block_times
+from thinwire.planning.measure.absent import Copies, DataSheets
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.planning.threads import count_idle_threads
 from thinwire.tasks.base import Data
@@ -86,11 +87,31 @@ def _describe_way(
         "machines": [surveyor.machines.sites[k].name for k in candidate.count_processes(sites)],
         "weights": fitting.describe_weights(fit.config),
         "hours": candidate.seconds / 3600,
+        "float32_hours": _estimate_float32_hours(fit, search, candidate, surveyor),
         "devices": [
             {"name": site.name, "needs": need.total, "has": site.memory}
             for site, need in zip(used, needs, strict=True)
         ],
     }
+
+
+def _estimate_float32_hours(
+    fit: fitting.SizedRun, search: Search, candidate: Candidate, surveyor: Copies
+) -> float | None:
+    """Return the hours of a run whose cards in float16 fall back to float32, if it has any."""
+    sites = [*search.sites.sites]
+    in_float16 = [k for k in candidate.layout.order if sites[k].arithmetic.dtype == "float16"]
+    if not in_float16 or not isinstance(surveyor, DataSheets):
+        return None
+    if not fit.config.uses_fastest_dtype:  # A precision that the user has given is kept.
+        return None
+    for k in in_float16:
+        times = estimate_block_times(fit, surveyor.cards[k], "float32")
+        sites[k] = dataclasses.replace(sites[k], times=times)
+    slowed = dataclasses.replace(search.sites, sites=sites)
+    # A run keeps its arrangement when it falls back, so no other one is searched for.
+    fallback = Search(search.work, slowed, search.plans, fixed=search.fixed, costs=search.costs)
+    return fallback.simulate_run(candidate).seconds / 3600
 
 
 def _list_single_machines(
