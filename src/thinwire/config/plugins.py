@@ -8,6 +8,7 @@ process; torch is not imported before its code asks for it.
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import importlib.machinery
 import importlib.util
@@ -80,7 +81,7 @@ def sources_of(file: Path) -> list[str]:
 def load_installed() -> list[str]:
     """Import the modules that installed packages name; returns a line on each that fails."""
     lines = []
-    for entry in metadata.entry_points(group=GROUP):
+    for entry in _find_entry_points(tuple(sys.path)):
         try:
             entry.load()
         except (Exception, SystemExit) as error:  # noqa: BLE001  whatever somebody's package does
@@ -88,6 +89,12 @@ def load_installed() -> list[str]:
                 f"plugin '{entry.name}' ({entry.value}) is not loaded: {_described(error)}"
             )
     return lines
+
+
+@functools.cache
+def _find_entry_points(search_path: tuple[str, ...]) -> metadata.EntryPoints:
+    """Search once for each value of ``sys.path``, since that reads a file of every package."""
+    return metadata.entry_points(group=GROUP)
 
 
 def digest(files: Sequence[str]) -> bytes:
