@@ -1,4 +1,9 @@
-"""The fixtures of all tests, the selection of tests, and those that need the whole machine."""
+"""The fixtures of all tests, the selection of tests, and those that need the whole machine.
+
+The top of this file does not import torch, since xdist loads it before it starts its workers.
+"""
+
+from __future__ import annotations
 
 import fcntl
 import gc
@@ -9,20 +14,26 @@ import zlib
 from collections.abc import Generator, Iterator
 from fnmatch import fnmatchcase
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
-import torch
 from hypothesis import settings
 
-import thinwire.optim  # noqa: F401  registers what is built in, as all below it do
-from tests.distributed.pool import Pool
 from thinwire.config import plugins
 from thinwire.utils import spec
+
+if TYPE_CHECKING:
+    import torch
+
+    from tests.distributed.pool import Pool
+
+# Imports and collection make millions of objects that stay. By default, Python would search for
+# garbage after every 700 of them.
+gc.set_threshold(50_000)
 
 # Reductions depend on the number of threads, and threads that spin on shared cores make a step many
 # times slower. The processes that tests start inherit the variable.
 os.environ["OMP_NUM_THREADS"] = "1"
-torch.set_num_threads(1)
 
 # Otherwise each run would ask the desktop to stay awake, from a process beside its ranks.
 os.environ.pop("DBUS_SESSION_BUS_ADDRESS", None)
@@ -44,6 +55,14 @@ COLLECTED = pytest.StashKey[list[pytest.Item]]()
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--part", default="0/1", help="K/N: run part K of N of the tests")
+
+
+def pytest_collectstart() -> None:
+    import torch
+
+    import thinwire.optim  # noqa: F401  registers what is built in, as all below it do
+
+    torch.set_num_threads(1)  # A simulated GPU has imported torch before the variable was set.
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects by the marks
@@ -90,6 +109,8 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 @pytest.fixture(params=["cpu", pytest.param("cuda", marks=pytest.mark.gpu)])
 def device(request: pytest.FixtureRequest) -> torch.device:
     """Each device that the code should work on."""
+    import torch
+
     if request.param == "cuda" and not torch.cuda.is_available():
         pytest.skip("no CUDA device: torch.cuda.is_available() is false")
     return torch.device(request.param)
@@ -109,6 +130,8 @@ def registry(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.fixture(scope="session")
 def pool() -> Iterator[Pool]:
     """Worker processes for distributed tests; none is started before the first run."""
+    from tests.distributed.pool import Pool
+
     with Pool() as workers:
         yield workers
 

@@ -4,6 +4,7 @@ None of them may start a thread, since a command forks its workers only if it ha
 """
 
 import gc
+import sys
 
 from thinwire.launch.local.processes import preload_modules
 
@@ -17,6 +18,7 @@ MODULES = (
     "thinwire.launch.agent.meeting",
     "thinwire.launch.local.rank",
     "thinwire.planning.resolve.preset",
+    "cryptography.x509",
     "pytest",
     "transformers.models.auto.modeling_auto",
     "transformers.models.auto.tokenization_auto",
@@ -27,3 +29,7 @@ MODULES = (
 # The environment with another release of torch has no transformers.
 preload_modules(MODULES)
 gc.freeze()
+if conversions := sys.modules.get("transformers.conversion_mapping"):
+    # The first call compiles the patterns of all architectures. Each process of a tiny run of
+    # finetune would repeat that, for a fifth of the run's time.
+    conversions.get_checkpoint_conversion_mapping("llama")
