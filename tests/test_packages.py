@@ -2,6 +2,7 @@
 
 import ast
 import importlib
+import re
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,8 @@ import thinwire
 from thinwire import _compat
 
 SOURCE = Path(thinwire.__file__).parent
+#: Parsing only these statements saves seconds. ruff gives each of them lines of its own.
+FROM_IMPORT = re.compile(r"^ *(from [\w.]+ import (?:\((?s:.*?)^ *\)|.*))", re.MULTILINE)
 
 
 def test_the_top_level_stays_small():
@@ -31,8 +34,9 @@ def test_a_module_in_a_moved_package_is_not_run_twice():
 def test_private_names_of_libraries_are_imported_in_the_files_of_internals_only():
     found = []
     for path in SOURCE.rglob("*.py"):
-        for node in ast.walk(ast.parse(path.read_bytes())):
-            if not isinstance(node, ast.ImportFrom) or node.module.startswith(("thinwire", "__")):
+        for statement in FROM_IMPORT.findall(path.read_text(encoding="utf-8")):
+            (node,) = ast.parse(statement).body
+            if node.module.startswith(("thinwire", "__")):
                 continue
             names = [*node.module.split("."), *(alias.name for alias in node.names)]
             if any(name.startswith("_") for name in names):

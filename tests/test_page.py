@@ -28,10 +28,8 @@ from thinwire.utils.console.screen import waiting
 NAME = "<img src=x onerror=alert(1)><!--<script>"
 
 
-@pytest.fixture(scope="module")
-def run(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("seen")
-    words = [*TINY, f"--data.path={text_in(folder)}", "--log=tensorboard,wandb", "--trace=2"]
+def train(folder, *options):
+    words = [*TINY, f"--data.path={text_in(folder)}", *options]
     offline = {"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false", "HOME": str(folder)}
     with forks.thinwire(
         "train", *words, "--json", f"--out={NAME}", cwd=folder, more=offline
@@ -39,6 +37,11 @@ def run(tmp_path_factory):
         out, err = job.communicate(100)
     assert json.loads(out)["steps"], err
     return folder / NAME
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory):
+    return train(tmp_path_factory.mktemp("seen"), "--trace=2")
 
 
 def summary_of(run):
@@ -69,9 +72,10 @@ def test_a_browser_draws_the_summarys_numbers_and_names_stay_text(run, tmp_path)
 
 
 @pytest.mark.long
-def test_tensorboard_and_wandb_have_the_scalars(run):
+def test_tensorboard_and_wandb_have_the_scalars(tmp_path):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
+    run = train(tmp_path, "--log=tensorboard,wandb")
     events = EventAccumulator(str(run / "tensorboard")).Reload()
     losses = [record["loss"] for record in read_metrics(run) if "loss" in record]
     assert [event.value for event in events.Scalars("train/loss")] == pytest.approx(losses)

@@ -45,6 +45,8 @@ TINY = [
     "--threads=1",
     "--data.validation=0.2",
 ]
+#: The same with a third of the work, for runs that need no more than two stages.
+TINIEST = [*TINY, "--model.layers=2", "--pipeline.microbatches=2"]
 
 
 class Crash(Exception):

@@ -10,7 +10,7 @@ import torch
 
 import thinwire as tw
 from tests import forks, hubs
-from tests.distributed.runs import TINY, Ending, assert_equal_runs, records, run, text_in
+from tests.distributed.runs import TINIEST, TINY, Ending, assert_equal_runs, records, run, text_in
 from tests.distributed.test_pretrained import losses, options, summary_of
 from tests.distributed.test_scoring import scored
 from tests.models import families
@@ -49,7 +49,7 @@ def test_a_stage_without_adapters_sends_each_sample_once(pool, tmp_path):
 
 
 def test_a_run_stops_early_and_its_model_is_the_best(pool, tmp_path):
-    words = [*TINY, "--data.path", text_in(tmp_path), "--steps=200", "--train.lr=0.3"]
+    words = [*TINIEST, "--data.path", text_in(tmp_path), "--steps=200", "--train.lr=0.3"]
     words += ["--train.eval-steps=2", "--train.early-stopping-patience=3", "--checkpoint.every=2"]
     pool.run(run, words, str(folder := tmp_path / "run"), world_size=2)
     summary = summary_of(folder)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.distributed.pool import Pool
-from tests.distributed.runs import TINY, Outcome, records, results, run, text_in
+from tests.distributed.runs import TINIEST, Outcome, records, results, run, text_in
 from thinwire.planning import precision
 
 
@@ -22,7 +22,7 @@ def with_a_scale(
 
 
 def test_a_step_whose_gradient_overflows_is_left_out_everywhere(pool: Pool, tmp_path: Path) -> None:
-    words = [*TINY, "--data.path", text_in(tmp_path), "--train.precision=fp16"]
+    words = [*TINIEST, "--data.path", text_in(tmp_path), "--train.precision=fp16"]
     found = pool.run(with_a_scale, 2.0**26, words, str(tmp_path / "high"), world_size=2)
     assert found[0].how == "complete", found[0].how
     norms = [one["grad_norm"] for one in records(tmp_path / "high") if "grad_norm" in one]
@@ -30,7 +30,7 @@ def test_a_step_whose_gradient_overflows_is_left_out_everywhere(pool: Pool, tmp_
     assert not finite[0]
     assert any(finite)
     pool.run(run, words, str(tmp_path / "usual"), world_size=2)
-    full = [*TINY, "--data.path", text_in(tmp_path)]
+    full = [*TINIEST, "--data.path", text_in(tmp_path)]
     pool.run(run, full, str(tmp_path / "full"), world_size=2)
     usual, whole = results(tmp_path / "usual")["val_loss"], results(tmp_path / "full")["val_loss"]
     assert usual == pytest.approx(whole, abs=0.01)
@@ -39,7 +39,7 @@ def test_a_step_whose_gradient_overflows_is_left_out_everywhere(pool: Pool, tmp_
 
 @pytest.mark.long
 def test_a_compiled_run_learns_the_same(pool: Pool, tmp_path: Path) -> None:
-    words = [*TINY, "--steps=2", "--data.path", text_in(tmp_path)]
+    words = [*TINIEST, "--steps=2", "--data.path", text_in(tmp_path)]
     pool.run(run, words, str(tmp_path / "one"), world_size=2)
     pool.run(run, [*words, "--train.compile=aot_eager"], str(tmp_path / "other"), world_size=2)
     one, other = results(tmp_path / "one"), results(tmp_path / "other")

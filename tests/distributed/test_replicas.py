@@ -14,6 +14,7 @@ from safetensors.torch import load_file, save_file
 
 from tests.distributed.pool import Pool
 from tests.distributed.runs import (
+    TINIEST,
     TINY,
     Ending,
     assert_equal_runs,
@@ -66,7 +67,7 @@ def test_replicas_end_with_the_same_weights(gradients: str, pool: Pool, tmp_path
 def test_replicas_with_exact_gradients_learn_what_one_does(pool: Pool, tmp_path: Path) -> None:
     """The samples come in another order, so batches of all samples are compared."""
     whole = ["--train.batch=36", "--train.epochs=8", "--forward=raw", "--backward=raw"]
-    options = [*TINY, "--data.path", text_in(tmp_path), *whole, "--gradients=raw"]
+    options = [*TINIEST, "--data.path", text_in(tmp_path), *whole, "--gradients=raw"]
     one, two = tmp_path / "one", tmp_path / "two"
     pool.run(run, options, str(one), world_size=2)
     found = pool.run(run, [*options, "--parallel.data=2"], str(two), world_size=4)

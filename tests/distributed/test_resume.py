@@ -15,6 +15,7 @@ import pytest
 import thinwire as tw
 from tests.distributed.pool import Pool
 from tests.distributed.runs import (
+    TINIEST,
     TINY,
     Ending,
     assert_equal_runs,
@@ -30,7 +31,10 @@ from thinwire.train.checkpoint import checkpoint_part
 
 NOISY = "int3:round=stochastic"
 CASES = {  # each has some settings that may well be combined, since whole runs take seconds
-    "stochastic, dropout": (2, f"--model.dropout=0.2 --forward=delta({NOISY}) --backward={NOISY}"),
+    "stochastic, dropout": (
+        2,
+        f"--model.layers=2 --model.dropout=0.2 --forward=delta({NOISY}) --backward={NOISY}",
+    ),
     "four ranks, tied, error feedback on disk": (
         4,
         (
@@ -67,7 +71,10 @@ CASES = {  # each has some settings that may well be combined, since whole runs 
     ),
     "replicas, in memory": (
         2,
-        "--parallel.data=2 --link.transport=memory --model.tied=true --gradients=ef(topk:0.1/int8)",
+        (
+            "--parallel.data=2 --link.transport=memory --model.layers=2 --model.tied=true "
+            "--gradients=ef(topk:0.1/int8)"
+        ),
     ),
     "frozen replicas": (
         4,
@@ -264,7 +271,7 @@ def test_other_stages_begin_with_the_same_weights_wherever_they_are(
 def test_another_forward_scheme_drops_the_references_and_says_so(
     pool: Pool, tmp_path: Path
 ) -> None:
-    options = [*TINY, "--data.path", text_in(tmp_path)]
+    options = [*TINIEST, "--data.path", text_in(tmp_path)]
     folder = str(tmp_path / "run")
     pool.run(run, options, folder, ending=Ending(stop_at=5), world_size=2)
     words = ["--forward=delta(int4,ref=fp32)"]
@@ -291,7 +298,7 @@ def test_references_stay_where_only_their_changes_are_coded_otherwise(
 
 def test_checkpoints_are_kept_and_found_where_they_should_be(pool: Pool, tmp_path: Path) -> None:
     memory = ["--data.path", text_in(tmp_path), "--link.transport=memory"]
-    options = [*TINY, *memory, f"--checkpoint.dir={tmp_path / 'one'}"]
+    options = [*TINIEST, *memory, f"--checkpoint.dir={tmp_path / 'one'}"]
     first, second = tmp_path / "first", tmp_path / "second"
     pool.run(run, options, str(first), ending=Ending(stop_at=4), world_size=1)
     assert [path.name for path in (tmp_path / "one" / "rank-0").glob("s*")] == ["step-00000004"]
@@ -299,7 +306,7 @@ def test_checkpoints_are_kept_and_found_where_they_should_be(pool: Pool, tmp_pat
     (found,) = pool.run(run, options, str(second), world_size=1)
     assert "holds checkpoints of another run in rank-0; name a new folder" in found.how
     (found,) = pool.run(
-        run, [*TINY, *memory, f"--checkpoint.dir={__file__}"], str(tmp_path / "x"), world_size=1
+        run, [*TINIEST, *memory, f"--checkpoint.dir={__file__}"], str(tmp_path / "x"), world_size=1
     )
     assert "can't keep checkpoints in" in found.how
     words = [f"--checkpoint.dir={tmp_path / 'two'}"]
@@ -472,7 +479,7 @@ REFUSED = {
 def test_what_would_change_the_run_is_refused_and_longer_training_is_not(
     pool: Pool, tmp_path: Path
 ) -> None:
-    options = [*TINY, "--data.path", text_in(tmp_path), "--link.transport=memory"]
+    options = [*TINIEST, "--data.path", text_in(tmp_path), "--link.transport=memory"]
     folder = tmp_path / "run"
     pool.run(run, options, str(folder), world_size=1)
     for words, message in REFUSED.values():

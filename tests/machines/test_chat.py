@@ -77,7 +77,7 @@ def turns_of(process):
 @pytest.mark.long_except("1")
 @pytest.mark.parametrize("stages", [1, 3])
 def test_commands_switch_the_model_and_the_system_prompt(tmp_path, stages):
-    prepare(tmp_path)
+    prepare(tmp_path, num_hidden_layers=stages + 1)
     forks.done(*FINETUNE, "--lora.modules-to-save=lm_head", cwd=tmp_path)
     (tmp_path / "chats.jsonl").unlink()
     first = QUESTIONS[0]

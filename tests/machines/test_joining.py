@@ -68,7 +68,7 @@ def _otherwise(words, version, ahead):
 
 
 def test_a_mistake_is_one_line_where_it_was_made_and_the_run_waits(cluster, tmp_path):
-    first = cluster.train()
+    first = cluster.train("--steps=2")
 
     def joining(*words, version=thinwire.__version__, ahead=0):
         words = ("join", f"127.0.0.1:{cluster.port}", f"--key={KEY}", *words)

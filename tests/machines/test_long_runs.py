@@ -101,11 +101,11 @@ def test_a_machine_that_loads_is_waited_for_while_it_progresses(tmp_path, pause,
 @pytest.mark.long_except("second")
 @pytest.mark.parametrize("victim", ["first", "second"])
 def test_a_killed_machine_loses_no_more_than_the_interval_and_a_step(tmp_path, victim):
-    words = [plugin(tmp_path / "first", SLOW_STEPS), "--steps=16", "--checkpoint.minutes=0.02"]
+    words = [plugin(tmp_path / "first", SLOW_STEPS), "--steps=12", "--checkpoint.minutes=0.02"]
     with Cluster(tmp_path) as cluster:
         first = cluster.train(*words)
         second = cluster.join()
-        cluster.until(lambda: len(cluster.losses()) >= 12)
+        cluster.until(lambda: len(cluster.losses()) >= 8)
         os.killpg({"first": first, "second": second}[victim].pid, signal.SIGKILL)
         time.sleep(0.2)
         done = len(cluster.losses())

@@ -64,7 +64,7 @@ def test_a_file_that_is_larger_than_declared_is_refused(tmp_path, monkeypatch):
 
 def test_the_total_is_that_of_the_sockets(tmp_path):
     (folder := tmp_path / "first").mkdir()
-    saved.save(folder / "base")
+    saved.save(folder / "base", num_hidden_layers=2)
     saved.chats(folder / "chats.jsonl")
     words = ["--model.path=base", "--data.path=chats.jsonl"]
     words += ["--train.batch=8", "--steps=12", "--checkpoint.every=4", "--export-to=tuned"]

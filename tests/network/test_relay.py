@@ -15,6 +15,7 @@ import pytest
 import thinwire
 from tests import forks
 from tests.chaos import KEY, Cluster
+from tests.distributed.runs import TINIEST, text_in
 from thinwire.network.tls import dialling, door, sockets, tickets
 from thinwire.network.tls.key import Key, is_weak
 from thinwire.network.tls.relay import Relay
@@ -99,7 +100,8 @@ def test_a_relay_needs_only_the_standard_library_and_serves_a_run(tmp_path):
         cluster.callback(relay.kill)
         shown = (relay.stderr.readline() + relay.stderr.readline()).decode()
         token = re.search(r"THINWIRE_RELAY_TOKEN=(\S+)", shown)[1]
-        words = ["start", "--quick", "--steps=2", "--model.dim=16", f"--via={address}"]
+        data = f"--data.path={text_in(tmp_path)}"
+        words = ["start", *TINIEST, data, "--steps=2", f"--via={address}"]
         wrong = cluster.typed("wrong", *words, THINWIRE_RELAY_TOKEN=TOKEN)
         assert (wrong.wait(30), "wrong token" in wrong.err.read_text()) == (2, True)
         first = cluster.typed("first", *words, THINWIRE_RELAY_TOKEN=token)

@@ -27,7 +27,8 @@ from thinwire.tasks.registry import task_of
 def words(tmp_path_factory):
     folder = tmp_path_factory.mktemp("budgets")
     write_chats(folder / "chats.jsonl", [60] * 32, rest=30)
-    return [*options(folder, hidden_size=128), "--lora.rank=2", "--train.epochs=3"]
+    words = options(folder, hidden_size=128, num_hidden_layers=2)
+    return [*words, "--lora.rank=2", "--train.epochs=3"]
 
 
 def loaded(words):
@@ -205,8 +206,10 @@ def test_a_run_keeps_its_budget_and_resumes_to_the_bit(epochs, forward, total, w
 
 
 @pytest.mark.long
-def test_three_processes_train_like_one(words, tmp_path):
-    words = [*words, "--pipeline.stages=3", "--threads=1"]
+def test_three_processes_train_like_one(tmp_path):
+    write_chats(tmp_path / "chats.jsonl", [60] * 32, rest=30)
+    words = [*options(tmp_path, hidden_size=128), "--lora.rank=2", "--train.epochs=3"]
+    words += ["--pipeline.stages=3", "--threads=1"]
     assert one_process.train(tmp_path / "one", words).how == "complete"
     done("train", *words, "--link.transport=gloo", "--nproc=3", "--out=three", cwd=tmp_path)
     assert losses(tmp_path / "three") == losses(tmp_path / "one")

@@ -93,7 +93,8 @@ def test_the_bits_of_the_difference_follow_those_of_the_link(forward, expected):
 
 
 def test_the_default_plan_begins_at_ln_2_within_its_bits(tmp_path):
-    options = options_of(tmp_path, longest=200, hidden_size=256, max_position_embeddings=256)
+    sizes = {"hidden_size": 256, "num_hidden_layers": 2, "max_position_embeddings": 256}
+    options = options_of(tmp_path, longest=200, **sizes)
     options += ["--lora.rank=4", "--pipeline.stages=2", "--train.epochs=1"]
     summary = train_in_process(options, tmp_path / "run")
     first, second, _ = steps_of(tmp_path / "run")

@@ -89,8 +89,9 @@ def assert_is_the_step_of_transformers(folder, chats):
 
 def test_a_prompt_of_400_tokens_beside_100_others_takes_less_than_half(tmp_path):
     chats = write_chats(tmp_path / "chats.jsonl", [399] * 16, rest=48)
+    words = [*options(tmp_path, num_hidden_layers=2), *ONE_STEP]
     with positions_counted() as positions:
-        assert one_process.train(tmp_path / "run", options(tmp_path) + ONE_STEP).how == "complete"
+        assert one_process.train(tmp_path / "run", words).how == "complete"
     assert_is_the_step_of_transformers(tmp_path, chats)
     config = transformers.AutoConfig.from_pretrained(tmp_path / "model")
     computed = sum(positions) / config.num_hidden_layers
