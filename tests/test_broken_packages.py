@@ -36,6 +36,7 @@ def import_library(tmp_path, monkeypatch):
         sys.modules.pop(name, None)
 
 
+@pytest.mark.long_except("raise*")
 @pytest.mark.parametrize("code", ["raise OSError('undefined symbol')", "import absent", "old = 1"])
 def test_a_broken_package_looks_absent_and_is_named(code, import_library):
     assert not import_library(LIBRARY, code).HAS_IT

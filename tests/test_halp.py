@@ -186,6 +186,7 @@ def in_turn(ranks):
     return w.detach()
 
 
+@pytest.mark.long_except("2")
 @pytest.mark.parametrize("ranks", [2, 4])
 def test_processes_equal_one_that_codes_their_shares_in_turn(pool, ranks):
     for w, nbytes in pool.run(exchanging, world_size=ranks):

@@ -33,9 +33,7 @@ BUILT_IN = [
 ]
 
 
-@pytest.mark.long_except(
-    "delta(int2,by=token+drift)", "ef(tile,key=slot)", "predicted(int4,by=position+mean)"
-)
+@pytest.mark.long_except("delta(int2,by=token+drift)")
 @pytest.mark.parametrize("spec", BUILT_IN)
 def test_built_in_schemes_do_all_that_is_asked(spec: str) -> None:
     assert [r for r in examine(spec).results if r.status != "passed"] == []

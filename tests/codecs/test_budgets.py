@@ -61,7 +61,7 @@ SPIKES = torch.zeros(1, 12, 576).index_fill(2, torch.tensor([5]), 1.0)
 SPIKES[..., 70] = 0.3
 
 
-@pytest.mark.long_except("x1-1")
+@pytest.mark.long
 @pytest.mark.parametrize("bits", [1, 2.5])
 @pytest.mark.parametrize("x", [uneven(2, 12, 576), uneven(1, 20, 100).abs(), SPIKES])
 def test_the_mean_of_1000_codings_of_tokenwise_converges_on_the_input(bits, x):

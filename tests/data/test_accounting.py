@@ -129,6 +129,7 @@ def test_fractions_are_no_classes_but_half_stars_are(tmp_path):
     assert len(records.load(path, Wanted(label="stars", labelled=True)).classes) == 9
 
 
+@pytest.mark.long_except("a.csv-*-True", "a.jsonl-*-False")
 @pytest.mark.parametrize("on_disk", [False, True])
 @pytest.mark.parametrize(("name", "empty"), [("a.csv", {"input": ""}), ("a.jsonl", {})])
 def test_a_column_counts_wherever_it_begins(name, empty, on_disk, tmp_path):

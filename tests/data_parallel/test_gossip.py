@@ -39,12 +39,7 @@ def spread(models: Tensor) -> float:
     return float((models - models.mean(0)).norm())
 
 
-@pytest.mark.long_except(
-    "gossip(raw)-1e-06",
-    "choco(topk:0.2,gamma=0.3)-0.2",
-    "gossip(int8,graph=torus)-0.02",
-    "choco(topk:0.2)-0.3",
-)
+@pytest.mark.long_except("gossip(int8,graph=torus)-0.02", "choco(topk:0.2)-0.3")
 @pytest.mark.parametrize(
     ("spec", "left"),
     [

@@ -27,6 +27,7 @@ def tables(draw: random.Random, whole: bool) -> tuple[list[list[float]], list[li
     return sizes, errors
 
 
+@pytest.mark.long_except("fractions")
 @pytest.mark.parametrize("whole", [True, False], ids=["whole numbers", "fractions"])
 def test_small_choices_are_the_best_there_are(whole: bool) -> None:
     draw = random.Random(7)

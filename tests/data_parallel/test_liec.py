@@ -59,6 +59,7 @@ def models(spec: str, steps: int) -> list[Tensor]:
     return list(torch.stack(together(work, RANKS)).mean(0))
 
 
+@pytest.mark.long
 def test_it_is_nearly_as_good_as_sgd_and_better_than_errors_that_wait() -> None:
     def excess(spec: str) -> float:
         return float(sum(MEAN @ (x - BEST) ** 2 for x in models(spec, steps=24)[12:]))

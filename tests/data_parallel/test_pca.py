@@ -47,6 +47,7 @@ def test_tables_and_arrays_of_any_layout_keep_their_precision(given):
     assert_is_eigh(tw.pca(given(x.numpy()), np.int64(3)), x)
 
 
+@pytest.mark.long
 def test_passes_grow_with_the_root_of_what_those_of_plain_iteration_do():
     def growth(momentum):
         options = {"momentum": momentum, "tol": 1e-8, "max_passes": 10_000}

@@ -33,12 +33,11 @@ KINDS += ["local ef(int4:symmetric)", "local powersgd:1", "local raw"]
 
 
 @pytest.mark.long_except(
-    "* ef(int4:symmetric)",
-    "* ef(topk:0.05)",
-    "* ef(sign)",
+    "reduce ef(int4:symmetric)",
     "reduce powersgd:1",
     "reduce dgc:0.05,warmup=8",
-    "reduce sidco*",
+    "adam ef(sign)",
+    "local ef(int4:symmetric)",
 )
 @pytest.mark.parametrize("kind", KINDS)
 def test_replicas_stay_the_same_to_the_bit_and_resume_so(kind):

@@ -353,6 +353,7 @@ def _closed_and_made_again(rank: int, world: int) -> bool:
     return True
 
 
+@pytest.mark.long
 def test_reducers_of_any_groups_live_side_by_side(pool: Pool) -> None:
     assert all(pool.run(_closed_and_made_again, world_size=4))
 

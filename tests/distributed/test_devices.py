@@ -32,6 +32,7 @@ def train_on(rank: int, world_size: int, device: str, forward: str, backward: st
     return losses, pipeline.state_digests()[f"edge 0 forward 0 {role}"]
 
 
+@pytest.mark.long_except("*delta(int4)*")
 @pytest.mark.parametrize(
     ("forward", "backward"),
     [("raw", "raw"), ("delta(int4)", "int8"), ("delta(int2)", "int4:round=stochastic")],

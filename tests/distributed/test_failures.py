@@ -166,6 +166,7 @@ def train_bad_backward(rank: int, world_size: int, case: Case) -> list[Any]:
     return [None, ""]
 
 
+@pytest.mark.long
 def test_an_infinite_gradient_is_flagged_and_named_on_all_ranks(pool: Pool) -> None:
     for step, text in pool.run(train_bad_backward, DELTA, world_size=4):
         assert step == 1

@@ -87,7 +87,7 @@ PLANS = [
 ]
 
 
-@pytest.mark.long_except("plan0")
+@pytest.mark.long
 @pytest.mark.parametrize("plan", PLANS)
 def test_in_one_process_it_is_the_same_to_the_bit(plan: tuple[str, str], pool: Pool) -> None:
     apart = pool.run(train, plan, world_size=2)
@@ -97,6 +97,7 @@ def test_in_one_process_it_is_the_same_to_the_bit(plan: tuple[str, str], pool: P
     assert apart[0].bits == together.bits
 
 
+@pytest.mark.long
 def test_what_was_lost_before_counts_as_no_further_values(pool: Pool) -> None:
     raw, mixed = (
         pool.run(train, (name, "raw"), world_size=2)[0].values

@@ -246,6 +246,7 @@ def test_a_v_of_frozen_stages_skips_the_arm_that_hands_over_in_its_process(pool:
     assert [zero.calls[0][-1], one.calls[1][-1]] == [12, 36]
 
 
+@pytest.mark.long
 def test_with_default_references_a_later_visit_computes_on_what_is_remembered(pool: Pool) -> None:
     case = Case("Interleaved1F1B", 2, forward="delta(int4)", backward="int8", frozen=1)
     on, off = both(pool, case, 2)
@@ -262,6 +263,7 @@ def test_without_skip_frozen_everything_runs_and_is_sent(pool: Pool) -> None:
     assert first.sent[-1]["0 forward"][2] == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("forward", ["raw", "int8"])
 def test_a_scheme_that_remembers_nothing_sends_at_each_visit(pool: Pool, forward: str) -> None:
     case = Case("Interleaved1F1B", 2, forward=forward, backward="int8", frozen=1)
@@ -457,6 +459,7 @@ def on_disk(rank: int, world_size: int, folder: str | None) -> Any:
     return trainer.found()
 
 
+@pytest.mark.long
 def test_what_rests_may_be_remembered_on_disk(pool: Pool, tmp_path: Path) -> None:
     disk = pool.run(on_disk, str(tmp_path), world_size=2)
     assert alike(disk, pool.run(on_disk, None, world_size=2))

@@ -109,6 +109,7 @@ def test_a_checkpoint_has_what_was_learned(pool: Pool, tmp_path: Path) -> None:
     assert not cut[0].lines
 
 
+@pytest.mark.long
 def test_what_cannot_be_read_is_learned_anew_by_both(pool: Pool, tmp_path: Path) -> None:
     found = pool.run(train, folder=str(tmp_path), spoil="file", world_size=2)
     assert any("learns its predictions from scratch" in line for line in found[0].lines)

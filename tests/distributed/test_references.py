@@ -315,6 +315,7 @@ def test_two_ranks_with_one_folder_are_refused(pool: Pool, tmp_path: Path) -> No
         assert f"{tmp_path} is in use: each rank of each pipeline needs a folder" in error.message
 
 
+@pytest.mark.long
 def test_both_ends_in_one_process_agree_too(pool: Pool, tmp_path: Path) -> None:
     case = Case(
         forward="delta(int4)", backward="int8", num_stages=2, transport="memory", steps=3 * EPOCH

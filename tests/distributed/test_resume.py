@@ -208,6 +208,7 @@ def test_a_damaged_part_is_named_and_the_checkpoint_before_it_is_taken(
         assert "goes on after step 2" in shown
 
 
+@pytest.mark.long
 def test_a_run_of_which_every_checkpoint_is_damaged_is_not_begun_anew(
     pool: Pool, tmp_path: Path
 ) -> None:

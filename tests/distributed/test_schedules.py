@@ -29,7 +29,7 @@ ON_FOUR = [
 LAYOUTS = [(s, n, 2) for s, n in ON_TWO] + [(s, n, 4) for s, n in ON_FOUR]
 
 
-@pytest.mark.long_except("GPipe-2-2", "1F1B-2-2")
+@pytest.mark.long_except("1F1B-2-2")
 @pytest.mark.parametrize(("schedule", "num_stages", "ranks"), LAYOUTS)
 def test_raw_is_bit_identical_to_torchs_own_stage(
     pool: Pool, schedule: str, num_stages: int, ranks: int
@@ -137,6 +137,7 @@ def test_compressed_runs_are_the_same_under_all_schedules(pool: Pool) -> None:
     assert len(found) == 1
 
 
+@pytest.mark.long
 def test_two_runs_of_one_seed_are_equal_and_of_two_seeds_are_not(pool: Pool) -> None:
     case = Case(forward="int4:round=stochastic", backward="int4:round=stochastic")
     first, second = (pool.run(run, case, world_size=2) for _ in range(2))

@@ -147,6 +147,7 @@ def shared_in_a_v(rank: int, world_size: int, schedule_name: str, clip: float | 
     return result.grad_norm, weight.grad if holds else None
 
 
+@pytest.mark.long_except("0.1")
 @pytest.mark.parametrize("clip", [None, 0.1])
 def test_a_parameter_in_two_stages_of_a_rank_counts_and_is_clipped_once(
     pool: Pool, clip: float | None

@@ -201,6 +201,7 @@ def test_the_sender_backpropagates_through_its_exact_activation(pool: Pool) -> N
         assert torch.equal(parameter.grad, found[f"stage.{name}"])
 
 
+@pytest.mark.long
 def test_a_transfer_without_loss_leaves_all_gradients_bit_identical(pool: Pool) -> None:
     raw = pool.run(run, Case(steps=4), world_size=2)
     # the first visit in raw and a change in raw: m + (x - m) is not always x, so first visits only

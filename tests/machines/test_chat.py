@@ -113,6 +113,7 @@ def test_two_homes_chat_and_send_only_from_the_first_changed_token_on(tmp_path, 
         assert turn["sent_bytes"] // (256 * 4) == new + turn["tokens"] - 1
 
 
+@pytest.mark.long_except("Mistral*")
 @pytest.mark.parametrize(
     ("name", "changes"),
     [

@@ -106,6 +106,7 @@ def layout(run):
     return settings["machines"], settings["parallel.data"], settings["pipeline.stages"]
 
 
+@pytest.mark.long
 def test_a_model_that_fits_each_machine_trains_as_replicas(tmp_path):
     with Cluster(tmp_path) as cluster:
         # The choice must not depend on how busy the cores are. A single block allows no pipeline,
@@ -133,6 +134,7 @@ def test_a_model_that_fits_neither_machine_trains_as_a_pipeline_that_resumes(tmp
     assert_peft_reads_the_trained_model(cluster.run)
 
 
+@pytest.mark.long
 def test_a_machine_that_cannot_hold_a_block_is_left_out(tmp_path):
     with Cluster(tmp_path) as cluster:
         prepare(cluster, longest=200, num_hidden_layers=2, hidden_size=64, intermediate_size=256)

@@ -91,7 +91,7 @@ def test_a_chat_with_caches_is_that_of_transformers(name):
         assert_chat_is_that_of_transformers(model, stages, length)
 
 
-@pytest.mark.long_except("Cohere2ForCausalLM")
+@pytest.mark.long
 @pytest.mark.parametrize("name", [*OTHERS, *OF_THE_ZOO])
 def test_a_stage_of_each_block_continues_by_any_number_of_positions(name):
     model = build(name)

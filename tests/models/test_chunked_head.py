@@ -55,12 +55,7 @@ def batch():
     return x, labels, torch.nn.functional.pad(labels[:, 1:], (0, 1), value=-100)
 
 
-@pytest.mark.long_except(
-    "trained-Interleaved1F1B",
-    "tied-Interleaved1F1B",
-    "with a bias-Interleaved1F1B",
-    "soft-capped-Interleaved1F1B",
-)
+@pytest.mark.long_except("tied-Interleaved1F1B", "soft-capped-Interleaved1F1B")
 @pytest.mark.parametrize("schedule", ["Interleaved1F1B", "InterleavedZeroBubble"])
 @pytest.mark.parametrize("case", CASES)
 def test_a_step_is_that_of_transformers(case, schedule, monkeypatch):

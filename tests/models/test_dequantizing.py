@@ -119,6 +119,7 @@ def test_the_last_blocks_of_fp8_may_be_cut_off(tmp_path):
     assert torch.equal(tw.load(folder, 0, 2).named_tensors()[name], stored[name].float() * scales)
 
 
+@pytest.mark.long_except("dtype0")
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_mxfp4_gives_the_logits_of_transformers(dtype, tmp_path):
     folder, config = in_mxfp4(tmp_path), transformers.Mxfp4Config(dequantize=True)

@@ -81,7 +81,7 @@ def logits_of(stages, tokens=TOKENS):
     return outputs[0]
 
 
-@pytest.mark.long_except("qwen3_moe", "mixtral")
+@pytest.mark.long_except("qwen3_moe")
 @pytest.mark.parametrize("family", FAMILIES)
 def test_lora_has_the_logits_and_gradients_of_peft_on_the_rounded_weights(family, tmp_path):
     model = save(tmp_path, family)

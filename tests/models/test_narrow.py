@@ -50,6 +50,7 @@ def test_a_source_in_bf16_stays_so_and_gives_the_float32_results(tied, tmp_path)
     torch.testing.assert_close(found, expected)
 
 
+@pytest.mark.long_except("--data.rules=*")
 @pytest.mark.parametrize(
     ("option", "expected"),
     [

@@ -65,7 +65,7 @@ def step(rank, world_size, name, schedule, stages, joins, loss_scale):
     return result, evaluated.loss, gradients
 
 
-@pytest.mark.long_except("LlamaForCausalLM-3-GPipe-3-True-None", "Mixtral-2-1F1B-2-False-None")
+@pytest.mark.long_except("Mixtral-2-1F1B-2-False-None")
 @pytest.mark.parametrize(
     ("name", "ranks", "schedule", "stages", "joins", "loss_scale"),
     [

@@ -69,7 +69,7 @@ def test_dead_channels_and_low_rank_are_both_found():
     assert errors["both"] < 1e-3 * min(errors["prune"], errors["decompose"])
 
 
-@pytest.mark.long_except("GPT2LMHeadModel")
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["GPT2LMHeadModel", "LlamaForCausalLM"])
 def test_a_tied_head_is_named_and_the_rest_is_pruned(name, caplog):
     model, ids = families.made(name), families.tokens(4)

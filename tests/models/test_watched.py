@@ -80,6 +80,7 @@ def test_stages_compute_what_the_model_does(name: str) -> None:
             assert sum(map(len, owned)) == len(model.state_dict())
 
 
+@pytest.mark.long_except("DistilBert*", "Gemma*")
 @pytest.mark.parametrize("name", [n for n in MODELS if not n.startswith("ViT")])
 def test_padding_counts_nowhere(name: str) -> None:
     model, x, lengths = made(name).eval(), tokens(3), torch.tensor([LENGTH, 5, 2])

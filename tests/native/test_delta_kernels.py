@@ -175,6 +175,7 @@ def test_a_step_is_decoded_as_by_the_twin(kept, in_place, data):
             assert y is None or same(y, saturated(step.y, y.dtype))
 
 
+@pytest.mark.long_except("bfloat16", "int4")
 @pytest.mark.parametrize("kept", REFERENCES)
 @several
 @given(st.data())

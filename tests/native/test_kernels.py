@@ -104,6 +104,7 @@ def test_any_values_are_encoded_as_by_the_twin(mode, x, number, group, data):
         assert torch.equal(found, payload)
 
 
+@pytest.mark.long_except("affine", "symmetric")
 @pytest.mark.parametrize("mode", MODES)
 @several
 @given(tensors(), st.integers(1, 8), st.sampled_from(GROUPS), st.data())

@@ -118,6 +118,7 @@ SHAPES = {
 }
 
 
+@pytest.mark.long_except("*-0.001", "*-0.1", "*-0.99")
 @pytest.mark.parametrize("share", [1 / LONG, 0.001, 0.0999, 0.1, 0.3, 0.5, 0.99, 1 - 1 / LONG, 1.0])
 @pytest.mark.parametrize("shape", SHAPES)
 def test_long_rows_are_selected_exactly(shape, share):

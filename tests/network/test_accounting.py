@@ -75,6 +75,7 @@ def exchange(rank: int, world_size: int, posted_first: bool) -> tuple[int, int]:
     return sockets.counted()
 
 
+@pytest.mark.long_except("False")
 @pytest.mark.parametrize("posted_first", [True, False])
 def test_the_socket_carries_the_messages_and_the_declared_overhead(pool: Pool, posted_first: bool):
     (sent, received), (back, arrived) = pool.run(exchange, posted_first)

@@ -147,6 +147,7 @@ def test_sending_does_not_wait_for_the_receiver(pair):
     assert time.monotonic() - begun < SLACK
 
 
+@pytest.mark.long_except("memory", "gloo", "sealed")
 def test_a_message_that_does_not_come_is_an_error_at_the_deadline_that_names_its_source(pair):
     _, b = pair
     handle = b.post_receive(0, 1, 10)
@@ -277,6 +278,7 @@ def fail() -> list[bytes]:
     raise ZeroDivisionError("no payload")
 
 
+@pytest.mark.long_except("memory-*", "gloo-send", "sealed-flush")
 @pytest.mark.parametrize("then", ["flush", "send"])
 def test_an_error_in_making_a_message_is_raised_at_the_next_call(pair, then):
     a, _ = pair
@@ -321,6 +323,7 @@ def test_flush_of_nothing_returns_at_once(pair):
     assert time.monotonic() - begun < SLACK
 
 
+@pytest.mark.long_except("gloo", "sealed")
 def test_flush_is_an_error_at_the_deadline_while_an_event_has_not_passed(pair):
     a, _ = pair
     gate = Gate()

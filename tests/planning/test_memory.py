@@ -69,6 +69,7 @@ def test_a_stage_holds_the_micro_batches_of_its_schedule(schedule: str, held: li
     assert [memory.max_in_flight(schedule, None, stage, 4, 4, 8) for stage in range(4)] == held
 
 
+@pytest.mark.long_except("64-kept1")
 @pytest.mark.parametrize(("tokens", "kept"), [(None, ()), (64, ()), (64, (16, 40))])
 def test_the_planner_and_the_run_count_the_same_memory(tokens, kept, tmp_path) -> None:
     layout = Layout((0, 1))

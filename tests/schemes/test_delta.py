@@ -114,6 +114,7 @@ def test_the_change_is_taken_against_the_reconstruction_not_the_last_value():
 # One state at both ends.
 
 
+@pytest.mark.long_except("delta(int2*", "*ref=int4*", "*topk*")
 @pytest.mark.parametrize("spec", SPECS)
 def test_both_ends_hold_the_same_references_after_mixed_steps(spec):
     link, met = Link(spec), set()

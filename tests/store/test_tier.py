@@ -126,6 +126,7 @@ def test_a_row_for_which_there_is_no_room_is_lost_by_its_next_visit(on_disk: Any
     assert sorted(state["keys"].tolist()) == [1, 2]
 
 
+@pytest.mark.long
 def test_what_was_written_to_a_slow_disk_is_what_was_computed(on_disk: Any) -> None:
     link = Link(SPEC)
     tier = on_disk(link.sender, 0, 0.002)

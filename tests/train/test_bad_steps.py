@@ -174,7 +174,7 @@ def test_a_short_run_of_only_bad_steps_fails_without_blaming_the_learning_rate(t
     assert not caught.value.options
 
 
-@pytest.mark.long_except("*in a row*")
+@pytest.mark.long
 @pytest.mark.parametrize(
     "more",
     [
@@ -261,6 +261,7 @@ def test_the_printed_command_mends_a_run_on_two_machines(tmp_path):
     assert one_process.summary_of(cluster.run)["val_loss"] < math.log(256)
 
 
+@pytest.mark.long_except("packed-on disk", "split-in memory")
 @pytest.mark.parametrize("is_large", [False, True], ids=["in memory", "on disk"])
 @pytest.mark.parametrize(
     "more",

@@ -174,6 +174,7 @@ def test_a_stored_run_ignores_all_linear_in_a_list_as_it_did(tmp_path):
     assert all("lm_head" in name for name in trained(add_adapters(base(tmp_path), config)))
 
 
+@pytest.mark.long_except("True-embed_tokens,lm_head")
 @pytest.mark.parametrize(
     ("tied", "names"),
     [

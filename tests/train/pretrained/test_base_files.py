@@ -117,6 +117,7 @@ def test_a_token_that_may_only_read_is_refused_before_training(hub):
         publish.check_push_access("me/tuned")
 
 
+@pytest.mark.long_except("adapter")
 @pytest.mark.parametrize("form", ["hf", "adapter"])
 def test_a_push_replaces_the_model_in_one_commit_and_has_no_local_path(tmp_path, hub, form):
     older_base(tmp_path)

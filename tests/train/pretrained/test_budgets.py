@@ -36,6 +36,7 @@ def loaded(words):
     return config, task_of(config).load_data(config)
 
 
+@pytest.mark.long_except("-True", "--train.epochs*", "*=100kb-*")
 @pytest.mark.parametrize(
     ("more", "caches"),
     [
@@ -62,6 +63,7 @@ def deep(tmp_path_factory):
     return [word for word in words if not word.startswith(("--link.transport", "--pipeline."))]
 
 
+@pytest.mark.long_except("--nproc=4 --lora*", "*V1F1B*", "*rules=5*")
 @pytest.mark.parametrize(
     ("more", "bits"),
     [
@@ -110,6 +112,7 @@ def test_each_arrangement_has_the_bits_and_bytes_of_its_own_links(deep):
     assert three / one == pytest.approx(4.0 / 3.2, rel=0.05)
 
 
+@pytest.mark.long_except("6-*")
 @pytest.mark.parametrize(("batch", "schedule"), [(6, "V1F1B"), (12, "Ahead1F1B")])
 def test_a_v_is_weighed_with_the_budgets_that_it_would_take(batch, schedule, tmp_path):
     # A channel's gradient takes 2 × 256 × 4.1 = 2,100 bits. A V adds 2 × (3.7 + 3.5) - (3.2 + 3.5)

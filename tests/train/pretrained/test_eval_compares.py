@@ -76,6 +76,7 @@ def load(path):
     return transformers.AutoModelForCausalLM.from_pretrained(path).eval()
 
 
+@pytest.mark.long_except("37")
 @pytest.mark.parametrize("count", [1, 37])
 def test_the_losses_of_a_whole_file_are_those_of_transformers_and_peft(
     folder, run, count, monkeypatch
@@ -104,6 +105,7 @@ def test_several_files_are_scored_together(folder, run):
     assert document["scores"][-1]["loss"] == pytest.approx(base, abs=1e-4)
 
 
+@pytest.mark.long_except("test-*")
 @pytest.mark.parametrize(
     ("name", "says"),
     [("test", "5 samples of .*not on its test split"), ("validation", "validation split.*has 1 ")],

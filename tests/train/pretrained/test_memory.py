@@ -35,6 +35,7 @@ def eight_billion(tmp_path):
     return tmp_path
 
 
+@pytest.mark.long_except("nf4")
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "int8", "nf4"])
 def test_the_weights_are_those_of_the_loaded_stage(dtype, tmp_path):
     save(tmp_path, "mixtral", hidden_size=320, intermediate_size=320, head_dim=32)

@@ -102,7 +102,7 @@ def test_a_prompt_of_400_tokens_beside_100_others_takes_less_than_half(tmp_path)
     assert [link["values"] for link in summary["links"]] == [computed * config.hidden_size] * 2
 
 
-@pytest.mark.long_except("Mistral*")
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "option"),
     [

@@ -124,6 +124,7 @@ def resume_until_signal(number):
     return main(["finetune", "--resume=.", "--json"])
 
 
+@pytest.mark.long_except("2")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 @pytest.mark.usefixtures("export_due")
 def test_a_signal_ends_an_export_with_one_line_also_during_garbage_collection(number, run):

@@ -188,6 +188,7 @@ def test_a_head_of_its_own_stays_one(tmp_path: Path) -> None:
     assert torch.equal(exported(x, labels=labels).logits, first(x, labels=labels).logits)
 
 
+@pytest.mark.long
 def test_a_model_with_adapters_answers_as_its_base_does_at_first(tmp_path: Path) -> None:
     source, answers = model(tmp_path / "model", "T5ForConditionalGeneration"), []
     for more in ([], ["--lora.rank=2"]):
