@@ -46,6 +46,7 @@ settings.load_profile("shared cores")
 ALONE = (
     "tests/bench/test_pipeline.py::test_rows_have",
     "tests/distributed/test_doctor.py::test_an_emulated_link",
+    "tests/machines/networks.py::test_the_arrangement_measures",
     "tests/network/test_emulate.py::test_on_the_clock",
     "tests/test_benchmarks.py::test_shaped_hosts",
 )

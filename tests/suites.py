@@ -1,24 +1,29 @@
 """Runs the suites of tests, each to its end, and says which have passed: ``make test-all``.
 
 A suite whose tests were all skipped has checked nothing, so it does not count as passed.
+``.ci/run`` asks this file what to install, so it needs only the standard library.
 """
 
 import argparse
 import collections
 import dataclasses
+import itertools
 import os
 import shlex
 import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from xml.etree import ElementTree
 
 ROOT = Path(__file__).parents[1]
-#: With ``--turn``, a sampled suite runs one of so many parts of its tests.
-PARTS = 4
+#: So many consecutive turns run every test.
+TURNS = 8
+EVEN = range(0, TURNS, 2)
+ODD = range(1, TURNS, 2)
 TORCH = os.environ.get("TORCH") or (
     (ROOT / "requirements/newest-torch.txt").read_text().strip().removeprefix("torch==")
 )
@@ -35,7 +40,9 @@ class Suite:
         arguments: The arguments of pytest.
         needs: A target of the Makefile that installs or builds what the tests need.
         environment: Further environment variables.
-        is_sampled: Whether ``--turn`` selects a part of its tests.
+        turns: The turns in which it runs, modulo ``TURNS``. The others spare its installation,
+            its builds and its imports.
+        parts: The number of parts of its tests. Each of its turns runs the next part.
         is_light: Whether it needs only one core, so that another such suite can run beside it.
         python: The interpreter that runs pytest.
     """
@@ -44,30 +51,40 @@ class Suite:
     arguments: str
     needs: str = ""
     environment: dict[str, str] = dataclasses.field(default_factory=dict)
-    is_sampled: bool = False
+    turns: Sequence[int] = range(TURNS)
+    parts: int = 1
     is_light: bool = False
     python: str = sys.executable
+
+    def choose_part(self, turn: int | None) -> tuple[int, int] | None:
+        """Return which of how many parts runs in a turn, or None if none does."""
+        if turn is None:
+            return 0, 1
+        if turn % TURNS not in self.turns:
+            return None
+        return self.turns.index(turn % TURNS) % self.parts, self.parts
 
 
 def _path(*folders: str) -> dict[str, str]:
     return {"PYTHONPATH": os.pathsep.join(str(ROOT / folder) for folder in folders)}
 
 
+# The turns are spread so that all take about as long. `.ci/run` adds the fuzzer to turns 1 and 5.
 SUITES = {
     "short": Suite("the tests of make test", f"{BOTH_CORES} -m 'not long and not gpu'"),
-    "long": Suite(
-        "the tests that it leaves out", f"{BOTH_CORES} -m 'long and not gpu'", is_sampled=True
-    ),
+    "long": Suite("the tests that it leaves out", f"{BOTH_CORES} -m 'long and not gpu'", parts=8),
     "simulated-cuda": Suite(
         "kernels and whole runs on two simulated CUDA devices",
         f"{BOTH_CORES} -m gpu",
         environment=_path("tests/fake_gpu") | {"FAKE_GPU": "cuda", "FAKE_GPU_COUNT": "2"},
+        parts=2,
     ),
     "simulated-mps": Suite(
         "whole runs on a simulated Apple GPU",
         f"{BOTH_CORES} -m gpu tests/devices",
         environment=_path("tests/fake_gpu") | {"FAKE_GPU": "mps"},
-        is_sampled=True,
+        turns=EVEN,
+        parts=4,
     ),
     "oldest": Suite(
         "finetune with the oldest transformers, PEFT and Accelerate that are allowed",
@@ -75,6 +92,8 @@ SUITES = {
         needs="build/oldest/installed",
         environment=_path("src"),
         python=str(ROOT / "build/oldest/bin/python"),
+        turns=(3, 7),
+        is_light=True,
     ),
     "torch": Suite(
         "what a release of torch can break, on the newest one or on TORCH=2.14.1",
@@ -83,11 +102,14 @@ SUITES = {
         environment=_path("src"),
         python=str(ROOT / f"build/torch-{TORCH}/bin/python"),
     ),
-    "zoo": Suite("the most used architectures", f"{BOTH_CORES} tests/zoo.py", is_sampled=True),
+    "zoo": Suite(
+        "the most used architectures", f"{BOTH_CORES} tests/zoo.py", turns=(3, 7), parts=2
+    ),
     "parity": Suite(
         "fine-tuning beside transformers, PEFT and TRL",
         f"{BOTH_CORES} tests/parity.py tests/parity_dpo.py",
-        is_sampled=True,
+        turns=ODD,
+        parts=4,
     ),
     "bitsandbytes": Suite(
         "quantized weights beside bitsandbytes",
@@ -95,29 +117,39 @@ SUITES = {
         needs="build/bitsandbytes/installed",
         environment=_path("src", "build/bitsandbytes") | {"HF_HUB_OFFLINE": "1"},
         is_light=True,
+        turns=(3, 7),
     ),
     "gguf": Suite(
         "GGUF exports in llama.cpp, whose programs must be on PATH",
         f"{BOTH_CORES} tests/llama_cpp.py",
-        is_sampled=True,
+        turns=(0, 4),
+        parts=2,
     ),
     "ollama": Suite(
         "the prompts of GGUF exports in Ollama, which must be on PATH; it needs root",
         "tests/ollama.py",
-        is_sampled=True,
+        turns=(6,),
+        is_light=True,
     ),
     "combinations": Suite(
         "each allowed pair of distributed features",
         f"{BOTH_CORES} tests/combinations.py",
-        is_sampled=True,
+        turns=(2, 6),
+        parts=2,
     ),
     "networks": Suite(
         "start and join behind routers; it needs root and nftables",
         "tests/machines/networks.py",
-        is_sampled=True,
+        turns=ODD,
+        parts=4,
+        is_light=True,
     ),
     "chaos": Suite(
-        "runs that are killed, stopped and cut off", "tests/machines/faults.py", is_sampled=True
+        "runs that are killed, stopped and cut off",
+        "tests/machines/faults.py",
+        turns=EVEN,
+        parts=4,
+        is_light=True,
     ),
     "triton": Suite(
         "the GPU kernels, compiled and in Triton's interpreter",
@@ -126,19 +158,25 @@ SUITES = {
         needs="build/triton/installed",
         environment=_path("src", "build/triton"),
         is_light=True,
+        turns=(2, 6),
     ),
     "aarch64": Suite(
         "the kernels in an emulator; it needs CMake, g++-aarch64-linux-gnu and qemu-user-static",
         "tests/native/aarch64.py",
         is_light=True,
+        turns=(1, 5),
     ),
     "windows": Suite(
         "the kernels under Wine; it needs CMake, clang, lld, g++-mingw-w64-x86-64-posix and Wine",
         "tests/native/windows.py",
         is_light=True,
+        turns=(0, 4),
     ),
     "wheel": Suite(
-        "the sdist, and wheels with and without a compiler", "tests/native/wheel.py", is_light=True
+        "the sdist, and wheels with and without a compiler",
+        "tests/native/wheel.py",
+        is_light=True,
+        turns=(3, 7),
     ),
     "docs": Suite(
         "the site, built strictly and opened in Chromium",
@@ -150,14 +188,19 @@ SUITES = {
 
 
 def run(suite: Suite, turn: int | None, more: list[str]) -> tuple[str, str]:
-    """Run a suite, and return ``passed``, ``FAILED`` or ``SKIPPED``, and the details."""
+    """Run a suite, and return ``passed``, ``FAILED``, ``SKIPPED`` or ``left``, and the details."""
+    chosen = suite.choose_part(turn)
+    if chosen is None:
+        later = next(later for later in itertools.count(turn) if suite.choose_part(later))
+        return "left", f"its next turn is {later}"
     if suite.needs and subprocess.call(["make", suite.needs], cwd=ROOT):
         return "FAILED", f"make {suite.needs} has failed"
     words = [*shlex.split(suite.arguments), *more]
     part = ""
-    if suite.is_sampled and turn is not None:
-        words.append(f"--part={turn % PARTS}/{PARTS}")
-        part = f", in part {turn % PARTS + 1} of {PARTS}"
+    number, count = chosen
+    if count > 1:
+        words.append(f"--part={number}/{count}")
+        part = f", in part {number + 1} of {count}; the rest is left to other turns"
     with tempfile.TemporaryDirectory() as folder:
         report = Path(folder, "report.xml")
         command = [suite.python, "-m", "pytest", *words, f"--junitxml={report}"]
@@ -186,13 +229,17 @@ def main(arguments: list[str]) -> int:
     parser.add_argument(
         "--turn",
         type=int,
-        help=f"run a part of the large suites; any {PARTS} consecutive turns run every test",
+        help=f"run only this turn's share; any {TURNS} consecutive turns run every test",
     )
+    parser.add_argument("--list", action="store_true", help="only name the suites that would run")
     options, more = parser.parse_known_args(arguments)
     for name in options.suites:
         if name not in SUITES:
             parser.error(f"there is no suite '{name}'; name some of: {' '.join(SUITES)}")
     names = [name for name in options.suites or SUITES if name != options.without]
+    if options.list:
+        print(*(name for name in names if SUITES[name].choose_part(options.turn)))
+        return 0
 
     def checked(name: str) -> tuple[str, str]:
         began = time.monotonic()
@@ -206,7 +253,7 @@ def main(arguments: list[str]) -> int:
     results = collections.Counter(result for result, _ in outcomes)
     print(
         f"suites: {results['passed']} passed, {results['FAILED']} failed, "
-        f"{results['SKIPPED']} skipped"
+        f"{results['SKIPPED']} skipped, {results['left']} left to other turns"
     )
     return 0 if results["passed"] and not results["FAILED"] else 1
 

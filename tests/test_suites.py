@@ -23,12 +23,34 @@ def test_only_a_suite_that_has_checked_something_passes(
     assert f"{result:8}one: " in capsys.readouterr().out
 
 
-def test_consecutive_turns_run_each_test_once_though_tests_are_added():
+@pytest.mark.parametrize("name", suites.SUITES)
+def test_consecutive_turns_run_all_tests_of_a_suite_equally_often(name):
+    tests = [f"test {k}" for k in range(100)]
     runs = collections.Counter()
-    for turn in range(7, 7 + suites.PARTS):
-        names = [*(f"new {k}" for k in range(turn)), *(f"old {k}" for k in range(50))]
-        runs.update(name for name in names if conftest.is_in_part(name, f"{turn}/{suites.PARTS}"))
-    assert [runs[f"old {k}"] for k in range(50)] == [1] * 50
+    for turn in range(11, 11 + suites.TURNS):
+        if chosen := suites.SUITES[name].choose_part(turn):
+            number, count = chosen
+            runs.update(test for test in tests if conftest.is_in_part(test, f"{number}/{count}"))
+    assert runs.keys() == {*tests}
+    assert len({*runs.values()}) == 1
+
+
+def test_a_suite_of_another_turn_is_not_built_and_the_summary_names_its_turn(monkeypatch, capsys):
+    suite = suites.Suite("", "", needs="no-such-target", turns=(1,))
+    monkeypatch.setattr(suites, "SUITES", {"rare": suite})
+    assert suites.main(["--turn=2"]) == 1  # Nothing has been checked.
+    assert f"left    rare: its next turn is {1 + suites.TURNS}\n" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("options", "names"),
+    [([], "usual rare"), (["--turn=1"], "usual rare"), (["--turn=2"], "usual")],
+)
+def test_the_list_has_the_suites_of_a_turn(options, names, monkeypatch, capsys):
+    both = {"usual": suites.Suite("", ""), "rare": suites.Suite("", "", turns=(1,))}
+    monkeypatch.setattr(suites, "SUITES", both)
+    assert suites.main(["--list", *options]) == 0
+    assert capsys.readouterr().out == f"{names}\n"
 
 
 def test_each_case_that_is_named_for_the_short_run_exists(request):
