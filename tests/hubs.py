@@ -10,6 +10,7 @@ import threading
 from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
@@ -38,6 +39,14 @@ def serving(
         server.shutdown()
 
 
+class Shift(NamedTuple):
+    """The bytes by which both ends of a range are wrong, and whether Content-Range shows that."""
+
+    first: int
+    last: int
+    is_admitted: bool = True
+
+
 @dataclasses.dataclass
 class Hub:
     """How a hub serves the weights in ``folder``, which every model there has.
@@ -52,6 +61,8 @@ class Hub:
         refusals: For the next GETs of weights, the status and the headers of the answer.
         flips: How many of the next answers with weights have a wrong last byte.
         is_down: Whether each request is answered with 503.
+        shifts: How the next ranges are wrong.
+        sent: The bytes of each answer with weights.
     """
 
     folder: Path
@@ -66,6 +77,8 @@ class Hub:
     refusals: list[tuple[int, dict[str, str]]] = dataclasses.field(default_factory=list)
     flips: int = 0
     is_down: bool = False
+    shifts: list[Shift] = dataclasses.field(default_factory=list)
+    sent: list[int] = dataclasses.field(default_factory=list)
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -91,8 +104,7 @@ class _Handler(BaseHTTPRequestHandler):
             last = min(int(asked[2] or len(content)), len(content) - 1)
             if first > last:
                 return self._begin(416, {})
-            headers["Content-Range"] = f"bytes {first}-{last}/{len(content)}"
-            content = content[first : last + 1]
+            headers["Content-Range"], content = self._cut_range(content, first, last)
         if self.hub.has_sizes:
             headers["Content-Length"] = str(len(content))
         if self.command == "GET" and is_weights:
@@ -102,6 +114,7 @@ class _Handler(BaseHTTPRequestHandler):
             if self.hub.flips:
                 self.hub.flips -= 1
                 content = content[:-1] + bytes([content[-1] ^ 1])
+            self.hub.sent.append(len(content))
         self._begin(206 if "Content-Range" in headers else 200, headers)
         if self.command == "GET":
             with contextlib.suppress(ConnectionError):
@@ -112,6 +125,14 @@ class _Handler(BaseHTTPRequestHandler):
         return None
 
     do_GET = do_HEAD
+
+    def _cut_range(self, content: bytes, first: int, last: int) -> tuple[str, bytes]:
+        shift = self.hub.shifts.pop(0) if self.hub.shifts else Shift(0, 0)
+        part = content[first + shift.first : last + shift.last + 1]
+        if shift.is_admitted:
+            first += shift.first
+            last += shift.last
+        return f"bytes {first}-{last}/{len(content)}", part
 
     def _begin(self, status: int, headers: dict[str, str]) -> None:
         self.send_response(status)

@@ -94,6 +94,17 @@ def test_weights_on_the_hub_are_counted_and_not_downloaded(home, tmp_path, monke
     assert not [*tmp_path.rglob("*.safetensors")]
 
 
+def test_each_machine_is_told_the_bytes_of_its_tensors(home, tmp_path, monkeypatch, capfd):
+    monkeypatch.chdir(home)
+    words = ["someone/base", "chats.jsonl", "--cards=T4,T4", "--parallel.pipeline=2", "--json"]
+    with hubs.of_folder(home / "base", tmp_path, monkeypatch):
+        assert main(["plan", *words]) == 0
+    first, second = json.loads(capfd.readouterr().out)["machine_download_bytes"]
+    model = transformers.AutoModelForCausalLM.from_pretrained(home / "base")
+    assert min(first, second) > 0
+    assert first + second == sum(x.nbytes for x in model.state_dict().values())
+
+
 def test_data_shows_the_template_and_the_loss_on_the_answers(home):
     out = forks.done("data", "base", "chats.jsonl", "--json", cwd=home).stdout
     sample = json.loads(out)["samples"][0]

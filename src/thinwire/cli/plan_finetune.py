@@ -229,6 +229,7 @@ def _describe_files(plan: Document, model: str, surveyor: Copies) -> Iterator[st
 
     size = plan["model_bytes"]
     first, *others = plan["chosen"]["machines"]
+    where = ""
     if Path(model).is_dir():
         line = "download: nothing, since the model is a folder"
         if others:
@@ -242,14 +243,19 @@ def _describe_files(plan: Document, model: str, surveyor: Copies) -> Iterator[st
         line = "download: the hub has not told the size of the model's files"
     else:
         line = f"download: the model's files have {bytes_text(size)}"
-        if others:
-            line += ", and each machine fetches those with its layers"
+        shares = plan["machine_download_bytes"]
+        if shares != [size]:
+            pairs = zip([first, *others], shares, strict=True)
+            line += f", of which {listed([f'{name} needs {bytes_text(n)}' for name, n in pairs])}"
+        if others and max(shares[1:]) < size:
+            # The first machine fetches whole files while it waits, and the rest for a merge.
+            where = f" on {first} ({bytes_text(max(shares[1:]))} elsewhere)"
         if plan["download_bytes"] < size:
             line += f"; this computer has {bytes_text(size - plan['download_bytes'])} of them"
     yield line
     parts = [f"{bytes_text(plan['checkpoint_bytes'])} for checkpoints and the result"]
     if size:
-        parts.insert(0, f"{bytes_text(size)} for the model")
+        parts.insert(0, f"{bytes_text(size)} for the model{where}")
     if plan["reference_bytes"]:
         parts.append(f"{bytes_text(plan['reference_bytes'])} for cached activations")
     yield f"disk: {'each machine needs ' if others else ''}up to {listed(parts)}"

@@ -67,6 +67,10 @@ class Dequantized:
         used = {key for parts in self.parts.values() for key in parts.values()}
         self.names = (self._file_of.keys() - used) | self.parts.keys()
 
+    def list_sources(self, name: str) -> list[str]:
+        """Return the stored names that ``read`` needs for a tensor."""
+        return [*self.parts[name].values()] if name in self.parts else [name]
+
     def read(self, name: str, dtype: torch.dtype, is_narrow: bool = False) -> Tensor:
         """Return the tensor for a parameter or buffer of ``dtype``.
 

@@ -3,6 +3,7 @@ fetched when it is first asked for."""
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import functools
 import json
@@ -159,8 +160,8 @@ class Files:
         raise self._why_none()
 
     def remote(self, name: str) -> RangedFile | None:
-        """Open a safetensors file that would have to be downloaded; None for any other."""
-        if self._is_folder:
+        """Open a safetensors file that the cache lacks, or has in part; None for any other."""
+        if self._is_folder or name in self._fetched:
             return None
         try:
             return hub.remote(self.source, name, self.commit)
@@ -175,15 +176,33 @@ class Files:
             return
         with contextlib.suppress(NoWeights):  # That is reported after the memory verdict.
             shards = sorted({*self.weights().values()})
-            # A machine that has some shards may have all that it needs, and then needs no hub.
-            cached = (hub_cache.is_cached(self.source, name, self.commit) for name in shards)
+            # A machine that has some tensors may have all that it needs, and then needs no hub.
+            cached = (hub_cache.has_any_part(self.source, name, self.commit) for name in shards)
             if shards and not any(cached):
                 hub.check_access(self.source, shards[0], self.commit)
 
-    def fetch_shards(self, shards: Iterable[str]) -> None:
-        """Download these files of weights together, before they are read. Raises HubError."""
+    def fetch_shards(self, shards: Iterable[str], is_export: bool = False) -> None:
+        """Download these whole files of weights together, before they are read."""
+        self.fetch_weights(dict.fromkeys(shards), is_export)
+
+    def fetch_tensors(self, names: Iterable[str], is_export: bool = False) -> None:
+        """Download the tensors with these stored names together, before they are read."""
+        self.fetch_weights(self.group_by_shard(names), is_export)
+
+    def fetch_weights(self, wanted: hub.Wanted, is_export: bool = False) -> None:
+        """Download what the cache lacks, which an export announces. Raises HubError."""
         if not self._is_folder:
-            hub.fetch_shards(self.source, sorted({*shards}), self.commit)
+            lacking = {shard: wanted[shard] for shard in wanted if shard not in self._fetched}
+            hub.fetch_weights(self.source, lacking, self.commit, is_export)
+
+    def group_by_shard(self, names: Iterable[str]) -> hub.Wanted:
+        """Return stored names by their shard, with None for a shard that has no other tensors."""
+        file_of = self.weights()
+        counts = collections.Counter(file_of.values())
+        groups: dict[str, set[str]] = {}
+        for name in names:
+            groups.setdefault(file_of[name], set()).add(name)
+        return {shard: x if len(x) < counts[shard] else None for shard, x in groups.items()}
 
     def _of_single(self, name: str) -> dict[str, str] | None:
         """Return the result of ``weights`` for a model in one file; None if there is none."""
@@ -241,6 +260,11 @@ def open_any_size(path: Path) -> Any:
         return safe_open(path, framework="pt")
     with contextlib.suppress(TypeError, MemoryError):  # safetensors has backends since 0.8.
         return safe_open(path, framework="pt", backend="pread")
+    return open_ranged(path)
+
+
+def open_ranged(path: Path) -> RangedFile:
+    """Open a local safetensors file without mapping it. Raises SafetensorError."""
     return RangedFile(functools.partial(_read_range, path))
 
 
@@ -260,7 +284,7 @@ def read(
 ) -> dict[str, Any]:
     """Read tensors from the files of a model.
 
-    Only the files that hold one of the tensors are opened or fetched.
+    Only the files that hold one of the tensors are opened. Tensors on the hub are downloaded.
 
     Args:
         files: The files of the model.
@@ -273,13 +297,23 @@ def read(
         of_file.setdefault(weights[stored], []).append(name)
     tensors = {}
     for file, wanted in of_file.items():
-        path = files.need(file) if files.partial else files.find(file)
-        if path is None:
-            raise ValueError(f"{files.source}: {file} is missing, which its index names")
+        files.fetch_weights({file: [names[name] for name in wanted]})
         for name in wanted:
-            with opened(path) as content:  # an open file keeps every tensor read from it in memory
+            # An open file keeps every tensor that was read from it in memory.
+            with _open_shard(files, file) as content:
                 try:
                     tensors[name] = take(name, content.get_tensor(names[name]))
                 except SafetensorError as error:
+                    path = Path(files.source, file)
                     raise ValueError(f"{path}: {error}, though its index says so") from None
     return tensors
+
+
+def _open_shard(files: Files, name: str) -> Any:
+    remote = files.remote(name)
+    if remote is not None:
+        return remote
+    path = files.need(name) if files.partial else files.find(name)
+    if path is None:
+        raise ValueError(f"{files.source}: {name} is missing, which its index names")
+    return opened(path)

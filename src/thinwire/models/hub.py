@@ -3,20 +3,33 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import difflib
 import functools
 import re
 import shutil
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 
-from thinwire.models.ranged_file import RangedFile
+from safetensors import SafetensorError
+
+from thinwire.models.ranged_file import RangedFile, read_header
 from thinwire.utils import hub_cache
+from thinwire.utils.console import wrapping
 from thinwire.utils.console.words import FULL_DISK
 from thinwire.utils.hub_file import Damaged, HubFile, NoRanges, download_files
-from thinwire.utils.hub_requests import RATE_LIMITED, is_cdn_refusal, may_pass, status_of
+from thinwire.utils.hub_ranges import Span, merge_spans
+from thinwire.utils.hub_requests import (
+    RATE_LIMITED,
+    ask_briefly,
+    is_cdn_refusal,
+    may_pass,
+    status_of,
+)
 from thinwire.utils.units import bytes_text
 
+#: The stored names of the tensors that are needed of each shard, or None for the whole file.
+Wanted = Mapping[str, Collection[str] | None]
 _ID = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
 _LOGIN = "log in with 'hf auth login', or set HF_TOKEN"
 _MAKE_ROOM = "make some, or set HF_HOME to a folder on another disk"
@@ -35,28 +48,55 @@ def fetch(model: str, name: str, revision: str | None = None) -> Path | None:
         return hub_cache.fetch_file(model, name, revision)
 
 
-def fetch_shards(model: str, names: Iterable[str], revision: str | None = None) -> None:
-    """Download those of the files that the cache lacks, a few at once. Raises HubError."""
-    files = plan_download(model, names, revision)
-    with _explaining(model, files[0].name if len(files) == 1 else "a shard", revision):
-        download_files(files)
+def fetch_weights(model: str, wanted: Wanted, revision: str | None, is_export: bool) -> None:
+    """Download the weights that the cache lacks, a few shards at once. Raises HubError."""
+    files = plan_download(model, wanted, revision)
+    if files and is_export:
+        size = sum(file.lacking for file in files)
+        amount = bytes_text(size) if size else "the weights"  # A mirror may tell no sizes.
+        wrapping.to_stderr(
+            f"note: the export downloads {amount} of {model} that this machine lacks"
+        )
+    try:
+        with _explaining(model, files[0].name if len(files) == 1 else "a shard", revision):
+            download_files(files)
+    except NoRanges as error:
+        wrapping.to_stderr(f"note: {error}, so whole files are downloaded")
+        whole = {file.name: None for file in files if not _has_spans(file)}
+        fetch_weights(model, whole, revision, is_export=False)
 
 
 def plan_download(
-    model: str, names: Iterable[str], revision: str | None, is_patient: bool = True
+    model: str, wanted: Wanted, revision: str | None, is_patient: bool = True
 ) -> list[HubFile]:
-    """Return those of the files that the cache lacks; only HEAD requests are made.
+    """Return the shards of which the cache lacks something; at most their headers are read.
 
     Raises:
-        HubError: The hub refuses one of the files, or the disk can't hold them all.
+        HubError: The hub refuses one of the files, or the disk can't hold the download.
     """
     files = []
-    for name in names:
+    for name, tensors in sorted(wanted.items()):
         with _explaining(model, name, revision):
-            if file := hub_cache.find_lacking(model, name, revision, is_patient):
-                files.append(file)
+            file = hub_cache.find_lacking(model, name, revision, is_patient)
+        if file is None:
+            continue
+        if tensors is not None and not file.is_cached:
+            # Without a usable header, the whole file and its hash show what is wrong.
+            with contextlib.suppress(NoRanges, SafetensorError):
+                file = dataclasses.replace(file, spans=find_spans(_opened(file), tensors))
+        if not _has_spans(file):
+            files.append(file)
     _check_space(model, sum(file.lacking for file in files))
     return files
+
+
+def find_spans(shard: RangedFile, names: Collection[str]) -> tuple[Span, ...]:
+    """Return the byte ranges of tensors. Raises SafetensorError if the shard lacks one."""
+    return merge_spans({(tensor.start, tensor.end) for tensor in map(shard.get_slice, names)})
+
+
+def _has_spans(file: HubFile) -> bool:
+    return file.spans is not None and not file.ranges.find_gaps(file.spans)
 
 
 @contextlib.contextmanager
@@ -66,7 +106,7 @@ def _explaining(model: str, name: str, revision: str | None) -> Iterator[None]:
 
     try:
         yield
-    except NoRanges:
+    except (NoRanges, SafetensorError):
         raise
     except LocalEntryNotFoundError as error:
         raise HubError(_why(model, name, revision, error.__cause__ or error)) from None
@@ -76,31 +116,41 @@ def _explaining(model: str, name: str, revision: str | None) -> Iterator[None]:
 
 def remote(model: str, name: str, revision: str | None = None) -> RangedFile | None:
     """Open a safetensors file on the hub by reading its header; None if it is not to be fetched,
-    because the cache has it or the hub does not offer it.
+    because the cache has it or the hub does not offer it, or if its header can't be had alone.
 
-    Reading raises HubError, SafetensorError, or NoRanges if the hub sends only whole files.
+    Reading downloads the ranges that the cache lacks. It raises HubError, SafetensorError, or
+    NoRanges if the hub sends only whole files.
     """
     with _explaining(model, name, revision):
         file = hub_cache.find_lacking(model, name, revision)
-    return None if file is None or file.is_cached else _opened(file)
+    try:
+        return None if file is None or file.is_cached else _opened(file)
+    except NoRanges:
+        return None
 
 
-@functools.lru_cache(maxsize=8)  # A command asks many times for the names of a model's tensors.
+@functools.lru_cache(maxsize=256)  # A shard is opened again for each of its tensors.
 def _opened(file: HubFile) -> RangedFile:
-    def read(start: int, size: int) -> bytearray:
+    def read(start: int, size: int) -> memoryview:
         with _explaining(file.model, file.name, file.commit):
             return file.read(start, size)
 
-    return RangedFile(read)
+    with _explaining(file.model, file.name, file.commit):
+        header = hub_cache.recall_header(file) or read_header(file.peek)
+    shard = RangedFile(read, header)  # A damaged header raises before it is kept.
+    hub_cache.remember_header(file, header)
+    return shard
 
 
 def check_access(model: str, name: str, revision: str | None = None) -> None:
     """Raise HubError if the hub refuses a file to this machine, or offline mode is set."""
     with _explaining(model, name, revision):
         try:
-            hub_cache.find_lacking(model, name, revision)
+            # The cache may know the file from a time when this machine had access.
+            ask_briefly(lambda: HubFile.ask(model, name, revision), is_needed=False)
         except Exception as error:
-            if not may_pass(error):  # The download reports any other failure if it lasts.
+            # The download reports a missing file, and any other failure if it lasts.
+            if not may_pass(error) and status_of(error) != 404:
                 raise
 
 

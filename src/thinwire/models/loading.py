@@ -66,8 +66,9 @@ def load(
     """Load one or more pipeline stages of a pretrained model of the transformers library.
 
     Only the weights of the requested stages take memory. For a model on the Hugging Face Hub, only
-    the weight files that contain them are downloaded. With quantized weights or PEFT's adapters, a
-    stage holds only its own blocks' columns of frozen per-layer embeddings.
+    these weights are downloaded, as byte ranges if their files hold much else. With quantized
+    weights or PEFT's adapters, a stage holds only its own blocks' columns of frozen per-layer
+    embeddings.
 
     Args:
         source: A folder with ``config.json`` and safetensors files, or a model id on the Hub.
@@ -274,7 +275,7 @@ def materialise(
     stored = StoredWeights(model, files)
     holding = Holding(stages, model, form, with_experts, narrows, narrows_tables, offloads)
     tensors, read_tensors = holding.tensors, {}
-    files.fetch_shards(stored.shards(tensors))
+    stored.fetch(tensors)
     for name in holding.quantized:
         if form and (parts := received_parts(files, name, holding.shape(name), form)):
             holding.quantize(name, tensors.pop(name), device, parts)

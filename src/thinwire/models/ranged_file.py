@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 #: Returns the bytes at an offset and of a size; they are fewer at the end of the file.
-Read = Callable[[int, int], bytearray]
+Read = Callable[[int, int], bytearray | memoryview]
 
 _LENGTH = 8  # A file begins with the length of its header, in this many bytes.
 _LONGEST_HEADER = 100_000_000  # that safetensors accepts
@@ -30,6 +30,9 @@ _DTYPES = {
     "I32": "int32",
     "I16": "int16",
     "I8": "int8",
+    "U64": "uint64",
+    "U32": "uint32",
+    "U16": "uint16",
     "U8": "uint8",
     "BOOL": "bool",
 }
@@ -71,23 +74,26 @@ class RangedTensor:
         content = self.read(self.start + first * dtype.itemsize, size)
         if len(content) != size:
             raise SafetensorError("the file ends within a tensor")
-        return torch.frombuffer(content, dtype=dtype)
+        raw = torch.frombuffer(content, dtype=torch.uint8)
+        if raw.data_ptr() % dtype.itemsize:  # Mapped bytes may begin at any address.
+            raw = raw.clone()
+        return raw.view(dtype)
 
 
 class RangedFile:
-    """Has the methods of ``safe_open`` that thinwire uses, and raises SafetensorError alike."""
+    """Has the methods of ``safe_open`` that thinwire uses, and raises SafetensorError alike.
 
-    def __init__(self, read: Read) -> None:
-        length = int.from_bytes(read(0, _LENGTH), "little")
-        if not 0 < length <= _LONGEST_HEADER:
-            raise SafetensorError("its header has an impossible length")
-        text = read(_LENGTH, length)
+    ``header`` is the result of ``read_header``, if that is at hand.
+    """
+
+    def __init__(self, read: Read, header: bytes | None = None) -> None:
+        header = header or read_header(lambda size: read(0, size))
         self._tensors = {}
         try:
-            header = json.loads(text)
-            header.pop("__metadata__", None)
-            for name, entry in header.items():
-                start, end = (_LENGTH + length + _count(x) for x in entry["data_offsets"])
+            entries = json.loads(header[_LENGTH:])
+            entries.pop("__metadata__", None)
+            for name, entry in entries.items():
+                start, end = (len(header) + _count(x) for x in entry["data_offsets"])
                 shape = [*map(_count, entry["shape"])]
                 self._tensors[name] = RangedTensor(read, str(entry["dtype"]), shape, start, end)
         except (ValueError, KeyError, AttributeError, TypeError, RecursionError):
@@ -110,6 +116,17 @@ class RangedFile:
     def get_tensor(self, name: str) -> Tensor:
         tensor = self.get_slice(name)
         return tensor.values(0, math.prod(tensor.shape)).view(tensor.shape)
+
+
+def read_header(peek: Callable[[int], bytearray | memoryview]) -> bytes:
+    """Return the bytes before a file's tensors. ``peek`` returns a number of its first bytes."""
+    length = int.from_bytes(peek(_LENGTH), "little")
+    if not 0 < length <= _LONGEST_HEADER:
+        raise SafetensorError("its header has an impossible length")
+    header = bytes(peek(_LENGTH + length))
+    if len(header) != _LENGTH + length:
+        raise SafetensorError("it ends within its header")
+    return header
 
 
 def _count(value: object) -> int:

@@ -23,7 +23,7 @@ from thinwire.models.files import Files
 
 _WRAPPED = re.compile(r"\.(base_layer|original_module|modules_to_save\.[^.]+)(?=\.)")
 #: The starting machine's results of ``untie_as_stored``, by the id of the model. With them, a rank
-#: does not download the shards of other stages to compare their tensors.
+#: does not download the tensors of other stages to compare them.
 HAS_OWN_HEAD: dict[str, bool] = {}
 
 
@@ -90,7 +90,7 @@ class StoredWeights:
         """Yield those of the named tensors that are stored, one after the other.
 
         A tensor may be mapped from its file, so copy what you keep. Only the files that hold these
-        tensors are opened or downloaded. ``narrow`` names those that are kept in bfloat16.
+        tensors are opened. ``narrow`` names those that are kept in bfloat16.
         """
         for group, wanted in self._grouped(names):
             tensors = self._converted(group, all(name in narrow for name in wanted))
@@ -119,6 +119,10 @@ class StoredWeights:
         """Return the files that ``read`` opens for these tensors."""
         file_of = self._files.weights()
         return {file_of[stored] for stored in self.sources(names, ())}
+
+    def fetch(self, names: Collection[str], is_export: bool = False) -> None:
+        """Download together what ``read`` needs for these tensors. Raises HubError."""
+        self._files.fetch_tensors(self.sources(names, ()), is_export)
 
     def _grouped(self, names: Collection[str]) -> list[tuple[_Group, list[str]]]:
         by_group: dict[str, list[str]] = {}

@@ -92,6 +92,12 @@ def is_cached(model: str, name: str, revision: str | None) -> bool:
     return _find_cached(model, name, revision) is not None
 
 
+def has_any_part(model: str, name: str, revision: str | None) -> bool:
+    """Return whether the cache has a file of a model or ranges of it, without asking the hub."""
+    known = _recall_file(model, name, revision)
+    return is_cached(model, name, revision) or bool(known and known.ranges.list_pieces())
+
+
 def _find_cached(model: str, name: str, revision: str | None) -> Path | None:
     from huggingface_hub import try_to_load_from_cache
 
@@ -108,8 +114,13 @@ def find_lacking(
     """
     from huggingface_hub import try_to_load_from_cache
 
+    known = _recall_file(model, name, revision)
     if try_to_load_from_cache(model, name, revision=revision) is not None:  # or its absence
+        if known is not None:  # Another program may have downloaded all of it since.
+            known.ranges.clear()
         return None
+    if known is not None:
+        return known
     names = _read_list(model, revision)
     if names and name not in names:
         return None
@@ -122,6 +133,33 @@ def find_lacking(
         if is_commit(commit := _commit_of(error)):
             _remember(model_folder(model) / ".no_exist" / commit / name, "")
         return None
+
+
+def remember_header(file: HubFile, header: bytes) -> None:
+    """Keep the header, size and ETag of a file, with which its ranges are read without the hub."""
+    _remember(_facts_path(file.model, file.name, file.commit), f"{file.size or 0} {file.blob.name}")
+    _remember(file.ranges.folder / "header", header)
+
+
+def recall_header(file: HubFile) -> bytes | None:
+    """Return the header that ``remember_header`` has kept, if there is one."""
+    try:
+        return (file.ranges.folder / "header").read_bytes()
+    except OSError:
+        return None
+
+
+def _recall_file(model: str, name: str, commit: str | None) -> HubFile | None:
+    with contextlib.suppress(OSError, ValueError):
+        facts = re.fullmatch(r"(\d+) ([\w-]+)", _facts_path(model, name, commit).read_text("utf-8"))
+        if facts and commit:
+            blob = model_folder(model) / "blobs" / facts[2]
+            return HubFile(model, commit, name, int(facts[1]) or None, blob)
+    return None
+
+
+def _facts_path(model: str, name: str, commit: str | None) -> Path:
+    return model_folder(model) / "thinwire" / f"{commit}-{name}.txt"
 
 
 def fetch_file(model: str, name: str, revision: str | None) -> Path | None:
@@ -178,10 +216,10 @@ def _commit_of(error: Any) -> str:
     return str(error.response.headers.get("X-Repo-Commit", ""))
 
 
-def _remember(path: Path, text: str) -> None:
+def _remember(path: Path, content: str | bytes) -> None:
     """Write a small file that other processes read meanwhile. The cache may be read-only."""
     with contextlib.suppress(OSError):
         path.parent.mkdir(parents=True, exist_ok=True)
         temporary = path.with_name(f"{path.name}.{uuid.uuid4().hex}.tmp")
-        temporary.write_text(text, encoding="utf-8")
+        temporary.write_bytes(content.encode() if isinstance(content, str) else content)
         temporary.replace(path)

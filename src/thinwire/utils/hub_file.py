@@ -1,7 +1,7 @@
-"""Reads a file on the Hugging Face hub in ranges, and downloads it so that it can be resumed.
+"""Downloads a file on the Hugging Face hub, or byte ranges of it, so that it can be resumed.
 
 huggingface_hub discards an interrupted download, and reports progress only every 10 MB. Its session
-makes the requests here, and the file ends up in its cache, whose layout it documents.
+makes the requests here, and a whole file ends up in its cache, whose layout it documents.
 """
 
 from __future__ import annotations
@@ -14,23 +14,29 @@ import os
 import queue
 import re
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
-from thinwire.utils.console import status_line
+from thinwire.utils.console import status_line, wrapping
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console
 from thinwire.utils.disk import patiently
+from thinwire.utils.hub_ranges import Piece, RangeCache, Span, count_bytes, read_pieces, size_of
 from thinwire.utils.hub_requests import Retries, status_of
 
+T = TypeVar("T")
 #: ``_Progress.show`` for one file. It ends a download that has been given up by raising.
 Tick = Callable[..., None]
 _AT_ONCE = 4  # files, since one connection does not fill a fast link
 _POLL_S = 0.5  # between looks at the download of another process
-_BLOCK = 1 << 22  # bytes that are hashed at a time
-_SKIPPED = 1 << 20  # bytes that are read in vain, at most, from a server that ignores ranges
+_SHOW_S = 0.1  # between counts of what has arrived, for which a folder is listed
+_BLOCK = 1 << 22  # bytes that are hashed or copied at a time
+#: A whole file has a hash, and serves other programs too. That is worth this share of more bytes.
+_WASTE = 0.1
 _BEYOND_THE_END = 416  # the HTTP status for a range that begins where the file has ended
+_PARTIAL = 206  # the HTTP status of a range
 
 
 class Damaged(OSError):
@@ -38,7 +44,10 @@ class Damaged(OSError):
 
 
 class NoRanges(OSError):
-    """The server sends only whole files."""
+    """The server sends only whole files, or other ranges than it is asked for."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(f"the hub does not send the requested parts of {name}")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -51,6 +60,7 @@ class HubFile:
         name: Its name within the model.
         size: Its bytes, or None if the hub does not tell them.
         blob: Its place in the cache, which is named after its ETag.
+        spans: The byte ranges that are needed, or None for all of it.
     """
 
     model: str
@@ -58,6 +68,7 @@ class HubFile:
     name: str
     size: int | None
     blob: Path
+    spans: tuple[Span, ...] | None = None
 
     @classmethod
     def ask(cls, model: str, name: str, revision: str | None) -> HubFile:
@@ -85,56 +96,149 @@ class HubFile:
         return self.blob.exists() or self.snapshot.exists()
 
     @property
+    def ranges(self) -> RangeCache:
+        """The ranges that have arrived. Commits in which the file is the same share them."""
+        return RangeCache(self.blob.parents[1] / "thinwire" / self.blob.name, self._beginning)
+
+    @property
     def lacking(self) -> int:
         """The bytes that a download would add to the disk, as far as they are known."""
-        if self.size is None or self.is_cached:
+        if self.is_cached:
             return 0
-        return max(0, self.size - self._arrived())
+        return self._count_lacking(self._choose_spans())
+
+    def _count_lacking(self, spans: Sequence[Span] | None) -> int:
+        if spans is None:
+            spans = [(self._arrived(), self.size or 0)]
+        return count_bytes(self.ranges.find_gaps(spans))
+
+    def _choose_spans(self) -> Sequence[Span] | None:
+        """Return the ranges to download, or None if the whole file takes few bytes more."""
+        if self.spans is None or self.size is None:
+            return self.spans
+        if self._needs_client and self.ranges.list_pieces():  # The client would not reuse them.
+            return self.spans
+        waste = self._count_lacking(None) - self._count_lacking(self.spans)
+        return None if is_worth_whole(count_bytes(self.spans), waste) else self.spans
+
+    @property
+    def _needs_client(self) -> bool:
+        """Whether the file is so large that only the client's own protocol gets all of it."""
+        from huggingface_hub import constants
+
+        return (self.size or 0) > constants.MAX_HTTP_DOWNLOAD_SIZE
 
     @property
     def _beginning(self) -> Path:
         return self.blob.with_name(f"{self.blob.name}.incomplete")
 
-    def read(self, start: int, size: int) -> bytearray:
-        """Return ``size`` bytes from ``start`` on, or fewer at the end of the file.
+    def peek(self, size: int) -> bytearray:
+        """Return the first ``size`` bytes, or all of a shorter file, without keeping them."""
 
-        Raises:
-            NoRanges: Much of the file would have to be read for them.
-        """
-        try:
-            return Retries().call(lambda: self._read_once(start, size))
-        except OSError as error:
-            if status_of(error) != _BEYOND_THE_END:
-                raise
-            return bytearray()
-
-    def _read_once(self, start: int, size: int) -> bytearray:
-        content = bytearray()
-        with self._response(f"{start}-{start + size - 1}") as response:
-            skipped = start - _first_byte(response)
-            if not 0 <= skipped <= _SKIPPED:
-                raise NoRanges(f"the hub does not send parts of {self.name}")
-            # An exact answer is read to its end, so that its connection serves the next request.
-            is_exact = response.headers.get("Content-Length") == str(size)
-            with _download_bar(f"reading {self.name}", skipped + size) as bar:
+        def read_once() -> bytearray:
+            content = bytearray()
+            with self._response(f"0-{size - 1}") as response:
+                is_ranged = response.status_code == _PARTIAL
+                if is_ranged:
+                    self._check_range(response, 0, size)
                 for chunk in response.iter_bytes():
                     content += chunk
-                    bar.advance(len(chunk))
-                    if len(content) >= skipped + size and not is_exact:
+                    # A range is read to its end, so that its connection serves the next request.
+                    if len(content) > size:
                         break
-        return content[skipped : skipped + size]
+            if is_ranged and len(content) < min(size, self.size or 0):
+                raise NoRanges(self.name)
+            return content[:size]
+
+        return _repeat(read_once, lambda: 0, lambda: None)
+
+    def read(self, start: int, size: int) -> memoryview:
+        """Return ``size`` bytes from ``start`` on, and download those that the cache lacks.
+
+        The result is empty if the file ends before them. Raises NoRanges.
+        """
+        span = start, start + size
+        while not self.is_cached:
+            content = read_pieces(self.ranges.list_pieces(), *span)
+            if content is not None:
+                return content
+            download_files([dataclasses.replace(self, spans=(span,))])
+        whole = [Piece(0, size_of(path), path) for path in (self.blob, self.snapshot)]
+        return read_pieces(whole, *span) or memoryview(b"")
 
     def download(self, tick: Tick) -> None:
-        """Put the file into the cache, where ``hf_hub_download`` then finds it."""
-        from huggingface_hub import constants, hf_hub_download
+        """Put ``spans`` into the cache, or the whole file, which ``hf_hub_download`` then finds.
 
-        if (self.size or 0) <= constants.MAX_HTTP_DOWNLOAD_SIZE:
+        Raises:
+            NoRanges: The whole file has to be downloaded instead of ``spans``.
+        """
+        from huggingface_hub import hf_hub_download
+
+        if self.spans is not None:
+            with self._locked(tick):
+                # The choice is made only now, since another rank may have fetched the rest.
+                if not self.is_cached and (spans := self._choose_spans()) is not None:
+                    self._download_spans(spans, tick)
+                    return
+        if not self._needs_client:
             self._download_blob(tick)
-        # The hub serves the very largest files only through the client's own protocol. The client
-        # also copies a blob of another commit where there are no links.
+        # The client also copies a blob of another commit where there are no links.
         if not self.snapshot.exists():
             bar = _unseen_bar(tick)
             hf_hub_download(self.model, self.name, revision=self.commit, tqdm_class=bar)
+        self.ranges.clear()
+
+    def _download_spans(self, spans: Sequence[Span], tick: Tick) -> None:
+        self.ranges.folder.mkdir(parents=True, exist_ok=True)
+        # An interrupted range goes on in its piece, so that its tensors can be mapped.
+        starts = {start for start, _ in spans}
+        interrupted = {x.stop: x for x in self.ranges.list_pieces() if x.stop not in starts}
+        for start, stop in self.ranges.find_gaps(spans):
+            piece = interrupted.get(start, Piece(start, start, self.ranges.folder / str(start)))
+            self._fill_piece(piece._replace(stop=stop), tick)
+
+    def _fill_piece(self, piece: Piece, tick: Tick) -> None:
+        """Append to the file of a piece until it has all its bytes. Raises NoRanges."""
+
+        def find_end() -> int:
+            return piece.start + size_of(piece.path)
+
+        def append_once() -> None:
+            start = find_end()
+            with self._response(f"{start}-{piece.stop - 1}") as response:
+                left = self._check_range(response, start, piece.stop)
+                with piece.path.open("ab") as file:
+                    for chunk in response.iter_bytes():
+                        left -= len(chunk)
+                        if left < 0:
+                            break
+                        file.write(chunk)
+                        file.flush()
+                        tick()
+                    if left:  # The answer is not what its headers say, so none of it is kept.
+                        file.truncate(start - piece.start)
+                        raise NoRanges(self.name)
+                    os.fsync(file.fileno())  # No hash would find what a power cut has lost.
+
+        try:
+            while find_end() < piece.stop:
+                _repeat(append_once, find_end, tick)
+        except OSError as error:
+            if status_of(error) in (400, _BEYOND_THE_END):
+                raise NoRanges(self.name) from None
+            raise
+
+    def _check_range(self, response: Any, start: int, stop: int) -> int:
+        """Return the length of an answer with a range, or with its first part. Raises NoRanges."""
+        headers = response.headers
+        match = re.fullmatch(r"bytes (\d+)-(\d+)/(\d+|\*)", headers.get("Content-Range", ""))
+        if response.status_code == _PARTIAL and match:
+            length = int(match[2]) + 1 - start
+            is_asked = int(match[1]) == start and 0 < length <= stop - start
+            is_of_file = self.size is None or match[3] in ("*", str(self.size))
+            if is_asked and is_of_file and headers.get("Content-Length") in (None, str(length)):
+                return length
+        raise NoRanges(self.name)
 
     def _download_blob(self, tick: Tick) -> None:
         from huggingface_hub.file_download import are_symlinks_supported
@@ -167,7 +271,7 @@ class HubFile:
                 with contextlib.suppress(TimeoutError):
                     held.enter_context(WeakFileLock(lock, timeout=_POLL_S))
                     break
-                arrived = self._arrived()
+                arrived = self._arrived(), self.ranges.list_pieces()
                 if arrived != seen:  # A process that is stuck must not count as progress.
                     tick()
                 seen = arrived
@@ -175,25 +279,46 @@ class HubFile:
 
     def _arrived(self) -> int:
         """Return the bytes of the unfinished download."""
-        return _size(self._beginning)
+        return size_of(self._beginning)
 
     def _complete(self, tick: Tick) -> bool:
         """Fetch the rest of the file. Returns False, and removes it, if it is damaged."""
-        furthest = self._arrived()
-        retries = Retries(tick=tick)
-        while True:
-            try:
-                self._append(tick)
-                break
-            except Exception as error:  # noqa: BLE001  also what the client's HTTP library raises
-                if self._arrived() > furthest:  # Only attempts that bring nothing are limited.
-                    furthest = self._arrived()
-                    retries = Retries(tick=tick)
-                retries.wait_or_raise(error)
+        if not self._arrived():
+            self.ranges.restart_beginning()
+        has_ranges = self._join_pieces(tick)
+        _repeat(lambda: self._append(tick), self._arrived, tick)
         if self.size in (None, self._arrived()) and self._has_digest(tick):
             return True
+        if has_ranges:
+            wrapping.to_stderr(
+                f"warning: {self.name} does not match its hash, and is downloaded again; earlier "
+                "runs on this machine may have read damaged parts of it"
+            )
         self._beginning.unlink()
+        self.ranges.clear()
         return False
+
+    def _join_pieces(self, tick: Tick) -> bool:
+        """Move cached ranges into the download, and fetch the others. Returns whether it did."""
+        pieces = [piece for piece in self.ranges.list_pieces() if piece.path != self._beginning]
+        if not pieces:
+            return False
+        try:
+            for piece in pieces:
+                self._fill_piece(Piece(0, piece.start, self._beginning), tick)
+                with piece.path.open("rb") as source, self._beginning.open("ab") as file:
+                    source.seek(self._arrived() - piece.start)
+                    while block := source.read(_BLOCK):
+                        file.write(block)
+                        tick()
+                with contextlib.suppress(PermissionError):  # Windows keeps a file that is mapped.
+                    piece.path.unlink()
+            self._fill_piece(Piece(0, self.size or 0, self._beginning), tick)
+        except NoRanges:
+            self.ranges.clear()
+            self.ranges.restart_beginning()
+            return False
+        return True
 
     def _append(self, tick: Tick) -> None:
         """Make one request for the rest of the file."""
@@ -214,6 +339,8 @@ class HubFile:
         first = _first_byte(response)  # A server that ignores the range begins again.
         if first > start:
             raise Damaged(f"the hub has sent another part of {self.name} than was asked for")
+        if not first:
+            self.ranges.restart_beginning()
         with self._beginning.open("ab") as file:
             file.truncate(first)
             for chunk in response.iter_bytes():
@@ -251,6 +378,30 @@ class HubFile:
             yield response
 
 
+def is_worth_whole(needed: int, waste: int) -> bool:
+    """Return whether a file is downloaded whole, which adds ``waste`` to the ``needed`` bytes."""
+    return waste <= _WASTE * needed
+
+
+def _repeat(request: Callable[[], T], count_arrived: Callable[[], int], tick: Tick) -> T:
+    """Return the result of ``request``, which is repeated as long as it brings new bytes."""
+    furthest = count_arrived()
+    retries = Retries(tick=tick)
+    was_wrong = False
+    while True:
+        try:
+            return request()
+        except NoRanges:
+            if was_wrong:  # One wrong answer is not worth the download of a whole file.
+                raise
+            was_wrong = True
+        except Exception as error:  # noqa: BLE001  also what the client's HTTP library raises
+            if count_arrived() > furthest:
+                furthest = count_arrived()
+                retries = Retries(tick=tick)
+            retries.wait_or_raise(error)
+
+
 class _Progress:
     """The one bar of several downloads, which their threads advance."""
 
@@ -259,6 +410,7 @@ class _Progress:
         what = "fetching the weights" if is_weights else f"fetching {files[0].name}"
         self._lacking = {file: file.lacking for file in files}
         self._bar = _download_bar(what, sum(self._lacking.values()))
+        self._due = dict.fromkeys(files, 0.0)
         self._lock = threading.Lock()
         self._is_closed = False
 
@@ -267,11 +419,20 @@ class _Progress:
         with self._lock:
             if self._is_closed:
                 raise InterruptedError("the download has been given up")
+            if time.monotonic() < self._due[file]:
+                return
+            self._due[file] = time.monotonic() + _SHOW_S
             lacking = max(0, file.lacking - int(unstored))
             self._bar.advance(self._lacking[file] - lacking)
             self._lacking[file] = lacking
             if file.size and not any(self._lacking.values()):
                 status_line.report("checking the download")
+
+    def download(self, file: HubFile) -> None:
+        """Download one of the files, and show its progress up to the last byte."""
+        file.download(functools.partial(self.show, file))
+        self._due[file] = 0
+        self.show(file)
 
     def close(self) -> None:
         """Remove the bar, and let the threads end at their next piece."""
@@ -291,8 +452,7 @@ def download_files(files: Sequence[HubFile]) -> None:
         with contextlib.suppress(IndexError):  # None is left.
             while file := waiting.pop():
                 try:
-                    file.download(functools.partial(progress.show, file))
-                    progress.show(file)
+                    progress.download(file)
                 except Exception as error:  # noqa: BLE001  raised in the thread that waits
                     outcomes.put(error)
                     return
@@ -300,7 +460,7 @@ def download_files(files: Sequence[HubFile]) -> None:
 
     with contextlib.closing(_Progress(files)) as progress:
         if len(files) == 1:  # Without a thread, this process can fork right afterwards.
-            files[0].download(functools.partial(progress.show, files[0]))
+            progress.download(files[0])
             return
         # Unlike those of a pool, these threads do not keep Ctrl-C waiting for a stalled connection.
         threads = [threading.Thread(target=download_waiting, daemon=True) for _ in files[:_AT_ONCE]]
@@ -356,11 +516,4 @@ def _unseen_bar(tick: Tick) -> Any:
 def _first_byte(response: Any) -> int:
     """Return the offset in the file at which a response begins."""
     match = re.match(r"bytes (\d+)-", response.headers.get("Content-Range", ""))
-    return int(match[1]) if match and response.status_code == 206 else 0
-
-
-def _size(path: Path) -> int:
-    try:
-        return path.stat().st_size
-    except FileNotFoundError:
-        return 0
+    return int(match[1]) if match and response.status_code == _PARTIAL else 0

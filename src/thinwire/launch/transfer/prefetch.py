@@ -34,7 +34,8 @@ def plan_prefetch(config: Config, is_arranged: bool, scratch: Path) -> list[Any]
             return None
         if len(shards) > 1:
             shards = _find_certain_shards(config, is_arranged, scratch)
-        lacking = hub.plan_download(files.source, sorted(shards), files.commit, is_patient=False)
+        whole = dict.fromkeys(shards)  # A merged export needs the other stages' tensors too.
+        lacking = hub.plan_download(files.source, whole, files.commit, is_patient=False)
         if size := sum(file.lacking for file in lacking):
             return [f"{files.source}@{files.commit}", [file.name for file in lacking], size]
     return None

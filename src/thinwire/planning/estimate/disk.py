@@ -3,30 +3,38 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterable
 from typing import NamedTuple
 
-from thinwire.models.files import Files
+from safetensors import SafetensorError
+
+from thinwire.models.files import Files, open_ranged
+from thinwire.models.hub import find_spans
 from thinwire.planning.arrange.candidates import Candidate
 from thinwire.planning.arrange.fitting import SizedRun
 from thinwire.planning.estimate import storage
 from thinwire.tasks.base import Data
+from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.tasks.registry import task_of
 from thinwire.utils import hub_cache
+from thinwire.utils.hub_file import is_worth_whole
+from thinwire.utils.hub_ranges import count_bytes
 
 _CHECKPOINTS = 3  # Two are kept, and the best one may be neither of them.
 
 
 class ModelFiles(NamedTuple):
-    """The bytes of a model's weights as files, and of those that this machine would download."""
+    """The bytes of each file of a model's weights, and those of all that this machine lacks."""
 
-    total: int
+    sizes: dict[str, int]
     lacking: int
 
 
 def measure_model_files(source: str) -> ModelFiles | None:
     """Return the sizes of a model's files without downloading them; None if they are not known."""
     files = Files(source)
-    total = lacking = 0
+    sizes = {}
+    lacking = 0
     # The hub's client raises errors of its own HTTP library too. A plan does without the sizes.
     with contextlib.suppress(Exception):
         for name in {*files.weights().values()}:
@@ -34,14 +42,35 @@ def measure_model_files(source: str) -> ModelFiles | None:
             if files.commit is not None:
                 remote = hub_cache.find_lacking(files.source, name, files.commit)
             if remote is None:
-                total += files.need(name).stat().st_size
+                sizes[name] = files.need(name).stat().st_size
             elif remote.size is None:
                 return None
             else:
-                total += remote.size
+                sizes[name] = remote.size
                 lacking += remote.lacking
-        return ModelFiles(total, lacking)
+        return ModelFiles(sizes, lacking)
     return None
+
+
+def measure_download(fit: SizedRun, model_files: ModelFiles, blocks: Iterable[int]) -> int:
+    """Return the bytes that a machine with an empty cache downloads for these blocks."""
+    files = Files(fit.config.model.source)
+    if files.commit is None:
+        return 0
+    if not isinstance(fit.model, Pretrained):
+        return sum(model_files.sizes.values())
+    names = {name for index in blocks for name in fit.model.stages[index].named_tensors()}
+    total = 0
+    for name, tensors in files.group_by_shard(fit.model.stored_weights.sources(names, ())).items():
+        size = model_files.sizes[name]
+        needed = size
+        if tensors is not None:
+            # Without a usable header, a machine downloads the whole file.
+            with contextlib.suppress(OSError, ValueError, SafetensorError):
+                shard = files.remote(name) or open_ranged(files.need(name))
+                needed = count_bytes(find_spans(shard, tensors))
+        total += size if is_worth_whole(needed, size - needed) else needed
+    return total
 
 
 def estimate_checkpoint_bytes(fit: SizedRun) -> float:

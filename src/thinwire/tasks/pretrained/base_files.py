@@ -176,7 +176,7 @@ def copy_weights(files: Files, model: Any, out: Path) -> None:
     shapes = {name: [*tensor.shape] for name, tensor in model.state_dict().items()}
     try:
         weights, quantized = files.weights(), Dequantized(files).parts
-        files.fetch_shards(weights.values())
+        files.fetch_shards(weights.values(), is_export=True)
         paths = [files.need(name) for name in sorted({*weights.values()})]
     except (OSError, ValueError) as error:
         raise ConfigError(f"--model.path: {one_line(error)}") from None

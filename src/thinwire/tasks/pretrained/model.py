@@ -638,7 +638,7 @@ class Pretrained(Model):
             ConfigError: The source lacks the tensor, or has it in another shape than ``like``.
         """
         with wrap_model_errors(source := self.config.model.source):
-            value = dict(self._stored_weights.read([name])).get(name)
+            value = dict(self.stored_weights.read([name])).get(name)
             if value is not None and value.shape == like.shape:
                 return value
             shell: Any = kept(self.only_stage, {name})
@@ -650,7 +650,8 @@ class Pretrained(Model):
             return drawn
 
     @functools.cached_property
-    def _stored_weights(self) -> StoredWeights:
+    def stored_weights(self) -> StoredWeights:
+        """The tensors that the files of the base provide for this model."""
         return StoredWeights(base_of(self.module), Files(self.config.model.source))
 
     @property

@@ -71,6 +71,14 @@ class TrainedModel:
         """The tensors of ``skeleton`` that transformers saves; a tied one has one name."""
         return saved_layout(self.skeleton)
 
+    def fetch_base(self, names: Iterable[str]) -> None:
+        """Download what this machine lacks for tensors of ``skeleton``, and say so."""
+        wrapped = [self._peft_names[name] for name in names]
+        frozen = [name for name in wrapped if id(self._tensors[name]) not in self._saved_as]
+        if frozen:  # A run that has trained all weights needs no base.
+            with wrap_model_errors(self.base):
+                self._run.stored_weights.fetch(frozen, is_export=True)
+
     def iter_tensors(
         self, names: Iterable[str] | None = None, widens: bool = True
     ) -> Iterator[tuple[str, Tensor]]:
@@ -118,6 +126,7 @@ class TrainedModel:
         transformers reverts its conversions, for example into one tensor for each expert. These may
         join the tensors of several layers, so they are given a block at a time.
         """
+        self.fetch_base(self.layout)
         blocks: dict[str, list[str]] = {}
         for name in self.layout:
             blocks.setdefault(block_prefix(name) or name.rsplit(".", 2)[0], []).append(name)
@@ -152,6 +161,7 @@ class TrainedModel:
 
     def read_base_rows(self) -> dict[str, Tensor]:
         """Return the base's rows of the trainable tokens, by the name of their matrix."""
+        self.fetch_base(map(plain_name, self._token_layers))
         rows = {}
         seen = set()
         for name, layer in self._token_layers.items():

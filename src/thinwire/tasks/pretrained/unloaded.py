@@ -59,6 +59,9 @@ class UnloadedTensors:
             names = {name for name in names if not name.endswith("_scale")}
         if names and config.lora.rank is None:  # The base of an adapter has been checked.
             provenance.check_base(self._source, read_run_facts(folder).get("base", {}), str(folder))
+        with wrap_model_errors(self._source):
+            sources = [stored for name in names for stored in self._stored.list_sources(name)]
+            Files(self._source).fetch_tensors(sources, is_export=True)
         self.layout = {name: self._read_tensor(name).to("meta") for name in sorted(names)}
 
     def iter_tensors(self) -> Iterator[tuple[str, Tensor]]:

@@ -97,7 +97,7 @@ def _read_head_rows(model: Any, config: Config, ids: list[int]) -> _Head | None:
             with contextlib.suppress(NoRanges):  # Then the shard has to be downloaded after all.
                 fits = tensor.shape == [*head.weight.shape]
                 return _sample_head_rows(tensor, ids) if fits else None
-        files.fetch_shards(stored.shards([name]))
+        stored.fetch([name])
         weight = dict(stored.read([name])).get(name)
     if weight is None or weight.shape != head.weight.shape:
         return None

@@ -51,6 +51,7 @@ def forecast_run(request: ArrangeRequest, surveyor: Copies, scratch: Path) -> di
     on_all = [x for x in (best, *candidates) if len(x.count_processes(search.sites)) == machines]
     on_all = [x for x in on_all if x.every <= 1 or search.fixed.every]
     files = disk.measure_model_files(config.model.source)
+    blocks = _list_blocks_by_machine(search, best)
     changes = fitting.changed_settings(config, fit, request.values)
     return report.results_to_dict(search, candidates, best, changes) | {
         "fits": True,
@@ -62,9 +63,10 @@ def forecast_run(request: ArrangeRequest, surveyor: Copies, scratch: Path) -> di
         "chosen": _describe_way(fit, search, best, surveyor),
         "alone": alone,
         "all": _describe_way(fit, search, on_all[0], surveyor) if on_all else None,
-        "model_bytes": files and files.total,
+        "model_bytes": files and sum(files.sizes.values()),
         "download_bytes": files and files.lacking,
-        "others_weight_bytes": _count_weights_of_others(search, best),
+        "machine_download_bytes": files and [disk.measure_download(fit, files, x) for x in blocks],
+        "others_weight_bytes": sum(search.work.blocks[i].weights for x in blocks[1:] for i in x),
         "checkpoint_bytes": disk.estimate_checkpoint_bytes(fit),
         "reference_bytes": disk.estimate_reference_bytes(fit, data, best),
     }
@@ -147,13 +149,15 @@ def _arrange_largest_alone(
     return [_describe_way(alone.fit, alone.search, alone.best, largest)]
 
 
-def _count_weights_of_others(search: Search, candidate: Candidate) -> int:
-    """Return the bytes of the weights that all machines but the first one hold."""
-    layout = candidate.layout
-    first = next(iter(candidate.count_processes(search.sites).values()))
-    total = 0
-    for rank in range(first, len(layout.order)):
-        for stage in search.balancer.stages_at(candidate, rank % layout.ranks):
-            blocks = stage_blocks(candidate.stops, stage)
-            total += sum(search.work.blocks[index].weights for index in blocks)
-    return total
+def _list_blocks_by_machine(search: Search, candidate: Candidate) -> list[list[int]]:
+    """Return the blocks that the ranks of each machine hold."""
+    machines = []
+    first = 0
+    for processes in candidate.count_processes(search.sites).values():
+        blocks: list[int] = []
+        for rank in range(first, first + processes):
+            for stage in search.balancer.stages_at(candidate, rank % candidate.layout.ranks):
+                blocks += stage_blocks(candidate.stops, stage)
+        machines.append(blocks)
+        first += processes
+    return machines

@@ -39,6 +39,7 @@ class MergedTensors:
         yield from self._model.constants.items()
         # An unchanged tensor stays mapped from its file, and is converted a few rows at a time.
         # Gemma 4 E4B's per-layer embeddings would take 11 GB in float32.
+        self._trained.fetch_base(self._targets)
         for name, tensor in self._trained.iter_tensors(self._targets, widens=False):
             yield from self._model.convert_tensor(name, tensor)
             del tensor  # It is freed before the next one is computed.
