@@ -108,6 +108,8 @@ class HubFile:
         return self._count_lacking(self._choose_spans())
 
     def _count_lacking(self, spans: Sequence[Span] | None) -> int:
+        if spans is None and self._needs_client:  # The client reuses no ranges.
+            return max(0, (self.size or 0) - self._arrived())
         if spans is None:
             spans = [(self._arrived(), self.size or 0)]
         return count_bytes(self.ranges.find_gaps(spans))
@@ -115,8 +117,6 @@ class HubFile:
     def _choose_spans(self) -> Sequence[Span] | None:
         """Return the ranges to download, or None if the whole file takes few bytes more."""
         if self.spans is None or self.size is None:
-            return self.spans
-        if self._needs_client and self.ranges.list_pieces():  # The client would not reuse them.
             return self.spans
         waste = self._count_lacking(None) - self._count_lacking(self.spans)
         return None if is_worth_whole(count_bytes(self.spans), waste) else self.spans
@@ -137,12 +137,14 @@ class HubFile:
 
         def read_once() -> bytearray:
             content = bytearray()
-            with self._response(f"0-{size - 1}") as response:
+            bar = _download_bar(f"reading {self.name}", size)
+            with bar, self._response(f"0-{size - 1}") as response:
                 is_ranged = response.status_code == _PARTIAL
                 if is_ranged:
                     self._check_range(response, 0, size)
                 for chunk in response.iter_bytes():
                     content += chunk
+                    bar.advance(len(chunk))
                     # A range is read to its end, so that its connection serves the next request.
                     if len(content) > size:
                         break
