@@ -162,7 +162,7 @@ def test_two_ranks_that_need_all_tensors_fetch_one_whole_file(hub, monkeypatch, 
     hub.sent.clear()
     with ThreadPoolExecutor(2) as threads:
         list(threads.map(fetch, [hub, hub], ["abcg", "adefh"]))
-    assert sum(hub.sent) == (hub.folder / WHOLE).stat().st_size
+    assert sum(hub.sent) == 8 * SIZE
     assert is_whole()
     assert count_cached_tensors() == 8
 
@@ -187,5 +187,5 @@ def test_an_export_fetches_what_it_lacks_and_says_so(tmp_path, monkeypatch):
         held = sum(x.nbytes for x in tw.load(MODEL, 0, 2).state_dict().values())
         hub.sent.clear()
         shown = forks.done("export", "run", "--to=hf", cwd=tmp_path).stderr
-    assert sum(hub.sent) == (hub.folder / WHOLE).stat().st_size - held
+    assert sum(hub.sent) == sum(x.nbytes for x in load_file(hub.folder / WHOLE).values()) - held
     assert shown.count("the export downloads") == 1

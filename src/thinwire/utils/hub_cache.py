@@ -138,13 +138,13 @@ def find_lacking(
 def remember_header(file: HubFile, header: bytes) -> None:
     """Keep the header, size and ETag of a file, with which its ranges are read without the hub."""
     _remember(_facts_path(file.model, file.name, file.commit), f"{file.size or 0} {file.blob.name}")
-    _remember(file.ranges.folder / "header", header)
+    _remember(file.ranges.header, header)
 
 
 def recall_header(file: HubFile) -> bytes | None:
     """Return the header that ``remember_header`` has kept, if there is one."""
     try:
-        return (file.ranges.folder / "header").read_bytes()
+        return file.ranges.header.read_bytes()
     except OSError:
         return None
 

@@ -191,7 +191,7 @@ class HubFile:
         self.ranges.clear()
 
     def _download_spans(self, spans: Sequence[Span], tick: Tick) -> None:
-        self.ranges.folder.mkdir(parents=True, exist_ok=True)
+        self.ranges.prepare()
         # An interrupted range goes on in its piece, so that its tensors can be mapped.
         starts = {start for start, _ in spans}
         interrupted = {x.stop: x for x in self.ranges.list_pieces() if x.stop not in starts}

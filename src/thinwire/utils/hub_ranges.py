@@ -55,6 +55,17 @@ class RangeCache:
     folder: Path
     beginning: Path
 
+    @property
+    def header(self) -> Path:
+        """The file with the bytes before the tensors, which is written in one step."""
+        return self.folder / "header"
+
+    def prepare(self) -> None:
+        """Make the folder, and a piece of the header, so that all tensors make a whole file."""
+        self.folder.mkdir(parents=True, exist_ok=True)
+        with contextlib.suppress(FileNotFoundError):
+            shutil.copyfile(self.header, self.folder / "0")
+
     def restart_beginning(self) -> None:
         """Empty ``beginning``, and let it count as a piece. Another program's may have holes."""
         self.beginning.unlink(missing_ok=True)  # Truncating would crash a process that maps it.
