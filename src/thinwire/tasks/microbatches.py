@@ -201,18 +201,22 @@ class Microbatching(NamedTuple):
         groups: list[list[int]] = [[]]
         before = 0  # the tokens of the groups that are complete
         for row in ascending:
-            limit = budget
-            if self.stages > 1:
-                # Half of the earlier groups run before this one, and keep the next stage busy
-                # meanwhile. The other half does the same at the end of the step. A group much
-                # smaller than its prefix would cost another copy of that, and be no faster.
-                limit = min(budget, max(budget // _FIRST_SHARE, before // 2, 2 * prefix_len))
+            limit = self._limit_group(budget, before, prefix_len)
             group = [sizes[other] for other in groups[-1]]
             if group and not self._can_group([*group, sizes[row]], limit, prefix_len):
                 before += sum(map(sum, group))
                 groups.append([])
             groups[-1].append(row)
         return groups
+
+    def _limit_group(self, budget: int, before: int, prefix_len: int) -> int:
+        """Return the most tokens of several samples, after groups with ``before`` tokens."""
+        if self.stages == 1:
+            return budget
+        # Half of the earlier groups run before this one, and keep the next stage busy meanwhile.
+        # The other half does the same at the end of the step. A group much smaller than its prefix
+        # would cost another copy of that, and be no faster.
+        return min(budget, max(budget // _FIRST_SHARE, before // 2, 2 * prefix_len))
 
     def _can_group(self, group: Sequence[Size], limit: int, prefix_len: int) -> bool:
         """Return whether samples may share a micro-batch with a prefix of ``prefix_len`` tokens."""
@@ -257,11 +261,15 @@ class Microbatching(NamedTuple):
         return [_num_positions(rows, sizes, prefixes) for rows in self.group_rows(sizes, prefixes)]
 
     def max_microbatch_rows(
-        self, extent: SampleLengths, held: int, available: int | None = None
+        self, extent: SampleLengths, held: int, available: int | None = None, spreads: bool = False
     ) -> list[float]:
         """Return upper bounds for the ``held`` largest micro-batches of any step.
 
         They count rows of the longest sample. A step has at most the ``available`` samples.
+
+        If only the tokens above a threshold are checkpointed, many small micro-batches keep more
+        than a few large ones. With ``spreads``, all but the largest therefore share their tokens
+        evenly among as many as can be held.
         """
         samples = min(self.max_samples, available or self.batch)
         rows = min(samples, -(-self.share // self.num_microbatches))
@@ -271,12 +279,20 @@ class Microbatching(NamedTuple):
         lengths = known + known[-1:] * max(samples, held * rows)
         if self.tokens is None:
             return [rows * lengths[number * rows] for number in range(held)]
-        tokens = self.tokens + extent.longest_prefix
+        tokens = self.tokens
+        if self.packs:  # Other models may have a second input, which these lengths leave out.
+            # At most all other samples come before a group of two.
+            before = round(sum(lengths[: max(samples - 2, 0)]) * extent.longest)
+            tokens = self._limit_group(tokens, before, extent.longest_prefix)
+        tokens += extent.longest_prefix
         sizes: list[float] = []
         left = sum(lengths[:samples])
         while len(sizes) < held and left > 1e-9:
             sizes.append(min(left, max(tokens / extent.longest, lengths[len(sizes)])))
             left -= sizes[-1]
+        if spreads and len(sizes) > 1:
+            others = min(held, samples) - 1
+            sizes[1:] = [sum(sizes[1:]) / others] * others
         return sizes
 
 

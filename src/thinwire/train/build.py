@@ -331,7 +331,7 @@ def build_run(
 
     groups = create_groups(config)
     transport, between, busy_s = build_transports(config, place)
-    stages = _load_stages(config, model, samples, place, try_batches)
+    stages = _load_stages(config, model, samples, place, estimate, try_batches)
     fallback = precision.Fallback(config, stages, place.rank)
     embedding = choose_embedding_owner(config, model, stages, place.device)
     slices = None
@@ -399,7 +399,12 @@ def build_run(
 
 
 def _load_stages(
-    config: Config, model: Model, samples: Splits, place: RankPlace, trains: bool
+    config: Config,
+    model: Model,
+    samples: Splits,
+    place: RankPlace,
+    need: memory.MemoryNeed | None,
+    trains: bool,
 ) -> list[BuiltInStage]:
     """Build this rank's stages and try them, for which the other ranks wait (collective)."""
     with wait_for_all_ranks(config.pipeline.first_deadline):
@@ -407,7 +412,7 @@ def _load_stages(
         with out_of_memory.annotate_oom(place.device, stages):
             compile_kernels(stages, trains, generates=bool(config.train.examples) or not trains)
         if trains:
-            dry_run_longest_batches(config, model, stages, samples, place)
+            dry_run_longest_batches(config, model, stages, samples, place, need)
     return stages
 
 

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import torch
 
 from thinwire.config.config import Config
+from thinwire.planning.estimate.memory import MemoryNeed, max_in_flight
 from thinwire.planning.estimate.work import example_inputs
 from thinwire.planning.measure.compute import time_stage
 from thinwire.tasks.base import Model
@@ -16,13 +17,23 @@ from thinwire.tasks.microbatches import Microbatching, estimate_run_lengths
 from thinwire.tasks.stage import BuiltInStage
 from thinwire.train import out_of_memory
 from thinwire.train.place import RankPlace
+from thinwire.utils import devices
 from thinwire.utils.console.status_line import doing
 
 
 def dry_run_longest_batches(
-    config: Config, model: Model, stages: Sequence[BuiltInStage], samples: Splits, place: RankPlace
+    config: Config,
+    model: Model,
+    stages: Sequence[BuiltInStage],
+    samples: Splits,
+    place: RankPlace,
+    need: MemoryNeed | None,
 ) -> None:
     """Pass the widest micro-batch of training, and that of validation, through each stage.
+
+    If the estimate ``need`` promises that the worst step fits, the stage meanwhile holds the other
+    micro-batches of that step, and room for the optimizer's state. Otherwise the run may never meet
+    that step, and is not held to it.
 
     This draws random numbers, so the run has to be seeded afterwards.
     """
@@ -33,25 +44,47 @@ def dry_run_longest_batches(
     )
     if not (is_useful and config.has_own_widths):
         return
+    memory = devices.memory(place.device)
+    # Processes that share a device would each count on the same free memory.
+    is_alone = place.local_world_size <= len(devices.choose_all(config.device))
+    is_promised = bool(need and memory and is_alone and need.total <= memory.used + memory.free)
     with doing("trying the widest micro-batch"), out_of_memory.annotate_oom(place.device, stages):
+        state_bytes = need.optimizer if need and is_promised else 0
+        state = torch.empty(state_bytes, dtype=torch.uint8, device=place.device)
         for stage in stages:
-            _dry_run_longest_batch(config, model, stage, samples.training, place)
+            _dry_run_stage(config, model, stage, samples.training, place, is_promised)
             stage.zero_grad(set_to_none=True)
             if len(samples.validation):
                 with torch.no_grad():
-                    _dry_run_longest_batch(config, model, stage.eval(), samples.validation, place)
+                    _dry_run_stage(config, model, stage.eval(), samples.validation, place)
                 stage.train()
+        del state
 
 
-def _dry_run_longest_batch(
-    config: Config, model: Model, stage: BuiltInStage, samples: Samples, place: RankPlace
+def _dry_run_stage(
+    config: Config,
+    model: Model,
+    stage: BuiltInStage,
+    samples: Samples,
+    place: RankPlace,
+    holds_others: bool = False,
 ) -> None:
     extent = estimate_run_lengths(config, samples, model)
     microbatching = Microbatching.from_config(config, model, place.data_shard)
-    (size,) = microbatching.max_microbatch_rows(extent, held=1, available=len(samples))
-    # The size counts rows of the longest sample, and is spread over whole rows.
-    rows = math.ceil(size)
-    width = max(1, round(size * extent.longest) // rows)
-    shortened = model.copy_for_length(width)
-    inputs = example_inputs(shortened, stage.stage_index, config.num_stages, rows, place.device)
-    time_stage(stage, inputs, extent.most_trained, warm_ups=0, runs=1)
+    index = stage.stage_index
+    held = 1
+    if holds_others and index < config.num_stages - 1:  # The last stage would keep its logits.
+        shape = microbatching.ranks, microbatching.stages, microbatching.max_microbatches
+        held = max_in_flight(config.pipeline.schedule, config.pipeline.ahead, index, *shape)
+
+    def make_inputs(size: float) -> list[torch.Tensor]:
+        # The size counts rows of the longest sample, and is spread over whole rows.
+        rows = math.ceil(size)
+        shortened = model.copy_for_length(max(1, round(size * extent.longest) // rows))
+        return example_inputs(shortened, index, config.num_stages, rows, place.device)
+
+    spreads = bool(config.recompute_above(place.rank))
+    widest, *others = microbatching.max_microbatch_rows(extent, held, len(samples), spreads)
+    in_flight = [stage(*make_inputs(size)) for size in others]
+    time_stage(stage, make_inputs(widest), extent.most_trained, warm_ups=0, runs=1)
+    del in_flight

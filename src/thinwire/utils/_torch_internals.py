@@ -124,7 +124,8 @@ def skip_flight_recorder(backend: str) -> None:
     The recorder fails on a group that is written in Python. The environment variable that turns it
     off would not do, since scripts set that themselves.
     """
-    getattr(torch.distributed.distributed_c10d, "_FR_SELF_RECORDING_BACKENDS", set()).add(backend)
+    c10d = torch.distributed.distributed_c10d
+    getattr(c10d, "_FR_SELF_RECORDING_BACKENDS", set[str]()).add(backend)
 
 
 def has_fast_cpu_products(dtype: torch.dtype) -> bool:

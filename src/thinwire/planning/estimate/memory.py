@@ -117,9 +117,9 @@ class RankMemoryModel(NamedTuple):
         in_stages = []
         for stage, activations in stages.items():
             count = max_in_flight(self.schedule, self.ahead, stage, *shape)
+            widths = microbatching.max_microbatch_rows(extent, count, spreads=bool(self.threshold))
             loads = [
-                _fill_with_texts(load._replace(rows=rows), microbatching, extent)
-                for rows in microbatching.max_microbatch_rows(extent, count)
+                _fill_with_texts(load._replace(rows=rows), microbatching, extent) for rows in widths
             ]
             estimates = [self._estimate_microbatch(activations, variant) for variant in loads]
             held, boundary, transient = zip(*estimates, strict=True)
