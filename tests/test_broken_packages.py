@@ -75,3 +75,14 @@ def test_transformers_and_peft_load_beside_broken_packages(tmp_path):
     )
     environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(tmp_path), *sys.path])}
     subprocess.run([sys.executable, "-c", code], env=environment, check=True)
+
+
+def test_bitsandbytes_is_imported_without_output_and_without_the_hubs_kernels(tmp_path):
+    (tmp_path / "kernels.py").write_text("print('downloaded')")
+    (tmp_path / "bitsandbytes.py").write_text(
+        "import os\ntry:\n import kernels\nexcept ImportError:\n os.write(2, b'complaint')"
+    )
+    code = "import thinwire, bitsandbytes; print('later'); import kernels; exit('heard')"
+    command = [sys.executable, "-c", code]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert (done.stdout, done.stderr) == ("later\ndownloaded\n", "heard\n")

@@ -9,14 +9,10 @@ from __future__ import annotations
 import contextlib
 import inspect
 import logging
-import os
 import platform
-import shutil
 import sys
-import sysconfig
 import warnings
 from collections.abc import Callable, Hashable, Iterable, Iterator
-from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -28,12 +24,13 @@ from thinwire.models._transformers_internals import OptionalKernel, as_optional_
 from thinwire.models.counting.training import list_tensors
 from thinwire.utils import devices
 from thinwire.utils._torch_internals import tree_map_only
+from thinwire.utils.broken_packages import dropping_stderr
 from thinwire.utils.console import status_line
 from thinwire.utils.console.words import describe_error
 
 _LOG = logging.getLogger(__name__)
 _NEED_NVCC = ("causal-conv1d", "mamba-ssm")  # pip builds these from their source.
-_CONVOLUTION = "causal-conv1d"  # Its kernels save little, since torch's own convolution is one too.
+_CONVOLUTION = "causal-conv1d"  # It saves little, since torch has a kernel for that too.
 _TRIED_POSITIONS = 256  # These are several chunks of any kernel.
 _COMPILING_S = 4 * 3600.0  # A trial counts as progress for so long.
 #: The packages whose failure this process has reported.
@@ -68,6 +65,8 @@ class _TriedKernel:
                 status_line.doing(activity, _COMPILING_S),
                 warnings.catch_warnings(action="ignore"),
             ):
+                if package != _CONVOLUTION:  # The others are written in Triton.
+                    _start_triton()
                 _run_on_copies(self._function, args, kwargs)
                 devices.synchronize(device)
         except torch.OutOfMemoryError:
@@ -75,11 +74,10 @@ class _TriedKernel:
         except Exception as error:  # noqa: BLE001  A compiler or a kernel can raise anything.
             if package not in _failed:
                 _LOG.warning(
-                    "note: a kernel of %s fails on %s (%s), so slower plain torch replaces it%s",
+                    "note: a kernel of %s fails on %s (%s), so slower plain torch replaces it",
                     package,
                     device,
                     describe_error(error),
-                    _advise_on_compiler(),
                 )
             _failed.add(package)
             return False
@@ -99,12 +97,19 @@ def _run_on_copies(function: Callable[..., Any], args: Any, kwargs: Any) -> None
             torch.autograd.backward(outputs, [*map(torch.ones_like, outputs)])
 
 
-def _advise_on_compiler() -> str:
-    """Return the end of a note, if this machine lacks what Triton builds its launcher with."""
-    has_compiler = any(map(shutil.which, (os.environ.get("CC", "gcc"), "clang")))
-    if has_compiler and Path(sysconfig.get_path("include"), "Python.h").exists():
-        return ""
-    return "; Triton needs a C compiler and Python's headers: apt install gcc python3-dev"
+def _start_triton() -> None:
+    """Let Triton build its launcher, whose compiler would otherwise fail with many lines."""
+    triton = sys.modules.get("triton")
+    if triton is None:
+        return
+    try:
+        with dropping_stderr():
+            triton.runtime.driver.active.get_current_target()
+    except Exception as error:
+        raise RuntimeError(
+            "Triton can't start; it needs a C compiler and Python's headers, which Debian and "
+            "Ubuntu have as gcc and python3-dev"
+        ) from error
 
 
 def guard_kernels(model: nn.Module) -> None:

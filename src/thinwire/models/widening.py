@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from thinwire.utils import devices
+from thinwire.utils.console.words import describe_error
 
 _LOG = logging.getLogger(__name__)
 _OUTERMOST = 1 - (1 / 30 + 1 / 32) / 2  # the quantile of the largest level
@@ -120,11 +121,10 @@ def _has_bitsandbytes(device: torch.device, dtype: torch.dtype) -> bool:
     except Exception as error:  # noqa: BLE001  A broken installation can raise anything.
         _LOG.warning(
             "note: NF4 is dequantized to %s on %s by torch operators; a working bitsandbytes would "
-            "be faster (pip install 'bitsandbytes>=0.50'). %s: %s",
+            "be faster (pip install 'bitsandbytes>=0.50'). %s",
             dtype,
             device,
-            type(error).__name__,
-            str(error).strip().partition("\n")[0],
+            describe_error(error),
         )
         return False
     return True

@@ -116,24 +116,22 @@ class _QuietLoader(SourceFileLoader):
     """Runs a package without its output, and without the hub."""
 
     def exec_module(self, module: ModuleType) -> None:
-        with contextlib.ExitStack() as stack:
-            with contextlib.suppress(OSError):  # A process may have no stderr.
-                stack.enter_context(_dropping_stderr())
-            if self.name == "bitsandbytes":
-                # On a CPU with AVX-512, it would download a CPU kernel from the hub and run it.
-                stack.enter_context(_hiding("kernels"))
+        # On a CPU with AVX-512, bitsandbytes would download a CPU kernel from the hub and run it.
+        offline = _hiding("kernels") if self.name == "bitsandbytes" else contextlib.nullcontext()
+        with dropping_stderr(), offline:
             super().exec_module(module)
 
 
 @contextlib.contextmanager
-def _dropping_stderr() -> Iterator[None]:
+def dropping_stderr() -> Iterator[None]:
     """Drop what is written to the descriptor, which a compiler that Triton starts inherits."""
-    with os.fdopen(os.dup(2), "wb") as original, Path(os.devnull).open("wb") as nowhere:
-        os.dup2(nowhere.fileno(), 2)
-        try:
-            yield
-        finally:
-            os.dup2(original.fileno(), 2)
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(OSError), Path(os.devnull).open("wb") as nowhere:
+            original = os.dup(2)  # This fails in a process that has no stderr.
+            stack.callback(os.close, original)
+            stack.callback(os.dup2, original, 2)
+            os.dup2(nowhere.fileno(), 2)
+        yield
 
 
 @contextlib.contextmanager
