@@ -29,7 +29,7 @@ SEED := $(shell date +%s)
 CONFIGURE :=
 CMAKE = $(or $(shell command -v cmake),$(VENV)/bin/cmake)
 
-.PHONY: demo test test-all test-gpu fuzz lint docs dist clean
+.PHONY: demo test test-all test-gpu plain fuzz lint docs dist clean
 
 # The same steps compressed, uncompressed and in bf16, over a link that matters for this model: two
 # minutes on two cores.
@@ -117,6 +117,21 @@ build/oldest/installed: pyproject.toml constraints.txt
 	test -x $(@D)/bin/pip || $(PYTHON) -m venv $(@D)
 	$(@D)/bin/pip install --no-input --prefer-binary --no-compile --constraint constraints.txt \
 		$(foreach name,transformers peft accelerate,$(call oldest,$(name))) datasets gguf $(FOR_TESTS)
+	touch $@
+
+# What a user gets: the README's install line in a new environment, with nothing pinned. It takes
+# 6 GB. The suites torch, readme and null-cuda share it.
+plain: build/plain/installed
+
+build/plain/created: pyproject.toml
+	$(CHECK_PYTHON)
+	$(PYTHON) -m venv --clear $(@D)
+	touch $@
+
+build/plain/installed: build/plain/created $(KERNELS) $(shell find src -name '*.py')
+	$(@D)/bin/pip install --no-input '.[models]'
+	$(@D)/bin/pip install --no-input --quiet hypothesis pytest pytest-timeout
+	$(@D)/bin/pip list
 	touch $@
 
 # It takes 5 GB, or 1 GB where PIP_EXTRA_INDEX_URL names an index of torch's CPU builds.

@@ -5,6 +5,7 @@ The top of this file does not import torch, since xdist loads it before it start
 
 from __future__ import annotations
 
+import atexit
 import fcntl
 import gc
 import os
@@ -89,6 +90,7 @@ def is_in_part(name: str, part: str) -> bool:
 
 def pytest_collection_finish() -> None:
     gc.freeze()  # Each search for garbage would otherwise visit all modules and tests again.
+    atexit.register(gc.unfreeze)  # Triton reports what is never collected as leaked.
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

@@ -77,7 +77,9 @@ Path("done").touch()
 def test_pip_has_installed_the_newest_torch_that_the_readme_names() -> None:
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     assert re.findall(r"torch (\d+\.\d+) to (\d+\.\d+)", readme) == [TESTED_TORCH]
-    assert torch.__version__ >= TESTED_TORCH[1], "does a constraint cap pip's torch here?"
+    newest = (ROOT / "requirements/newest-torch.txt").read_text().strip().removeprefix("torch==")
+    assert newest.startswith(f"{TESTED_TORCH[1]}.")
+    assert torch.__version__ >= newest, "does a constraint cap pip's torch here?"
 
 
 def test_torchs_own_operations_cross_an_encrypted_link(cluster) -> None:

@@ -13,6 +13,7 @@ import shlex
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -24,11 +25,11 @@ ROOT = Path(__file__).parents[1]
 TURNS = 8
 EVEN = range(0, TURNS, 2)
 ODD = range(1, TURNS, 2)
-TORCH = os.environ.get("TORCH") or (
-    (ROOT / "requirements/newest-torch.txt").read_text().strip().removeprefix("torch==")
-)
+#: The environment of the suite ``torch``.
+WITH_TORCH = f"build/torch-{os.environ['TORCH']}" if os.environ.get("TORCH") else "build/plain"
 BOTH_CORES = "-n 2 --dist worksteal"
 _NO_TESTS = 5  # an exit code of pytest
+_MAKING = threading.Lock()  # Suites that run side by side may need the same target.
 
 
 @dataclasses.dataclass(frozen=True)
@@ -95,12 +96,25 @@ SUITES = {
         turns=(3, 7),
         is_light=True,
     ),
+    "readme": Suite(
+        "the README's lines on two hosts, in a plain install; it needs root",
+        "tests/readme.py",
+        needs="plain",
+        is_light=True,
+    ),
+    "null-cuda": Suite(
+        "blocks of published widths on the CUDA build of a plain install, without a card",
+        "tests/null_cuda/suite.py",
+        needs="plain",
+        is_light=True,
+    ),
     "torch": Suite(
-        "what a release of torch can break, on the newest one or on TORCH=2.14.1",
+        "what a release of torch can break, in a plain install or on TORCH=2.14.1",
         "tests/releases.py",
-        needs=f"build/torch-{TORCH}/installed",
+        needs=f"{WITH_TORCH}/installed",
         environment=_path("src"),
-        python=str(ROOT / f"build/torch-{TORCH}/bin/python"),
+        python=str(ROOT / WITH_TORCH / "bin/python"),
+        is_light=True,
     ),
     "zoo": Suite(
         "the most used architectures", f"{BOTH_CORES} tests/zoo.py", turns=(3, 7), parts=2
@@ -193,8 +207,10 @@ def run(suite: Suite, turn: int | None, more: list[str]) -> tuple[str, str]:
     if chosen is None:
         later = next(later for later in itertools.count(turn) if suite.choose_part(later))
         return "left", f"its next turn is {later}"
-    if suite.needs and subprocess.call(["make", suite.needs], cwd=ROOT):
-        return "FAILED", f"make {suite.needs} has failed"
+    if suite.needs:
+        with _MAKING:
+            if subprocess.call(["make", suite.needs], cwd=ROOT):
+                return "FAILED", f"make {suite.needs} has failed"
     words = [*shlex.split(suite.arguments), *more]
     part = ""
     number, count = chosen

@@ -172,6 +172,16 @@ def test_the_count_follows_tensors_whose_sizes_depend_on_values() -> None:
 
 
 @pytest.mark.long
+def test_quantized_experts_of_published_size_hide_no_scores_of_eager_attention(tmp_path) -> None:
+    todays.tokenizer_of("gpt-oss").save_pretrained(tmp_path)
+    todays.published_config("gpt-oss", num_hidden_layers=2).save_pretrained(tmp_path)
+    words = ["--model.dtype=nf4", "--lora.rank=2", "--data.pack=false", "--data.rules=6"]
+    model = Pretrained(settings(tmp_path, *words), 4000, ())
+    scores = 64 * 4000**2 * 4  # of all heads, in float32
+    assert model.estimate_activations(0, MicrobatchSpec(1, 4000)).held > scores
+
+
+@pytest.mark.long
 def test_a_loop_over_positions_is_counted_in_short_rows(tmp_path) -> None:
     saved.save(tmp_path)  # for its tokenizer
     config = transformers.MambaConfig(vocab_size=128, hidden_size=32, num_hidden_layers=2)

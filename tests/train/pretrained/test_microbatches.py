@@ -137,6 +137,23 @@ def test_no_step_holds_more_tokens_than_the_estimate_counts(count, tokens):
         assert sum(held) <= bound + 1e-6
 
 
+@pytest.mark.parametrize("samples", [4, 8, 16])
+@pytest.mark.parametrize("held", [3, 5])
+def test_no_step_keeps_more_tokens_below_a_threshold_than_the_estimate_counts(samples, held):
+    data = drawn(0, 40)
+    longest = max(data)
+    extent = SampleLengths(longest, largest=tuple(sorted(data, reverse=True)))
+    splitter = microbatching(16, 4 * longest, packs=True)
+    bounds = splitter.max_microbatch_rows(extent, held, samples, spreads=True)
+    threshold = 0.25  # of the longest sample
+    for seed in range(50):
+        lengths = random.Random(seed).sample(data, samples)
+        groups = splitter.group_rows([(length,) for length in lengths])
+        sizes = sorted(sum(lengths[row] for row in rows) / longest for rows in groups)[-held:]
+        assert max(sizes) <= max(bounds) + 1e-6
+        assert sum(min(x, threshold) for x in sizes) <= sum(min(x, threshold) for x in bounds)
+
+
 @pytest.mark.parametrize(("shares", "part"), [("8,8", 1 / 2), ("12,4", 3 / 4)])
 def test_replicas_get_tokens_in_proportion_to_their_shares(shares, part):
     config = by_name.build(

@@ -1,0 +1,136 @@
+"""Adapts each process to a card without values, and to weights that are holes in a sparse file.
+
+This is all that differs from a user's run, beside the runtime. Processes append what they observe
+to the file that ``NULL_CUDA_LOG`` names. With ``NULL_CUDA_TUNES``, Triton compiles all variants.
+"""
+
+import atexit
+import ctypes
+import functools
+import json
+import os
+import sys
+from importlib.machinery import PathFinder
+
+PATCHES = {}
+
+
+class PatchingFinder:
+    def find_spec(self, name, path, target=None):
+        spec = PathFinder.find_spec(name, path) if name in PATCHES else None
+        if spec is not None:
+            execute = spec.loader.exec_module
+
+            def execute_and_patch(module):
+                execute(module)
+                for owner, attribute, wrapper in PATCHES[name]:
+                    replace(getattr(module, owner) if owner else module, attribute, wrapper)
+
+            spec.loader.exec_module = execute_and_patch
+        return spec
+
+
+def replace(owner, attribute, wrapper):
+    original = getattr(owner, attribute)
+    setattr(owner, attribute, lambda *args, **kwargs: wrapper(original, *args, **kwargs))
+
+
+def wraps(module, function):
+    """Replace a function once its module is imported; the wrapper gets the original first."""
+    owner, _, attribute = function.rpartition(".")
+    return lambda wrapper: PATCHES.setdefault(module, []).append((owner, attribute, wrapper))
+
+
+def log(event, **facts):
+    with open(os.environ.get("NULL_CUDA_LOG", os.devnull), "a") as file:  # noqa: PTH123
+        print(json.dumps({"event": event, **facts}), file=file)
+
+
+@functools.cache
+def enter_mode():
+    import torch
+    from null_values import Values
+
+    torch.backends.cudnn.enabled = False  # The runtime has no cuDNN for convolutions.
+    return Values(has_floats=False).__enter__()
+
+
+@wraps("thinwire.utils.devices", "activate")
+def activate_with_values(activate, device):
+    if device.type == "cuda":
+        enter_mode()
+    return activate(device)
+
+
+@wraps("thinwire.utils.devices", "fault_of")
+def try_device_with_floats(fault_of, name):
+    enter_mode().has_floats = True  # The trial has a process of its own.
+    return fault_of(name)
+
+
+@wraps("thinwire.models.widening", "_check_bitsandbytes")
+def accept_any_values(check, device, dtype):
+    try:
+        check(device, dtype)
+    except ValueError:
+        log("bitsandbytes")
+
+
+@wraps("thinwire.models.quantized", "encode")
+def encode_without_reading(encode, weight, form):
+    parts = sys.modules[encode.__module__].empty_parts(weight.shape, form, "cpu")
+    parts["columns"].zero_()
+    return parts
+
+
+@wraps("thinwire.utils.digest_cache", "CachedDigest.get")
+def digest_without_reading(get, entry):
+    return "0" * 32 if entry.size > 1e8 else get(entry)
+
+
+@wraps("thinwire.tasks.pretrained.untrained_tokens", "find_untrained_tokens")
+def take_all_tokens_as_trained(*args):
+    return {}  # Rows of zeros would all look untrained.
+
+
+@wraps("thinwire.train.examples", "_generate_answer")
+def answer_briefly(generate, generator, parser, prompt, limit, seconds):
+    return generate(generator, parser, prompt, 2, seconds)
+
+
+@wraps("triton.runtime.autotuner", "Autotuner.prune_configs")
+def keep_one_variant(prune, tuner, arguments):
+    variants = prune(tuner, arguments)
+    return variants if os.environ.get("NULL_CUDA_TUNES") else variants[:1]
+
+
+@wraps("triton.compiler.compiler", "compile")
+def log_compilation(compile_kernel, source, *args, **kwargs):
+    log("compile", name=source.name, types=str(source.signature))
+    return compile_kernel(source, *args, **kwargs)
+
+
+@wraps("thinwire.train.build", "build_stages")
+def log_load(build, *args):
+    log("load")
+    return build(*args)
+
+
+@wraps("thinwire.train.step", "train_step")
+def log_step(step, *args, **kwargs):
+    attention = enter_mode().attention
+    attention.clear()
+    result = step(*args, **kwargs)
+    log("step", attention=sorted(attention))
+    return result
+
+
+@atexit.register
+def log_context():
+    if os.path.basename(sys.argv[0]) == "thinwire":  # noqa: PTH119  This is the command itself.
+        has_context = ctypes.CDLL(None).null_cuda_has_context
+        has_context.restype = ctypes.c_bool
+        log("exit", has_context=has_context())
+
+
+sys.meta_path.insert(0, PatchingFinder())

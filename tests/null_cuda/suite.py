@@ -1,0 +1,71 @@
+"""A few blocks of today's models, at their published widths, on torch's CUDA build."""
+
+import os
+import subprocess
+
+import pytest
+
+from tests.null_cuda import runs
+from tests.null_cuda.build import Card, with_card
+from tests.plain_install import PLAIN, find_foreign_lines
+
+pytestmark = pytest.mark.timeout(1200)
+CARD = Card("RTX 4060 Ti", 16, 89)
+#: A whole model needs these on such a card.
+AS_IF_WHOLE = ["--model.dtype=nf4", "--train.recompute", "--pipeline.microbatch-tokens=512"]
+QWEN_LAYERS = ["linear_attention", "full_attention"]
+
+
+def finetune(family, folder, cards, layers, options=(), **variables):
+    """Run some blocks, check what holds for every model, and return the machines."""
+    model = folder / "model"
+    runs.save_sparse_model(family, model, num_hidden_layers=len(layers), layer_types=layers)
+    _, machines = runs.finetune(folder, cards, [*AS_IF_WHOLE, *options], **variables)
+    for machine in machines:
+        assert find_foreign_lines(machine.output) == []
+        assert len(machine.select("load")) == 1
+        assert len(machine.select("step")) == 2
+        assert 1 <= machine.estimate / machine.peak <= 1.25
+        assert machine.select("bitsandbytes")
+        assert [entry["has_context"] for entry in machine.select("exit")] == [False]
+        for step in machine.select("step"):
+            assert any("backward" in name for name in step["attention"]), "no fused attention"
+            assert not any("cudnn" in name for name in step["attention"])
+    return machines
+
+
+def test_gpt_oss_trains_on_two_unlike_cards(tmp_path):
+    cards = [CARD, Card("H100", 80, 90)]
+    layers = ["sliding_attention", "full_attention"]
+    assert len(finetune("gpt-oss", tmp_path, cards, layers, ["--parallel.pipeline=2"])) == 2
+
+
+def test_gemma_trains_with_both_sizes_of_heads(tmp_path):
+    assert finetune("gemma4", tmp_path, [CARD], ["sliding_attention", "full_attention"])
+
+
+def test_linear_attention_is_compiled_only_for_the_stages_dtype(tmp_path):
+    (machine,) = finetune("qwen3.5", tmp_path, [CARD], QWEN_LAYERS)
+    assert "the recurrent layers use flash-linear-attention" in machine.output
+    signatures = " ".join(entry["types"] for entry in machine.select("compile"))
+    assert "'v': '*bf16'" in signatures
+    assert "'v': '*fp32'" not in signatures
+
+
+def test_without_a_working_compiler_one_line_says_that_plain_torch_takes_over(tmp_path):
+    compiler = tmp_path / "cc"
+    compiler.write_text("#!/bin/sh\necho 'fatal error: Python.h: No such file' >&2\nexit 1\n")
+    compiler.chmod(0o755)
+    variables = {"CC": compiler, "TRITON_CACHE_DIR": tmp_path / "empty"}
+    (machine,) = finetune("qwen3.5", tmp_path, [CARD], QWEN_LAYERS, **variables)
+    assert machine.output.count("a kernel of flash-linear-attention fails") == 1
+    assert "it needs a C compiler" in machine.output
+    assert "the recurrent layers use" not in machine.output
+
+
+def test_the_card_is_as_large_as_it_says():
+    code = "import torch; x = torch.empty(15 << 30, dtype=torch.int8, device='cuda'); x[::8] + 1"
+    command = [PLAIN / "bin/python", "-c", code]
+    environment = os.environ | with_card(CARD)
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    assert "CUDA out of memory. Tried to allocate 1.88 GiB" in done.stderr

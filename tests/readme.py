@@ -1,0 +1,79 @@
+"""Types the README's lines on two hosts, in the environment that its install line makes.
+
+The model is tiny. With ``README_MODEL=HuggingFaceTB/SmolLM2-135M-Instruct`` it comes from the cache
+of the hub instead, and ``README_JOINER`` may name the folder of another environment for ``join``.
+"""
+
+import functools
+import json
+import os
+import re
+import shlex
+import shutil
+from pathlib import Path
+
+import gguf
+import peft
+import pytest
+import transformers
+
+from tests.blocks import ROOT
+from tests.machines.hosts import hosts
+from tests.models import todays
+from tests.plain_install import PLAIN, become, find_foreign_lines
+
+README = (ROOT / "README.md").read_text(encoding="utf-8")
+MODEL = os.environ.get("README_MODEL")
+JOINER = Path(os.environ.get("README_JOINER", PLAIN))
+TIMEOUT_S = 1500 if MODEL else 300  # for a line
+
+
+def type_line(host, environment, line):
+    """Start a line in a shell whose ``thinwire`` is that of this environment."""
+    script = f"echo Hello | {shlex.quote(str(environment))}/bin/{line}"  # ``chat`` reads this.
+    return host.run(functools.partial(become, ["/bin/sh", "-c", script]))
+
+
+def run_line(line, office, other):
+    """Run a line, and the line for ``join`` if it prints one; return the first one's stdout."""
+    processes = [type_line(office, PLAIN, line)]
+    if "--nodes 2" in line:
+        office.shows("--key", TIMEOUT_S)
+        join = re.search(r"thinwire join \S+ --key \S+", office.shown)
+        processes.append(type_line(other, JOINER, join[0]))
+    for process in processes:
+        code = process.wait(TIMEOUT_S)
+        output = process.out.read_text() + process.err.read_text()
+        print(f"$ {line}\n{output}")
+        assert code == 0
+        assert find_foreign_lines(output) == []
+    return processes[0].out.read_text()
+
+
+def test_the_environment_is_made_by_the_install_line():
+    (requirement,) = re.findall(r"^pip install (.+)$", README, re.M)
+    assert f"/bin/pip install --no-input {requirement}\n" in (ROOT / "Makefile").read_text()
+
+
+@pytest.mark.timeout(4 * TIMEOUT_S)
+def test_the_lines_lead_from_chats_to_a_model(tmp_path):
+    model = MODEL or "model"
+    with hosts(tmp_path, "office", "home") as (office, home):
+        if not MODEL:
+            todays.save("qwen3", office.folder / model, num_hidden_layers=2)
+        shutil.copy(ROOT / "examples/chats.jsonl", office.folder)
+        todays.write_chats(office.folder / "other.jsonl", 6)
+        for line in re.findall(r"^thinwire (?!join).+$", README, re.M):
+            if line.endswith("runs/two") and "finetune" in line:
+                # The README's model fits no single machine, and this one would.
+                line += " --parallel.pipeline 2"
+            assert run_line(line.replace("Qwen/Qwen3-8B", model), office, home)
+    run = office.folder / "runs/two"
+    assert len(json.loads((run / "summary.json").read_text())["memory"]) == 2
+    base = transformers.AutoModelForCausalLM.from_pretrained(MODEL or office.folder / model)
+    tuned = peft.PeftModel.from_pretrained(base, run / "adapter")
+    # These begin as zeros, so each has come from the host that trained it.
+    matrices = [x for name, x in tuned.state_dict().items() if "lora_B" in name]
+    assert [bool(x.any()) for x in matrices] == [True] * 7 * base.config.num_hidden_layers
+    (exported,) = run.rglob("*.gguf")
+    assert len(gguf.GGUFReader(exported).tensors) > len(matrices)
