@@ -270,7 +270,7 @@ def start_worker(
     if target is not None:
         # CUDA's allocator warns whenever it has to empty its cache, which is usual on a full card.
         environment.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
-    start: Callable[..., Process] = functools.partial(
+    start: Callable[..., subprocess.Popen[Any]] = functools.partial(
         subprocess.Popen, command, stdin=subprocess.PIPE, creationflags=flags, env=environment
     )
     if stderr is None:
