@@ -179,6 +179,8 @@ class Switches:
     rounds_lora_once: bool = _since(6)
     #: Attention with sinks, as in gpt-oss, takes a fused kernel, which rounds differently.
     fuses_attention_sinks: bool = _since(7)
+    #: A mixture of experts joins texts also if its configuration sets ``output_router_logits``.
+    joins_despite_router_logits: bool = _since(7)
 
 
 @functools.cache  # Readers ask for each row.

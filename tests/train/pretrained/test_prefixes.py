@@ -276,3 +276,12 @@ def test_the_rows_of_a_step_give_back_its_samples_within_the_estimated_memory(se
             else:
                 found[int(rows.sample_ids[row])] = prefix + tokens
     assert found == dict(enumerate(texts))
+
+
+@pytest.mark.parametrize(("more", "shares"), [([], True), (["--data.rules=6"], False)])
+def test_a_mixture_that_returns_router_logits_shares_prefixes_in_new_runs(more, shares, tmp_path):
+    write_chats(tmp_path / "chats.jsonl", [30] * 16)
+    words = options(tmp_path, "Qwen3MoeForCausalLM", output_router_logits=True)
+    config = resolve(parse_train_args([*words, *more])[0])
+    task = task_of(config)
+    assert task.build_model(config, task.load_data(config)).shares_prefixes == shares

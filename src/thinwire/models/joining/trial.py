@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
 import logging
 import warnings
@@ -82,8 +83,15 @@ _RESULTS: dict[tuple[type, str, str | None], Joining] = {}
 
 
 @torch.compiler.disable  # type: ignore[untyped-decorator]
-def try_joining(model_class: type, config: Any) -> Joining:
-    """Return how a causal language model of the transformers library joins texts."""
+def try_joining(model_class: type, config: Any, with_router_loss: bool = False) -> Joining:
+    """Return how a causal language model of the transformers library joins texts.
+
+    A configuration may ask for the model's own router loss, which fails on the masks of joined
+    texts. Stages never compute that loss, so the trial does so only ``with_router_loss``.
+    """
+    if not with_router_loss and getattr(config.get_text_config(), "output_router_logits", False):
+        config = copy.deepcopy(config)
+        config.get_text_config().output_router_logits = False
     attention = attention_of(config.get_text_config())
     key = model_class, config.to_json_string(use_diff=False), attention
     if key not in _RESULTS:

@@ -7,7 +7,7 @@ from typing import Any
 from thinwire.config.config import Config
 from thinwire.data.rules import switches
 from thinwire.models._transformers_internals import attention_of
-from thinwire.models.joining.trial import Joining
+from thinwire.models.joining.trial import Joining, try_joining
 
 #: The only models that join texts in stored runs with earlier data rules. This list never grows.
 _JOINED_BY_NAME = frozenset(
@@ -26,6 +26,8 @@ def choose_joining(stage: Any, config: Config, context: int, is_traced: bool) ->
     if not is_tried and hf_config.model_type not in _JOINED_BY_NAME:
         return Joining()
     joining: Joining = stage.joining
+    if is_tried and joining.packs and not switches(config.data.rules).joins_despite_router_logits:
+        joining = try_joining(stage.whole_class, hf_config, with_router_loss=True)
     if joining.mixers and config.train.compile is not None:
         return Joining(obstacle="its recurrent layers can't be compiled for joined texts")
     if not is_tried:
