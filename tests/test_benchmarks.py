@@ -86,6 +86,7 @@ def test_the_product_takes_each_plan_of_replicas(plan: str) -> None:
     assert config.nproc == hosts
 
 
+@pytest.mark.long
 def test_real_gradients_take_fewer_bytes_and_sidco_keeps_the_share_that_was_asked_for() -> None:
     before, after = adaptive_compression.last_gradients(*adaptive_compression.small_gpt(), steps=3)
     assert all(row["bytes"] < 0.9 for row in adaptive_compression.widths(before, after))

@@ -64,6 +64,7 @@ def test_a_machine_that_is_faster_alone_stays_alone() -> None:
     assert "Don't distribute it: fast alone" in format_verdict(found, ways, way)
 
 
+@pytest.mark.long
 def test_one_machine_is_not_compared_with_local_steps_without_a_word() -> None:
     way, _, found = best(Site("slow", 1e6, 1e6, speed=0.2), Site("fast", 1e6, 1e6))
     alone = dataclasses.replace(way, seconds=8.0)
@@ -92,6 +93,7 @@ def test_a_pipeline_that_shares_a_large_matrix_has_both_of_its_ends_in_one_proce
     assert {one.schedule for one in ways} == {"V1F1B"}  # whatever the links send
 
 
+@pytest.mark.long
 def test_a_pipeline_that_sends_only_the_used_rows_of_that_matrix_needs_no_v() -> None:
     size = 16 * WORK.parameters
     shape = 50257, 768

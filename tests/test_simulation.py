@@ -187,6 +187,7 @@ def test_the_depth_follows_the_link_as_far_as_memory_allows() -> None:
     assert depth(30, 0.03, room=[1, 1]) == 2  # what torch's own takes
 
 
+@pytest.mark.long_except("1-*", "8-1F1B")
 @pytest.mark.parametrize("schedule", SCHEDULES)
 @pytest.mark.parametrize("window", [1, 8])
 def test_no_schedule_is_faster_than_its_ranks_compute(schedule: str, window: int) -> None:

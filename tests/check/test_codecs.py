@@ -24,7 +24,7 @@ from thinwire.tools.check.suite import OF_CODECS, examine
 BUILT_IN = [*ALL, "int6:hadamard,group=100", "tile:bits=3", "topk:0.3", "threshold:2/tile"]
 
 
-@pytest.mark.long_except("int4:group=row", "randk:0.2")
+@pytest.mark.long_except("int4:group=row")
 @pytest.mark.parametrize("spec", BUILT_IN)
 def test_built_in_codecs_do_all_that_is_asked(spec: str) -> None:
     report = examine(spec)

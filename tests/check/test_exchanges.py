@@ -76,6 +76,7 @@ def test_a_sum_is_no_mean() -> None:
     assert wrong(summed) == {"mean"}
 
 
+@pytest.mark.long
 def test_ranks_that_differ_in_the_last_bit_do_not_agree() -> None:
     def apart(made: Any, found: Outcome, tensors: Any) -> Outcome:
         more = 1 + 1e-6 * made.peers.rank

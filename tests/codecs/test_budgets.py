@@ -132,6 +132,7 @@ def test_all_kernels_agree_with_the_twin_also_on_damaged_payloads(name, message,
     assert all(one == found[0] for one in found)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", NAMES)
 def test_the_twin_agrees_on_a_message_of_several_blocks(name):
     codec, x = tw.codec(f"{name}:2"), uneven(1, 150, 1088)

@@ -43,6 +43,7 @@ def csv_of(path: Path, count: int, separator: str = ",", end: str = "\n") -> Pat
     return path
 
 
+@pytest.mark.long_except("*-;-*")
 @pytest.mark.parametrize(("separator", "end"), [(",", "\n"), (";", "\r\n"), ("\t", "\n")])
 @pytest.mark.parametrize("labelled", [False, True])
 def test_a_table_is_copied_as_it_is_read_row_by_row(

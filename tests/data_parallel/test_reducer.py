@@ -64,6 +64,7 @@ def test_replicas_stay_the_same_well_past_every_warm_up(kind):
     assert replicas.same(together(partial(after_steps, kind, steps), ranks=3))
 
 
+@pytest.mark.long_except("reduce ef(topk:0.05)-5", "local powersgd:1-3")
 @pytest.mark.parametrize(
     ("kind", "world"),
     [
@@ -151,7 +152,7 @@ def one_bad(spec, bad, where, rank, transport):
     }
 
 
-@pytest.mark.long_except("ef(int4*", "powersgd:1-nan*", "ef(topk*")
+@pytest.mark.long_except("powersgd:1-nan-0")
 @pytest.mark.parametrize(
     ("spec", "bad", "where"),
     [

@@ -151,6 +151,7 @@ def test_after_a_checkpoint_frozen_stages_rest_as_before_it(pool: Pool, tmp_path
     assert found == [([], [0]), ([], [0]), ([], [4]), ([], [4])]
 
 
+@pytest.mark.long
 def test_samples_whose_inputs_cannot_be_read_run_once_more(pool: Pool, tmp_path: Path) -> None:
     found = pool.run(resumed_frozen, str(tmp_path), "no hashes", world_size=4)
     assert [calls for _, calls in found] == [[4]] * 4

@@ -243,7 +243,7 @@ def test_batches_of_several_sizes_go_by_slot(pool: Pool) -> None:
     assert len(one) == 3
 
 
-@pytest.mark.long_except("ef(int4)")
+@pytest.mark.long
 @pytest.mark.parametrize(
     "backward",
     [

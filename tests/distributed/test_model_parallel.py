@@ -186,6 +186,7 @@ def parallel(rank, ranks, spec, gathered):
     return max(errors), [x.tolist() for x in results[1][:2]]
 
 
+@pytest.mark.long_except("*-3-*")
 @pytest.mark.parametrize(("ranks", "gathered"), [(2, False), (3, False), (3, True)])
 @pytest.mark.parametrize(("spec", "least", "most"), [("raw", 0, 1e-6), ("int8", 1e-3, 0.03)])
 def test_styles_compute_the_layers_alike_on_all_ranks(pool, ranks, gathered, spec, least, most):

@@ -210,7 +210,7 @@ def lose_all(rank: int, step: int, pipeline: tw.Pipeline) -> None:
             store.drop(list(store.lengths))
 
 
-@pytest.mark.long_except("lose-3")
+@pytest.mark.long
 @pytest.mark.parametrize(("harm", "lost"), [(lose, 3), (lose_all, SAMPLES)])
 def test_an_end_that_has_lost_samples_gets_them_anew(pool: Pool, harm: Any, lost: int) -> None:
     found = pool.run(run, CASE, announce=False, harm=harm, world_size=2)

@@ -64,6 +64,7 @@ def test_replicas_end_with_the_same_weights(gradients: str, pool: Pool, tmp_path
     ]
 
 
+@pytest.mark.long
 def test_replicas_with_exact_gradients_learn_what_one_does(pool: Pool, tmp_path: Path) -> None:
     """The samples come in another order, so batches of all samples are compared."""
     whole = ["--train.batch=36", "--train.epochs=8", "--forward=raw", "--backward=raw"]

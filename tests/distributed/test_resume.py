@@ -83,7 +83,7 @@ CASES = {  # each has some settings that may well be combined, since whole runs 
 }
 
 
-@pytest.mark.long_except("stochastic, dropout", "replicas, in memory")
+@pytest.mark.long_except("stochastic, dropout")
 @pytest.mark.parametrize("case", CASES)
 def test_a_stopped_and_resumed_run_equals_an_uninterrupted_one_bit_for_bit(
     case: str, pool: Pool, tmp_path: Path

@@ -181,6 +181,7 @@ def test_tied_gradients_accumulate_over_steps(pool: Pool) -> None:
     assert torch.allclose(both, first + second, atol=1e-7)
 
 
+@pytest.mark.long
 def test_a_frozen_tied_parameter_gets_no_gradient(pool: Pool) -> None:
     assert pool.run(accumulate, True, world_size=4)[0] == [None] * 4
 

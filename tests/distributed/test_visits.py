@@ -151,6 +151,7 @@ def left_out(rank: int, world_size: int, case: Case) -> str:
     return parameter_hash(module)
 
 
+@pytest.mark.long
 def test_a_power_of_two_as_scale_changes_no_bit(pool: Pool) -> None:
     case = dataclasses.replace(CASE, forward="raw", backward="raw")
     plain = pool.run(train, case=case, world_size=2)

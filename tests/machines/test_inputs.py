@@ -176,6 +176,7 @@ def test_the_files_that_are_read_are_sent_and_give_the_same_samples(machines, ca
     assert samples(machines.join()) == expected
 
 
+@pytest.mark.long_except("a table", "texts", "an archive")
 @pytest.mark.parametrize("case", CASES)
 def test_an_own_copy_may_differ_in_files_that_are_not_read(machines, case):
     settings, read, others = CASES[case]

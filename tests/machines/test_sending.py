@@ -100,7 +100,7 @@ def home(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.long_except("fp8", "two stages", "own head")
+@pytest.mark.long_except("two stages", "fp8")
 @pytest.mark.parametrize("case", CASES)
 def test_received_stages_equal_those_of_the_source_and_are_no_larger(case, tmp_path):
     write, *words = CASES[case]

@@ -62,6 +62,7 @@ def test_a_file_that_is_larger_than_declared_is_refused(tmp_path, monkeypatch):
     assert not (tmp_path / "copy").exists()
 
 
+@pytest.mark.long
 def test_the_total_is_that_of_the_sockets(tmp_path):
     (folder := tmp_path / "first").mkdir()
     saved.save(folder / "base", num_hidden_layers=2)

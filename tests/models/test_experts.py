@@ -102,6 +102,7 @@ def test_lora_has_the_logits_and_gradients_of_peft_on_the_rounded_weights(family
         assert (found[name].grad - parameter.grad).norm() < 1e-4 * parameter.grad.norm(), name
 
 
+@pytest.mark.long
 def test_a_token_that_continues_a_text_has_the_logits_of_the_whole_text(tmp_path):
     model = save(tmp_path, "qwen3_moe")
     stage = tw.load(tmp_path, 0, 1, dtype="int8")
@@ -130,6 +131,7 @@ def test_nothing_as_large_as_an_expert_is_kept_for_the_backward_pass(tmp_path):
     assert 0 < max(sizes) < 128 * 128 * 4
 
 
+@pytest.mark.long
 def test_bfloat16_activations_give_nearly_the_result_of_float32(tmp_path):
     save(tmp_path, "gpt_oss")
     stage = tw.load(tmp_path, 0, 1, dtype="int8", prepare=with_lora)

@@ -53,6 +53,7 @@ def test_the_budget_is_met_and_the_layout_rebuilds_the_model(make, budget):
     assert torch.equal(model(x), shrunk.model(x))
 
 
+@pytest.mark.long
 def test_dead_channels_and_low_rank_are_both_found():
     data, model = batches(), nn.Sequential(*mlp()[:3], nn.Linear(128, 128))
     model[1].weight.data = torch.randn(128, 16) @ torch.randn(16, 192) / 20

@@ -21,7 +21,9 @@ def run(stages: list[tw.ModelStage], x: Tensor, lengths: Tensor | None = None) -
     return x
 
 
-@pytest.mark.long_except("*-sdpa", "Deberta*")
+@pytest.mark.long_except(
+    "Llama*-sdpa", "Qwen2For*-sdpa", "Qwen3Moe*-sdpa", "GPT2*-sdpa", "Bert*-sdpa"
+)
 @pytest.mark.parametrize("attention", ["eager", "sdpa"])
 @pytest.mark.parametrize("name", FAMILIES)
 def test_stages_compute_the_same_logits_to_the_bit(name: str, attention: str) -> None:

@@ -73,7 +73,7 @@ def as_a_whole(name: str, steps: int) -> tuple[dict[str, Tensor], list[float]]:
     return model.state_dict(), losses
 
 
-@pytest.mark.long_except("LlamaForCausalLM")
+@pytest.mark.long
 @pytest.mark.parametrize("name", FAMILIES)
 def test_steps_in_stages_are_those_of_the_whole_model(pool: Pool, name: str) -> None:
     weights, losses = as_a_whole(name, 6)

@@ -127,7 +127,7 @@ SEQUENCE_TO_SEQUENCE: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.long_except("BartForConditionalGeneration")
+@pytest.mark.long
 @pytest.mark.parametrize("name", SEQUENCE_TO_SEQUENCE)
 def test_an_encoder_and_its_decoder_take_two_inputs(name: str) -> None:
     model = made(name, **SEQUENCE_TO_SEQUENCE[name]).eval()

@@ -227,6 +227,7 @@ def test_bytes_do_not_depend_on_the_number_of_threads(level, group):
     assert torch.equal(found[0][1], found[1][1])
 
 
+@pytest.mark.long_except("?-*", "1[0-6]-*")
 @pytest.mark.parametrize("level", LEVELS)
 @pytest.mark.parametrize("power", [*range(21), 22])
 def test_a_row_of_any_power_of_two_is_rotated_as_by_the_twin(level, power):

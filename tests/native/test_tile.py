@@ -124,10 +124,12 @@ def test_a_tile_of_twice_the_range_gets_a_bit_more_and_ties_go_to_the_first():
     assert widths(1.0, 1.9, 4.2, 2.1) == [3, 3, 5, 3]
 
 
+@pytest.mark.long
 def test_bytes_do_not_depend_on_the_device(device):
     assert digest(device) == GOLDEN
 
 
+@pytest.mark.long
 def test_bytes_do_not_depend_on_the_default_dtype():
     torch.set_default_dtype(torch.float64)
     try:

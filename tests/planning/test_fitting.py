@@ -58,6 +58,7 @@ def test_a_refusal_names_more_machines_and_fewer_targets(run) -> None:
         fit_to_memory(*run, machine(1e6), Constraints(), can_narrow=True)
 
 
+@pytest.mark.long
 def test_adapters_leave_the_experts_alone_only_if_they_would_not_fit(tmp_path) -> None:
     """In NF4 the experts have 115 MB, and with 16 bytes a value their adapters have over 400."""
     saved.save(tmp_path)

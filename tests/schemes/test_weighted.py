@@ -127,6 +127,7 @@ def test_a_value_that_is_not_finite_is_refused_and_changes_nothing(spec):
     assert len(set(link.digests)) == 1
 
 
+@pytest.mark.long_except("delta*")
 @both
 def test_damaged_sections_are_refused_or_give_finite_values(spec):
     draw = random.Random(0)

@@ -215,6 +215,7 @@ def test_a_run_that_diverges_later_goes_on_from_its_last_sound_checkpoint(tmp_pa
     assert one_process.summary_of(folder)["val_loss"] < math.log(256)
 
 
+@pytest.mark.long
 def test_a_resumed_run_takes_another_learning_rate_and_precision(tmp_path):
     folder = tmp_path / "run"
     words = [*one_process.tiny_gpt(tmp_path), "--steps=4", "--train.schedule=constant"]

@@ -174,6 +174,7 @@ def test_torchs_own_operations_give_the_loss_of_raw_with_short_batches_too(
     assert off["tokens"] == exact["tokens"]
 
 
+@pytest.mark.long
 def test_json_is_the_only_thing_on_stdout(in_memory: Run) -> None:
     folder, result = in_memory
     assert json.loads(result.stdout) == summary_of(folder)

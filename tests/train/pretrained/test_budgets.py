@@ -96,6 +96,7 @@ def test_the_open_direction_of_an_arranged_run_suits_the_deepest_pipeline(deep):
     assert backward == "int8"
 
 
+@pytest.mark.long
 def test_each_arrangement_has_the_bits_and_bytes_of_its_own_links(deep):
     config, data = loaded([*deep, "--train.epochs=1"])
     found = fitting.size_run_at_dtype(config, data, "float32")

@@ -97,6 +97,7 @@ def test_the_losses_of_a_whole_file_are_those_of_transformers_and_peft(
     assert "codec" not in shown
 
 
+@pytest.mark.long
 def test_several_files_are_scored_together(folder, run):
     paths = [folder / "two.jsonl", folder / "three.jsonl"]
     chats = write_chats(paths[0], 2, 3) + write_chats(paths[1], 3, 3)
@@ -116,6 +117,7 @@ def test_a_split_that_is_not_scored_is_named(run, tmp_path, name, says):
     assert re.search(says, " ".join(evaluate(run, str(tmp_path))[1].split()))
 
 
+@pytest.mark.long
 def test_the_runs_own_file_is_known_under_another_name_and_after_a_move(folder, run):
     renamed = shutil.copy(folder / "chats.jsonl", folder / "renamed.jsonl")
     copied, _ = evaluate(run, str(renamed))

@@ -14,6 +14,7 @@ from tests.train.pretrained.test_generation_settings import model_in
 from thinwire.network import MemoryTransport
 
 
+@pytest.mark.long_except("3")
 @pytest.mark.parametrize("count", [1, 3])
 def test_a_batch_of_prompts_gets_the_answers_of_transformers(tmp_path, count):
     model, transport = model_in(tmp_path), MemoryTransport()

@@ -14,7 +14,7 @@ from thinwire.tasks.pretrained import exporting
 from thinwire.tasks.pretrained.model import Pretrained
 
 
-@pytest.mark.long_except("LlamaForCausalLM", "GPT2LMHeadModel", "BertForSequenceClassification")
+@pytest.mark.long_except("LlamaForCausalLM", "BertForSequenceClassification")
 @pytest.mark.parametrize("name", FAMILIES)
 def test_an_exported_model_has_the_logits_of_its_stages(name: str, tmp_path: Path) -> None:
     import transformers

@@ -79,6 +79,7 @@ def test_every_stop_token_ends_the_text(tmp_path: Path, stages: int) -> None:
     )
 
 
+@pytest.mark.long_except("3")
 @pytest.mark.parametrize("stages", [1, 3])
 def test_logits_processors_apply(tmp_path: Path, stages: int) -> None:
     model = model_in(tmp_path)

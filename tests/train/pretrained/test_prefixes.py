@@ -203,7 +203,7 @@ def test_the_prompts_of_a_file_are_found(option, prompts, found, tmp_path):
     assert sorted(map(len, sharing.prefixes)) == found  # The template adds one token.
 
 
-@pytest.mark.long_except("75")
+@pytest.mark.long
 @pytest.mark.parametrize("original", [75, 640])
 def test_longrope_shares_only_if_no_chat_can_switch_its_frequencies(original, tmp_path):
     chats = write_chats(tmp_path / "chats.jsonl", [60] * 16)  # They have 69 to 83 tokens.

@@ -149,6 +149,7 @@ def test_moved_data_is_named_with_the_option_that_finds_it(run, trained):
     assert summary_of(run)["steps"] == 5
 
 
+@pytest.mark.long
 def test_an_adapter_behind_a_link_is_renewed_where_it_lies(run, tmp_path):
     (run / "adapter").rename(tmp_path / "served")
     (run / "adapter").symlink_to("../served")

@@ -159,6 +159,7 @@ def test_a_text_without_an_answer_is_told(tmp_path: Path) -> None:
         given(source, str(tmp_path / "a.csv"))
 
 
+@pytest.mark.long
 def test_a_bad_file_for_validation_is_told_of_as_one(tmp_path: Path) -> None:
     source = model(tmp_path / "model", "T5ForConditionalGeneration")
     (tmp_path / "held.csv").write_text("")
