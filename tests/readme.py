@@ -16,6 +16,7 @@ import gguf
 import peft
 import pytest
 import transformers
+from tokenizers import pre_tokenizers
 
 from tests.blocks import ROOT
 from tests.machines.hosts import hosts
@@ -26,6 +27,14 @@ README = (ROOT / "README.md").read_text(encoding="utf-8")
 MODEL = os.environ.get("README_MODEL")
 JOINER = Path(os.environ.get("README_JOINER", PLAIN))
 TIMEOUT_S = 1500 if MODEL else 300  # for a line
+
+
+def save_tiny_model(folder):
+    todays.save("qwen3", folder, num_hidden_layers=2)
+    tokenizer = todays.tokenizer_of("qwen3")
+    # llama.cpp knows only the pre-tokenizers of published models, such as this one of GPT-2.
+    tokenizer.backend_tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+    tokenizer.save_pretrained(folder)
 
 
 def type_line(host, environment, line):
@@ -60,13 +69,15 @@ def test_the_lines_lead_from_chats_to_a_model(tmp_path):
     model = MODEL or "model"
     with hosts(tmp_path, "office", "home") as (office, home):
         if not MODEL:
-            todays.save("qwen3", office.folder / model, num_hidden_layers=2)
+            save_tiny_model(office.folder / model)
         shutil.copy(ROOT / "examples/chats.jsonl", office.folder)
         todays.write_chats(office.folder / "other.jsonl", 6)
         for line in re.findall(r"^thinwire (?!join).+$", README, re.M):
             if line.endswith("runs/two") and "finetune" in line:
                 # The README's model fits no single machine, and this one would.
                 line += " --parallel.pipeline 2"
+            if line.startswith("thinwire chat") and not MODEL:
+                line += " --tokens 8"  # A random model never ends its answer.
             assert run_line(line.replace("Qwen/Qwen3-8B", model), office, home)
     run = office.folder / "runs/two"
     assert len(json.loads((run / "summary.json").read_text())["memory"]) == 2

@@ -1,12 +1,13 @@
 """A kernel of another package is tried before it is used, and may take long to compile."""
 
-import os
+import functools
+import sys
 
 import pytest
 import torch
 
-from tests.chaos import Cluster
-from tests.forks import with_device
+from tests.chaos import KEY, Cluster
+from tests.forks import Fork, command, with_device
 from tests.models import todays
 from tests.models.test_linear_attention import install
 from thinwire.models import linear_attention
@@ -56,6 +57,11 @@ def test_plain_torch_replaces_a_kernel_that_fails(kernel, device, monkeypatch, c
     assert len(notes) == (0 if device.type == "cpu" else 1)  # A CPU never calls the kernel.
 
 
+def join_with_packages(folder, port):
+    sys.path.append(str(folder))
+    return command(["join", f"127.0.0.1:{port}"])
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("layout", ["--parallel.pipeline=2", "--arrange=none"])
 def test_a_machine_waits_beyond_its_timeout_for_another_that_compiles(tmp_path, layout):
@@ -67,11 +73,11 @@ def test_a_machine_waits_beyond_its_timeout_for_another_that_compiles(tmp_path, 
     words = ["finetune", "base", "chats.jsonl", "--nodes=2", "--address=127.0.0.1", "--out=run"]
     words += ["--steps=1", "--model.dtype=nf4", "--train.examples=0", layout]
     words += ["--pipeline.deadline=15", "--pipeline.first-deadline=15"]
-    slow = with_device("cuda")
-    slow["PYTHONPATH"] += f"{os.pathsep}{tmp_path / 'site'}"
     with Cluster(tmp_path) as cluster:
         first = cluster.typed("first", *words, **with_device("cuda"))
-        second = cluster.typed("second", "join", f"127.0.0.1:{cluster.port}", **slow)
+        join = functools.partial(join_with_packages, tmp_path / "site", cluster.port)
+        second = Fork(join, tmp_path / "site", with_device("cuda") | {"THINWIRE_KEY": KEY})
+        cluster.started.append(cluster.enter_context(second))
         cluster.completes(first, second)
         assert "compiling the kernels of flash-linear-attention" in first.out.read_text()
         assert "begins again" not in first.out.read_text()

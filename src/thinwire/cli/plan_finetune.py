@@ -248,7 +248,7 @@ def _describe_files(plan: Document, model: str, surveyor: Copies) -> Iterator[st
             pairs = zip([first, *others], shares, strict=True)
             line += f", of which {listed([f'{name} needs {bytes_text(n)}' for name, n in pairs])}"
         if others and max(shares[1:]) < size:
-            # The first machine fetches whole files while it waits, and the rest for a merge.
+            line += " with these cuts; the first also fetches whole files while it waits"
             where = f" ({bytes_text(max(shares[1:]))} if it joins)"
         if plan["download_bytes"] < size:
             line += f"; this computer has {bytes_text(size - plan['download_bytes'])} of them"
