@@ -144,9 +144,12 @@ def remember_header(file: HubFile, header: bytes) -> None:
 def recall_header(file: HubFile) -> bytes | None:
     """Return the header that ``remember_header`` has kept, if there is one."""
     try:
-        return file.ranges.header.read_bytes()
+        header = file.ranges.header.read_bytes()
     except OSError:
         return None
+    # It begins with the length of the rest, of which a power cut may have lost a part.
+    is_whole = int.from_bytes(header[:8], "little") == len(header) - 8
+    return header if is_whole else None
 
 
 def _recall_file(model: str, name: str, commit: str | None) -> HubFile | None:
