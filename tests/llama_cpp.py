@@ -390,6 +390,7 @@ def test_every_stop_token_ends_an_answer(tmp_path):
     assert sorted(ends) == ["</s>", "<done>", "<halt>", "<|im_end|>"]
 
 
+@pytest.mark.timeout(600)  # It downloads a real model, and computes for a minute.
 def test_a_fine_tuned_smollm_gives_its_greedy_answers(tmp_path):
     ask, answer = "My {} is too hot. Ideas?", "Ahoy, matey! Let yer {} cool down."
     chats = [
