@@ -73,6 +73,15 @@ def test_a_stage_downloads_its_tensors_and_then_needs_no_hub(tmp_path, monkeypat
         torch.testing.assert_close(tw.load(MODEL, 1, 2).state_dict(), expected, rtol=0, atol=0)
 
 
+def test_a_cached_header_that_is_cut_short_is_fetched_again(hub):
+    fetch(hub, "b")
+    (header,) = Path(constants.HF_HUB_CACHE).rglob("header")
+    whole = header.read_bytes()
+    header.write_bytes(whole[:100])
+    hub_module._opened.cache_clear()
+    assert fetch(hub, "b") == 8 + len(whole)  # The first request is for its length.
+
+
 def test_neighbours_share_a_request_and_a_moved_cut_fetches_only_new_tensors(hub):
     assert fetch(hub, "bcf") == 3 * SIZE
     assert len(hub.requests) == 2

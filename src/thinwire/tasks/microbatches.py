@@ -279,12 +279,7 @@ class Microbatching(NamedTuple):
         lengths = known + known[-1:] * max(samples, held * rows)
         if self.tokens is None:
             return [rows * lengths[number * rows] for number in range(held)]
-        tokens = self.tokens
-        if self.packs:  # Other models may have a second input, which these lengths leave out.
-            # At most all other samples come before a group of two.
-            before = round(sum(lengths[: max(samples - 2, 0)]) * extent.longest)
-            tokens = self._limit_group(tokens, before, extent.longest_prefix)
-        tokens += extent.longest_prefix
+        tokens = self.max_group_tokens(extent, samples) + extent.longest_prefix
         sizes: list[float] = []
         left = sum(lengths[:samples])
         while len(sizes) < held and left > 1e-9:
@@ -294,6 +289,16 @@ class Microbatching(NamedTuple):
             others = min(held, samples) - 1
             sizes[1:] = [sum(sizes[1:]) / others] * others
         return sizes
+
+    def max_group_tokens(self, extent: SampleLengths, samples: int) -> int:
+        """Return the most tokens that several of a step's samples share, without their prefix."""
+        assert self.tokens is not None
+        if not self.packs:  # The model may have a second input, which the lengths leave out.
+            return self.tokens
+        # At most all other samples come before a group of two.
+        known = [min(length, extent.longest) for length in extent.largest] or [extent.longest]
+        before = sum((known + known[-1:] * samples)[: max(samples - 2, 0)])
+        return self._limit_group(self.tokens, before, extent.longest_prefix)
 
 
 def _shared_prefix(rows: Sequence[int], prefixes: Sequence[Prefix]) -> Prefix:

@@ -175,7 +175,8 @@ def _fill_with_texts(
     prefix = extent.longest_prefix
     padded = texts * extent.longest
     if microbatching.tokens is not None:  # It limits the padding of the texts' own tokens too.
-        padded = min(padded, microbatching.tokens + prefix + texts * prefix)
+        limit = microbatching.max_group_tokens(extent, most_texts)
+        padded = min(padded, limit + prefix + texts * prefix)
     # The models that pack are strictly causal, and need no mask for a little padding.
     tolerated = MAX_PADDING if microbatching.packs else 1
     is_uneven = extent.longest > tolerated * shortest
