@@ -24,6 +24,7 @@ from tests.models import todays
 from tests.plain_install import PLAIN, become, find_foreign_lines
 
 README = (ROOT / "README.md").read_text(encoding="utf-8")
+CODE = "".join(re.findall(r"^```.*?^```", README, re.M | re.S))
 MODEL = os.environ.get("README_MODEL")
 JOINER = Path(os.environ.get("README_JOINER", PLAIN))
 TIMEOUT_S = 1500 if MODEL else 300  # for a line
@@ -72,7 +73,7 @@ def test_the_lines_lead_from_chats_to_a_model(tmp_path):
             save_tiny_model(office.folder / model)
         shutil.copy(ROOT / "examples/chats.jsonl", office.folder)
         todays.write_chats(office.folder / "other.jsonl", 6)
-        for line in re.findall(r"^thinwire (?!join).+$", README, re.M):
+        for line in re.findall(r"^thinwire (?!join).+$", CODE, re.M):
             if line.endswith("runs/two") and "finetune" in line:
                 # The README's model fits no single machine, and this one would.
                 line += " --parallel.pipeline 2"

@@ -275,8 +275,7 @@ class Microbatching(NamedTuple):
         rows = min(samples, -(-self.share // self.num_microbatches))
         if not extent.longest:
             return [rows] * held
-        known = [min(length, extent.longest) / extent.longest for length in extent.largest] or [1.0]
-        lengths = known + known[-1:] * max(samples, held * rows)
+        lengths = [n / extent.longest for n in _list_longest(extent, max(samples, held * rows))]
         if self.tokens is None:
             return [rows * lengths[number * rows] for number in range(held)]
         tokens = self.max_group_tokens(extent, samples) + extent.longest_prefix
@@ -296,9 +295,14 @@ class Microbatching(NamedTuple):
         if not self.packs:  # The model may have a second input, which the lengths leave out.
             return self.tokens
         # At most all other samples come before a group of two.
-        known = [min(length, extent.longest) for length in extent.largest] or [extent.longest]
-        before = sum((known + known[-1:] * samples)[: max(samples - 2, 0)])
+        before = sum(_list_longest(extent, max(samples - 2, 0)))
         return self._limit_group(self.tokens, before, extent.longest_prefix)
+
+
+def _list_longest(extent: SampleLengths, count: int) -> list[int]:
+    """Return upper bounds for the lengths of the ``count`` longest samples."""
+    known = [min(length, extent.longest) for length in extent.largest] or [extent.longest]
+    return (known + known[-1:] * count)[:count]
 
 
 def _shared_prefix(rows: Sequence[int], prefixes: Sequence[Prefix]) -> Prefix:
