@@ -49,6 +49,7 @@ def summary_of(run):
 
 
 @pytest.mark.skipif(not shutil.which("chromium"), reason="there is no chromium")
+@pytest.mark.long
 def test_a_browser_draws_the_summarys_numbers_and_names_stay_text(run, tmp_path):
     words = ["chromium", "--headless", "--no-sandbox", "--disable-gpu", "--no-first-run"]
     words += [

@@ -78,6 +78,7 @@ def expected(replicas: int, steps: int) -> list[Tensor]:
     return [sum(parts) / replicas for parts in zip(*(m.parameters() for m in models), strict=True)]
 
 
+@pytest.mark.long
 def test_progress_beside_an_exchange_counts_once(pool: Pool) -> None:
     steps = 20
     found = pool.run(trained, steps, 1, world_size=2)

@@ -58,6 +58,7 @@ def noted(home, name):
     return collections.Counter(path.read_text().splitlines() if path.exists() else ())
 
 
+@pytest.mark.long
 def test_two_machines_each_tokenize_a_chat_once_and_start_one_worker(tmp_path):
     distinct = prepare(tmp_path / "first")
     with Cluster(tmp_path) as cluster:

@@ -87,6 +87,7 @@ def assert_is_the_step_of_transformers(folder, chats):
     torch.testing.assert_close(found, expected.state_dict(), atol=1e-6, rtol=0)
 
 
+@pytest.mark.long
 def test_a_prompt_of_400_tokens_beside_100_others_takes_less_than_half(tmp_path):
     chats = write_chats(tmp_path / "chats.jsonl", [399] * 16, rest=48)
     words = [*options(tmp_path, num_hidden_layers=2), *ONE_STEP]

@@ -84,6 +84,7 @@ def test_a_moved_run_that_is_made_longer_renews_its_adapter_and_keeps_other_file
     assert step_in(trained / "run/adapter", trained / "run") == 4
 
 
+@pytest.mark.long
 def test_resuming_writes_a_missing_adapter_and_then_has_nothing_to_do(run):
     shutil.rmtree(run / "adapter")
     assert json.loads(resume(run, "--json").stdout)["best_step"] == step_in(run / "adapter", run)
