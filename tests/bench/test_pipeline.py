@@ -71,7 +71,8 @@ def test_nothing_is_left_when_it_is_ended(number: signal.Signals, tmp_path: Path
     with thinwire(*COMMAND, cwd=tmp_path) as process:
         deadline = time.monotonic() + 150
         started: dict[int, str] = {}
-        while sum(".pipeline.rank" in line for line in started.values()) < 2:
+        # The link is measured after the ranks were started, so all kinds of processes exist then.
+        while not any("_plain_send" in line for line in started.values()):
             assert time.monotonic() < deadline
             assert process.poll() is None, process.communicate()
             time.sleep(0.1)

@@ -72,7 +72,6 @@ def start_hosts(
         ranks = stack.enter_context(contextlib.closing(Ranks(channels)))
         options: dict[str, Any] = {
             "stdin": subprocess.DEVNULL,
-            "start_new_session": True,  # an interrupt is for this process
             "env": {"TORCH_CPP_LOG_LEVEL": "ERROR"},  # hosts here have no names
         }
         files = [end.fileno() for end in far_ends]

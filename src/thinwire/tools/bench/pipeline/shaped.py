@@ -316,6 +316,7 @@ def python(
         env["GLOO_SOCKET_IFNAME"] = host.device
     process = subprocess.Popen(
         [*prefix, sys.executable, *arguments],
+        start_new_session=True,  # Ctrl-C is for this process, which then ends the other one.
         **{"stdout": subprocess.PIPE, "text": True, "env": env, **options},
     )
     try:
