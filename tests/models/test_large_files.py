@@ -2,36 +2,23 @@
 
 import json
 import sys
+from unittest import mock
 
 import psutil
 import pytest
-import safetensors
 import torch
 from safetensors.torch import save, save_file
 
 from thinwire.models import files
 
 
-def refusing(has_backends):
-    def old(path, framework):
-        raise RuntimeError("unable to mmap")
-
-    def new(path, framework, backend="mmap"):
-        if backend == "mmap":
-            raise RuntimeError("unable to mmap")
-        return safetensors.safe_open(path, framework, backend=backend)
-
-    return new if has_backends else old
-
-
-@pytest.mark.parametrize("has_backends", [True, False])
-def test_a_file_that_is_not_mapped_gives_the_same_tensors(tmp_path, monkeypatch, has_backends):
+def test_a_file_that_is_not_mapped_gives_the_same_tensors(tmp_path, monkeypatch):
     x = torch.arange(12.0).view(3, 4)
     kinds = (torch.bfloat16, torch.float16, torch.float8_e4m3fn, torch.int64, torch.bool)
     tensors = {str(kind): x.to(kind) for kind in kinds}
     tensors |= {"scalar": torch.tensor(2.0), "empty": torch.empty(0, 3)}
     save_file(tensors, tmp_path / "file", {"format": "pt"})
-    monkeypatch.setattr(files, "safe_open", refusing(has_backends))
+    monkeypatch.setattr(files, "safe_open", mock.Mock(side_effect=RuntimeError("unable to mmap")))
     with files.opened(tmp_path / "file") as file:
         assert save({name: file.get_tensor(name) for name in [*file.keys()]}) == save(tensors)
 

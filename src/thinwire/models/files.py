@@ -258,8 +258,7 @@ def open_any_size(path: Path) -> Any:
     # torch maps the whole file as writable, which the system refuses unless it could hold a copy.
     with contextlib.suppress(RuntimeError, MemoryError, OSError):
         return safe_open(path, framework="pt")
-    with contextlib.suppress(TypeError, MemoryError):  # safetensors has backends since 0.8.
-        return safe_open(path, framework="pt", backend="pread")
+    # The backend "pread" of safetensors would hold the GIL, and so stop this process's heartbeat.
     return open_ranged(path)
 
 
