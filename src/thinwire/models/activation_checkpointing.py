@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
+from torch.autograd.graph import saved_tensors_hooks
 
 
 class Checkpointing:
@@ -28,6 +29,14 @@ class Checkpointing:
         # The last blocks are kept. They are freed by the time that the others are recomputed.
         for number, block in enumerate(reversed(self._blocks)):
             block.gradient_checkpointing = number >= kept
+
+
+def hide_from_checkpointing() -> saved_tensors_hooks:
+    """Return a context for work that a checkpointed block does only once, such as a trial.
+
+    torch requires that the recomputation saves as many tensors as the first pass.
+    """
+    return saved_tensors_hooks(Tensor.detach, lambda x: x)
 
 
 def _is_block(module: nn.Module) -> bool:

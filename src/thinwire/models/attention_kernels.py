@@ -14,10 +14,10 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.autograd.graph import saved_tensors_hooks
 from torch.nn import functional
 
 from thinwire.models._transformers_internals import own_sdpa, ungrouped
+from thinwire.models.activation_checkpointing import hide_from_checkpointing
 
 MATH = "math"
 _TRIED_POSITIONS = 64  # Some fused kernels take no fewer.
@@ -83,9 +83,7 @@ def _tried(device: torch.device, dtype: torch.dtype, heads: Heads, is_masked: bo
         shape = 1, count, _TRIED_POSITIONS, size
         return torch.zeros(shape, dtype=dtype, device=device, requires_grad=True)
 
-    # The hooks hide the trial from activation checkpointing, which counts the saved tensors.
-    hidden = saved_tensors_hooks(Tensor.detach, lambda x: x)
-    with torch.inference_mode(False), torch.enable_grad(), hidden:
+    with torch.inference_mode(False), torch.enable_grad(), hide_from_checkpointing():
         pairs = 1, 1, _TRIED_POSITIONS, _TRIED_POSITIONS
         output = functional.scaled_dot_product_attention(
             zeros(heads.queries, heads.key_size),

@@ -18,14 +18,14 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.autograd.graph import saved_tensors_hooks
 
 from thinwire.models._transformers_internals import OptionalKernel, as_optional_kernel
+from thinwire.models.activation_checkpointing import hide_from_checkpointing
 from thinwire.models.counting.training import list_tensors
 from thinwire.utils import devices
 from thinwire.utils._torch_internals import tree_map_only
-from thinwire.utils.broken_packages import dropping_stderr
 from thinwire.utils.console import status_line
+from thinwire.utils.console.streams import dropping_stderr
 from thinwire.utils.console.words import describe_error
 
 _LOG = logging.getLogger(__name__)
@@ -89,8 +89,7 @@ def _run_on_copies(function: Callable[..., Any], args: Any, kwargs: Any) -> None
     args, kwargs = tree_map_only(
         Tensor, lambda x: x.detach().requires_grad_(x.requires_grad).clone(), (args, kwargs)
     )
-    # The hooks hide the trial from activation checkpointing, which counts the saved tensors.
-    with saved_tensors_hooks(Tensor.detach, lambda x: x):
+    with hide_from_checkpointing():
         outputs = [y for y in list_tensors(function(*args, **kwargs)) if y.requires_grad]
     if outputs:
         with torch.autocast(outputs[0].device.type, enabled=False):

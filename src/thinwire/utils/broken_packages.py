@@ -13,12 +13,10 @@ from __future__ import annotations
 import contextlib
 import importlib.util
 import logging
-import os
 import sys
 import traceback
 from collections.abc import Iterator, Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
-from pathlib import Path
 from types import ModuleType
 
 _LOG = logging.getLogger(__name__)
@@ -116,22 +114,13 @@ class _QuietLoader(SourceFileLoader):
     """Runs a package without its output, and without the hub."""
 
     def exec_module(self, module: ModuleType) -> None:
+        # Every process imports this module, and few of them need the console's.
+        from thinwire.utils.console.streams import dropping_stderr
+
         # On a CPU with AVX-512, bitsandbytes would download a CPU kernel from the hub and run it.
         offline = _hiding("kernels") if self.name == "bitsandbytes" else contextlib.nullcontext()
         with dropping_stderr(), offline:
             super().exec_module(module)
-
-
-@contextlib.contextmanager
-def dropping_stderr() -> Iterator[None]:
-    """Drop what is written to the descriptor, which a compiler that Triton starts inherits."""
-    with contextlib.ExitStack() as stack:
-        with contextlib.suppress(OSError), Path(os.devnull).open("wb") as nowhere:
-            original = os.dup(2)  # This fails in a process that has no stderr.
-            stack.callback(os.close, original)
-            stack.callback(os.dup2, original, 2)
-            os.dup2(nowhere.fileno(), 2)
-        yield
 
 
 @contextlib.contextmanager

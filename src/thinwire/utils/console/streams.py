@@ -10,6 +10,7 @@ import os
 import re
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any, TextIO
 
 from thinwire.utils.console import status_line
@@ -97,6 +98,18 @@ def lasting() -> Iterator[None]:
             yield
         finally:
             out.flush()  # Buffered output would fail outside this context.
+
+
+@contextlib.contextmanager
+def dropping_stderr() -> Iterator[None]:
+    """Drop what is written to stderr inside this context, also by processes that start in it."""
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(OSError), Path(os.devnull).open("wb") as nowhere:
+            original = os.dup(2)  # This fails in a process that has no stderr.
+            stack.callback(os.close, original)
+            stack.callback(os.dup2, original, 2)
+            os.dup2(nowhere.fileno(), 2)
+        yield
 
 
 def drop(stream: TextIO) -> None:
