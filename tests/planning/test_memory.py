@@ -20,6 +20,7 @@ from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.estimate import memory
 from thinwire.planning.estimate.work import estimate_work, example_inputs, make_per_block_config
 from thinwire.tasks.base import ActivationBytes, MicrobatchSpec
+from thinwire.tasks.microbatches import Microbatching
 from thinwire.tasks.pretrained.footprint import ActivationEstimator
 from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.tasks.registry import task_of
@@ -66,7 +67,8 @@ def test_the_update_on_a_gpu_needs_a_copy_of_the_parameters() -> None:
 
 @pytest.mark.parametrize(("schedule", "held"), [("GPipe", [8] * 4), ("1F1B", [4, 3, 2, 1])])
 def test_a_stage_holds_the_micro_batches_of_its_schedule(schedule: str, held: list[int]) -> None:
-    assert [memory.max_in_flight(schedule, None, stage, 4, 4, 8) for stage in range(4)] == held
+    eight = Microbatching(share=8, batch=8, num_microbatches=8, tokens=None, ranks=4, stages=4)
+    assert [memory.max_in_flight(schedule, None, stage, eight) for stage in range(4)] == held
 
 
 @pytest.mark.long_except("64-kept1")
@@ -86,6 +88,18 @@ def test_the_planner_and_the_run_count_the_same_memory(tokens, kept, tmp_path) -
     model = task_of(config).build_model(config, data)
     of_run = [memory.estimate_need(config, model, rank, CPU, work.extent) for rank in range(2)]
     assert Balancer(work, sites, Constraints()).rank_memory(candidate) == of_run
+
+
+@pytest.mark.long
+def test_recurrent_layers_are_counted_with_the_tokens_that_the_planner_tries(tmp_path) -> None:
+    """They keep the padding of joined texts as long as it stays within these tokens."""
+    todays.save("qwen3.5", tmp_path)
+    model = Pretrained(settings(tmp_path, "--data.pack=false"), 128, ())
+    joined = MicrobatchSpec(2, 128, is_on_cpu=False, texts=4, is_uneven=True, spread=2)
+    tight, roomy = (
+        model.estimate_activations(0, joined._replace(max_tokens=n)) for n in (256, 512)
+    )
+    assert tight.held < roomy.held
 
 
 def kept_by_autograd(model: Pretrained) -> int:

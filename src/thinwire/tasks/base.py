@@ -134,6 +134,7 @@ class MicrobatchSpec(NamedTuple):
             padded to one width.
         prefix: The tokens that these texts may share.
         has_statistics: Whether the head computes the statistics of ``ChunkedHead.score``.
+        max_tokens: The value of ``pipeline.microbatch_tokens``, which the planner varies.
     """
 
     rows: float
@@ -149,6 +150,7 @@ class MicrobatchSpec(NamedTuple):
     spread: float = 1.0
     prefix: int = 0
     has_statistics: bool = False
+    max_tokens: int | None = None
 
 
 class SideTensor(NamedTuple):

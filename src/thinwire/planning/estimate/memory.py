@@ -111,12 +111,12 @@ class RankMemoryModel(NamedTuple):
             trained=extent.most_trained,
             is_on_cpu=self.device_type == "cpu",
             math_attention=self.math_attention,
+            max_tokens=self.microbatching.tokens,
         )
         microbatching = self.microbatching
-        shape = microbatching.ranks, microbatching.stages, microbatching.max_microbatches
         in_stages = []
         for stage, activations in stages.items():
-            count = max_in_flight(self.schedule, self.ahead, stage, *shape)
+            count = max_in_flight(self.schedule, self.ahead, stage, microbatching)
             widths = microbatching.max_microbatch_rows(extent, count, spreads=bool(self.threshold))
             loads = [
                 _fill_with_texts(load._replace(rows=rows), microbatching, extent) for rows in widths
@@ -234,6 +234,7 @@ def describe_microbatch(
         is_on_cpu=device.type == "cpu",
         math_attention=model.math_attention_dtypes(device),
         converted_to=arithmetic.converted_to,
+        max_tokens=config.pipeline.microbatch_tokens,
     )
 
 
@@ -290,9 +291,12 @@ def _stages_at(config: Config, position: int) -> list[int]:
 
 
 def max_in_flight(
-    schedule: str, ahead: int | None, stage: int, ranks: int, stages: int, microbatches: int
+    schedule: str, ahead: int | None, stage: int, microbatching: Microbatching
 ) -> int:
     """Return how many micro-batches a stage holds at once."""
+    ranks = microbatching.ranks
+    stages = microbatching.stages
+    microbatches = microbatching.max_microbatches
     if schedule in ("GPipe", "LoopedBFS"):
         return microbatches
     if stages > ranks:

@@ -222,7 +222,7 @@ class ActivationEstimator:
         if load.is_on_cpu:  # There it is never recomputed.
             return load.spread, load.spread
         tokens = load.rows * load.positions
-        limit = self._config.pipeline.microbatch_tokens
+        limit = load.max_tokens
         planned = load.prefix + limit if limit else max(tokens, load.prefix + MICROBATCH_TOKENS)
         if self._texts_per_sample > 1:  # The texts of a sample stay together beyond any limit.
             planned = max(tokens, planned + load.positions // self._texts_per_sample)
@@ -294,7 +294,7 @@ class ActivationEstimator:
             return _Shape(1, tokens)
         if not self._is_joined(load):
             return _Shape(round(load.rows), load.positions)
-        if load.prefix or self._config.pipeline.microbatch_tokens is not None:
+        if load.prefix or load.max_tokens is not None:
             return _Shape(1, tokens)
         rows = max(1, tokens // max(load.positions, MICROBATCH_TOKENS))
         return _Shape(rows, math.ceil(tokens / rows))
