@@ -469,7 +469,9 @@ def hollow_copy(
     modules = blocks | dict(_others(model, blocks))
     run = Run((), Section())
     ghosts = {name: shared_ghost(module) for name, module in modules.items()}
-    copied = edited(model, {n: gated_by_ghost(run, n, None, ghost) for n, ghost in ghosts.items()})
+    # Modules without weights are copied too, or their buffers would follow a stage to its device.
+    copied = altered(model, lambda x: x)
+    copied = edited(copied, {n: gated_by_ghost(run, n, None, ghost) for n, ghost in ghosts.items()})
     rules: dict[Hashable, dict[Any, Any]] = {}
     for gate in gates(copied):  # A pass without values takes up to a tenth of a second for a block.
         gate.rules_by_first_call = rules.setdefault(_describe(gate.ghost), {})
@@ -557,7 +559,7 @@ def _holding(ghost: nn.Module, module: nn.Module, names: Collection[str]) -> nn.
 
 
 def altered(ghost: nn.Module, change: Callable[[Tensor], Tensor]) -> nn.Module:
-    """A ghost with other tensors."""
+    """Copy a ghost and all its modules, and apply ``change`` to their plain tensors."""
     new = shell(ghost)
     for name, x in ghost.__dict__.items():
         if isinstance(x, Tensor):
