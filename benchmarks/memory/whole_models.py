@@ -10,6 +10,7 @@ python -m benchmarks.memory.whole_models --only gpt-oss --tokens 4000 --gib 16 -
 from __future__ import annotations
 
 import argparse
+import os
 import tempfile
 from pathlib import Path
 
@@ -32,7 +33,12 @@ def measure_row(family: str, card: Card, folder: Path, options: argparse.Namespa
     runs.save_sparse_model(family, folder / "model")
     tunes = "1" if options.tune else ""
     settings, machines = runs.finetune(
-        folder, [card, card], tokens=options.tokens, timeout=3600, NULL_CUDA_TUNES=tunes
+        folder,
+        [card, card],
+        tokens=options.tokens,
+        timeout=3600,
+        chats=options.chats,
+        NULL_CUDA_TUNES=tunes,
     )
     return [
         f"{card.gib:g} GB",
@@ -49,6 +55,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", nargs="+", choices=MODELS, default=[*MODELS])
     parser.add_argument("--tokens", type=int, default=2000, help="of the longest chat")
+    parser.add_argument("--chats", type=os.path.abspath, help="a file, instead of made-up chats")
     parser.add_argument("--gib", type=float, help="the memory of a card, instead of the manual's")
     parser.add_argument("--tune", action="store_true", help="let Triton compile all its variants")
     parser.add_argument("--keep", type=Path, help="a new folder for the runs and their output")

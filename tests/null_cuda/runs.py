@@ -73,13 +73,15 @@ def write_chats(path, tokens):
     path.write_text(path.read_text() + long_chats)
 
 
-def finetune(folder, cards, options=(), tokens=2000, timeout=900, **variables):
+def finetune(folder, cards, options=(), tokens=2000, timeout=900, chats=None, **variables):
     """Train ``folder/model`` for two steps, and return the settings and a ``Machine`` per card."""
-    write_chats(folder / "chats.jsonl", tokens)
+    if chats is None:
+        chats = folder / "chats.jsonl"
+        write_chats(chats, tokens)
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = f"127.0.0.1:{free.getsockname()[1]}"
     run = folder / "run"
-    line = ["finetune", folder / "model", folder / "chats.jsonl", "--steps=2", f"--out={run}"]
+    line = ["finetune", folder / "model", chats, "--steps=2", f"--out={run}"]
     if len(cards) > 1:
         line += [f"--nodes={len(cards)}", f"--address={address}", f"--listen={address}"]
         line += ["--send=data", "--arrange=all"]
