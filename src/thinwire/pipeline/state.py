@@ -58,6 +58,7 @@ def counters(value: Any) -> bool:
         and text(value["codec"])
         and whole(value.get("rested"))
         and whole(value.get("rested_values"))
+        and whole(value.get("side_values", 0))  # Earlier releases had none.
         and values_of(_pair)(value.get("gained"))
         and all(map(values_of(whole), tallies))
         and all(tally.keys() <= fields for tally in tallies if tally is not None)
