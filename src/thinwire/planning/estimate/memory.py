@@ -146,8 +146,10 @@ class RankMemoryModel(NamedTuple):
         share = self.threshold / tokens  # of the blocks
         checkpointed = activations(load._replace(recomputes=True))
         held = share * plain.held + (1 - share) * checkpointed.held
-        # The kept blocks are freed before the first of the others is recomputed.
-        transient = max(plain.transient, checkpointed.transient - share * plain.held)
+        # The kept blocks are freed before the first of the others is recomputed. Their number is
+        # rounded down, perhaps to none, so the inputs of all blocks may still be held then.
+        recomputing = checkpointed.held + checkpointed.transient
+        transient = max(plain.transient, recomputing - held)
         return ActivationBytes(held, plain.boundary, transient)
 
 
