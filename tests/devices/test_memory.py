@@ -17,7 +17,7 @@ from tests.models import saved, todays
 from tests.models.test_experts import save
 from tests.train.pretrained.test_memory import settings
 from thinwire.models import attention_kernels
-from thinwire.models.joining import masks
+from thinwire.models.flattening import masks
 from thinwire.pipeline.single_process import process_group
 from thinwire.planning import precision
 from thinwire.planning.arithmetic import resolve_arithmetic

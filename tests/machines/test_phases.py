@@ -20,7 +20,7 @@ from pathlib import Path
 import thinwire as tw
 from thinwire.launch.local import worker
 from thinwire.planning.measure import survey
-from thinwire.tasks.pretrained.chats import ChatTemplate
+from thinwire.tasks.pretrained.chats.rendering import ChatTemplate
 
 tw.register_optimizer("spy")(__import__("torch").optim.SGD)
 

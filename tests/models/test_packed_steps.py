@@ -6,7 +6,7 @@ import torch
 import thinwire as tw
 from tests.models.families import LENGTH, made, tokens
 from tests.models.test_checkpoints import mixtral
-from thinwire.models.joining.trial import Joining
+from thinwire.models.flattening.trial import Joining
 from thinwire.pipeline.engine import stages_of_rank
 
 LENGTHS = torch.tensor([[5, 1, 6], [LENGTH, 0, 0], [3, 4, 0], [2, 0, 0]])

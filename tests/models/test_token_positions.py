@@ -3,7 +3,7 @@
 import torch
 
 import thinwire as tw
-from thinwire.models.joining.texts import JoinedTexts
+from thinwire.models.flattening.texts import JoinedTexts
 from thinwire.models.packing import run_unpadded
 
 LENGTHS = torch.tensor([[3, 1, 2], [2, 3, 0]])

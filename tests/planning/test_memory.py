@@ -21,7 +21,7 @@ from thinwire.planning.estimate import memory
 from thinwire.planning.estimate.work import estimate_work, example_inputs, make_per_block_config
 from thinwire.tasks.base import ActivationBytes, MicrobatchSpec
 from thinwire.tasks.microbatches import Microbatching
-from thinwire.tasks.pretrained.footprint import ActivationEstimator
+from thinwire.tasks.pretrained.estimates.footprint import ActivationEstimator
 from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.tasks.registry import task_of
 

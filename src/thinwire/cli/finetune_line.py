@@ -124,7 +124,7 @@ def apply_preset(
         from thinwire.planning.resolve.preset import FEWER_TARGETS, OPEN_BATCH, choose_preset
 
     def choose_and_describe() -> tuple[dict[str, Any], list[str]]:
-        from thinwire.tasks.pretrained.exporting import describe_gguf_export
+        from thinwire.tasks.pretrained.exports.exporting import describe_gguf_export
 
         defaults, lines = choose_preset(overrides, is_arranged, scratch, nodes)
         if KINDS[config.model.kind] == CAUSAL:

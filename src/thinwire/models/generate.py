@@ -22,7 +22,7 @@ import xxhash
 from torch import Tensor, nn
 
 from thinwire.codecs import Codec, codec
-from thinwire.models.joined_ids import CodecBesideIds
+from thinwire.models.carried_ids import CodecBesideIds
 from thinwire.models.tracing.caches import StageCache
 from thinwire.network import Handle, MemoryTransport, Transport, TransportError
 from thinwire.network.tls.group import transport_of

@@ -22,9 +22,9 @@ from thinwire.models._transformers_internals import CHECKPOINT_FUNCTION, route_w
 from thinwire.models.activation_checkpointing import Checkpointing
 from thinwire.models.adapter import Part
 from thinwire.models.files import INDEX
+from thinwire.models.flattening.texts import JoinedTexts
+from thinwire.models.flattening.trial import Joining, try_joining
 from thinwire.models.heads import head_of
-from thinwire.models.joining.texts import JoinedTexts
-from thinwire.models.joining.trial import Joining, try_joining
 from thinwire.models.merging import merge_tokens, prefix_tokens
 from thinwire.models.packing import MAX_PADDING, as_tuple, run_unpadded
 from thinwire.models.quantized import QuantizedLinear

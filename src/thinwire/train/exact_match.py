@@ -15,9 +15,9 @@ from thinwire import ranks
 from thinwire.config.config import ConfigError
 from thinwire.models import TextGenerator
 from thinwire.tasks.base import Reply
+from thinwire.tasks.pretrained.chats.replies import ReplyParser
 from thinwire.tasks.pretrained.preferences.tokens import extract_pair_prompt
 from thinwire.tasks.pretrained.prompts import Prompt, extract_prompt
-from thinwire.tasks.pretrained.replies import ReplyParser
 from thinwire.tasks.pretrained.texts import Texts, read_eval_records
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.train.answering import Answerer, report_missing_cache, why_cannot_generate

@@ -13,7 +13,7 @@ from rich.console import Console
 
 from thinwire.models import TextGenerator
 from thinwire.models.tracing.caches import describe_missing_cache
-from thinwire.tasks.pretrained.replies import ReplyParser
+from thinwire.tasks.pretrained.chats.replies import ReplyParser
 from thinwire.tasks.pretrained.texts import Texts
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.train.answering import Answerer, why_cannot_generate

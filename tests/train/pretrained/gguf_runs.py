@@ -15,7 +15,7 @@ from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers, proce
 
 from tests.models import todays
 from thinwire.cli.train import read_arguments
-from thinwire.tasks.pretrained import exporting, kept_files
+from thinwire.tasks.pretrained.exports import exporting, kept_files
 from thinwire.tasks.pretrained.model import Pretrained
 
 TEXTS = [

@@ -16,8 +16,8 @@ from tests.models import saved
 from tests.models.families import tokens
 from thinwire.cli.train import read_arguments
 from thinwire.config.config import ConfigError
-from thinwire.tasks.pretrained import exporting, kept_files
 from thinwire.tasks.pretrained.adapters import add_adapters
+from thinwire.tasks.pretrained.exports import exporting, kept_files
 from thinwire.tasks.pretrained.model import Pretrained
 
 # PEFT warns when it loads a base whose folder has the adapter too.

@@ -10,7 +10,7 @@ import torch
 from tests.models import saved
 from tests.models.families import CLASSIFIERS, FAMILIES, tokens
 from thinwire.cli.train import read_arguments
-from thinwire.tasks.pretrained import exporting
+from thinwire.tasks.pretrained.exports import exporting
 from thinwire.tasks.pretrained.model import Pretrained
 
 

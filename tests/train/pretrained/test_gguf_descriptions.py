@@ -12,7 +12,7 @@ import transformers
 
 from tests.train.pretrained.gguf_runs import SPACED
 from thinwire.config.config import ConfigError
-from thinwire.tasks.pretrained.chats import ChatTemplate
+from thinwire.tasks.pretrained.chats.rendering import ChatTemplate
 
 gguf = pytest.importorskip("gguf")
 

@@ -6,7 +6,7 @@ from tests.train.pretrained.exported_runs import export, train_on_chats
 from tests.train.pretrained.gguf_runs import Run, save_base
 from thinwire.config import resumed_settings
 from thinwire.config.config import ConfigError
-from thinwire.tasks.pretrained import exporting
+from thinwire.tasks.pretrained.exports import exporting
 
 pytestmark = pytest.mark.long
 CONVERTER = """#!/usr/bin/env python3

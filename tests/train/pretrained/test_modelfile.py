@@ -5,7 +5,7 @@ import json
 import pytest
 
 from tests.train.pretrained.gguf_runs import CHATML
-from thinwire.tasks.pretrained.chat_setup import ChatSetup
+from thinwire.tasks.pretrained.chats.chat_setup import ChatSetup
 from thinwire.tasks.pretrained.gguf.modelfile import list_template_notes
 from thinwire.tasks.pretrained.gguf.sampling import read_sampling
 

@@ -18,11 +18,11 @@ from thinwire.config import by_name
 from thinwire.config.requests import GenerateRequest
 from thinwire.models import Token
 from thinwire.tasks.base import Reply
-from thinwire.tasks.pretrained.chat_setup import load_chat_setup
-from thinwire.tasks.pretrained.chats import ChatTemplate
+from thinwire.tasks.pretrained.chats.chat_setup import load_chat_setup
+from thinwire.tasks.pretrained.chats.rendering import ChatTemplate
+from thinwire.tasks.pretrained.chats.replies import ReplyParser
 from thinwire.tasks.pretrained.generation import PretrainedGeneration
 from thinwire.tasks.pretrained.prompts import Prompt
-from thinwire.tasks.pretrained.replies import ReplyParser
 from thinwire.train import exact_match, examples
 from thinwire.train.jobs import conversation, generate
 from thinwire.utils.console.reply_printer import ReplyPrinter

@@ -20,7 +20,7 @@ from thinwire.cli import main
 from thinwire.cli.export import run as export
 from thinwire.config import resumed_settings, spelling
 from thinwire.config.config import ConfigError
-from thinwire.tasks.pretrained import provenance
+from thinwire.tasks.pretrained.exports import provenance
 from thinwire.train.jobs import publish
 
 

@@ -26,16 +26,16 @@ from thinwire.config import by_name, chat_template, resumed_settings
 from thinwire.config.config import ConfigError
 from thinwire.data.conversations import add_template_arguments
 from thinwire.data.record import Record, RecordList
-from thinwire.tasks.pretrained import base_files
-from thinwire.tasks.pretrained.chat_checks import (
+from thinwire.tasks.pretrained.chats.chat_setup import load_chat_setup
+from thinwire.tasks.pretrained.chats.checks import (
     Asking,
     choose_asking,
     list_dropped_calls,
     list_dropped_thoughts,
 )
-from thinwire.tasks.pretrained.chat_setup import load_chat_setup
+from thinwire.tasks.pretrained.chats.template_defaults import add_defaults, read_defaults
+from thinwire.tasks.pretrained.exports import base_files
 from thinwire.tasks.pretrained.prompts import extract_prompt
-from thinwire.tasks.pretrained.template_defaults import add_defaults, read_defaults
 from thinwire.tasks.pretrained.tokens import Tokenizer
 
 TEMPLATES = Path(str(importlib.metadata.distribution("trl").locate_file("trl/chat_templates")))

@@ -13,7 +13,7 @@ from safetensors.torch import load_file, save_file
 from tests.train.pretrained.test_adapters import EXPERTS, Run, base
 from thinwire.config.config import ConfigError
 from thinwire.models.stored_weights import StoredWeights
-from thinwire.tasks.pretrained import exporting
+from thinwire.tasks.pretrained.exports import exporting
 
 MIXTURE = "Qwen3MoeForCausalLM"
 

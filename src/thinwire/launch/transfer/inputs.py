@@ -278,7 +278,7 @@ def _fetch_hub_model(model_id: str, is_sent: bool) -> list[Path]:
 def _list_model_files(folder: Path) -> list[str]:
     """Return the files that load a model, its tokenizer and its processor."""
     from thinwire.models.files import INDEX, Files
-    from thinwire.tasks.pretrained.base_files import PROCESSOR_FILES, matches_any
+    from thinwire.tasks.pretrained.exports.base_files import PROCESSOR_FILES, matches_any
 
     names = (p.relative_to(folder).as_posix() for p in (*folder.glob("*"), *folder.glob("*/*")))
     files = {"config.json", INDEX, *(name for name in names if matches_any(name, PROCESSOR_FILES))}

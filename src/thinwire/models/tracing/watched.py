@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.models.adapter import Adapter, Part, without_view
-from thinwire.models.joined_ids import DIGITS, from_digits, to_digits
+from thinwire.models.carried_ids import DIGITS, from_digits, to_digits
 from thinwire.models.metering import Cost, Meter
 from thinwire.models.model_inputs import ModelInputs, example_input, has_towers, input_names
 from thinwire.models.packing import as_tuple

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 import thinwire as tw
 from thinwire import optim
 from thinwire.config.config import Config
-from thinwire.models.joining.mixers import MAX_MIXER_FACTOR
+from thinwire.models.flattening.mixers import MAX_MIXER_FACTOR
 from thinwire.models.packing import MAX_PADDING
 from thinwire.pipeline.ahead_schedule import AHEAD, USUAL_DEPTH, in_flight
 from thinwire.planning.arithmetic import Arithmetic, resolve_arithmetic

@@ -17,9 +17,9 @@ from thinwire.models import token_rows
 from thinwire.models.cutting import base_of
 from thinwire.models.files import Files, opened
 from thinwire.models.stored_weights import plain_name
-from thinwire.tasks.pretrained import provenance
+from thinwire.tasks.pretrained.exports import provenance
+from thinwire.tasks.pretrained.exports.trained import ADAPTER_FILE, PEFT_PREFIX, ROWS_SUFFIX
 from thinwire.tasks.pretrained.model import Pretrained
-from thinwire.tasks.pretrained.trained import ADAPTER_FILE, PEFT_PREFIX, ROWS_SUFFIX
 from thinwire.utils.console.words import one_line
 
 

@@ -18,10 +18,10 @@ from thinwire.models.cutting import base_of
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
 from thinwire.tasks.base import GenerationSetup, Reply
-from thinwire.tasks.pretrained import chat_setup
-from thinwire.tasks.pretrained.chats import TemplateError
-from thinwire.tasks.pretrained.exporting import config_source, rebuild_model
-from thinwire.tasks.pretrained.replies import ReplyParser
+from thinwire.tasks.pretrained.chats import chat_setup
+from thinwire.tasks.pretrained.chats.rendering import TemplateError
+from thinwire.tasks.pretrained.chats.replies import ReplyParser
+from thinwire.tasks.pretrained.exports.exporting import config_source, rebuild_model
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils.console.words import one_line
 

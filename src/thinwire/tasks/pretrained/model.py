@@ -34,8 +34,8 @@ from thinwire.models.attention_sinks import fuse_attention_with_sinks
 from thinwire.models.counting.blocks import BlockCounter, Correction
 from thinwire.models.cutting import Balance, base_of
 from thinwire.models.files import Files
+from thinwire.models.flattening.trial import Joining
 from thinwire.models.hub import HubError
-from thinwire.models.joining.trial import Joining
 from thinwire.models.linear_attention import guard_kernels
 from thinwire.models.loading import allocate, configuration, improvise, materialise, skeleton
 from thinwire.models.shells import edited, kept
@@ -59,11 +59,15 @@ from thinwire.tasks.base import (
     filter_cross_rank_ties,
     is_averaging_weights,
 )
-from thinwire.tasks.pretrained import footprint
 from thinwire.tasks.pretrained.adapters import add_adapters
-from thinwire.tasks.pretrained.joining import choose_joining, describe_obstacle
+from thinwire.tasks.pretrained.estimates import footprint
+from thinwire.tasks.pretrained.estimates.weight_sizes import (
+    WeightSizes,
+    narrows_tables,
+    offloads_tables,
+)
+from thinwire.tasks.pretrained.flattening import choose_joining, describe_obstacle
 from thinwire.tasks.pretrained.tokens import Tokenizer
-from thinwire.tasks.pretrained.weight_sizes import WeightSizes, narrows_tables, offloads_tables
 from thinwire.utils import devices
 from thinwire.utils.console.words import Detail, counted, one_line
 from thinwire.utils.units import bytes_text

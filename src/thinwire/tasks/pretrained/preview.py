@@ -13,7 +13,7 @@ from thinwire.data.table import LeftOut
 from thinwire.tasks.base import NO_LIMIT
 from thinwire.tasks.batches import IGNORED
 from thinwire.tasks.pretrained import pairs, texts
-from thinwire.tasks.pretrained.chat_checks import choose_asking
+from thinwire.tasks.pretrained.chats.checks import choose_asking
 from thinwire.tasks.pretrained.model import load_hf_config
 from thinwire.tasks.pretrained.task import CausalTask
 from thinwire.tasks.pretrained.tokens import Tokenizer

@@ -256,13 +256,13 @@ class CausalTask(Task):
         return PretrainedGeneration(config, folder, limit)
 
     def save_base_files(self, config: Config, data: Data, folder: Path) -> None:
-        from thinwire.tasks.pretrained.kept_files import save_base_files
+        from thinwire.tasks.pretrained.exports.kept_files import save_base_files
         from thinwire.tasks.pretrained.texts import Texts
 
         arguments = data.arguments if isinstance(data, Texts) else None
         save_base_files(config, data.class_names, folder, arguments)
         if config.lora.tokens is not None and config.machines and config.checkpoint.copy_adapter:
-            from thinwire.tasks.pretrained.exporting import save_base_rows
+            from thinwire.tasks.pretrained.exports.exporting import save_base_rows
 
             save_base_rows(config, folder)
 
@@ -275,7 +275,7 @@ class CausalTask(Task):
         out: Path,
         dtype: torch.dtype | None = None,
     ) -> None:
-        from thinwire.tasks.pretrained.exporting import export_run
+        from thinwire.tasks.pretrained.exports.exporting import export_run
 
         export_run(config, weights, form, folder, out, dtype)
 

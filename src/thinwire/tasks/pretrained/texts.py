@@ -23,7 +23,7 @@ from thinwire.data.table import LeftOut
 from thinwire.tasks import reading
 from thinwire.tasks.base import NO_LIMIT, Data, sample_limits
 from thinwire.tasks.batches import spaced_indices
-from thinwire.tasks.pretrained.chat_checks import (
+from thinwire.tasks.pretrained.chats.checks import (
     choose_asking,
     list_dropped_calls,
     list_dropped_thoughts,

@@ -32,10 +32,14 @@ from thinwire.data.rows import Field
 from thinwire.data.rules import switches
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
-from thinwire.tasks.pretrained.base_files import PROCESSOR_FILES, fetch_matching
-from thinwire.tasks.pretrained.chats import ChatTemplate, TemplateError, common_prefix_length
-from thinwire.tasks.pretrained.template_defaults import add_defaults, read_defaults
-from thinwire.tasks.pretrained.thinking import OFF, ON, Thinking
+from thinwire.tasks.pretrained.chats.rendering import (
+    ChatTemplate,
+    TemplateError,
+    common_prefix_length,
+)
+from thinwire.tasks.pretrained.chats.template_defaults import add_defaults, read_defaults
+from thinwire.tasks.pretrained.chats.thinking import OFF, ON, Thinking
+from thinwire.tasks.pretrained.exports.base_files import PROCESSOR_FILES, fetch_matching
 from thinwire.utils.console.bar import tracked
 from thinwire.utils.console.words import one_line
 

@@ -11,7 +11,7 @@ from thinwire.train.checkpoint import run_folder
 
 def record_or_check_base(config: Config, folder: Path) -> None:
     """Record the base of a run that begins, and check that of one that is resumed."""
-    from thinwire.tasks.pretrained import provenance
+    from thinwire.tasks.pretrained.exports import provenance
 
     run_info = run_folder.read_run_info(folder)
     # Runs of earlier releases have checkpoints, but have recorded no base.
@@ -23,7 +23,7 @@ def record_or_check_base(config: Config, folder: Path) -> None:
 
 def check_base_unchanged(config: Config, folder: Path) -> None:
     """Raise ConfigError if the adapters of the run in ``folder`` were trained on other weights."""
-    from thinwire.tasks.pretrained import provenance
+    from thinwire.tasks.pretrained.exports import provenance
 
     # Without adapters, all weights come from the run's checkpoint.
     if config.lora.rank is not None and _has_full_base_model(config):

@@ -22,8 +22,9 @@ from thinwire.config.plans import OFF, forward_text
 from thinwire.models.files import Files
 from thinwire.models.tensor_files import TensorFiles, check_space, layout_of, write_tensors
 from thinwire.tasks.base import INITIAL_PREFIX
-from thinwire.tasks.pretrained import exporting, gguf, provenance
-from thinwire.tasks.pretrained.base_files import matches_any
+from thinwire.tasks.pretrained import gguf
+from thinwire.tasks.pretrained.exports import exporting, provenance
+from thinwire.tasks.pretrained.exports.base_files import matches_any
 from thinwire.tasks.pretrained.gguf import hf_converter
 from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint import base_model, checkpoint_part, metrics, resume

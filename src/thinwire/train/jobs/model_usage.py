@@ -10,8 +10,8 @@ from thinwire.config.config import CAUSAL, IMAGE_CLASSIFIER, KINDS, PRETRAINED, 
 from thinwire.config.resumed_settings import has_learned_answers
 from thinwire.models.files import SHRUNK
 from thinwire.tasks.pretrained import gguf
-from thinwire.tasks.pretrained.chat_setup import ChatSetup, load_chat_setup
-from thinwire.tasks.pretrained.exporting import config_source
+from thinwire.tasks.pretrained.chats.chat_setup import ChatSetup, load_chat_setup
+from thinwire.tasks.pretrained.exports.exporting import config_source
 from thinwire.tasks.pretrained.model import choose_auto_class, load_hf_config
 from thinwire.utils.console.words import shell_line
 

@@ -14,7 +14,7 @@ from thinwire.config.config import KINDS, PRETRAINED, Config, ConfigError
 from thinwire.config.plans import forward_text
 from thinwire.models.files import INDEX, SHRUNK, WHOLE, Files
 from thinwire.tasks.pretrained import gguf
-from thinwire.tasks.pretrained.base_files import PROCESSOR_FILES, matches_any
+from thinwire.tasks.pretrained.exports.base_files import PROCESSOR_FILES, matches_any
 from thinwire.tasks.registry import task_of
 from thinwire.train.jobs.model_usage import PIPELINE_TAGS
 from thinwire.utils.console.words import one_line, printable

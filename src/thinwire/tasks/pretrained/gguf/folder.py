@@ -6,8 +6,9 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.models.tensor_files import layout_of
-from thinwire.tasks.pretrained import base_files
-from thinwire.tasks.pretrained.chat_setup import ChatSetup
+from thinwire.tasks.pretrained.chats.chat_setup import ChatSetup
+from thinwire.tasks.pretrained.exports import base_files
+from thinwire.tasks.pretrained.exports.trained import TrainedModel
 from thinwire.tasks.pretrained.gguf.families import build_converter
 from thinwire.tasks.pretrained.gguf.modelfile import write_modelfile
 from thinwire.tasks.pretrained.gguf.server_defaults import general_metadata, pin_templates
@@ -15,7 +16,6 @@ from thinwire.tasks.pretrained.gguf.tensors import MergedTensors, iter_lora_fact
 from thinwire.tasks.pretrained.gguf.vocabulary import Vocabulary
 from thinwire.tasks.pretrained.gguf.writing import write_gguf
 from thinwire.tasks.pretrained.tokens import Tokenizer
-from thinwire.tasks.pretrained.trained import TrainedModel
 
 
 def write_gguf_folder(

@@ -13,8 +13,8 @@ import contextlib
 import re
 from pathlib import Path
 
-from thinwire.tasks.pretrained.chat_setup import ChatSetup
-from thinwire.tasks.pretrained.chats import ChatTemplate, TemplateError
+from thinwire.tasks.pretrained.chats.chat_setup import ChatSetup
+from thinwire.tasks.pretrained.chats.rendering import ChatTemplate, TemplateError
 from thinwire.tasks.pretrained.gguf import BASE, MODELFILE
 from thinwire.tasks.pretrained.gguf.sampling import read_sampling
 from thinwire.tasks.pretrained.tokens import Tokenizer

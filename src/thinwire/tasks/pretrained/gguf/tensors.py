@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 from torch import Tensor
 
+from thinwire.tasks.pretrained.exports.trained import TrainedModel
 from thinwire.tasks.pretrained.gguf.architecture import GgufConverter
-from thinwire.tasks.pretrained.trained import TrainedModel
 
 
 class MergedTensors:

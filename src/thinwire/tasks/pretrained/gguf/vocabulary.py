@@ -15,7 +15,7 @@ from typing import Any
 from gguf import TokenType
 
 from thinwire.config.config import ConfigError
-from thinwire.tasks.pretrained.chats import ChatTemplate, TemplateError
+from thinwire.tasks.pretrained.chats.rendering import ChatTemplate, TemplateError
 
 _SPACE = "▁"  # SentencePiece writes this for a space.
 _CONTRACTIONS = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)"

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from thinwire.config.config import ConfigError
 from thinwire.data.record import Record
-from thinwire.tasks.pretrained.chats import common_prefix_length
+from thinwire.tasks.pretrained.chats.rendering import common_prefix_length
 from thinwire.tasks.pretrained.parts import SplitBuilder, TextSplit
 from thinwire.tasks.pretrained.places import compress_locations
 from thinwire.tasks.pretrained.prompts import Prompt

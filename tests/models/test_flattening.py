@@ -7,8 +7,8 @@ from torch.nn.utils.rnn import pad_sequence
 
 import thinwire as tw
 from tests.models import todays
-from thinwire.models.joining import mixers
-from thinwire.models.joining.trial import try_joining
+from thinwire.models.flattening import mixers
+from thinwire.models.flattening.trial import try_joining
 from thinwire.models.shells import edited
 from thinwire.models.tracing.watched import watched
 

@@ -7,7 +7,7 @@ from typing import Any
 from thinwire.config.config import Config
 from thinwire.data.rules import switches
 from thinwire.models._transformers_internals import attention_of
-from thinwire.models.joining.trial import Joining, try_joining
+from thinwire.models.flattening.trial import Joining, try_joining
 
 #: The only models that join texts in stored runs with earlier data rules. This list never grows.
 _JOINED_BY_NAME = frozenset(

@@ -21,7 +21,7 @@ from thinwire.config.resumed_settings import is_kept, read_run_facts
 from thinwire.models._transformers_internals import loaded_names
 from thinwire.models.dequantizing import Dequantized
 from thinwire.models.files import Files
-from thinwire.tasks.pretrained import provenance
+from thinwire.tasks.pretrained.exports import provenance
 from thinwire.tasks.pretrained.model import wrap_model_errors
 
 #: The entries of a configuration that count or enable the layers for multi-token prediction.

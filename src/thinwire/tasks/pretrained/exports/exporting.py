@@ -25,9 +25,17 @@ from thinwire.models.files import SHRUNK, WHOLE, Files
 from thinwire.models.loading import classifies
 from thinwire.models.shrinking.layers import LAYOUT
 from thinwire.models.tensor_files import check_space, write_tensors
-from thinwire.tasks.pretrained import base_files, gguf, unloaded
+from thinwire.tasks.pretrained import gguf
 from thinwire.tasks.pretrained.adapters import find_new_layers, is_within_layers
-from thinwire.tasks.pretrained.chat_setup import load_chat_setup
+from thinwire.tasks.pretrained.chats.chat_setup import load_chat_setup
+from thinwire.tasks.pretrained.exports import base_files, unloaded
+from thinwire.tasks.pretrained.exports.trained import (
+    ADAPTER_FILE,
+    PEFT_PREFIX,
+    ROWS_SUFFIX,
+    SAVED_INFIX,
+    TrainedModel,
+)
 from thinwire.tasks.pretrained.gguf import hf_converter, llama_quantize
 from thinwire.tasks.pretrained.gguf.families import build_converter
 from thinwire.tasks.pretrained.gguf.modelfile import write_modelfile
@@ -40,13 +48,6 @@ from thinwire.tasks.pretrained.model import (
     wrap_model_errors,
 )
 from thinwire.tasks.pretrained.tokens import Tokenizer
-from thinwire.tasks.pretrained.trained import (
-    ADAPTER_FILE,
-    PEFT_PREFIX,
-    ROWS_SUFFIX,
-    SAVED_INFIX,
-    TrainedModel,
-)
 from thinwire.utils.console.words import listed, one_line, shell_line
 from thinwire.utils.disk import patiently
 

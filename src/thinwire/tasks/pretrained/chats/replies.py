@@ -18,9 +18,13 @@ from thinwire.config.config import Config
 from thinwire.data.conversations import ASSISTANT, USER, Message
 from thinwire.data.message_parts import REASONING
 from thinwire.tasks.base import Reply
-from thinwire.tasks.pretrained.chat_setup import load_chat_setup
-from thinwire.tasks.pretrained.chats import ChatTemplate, TemplateError, common_prefix_length
-from thinwire.tasks.pretrained.thinking import THOUGHT_TAGS
+from thinwire.tasks.pretrained.chats.chat_setup import load_chat_setup
+from thinwire.tasks.pretrained.chats.rendering import (
+    ChatTemplate,
+    TemplateError,
+    common_prefix_length,
+)
+from thinwire.tasks.pretrained.chats.thinking import THOUGHT_TAGS
 from thinwire.tasks.pretrained.tokens import Tokenizer
 
 _QUESTION, _THOUGHT, _ANSWER = (f"probe{number}x7r" for number in range(3))

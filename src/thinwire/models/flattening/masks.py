@@ -18,7 +18,7 @@ from torch.nn import functional
 
 from thinwire.models._transformers_internals import attention_of
 from thinwire.models.attention_kernels import MATH, dtype_of, kernel_for
-from thinwire.models.joining.texts import JoinedTexts
+from thinwire.models.flattening.texts import JoinedTexts
 from thinwire.utils import devices
 from thinwire.utils._torch_internals import as_plain_tensors
 

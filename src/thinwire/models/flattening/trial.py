@@ -14,10 +14,10 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.models._transformers_internals import attention_of, find_blocks
-from thinwire.models.joining.masks import MaskForm, find_windows, list_mask_forms, make_arguments
-from thinwire.models.joining.mixers import WholeTexts
-from thinwire.models.joining.small_copy import MAX_TOKENS, build_small_copy
-from thinwire.models.joining.texts import JoinedTexts
+from thinwire.models.flattening.masks import MaskForm, find_windows, list_mask_forms, make_arguments
+from thinwire.models.flattening.mixers import WholeTexts
+from thinwire.models.flattening.small_copy import MAX_TOKENS, build_small_copy
+from thinwire.models.flattening.texts import JoinedTexts
 from thinwire.models.packing import as_tuple
 from thinwire.utils.console.words import one_line
 

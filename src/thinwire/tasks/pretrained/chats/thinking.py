@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from thinwire.config.config import ConfigError
 from thinwire.data.conversations import ASSISTANT, USER, Message
 from thinwire.data.message_parts import REASONING
-from thinwire.tasks.pretrained.chats import ChatTemplate, TemplateError, reasoning_of
+from thinwire.tasks.pretrained.chats.rendering import ChatTemplate, TemplateError, reasoning_of
 
 #: The values of ``data.thinking``.
 ON, OFF, PER_CHAT = "on", "off", "per-chat"

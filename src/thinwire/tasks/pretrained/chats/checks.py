@@ -14,9 +14,9 @@ from thinwire.data.record import Record
 from thinwire.data.rows import Field
 from thinwire.data.table import LeftOut
 from thinwire.tasks.batches import spaced_indices
-from thinwire.tasks.pretrained.chats import common_prefix_length
+from thinwire.tasks.pretrained.chats.rendering import common_prefix_length
+from thinwire.tasks.pretrained.chats.thinking import OFF, ON, PER_CHAT
 from thinwire.tasks.pretrained.prompts import find_answers
-from thinwire.tasks.pretrained.thinking import OFF, ON, PER_CHAT
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils.console.words import counted, listed
 

@@ -16,8 +16,8 @@ from thinwire.data.rules import switches
 from thinwire.models.attention_kernels import MATH, heads_of, kernel_of
 from thinwire.models.counting.blocks import BlockCounter, Computation, Correction
 from thinwire.models.counting.training import BlockBytes
+from thinwire.models.flattening.mixers import MAX_KEPT_FACTOR, MAX_MIXER_FACTOR
 from thinwire.models.heads import read_scale_and_caps
-from thinwire.models.joining.mixers import MAX_KEPT_FACTOR, MAX_MIXER_FACTOR
 from thinwire.models.narrow import VALUES_PER_SLICE
 from thinwire.pipeline.chunked_head import LOGITS_A_CHUNK
 from thinwire.tasks.base import ActivationBytes, MicrobatchSpec

@@ -19,7 +19,7 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils.checkpoint import checkpoint
 
 from thinwire.models._transformers_internals import CHECKPOINT_FUNCTION, find_blocks
-from thinwire.models.joining.texts import JoinedTexts
+from thinwire.models.flattening.texts import JoinedTexts
 from thinwire.utils import devices
 
 #: One call of a mixer has at most so many times the positions for which memory was planned.

@@ -1,0 +1,1 @@
+"""Applies chat templates to conversations, and reads a model's replies."""

@@ -1,0 +1,1 @@
+"""Estimates the memory of a pretrained model's weights and activations."""
