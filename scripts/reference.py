@@ -58,7 +58,7 @@ def _parser(command: str) -> Parser:
 def commands() -> Iterator[str]:
     yield "# Commands"
     yield "`thinwire COMMAND --help` shows the same examples and options."
-    settings = {entry.name for entry in by_name.settings()}
+    settings = {entry.name for entry in by_name.iter_settings()}
     benches = [f"bench {kind}" for kind in ("codecs", "pipeline", "exchange")]
     for command in sorted([*cli.COMMANDS.keys() - {"bench"}, *benches]):
         parser = _parser(command)
@@ -85,7 +85,7 @@ def settings() -> Iterator[str]:
     )
     sections: dict[str, list[str]] = {}
     short = {name: f", `--{alias}`" for alias, name in by_name.ALIASES.items()}
-    for entry in by_name.settings():
+    for entry in by_name.iter_settings():
         text = _cell(TRAIN_HELP.format_whole(entry))
         row = f"| `--{entry.name}`{short.get(entry.name, '')} | {text} |"
         sections.setdefault(entry.name.rpartition(".")[0], []).append(row)

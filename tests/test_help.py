@@ -61,7 +61,7 @@ for command in {COMMANDS}:
 @pytest.mark.parametrize("command", ["train", "finetune", "start", "plan", "data", "shrink"])
 def test_help_all_has_every_setting(command, capsys) -> None:
     whole = shown(f"{command} --help-all", capsys)
-    assert all(f"--{entry.name} " in whole for entry in by_name.settings())
+    assert all(f"--{entry.name} " in whole for entry in by_name.iter_settings())
     assert not re.search(r"\(default( default)? ?\)", " ".join(whole.split()))
 
 
@@ -110,13 +110,13 @@ def test_the_defaults_in_the_help_of_finetune_are_those_of_a_run(tmp_path: Path,
     used = spelling.read_toml(tmp_path / "run" / spelling.CONFIG_FILE)
     text = " ".join(shown("finetune --help-all", capsys).split())
     said = {}
-    for entry in by_name.settings():
+    for entry in by_name.iter_settings():
         help_text = FINETUNE_HELP.format_whole(entry)
         assert help_text in text
         if (found := re.search(r"\(default ([^\s,]+)[,)]", help_text)) and entry.name in used:
             said[entry.name] = spelling.from_text(entry, found[1])
     assert len(said) > 40
-    assert FINETUNE_HELP.defaults.keys() <= {entry.name for entry in by_name.settings()}
+    assert FINETUNE_HELP.defaults.keys() <= {entry.name for entry in by_name.iter_settings()}
     assert said == {name: used[name] for name in said}
     assert FINETUNE_HELP.defaults["lora.rank"].startswith(f"{used['lora.rank']};")
     assert used["lora.alpha"] == 2 * used["lora.rank"]
@@ -188,13 +188,13 @@ def test_an_option_without_counterpart_gets_no_guess(option, ending, capsys) -> 
 
 
 def test_a_long_list_of_names_is_not_cut_in_the_middle() -> None:
-    line = str(ConfigError(f"unknown{nearest('?', (s.name for s in by_name.settings()))}"))
+    line = str(ConfigError(f"unknown{nearest('?', (s.name for s in by_name.iter_settings()))}"))
     assert re.fullmatch(r"unknown; known: [\w., ]+ and \d+ more", line)
 
 
 def test_every_suggested_setting_exists() -> None:
     dotted = set(re.findall(r"--(\w+\.\w+)", " ".join(FOREIGN)))
-    assert dotted <= {entry.name for entry in by_name.settings()}
+    assert dotted <= {entry.name for entry in by_name.iter_settings()}
 
 
 @pytest.mark.parametrize(
@@ -203,4 +203,4 @@ def test_every_suggested_setting_exists() -> None:
 def test_a_suggestion_is_the_setting_that_convert_writes(name: str, tmp_path: Path) -> None:
     (file := tmp_path / "axolotl.yml").write_text(f"base_model: a/b\n{name}: 77\n")
     written = [f"--{ours}" for ours, value in foreign.convert(file)[0].items() if value == 77]
-    assert meant(f"--{name}", [f"--{entry.name}" for entry in by_name.settings()]) == written
+    assert meant(f"--{name}", [f"--{entry.name}" for entry in by_name.iter_settings()]) == written

@@ -184,7 +184,7 @@ def test_the_generator_refuses_a_public_name_without_a_page() -> None:
 
 def test_every_setting_is_in_the_reference() -> None:
     settings = (reference.FOLDER / "settings.md").read_text("utf-8")
-    assert [one.name for one in by_name.settings() if f"`--{one.name}`" not in settings] == []
+    assert [one.name for one in by_name.iter_settings() if f"`--{one.name}`" not in settings] == []
 
 
 @pytest.mark.usefixtures("registry")

@@ -163,11 +163,11 @@ def test_the_digest_tells_files_apart_wherever_they_are(tmp_path: Path) -> None:
     one = written(tmp_path, SIGN)
     (tmp_path / "there").mkdir()
     other = written(tmp_path / "there", SIGN, "moved.py")
-    assert plugins.digest([str(one)]) == plugins.digest([str(other)])
-    assert plugins.digest([str(one)]) != plugins.digest([])
-    assert plugins.digest([str(one)]) != plugins.digest([str(one), str(other)])
+    assert plugins.hash_plugins([str(one)]) == plugins.hash_plugins([str(other)])
+    assert plugins.hash_plugins([str(one)]) != plugins.hash_plugins([])
+    assert plugins.hash_plugins([str(one)]) != plugins.hash_plugins([str(one), str(other)])
     other.write_text(SIGN + "#")
-    assert plugins.digest([str(one)]) != plugins.digest([str(other)])
+    assert plugins.hash_plugins([str(one)]) != plugins.hash_plugins([str(other)])
 
 
 # What is installed.

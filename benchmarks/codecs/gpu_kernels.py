@@ -159,7 +159,7 @@ def steps(x: Tensor, fmt: IntegerFormat) -> dict[str, dict[str, Callable[[], obj
     """By operation: the queued programs, the whole call, and the eager twin on the same GPU."""
     rows, n = x.shape
     device = x.device
-    layout = triton_launch.Layout(rows, n, fmt, None, device)
+    layout = triton_launch.RowLayout(rows, n, fmt, None, device)
     seeds = torch.arange(rows, dtype=torch.int64, device=device)
     out = torch.zeros(rows, reference.row_nbytes(n, fmt), dtype=torch.uint8, device=device)
     m, y = torch.zeros_like(x), torch.empty_like(x)

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from thinwire import codec
 from thinwire.data_parallel.exchanges.coding import BlockCoding, laid_out
-from thinwire.data_parallel.exchanges.layout import Layout, cut
+from thinwire.data_parallel.exchanges.layout import BucketLayout, cut
 
 CPU = torch.device("cpu")
 SIZES = st.lists(st.integers(0, 400), min_size=1, max_size=6)
@@ -17,7 +17,7 @@ SIZES = st.lists(st.integers(0, 400), min_size=1, max_size=6)
 
 @given(SIZES, st.integers(1, 5), st.sampled_from([0, 1, 8, 128]))
 def test_what_is_gathered_is_scattered_again(sizes: list[int], ranks: int, group: int) -> None:
-    layout = Layout(sizes, range(len(sizes)), ranks, group)
+    layout = BucketLayout(sizes, range(len(sizes)), ranks, group)
     tensors = [torch.arange(n, dtype=torch.float32) + 1 for n in sizes]
     found = [torch.full((n,), torch.nan) for n in sizes]
     layout.scatter(layout.gather(tensors, torch.float32, CPU), found)
@@ -28,7 +28,7 @@ def test_what_is_gathered_is_scattered_again(sizes: list[int], ranks: int, group
 def test_what_shares_a_scale_is_of_one_tensor_and_nothing_else(
     sizes: list[int], ranks: int, group: int
 ) -> None:
-    layout = Layout(sizes, range(len(sizes)), ranks, group)
+    layout = BucketLayout(sizes, range(len(sizes)), ranks, group)
     tensors = [torch.full((n,), float(k + 1)) for k, n in enumerate(sizes)]
     buffers = layout.gather(tensors, torch.float32, CPU)
     values = 0
@@ -76,15 +76,15 @@ def test_parts_are_alike(numel: int, number: int, ranks: int) -> None:
 
 
 def test_who_has_a_value_depends_on_the_tensor_alone() -> None:
-    together = Layout([300, 500], [0, 1], 3, 128)
-    alone = Layout([500], [1], 3, 128)
+    together = BucketLayout([300, 500], [0, 1], 3, 128)
+    alone = BucketLayout([500], [1], 3, 128)
     for rank in range(3):
         ours = [(s.start, s.stop) for s in together.spans[rank] if s.tensor == 1]
         assert ours == [(s.start, s.stop) for s in alone.spans[rank]]
 
 
 def test_absent_tensors_are_zeros_and_stay_as_they_are() -> None:
-    layout = Layout([5, 7], [0, 1], 2, 1)
+    layout = BucketLayout([5, 7], [0, 1], 2, 1)
     buffers = layout.gather([None, torch.ones(7)], torch.float32, CPU)
     assert sum(float(b.sum()) for b in buffers) == 7
     found = torch.zeros(7)

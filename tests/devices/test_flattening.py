@@ -1,4 +1,4 @@
-"""Joined texts on a device: their results, their launches and their memory."""
+"""Flattened texts on a device: their results, their launches and their memory."""
 
 import pytest
 import torch
@@ -7,7 +7,7 @@ import transformers
 from tests.devices.common import KIND, on_an_accelerator, on_cuda, simulated
 from tests.devices.test_memory import peak_of
 from tests.devices.test_quantized import Kernels, computing_in, with_weights
-from tests.models import test_joining, todays
+from tests.models import test_flattening, todays
 from thinwire.models import loading
 
 pytestmark = on_an_accelerator
@@ -16,7 +16,7 @@ pytestmark = on_an_accelerator
 @simulated
 @pytest.mark.parametrize("family", ["qwen3.5", "gpt-oss", "granitemoehybrid"])
 def test_a_shared_prefix_has_the_loss_and_gradient_of_separate_chats(family):
-    test_joining.check_shared_prefix(test_joining.build(family).train(), KIND)
+    test_flattening.check_shared_prefix(test_flattening.build(family).train(), KIND)
 
 
 def quantized_stage(family):

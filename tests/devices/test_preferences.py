@@ -5,7 +5,7 @@ import math
 import pytest
 import torch
 
-from tests.devices import test_joining
+from tests.devices import test_flattening
 from tests.devices.common import (
     CLOSE,
     KIND,
@@ -45,12 +45,12 @@ def test_unlike_cards_begin_at_ln_2_and_learn(dtype, tmp_path):
 @simulated
 @on_cuda
 def test_short_pairs_with_their_own_prompts_share_a_pass():
-    stage = test_joining.quantized_stage("qwen3.5")
-    test_joining.train_once(stage, [3, 9])  # This tries the attention kernels.
+    stage = test_flattening.quantized_stage("qwen3.5")
+    test_flattening.train_once(stage, [3, 9])  # This tries the attention kernels.
     launches = []
     for rows in ([[200, 150, 130]], [[50, 40, 30]] * 4):
         ids = torch.randint(20, 64, (len(rows), sum(rows[0]))).to(KIND)
-        with test_joining.Kernels() as kernels, test_joining.computing_in(torch.bfloat16):
+        with test_flattening.Kernels() as kernels, test_flattening.computing_in(torch.bfloat16):
             stage(ids, lengths=torch.tensor(rows), branches=True)
         launches.append(kernels.launches)
     assert launches[1] <= 1.2 * launches[0]

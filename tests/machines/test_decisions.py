@@ -122,7 +122,7 @@ class Run:
         defaults = {"machines": 2, "nproc": 1, "checkpoint.copy": False}
         config = by_name.build(defaults | {"pipeline.deadline": TIMEOUT} | (settings or {}))
         self.totals = TrafficTotals(run_folder.read_run_info(self.folder).get("sockets", {}))
-        offer = RunOffer(by_name.values_of(config), run="id", again="AGAIN", request=request)
+        offer = RunOffer(by_name.to_values(config), run="id", again="AGAIN", request=request)
         setup = recovery.Setup(offer, nodes, self.folder, self.totals, "AGAIN ON {}".format)
         setup = dataclasses.replace(setup, layout=layout)
         given = ({}, "LINE") if kind is no_recovery.NoRestartPolicy else (setup,)

@@ -135,7 +135,7 @@ def source(setting, name):
     ],
 )
 def test_code_is_refused_by_the_greeting_alone(no_code, run, fields, plugin, name):
-    offer = RunOffer(by_name.values_of(Config()) | {"plugin": plugin}, **fields)
+    offer = RunOffer(by_name.to_values(Config()) | {"plugin": plugin}, **fields)
     with mock.patch("thinwire.launch.agent.agent.Caller"):
         machine = Joiner(("127.0.0.1", 1), None, {}, None)
     with pytest.raises(ConfigError, match=rf"has code \({name}\), which --no-code refuses"):

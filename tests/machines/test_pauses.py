@@ -324,7 +324,7 @@ def greeted(machine, settings=None, **offer):
     """Let a machine take part in a run whose coordinator it then can't reach."""
     machine.config = by_name.build({"pipeline.deadline": TIMEOUT} | LIMITED | (settings or {}))
     offer = {"run": "id", "again": "AGAIN", **offer}
-    machine.offer = RunOffer(by_name.values_of(machine.config), **offer)
+    machine.offer = RunOffer(by_name.to_values(machine.config), **offer)
     machine.starter_name = "desk"
     machine.link.connection = None
     return machine

@@ -111,7 +111,7 @@ def arrange(run, *machines, order=None):
     """Let the machines end their measuring, with a pipeline over those in ``order``."""
     order = [*range(len(machines))] if order is None else order
     values = requests_of(machines[0])[-1].values | {"nproc": 1, "pipeline.stages": len(order)}
-    settings = by_name.values_of(by_name.build(values | {"machines": len(order)}))
+    settings = by_name.to_values(by_name.build(values | {"machines": len(order)}))
     run.own.arrangement = {"order": order, "settings": settings, "stages": None}
     for machine in machines:
         machine.says("ended", code=0)

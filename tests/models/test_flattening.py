@@ -8,7 +8,7 @@ from torch.nn.utils.rnn import pad_sequence
 import thinwire as tw
 from tests.models import todays
 from thinwire.models.flattening import mixers
-from thinwire.models.flattening.trial import try_joining
+from thinwire.models.flattening.trial import try_flattening
 from thinwire.models.shells import edited
 from thinwire.models.tracing.watched import watched
 
@@ -158,7 +158,7 @@ def test_a_model_that_fails_the_trial_says_why_and_runs_text_by_text():
     model = transformers.BloomForCausalLM(config)
     stages = tw.split(model, 2)
     assert not stages[0].packs
-    assert "small copy" in stages[0].joining.obstacle
+    assert "small copy" in stages[0].flattening.obstacle
     texts = draw_texts([5, 7])
     logits = run_stages(stages, torch.cat(texts)[None], lengths=torch.tensor([[5, 7]]))
     assert_same_step(model, [logits[0]], [model(text[None]).logits[0] for text in texts], texts)
@@ -173,14 +173,14 @@ def test_a_leak_in_the_last_of_many_blocks_fails_the_trial():
             attention.o_proj.register_forward_hook(lambda *call: call[-1].cumsum(1))
 
     config = transformers.LlamaConfig(**SIZES | {"num_hidden_layers": 12})
-    assert try_joining(transformers.LlamaForCausalLM, config).shares_prefixes
-    assert not try_joining(Leaking, config).packs
+    assert try_flattening(transformers.LlamaForCausalLM, config).shares_prefixes
+    assert not try_flattening(Leaking, config).packs
 
 
 def test_the_trial_draws_no_random_numbers_of_the_run():
     config = todays.config_of("qwen3.5", num_hidden_layers=8)
     before = torch.get_rng_state()
-    assert try_joining(transformers.Qwen3_5ForConditionalGeneration, config).shares_prefixes
+    assert try_flattening(transformers.Qwen3_5ForConditionalGeneration, config).shares_prefixes
     assert torch.equal(torch.get_rng_state(), before)
 
 
@@ -188,4 +188,4 @@ def test_the_trial_draws_no_random_numbers_of_the_run():
 @pytest.mark.parametrize("family", todays.FAMILIES)
 def test_the_published_sizes_pass_the_trial(family):
     config = todays.published_config(family)
-    assert try_joining(getattr(transformers, config.architectures[0]), config).shares_prefixes
+    assert try_flattening(getattr(transformers, config.architectures[0]), config).shares_prefixes

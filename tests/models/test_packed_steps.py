@@ -6,7 +6,7 @@ import torch
 import thinwire as tw
 from tests.models.families import LENGTH, made, tokens
 from tests.models.test_checkpoints import mixtral
-from thinwire.models.flattening.trial import Joining
+from thinwire.models.flattening.trial import Flattening
 from thinwire.pipeline.engine import stages_of_rank
 
 LENGTHS = torch.tensor([[5, 1, 6], [LENGTH, 0, 0], [3, 4, 0], [2, 0, 0]])
@@ -43,14 +43,14 @@ def expected(name):
     return loss.item(), aux_loss.item(), {key: p.grad for key, p in model.named_parameters()}
 
 
-def step(rank, world_size, name, schedule, stages, joins, loss_scale):
+def step(rank, world_size, name, schedule, stages, flattens, loss_scale):
     model = model_of(name)
     model.gradient_checkpointing_enable()
     own = [tw.split(model, stages)[i] for i in stages_of_rank(schedule, rank, world_size, stages)]
     for stage in own:
         stage.balance_routers()
-        if not joins:
-            stage.joining = Joining()
+        if not flattens:
+            stage.flattening = Flattening()
     placed = [stage.on_pipeline(tokens(2)) for stage in own]
     built = tw.build_schedule(schedule, placed, 2, tw.TokenLoss())
     pipeline = tw.Pipeline(built, placed, tw.Plan("raw", "raw"), deadline=20)
@@ -67,7 +67,7 @@ def step(rank, world_size, name, schedule, stages, joins, loss_scale):
 
 @pytest.mark.long_except("Mixtral-2-1F1B-2-False-None")
 @pytest.mark.parametrize(
-    ("name", "ranks", "schedule", "stages", "joins", "loss_scale"),
+    ("name", "ranks", "schedule", "stages", "flattens", "loss_scale"),
     [
         ("LlamaForCausalLM", 3, "GPipe", 3, True, None),
         ("Mixtral", 3, "GPipe", 3, True, 64.0),
@@ -76,10 +76,10 @@ def step(rank, world_size, name, schedule, stages, joins, loss_scale):
     ],
 )
 def test_a_packed_step_is_that_of_the_texts_alone(
-    pool, name, ranks, schedule, stages, joins, loss_scale
+    pool, name, ranks, schedule, stages, flattens, loss_scale
 ):
     loss, aux_loss, gradients = expected(name)
-    found = pool.run(step, name, schedule, stages, joins, loss_scale, world_size=ranks)
+    found = pool.run(step, name, schedule, stages, flattens, loss_scale, world_size=ranks)
     for result, evaluated, own in found:
         assert [result.loss, evaluated] == pytest.approx([loss, loss], abs=1e-5)
         assert (result.aux_loss or 0) == pytest.approx(aux_loss, abs=1e-5)

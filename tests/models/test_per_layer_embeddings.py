@@ -157,7 +157,7 @@ def test_token_ids_arrive_exactly_in_generation(gemma4, code):
 
 
 @pytest.mark.parametrize("packs", [False, True])
-def test_a_pipeline_of_joined_texts_trains_and_answers_as_one_process(gemma4, packs, tmp_path):
+def test_a_pipeline_of_flattened_texts_trains_and_answers_as_one_process(gemma4, packs, tmp_path):
     todays.write_chats(tmp_path / "chats.jsonl", count=12, system=60, longest=40)
     run = ["train", f"--model.path={gemma4}", "--data.path=chats.jsonl", "--data.validation=0.2"]
     run += ["--lora.rank=2", "--lora.targets=all-linear", "--train.lr=0.01", "--train.batch=4"]

@@ -171,7 +171,7 @@ def test_an_adapter_in_a_plugin_counts_as_what_it_registers(tmp_path: Path, regi
         "import thinwire as tw\ntw.register_adapter('mine.Model', tw.Chain('a', 'b'))\n"
     )
     assert plugins.load(file) == []
-    assert plugins.sources_of(file) == ["mine.Model"]
+    assert plugins.list_sources(file) == ["mine.Model"]
 
 
 @pytest.mark.long

@@ -3,14 +3,14 @@
 import torch
 
 import thinwire as tw
-from thinwire.models.flattening.texts import JoinedTexts
+from thinwire.models.flattening.texts import FlatTexts
 from thinwire.models.packing import run_unpadded
 
 LENGTHS = torch.tensor([[3, 1, 2], [2, 3, 0]])
 
 
 def test_positions_restart_with_each_text_of_a_row():
-    positions, _ = JoinedTexts.from_lengths(LENGTHS, 7).label_tokens()
+    positions, _ = FlatTexts.from_lengths(LENGTHS, 7).label_tokens()
     assert positions.tolist() == [[0, 1, 2, 0, 0, 1, 0], [0, 1, 0, 1, 2, 0, 0]]
 
 

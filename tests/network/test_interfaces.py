@@ -90,7 +90,7 @@ def test_the_kind_of_an_address_says_who_reaches_it(interface, address, kind):
 def note_for(monkeypatch, host):
     """Return the note of a run that listens at port 7000, and is dialled at port 8000."""
     install(monkeypatch, LAPTOP)
-    monkeypatch.setattr(MeetingPoint, "addresses", lambda self, option: [])
+    monkeypatch.setattr(MeetingPoint, "look_up", lambda self, option: [])
     return meeting._reachability_warning(MeetingPoint(host, 8000), 7000, meeting.StartRequest(2))
 
 

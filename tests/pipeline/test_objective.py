@@ -11,7 +11,7 @@ import thinwire as tw
 from tests.pipeline.test_uneven import LENGTHS, SHAPES, TARGET, TOKENS, layers
 from thinwire.pipeline import chunked_head
 from thinwire.pipeline.chunked_head import ChunkedHead
-from thinwire.pipeline.link.boundary import Layout
+from thinwire.pipeline.link.boundary import TensorLayout
 from thinwire.pipeline.single_process import process_group
 from thinwire.train.report.metric_names import read_scores
 from thinwire.train.report.scores import format_scores
@@ -144,7 +144,7 @@ class Doubled(nn.Module):
     def __init__(self, is_first):
         super().__init__()
         self.layer = nn.Embedding(11, 8) if is_first else nn.Linear(8, 11)
-        both = [Layout(0, True), Layout(0, True, self.choose_scheme)]
+        both = [TensorLayout(0, True), TensorLayout(0, True, self.choose_scheme)]
         self.layouts = (None, both) if is_first else (both, None)
 
     @staticmethod

@@ -92,12 +92,12 @@ def test_the_planner_and_the_run_count_the_same_memory(tokens, kept, tmp_path) -
 
 @pytest.mark.long
 def test_recurrent_layers_are_counted_with_the_tokens_that_the_planner_tries(tmp_path) -> None:
-    """They keep the padding of joined texts as long as it stays within these tokens."""
+    """They keep the padding of flattened texts as long as it stays within these tokens."""
     todays.save("qwen3.5", tmp_path)
     model = Pretrained(settings(tmp_path, "--data.pack=false"), 128, ())
-    joined = MicrobatchSpec(2, 128, is_on_cpu=False, texts=4, is_uneven=True, spread=2)
+    flattened = MicrobatchSpec(2, 128, is_on_cpu=False, texts=4, is_uneven=True, spread=2)
     tight, roomy = (
-        model.estimate_activations(0, joined._replace(max_tokens=n)) for n in (256, 512)
+        model.estimate_activations(0, flattened._replace(max_tokens=n)) for n in (256, 512)
     )
     assert tight.held < roomy.held
 

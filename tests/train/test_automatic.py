@@ -8,7 +8,7 @@ import pytest
 
 from thinwire.cli.train import read_arguments
 from thinwire.config.config import ConfigError
-from thinwire.config.plans import plan_of, read_edges, write_edges
+from thinwire.config.plans import build_plan, read_edges, write_edges
 from thinwire.data_parallel.reducer import DEFAULT
 from thinwire.planning.resolve import consistency, spec_checks
 from thinwire.planning.resolve.resolve import resolve
@@ -112,7 +112,7 @@ def test_edges_are_spelled_in_settings() -> None:
     assert write_edges({}) is None
     config = consistency.complete_config(read_arguments(["--nproc=4", f"--plan.edges={text}"]))
     spec_checks.check_plan(config)
-    assert plan_of(dataclasses.replace(config.plan, forward="tile")).schemes(0) is None
+    assert build_plan(dataclasses.replace(config.plan, forward="tile")).schemes(0) is None
     for wrong, says in (
         ("0", "is not an edge"),
         ("0: int4", "is not an edge"),
@@ -153,7 +153,7 @@ def test_auto_is_refused_where_it_can_choose_nothing() -> None:
 
 
 def test_a_shared_matrix_keeps_its_few_bits_where_links_are_left_to_torch() -> None:
-    plan = plan_of(following(1e10, OFF_PAIR).plan)
+    plan = build_plan(following(1e10, OFF_PAIR).plan)
     assert plan.backward == "off"
     assert str(plan.tied_exchange) == "ef(int4:symmetric)"
 

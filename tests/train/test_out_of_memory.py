@@ -33,7 +33,7 @@ def test_relief_ends_with_single_samples_and_changes_only_what_a_resumed_run_may
 def test_a_run_with_a_checkpoint_is_advised_only_what_it_accepts_and_lacks(config):
     line = out_of_memory.explain_oom(ERROR, "--model.context", config, is_saved=True)
     named = {name.replace("-", "_") for name in re.findall(r"--([\w.-]+\w)", line)}
-    for entry in by_name.settings():
+    for entry in by_name.iter_settings():
         assert entry.name not in named or entry.resumable or entry.name.startswith("pipeline.")
     assert not (config.train.recompute and "train.recompute" in named)
 

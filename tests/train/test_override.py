@@ -68,8 +68,8 @@ def test_what_changes_no_result_may_change(
     before: dict[str, Any], word: str, tmp_path: Path
 ) -> None:
     name, _, text = word.removeprefix("--").partition("=")
-    entry = next(one for one in by_name.settings() if one.name == name)
-    assert typed(entry.of(resumed(tmp_path, before, word))) == text
+    entry = next(one for one in by_name.iter_settings() if one.name == name)
+    assert typed(entry.get_value(resumed(tmp_path, before, word))) == text
 
 
 KEPT: list[tuple[dict[str, Any], str, str]] = [

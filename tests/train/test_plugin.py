@@ -97,7 +97,7 @@ def test_ranks_whose_files_differ_refuse_to_train(
     def gather(every: list[torch.Tensor], own: torch.Tensor) -> None:
         every[0].copy_(own)
         Path(file).write_text(SIGN + "\n")
-        there = plugins.digest([file])
+        there = plugins.hash_plugins([file])
         every[1].copy_(own)
         every[1][-1] = torch.frombuffer(bytearray(there), dtype=torch.uint8)
 

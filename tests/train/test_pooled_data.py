@@ -34,7 +34,7 @@ def pooled(own, monkeypatch):
         monkeypatch.setattr(own_data.ranks, "gather_json", lambda facts: [facts, facts | other])
         parallel = dataclasses.replace(config.parallel, shares=shares)
         with process_group():
-            return own_data.pool_data_sizes(ResolvedConfig.of(config, parallel=parallel), data)
+            return own_data.pool_data_sizes(ResolvedConfig.freeze(config, parallel=parallel), data)
 
     return pool
 

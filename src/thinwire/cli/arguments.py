@@ -13,7 +13,7 @@ from thinwire.config import adapter_config, by_name, foreign, spelling
 from thinwire.config.by_name import Setting
 from thinwire.config.config import ConfigError, Typed
 from thinwire.config.model_kind import pin_commit
-from thinwire.config.traffic import spelled_out
+from thinwire.config.traffic import normalize_codecs
 from thinwire.utils.console.errors import UnknownOptionError
 from thinwire.utils.console.parser import Parser
 from thinwire.utils.console.screen import console, say, waiting
@@ -116,7 +116,7 @@ def parse_settings(
         )
     if "link.rate" in values:
         values["link.rate"] = Typed(values["link.rate"])
-    return path, spelled_out(values), extra_values
+    return path, normalize_codecs(values), extra_values
 
 
 def split_operands(
@@ -160,11 +160,11 @@ def load_settings(path: str | None, overrides: Mapping[str, Any]) -> dict[str, A
         settings.pop("train.warmup_limit", None)
     if overrides.keys() & {"model.path", "model.revision", "lora.adapter"}:
         settings.pop("model.commit", None)
-    return pin_commit(adapter_config.completed({**settings, **overrides}))
+    return pin_commit(adapter_config.complete_settings({**settings, **overrides}))
 
 
 def settings_by_name() -> dict[str, Setting]:
-    return {entry.name: entry for entry in by_name.settings()}
+    return {entry.name: entry for entry in by_name.iter_settings()}
 
 
 class _SettingsParser(Parser):

@@ -36,5 +36,5 @@ def run(arguments: Sequence[str]) -> int:
         for line in left_out:
             effect = "CHANGES THE RESULT" if line in changes else "without effect"
             notes.append(f"# {effect}: {line}\n")
-        print(*notes, spelling.values_to_toml(values), sep="", end="")
+        print(*notes, spelling.format_toml(values), sep="", end="")
     return 0

@@ -91,7 +91,7 @@ def add_model_and_data(values: dict[str, Any], positional: Sequence[str]) -> dic
         values = {name: value for name, value in values.items() if name != "model.commit"}
     if "model.path" in paths and adapter_config.is_adapter(paths["model.path"]):
         paths["lora.adapter"] = paths.pop("model.path")  # --model.path may name its base.
-    values = adapter_config.completed(values | paths)
+    values = adapter_config.complete_settings(values | paths)
     if Path(values["model.path"]).is_file():
         raise ConfigError(
             f"{values['model.path']} is a file, but MODEL is a folder or an id on the hub; write "

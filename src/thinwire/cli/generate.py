@@ -118,7 +118,7 @@ def launch_generation(
         )
     if request.converses:  # Further processes are of use only for further GPUs.
         stored = by_name.build(resumed_settings.read_values(folder, ""))
-        ranks = min(stored.ranks, len(stored.ranks_on(0)))
+        ranks = min(stored.ranks, len(stored.get_ranks(0)))
         values.setdefault("nproc", 1 if stored.device == "cpu" else ranks)
     return launcher.launch(load_config(values), folder, request, words)
 

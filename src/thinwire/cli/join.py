@@ -35,7 +35,9 @@ def join(arguments: Sequence[str]) -> int:
         action="store_true",
         help="refuse a run that has a script, plugins, or a model that names code on the hub",
     )
-    schema = {s.name: s for s in by_name.settings() if s.per_machine and s.name not in _RECEIVED}
+    schema = {
+        s.name: s for s in by_name.iter_settings() if s.per_machine and s.name not in _RECEIVED
+    }
     for name, setting in schema.items():
         kwargs: dict[str, Any] = {"metavar": "VALUE"}
         if name == "verbose":

@@ -11,7 +11,7 @@ import shlex
 import sys
 from collections.abc import Sequence
 
-from thinwire.config.address import PORT, is_here, listen_at, parse
+from thinwire.config.address import PORT, is_here, parse, parse_listen
 from thinwire.network.tls import door, relay, sockets
 from thinwire.network.tls.key import is_weak
 from thinwire.utils.console.errors import ConfigError
@@ -68,7 +68,7 @@ def run(arguments: Sequence[str]) -> int:
     host = address.host if is_literal and is_here([(address.host, 0)]) else ""
     port = address.port
     if options.listen:
-        host, port = listen_at(options.listen)
+        host, port = parse_listen(options.listen)
     try:
         listener = sockets.listening(host, [port])
     except OSError as error:

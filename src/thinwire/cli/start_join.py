@@ -16,7 +16,7 @@ from thinwire.cli.arguments import load_settings, parse_settings, split_operands
 from thinwire.cli.finishing import finish_export, hint_resume_on_abort
 from thinwire.cli.settings_help import START_HELP
 from thinwire.config import by_name, resumed_settings, spelling
-from thinwire.config.address import MeetingPoint, listen_at, parse
+from thinwire.config.address import MeetingPoint, parse, parse_listen
 from thinwire.config.config import Config, ConfigError, Typed
 from thinwire.config.requests import ArrangeRequest, StoredRunRequest, from_json
 from thinwire.launch import preparing
@@ -177,7 +177,7 @@ def choose_rearranging(
 
 def find_layout_setting(values: Mapping[str, Any]) -> str | None:
     """Return the first of the settings that lays out the processes."""
-    default = by_name.values_of(Config())
+    default = by_name.to_values(Config())
     return next((name for name in LAYOUT if values.get(name, default[name]) != default[name]), None)
 
 
@@ -222,11 +222,11 @@ def _override_stored_port(
     Otherwise the machines would dial a port at which nothing listens any more.
     """
     point = parse(stored["address"], may_be_here=True)
-    _, port = listen_at(stored.get("listen", str(point.port)))
+    _, port = parse_listen(stored.get("listen", str(point.port)))
     if port != point.port:  # One port is forwarded to the other, so each may change by itself.
         return {}
     if listen:
-        return {"address": MeetingPoint(point.host, listen_at(listen)[1]).typed}
+        return {"address": MeetingPoint(point.host, parse_listen(listen)[1]).typed}
     if address and ":" in address and "listen" in stored:
         port = parse(address, may_be_here=True).port
         interface = stored["listen"].rpartition(":")[0]

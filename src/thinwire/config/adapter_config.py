@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.config.config import ConfigError, LoraConfig
-from thinwire.config.model_kind import configuration_of, model_source, read_model_file
+from thinwire.config.model_kind import get_model_source, read_model_file, read_model_json
 from thinwire.utils.console.words import typed
 
 _CONFIG = "adapter_config.json"
@@ -42,7 +42,7 @@ def is_adapter(source: str) -> bool:
     """Return whether a folder, or an id on the hub, is an adapter."""
     if Path(source).exists():
         return Path(source, _CONFIG).is_file()
-    return not configuration_of(source) and bool(configuration_of(source, _CONFIG))
+    return not read_model_json(source) and bool(read_model_json(source, _CONFIG))
 
 
 def check_no_parent(source: str) -> None:
@@ -53,7 +53,7 @@ def check_no_parent(source: str) -> None:
             raise ConfigError(f"{source} is no model; name an adapter in it, as {file.parent}")
 
 
-def completed(given: Mapping[str, Any]) -> dict[str, Any]:
+def complete_settings(given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the ``given`` settings with those that follow from ``lora.adapter``.
 
     Raises:
@@ -62,12 +62,12 @@ def completed(given: Mapping[str, Any]) -> dict[str, Any]:
     source = given.get("lora.adapter")
     if source is None:
         return dict(given)
-    stored = configuration_of(source, _CONFIG)
+    stored = read_model_json(source, _CONFIG)
     if not stored:
         raise ConfigError(f"{source} is no adapter: its {_CONFIG} is missing or damaged")
     _check_plain(source, stored)
     try:
-        values = _of_lora(stored)
+        values = _derive_lora(stored)
     except (KeyError, TypeError, ValueError, OverflowError):
         raise ConfigError(f"{source}: its {_CONFIG} is damaged") from None
     for name in _FIXED:
@@ -81,14 +81,14 @@ def completed(given: Mapping[str, Any]) -> dict[str, Any]:
         if not {*asked.token_ids} <= {*trained.token_ids}:
             raise ConfigError(NO_NEW_TOKENS)
     if given.get("model.path") is None:
-        values |= _of_base(source, stored)
-    commit = _recorded_commit(source, stored, given)
+        values |= _derive_base(source, stored)
+    commit = _read_base_commit(source, stored, given)
     typed_values = {name: value for name, value in given.items() if value is not None}
-    values |= _of_inputs(source, stored, model_source(values | typed_values | commit))
+    values |= _derive_inputs(source, stored, get_model_source(values | typed_values | commit))
     return values | dict(given) | commit
 
 
-def _recorded_commit(
+def _read_base_commit(
     source: str, stored: Mapping[str, Any], given: Mapping[str, Any]
 ) -> dict[str, str]:
     """Return the commit of the base that an adapter's card records, unless another is given.
@@ -103,7 +103,7 @@ def _recorded_commit(
     return {"model.commit": match[1]} if match else {}
 
 
-def layout(text: str) -> dict[str, Any]:
+def parse_layout(text: str) -> dict[str, Any]:
     """Return the arguments for PEFT in a value of ``lora.layout``. Raises ConfigError."""
     try:
         entries = json.loads(text)
@@ -126,7 +126,7 @@ def _check_plain(source: str, stored: Mapping[str, Any]) -> None:
         raise ConfigError(f"{source} has {others[0]}, but only plain LoRA is trained; {MERGE}")
 
 
-def _of_lora(stored: Mapping[str, Any]) -> dict[str, Any]:
+def _derive_lora(stored: Mapping[str, Any]) -> dict[str, Any]:
     tokens = stored.get("trainable_token_indices") or []
     if isinstance(tokens, dict):  # by layer
         tokens = [token for of_layer in tokens.values() for token in of_layer]
@@ -137,18 +137,18 @@ def _of_lora(stored: Mapping[str, Any]) -> dict[str, Any]:
         "lora.rank": int(stored["r"]),
         "lora.alpha": alpha,
         "lora.dropout": float(stored.get("lora_dropout") or 0),
-        "lora.targets": _listed(stored.get("target_modules")),
-        "lora.modules_to_save": _listed(stored.get("modules_to_save")),
-        "lora.tokens": _listed([str(int(token)) for token in set(tokens)]),
+        "lora.targets": _format_names(stored.get("target_modules")),
+        "lora.modules_to_save": _format_names(stored.get("modules_to_save")),
+        "lora.tokens": _format_names([str(int(token)) for token in set(tokens)]),
         "lora.layout": json.dumps({n: stored[n] for n in _LAYOUT if stored.get(n) is not None}),
     }
 
 
-def _listed(names: str | list[str] | None) -> str | None:
+def _format_names(names: str | list[str] | None) -> str | None:
     return names if isinstance(names, str) else ",".join(sorted(names or ())) or None
 
 
-def _of_base(source: str, stored: Mapping[str, Any]) -> dict[str, Any]:
+def _derive_base(source: str, stored: Mapping[str, Any]) -> dict[str, Any]:
     """Return where the base is; PEFT records it as it was typed, perhaps on another machine."""
     base = stored.get("base_model_name_or_path")
     advice = "name its base model with --model.path"
@@ -161,40 +161,40 @@ def _of_base(source: str, stored: Mapping[str, Any]) -> dict[str, Any]:
     if path.is_dir():
         return {"model.path": str(path)}
     is_path = path.is_absolute() or base[0] in ".~" or len(path.parts) > 2
-    if is_path or ("/" not in base and not configuration_of(base)):
+    if is_path or ("/" not in base and not read_model_json(base)):
         raise ConfigError(f"the adapter {source} is for {base}, which is not there; {advice}")
     revision = stored.get("revision")
     return {"model.path": base} | ({"model.revision": str(revision)} if revision else {})
 
 
-def _of_inputs(source: str, stored: Mapping[str, Any], base: str) -> dict[str, Any]:
+def _derive_inputs(source: str, stored: Mapping[str, Any], base: str) -> dict[str, Any]:
     """Return the classes and the chat template with which the adapter was trained."""
     values: dict[str, Any] = {}
     if kind := _KINDS.get(str(stored.get("task_type"))):
         values["model.kind"] = kind
-        names = configuration_of(source).get("id2label")
+        names = read_model_json(source).get("id2label")
         if isinstance(names, dict):
             values["data.classes"] = tuple(str(names.get(str(k))) for k in range(len(names)))
-    known = _added_tokens(base)
-    pad = configuration_of(source, "tokenizer_config.json").get("pad_token")
-    own = _added_tokens(source) - known - {str(pad)}  # No text has a token that only pads.
+    known = _read_added_tokens(base)
+    pad = read_model_json(source, "tokenizer_config.json").get("pad_token")
+    own = _read_added_tokens(source) - known - {str(pad)}  # No text has a token that only pads.
     if known and own:
         raise ConfigError(f"{source} has a token that its base lacks, '{min(own)}'; {MERGE}")
-    template = _template_of(source)
-    if template is not None and template != _template_of(base):
+    template = _read_template(source)
+    if template is not None and template != _read_template(base):
         values["data.chat_template"] = template
     return values
 
 
-def _added_tokens(source: str) -> set[str]:
+def _read_added_tokens(source: str) -> set[str]:
     """Return the added tokens of a model's tokenizer."""
-    tokens = configuration_of(source, "tokenizer.json").get("added_tokens")
+    tokens = read_model_json(source, "tokenizer.json").get("added_tokens")
     if not isinstance(tokens, list):
         return set()
     return {str(token.get("content")) for token in tokens if isinstance(token, dict)}
 
 
-def _template_of(source: str) -> str | None:
+def _read_template(source: str) -> str | None:
     template = read_model_file(source, "chat_template.jinja")
-    template = template or configuration_of(source, "tokenizer_config.json").get("chat_template")
+    template = template or read_model_json(source, "tokenizer_config.json").get("chat_template")
     return template if isinstance(template, str) else None

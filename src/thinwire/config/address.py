@@ -31,7 +31,7 @@ class MeetingPoint:
         host = f"[{self.host}]" if ":" in self.host else self.host
         return self.host if self.port == PORT else f"{host}:{self.port}"
 
-    def addresses(self, option: str) -> list[tuple[str, int]]:
+    def look_up(self, option: str) -> list[tuple[str, int]]:
         """Return its IP addresses with the port, those of IPv4 first; raises ConfigError."""
         try:
             found = socket.getaddrinfo(self.host, self.port, type=socket.SOCK_STREAM)
@@ -75,7 +75,7 @@ def _is_host(text: str) -> bool:
     return bool(is_name and text.strip("0123456789.-"))
 
 
-def listen_at(text: str) -> tuple[str, int]:
+def parse_listen(text: str) -> tuple[str, int]:
     """Return the IP address, or "" for all, and the port of ``--listen``. Raises ConfigError."""
     if not (found := re.fullmatch(r"(?:\*?:|(\[.+\]|[^:]+):)?(\d+)", text.strip())):
         raise ConfigError(f"--listen '{text}' is not a port; write 29600 or 192.168.1.5:29600")
@@ -83,7 +83,7 @@ def listen_at(text: str) -> tuple[str, int]:
     return "" if point.host in ("0.0.0.0", "::") else point.host, point.port
 
 
-def address_of(interface: str | None, setting: str = "--link.interface") -> str:
+def find_address(interface: str | None, setting: str = "--link.interface") -> str:
     """Return the address of an interface, or "" for None; raises ConfigError if it is unknown."""
     address = interfaces.address_of(interface) if interface else ""
     if address is None:

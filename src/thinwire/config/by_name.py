@@ -23,8 +23,8 @@ from thinwire.config.config import (
     PlanConfig,
 )
 from thinwire.config.field import Bounds
-from thinwire.config.model_kind import kind_of, model_source
-from thinwire.config.traffic import TRAFFIC, spelled_out
+from thinwire.config.model_kind import detect_kind, get_model_source
+from thinwire.config.traffic import TRAFFIC, normalize_codecs
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.spec import nearest
 
@@ -75,23 +75,23 @@ class Setting:
     def optional(self) -> bool:
         return types.NoneType in typing.get_args(self.kind)
 
-    def is_of(self, kind: str) -> bool:
+    def applies_to(self, kind: str) -> bool:
         """Whether runs of a model of this kind have it."""
         return self.tasks is None or KINDS[kind] in self.tasks
 
-    def of(self, config: Config) -> Any:
+    def get_value(self, config: Config) -> Any:
         """Its value in ``config``."""
         *sections, field = self.name.split(".")
         return getattr(getattr(config, sections[-1]) if sections else config, field)
 
 
-def settings() -> Iterator[Setting]:
+def iter_settings() -> Iterator[Setting]:
     """Every setting, the top-level ones first, then section by section."""
-    return iter(_settings())
+    return iter(_collect_settings())
 
 
 @functools.cache  # Evaluating the annotations takes milliseconds, and a run asks dozens of times.
-def _settings() -> tuple[Setting, ...]:
+def _collect_settings() -> tuple[Setting, ...]:
     sections: list[tuple[str, Any]] = [("", Config)]
     hints = typing.get_type_hints(Config)
     for name, kind in hints.items():
@@ -107,23 +107,23 @@ def _settings() -> tuple[Setting, ...]:
     return tuple(found)
 
 
-def values_of(config: Config) -> dict[str, Any]:
+def to_values(config: Config) -> dict[str, Any]:
     """All settings by their dotted names, as ``build`` takes them."""
-    return {entry.name: entry.of(config) for entry in effective_settings(config)}
+    return {entry.name: entry.get_value(config) for entry in list_stored_settings(config)}
 
 
-def effective_settings(config: Config) -> list[Setting]:
+def list_stored_settings(config: Config) -> list[Setting]:
     """Return the settings to store. A number of micro-batches would replace their size."""
     if config.pipeline.microbatch_tokens is None:
-        return list(settings())
-    return [entry for entry in settings() if entry.name != "pipeline.microbatches"]
+        return list(iter_settings())
+    return [entry for entry in iter_settings() if entry.name != "pipeline.microbatches"]
 
 
-def shared(config: Config) -> list[tuple[Setting, Any]]:
+def list_shared(config: Config) -> list[tuple[Setting, Any]]:
     """Return the settings that all machines of a run must have in common."""
     found = []
-    for entry in effective_settings(config):
-        value = entry.of(config)
+    for entry in list_stored_settings(config):
+        value = entry.get_value(config)
         if entry.name in ("export_to", "lora.adapter") and value is not None:
             value = "a folder"  # Only the first machine uses the path.
         if not entry.per_machine:
@@ -133,15 +133,15 @@ def shared(config: Config) -> list[tuple[Setting, Any]]:
 
 def build(values: Mapping[str, Any]) -> Config:
     """The configuration with the given dotted settings, and the others as they suit these."""
-    given = spelled_out(values)
+    given = normalize_codecs(values)
     if given.get("train.optimizer", "").lower() in (BY_TASK, "adamw", "sgd"):  # AdamW, as well
         given["train.optimizer"] = given["train.optimizer"].lower()
     if given.get("train.optimizer") == BY_TASK:
         del given["train.optimizer"]
     if given.get("model.path") is not None and "model.kind" not in given:
-        given["model.kind"] = kind_of(model_source(given), "data.label" in given)
+        given["model.kind"] = detect_kind(get_model_source(given), "data.label" in given)
     top: dict[str, Any] = {}
-    for name, value in (_suited(given) | given).items():
+    for name, value in (_choose_defaults(given) | given).items():
         if "." in name:
             *_, section, field = name.split(".")
             top[section] = dataclasses.replace(
@@ -149,12 +149,12 @@ def build(values: Mapping[str, Any]) -> Config:
             )
         else:
             top[name] = value
-    config = _with_auto_defaults(Config(**top))
+    config = _fill_auto_defaults(Config(**top))
     if "pipeline.microbatches" not in given:
-        config = _with_fitting_microbatches(config)
-    config = _with_microbatch_tokens(config, given)
+        config = _fit_microbatches(config)
+    config = _choose_microbatch_tokens(config, given)
     if config.train.accumulate > 1:
-        config = _accumulated(config)
+        config = _apply_accumulation(config)
     if config.data.mix and config.data.path is None:
         first = next(iter(config.data.weights))
         config = dataclasses.replace(config, data=dataclasses.replace(config.data, path=first))
@@ -162,7 +162,7 @@ def build(values: Mapping[str, Any]) -> Config:
     return dataclasses.replace(config, checkpoint=checkpoint)
 
 
-def _with_microbatch_tokens(config: Config, given: Mapping[str, Any]) -> Config:
+def _choose_microbatch_tokens(config: Config, given: Mapping[str, Any]) -> Config:
     """Decide whether micro-batches are made by their tokens, or by their number."""
     tokens = config.pipeline.microbatch_tokens
     if "pipeline.microbatches" in given or config.needs_padding:
@@ -173,7 +173,7 @@ def _with_microbatch_tokens(config: Config, given: Mapping[str, Any]) -> Config:
     return dataclasses.replace(config, pipeline=pipeline)
 
 
-def _with_fitting_microbatches(config: Config) -> Config:
+def _fit_microbatches(config: Config) -> Config:
     """Halve the number of micro-batches until a small batch has enough samples for each."""
     least_rows = 2 if KINDS[config.model.kind] == VISION else 1  # for BatchNorm
     rows = min(config.shares) if config.parallel.data in range(1, 1025) else 1
@@ -185,7 +185,7 @@ def _with_fitting_microbatches(config: Config) -> Config:
     )
 
 
-def _accumulated(config: Config) -> Config:
+def _apply_accumulation(config: Config) -> Config:
     """Apply gradient accumulation: join the batches of a step, and multiply the micro-batches.
 
     The micro-batches take the same memory, and the pipeline has no bubble between two batches.
@@ -200,7 +200,7 @@ def _accumulated(config: Config) -> Config:
     return dataclasses.replace(config, train=train, pipeline=pipeline, parallel=parallel)
 
 
-def _with_policy(plan: PlanConfig) -> PlanConfig:
+def _expand_policy(plan: PlanConfig) -> PlanConfig:
     """``plan`` with ``auto:lgreco`` as the exchange that it stands for."""
     automatic, colon, policy = plan.gradients.partition(":")
     if automatic != AUTO or not colon:
@@ -210,9 +210,9 @@ def _with_policy(plan: PlanConfig) -> PlanConfig:
     return dataclasses.replace(plan, gradients=f"{policy}({_ADAPTED})")
 
 
-def _with_auto_defaults(config: Config) -> Config:
+def _fill_auto_defaults(config: Config) -> Config:
     """Replace each ``auto`` in the plan with its default, and record it in ``plan.auto``."""
-    plan, usual = _with_policy(config.plan), PlanConfig()
+    plan, usual = _expand_policy(config.plan), PlanConfig()
     config = dataclasses.replace(config, plan=plan)
     given = [name for name in _AUTOMATIC if getattr(plan, name) == AUTO]
     if not given:
@@ -227,9 +227,9 @@ def _with_auto_defaults(config: Config) -> Config:
     )
 
 
-def _suited(given: Mapping[str, Any]) -> dict[str, Any]:
+def _choose_defaults(given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the defaults that depend on the task and the optimizer in ``given``."""
-    known = {entry.name: entry for entry in settings()}
+    known = {entry.name: entry for entry in iter_settings()}
     task, optimizer = KINDS[given.get("model.kind", ModelConfig.kind)], known["train.optimizer"]
     chosen = given.get(optimizer.name, optimizer.otherwise.get(task, optimizer.default))
     under = [task, chosen.partition("(")[0].strip()]

@@ -24,7 +24,7 @@ _RESERVED = re.compile(
 )
 
 
-def included(config: Config) -> Config:
+def inline_template(config: Config) -> Config:
     """Return the settings with the chat template itself in place of the name of its file."""
     parse_arguments(config.data.chat_template_kwargs)
     if config.data.chat_template is None:
@@ -35,7 +35,11 @@ def included(config: Config) -> Config:
 
 def read(value: str) -> str:
     """Return the template that a value of the setting stands for. Raises ConfigError."""
-    return value if _is_jinja(value) else of_file(Path(value).expanduser(), "--data.chat-template")
+    return (
+        value
+        if _is_jinja(value)
+        else read_template(Path(value).expanduser(), "--data.chat-template")
+    )
 
 
 def parse_arguments(value: str | None) -> dict[str, Any]:
@@ -72,13 +76,13 @@ def _parse_value(text: str) -> Any:
         return text
 
 
-def of_file(path: Path, option: str) -> str:
+def read_template(path: Path, option: str) -> str:
     """Return the template in a Jinja file, or in the ``chat_template`` of a JSON file.
 
     Raises:
         ConfigError: If there is none. The message begins with ``option``.
     """
-    text = _text(path, option)
+    text = _read_text(path, option)
     try:
         found = json.loads(text)
     except (ValueError, RecursionError):
@@ -99,7 +103,7 @@ def of_file(path: Path, option: str) -> str:
     return text
 
 
-def _text(path: Path, option: str) -> str:
+def _read_text(path: Path, option: str) -> str:
     """Return the text of a file without its byte order mark, and with Unix line ends."""
     try:
         if not path.is_file():

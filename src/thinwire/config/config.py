@@ -62,14 +62,14 @@ class Typed(str):
     """A value from the command line, which counts as asked for even if it is the default."""
 
 
-def shortened(value: float) -> str:
+def shorten(value: float) -> str:
     """Format a number for a message; a huge one is described by its number of digits."""
     if isinstance(value, int) and abs(value) >= 10**30:
         return f"a number of {len(str(abs(value)))} digits" if abs(value) < 10**4000 else "huge"
     return str(value)
 
 
-def counts_of(text: str, name: str) -> tuple[int, ...]:
+def parse_counts(text: str, name: str) -> tuple[int, ...]:
     """Return the numbers in the value of the setting ``name``, such as ``5,3``."""
     words = text.replace(",", " ").split()
     if not words or not all(
@@ -212,7 +212,7 @@ class LoraConfig:
         return sorted({int(word) for word in words})
 
 
-def _weighted(entry: str) -> tuple[str, float]:
+def _parse_weighted(entry: str) -> tuple[str, float]:
     path, _, weight = entry.rpartition(":")
     with contextlib.suppress(ValueError):
         if path and 0 < float(weight) < 1e12:
@@ -360,7 +360,7 @@ class DataConfig:
     @property
     def weights(self) -> dict[str, float]:
         """The weight of each data set; 1 of ``path``, unless it is in the mix."""
-        return ({self.path: 1.0} if self.path else {}) | dict(map(_weighted, self.mix))
+        return ({self.path: 1.0} if self.path else {}) | dict(map(_parse_weighted, self.mix))
 
     @property
     def held_out(self) -> float:
@@ -857,7 +857,7 @@ class Config:
     def shares(self) -> tuple[int, ...]:
         """The samples of a step in each replica."""
         if self.parallel.shares is not None:
-            return counts_of(self.parallel.shares, "parallel.shares")
+            return parse_counts(self.parallel.shares, "parallel.shares")
         least, more = divmod(self.train.batch, self.parallel.data)
         replicas = range(self.parallel.data)
         return tuple(least + 1 if replica < more else least for replica in replicas)
@@ -882,7 +882,7 @@ class Config:
         if text is None:
             return [(share, self.num_microbatches(k)) for k, share in enumerate(self.shares)]
         if re.fullmatch(r"([1-9]\d{0,8}:[1-9]\d{0,8}(,|$))+", text, re.ASCII):
-            numbers = counts_of(text.replace(":", ","), "parallel.sampling")
+            numbers = parse_counts(text.replace(":", ","), "parallel.sampling")
             if sum(numbers[::2]) == self.train.batch:
                 return [*zip(numbers[::2], numbers[1::2], strict=True)]
         raise ConfigError(
@@ -896,7 +896,7 @@ class Config:
             return 0
         if self.train.recompute_above is None:
             return None
-        counts = counts_of(self.train.recompute_above, "train.recompute-above")
+        counts = parse_counts(self.train.recompute_above, "train.recompute-above")
         # A run may be resumed or evaluated on other processes than the numbers were meant for.
         return counts[rank] if len(counts) == self.processes else min(counts)
 
@@ -918,20 +918,20 @@ class Config:
     @property
     def processes(self) -> int:
         """All processes of a resolved configuration, over its machines."""
-        return self.ranks_on((self.machines or 1) - 1).stop
+        return self.get_ranks((self.machines or 1) - 1).stop
 
-    def ranks_on(self, machine: int) -> range:
+    def get_ranks(self, machine: int) -> range:
         """Return the ranks on a machine of a resolved configuration."""
         if self.nprocs is None:
             return range(machine * (self.nproc or 1), (machine + 1) * (self.nproc or 1))
-        counts = counts_of(self.nprocs, "nprocs")
+        counts = parse_counts(self.nprocs, "nprocs")
         return range(sum(counts[:machine]), sum(counts[: machine + 1]))
 
-    def machine_of(self, rank: int) -> int:
+    def get_machine(self, rank: int) -> int:
         """Return the number of the machine that has ``rank``."""
         if self.nprocs is None:
             return rank // (self.nproc or 1)
-        return sum(end <= rank for end in itertools.accumulate(counts_of(self.nprocs, "nprocs")))
+        return sum(end <= rank for end in itertools.accumulate(parse_counts(self.nprocs, "nprocs")))
 
     @property
     def num_stages(self) -> int:
@@ -953,11 +953,11 @@ class ResolvedConfig(Config):
         assert self.pipeline.stages is not None, "the settings are not resolved"
 
     @classmethod
-    def of(cls, config: Config, **changes: Any) -> ResolvedConfig:
+    def freeze(cls, config: Config, **changes: Any) -> ResolvedConfig:
         """Return validated settings as final, or with ``changes`` those of another run."""
         return cls(**vars(config) | changes, is_final=True)
 
 
-def kinds_of(tasks: Collection[str]) -> list[str]:
+def get_kinds(tasks: Collection[str]) -> list[str]:
     """The kinds of models that tasks have."""
     return [kind for kind, of in KINDS.items() if of in tasks]

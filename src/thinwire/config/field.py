@@ -15,7 +15,7 @@ class Bounds(NamedTuple):
     most: float = math.inf
     excludes: tuple[float, ...] = ()
 
-    def fault(self, value: float) -> str | None:
+    def find_fault(self, value: float) -> str | None:
         """Return what ``value`` must be instead; None if it is allowed."""
         if self == FRACTION and not 0 <= value < 1:
             return "from 0 to below 1"

@@ -18,12 +18,12 @@ _HEADS = {
 _IMAGE_KEYS = {"image_size", "num_channels"}
 
 
-def kind_of(source: str, has_label: bool) -> str:
+def detect_kind(source: str, has_label: bool) -> str:
     """The kind of the model in ``source``, a folder or an id on the hub, where none was named.
 
     ``has_label``: a column with classes was named.
     """
-    config = configuration_of(source)
+    config = read_model_json(source)
     if str(config.get(BUILT_IN)) in KINDS:
         return str(config[BUILT_IN])
     names = config.get("architectures") or ["none"]
@@ -37,7 +37,7 @@ def kind_of(source: str, has_label: bool) -> str:
     return "seq2seq" if config.get("is_encoder_decoder") else "causal-lm"
 
 
-def configuration_of(source: str, name: str = _CONFIG) -> dict[str, Any]:
+def read_model_json(source: str, name: str = _CONFIG) -> dict[str, Any]:
     """Return a model's ``config.json``, or its JSON file ``name``.
 
     Returns {} if the file can't be read. Loading the model reports why.
@@ -63,7 +63,7 @@ def read_model_file(source: str, name: str) -> str | None:
         return None
 
 
-def model_source(values: Mapping[str, Any]) -> str:
+def get_model_source(values: Mapping[str, Any]) -> str:
     """Return ``ModelConfig.source`` for dotted settings."""
     names = ("path", "revision", "commit")
     return ModelConfig(
@@ -75,7 +75,7 @@ def pin_commit(values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings of a new run with the commit that its model on the hub has now."""
     if not values.get("model.path") or Path(values["model.path"]).exists():
         return dict(values)
-    commit = _find_commit(model_source(values))
+    commit = _find_commit(get_model_source(values))
     return {**values, "model.commit": commit} if commit else dict(values)
 
 

@@ -11,7 +11,7 @@ from thinwire.utils.console.words import one_line
 OFF = "off"
 
 
-def plan_of(plan: PlanConfig) -> tw.Plan:
+def build_plan(plan: PlanConfig) -> tw.Plan:
     """The schemes of every edge; raises ConfigError."""
     backward = PlanConfig.backward if plan.backward == BY_FORWARD else plan.backward
     try:

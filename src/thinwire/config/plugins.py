@@ -45,8 +45,8 @@ def load(file: Path) -> list[str]:
     except (OSError, ValueError, RuntimeError) as error:  # too long, a NUL character, a loop
         raise PluginError(f"can't read the plugin {file}: {error}") from None
     if path not in _registered:
-        found = _names_of_imported(path) or _run(path, file)
-        if not found and not sources_of(file):
+        found = _list_imported_names(path) or _run(path, file)
+        if not found and not list_sources(file):
             raise PluginError(
                 f"{file} registers nothing: put @tw.register_codec, or _scheme, _exchange, "
                 "_optimizer or _source, with a name, before a class, or call tw.register_adapter"
@@ -73,9 +73,9 @@ def load_all(files: Sequence[str], quiet: bool = False) -> list[str]:
     return list(dict.fromkeys(names))
 
 
-def sources_of(file: Path) -> list[str]:
+def list_sources(file: Path) -> list[str]:
     """The names of the sources and adapters that a plugin file which has been run registers."""
-    return [one for name in _modules_of(file.resolve()) for one in spec.noted(name)]
+    return [one for name in _find_modules(file.resolve()) for one in spec.noted(name)]
 
 
 def load_installed() -> list[str]:
@@ -86,7 +86,7 @@ def load_installed() -> list[str]:
             entry.load()
         except (Exception, SystemExit) as error:  # noqa: BLE001  whatever somebody's package does
             lines.append(
-                f"plugin '{entry.name}' ({entry.value}) is not loaded: {_described(error)}"
+                f"plugin '{entry.name}' ({entry.value}) is not loaded: {_format_error(error)}"
             )
     return lines
 
@@ -97,7 +97,7 @@ def _find_entry_points(search_path: tuple[str, ...]) -> metadata.EntryPoints:
     return metadata.entry_points(group=GROUP)
 
 
-def digest(files: Sequence[str]) -> bytes:
+def hash_plugins(files: Sequence[str]) -> bytes:
     """32 bytes that two machines with the same plugins have in common, wherever the files lie."""
     total = hashlib.sha256()
     for file in files:
@@ -105,26 +105,26 @@ def digest(files: Sequence[str]) -> bytes:
     return total.digest()
 
 
-def _names_of_imported(path: Path) -> list[str]:
+def _list_imported_names(path: Path) -> list[str]:
     """What a module that was imported from ``path`` otherwise, as by an entry point, registers."""
-    return next((spec.names_of(name) for name in _modules_of(path)), [])
+    return next((spec.names_of(name) for name in _find_modules(path)), [])
 
 
-def _modules_of(path: Path) -> Iterator[str]:
+def _find_modules(path: Path) -> Iterator[str]:
     """The names of the modules that were run from ``path``."""
     for name, module in list(sys.modules.items()):
         if getattr(module, "__file__", None) == str(path):
             yield name
 
 
-def _module_name(path: Path) -> str:
+def _make_module_name(path: Path) -> str:
     where = hashlib.sha256(str(path).encode(errors="surrogateescape")).hexdigest()[:8]
     return f"thinwire_plugin_{path.stem}_{where}"
 
 
 def _run(path: Path, shown: Path) -> list[str]:
     """Run the file as a module of its own; returns the names that it registers."""
-    name = _module_name(path)
+    name = _make_module_name(path)
     loader = importlib.machinery.SourceFileLoader(name, str(path))
     made = importlib.util.spec_from_loader(name, loader)
     assert made is not None
@@ -139,13 +139,13 @@ def _run(path: Path, shown: Path) -> list[str]:
     except BaseException as error:
         del sys.modules[name]
         if isinstance(error, Exception | SystemExit):
-            raise PluginError(_complaint(error, path, shown)) from error
+            raise PluginError(_describe_failure(error, path, shown)) from error
         raise
     now = spec.registered()
     return sorted(one for one in now if now[one] is not before.get(one))
 
 
-def _complaint(error: BaseException, path: Path, shown: Path) -> str:
+def _describe_failure(error: BaseException, path: Path, shown: Path) -> str:
     """One line on what running ``path`` has come to."""
     if isinstance(error, SyntaxError) and error.filename == str(path):
         return f"{shown}:{error.lineno or 1}: {type(error).__name__}: {error.msg}"
@@ -155,11 +155,11 @@ def _complaint(error: BaseException, path: Path, shown: Path) -> str:
         if frame.filename == str(path)
     ]
     if lines:
-        return f"{shown}:{lines[-1]}: {_described(error)}"
+        return f"{shown}:{lines[-1]}: {_format_error(error)}"
     if isinstance(error, OSError):
         return f"can't read the plugin {shown}: {error.strerror}"
-    return f"{shown}: {_described(error)}"
+    return f"{shown}: {_format_error(error)}"
 
 
-def _described(error: BaseException) -> str:
+def _format_error(error: BaseException) -> str:
     return " ".join(f"{type(error).__name__}: {error}".split())

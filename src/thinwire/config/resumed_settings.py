@@ -11,7 +11,7 @@ from typing import Any
 
 from thinwire.config import by_name, chat_template, plugins, quantities, spelling
 from thinwire.config.by_name import Setting
-from thinwire.config.config import BY_EPOCHS, RULES, Config, ConfigError, PlanConfig, counts_of
+from thinwire.config.config import BY_EPOCHS, RULES, Config, ConfigError, PlanConfig, parse_counts
 from thinwire.data.rules import rules_for_added_data
 from thinwire.utils.console.words import shell_line, typed
 from thinwire.utils.spec import respell_spec
@@ -57,7 +57,7 @@ def resumed(folder: Path, given: dict[str, Any], world_size: int | None) -> Conf
     for entry in changed(before, by_name.build(values | given)):
         raise ConfigError(
             f"--{entry.name} can't change in a resumed run, where it is "
-            f"{typed(entry.of(before))}; "
+            f"{typed(entry.get_value(before))}; "
             "begin a new run for that"
         )
     if "plugin" not in given:
@@ -235,7 +235,7 @@ def _lay_out_one_stage_each(
     is_joined = given.get("address") == "any"  # Only then may the machines' counts differ.
     if is_joined and machines == count_machines(before) and "nproc" not in given:
         # Each device takes what it has held in training.
-        counts = [len(before.ranks_on(machine)) for machine in range(machines)]
+        counts = [len(before.get_ranks(machine)) for machine in range(machines)]
     processes = sum(counts)
     layout: dict[str, Any] = {
         "nproc": counts[0],
@@ -255,7 +255,7 @@ def count_machines(config: Config) -> int:
     """Return the number of machines over which a stored run has spread one copy of its model."""
     if not config.machines:
         return 1
-    return config.machine_of(config.ranks * config.parallel.tensor - 1) + 1
+    return config.get_machine(config.ranks * config.parallel.tensor - 1) + 1
 
 
 def _joined_cuts(folder: Path, ranks: int) -> str | None:
@@ -358,12 +358,12 @@ def begun(values: dict[str, Any]) -> dict[str, Any]:
 
 def changed(before: Config, now: Config) -> Iterator[Setting]:
     """Yield the settings that differ although a resumed run must keep them."""
-    for entry in by_name.settings():
+    for entry in by_name.iter_settings():
         free = entry.resumable or entry.name.partition(".")[0] in _SECTIONS
         free &= entry.name != "plan.merge"  # which is a part of the model
         if entry.name == "data.validation":  # a path is as free as data.path
             free = bool(before.data.validation_path and now.data.validation_path)
-        if free or entry.name == "out" or entry.of(before) == entry.of(now):
+        if free or entry.name == "out" or entry.get_value(before) == entry.get_value(now):
             continue
         if entry.name == "train.optimizer" and _is_same_optimizer(before, now):
             continue
@@ -436,7 +436,7 @@ def _outdated(
     if nproc in given or _machines({**values, **given}) != (before.machines or 1):
         outdated |= {"nprocs"}
     if nprocs := given.get("nprocs", None if "nprocs" in outdated else before.nprocs):
-        now = sum(counts_of(nprocs, "nprocs"))
+        now = sum(parse_counts(nprocs, "nprocs"))
     if (world_size or now) != before.processes:
         outdated |= {nproc, stages, per_rank, cuts}
         if values.get(schedule) == "V1F1B":  # which other processes may have no stages for

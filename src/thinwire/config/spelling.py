@@ -16,9 +16,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from thinwire.config.by_name import Setting, effective_settings, settings
+from thinwire.config.by_name import Setting, iter_settings, list_stored_settings
 from thinwire.config.config import Config, ConfigError
-from thinwire.config.traffic import TRAFFIC, spelled_out
+from thinwire.config.traffic import TRAFFIC, normalize_codecs
 from thinwire.utils.console.words import one_line, typed
 from thinwire.utils.spec import nearest
 from thinwire.utils.units import parse_duration
@@ -45,7 +45,7 @@ _TIMES = (
 )
 
 
-def text_of(path: Path) -> str:
+def read_text(path: Path) -> str:
     """The text of a TOML file: UTF-8, or what editors on Windows mark as UTF-16.
 
     Raises OSError, and ValueError where it is neither.
@@ -59,7 +59,7 @@ def text_of(path: Path) -> str:
 def read_toml(path: Path) -> dict[str, Any]:
     """The values of a TOML file under their dotted names."""
     try:
-        return from_toml(text_of(path), path)
+        return from_toml(read_text(path), path)
     except IsADirectoryError:
         raise ConfigError(
             f"{path} is a folder; a run is repeated from its config.toml, and goes on with --resume"
@@ -70,7 +70,7 @@ def read_toml(path: Path) -> dict[str, Any]:
         raise ConfigError(f"{path} is not a TOML file: it is not UTF-8 text") from None
 
 
-def _unseen(text: str, error: ValueError) -> str:
+def _describe_invisible(text: str, error: ValueError) -> str:
     """Name the character at which TOML has failed, if it looks like another or like none."""
     if not (place := re.search(r"line (\d+), column (\d+)", str(error))):
         return ""
@@ -89,9 +89,9 @@ def from_toml(text: str, path: Path) -> dict[str, Any]:
         raise ConfigError(f"{path} is not valid TOML: it is nested too deep") from None
     except ValueError as error:  # TOMLDecodeError, and a number of thousands of digits
         raise ConfigError(
-            f"{path} is not valid TOML: {one_line(error)}{_unseen(text, error)}"
+            f"{path} is not valid TOML: {one_line(error)}{_describe_invisible(text, error)}"
         ) from None
-    setting_of = {s.name: s for s in settings()}
+    setting_of = {s.name: s for s in iter_settings()}
     sections = {name.split(".")[0] for name in setting_of if "." in name}
     values: dict[str, Any] = {}
     for key, value in tables.items():
@@ -107,16 +107,18 @@ def from_toml(text: str, path: Path) -> dict[str, Any]:
         values.update({f"{TRAFFIC}.{inner}": v for inner, v in traffic.items()})
     else:
         values[f"{TRAFFIC}.preset"] = traffic
-    return typed_values(values, path)
+    return convert_values(values, path)
 
 
-def typed_values(values: Mapping[str, Any], path: Path) -> dict[str, Any]:
+def convert_values(values: Mapping[str, Any], path: Path) -> dict[str, Any]:
     """Values from ``path`` under their dotted names, each of its setting's type."""
-    setting_of = {s.name: s for s in settings()}
+    setting_of = {s.name: s for s in iter_settings()}
     for name in values:
         if name not in setting_of:
             raise ConfigError(f"{path}: unknown setting '{name}'{nearest(name, setting_of)}")
-    return spelled_out({name: _from_toml(setting_of[name], v, path) for name, v in values.items()})
+    return normalize_codecs(
+        {name: _from_toml(setting_of[name], v, path) for name, v in values.items()}
+    )
 
 
 def _from_toml(setting: Setting, value: Any, path: Path) -> Any:
@@ -129,22 +131,22 @@ def _from_toml(setting: Setting, value: Any, path: Path) -> Any:
         return float(value) if abs(value) < 2**63 else math.inf
     if isinstance(value, str):
         with contextlib.suppress(LookupError):
-            return _parsed(setting, value, f"{path}: {setting.name}")
+            return _parse_text(setting, value, f"{path}: {setting.name}")
     elif type(value) in kinds:
         return value
     shown = typed(value) if isinstance(value, bool) else repr(value)
-    raise ConfigError(f"{path}: {setting.name} = {shown} is not {_described(setting)}")
+    raise ConfigError(f"{path}: {setting.name} = {shown} is not {_describe_type(setting)}")
 
 
 def from_text(setting: Setting, text: str) -> Any:
     """The value of a command-line option, or ConfigError naming the option."""
     try:
-        return _parsed(setting, text, f"--{setting.name}")
+        return _parse_text(setting, text, f"--{setting.name}")
     except LookupError:
-        raise ConfigError(f"--{setting.name}: '{text}' is not {_described(setting)}") from None
+        raise ConfigError(f"--{setting.name}: '{text}' is not {_describe_type(setting)}") from None
 
 
-def _parsed(setting: Setting, text: str, where: str) -> Any:
+def _parse_text(setting: Setting, text: str, where: str) -> Any:
     """The value that a text stands for; LookupError where it is none of the setting's type."""
     if setting.optional and text.lower() == "none":
         return None
@@ -160,11 +162,11 @@ def _parsed(setting: Setting, text: str, where: str) -> Any:
             with contextlib.suppress(ValueError):
                 return parse_duration(text)
         if kind is str:
-            return _chosen(setting, text, where)
+            return _match_choice(setting, text, where)
     raise LookupError(text)
 
 
-def _chosen(setting: Setting, value: Any, where: str) -> Any:
+def _match_choice(setting: Setting, value: Any, where: str) -> Any:
     if setting.choices is None or value in setting.choices:
         return value
     by_lower = {choice.lower(): choice for choice in setting.choices}
@@ -176,7 +178,7 @@ def _chosen(setting: Setting, value: Any, where: str) -> Any:
     raise ConfigError(f"{where}: unknown value '{value}'{close}")
 
 
-def _described(setting: Setting) -> str:
+def _describe_type(setting: Setting) -> str:
     if setting.repeated:
         return "a list of texts"
     words = {int: "a whole number", float: "a number", bool: "true or false", str: "text"}
@@ -191,32 +193,32 @@ def to_toml(config: Config) -> str:
     full once the run is over.
     """
     lines, section = [], ""
-    for entry in effective_settings(config):
-        if entry.name == "out" or not entry.is_of(config.model.kind):
+    for entry in list_stored_settings(config):
+        if entry.name == "out" or not entry.applies_to(config.model.kind):
             continue
         prefix, _, field = entry.name.rpartition(".")
-        value = entry.of(config)
+        value = entry.get_value(config)
         if prefix != section:
             section = prefix
             lines.append(f"\n[{section}]")
         if value is not None:
-            lines.append(f"{field} = {_toml_value(value)}")
+            lines.append(f"{field} = {_format_toml_value(value)}")
         elif entry.default is not None:  # Left out, it would have its default again.
             lines.append(f'{field} = "none"')
     return "\n".join(lines) + "\n"
 
 
-def values_to_toml(values: Mapping[str, Any]) -> str:
+def format_toml(values: Mapping[str, Any]) -> str:
     """Some settings as TOML, by their dotted names."""
     return "".join(
-        f"{name} = {_toml_value('none' if value is None else value)}\n"
+        f"{name} = {_format_toml_value('none' if value is None else value)}\n"
         for name, value in sorted(values.items())
     )
 
 
-def _toml_value(value: Any) -> str:
+def _format_toml_value(value: Any) -> str:
     if isinstance(value, tuple):
-        return f"[{', '.join(map(_toml_value, value))}]"
+        return f"[{', '.join(map(_format_toml_value, value))}]"
     if isinstance(value, str):  # JSON escapes are TOML escapes, DEL aside
         return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
     return str(value).lower() if isinstance(value, bool) else repr(value)

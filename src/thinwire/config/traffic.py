@@ -52,7 +52,7 @@ class TrafficConfig:
     min_bytes: str = setting("0", "Messages below this size, such as 64kb, are not compressed")
 
 
-def spelled_out(given: Mapping[str, Any]) -> dict[str, Any]:
+def normalize_codecs(given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings of one file or command line with each codec under a single name, so that
     later ones replace it whichever name they use."""
     values, codecs = dict(given), {}
@@ -63,11 +63,11 @@ def spelled_out(given: Mapping[str, Any]) -> dict[str, Any]:
         if (name := f"{TRAFFIC}.{kind}") != kept_in and (spec := values.pop(name, None)):
             codecs[kept_in] = spec
     values = codecs | values
-    count, codec = with_merging(values.get("plan.forward", ""))
+    count, codec = split_merging(values.get("plan.forward", ""))
     return values if count is None else values | {"plan.merge": count, "plan.forward": codec}
 
 
-def with_merging(spec: str) -> tuple[int | None, str]:
+def split_merging(spec: str) -> tuple[int | None, str]:
     """Return the merged tokens and the codec of ``merge:64+int4``; None if it is a codec alone."""
     if not re.match(r"\s*merge\s*:|.*\+\s*merge\s*:", spec):
         return None, spec

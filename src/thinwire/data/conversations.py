@@ -92,7 +92,7 @@ def read(value: Any, rules: int = RULES) -> list[Message]:
             messages += _messages(one, len(messages) + 1, rules)
     if not messages:
         raise EmptyError("has no messages", "no text")
-    return _join_calls(messages) if switches(rules).joins_calls else messages
+    return _merge_calls(messages) if switches(rules).merges_calls else messages
 
 
 def decode_messages(value: Any, rules: int) -> Any:
@@ -127,7 +127,7 @@ def _decode_object(entry: Any) -> Any:
     return entry
 
 
-def _join_calls(messages: list[Message]) -> list[Message]:
+def _merge_calls(messages: list[Message]) -> list[Message]:
     """Make one message of a turn whose text and calls are several, as ms-swift writes them."""
     joined = messages[:1]
     for message in messages[1:]:

@@ -108,7 +108,7 @@ class Switches:
     #: In a list of texts, those that are the JSON of messages or of tools are decoded.
     decodes_listed_json: bool = _since(6)
     #: Calls of tools that follow a message of the assistant become part of that message.
-    joins_calls: bool = _since(6)
+    merges_calls: bool = _since(6)
 
     # Tokens and samples
 
@@ -160,7 +160,7 @@ class Switches:
     #: master weights in float32.
     mixes_lora_precision: bool = _since(5)
     #: A trial shows whether a model packs texts and shares prefixes, instead of a list of names.
-    joins_texts_by_trial: bool = _since(6)
+    flattens_by_trial: bool = _since(6)
     #: Frozen embedding tables keep the dtype in which they are stored.
     keeps_table_dtype: bool = _since(6)
     #: Each stage holds the per-layer embeddings of its own blocks, instead of receiving them.
@@ -179,8 +179,8 @@ class Switches:
     rounds_lora_once: bool = _since(6)
     #: Attention with sinks, as in gpt-oss, takes a fused kernel, which rounds differently.
     fuses_attention_sinks: bool = _since(7)
-    #: A mixture of experts joins texts also if its configuration sets ``output_router_logits``.
-    joins_despite_router_logits: bool = _since(7)
+    #: A mixture of experts flattens texts also if its configuration sets ``output_router_logits``.
+    flattens_despite_routers: bool = _since(7)
 
 
 @functools.cache  # Readers ask for each row.

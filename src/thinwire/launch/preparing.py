@@ -165,7 +165,7 @@ def finalize_arrangement(
         folder, has_own_head = request.sent
         stages = packing.plan_stage_files(config, folder, has_own_head, scratch)
     return {
-        "settings": by_name.values_of(config),
+        "settings": by_name.to_values(config),
         "order": [*machines],
         "stages": stages,
         "bandwidth": choice.bandwidth,

@@ -45,7 +45,7 @@ class Part(NamedTuple):
     packs: bool = False
     pieces: range = range(0)
     #: Whether ``run`` calls the model's own forward on one text, so that the stage can pack for it.
-    is_joinable: Internal[bool] = False
+    can_flatten: Internal[bool] = False
 
 
 class Adapter(ABC):
@@ -277,8 +277,8 @@ class Transformer(Adapter):
                 stage.whole(**arguments, use_cache=cache is not None, return_dict=True).logits
             )
 
-        is_joinable = is_causal and not self.masked
-        return Part(part, run, lambda stage: _cache(stage, first), is_joinable=is_joinable)
+        can_flatten = is_causal and not self.masked
+        return Part(part, run, lambda stage: _cache(stage, first), can_flatten=can_flatten)
 
     def _mask(self, x: Tensor, lengths: Tensor | None) -> Tensor | None:
         """Which positions of ``x`` [rows, positions, …] are valid; None: all, if that will do."""

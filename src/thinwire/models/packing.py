@@ -51,8 +51,8 @@ def run_unpadded(
         outputs.append(as_tuple(run(tuple(part), text_lengths)))
     padded = []
     for pieces in zip(*outputs, strict=True):
-        joined = torch.cat(pieces, dim=1)[0]
-        whole = joined.new_zeros(rows * width, *joined.shape[1:]).index_copy_(0, valid, joined)
+        flat = torch.cat(pieces, dim=1)[0]
+        whole = flat.new_zeros(rows * width, *flat.shape[1:]).index_copy_(0, valid, flat)
         # Schedules detach what a stage returns, and torch detaches no view.
         padded.append(whole.unflatten(0, (rows, width)).clone())
     return padded[0] if len(padded) == 1 else tuple(padded)

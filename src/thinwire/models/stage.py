@@ -22,8 +22,8 @@ from thinwire.models._transformers_internals import CHECKPOINT_FUNCTION, route_w
 from thinwire.models.activation_checkpointing import Checkpointing
 from thinwire.models.adapter import Part
 from thinwire.models.files import INDEX
-from thinwire.models.flattening.texts import JoinedTexts
-from thinwire.models.flattening.trial import Joining, try_joining
+from thinwire.models.flattening.texts import FlatTexts
+from thinwire.models.flattening.trial import Flattening, try_flattening
 from thinwire.models.heads import head_of
 from thinwire.models.merging import merge_tokens, prefix_tokens
 from thinwire.models.packing import MAX_PADDING, as_tuple, run_unpadded
@@ -108,7 +108,7 @@ class ModelStage(nn.Module):
             The tensor or tuple of tensors that the next stage takes, or the logits.
         """
         run = self._until_head if hidden else functools.partial(self.model_part.run, self)
-        if (prefix_rows or branches) and not self.joining.shares_prefixes:
+        if (prefix_rows or branches) and not self.flattening.shares_prefixes:
             raise ValueError(
                 f"stage {self.stage_index} got a shared prefix, but can't compute one; install the "
                 "same version of transformers on all machines, or add --pipeline.share-prefix false"
@@ -135,19 +135,19 @@ class ModelStage(nn.Module):
 
     @functools.cached_property
     @internal
-    def joining(self) -> Joining:
+    def flattening(self) -> Flattening:
         """How the stage runs several texts in one row. A run may restrict that."""
         is_language_model = hasattr(self, "generate") and not self.model_config.is_encoder_decoder
-        if not (self.model_part.is_joinable and is_language_model):
-            return Joining()
-        joining: Joining = try_joining(self.whole_class, self.model_config)
-        return joining
+        if not (self.model_part.can_flatten and is_language_model):
+            return Flattening()
+        flattening: Flattening = try_flattening(self.whole_class, self.model_config)
+        return flattening
 
     @property
     @internal
     def packs(self) -> bool:
         """Whether one pass can compute several texts of unequal lengths."""
-        return self.model_part.packs or self.joining.packs
+        return self.model_part.packs or self.flattening.packs
 
     def _with_prefix(
         self, run: Callable[..., Any], inputs: tuple[Tensor, ...], lengths: Tensor, prefix_rows: int
@@ -156,9 +156,9 @@ class ModelStage(nn.Module):
         sizes = lengths.tolist()
         if self.checkpointing is not None:
             self.checkpointing.choose(sum(sizes))
-        texts = JoinedTexts.from_groups([(sum(sizes[:prefix_rows]), *sizes[prefix_rows:])])
+        texts = FlatTexts.from_groups([(sum(sizes[:prefix_rows]), *sizes[prefix_rows:])])
         return run_unpadded(
-            lambda x, _: self._run_joined(run, x, texts), inputs, lengths, texts.width
+            lambda x, _: self._run_flat(run, x, texts), inputs, lengths, texts.width
         )
 
     def _with_branches(
@@ -172,8 +172,8 @@ class ModelStage(nn.Module):
 
         def run_pass(x: tuple[Tensor, ...], totals: Tensor | None) -> Any:
             count = 1 if totals is None else totals.numel()
-            texts = JoinedTexts.from_groups(itertools.islice(groups, count))
-            return self._run_joined(run, x, texts)
+            texts = FlatTexts.from_groups(itertools.islice(groups, count))
+            return self._run_flat(run, x, texts)
 
         totals = row_lengths(lengths)
         tokens = max(self.tokens_per_pass or 0, inputs[0].shape[1])
@@ -189,14 +189,14 @@ class ModelStage(nn.Module):
         """Run rows with texts of ``lengths`` [rows, texts]; without these, a row is one text."""
         if lengths is None or self.model_part.packs:
             return run(inputs, lengths, None)
-        texts = JoinedTexts.from_lengths(lengths, inputs[0].shape[1])
-        return self._run_joined(run, inputs, texts, planned)
+        texts = FlatTexts.from_lengths(lengths, inputs[0].shape[1])
+        return self._run_flat(run, inputs, texts, planned)
 
-    def _run_joined(
+    def _run_flat(
         self,
         run: Callable[..., Any],
         inputs: tuple[Tensor, ...],
-        texts: JoinedTexts,
+        texts: FlatTexts,
         planned: int = 0,
     ) -> Any:
         """Run a pass over ``texts``, with memory for at least ``planned`` positions."""
@@ -206,7 +206,7 @@ class ModelStage(nn.Module):
         if not like.is_floating_point():
             like = torch.empty(0, dtype=next(self.parameters()).dtype, device=like.device)
         planned = max(planned, texts.longest_prefix + (self.tokens_per_pass or 0))
-        with self.joining.keep_apart(self, self.model_config, texts, like, planned) as arguments:
+        with self.flattening.keep_apart(self, self.model_config, texts, like, planned) as arguments:
             self._arguments = arguments
             try:
                 return run(inputs, None, None)
@@ -357,7 +357,7 @@ class ModelStage(nn.Module):
         """
         is_inner = 0 < self.stage_index < self.num_stages - 1
         # Only the blocks of a plain language model are known to depend on nothing else.
-        is_plain = self.model_part.packs or self.model_part.is_joinable
+        is_plain = self.model_part.packs or self.model_part.can_flatten
         if not (is_inner and is_plain) or self._merged_tokens:
             return self.stage_index
         tensors = (*inputs, *self.parameters())

@@ -18,7 +18,7 @@ from thinwire.native import triton_launch
 from thinwire.native.delta_reference import StorageFormat
 from thinwire.native.reference import IntegerFormat
 from thinwire.native.tensors import with_rows
-from thinwire.native.triton_launch import NO_REFERENCES, Layout, References
+from thinwire.native.triton_launch import NO_REFERENCES, References, RowLayout
 from thinwire.utils._torch_internals import copy_each
 
 _FINE = 2**63 - 1
@@ -152,8 +152,8 @@ def delta_decode(
 
 def _layout(
     rows: int, n: int, sizes: Sequence[int] | None, fmt: IntegerFormat, device: torch.device
-) -> Layout:
-    return Layout(rows, n, fmt, None if sizes is None else tuple(sizes), device)
+) -> RowLayout:
+    return RowLayout(rows, n, fmt, None if sizes is None else tuple(sizes), device)
 
 
 def _on(device: torch.device) -> contextlib.AbstractContextManager[object]:
@@ -179,7 +179,7 @@ def _valid(status: Sequence[int]) -> bool:
 
 
 def _place(
-    status: Sequence[int], layout: Layout, x: Tensor, m: Sequence[Tensor] | Tensor | None = None
+    status: Sequence[int], layout: RowLayout, x: Tensor, m: Sequence[Tensor] | Tensor | None = None
 ) -> int:
     """Return the index of the value that caused the status, or -1."""
     group, row = status[0], status[1]
@@ -206,7 +206,7 @@ class _Packed:
     """References as bytes, end to end."""
 
     payload: Tensor
-    layout: Layout
+    layout: RowLayout
 
     def scatter(self, after: Sequence[Tensor] | Tensor) -> None:
         """Copy each row's bytes to its reference."""
@@ -226,7 +226,7 @@ def _references(
 
 
 def _unpack(
-    kept: Sequence[Tensor] | Tensor, layout: Layout, storage: StorageFormat, status: Tensor
+    kept: Sequence[Tensor] | Tensor, layout: RowLayout, storage: StorageFormat, status: Tensor
 ) -> Tensor | None:
     """Queue the decoding of references in an integer format: their values [rows, n] float32."""
     if isinstance(storage, torch.dtype):
@@ -239,7 +239,7 @@ def _unpack(
 
 
 def _pack(
-    values: Tensor | None, layout: Layout, storage: StorageFormat, status: Tensor
+    values: Tensor | None, layout: RowLayout, storage: StorageFormat, status: Tensor
 ) -> _Packed | None:
     """Queue the encoding of references in an integer format."""
     if values is None or isinstance(storage, torch.dtype):

@@ -26,7 +26,7 @@ _HEIGHT, _LANES = 64, 64
 
 
 @dataclasses.dataclass(frozen=True)
-class Layout:
+class RowLayout:
     """Rows of up to ``n`` values in a format, and where their bytes are."""
 
     rows: int
@@ -181,7 +181,7 @@ def program(name: str) -> Any:
 
 
 def encode(
-    x: Tensor, layout: Layout, seeds: Tensor, out: Tensor, references: References, status: Tensor
+    x: Tensor, layout: RowLayout, seeds: Tensor, out: Tensor, references: References, status: Tensor
 ) -> tuple[Tensor, Tensor]:
     """Queue the encoding of x, or of x - m; references move in whole blocks if groups are small
     powers of two, and else not at all. Returns the scales and offsets [rows, groups]."""
@@ -213,7 +213,7 @@ def encode(
 
 
 def _measure_large(
-    layout: Layout,
+    layout: RowLayout,
     source: dict[str, Any],
     scales: Tensor,
     offsets: Tensor,
@@ -276,7 +276,7 @@ def _measure_large(
 
 
 def decode(
-    payload: Tensor, layout: Layout, references: References, y: Tensor | None, status: Tensor
+    payload: Tensor, layout: RowLayout, references: References, y: Tensor | None, status: Tensor
 ) -> None:
     """Queue the decoding of a payload, if it is valid, into ``y`` and the references."""
     scales = torch.empty((layout.rows, layout.groups), dtype=torch.float32, device=payload.device)
@@ -299,7 +299,7 @@ def decode(
 
 
 def delta_encode(
-    x: Tensor, layout: Layout, seeds: Tensor, out: Tensor, references: References, status: Tensor
+    x: Tensor, layout: RowLayout, seeds: Tensor, out: Tensor, references: References, status: Tensor
 ) -> None:
     """Queue the encoding of x - m, and the references' move."""
     parameters = encode(x, layout, seeds, out, references, status)
@@ -309,7 +309,7 @@ def delta_encode(
 
 def _decode_tiles(
     payload: Tensor,
-    layout: Layout,
+    layout: RowLayout,
     parameters: tuple[Tensor, Tensor],
     references: References,
     y: Tensor | None,
@@ -341,7 +341,7 @@ def _decode_tiles(
     )
 
 
-def energies(x: Tensor, layout: Layout, references: References, out: Tensor) -> None:
+def energies(x: Tensor, layout: RowLayout, references: References, out: Tensor) -> None:
     """Queue each row's energies of change and value into ``out`` [rows, 2]; call it before
     references change."""
     sums = x.new_empty((2, layout.rows, layout.blocks), dtype=torch.float32)

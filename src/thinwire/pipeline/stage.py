@@ -20,7 +20,7 @@ from thinwire.counters import LinkCounters, Timers
 from thinwire.pipeline.engine import check_hooks
 from thinwire.pipeline.frozen import Watch
 from thinwire.pipeline.link import EdgeEnd
-from thinwire.pipeline.link.boundary import Boundary, Layout, StepPlan
+from thinwire.pipeline.link.boundary import Boundary, StepPlan, TensorLayout
 from thinwire.pipeline.router_loss import RouterLoss
 from thinwire.pipeline.torch_internals import (
     release_forward,
@@ -48,8 +48,8 @@ class PipelineStage(pipelining.PipelineStage):
     If the module has a true attribute ``takes_lengths``, it is also called with ``lengths=``. This
     is the number of valid positions in each row, int64 [rows], or None if all positions are valid.
     For packed rows, it is int64 [rows, texts] on the host. If the module has an attribute
-    ``layouts``, that is a pair with a ``Layout`` for each input and a ``Layout`` for each output.
-    A ``Layout`` may give its tensor another scheme than that of the link.
+    ``layouts``, that is a pair with a ``TensorLayout`` for each input and one for each output.
+    A ``TensorLayout`` may give its tensor another scheme than that of the link.
 
     Args:
         submodule: The module that this stage runs.
@@ -401,8 +401,10 @@ def _to_tuple(tensors: Any) -> tuple[Tensor, ...]:
     return (tensors,) if isinstance(tensors, Tensor) else tuple(tensors)
 
 
-def _make_boundaries(tensors: Sequence[Tensor], layouts: Sequence[Layout] | None) -> list[Boundary]:
-    per_tensor: Sequence[Layout | None] = layouts or [None] * len(tensors)
+def _make_boundaries(
+    tensors: Sequence[Tensor], layouts: Sequence[TensorLayout] | None
+) -> list[Boundary]:
+    per_tensor: Sequence[TensorLayout | None] = layouts or [None] * len(tensors)
     return [
         Boundary(i, tuple(x.shape), x.dtype, x.requires_grad, layout=layout)
         for i, (x, layout) in enumerate(zip(tensors, per_tensor, strict=True))

@@ -20,7 +20,7 @@ from thinwire.utils.console.screen import say
 from thinwire.utils.console.words import printable
 
 
-class _JoinedStages(nn.Module):
+class _ChainedStages(nn.Module):
     """All stages of a model, which are in one process, as a single stage."""
 
     stage_index = 0
@@ -87,7 +87,7 @@ class Answerer:
         if run.place.data_shard:
             yield None
             return
-        stage: Any = run.stages[0] if len(run.stages) == 1 else _JoinedStages(run.stages)
+        stage: Any = run.stages[0] if len(run.stages) == 1 else _ChainedStages(run.stages)
         generator = TextGenerator(stage, self._transport, "raw", deadline=self._timeout)
         rows = run.pipeline.tied_rows
         fresh_rows = contextlib.nullcontext() if rows is None else rows.generating()

@@ -196,6 +196,6 @@ class BadSteps:
 
 def _default_lr(config: Config) -> float:
     """Return the learning rate that a run with these settings has if none is given."""
-    values = by_name.values_of(config)
+    values = by_name.to_values(config)
     del values["train.lr"]
     return by_name.build(values).train.lr

@@ -18,8 +18,8 @@ from torch import Tensor, nn
 import thinwire as tw
 from thinwire import optim, ranks
 from thinwire.config.config import Config, ConfigError, ResolvedConfig, TrainConfig
-from thinwire.config.plans import plan_of
-from thinwire.config.quantities import link_latency, link_rate
+from thinwire.config.plans import build_plan
+from thinwire.config.quantities import parse_link_latency, parse_link_rate
 from thinwire.models.activation_checkpointing import Checkpointing
 from thinwire.models.linear_attention import compile_kernels
 from thinwire.network.tls.group import transport_of
@@ -431,8 +431,8 @@ def build_transports(
         inner = tw.MemoryTransport()
     else:
         inner = transport_of(place.pipeline_ranks, config.pipeline.first_deadline)
-    rate = link_rate(config.link)
-    latency = link_latency(config.link)
+    rate = parse_link_rate(config.link)
+    latency = parse_link_latency(config.link)
     emulated = None if rate is None else tw.EmulatedTransport(inner, rate, latency)
     between: tw.Transport | None = None if place.coordinator is None else tw.MemoryTransport(1)
     if place.replicas > 1:
@@ -517,7 +517,7 @@ def build_pipeline(
     return tw.Pipeline(
         schedule,
         wrapped,
-        plan_of(config.plan),
+        build_plan(config.plan),
         transport=transport,
         max_grad_norm=config.train.clip or None,
         deadline=config.pipeline.deadline,

@@ -52,7 +52,9 @@ def broadcast_data_outline(
     task = task_of(config)
     ranks_without_data = [r for r in range(world_size) if not needs_data(config, r, world_size)]
     if rank in ranks_without_data:
-        config = ResolvedConfig.of(config, plan=PlanConfig(**json.loads(ranks.receive_bytes(0))))
+        config = ResolvedConfig.freeze(
+            config, plan=PlanConfig(**json.loads(ranks.receive_bytes(0)))
+        )
         return config, task.parse_data_outline(ranks.receive_bytes(0))
     assert data is not None
     if config.data.own and config.parallel.data > 1:
@@ -71,12 +73,12 @@ def check_ranks_agree(config: Config, data: Data | None) -> None:
 
     Ranks may have different releases of torch, if each gives the golden bytes.
     """
-    shared = json.dumps([value for _, value in by_name.shared(config)])
+    shared = json.dumps([value for _, value in by_name.list_shared(config)])
     digests = {
         "torch": hashlib.sha256(torch.__version__.partition("+")[0].encode()).digest(),
         "settings": hashlib.sha256(shared.encode()).digest(),
         task_of(config).noun: bytes(32) if data is None else bytes.fromhex(data.sha256),
-        "plugins": plugins.digest(config.plugin),
+        "plugins": plugins.hash_plugins(config.plugin),
     }
     joined = bytearray(b"".join(digests.values()))
     digest_rows = torch.frombuffer(joined, dtype=torch.uint8).view(-1, 32)

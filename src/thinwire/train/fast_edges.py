@@ -12,7 +12,7 @@ import torch.distributed as dist
 import thinwire as tw
 from thinwire import ranks
 from thinwire.config.config import Config
-from thinwire.config.plans import plan_of
+from thinwire.config.plans import build_plan
 from thinwire.network.tls.group import SealedGroup
 
 _BACKEND = "nccl"
@@ -32,7 +32,7 @@ def create_nccl_groups(
     Returns:
         The groups of this rank by edge. The pipeline sends the other edges ``raw``.
     """
-    plan = plan_of(config.plan)
+    plan = build_plan(config.plan)
     stages = config.num_stages
     edges = [edge for edge in range(stages - 1) if plan.schemes(edge) is None]
     if not edges or dist.get_world_size() == 1 or isinstance(dist.group.WORLD, SealedGroup):

@@ -196,7 +196,7 @@ def next_memory_saving(config: Config) -> dict[str, Any]:
 
 def find_usual_settings(config: Config, changes: Mapping[str, Any]) -> dict[str, Any]:
     """Return the values in ``config`` that ``changes`` of ``next_memory_saving`` replace."""
-    return {name: value for name, value in by_name.values_of(config).items() if name in changes}
+    return {name: value for name, value in by_name.to_values(config).items() if name in changes}
 
 
 def _can_offload_embeddings(config: Config) -> bool:

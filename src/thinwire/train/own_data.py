@@ -44,7 +44,7 @@ def pool_data_sizes(config: ResolvedConfig, data: Any) -> tuple[ResolvedConfig, 
     shares = config.parallel.shares or ",".join(
         map(str, _replica_batch_sizes(counts, config.train.batch))
     )
-    config = ResolvedConfig.of(
+    config = ResolvedConfig.freeze(
         config,
         data=dataclasses.replace(config.data, own_targets=[peer["targets"] for peer in replicas]),
         parallel=dataclasses.replace(config.parallel, shares=shares),

@@ -250,7 +250,7 @@ def test_a_run_keeps_its_template_without_the_file(tmp_path: Path) -> None:
     (file := tmp_path / "given.jinja").write_text(LINES)
     values = {"model.path": saved(tmp_path / "model"), "model.kind": "causal-lm"}
     config = by_name.build(values | {"data.chat_template": str(file)})
-    metrics.write_config(tmp_path, chat_template.included(config))
+    metrics.write_config(tmp_path, chat_template.inline_template(config))
     file.unlink()
     assert (
         Tokenizer.from_config(resumed_settings.resumed(tmp_path, {}, None)).hf.chat_template

@@ -59,7 +59,7 @@ def save_adapter(home, **settings):
 
 
 def first_weights(home, **given):
-    values = adapter_config.completed({"lora.adapter": str(home / "given"), **given})
+    values = adapter_config.complete_settings({"lora.adapter": str(home / "given"), **given})
     return continued_adapter.load_adapter_weights(by_name.build(values), ())
 
 
@@ -150,7 +150,7 @@ def test_a_base_with_a_relative_path_is_found_from_another_folder(tmp_path):
     save_adapter(tmp_path)
     file = tmp_path / "given/adapter_config.json"
     file.write_text(json.dumps(json.loads(file.read_text()) | {"base_model_name_or_path": "base"}))
-    values = adapter_config.completed({"lora.adapter": str(tmp_path / "given")})
+    values = adapter_config.complete_settings({"lora.adapter": str(tmp_path / "given")})
     assert values["model.path"] == str(tmp_path / "base")
 
 

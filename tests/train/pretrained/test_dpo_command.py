@@ -89,9 +89,9 @@ def test_what_cannot_work_is_refused_with_the_settings(home, changes, message):
 
 def test_an_adapter_keeps_its_tokens_but_gets_no_more(home):
     values = {"lora.adapter": str(home / "given"), "train.dpo": True}
-    adapter_config.completed(values | {"lora.tokens": "3,2"})
+    adapter_config.complete_settings(values | {"lora.tokens": "3,2"})
     with pytest.raises(ConfigError, match="no rows of tokens"):
-        adapter_config.completed(values | {"lora.tokens": "2,3,4"})
+        adapter_config.complete_settings(values | {"lora.tokens": "2,3,4"})
 
 
 @pytest.mark.long

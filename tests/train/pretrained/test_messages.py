@@ -46,7 +46,7 @@ def test_one_line_says_what_is_wrong_with_a_model(
     Path("a.txt").write_text("one two three red " * 200)
     config = complete_config(read_arguments(["--model.path=model", "--data.path=a.txt", *words]))
     with pytest.raises(ConfigError, match=says) as caught:
-        resolve_plan(ResolvedConfig.of(config), tmp_path)
+        resolve_plan(ResolvedConfig.freeze(config), tmp_path)
     assert "\n" not in str(caught.value)
 
 

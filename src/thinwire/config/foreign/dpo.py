@@ -23,9 +23,9 @@ def convert(file: Section) -> None:
         file.rest.setdefault("learning_rate", 1e-6)
     if not (file.rest.get("use_peft") or file.rest.get("adapter")):
         name = "adapter" if file.is_axolotl else "use_peft"
-        file.differs(name, "none", "DPO trains only adapters, so the run needs --lora.rank")
-    if not file.flag("disable_dropout", True):
-        file.differs("disable_dropout", False, "dropout is off")
+        file.note_change(name, "none", "DPO trains only adapters, so the run needs --lora.rank")
+    if not file.take_flag("disable_dropout", True):
+        file.note_change("disable_dropout", False, "dropout is off")
     file.drop("lora_dropout")  # DPOTrainer switches it off as well.
     if file.rest.get("use_peft"):
         file.rest["lora_dropout"] = 0
@@ -36,18 +36,18 @@ def convert(file: Section) -> None:
 
 
 def _convert_loss(file: Section) -> None:
-    options = file.section("trl") if file.is_axolotl else file
-    beta = options.number("beta", 0.1)
-    file.values["train.beta"] = float(file.number(file.first("rl_beta", "dpo_beta"), beta))
+    options = file.take_section("trl") if file.is_axolotl else file
+    beta = options.take_number("beta", 0.1)
+    file.values["train.beta"] = float(file.take_number(file.find_name("rl_beta", "dpo_beta"), beta))
     if file.rest.get("dpo_beta") == file.values["train.beta"]:
         file.drop("dpo_beta")
     if options is not file:
         options.close()
 
-    name = file.first("loss_type", "dpo_loss_type")
-    default = "ipo" if file.text("rl") == "ipo" else "sigmoid"
-    losses = file.texts(name) if name in file.rest else [default]
-    known = next(x.choices for x in by_name.settings() if x.name == "train.loss_type") or ()
+    name = file.find_name("loss_type", "dpo_loss_type")
+    default = "ipo" if file.take_text("rl") == "ipo" else "sigmoid"
+    losses = file.take_texts(name) if name in file.rest else [default]
+    known = next(x.choices for x in by_name.iter_settings() if x.name == "train.loss_type") or ()
     if len(losses) > 1 or losses[0] not in known:
         file.refuse(name, losses, f"has no counterpart; DPO here takes one of {', '.join(known)}")
     file.values["train.loss_type"] = losses[0]
@@ -58,11 +58,11 @@ def convert_entry(entry: Section) -> None:
     fields = entry
     instead = "chats get the tokenizer's chat template, and plain texts get none"
     if isinstance(entry.rest.get("type"), dict):
-        fields = entry.section("type")
-        entry.differs("type", fields.rest, instead)
-    elif (kind := entry.text("type")) and kind.partition(".")[0] != "chat_template":
-        entry.differs("type", kind, instead)
+        fields = entry.take_section("type")
+        entry.note_change("type", fields.rest, instead)
+    elif (kind := entry.take_text("type")) and kind.partition(".")[0] != "chat_template":
+        entry.note_change("type", kind, instead)
     for name, usual in _COLUMNS.items():
-        column = fields.text(name, usual[0])
+        column = fields.take_text(name, usual[0])
         if column not in usual:
-            fields.differs(name, column, f"rename that column to {usual[0]}")
+            fields.note_change(name, column, f"rename that column to {usual[0]}")

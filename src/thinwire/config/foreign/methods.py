@@ -51,7 +51,7 @@ def identify_dpo(file: Section) -> bool:
         (name, method)
         for method, pattern in signs
         for name, value in file.rest.items()
-        if value is not False and re.match(pattern, notes.line_of(name, value))
+        if value is not False and re.match(pattern, notes.format_line(name, value))
     ]
     named = _find_named_methods(file)
     if file.is_axolotl:
@@ -61,9 +61,9 @@ def identify_dpo(file: Section) -> bool:
         is_dpo = is_certain or bool(file.rest.get("beta") and not named)
         if is_dpo and not is_certain:
             instead = "the file is taken for one of DPOTrainer, although others have a beta too"
-            file.differs("beta", file.rest["beta"], instead)
+            file.note_change("beta", file.rest["beta"], instead)
     for name, method in found:
-        if not (is_dpo and _OF_DPO.match(notes.line_of(name, file.rest[name]))):
+        if not (is_dpo and _OF_DPO.match(notes.format_line(name, file.rest[name]))):
             file.refuse(name, file.rest[name], f"is for {method}; {_ONLY}")
     for method, (where, name) in named.items():
         if "dpo" not in named:

@@ -61,19 +61,23 @@ def is_harmless(line: str) -> bool:
     return line.endswith(UNUSED) or (INSTEAD not in line and bool(_HARMLESS.match(line)))
 
 
-def line_of(name: str, value: Any) -> str:
+def format_line(name: str, value: Any) -> str:
     """Return ``name: value`` as one short printable line, without secrets."""
     if _SECRET.search(name):
         shown = "…"
     elif isinstance(value, dict):
-        shown = f"{{{', '.join(map(_short, itertools.islice(value, 8)))}}}"
+        shown = f"{{{', '.join(map(_format_scalar, itertools.islice(value, 8)))}}}"
     else:
-        shown = ",".join(map(_short, value[:8])) if isinstance(value, list) else _short(value)
+        shown = (
+            ",".join(map(_format_scalar, value[:8]))
+            if isinstance(value, list)
+            else _format_scalar(value)
+        )
     line = f"{name[:80]}: {shown[:80]}".replace(INSTEAD, " ").replace(UNUSED, "")
     return "".join(filter(str.isprintable, line))
 
 
-def _short(value: Any) -> str:
+def _format_scalar(value: Any) -> str:
     """Return a scalar as text; YAML's aliases can make nested values endless."""
     if isinstance(value, int) and abs(value) > 1 << 64:
         return "…"

@@ -27,7 +27,7 @@ def read(path: Path) -> dict[str, Any]:
     try:
         if path.stat().st_size > _MOST_BYTES:
             raise ValueError("it is larger than 1 MB")
-        content = yaml.safe_load(spelling.text_of(path))
+        content = yaml.safe_load(spelling.read_text(path))
     except OSError as error:
         raise ConfigError(f"can't read the config file {path}: {error.strerror}") from None
     except (yaml.YAMLError, ValueError, RecursionError) as error:
@@ -36,10 +36,10 @@ def read(path: Path) -> dict[str, Any]:
         raise ConfigError(f"{path} has no settings, as base_model: NAME")
     if content.get("max_length", 0) is None:  # as long as the model takes
         content["max_length"] = 0
-    return _given(content)
+    return _drop_empty(content)
 
 
-def _given(mapping: dict[Any, Any]) -> dict[str, Any]:
+def _drop_empty(mapping: dict[Any, Any]) -> dict[str, Any]:
     return {str(name): value for name, value in mapping.items() if value not in (None, "", [], {})}
 
 
@@ -58,11 +58,11 @@ class Section:
     values: dict[str, Any] = field(default_factory=dict)  # the converted settings
     left: list[str] = field(default_factory=list)  # a line on each setting that is not followed
 
-    def first(self, *names: str) -> str:
+    def find_name(self, *names: str) -> str:
         """Return the first name that is set, of several spellings, or else the very first."""
         return next((name for name in names if name in self.rest), names[0])
 
-    def text(self, name: str, default: str = "") -> str:
+    def take_text(self, name: str, default: str = "") -> str:
         """Take a text; a whole number counts as one, since a revision may look like it."""
         value = self.rest.pop(name, default)
         is_digits = type(value) is int and abs(value) < 10**40
@@ -70,10 +70,10 @@ class Section:
             self.refuse(name, value, "is not text")
         return str(value)
 
-    def texts(self, name: str) -> list[str]:
+    def take_texts(self, name: str) -> list[str]:
         """Take a list of texts, or a single one."""
         if not isinstance(self.rest.get(name, []), list):
-            return [self.text(name)]
+            return [self.take_text(name)]
         items = self.rest.pop(name, [])
         if len(items) > _MOST_ITEMS or not all(
             isinstance(item, str) and len(item) < 4096 and _is_unicode(item) for item in items
@@ -81,7 +81,7 @@ class Section:
             self.refuse(name, items, "is not a list of names")
         return list(items)
 
-    def number(self, name: str, default: float = 0.0) -> float:
+    def take_number(self, name: str, default: float = 0.0) -> float:
         """Take a number; YAML reads ``2e-4`` as a text."""
         value = self.rest.pop(name, default)
         with contextlib.suppress(TypeError, ValueError, OverflowError):
@@ -89,13 +89,13 @@ class Section:
                 return value if isinstance(value, int) else float(value)
         return self.refuse(name, value, "is not a number")
 
-    def whole(self, name: str, default: int = 0) -> int:
+    def take_int(self, name: str, default: int = 0) -> int:
         """Take a whole number."""
-        if (value := self.number(name, default)) % 1:
+        if (value := self.take_number(name, default)) % 1:
             self.refuse(name, value, "is not a whole number")
         return int(value)
 
-    def flag(self, name: str, default: bool = False) -> bool:
+    def take_flag(self, name: str, default: bool = False) -> bool:
         """Take true or false."""
         value = self.rest.pop(name, default)
         word = value.lower() if isinstance(value, str) else value
@@ -103,29 +103,29 @@ class Section:
             self.refuse(name, value, "is neither true nor false")
         return word in (True, "true")
 
-    def section(self, name: str) -> Section:
+    def take_section(self, name: str) -> Section:
         """Take a mapping, which the caller closes."""
-        return self._inner(name, self.rest.pop(name, {}))
+        return self._make_inner(name, self.rest.pop(name, {}))
 
-    def sections(self, name: str) -> list[Section]:
+    def take_sections(self, name: str) -> list[Section]:
         """Take a list of mappings, which the caller closes."""
         entries = self.rest.pop(name, [])
         if not isinstance(entries, list) or len(entries) > _MOST_ITEMS:
             self.refuse(name, entries, "is not a list of data sets, each entry with a path")
-        return [self._inner(f"{name}[{place}]", entry) for place, entry in enumerate(entries)]
+        return [self._make_inner(f"{name}[{place}]", entry) for place, entry in enumerate(entries)]
 
-    def _inner(self, name: str, content: Any) -> Section:
+    def _make_inner(self, name: str, content: Any) -> Section:
         if not isinstance(content, dict) or len(content) > _MOST_ITEMS:
             self.refuse(name, content, "is not a mapping of names to values")
-        return dataclasses.replace(self, rest=_given(content), prefix=f"{self.prefix}{name}.")
+        return dataclasses.replace(self, rest=_drop_empty(content), prefix=f"{self.prefix}{name}.")
 
-    def differs(self, name: str, value: Any, instead: str) -> None:
+    def note_change(self, name: str, value: Any, instead: str) -> None:
         """Name a setting that changes the result, and say what happens instead."""
-        self.left.append(notes.line_of(self.prefix + name, value) + notes.INSTEAD + instead)
+        self.left.append(notes.format_line(self.prefix + name, value) + notes.INSTEAD + instead)
 
-    def unused(self, name: str, value: Any) -> None:
+    def note_unused(self, name: str, value: Any) -> None:
         """Name a setting that the file's own tool does not follow either."""
-        self.left.append(notes.line_of(self.prefix + name, value) + notes.UNUSED)
+        self.left.append(notes.format_line(self.prefix + name, value) + notes.UNUSED)
 
     def drop(self, *names: str, instead: str = "") -> None:
         """Take settings, and name those that are on: as changing the result if ``instead`` says
@@ -134,19 +134,19 @@ class Section:
             if (value := self.rest.pop(name, False)) is False:
                 continue
             if instead:
-                self.differs(name, value, instead)
+                self.note_change(name, value, instead)
             else:
-                self.unused(name, value)
+                self.note_unused(name, value)
 
     def refuse(self, name: str, value: Any, why: str) -> NoReturn:
         """Raise ConfigError for a setting."""
-        raise ConfigError(f"{self.path}: {notes.line_of(self.prefix + name, value)} {why}")
+        raise ConfigError(f"{self.path}: {notes.format_line(self.prefix + name, value)} {why}")
 
     def close(self) -> None:
         """Name the settings that have not been taken, unless they are off."""
         for name, value in self.rest.items():
             if value is not False:
-                self.left.append(notes.line_of(self.prefix + name, value))
+                self.left.append(notes.format_line(self.prefix + name, value))
 
 
 def _is_unicode(text: str) -> bool:

@@ -20,22 +20,24 @@ from thinwire.codecs.cast import Cast
 from thinwire.codecs.finite import all_finite
 from thinwire.codecs.integer import Integer
 from thinwire.codecs.raw import Raw
-from thinwire.data_parallel.exchanges.layout import Block, Layout
+from thinwire.data_parallel.exchanges.layout import Block, BucketLayout
 from thinwire.data_parallel.exchanges.peers import Round
 from thinwire.frame import Kind, Section
 from thinwire.utils.errors import NonFiniteError
 
 
 def grouping(coder: Codec) -> tuple[int, bool]:
-    """Return the arguments ``group`` and ``apart`` of ``Layout`` for a codec."""
+    """Return the arguments ``group`` and ``apart`` of ``BucketLayout`` for a codec."""
     if isinstance(coder, Integer):
         return (coder.group if isinstance(coder.group, int) else 0), False
     return int(isinstance(coder, Raw | Cast | BytePlanes)), coder.together
 
 
-def laid_out(coder: Codec, sizes: Sequence[int], numbers: Sequence[int], ranks: int) -> Layout:
+def laid_out(
+    coder: Codec, sizes: Sequence[int], numbers: Sequence[int], ranks: int
+) -> BucketLayout:
     """Return the layout of tensors that ``coder`` codes one by one."""
-    return Layout(sizes, numbers, ranks, *grouping(coder))
+    return BucketLayout(sizes, numbers, ranks, *grouping(coder))
 
 
 def coded(

@@ -69,7 +69,7 @@ def cut(numel: int, number: int, ranks: int, align: int) -> list[int]:
     return bounds
 
 
-class Layout:
+class BucketLayout:
     """The layout of tensors of ``sizes`` values; ``numbers`` are their numbers among all that are
     averaged.
 

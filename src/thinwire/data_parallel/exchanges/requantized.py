@@ -37,7 +37,7 @@ from thinwire.data_parallel.exchanges.coding import (
     summed,
     with_presence,
 )
-from thinwire.data_parallel.exchanges.layout import Layout
+from thinwire.data_parallel.exchanges.layout import BucketLayout
 from thinwire.data_parallel.exchanges.peers import Peers, Round
 from thinwire.frame import Section
 
@@ -87,7 +87,7 @@ class RequantizedAveraging(Averaging):
         sizes, numbers = [m.numel for m in members], [m.number for m in members]
         self.layout = laid_out(exchange.codec, sizes, numbers, peers.size)
         if chunk is not None:
-            self.layout = Layout(sizes, numbers, peers.size, chunk, chunked=True)
+            self.layout = BucketLayout(sizes, numbers, peers.size, chunk, chunked=True)
         lengths = self.layout.lengths
         self.codings = [BlockCoding(exchange.codec, blocks) for blocks in self.layout.blocks]
         self._worker: Residual | None = None

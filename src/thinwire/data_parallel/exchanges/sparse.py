@@ -28,7 +28,7 @@ from thinwire.data_parallel.exchanges.base import (
     with_presence,
 )
 from thinwire.data_parallel.exchanges.coding import BlockCoding
-from thinwire.data_parallel.exchanges.layout import Layout
+from thinwire.data_parallel.exchanges.layout import BucketLayout
 from thinwire.data_parallel.exchanges.peers import Peers
 from thinwire.frame import Section
 
@@ -67,7 +67,7 @@ class SparseAveraging(Averaging):
         self.sent: list[Section] | None = None  # in the last step
         self._by_senders = by_senders
         sizes, numbers = [m.numel for m in members], [m.number for m in members]
-        self.layout = Layout(sizes, numbers, 1, group, chunked=group > 1)
+        self.layout = BucketLayout(sizes, numbers, 1, group, chunked=group > 1)
         self._residual: Residual | None = None
         if exchange.residual:
             residual_dtype = RESIDUALS[exchange.residual] or dtype

@@ -243,7 +243,7 @@ class Agent(RpcEndpoint, ABC):
             attempt=int(orders["attempt"]),
             follows=bool(orders["follows"]),
         )
-        first_rank = self.config.ranks_on(int(orders["slot"])).start
+        first_rank = self.config.get_ranks(int(orders["slot"])).start
         self.workers = workers
         self.result = None
         self.has_ranks = True

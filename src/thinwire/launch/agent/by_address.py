@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from thinwire.config import by_name, plugins
-from thinwire.config.address import MeetingPoint, address_of, is_here, parse
+from thinwire.config.address import MeetingPoint, find_address, is_here, parse
 from thinwire.config.config import Config, ConfigError, ResolvedConfig
 from thinwire.config.requests import DoctorRequest, Request, as_json
 from thinwire.launch import preparing
@@ -47,12 +47,14 @@ def launch(
     """Run a job with other machines, and return the exit code; see ``launcher.launch``."""
     if config.link.ports is not None:
         raise ConfigError("gloo takes any ports; --link.ports is for thinwire start and join")
-    address_of(config.link.interface)
-    address_of(os.environ.get(interfaces.GLOO), interfaces.GLOO)
-    shared = {e.name: typed(value) for e, value in by_name.shared(config) if value != e.default}
+    find_address(config.link.interface)
+    find_address(os.environ.get(interfaces.GLOO), interfaces.GLOO)
+    shared = {
+        e.name: typed(value) for e, value in by_name.list_shared(config) if value != e.default
+    }
     shared["the command"] = type(request).__name__ if request else "train"
     try:
-        offer = {"settings": shared, "plugins": plugins.digest(config.plugin).hex()}
+        offer = {"settings": shared, "plugins": plugins.hash_plugins(config.plugin).hex()}
     except OSError as error:
         raise ConfigError(f"can't read a plugin: {error}") from None
     point = parse(str(config.address))
@@ -80,7 +82,7 @@ def _run_agent(
     command: str,
     make_agent: Callable[[sockets.Address, bool], Agent],
 ) -> int:
-    is_first = is_here(point.addresses("--address"))
+    is_first = is_here(point.look_up("--address"))
     try:
         listener = sockets.listening("", [point.port]) if is_first else None
     except OSError as error:
@@ -160,7 +162,7 @@ class _PeerAgent(Agent):
 
     def rank_address(self, reached_at: str) -> str:
         interface = self.config.link.interface or os.environ.get(interfaces.GLOO)
-        return address_of(interface) or reached_at
+        return find_address(interface) or reached_at
 
     async def handshake(self) -> None:
         try:
@@ -211,7 +213,7 @@ class _PeerAgent(Agent):
             created = run_folder.create_new_run_folder(self.config)
             folder = created
         job = Job(
-            by_name.values_of(self.config),
+            by_name.to_values(self.config),
             request=as_json(request),
             folder=None if folder is None else str(folder),
             resumed=not is_new,

@@ -11,7 +11,7 @@ from pathlib import Path, PureWindowsPath
 from typing import TYPE_CHECKING, Any
 
 from thinwire.config import by_name, plugins
-from thinwire.config.address import address_of
+from thinwire.config.address import find_address
 from thinwire.config.config import Config, ConfigError
 from thinwire.launch import preparing
 from thinwire.launch.agent import leftovers, versions
@@ -61,7 +61,7 @@ class Guest(Agent):
         folder: Path | None,
         arguments: Sequence[str],
     ) -> None:
-        source = "" if folder else address_of(overrides.get("link.interface"))
+        source = "" if folder else find_address(overrides.get("link.interface"))
         super().__init__(address, key, source)
         self.overrides = overrides
         self.is_starter = folder is not None
@@ -76,7 +76,7 @@ class Guest(Agent):
     def check_greeting(self, greeting: Mapping[str, Any]) -> None:
         """Raise ConfigError if this machine can't take part in the run that it is offered."""
         offered = {*greeting["settings"], "pipeline.microbatches"}  # Their size may replace it.
-        differing = offered ^ {entry.name for entry in by_name.settings()}
+        differing = offered ^ {entry.name for entry in by_name.iter_settings()}
         if differing:
             name = min(differing)
             difference = f"thinwire here and on {greeting['host']} differ in {name}"

@@ -376,7 +376,7 @@ class Joiner(ShardHolder):
         if step is not None and not self.is_starter:
             with contextlib.suppress(OSError, ConfigError):  # The ranks report a full disk.
                 run_folder.update_run_info(self.folder, committed=int(step))
-        local = {s.name: s.of(self.config) for s in by_name.settings() if s.per_machine}
+        local = {s.name: s.get_value(self.config) for s in by_name.iter_settings() if s.per_machine}
         self.config = by_name.build(settings | local)
         self.offer = dataclasses.replace(self.offer, request=request, again=again)
 
@@ -417,7 +417,7 @@ class Joiner(ShardHolder):
             run_folder.update_run_info(self.folder, slot=slot)  # for the same data shard next time
         command = self.format_resume_command(self.folder)
         job = Job(
-            by_name.values_of(self.config) | orders["relief"],
+            by_name.to_values(self.config) | orders["relief"],
             request=self.offer.request,
             folder=str(self.folder),
             resumed=resumed,

@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from thinwire.config import by_name
-from thinwire.config.address import PORT, MeetingPoint, address_of, is_here, listen_at, parse
+from thinwire.config.address import PORT, MeetingPoint, find_address, is_here, parse, parse_listen
 from thinwire.config.config import KINDS, PRETRAINED, Config, ConfigError, ResolvedConfig
-from thinwire.config.quantities import link_ports
+from thinwire.config.quantities import parse_link_ports
 from thinwire.config.requests import (
     ArrangeRequest,
     DoctorRequest,
@@ -387,7 +387,7 @@ def _reachability_warning(point: MeetingPoint, port: int, request: StartRequest)
     if interface is None:
         is_local = sockets.is_loopback(point.host)
         with contextlib.suppress(ConfigError):
-            is_local = is_here(point.addresses("--address"))
+            is_local = is_here(point.look_up("--address"))
         hint = "" if request.listen else "; --listen names another port here"
         forward = f"its port {point.port} must be forwarded to port {port} here{hint}"
         return None if is_local else f"{point.host} is not this machine's own address, so {forward}"
@@ -466,16 +466,18 @@ def _write_secret(path: Path, line: str) -> None:
 
 def _open_listener(config: Config, request: StartRequest) -> tuple[socket.socket, MeetingPoint]:
     """Open the one port; returns its socket, and the point that the others dial."""
-    host = address_of(config.link.interface)
+    host = find_address(config.link.interface)
     if request.via:
         point = parse(request.via, "--via", may_be_here=True)
         ports = [0]
         host = "127.0.0.1"  # Only this machine's own processes dial it.
     else:
         point = parse(request.address or host or interfaces.outward(), may_be_here=True)
-        ports = [point.port] if point.port != PORT else list(link_ports(config.link) or [PORT])
+        ports = (
+            [point.port] if point.port != PORT else list(parse_link_ports(config.link) or [PORT])
+        )
     if request.listen:
-        listen_host, port = listen_at(request.listen)
+        listen_host, port = parse_listen(request.listen)
         host = listen_host or host
         ports = [port]
     try:
@@ -514,7 +516,7 @@ def _collect_inputs(config: Config, request: StartRequest) -> dict[str, Any]:
     if not (request.script or request.stored_job):
         is_final = request.arrange_job is None
         resumed = request.resume if is_final else None
-        resolved = ResolvedConfig.of(config)
+        resolved = ResolvedConfig.freeze(config)
         config = preparing.resolve_plan(resolved, scratch, resumed, is_final, is_final)
     # A stored run is checked here, before another machine fetches weights in vain.
     if isinstance(request.stored_job, EvalRequest) and request.resume:
@@ -545,7 +547,7 @@ def _collect_inputs(config: Config, request: StartRequest) -> dict[str, Any]:
         elif request.nodes > 1 and not (request.is_doctor or request.stored_job):
             is_arranged = request.arrange_job is not None or request.rearranging.measures
             download = prefetch.plan_prefetch(config, is_arranged, scratch)
-    settings = by_name.values_of(config)
+    settings = by_name.to_values(config)
     if config.data.own:  # Each machine finds its own data, but a resumed run has absolute paths.
         for name in ("data.path", "data.validation"):
             if isinstance(settings[name], str):

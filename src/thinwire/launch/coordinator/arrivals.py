@@ -266,11 +266,11 @@ class Arrivals:
         if self._policy.is_elastic:  # Each replica numbers its ranks from 0.
             return [machine.last_slot]
         parts = sorted(machine.shards, key=lambda part: -part[1])
-        return [self._policy.config.machine_of(rank) for rank, _ in parts]
+        return [self._policy.config.get_machine(rank) for rank, _ in parts]
 
     def _has_result_shards(self, machine: MachineRecord, slot: int) -> bool:
         step = self._policy.collector.result_step()
-        return all((rank, step) in machine.shards for rank in self._policy.config.ranks_on(slot))
+        return all((rank, step) in machine.shards for rank in self._policy.config.get_ranks(slot))
 
     def _fill_slot(self, slot: int, machine: MachineRecord) -> None:
         run = self._run

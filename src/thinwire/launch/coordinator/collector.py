@@ -63,7 +63,7 @@ class CheckpointCollector:
             return range(0)
         config = self._run.config
         last_rank = config.processes // config.parallel.data - 1  # of one replica
-        return range(1, config.machine_of(last_rank) + 1)
+        return range(1, config.get_machine(last_rank) + 1)
 
     def _first_group_machines(self) -> list[MachineRecord]:
         slots = self._run.slots
@@ -156,7 +156,7 @@ class CheckpointCollector:
         """Fetch the result. Raises RunOver if a machine that has a shard of it does not return."""
         config = self._run.config
         if not self._makes_copies:
-            if self._folder is not None and config.ranks > len(config.ranks_on(0)):
+            if self._folder is not None and config.ranks > len(config.get_ranks(0)):
                 self._run.agent.on_say(_NO_COPY)
             return
         step = self.result_step()

@@ -301,7 +301,7 @@ class Coordinator:
 
     def slot_name(self, slot: int) -> str:
         """Return the name of a machine with its ranks."""
-        numbers = self.config.ranks_on(slot)
+        numbers = self.config.get_ranks(slot)
         ranks = f"ranks {numbers[0]}–{numbers[-1]}" if len(numbers) > 1 else f"rank {numbers[0]}"
         if self.config.parallel.elastic and self.group_size > 1:
             ranks += f", in replica {slot // self.group_size}"
@@ -311,7 +311,7 @@ class Coordinator:
         """Return the ranks that are running on these machines, or on all."""
         attempts = {k: self.slots[k].attempt for k in self.slots.keys() & (slots or self.slots)}
         ranks = (r for r in self.records.values() if r.card and not r.link.ended)
-        current = (r for r in ranks if attempts.get(self.config.machine_of(r.rank)) == r.attempt)
+        current = (r for r in ranks if attempts.get(self.config.get_machine(r.rank)) == r.attempt)
         return {record.rank: record for record in sorted(current, key=lambda r: r.rank)}
 
     # The decisions that a policy can take.
@@ -378,7 +378,7 @@ class Coordinator:
 
     def _send_rank_addresses(self) -> None:
         """Send each rank the others' addresses, whenever a process group becomes complete."""
-        size = self.config.ranks_on(self.group_size - 1).stop
+        size = self.config.get_ranks(self.group_size - 1).stop
         firsts = range(0, self.config.machines or 1, self.group_size)
         present = ([*self.live_ranks(self.group_slots(first)).values()] for first in firsts)
         groups = [ranks for ranks in present if len(ranks) == size]

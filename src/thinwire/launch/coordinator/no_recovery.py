@@ -129,8 +129,8 @@ class NoRestartPolicy(Policy):
                 if name not in by_name:
                     continue
                 other = by_name[name]
-                source = run.slots[run.config.machine_of(rank.rank)].host
-                target = run.slots[run.config.machine_of(other.rank)].host
+                source = run.slots[run.config.get_machine(rank.rank)].host
+                target = run.slots[run.config.get_machine(other.rank)].host
                 run.fail(
                     2,
                     f"{source} can't reach {target} at {other.card[1]} port {other.card[2]} "

@@ -45,8 +45,8 @@ def _iter_rank_wait_notices(run: Coordinator) -> Iterator[Wait]:
                 waiter.awaited[name] = True
             if other.link.silent > SILENT_S or waiter.link.silent > SILENT_S:
                 continue  # Silence has a line of its own.
-            source = run.slots[run.config.machine_of(waiter.rank)]
-            target = run.slots[run.config.machine_of(other.rank)]
+            source = run.slots[run.config.get_machine(waiter.rank)]
+            target = run.slots[run.config.get_machine(other.rank)]
             awaited = f"process {other.rank} on {target.host}"
             line = f"process {waiter.rank} on {source.host} waits for {awaited}"
             if is_connected:
@@ -61,7 +61,7 @@ def announce_routes(run: Coordinator, announced: dict[tuple[int, int], bool]) ->
     ``announced`` maps each pair of slots that has been announced to whether it is relayed.
     """
     ranks = run.live_ranks()
-    slots = {record.card[0]: run.config.machine_of(rank) for rank, record in ranks.items()}
+    slots = {record.card[0]: run.config.get_machine(rank) for rank, record in ranks.items()}
     paths: dict[tuple[int, int], bool] = {}
     for record in ranks.values():
         for name, is_relayed in record.paths.items():

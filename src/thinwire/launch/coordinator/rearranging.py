@@ -289,7 +289,7 @@ class ResumingPolicy(RearrangingPolicy):
         self._members = {0: local[0]}
         self._newcomers = []
         for machine in sorted(others, key=_newest, reverse=True)[: nodes - 1]:
-            slot = self._config.machine_of(_newest(machine)[1])
+            slot = self._config.get_machine(_newest(machine)[1])
             if slot in self._members or slot >= (self._config.machines or 1):
                 self._newcomers.append(machine)
             else:

@@ -145,7 +145,7 @@ class RecoveryPolicy(Policy):
     def _update_traffic_totals(self) -> None:
         """Record the bytes of all links, and only then drop the records of those that left."""
         for record in self.run.records.values():
-            is_local = self.run.is_local(record) or record.rank in self.config.ranks_on(0)
+            is_local = self.run.is_local(record) or record.rank in self.config.get_ranks(0)
             self.setup.totals.update_counts(record, not is_local)
         self.run.prune_records()
 
@@ -601,7 +601,7 @@ class RecoveryPolicy(Policy):
         slots = self.run.slots
         copies = self.collector.copies
         steps = [
-            {step for rank, step in slots[slot].shards if rank in self.config.ranks_on(position)}
+            {step for rank, step in slots[slot].shards if rank in self.config.get_ranks(position)}
             for position, slot in enumerate(group)
         ]
         needs_copy = group.start == 0 and max(set.intersection(*steps), default=0) < copies.step

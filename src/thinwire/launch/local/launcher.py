@@ -112,7 +112,7 @@ def _launch_workers(
             return by_address.launch(config, folder, request, workers, argv)
         scratch = scratch or workers.scratch
         if isinstance(request, ArrangeRequest):
-            job = Job(by_name.values_of(config), request=as_json(request), scratch=str(scratch))
+            job = Job(by_name.to_values(config), request=as_json(request), scratch=str(scratch))
             code = _report_result(workers, _supervise_job(workers, job))
             if code:
                 return code
@@ -149,7 +149,7 @@ def _run_job(
     if request is None and folder is not None and resumed_settings.read_command(folder) != command:
         run_folder.record_launch(folder, command=command)
     job = Job(
-        by_name.values_of(config),
+        by_name.to_values(config),
         request=as_json(request),
         folder=None if folder is None else str(folder),
         resumed=not is_new,

@@ -76,7 +76,7 @@ def _run_builtin_job(
         rank,
         size,
         local_rank,
-        len(config.ranks_on(config.machine_of(rank))),
+        len(config.get_ranks(config.get_machine(rank))),
         init_group=partial(_init_local_group, config, job, worker_dir, rank),
         report_failure=workers.make_failure_writer(worker_dir, rank),
         resume_command=resume_line,
@@ -147,7 +147,7 @@ def _dispatch_job(
         _check_revision(config, job.offer.revision)
         if job.offer.has_own_head is not None:
             HAS_OWN_HEAD[Files(config.model.source).source] = job.offer.has_own_head
-    resolved = ResolvedConfig.of(config)
+    resolved = ResolvedConfig.freeze(config)
     scratch = Path(job.scratch or worker_dir)
     request = from_json(job.request)
     if isinstance(request, ArrangeRequest):

@@ -129,7 +129,7 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
         self.processes = [process for process in self.processes if process.poll() is None]
         size = config.processes // config.parallel.data
         with block_signals():
-            for number in range(len(self.processes), len(config.ranks_on(machine))):
+            for number in range(len(self.processes), len(config.get_ranks(machine))):
                 is_first = number % size == 0 if may_lose_replicas else number == 0
                 stderr = None if is_first or self._is_script else self._stderr_path(number)
                 self._spawn_worker(number, stderr)

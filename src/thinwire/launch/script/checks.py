@@ -55,8 +55,8 @@ def resolve_config(config: Config, nodes: int, report: Callable[[str], None]) ->
     plugins.load_all(config.plugin)
     config = replication.expand_local_steps(config)
     parallel = config.parallel
-    defaults = by_name.values_of(by_name.build({"address": "any"}))
-    changed = [name for name, value in by_name.values_of(config).items() if value != defaults[name]]
+    defaults = by_name.to_values(by_name.build({"address": "any"}))
+    changed = [name for name, value in by_name.to_values(config).items() if value != defaults[name]]
     if "gradients" in config.plan.auto.split():
         raise ConfigError("--gradients auto is for thinwire's own training; name one, such as int4")
     unused = [name for name in changed if name not in _USED]

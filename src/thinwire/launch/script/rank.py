@@ -140,8 +140,8 @@ def _shut_down(
 
 def _set_environment(config: Config, rank: int, scratch: Path) -> None:
     """Set the environment variables of torchrun, and the number of threads."""
-    machine = config.machine_of(rank)
-    local_ranks = config.ranks_on(machine)
+    machine = config.get_machine(rank)
+    local_ranks = config.get_ranks(machine)
     num_threads = threads.default_threads(config, len(local_ranks))
     torch.set_num_threads(num_threads)
     values = {

@@ -42,7 +42,7 @@ class CheckpointCopy:
 
     def __init__(self, folder: Path, config: Config) -> None:
         self.shard_root = folder
-        self._ranks = config.ranks_on
+        self._ranks = config.get_ranks
         self._references = config.checkpoint.copy_references
         self._replica_size = config.processes // config.parallel.data
         self.copy_dir = folder / checkpoint_part.COPY

@@ -92,14 +92,14 @@ def plan_stage_files(
     parallel = config.parallel
     cpu = torch.device("cpu")
     # The ranks of the starting machine read the model's own files.
-    for rank in range(config.ranks_on(0).stop, config.processes):
+    for rank in range(config.get_ranks(0).stop, config.processes):
         place = RankPlace(rank, config.processes, cpu, 1, parallel.data, parallel.tensor)
         indices = tw.stages_of_rank(
             config.pipeline.schedule, place.pipeline_rank, config.ranks, config.num_stages
         )
         holding = Holding([model.stages[i] for i in indices], base, *quantization_args(config))
         for item in _iter_held_tensors(holding, stored, sizes, config.model.dtype):
-            slots[config.machine_of(rank)][tensor_file(item.name, item.form)] = item
+            slots[config.get_machine(rank)][tensor_file(item.name, item.form)] = item
     return {"folder": folder, "partial": Partial([*files.weights()], is_untied), "slots": slots}
 
 

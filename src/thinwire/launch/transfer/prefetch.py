@@ -59,7 +59,7 @@ def _find_certain_shards(config: Config, is_arranged: bool, scratch: Path) -> se
         model = task.build_model(config, task.load_data(config, scratch))
         assert isinstance(model, Pretrained)
         base = base_of(model.module)
-        for rank in config.ranks_on(0):
+        for rank in config.get_ranks(0):
             pipeline_rank = rank // config.parallel.tensor % config.ranks
             schedule = config.pipeline.schedule
             for index in tw.stages_of_rank(

@@ -46,14 +46,14 @@ class Computation(NamedTuple):
         is_on_cpu: Whether the device is a CPU, which widens quantized weights in a fixed buffer.
         fuses_attention: Whether the device has a fused attention kernel.
         is_padded: Whether attention gets a mask for the padding of the rows.
-        is_joined: Whether it gets one for several texts in a row.
+        is_flat: Whether it gets one for several texts in a row.
     """
 
     autocast: torch.dtype | None = None
     is_on_cpu: bool = False
     fuses_attention: bool = True
     is_padded: bool = False
-    is_joined: bool = False
+    is_flat: bool = False
 
 
 class Correction(NamedTuple):
@@ -179,7 +179,7 @@ class BlockCounter:
         trials: dict[Hashable, _Trial],
     ) -> dict[str, list[BlockBytes]]:
         """Return the result of ``count``, and add the blocks that were trained to ``trials``."""
-        mixers = self._mixers if how.is_joined else ()
+        mixers = self._mixers if how.is_flat else ()
         counts: dict[str, list[BlockBytes]] = collections.defaultdict(list)
         arguments: list[Tensor] = []
 
@@ -202,7 +202,7 @@ class BlockCounter:
 
         model: Any = self._hollow_model(call_block, how)
         autocast = autocast_on_meta(how.autocast)
-        device = EmulatedDevice(how.is_on_cpu, how.fuses_attention, shares_bias=how.is_joined)
+        device = EmulatedDevice(how.is_on_cpu, how.fuses_attention, shares_bias=how.is_flat)
         with (
             torch.random.fork_rng(devices=[]),
             muting_once_only_warnings(),
@@ -211,9 +211,9 @@ class BlockCounter:
             device,
             storages,
         ):
-            _call_model(model, inputs, is_masked=how.is_padded or how.is_joined)
+            _call_model(model, inputs, is_masked=how.is_padded or how.is_flat)
         shared = _storage_bytes(arguments)
-        if how.is_joined:  # Attention keeps a bias for each boolean mask.
+        if how.is_flat:  # Attention keeps a bias for each boolean mask.
             masks = [x for x in arguments if x.dtype == torch.bool and x.dim() == 4]
             shared += _storage_bytes(masks) * (how.autocast or model.dtype).itemsize
         return {name: [x._replace(shared=shared) for x in calls] for name, calls in counts.items()}

@@ -21,7 +21,7 @@ class BlockBytes(NamedTuple):
         inputs: Its hidden states, which are all that activation checkpointing keeps.
         shared: The other arguments of all blocks, such as masks, of which a stage has one copy.
         embedding: What the layers before the first block keep besides; 0 for later blocks.
-        mixer_saved: The part of ``saved`` that its mixers keep, if texts are joined.
+        mixer_saved: The part of ``saved`` that its mixers keep, if texts are flattened.
         mixer_peak: The peak of these mixers alone.
     """
 

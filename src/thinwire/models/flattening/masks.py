@@ -18,7 +18,7 @@ from torch.nn import functional
 
 from thinwire.models._transformers_internals import attention_of
 from thinwire.models.attention_kernels import MATH, dtype_of, kernel_for
-from thinwire.models.flattening.texts import JoinedTexts
+from thinwire.models.flattening.texts import FlatTexts
 from thinwire.utils import devices
 from thinwire.utils._torch_internals import as_plain_tensors
 
@@ -47,7 +47,7 @@ def list_mask_forms(config: Any) -> list[MaskForm]:
     return [*forms, MaskForm.FULL]
 
 
-def find_windows(config: Any, texts: JoinedTexts) -> dict[str, int]:
+def find_windows(config: Any, texts: FlatTexts) -> dict[str, int]:
     """Return the windows that are shorter than the longest text, by the type of their layers."""
     config = config.get_text_config()
     windows = {kind: getattr(config, name, None) for kind, name in _WINDOWS.items()}
@@ -57,7 +57,7 @@ def find_windows(config: Any, texts: JoinedTexts) -> dict[str, int]:
 def make_arguments(
     config: Any,
     form: MaskForm,
-    texts: JoinedTexts,
+    texts: FlatTexts,
     like: Tensor,
     may_split: bool = True,
     may_split_windows: bool = True,

@@ -19,7 +19,7 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils.checkpoint import checkpoint
 
 from thinwire.models._transformers_internals import CHECKPOINT_FUNCTION, find_blocks
-from thinwire.models.flattening.texts import JoinedTexts
+from thinwire.models.flattening.texts import FlatTexts
 from thinwire.utils import devices
 
 #: One call of a mixer has at most so many times the positions for which memory was planned.
@@ -45,7 +45,7 @@ class WholeTexts:
         planned: The positions for which memory was planned, if these are more than the pass has.
     """
 
-    def __init__(self, texts: JoinedTexts, device: torch.device, planned: int = 0) -> None:
+    def __init__(self, texts: FlatTexts, device: torch.device, planned: int = 0) -> None:
         self._shape = len(texts.rows), texts.width
         self._has_prefix = texts.longest_prefix > 0
         planned = max(planned, len(texts.rows) * texts.width)
@@ -122,8 +122,8 @@ class WholeTexts:
                 output = run()
             is_tuple = isinstance(output, tuple)
             outputs.append((output[0] if is_tuple else output).flatten(0, 1))
-        joined = outputs[0] if len(outputs) == 1 else torch.cat(outputs)
-        rows = _gather(joined, self._sources)
+        gathered = outputs[0] if len(outputs) == 1 else torch.cat(outputs)
+        rows = _gather(gathered, self._sources)
         return (rows, *output[1:]) if is_tuple else rows
 
     def _run_batch(

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 
-class JoinedTexts(NamedTuple):
+class FlatTexts(NamedTuple):
     """The texts that lie one after the other in the rows of a pass.
 
     Attributes:
@@ -25,12 +25,12 @@ class JoinedTexts(NamedTuple):
     prefixes: Sequence[tuple[int, int]] = ()
 
     @classmethod
-    def from_lengths(cls, lengths: Tensor, width: int) -> JoinedTexts:
+    def from_lengths(cls, lengths: Tensor, width: int) -> FlatTexts:
         """Describe packed rows, whose ``lengths`` [rows, texts] are filled up with zeros."""
         return cls([[size for size in row if size] for row in lengths.tolist()], width)
 
     @classmethod
-    def from_groups(cls, groups: Iterable[Sequence[int]]) -> JoinedTexts:
+    def from_groups(cls, groups: Iterable[Sequence[int]]) -> FlatTexts:
         """Describe a full row. Each group has the length of a prefix, and then of its texts."""
         groups = list(groups)
         sizes = [size for group in groups for size in group[1:]]

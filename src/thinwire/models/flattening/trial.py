@@ -1,4 +1,4 @@
-"""Finds out on a small copy of a model how it computes joined texts as it does separate ones."""
+"""Finds out on a small copy of a model how it computes flattened texts as it does separate ones."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from thinwire.models._transformers_internals import attention_of, find_blocks
 from thinwire.models.flattening.masks import MaskForm, find_windows, list_mask_forms, make_arguments
 from thinwire.models.flattening.mixers import WholeTexts
 from thinwire.models.flattening.small_copy import MAX_TOKENS, build_small_copy
-from thinwire.models.flattening.texts import JoinedTexts
+from thinwire.models.flattening.texts import FlatTexts
 from thinwire.models.packing import as_tuple
 from thinwire.utils.console.words import one_line
 
@@ -27,14 +27,14 @@ _RESTS = (6, MAX_TOKENS - _PREFIX, 2)
 _TOLERANCE = 3e-4
 
 
-class Joining(NamedTuple):
+class Flattening(NamedTuple):
     """How a model runs several texts in one row.
 
     Attributes:
-        mask_form: The ``attention_mask`` that it takes, or None if it can't join texts.
+        mask_form: The ``attention_mask`` that it takes, or None if it can't flatten texts.
         mixers: The classes of its layers that have to see whole texts.
         shares_prefixes: Whether the texts of a row may continue one copy of their prefix.
-        obstacle: The reason why it can't join texts, or can't share a prefix.
+        obstacle: The reason why it can't flatten texts, or can't share a prefix.
         splits_packed_rows: Whether attention may run text by text in a row without a prefix.
         splits_windows: Whether it may do so if a text is longer than a window.
     """
@@ -53,7 +53,7 @@ class Joining(NamedTuple):
 
     @contextlib.contextmanager
     def keep_apart(
-        self, model: nn.Module, config: Any, texts: JoinedTexts, like: Tensor, planned: int = 0
+        self, model: nn.Module, config: Any, texts: FlatTexts, like: Tensor, planned: int = 0
     ) -> Iterator[Mapping[str, Any]]:
         """Prepare a model or stage for a pass over ``texts``, and yield arguments for its forward.
 
@@ -79,14 +79,14 @@ class Joining(NamedTuple):
             yield arguments
 
 
-_RESULTS: dict[tuple[type, str, str | None], Joining] = {}
+_RESULTS: dict[tuple[type, str, str | None], Flattening] = {}
 
 
 @torch.compiler.disable  # type: ignore[untyped-decorator]
-def try_joining(model_class: type, config: Any, with_router_loss: bool = False) -> Joining:
-    """Return how a causal language model of the transformers library joins texts.
+def try_flattening(model_class: type, config: Any, with_router_loss: bool = False) -> Flattening:
+    """Return how a causal language model of the transformers library flattens texts.
 
-    A configuration may ask for the model's own router loss, which fails on the masks of joined
+    A configuration may ask for the model's own router loss, which fails on the masks of flattened
     texts. Stages never compute that loss, so the trial does so only ``with_router_loss``.
     """
     if not with_router_loss and getattr(config.get_text_config(), "output_router_logits", False):
@@ -100,7 +100,7 @@ def try_joining(model_class: type, config: Any, with_router_loss: bool = False) 
                 _RESULTS[key] = _run_trial(build_small_copy(model_class, config))
         except Exception as error:  # noqa: BLE001  An unusual model fails in any way.
             obstacle = f"a small copy of the model does not run ({one_line(error)})"
-            _RESULTS[key] = Joining(obstacle=obstacle)
+            _RESULTS[key] = Flattening(obstacle=obstacle)
     return _RESULTS[key]
 
 
@@ -122,33 +122,33 @@ def _isolate_trial() -> Iterator[None]:
         logger.setLevel(level)
 
 
-def _run_trial(model: Any) -> Joining:
+def _run_trial(model: Any) -> Flattening:
     """Try each form of mask, first with a shared prefix and then without."""
     vocabulary = model.config.get_text_config().vocab_size
-    shared = JoinedTexts.from_groups([(_PREFIX, *_RESTS)])
+    shared = FlatTexts.from_groups([(_PREFIX, *_RESTS)])
     # Special tokens lie at either end of a vocabulary.
     tokens = vocabulary // 4 + torch.arange(shared.width) % max(vocabulary // 2, 1)
     texts = [tokens[places] for places in shared.locate_texts()]
     mixers = _find_mixers(model, texts[-1])
     expected = torch.cat([_run_model(model, text) for text in texts])
-    packed = JoinedTexts([[*map(len, texts)]], len(expected))
+    packed = FlatTexts([[*map(len, texts)]], len(expected))
     obstacle = ""
-    for joined, row in ((shared, tokens), (packed, torch.cat(texts))):
+    for flat, row in ((shared, tokens), (packed, torch.cat(texts))):
         differs = False
         for form in list_mask_forms(model.config):
-            joining = Joining(form, mixers, joined is shared, obstacle)
+            flattening = Flattening(form, mixers, flat is shared, obstacle)
             try:
-                with joining.keep_apart(model, model.config, joined, expected) as arguments:
+                with flattening.keep_apart(model, model.config, flat, expected) as arguments:
                     output = _run_model(model, row, **arguments)
             except Exception:  # noqa: BLE001  The model does not take this form.
                 continue
-            if _is_close(output[torch.cat(joined.locate_texts())], expected):
-                return joining
+            if _is_close(output[torch.cat(flat.locate_texts())], expected):
+                return flattening
             differs = True
         obstacle = "a small copy of the model failed on such a row"
         if differs:
             obstacle = "a small copy of the model gave other results that way"
-    return Joining(obstacle=obstacle)
+    return Flattening(obstacle=obstacle)
 
 
 def _run_model(model: Any, tokens: Tensor, **arguments: Any) -> Tensor:

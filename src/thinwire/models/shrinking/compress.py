@@ -55,7 +55,7 @@ class Shrunk:
     """
 
     model: nn.Module = dataclasses.field(repr=False)
-    layout: layers.Layout = dataclasses.field(repr=False)
+    layout: layers.LayerSizes = dataclasses.field(repr=False)
     method: str
     before: Figures
     after: Figures
@@ -229,7 +229,7 @@ def _flops(model: nn.Module, run: channels.Trial) -> dict[str, int]:
 
 def _rebuilt(
     model: nn.Module, scored: Mapping[str, Scored], allocation: Allocation
-) -> tuple[nn.Module, layers.Layout]:
+) -> tuple[nn.Module, layers.LayerSizes]:
     small, layout = _copied(model), {}
     kept = {name: one.kept(allocation.chosen(name)[0]) for name, one in scored.items()}
     outputs = {p: kept[name] for name, one in scored.items() for p in one.channels.producers}

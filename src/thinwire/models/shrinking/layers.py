@@ -13,7 +13,7 @@ from thinwire.utils._torch_internals import BatchNorm
 
 LAYOUT = "thinwire_layout"  # its name in a config.json
 #: The inputs, outputs and rank of each changed module. The rank is 0 if it is not decomposed.
-Layout = Mapping[str, Sequence[int]]
+LayerSizes = Mapping[str, Sequence[int]]
 CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
 
 
@@ -90,7 +90,7 @@ def _like(layer: Any, weight: Tensor, bias: Tensor | None, slides: bool = True) 
     return new.train(layer.training)  # type: ignore[no-any-return]
 
 
-def apply_layout(model: nn.Module, layout: Layout) -> None:
+def apply_layout(model: nn.Module, layout: LayerSizes) -> None:
     """Reshape the layers of a model in place, so that it can load its shrunk copy's state dict.
 
     The new layers hold placeholder weights until the state dict is loaded.

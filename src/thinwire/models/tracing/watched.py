@@ -40,7 +40,7 @@ from thinwire.models.tracing.hollow import (
     zeros_without_memory,
 )
 from thinwire.models.tracing.per_layer import PerLayerEmbeddings, find_per_layer_embeddings
-from thinwire.pipeline.link.boundary import Layout
+from thinwire.pipeline.link.boundary import TensorLayout
 from thinwire.utils._torch_internals import children_of, own_parameters
 
 if TYPE_CHECKING:
@@ -196,7 +196,7 @@ class Watched(Adapter):
         if any(cut and cut.repeated for cut in (begin, end)):  # Generation sends token ids too.
             part.__dict__["sent_vocab_size"] = model.config.get_text_config().vocab_size
         continues = self._continues((begin, end))
-        return Part(part, forward, new_cache if continues else None, is_joinable=continues)
+        return Part(part, forward, new_cache if continues else None, can_flatten=continues)
 
     def _computed(
         self,
@@ -325,12 +325,12 @@ class Watched(Adapter):
             and {id(p) for p in module.parameters()} <= learned
         ]
 
-    def _layouts(self, cut: Cut | None) -> list[Layout]:
+    def _layouts(self, cut: Cut | None) -> list[TensorLayout]:
         """Return the layouts of the tensors that cross a cut or enter the model."""
         texts = [i if is_text else None for i, is_text in enumerate(self._inputs.are_texts)]
         inputs = texts if cut is None else [texts[i] for i in cut.inputs]
         hidden = [] if cut is None else [form.input for form in cut.crossings.values()]
-        return [Layout(i, True) for i in hidden] + [Layout(i, False) for i in inputs]
+        return [TensorLayout(i, True) for i in hidden] + [TensorLayout(i, False) for i in inputs]
 
     def _shaped_briefly(self, stage: ModelStage, section: Section, inputs: Sequence[Tensor]) -> Any:
         """Return the result of ``_shaped``, if possible without running a long text.

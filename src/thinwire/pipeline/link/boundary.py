@@ -12,7 +12,7 @@ from torch import Tensor
 from thinwire.schemes import Scheme
 
 
-class Layout(NamedTuple):
+class TensorLayout(NamedTuple):
     """A model's description of a tensor between its stages. Without one, it is inferred from the
     sizes.
 
@@ -24,6 +24,9 @@ class Layout(NamedTuple):
     input: int | None
     is_hidden: bool
     scheme: Callable[[Scheme], Scheme] | None = None
+
+
+Layout = TensorLayout  # It was released under this name.
 
 
 @dataclasses.dataclass(frozen=True)
@@ -40,7 +43,7 @@ class Boundary:
     requires_grad: bool
     batched: bool = True
     sequence: bool = False
-    layout: Layout | None = None
+    layout: TensorLayout | None = None
 
     @property
     def coded(self) -> bool:

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from thinwire.config.config import counts_of
+from thinwire.config.config import parse_counts
 from thinwire.planning.arrange.sites import Sites
 from thinwire.planning.resolve.placement import TILE_ON_A_V, V_SCHEDULE
 
@@ -71,7 +71,9 @@ class Constraints(NamedTuple):
         threshold = None
         if not recompute and settings.get("train.recompute_above"):
             recompute = True
-            threshold = min(counts_of(settings["train.recompute_above"], "train.recompute-above"))
+            threshold = min(
+                parse_counts(settings["train.recompute_above"], "train.recompute-above")
+            )
         return cls(
             microbatches and microbatches * settings.get("train.accumulate", 1),
             recompute,

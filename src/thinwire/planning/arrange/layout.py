@@ -73,10 +73,10 @@ class GivenLayout(NamedTuple):
     @classmethod
     def from_config(cls, config: Config) -> GivenLayout:
         """Return the whole layout of resolved settings."""
-        values = by_name.values_of(config)
+        values = by_name.to_values(config)
         machines = range(config.machines or 1)
         settings = {name: values[name] for name in _CHOSEN if name in values}
-        return cls(settings, [len(config.ranks_on(k)) for k in machines], [*machines])
+        return cls(settings, [len(config.get_ranks(k)) for k in machines], [*machines])
 
     def leave_to_measuring(self, uses_all: bool = False) -> GivenLayout:
         """Return what remains of this layout under ``--arrange auto`` or ``--arrange all``."""
@@ -150,7 +150,7 @@ def make_request(
     All that decides the result stays as in ``config``: the dtype, the adapters, the learning rate,
     and the samples of each step. ``typed`` are the settings that were given with ``--resume``.
     """
-    present = by_name.values_of(config)
+    present = by_name.to_values(config)
     values = {name: x for name, x in present.items() if name not in (*_CHOSEN, *_PROCESSES)}
     sampling = (f"{share}:{count}" for share, count in config.sampled_replicas)
     values |= {"parallel.sampling": ",".join(sampling), "parallel.elastic": False}

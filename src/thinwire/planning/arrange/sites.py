@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.config.config import Config
-from thinwire.config.quantities import link_latency, link_rate, parse_size
-from thinwire.config.spelling import text_of
+from thinwire.config.quantities import parse_link_latency, parse_link_rate, parse_size
+from thinwire.config.spelling import read_text
 from thinwire.planning.arithmetic import Arithmetic
 from thinwire.planning.estimate.work import BlockTiming
 from thinwire.planning.simulation import Host, Network, Route
@@ -115,8 +115,8 @@ class Sites:
 
 def from_config(config: Config) -> Sites:
     """Return one machine per process, joined by the emulated link of the settings."""
-    rate = link_rate(config.link)
-    latency = link_latency(config.link)
+    rate = parse_link_rate(config.link)
+    latency = parse_link_latency(config.link)
     bits = math.inf if rate is None else rate * _PAYLOAD_SHARE
     count = max(config.processes, 2)
     return _connect_uniformly([Site(f"machine {k}", bits, bits) for k in range(count)], latency)
@@ -136,7 +136,7 @@ def read_links_file(path: Path) -> tuple[Sites, dict[str, Any] | None]:
     """Read a file of links (TOML), or the output of ``thinwire doctor --json``, which is also
     returned. Raises ConfigError."""
     try:
-        text = text_of(path)
+        text = read_text(path)
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or "it is no text"
         raise ConfigError(f"--links: can't read {path}: {reason}") from None

@@ -440,7 +440,7 @@ def precheck_memory(config: Config) -> str | None:
     if model is None:
         return None
     tokens = model.meta_input(1).shape[1] if config.data.pack else 0  # Packed samples are full.
-    needs = _check_memory(config, model, config.ranks_on(0), SampleLengths(tokens))
+    needs = _check_memory(config, model, config.get_ranks(0), SampleLengths(tokens))
     return "; ".join(_describe_memory(config, rank, rank, need) for rank, need in needs.items())
 
 

@@ -12,8 +12,8 @@ from torch import nn
 
 import thinwire as tw
 from thinwire.config.config import Config
-from thinwire.config.plans import plan_of
-from thinwire.config.quantities import link_latency, link_rate
+from thinwire.config.plans import build_plan
+from thinwire.config.quantities import parse_link_latency, parse_link_rate
 from thinwire.planning.measure.compute import time_one_pass
 from thinwire.planning.simulation import (
     EdgeCost,
@@ -77,7 +77,9 @@ def min_step_seconds(
         _estimate_edge_cost(config, model, number, cached)
         for number in range(config.num_stages - 1)
     ]
-    network = _build_network(config, link_rate(config.link) or math.inf, link_latency(config.link))
+    network = _build_network(
+        config, parse_link_rate(config.link) or math.inf, parse_link_latency(config.link)
+    )
     return simulate(build_step_spec(config, compute, edges, network)).seconds
 
 
@@ -142,7 +144,7 @@ def build_row_cost(shape: Sequence[int], plan: tw.Plan, tokens: float) -> RowCos
 def estimate_tied_traffic(config: Config, model: Model) -> tuple[int, RowCost | None]:
     """Return the bytes that a rank sends in a step to sum tied gradients, and the rows
     that are sent instead of an embedding's gradient."""
-    plan = plan_of(config.plan)
+    plan = build_plan(config.plan)
     ties = filter_cross_rank_ties(config, model.ties)
     row_tie = find_row_tie(config, ties)
     nbytes = sum(plan.tied_exchange.nbytes(tie.shape) for tie in ties if tie != row_tie)
@@ -161,7 +163,7 @@ def _estimate_edge_cost(config: Config, model: Model, number: int, cached: float
     """Return the messages at an edge for a micro-batch of later visits."""
     rows = config.microbatch_rows
     values = model.boundary_numel(number)
-    schemes = plan_of(config.plan).schemes(number)
+    schemes = build_plan(config.plan).schemes(number)
     if schemes is None:  # left to torch, which sends float32
         forward = back = 4.0 * values
     else:

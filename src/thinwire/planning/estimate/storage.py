@@ -18,7 +18,7 @@ import torch
 import thinwire as tw
 from thinwire.codecs.reference_format import REFERENCE_FORMATS
 from thinwire.config.config import KINDS, SEQ2SEQ, Config, ConfigError
-from thinwire.config.plans import plan_of
+from thinwire.config.plans import build_plan
 from thinwire.config.quantities import parse_size
 from thinwire.planning.estimate import step_time
 from thinwire.planning.resolve import budgets
@@ -96,7 +96,7 @@ def estimate_ref_storage(
 ) -> StorageNeed:
     """Return the storage that ``rank`` needs for ``samples`` samples with ``variants`` variants."""
     ends = total = slots = 0
-    plan = plan_of(config.plan)
+    plan = build_plan(config.plan)
     for link in step_time.list_links(config):
         for backward, scheme in enumerate(plan.schemes(link.edge) or ()):
             keyed = scheme.keyed
@@ -264,7 +264,7 @@ def check_table_memory(config: Config, model: Model, rank: int, local_ranks: int
 
     Raises ConfigError if they cannot fit into this machine's RAM.
     """
-    plan = plan_of(config.plan)
+    plan = build_plan(config.plan)
     total = 0
     for link in step_time.list_links(config):
         for scheme in plan.schemes(link.edge) or ():

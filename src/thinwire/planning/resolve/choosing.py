@@ -17,7 +17,7 @@ from thinwire.config.config import (
     PlanConfig,
     ResolvedConfig,
 )
-from thinwire.config.quantities import min_bytes
+from thinwire.config.quantities import parse_min_bytes
 from thinwire.data.rules import switches
 from thinwire.data_parallel.reducer import DEFAULT, FEEDBACK
 from thinwire.planning.estimate import step_time, storage
@@ -59,9 +59,9 @@ def choose_defaults(
         chats = dataclasses.replace(config.data, thinking=data.thinking)
         config = dataclasses.replace(config, data=chats)
     config = place_tied_stages(config, data, log)
-    if min_bytes(config):
+    if parse_min_bytes(config):
         config = skip_small_link_codecs(config, task_of(config).build_model(config, data), log)
-    return ResolvedConfig.of(_choose_backward_scheme(_choose_forward_scheme(config, data, log)))
+    return ResolvedConfig.freeze(_choose_backward_scheme(_choose_forward_scheme(config, data, log)))
 
 
 def _choose_forward_scheme(config: Config, data: Data, log: Callable[[str], None]) -> Config:

@@ -51,7 +51,7 @@ def check_features(config: Config) -> None:
 
 def _has_split_replicas(config: Config) -> bool:
     size = config.processes // config.parallel.data
-    return any(config.ranks_on(machine).stop % size for machine in range(config.machines or 1))
+    return any(config.get_ranks(machine).stop % size for machine in range(config.machines or 1))
 
 
 def _list_used_features(config: Config) -> dict[str, str]:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from thinwire.config import address, chat_template, resumed_settings
 from thinwire.config.adapter_config import NO_NEW_TOKENS
-from thinwire.config.by_name import DPO_SETTINGS, settings
+from thinwire.config.by_name import DPO_SETTINGS, iter_settings
 from thinwire.config.config import (
     BY_MODEL,
     KINDS,
@@ -21,11 +21,16 @@ from thinwire.config.config import (
     Config,
     ConfigError,
     PipelineConfig,
-    counts_of,
-    kinds_of,
-    shortened,
+    get_kinds,
+    parse_counts,
+    shorten,
 )
-from thinwire.config.quantities import link_latency, link_rate, min_bytes, parse_size
+from thinwire.config.quantities import (
+    parse_link_latency,
+    parse_link_rate,
+    parse_min_bytes,
+    parse_size,
+)
 from thinwire.planning.resolve import device, replication
 from thinwire.planning.resolve.replication import V_SHAPED
 from thinwire.tasks.base import Task
@@ -57,22 +62,22 @@ def complete_config(config: Config, world_size: int | None = None) -> Config:
     config = _fill_in_machines(config, world_size)
     _check_task_settings(config)
     _check_dpo_settings(config)
-    config = chat_template.included(config)
+    config = chat_template.inline_template(config)
     task.check_config(config)
     requested_pipeline = config.pipeline
     config = _fill_in_schedule(_fill_in_stages(config, world_size, task), requested_pipeline, task)
     replication.check_replicas(config)
     _check_pipeline(config, task)
     _check_push(config)
-    link_rate(config.link)
-    link_latency(config.link)
+    parse_link_rate(config.link)
+    parse_link_latency(config.link)
     for name, size in (("--ref.budget", config.ref.budget), ("--ref.disk", config.ref.disk)):
         if size is not None:
             parse_size(size, name)
-    min_bytes(config)
+    parse_min_bytes(config)
     device.check_device_name(config.device)
     if world_size is None:
-        local_ranks = len(config.ranks_on(0))
+        local_ranks = len(config.get_ranks(0))
     else:
         local_ranks = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
     task.check_size(config, local_ranks)
@@ -178,15 +183,15 @@ def _ranks_per_replica(config: Config, world_size: int | None, default: int) -> 
 
 def check_bounds(config: Config) -> None:
     """Raise ConfigError if a number is outside the range of its setting."""
-    for entry in settings():
-        value = entry.of(config)
+    for entry in iter_settings():
+        value = entry.get_value(config)
         if isinstance(value, bool) or not isinstance(value, int | float):
             continue
         if isinstance(value, float) and not math.isfinite(value):
             raise ConfigError(f"{entry.name} is {value}; write a finite number")
-        fault = entry.bounds.fault(value)
+        fault = entry.bounds.find_fault(value)
         if fault:
-            raise ConfigError(f"{entry.name} is {shortened(value)}; it must be {fault}")
+            raise ConfigError(f"{entry.name} is {shorten(value)}; it must be {fault}")
 
 
 def _check_numeric_settings(config: Config, task: Task) -> None:
@@ -208,11 +213,11 @@ def _check_push(config: Config) -> None:
 def _check_task_settings(config: Config) -> None:
     """Raise ConfigError for settings that don't apply to the model's kind."""
     kind = config.model.kind
-    for entry in settings():
-        value = entry.of(config)
-        if not entry.is_of(kind) and value != entry.default:
-            kinds = listed(kinds_of(entry.tasks or ()))
-            shown = typed(value) if isinstance(value, bool) else shortened(value)
+    for entry in iter_settings():
+        value = entry.get_value(config)
+        if not entry.applies_to(kind) and value != entry.default:
+            kinds = listed(get_kinds(entry.tasks or ()))
+            shown = typed(value) if isinstance(value, bool) else shorten(value)
             raise ConfigError(
                 f"--{entry.name} {shown} is a setting of {kinds}, but model.kind is "
                 f"{kind}; leave it out or change --model.kind"
@@ -223,11 +228,11 @@ def _check_dpo_settings(config: Config) -> None:
     """Raise ConfigError if DPO lacks adapters, or if its settings are given without it."""
     lora = config.lora
     if not config.train.dpo:
-        for entry in settings():
-            if entry.name in DPO_SETTINGS and entry.of(config) != entry.default:
+        for entry in iter_settings():
+            if entry.name in DPO_SETTINGS and entry.get_value(config) != entry.default:
                 raise ConfigError(
-                    f"--{entry.name} {entry.of(config)} is a setting of DPO; add --dpo, or leave "
-                    "it out"
+                    f"--{entry.name} {entry.get_value(config)} is a setting of DPO; add --dpo, "
+                    "or leave it out"
                 )
     elif lora.rank is None:
         raise ConfigError(
@@ -308,7 +313,7 @@ def _check_pipeline(config: Config, task: Task) -> None:
             f"{nproc}; use --pipeline.schedule Interleaved1F1B"
         )
     if config.train.recompute_above is not None:
-        counts_of(config.train.recompute_above, "train.recompute-above")
+        parse_counts(config.train.recompute_above, "train.recompute-above")
     if pipeline.microbatch_tokens is not None:  # Any number of them suits any schedule.
         return
     rows = min(config.shares) if stages > 1 else config.replica_batch

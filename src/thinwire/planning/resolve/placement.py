@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 
 import thinwire as tw
 from thinwire.config.config import BY_EPOCHS, BY_FORWARD, Config, ConfigError
-from thinwire.config.plans import plan_of
+from thinwire.config.plans import build_plan
 from thinwire.planning.estimate import step_time
 from thinwire.planning.resolve import budgets
 from thinwire.planning.resolve.replication import check_replicas
@@ -127,7 +127,7 @@ def _provisional_plan(config: Config) -> tw.Plan:
         plan = dataclasses.replace(plan, forward=tile)
     if plan.backward == BY_FORWARD and budgets.parse_bit_budget(plan.forward) is not None:
         plan = dataclasses.replace(plan, backward=backward)
-    return plan_of(plan)
+    return build_plan(plan)
 
 
 def _link_bytes_per_step(config: Config, model: Model) -> float:

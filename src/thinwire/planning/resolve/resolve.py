@@ -18,10 +18,10 @@ from thinwire.config.config import (
     LinkConfig,
     ResolvedConfig,
     Typed,
-    counts_of,
+    parse_counts,
 )
 from thinwire.config.field import PROCESSES
-from thinwire.config.quantities import link_rate
+from thinwire.config.quantities import parse_link_rate
 from thinwire.planning.resolve import consistency, replication, spec_checks
 from thinwire.utils.console.words import Detail
 
@@ -60,7 +60,7 @@ def resolve(
     config = replication.expand_local_steps(config.draft())
     if launcher.nodes is not None:
         config = set_network_defaults(config, log)
-        return ResolvedConfig.of(_resolve_for_start(config, launcher.nodes, log))
+        return ResolvedConfig.freeze(_resolve_for_start(config, launcher.nodes, log))
     if config.nprocs is not None:
         raise ConfigError("--nprocs is for thinwire start; use --nproc, or --nprocs none")
     if config.parallel.elastic:
@@ -70,7 +70,7 @@ def resolve(
     by_address = launcher.world_size is None and config.address and config.machines != 1
     if by_address or (launcher.local_world_size or 0) < (launcher.world_size or 0):
         config = set_network_defaults(config, log)
-    return ResolvedConfig.of(_complete_and_check(config, launcher.world_size))
+    return ResolvedConfig.freeze(_complete_and_check(config, launcher.world_size))
 
 
 def _complete_and_check(config: Config, world_size: int | None) -> Config:
@@ -83,7 +83,7 @@ def set_network_defaults(config: Config, log: Callable[[str], None]) -> Config:
     """Fill in the defaults of a real network: no emulated link, and regular checkpoints."""
     link = config.link
     checkpoint = config.checkpoint
-    is_emulated = link_rate(link) is not None
+    is_emulated = parse_link_rate(link) is not None
     if is_emulated and link.rate == LinkConfig.rate and not isinstance(link.rate, Typed):
         line = f"link.rate {link.rate} is left out on a real network"
         log(Detail(f"{line}, unless --link.rate asks for it"))
@@ -126,7 +126,7 @@ def _resolve_for_start(config: Config, nodes: int, log: Callable[[str], None]) -
 def parse_nprocs(config: Config, nodes: int) -> tuple[int, ...]:
     """Return the processes that ``nprocs`` gives each of so many machines. Raises ConfigError."""
     assert config.nprocs is not None
-    counts = counts_of(config.nprocs, "nprocs")
+    counts = parse_counts(config.nprocs, "nprocs")
     if len(counts) != nodes or config.nproc or max(counts) > PROCESSES.most:
         raise ConfigError(
             f"--nprocs {config.nprocs}: write one number of processes for each machine, of "

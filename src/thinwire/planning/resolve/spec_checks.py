@@ -17,8 +17,8 @@ from thinwire.config.config import (
     Config,
     ConfigError,
 )
-from thinwire.config.plans import plan_of
-from thinwire.config.traffic import with_merging
+from thinwire.config.plans import build_plan
+from thinwire.config.traffic import split_merging
 from thinwire.planning.resolve import combinations, replication, traffic
 from thinwire.tasks.registry import task_of
 from thinwire.utils.console.words import counted, one_line
@@ -30,7 +30,7 @@ def check_codecs(specs: Iterable[str], config: Config, option: str = "--codec") 
     import thinwire as tw
 
     for spec in specs:
-        merged, codec = with_merging(spec)
+        merged, codec = split_merging(spec)
         if merged is not None and KINDS[config.model.kind] != IMAGE_CLASSIFIER:
             raise ConfigError(f"{option} {spec}: tokens are merged in vision transformers only")
         try:
@@ -97,7 +97,7 @@ def _check_link_schemes(config: Config) -> None:
                     )
         except tw.SpecError as error:
             raise replication.build_spec_error(direction, spec, error) from None
-    plan = plan_of(dataclasses.replace(config.plan, forward=forward))
+    plan = build_plan(dataclasses.replace(config.plan, forward=forward))
     if any(not 0 <= edge < config.num_stages - 1 for edge in plan.edges):
         raise ConfigError(
             f"--plan.edges names edge {max(plan.edges)}; {counted(config.num_stages, 'stage')} "

@@ -27,7 +27,9 @@ def check_size(config: Config, local_processes: int) -> None:
     weights = _FROZEN_BYTES * parameters
     weights += (_TRAINED_BYTES - _FROZEN_BYTES) * trained if on_cpu else 0
     activations = _activation_bytes(config) if on_cpu else 0
-    needed = (weights + activations) * min(local_processes, len(config.ranks_on(0))) // config.ranks
+    needed = (
+        (weights + activations) * min(local_processes, len(config.get_ranks(0))) // config.ranks
+    )
     if needed <= memory:
         return
     model = config.model

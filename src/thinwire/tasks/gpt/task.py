@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from thinwire.config.config import Config, ConfigError, shortened
+from thinwire.config.config import Config, ConfigError, shorten
 from thinwire.tasks import cuts
 from thinwire.tasks.base import Data, GenerationSetup, Model, Task, sample_limits
 from thinwire.tasks.gpt.memory import check_size
@@ -65,7 +65,7 @@ class GptTask(Task):
             )
         if config.train.frozen > model.layers:
             raise ConfigError(
-                f"train.frozen is {shortened(config.train.frozen)} but model.layers "
+                f"train.frozen is {shorten(config.train.frozen)} but model.layers "
                 f"{model.layers}: nothing would be left to train; with {model.layers} the head "
                 "alone is trained"
             )

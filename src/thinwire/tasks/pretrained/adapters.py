@@ -54,7 +54,7 @@ def add_adapters(model: Any, config: Config, adds_new_layers: bool = True) -> An
     if lora.rank is None:
         return model
     if lora.layout is not None:
-        return _add_lora_from_layout(model, config, adapter_config.layout(lora.layout))
+        return _add_lora_from_layout(model, config, adapter_config.parse_layout(lora.layout))
     trains_new = adds_new_layers and switches(config.data.rules).trains_new_layers
     new = find_new_layers(model, config) if trains_new else ()
     if defaults_to_all_linear(model, config):

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from thinwire.config.adapter_config import MERGE
 from thinwire.config.config import Config, ConfigError
-from thinwire.config.model_kind import configuration_of
+from thinwire.config.model_kind import read_model_json
 from thinwire.models import token_rows
 from thinwire.models.cutting import base_of
 from thinwire.models.files import Files, opened
@@ -56,7 +56,7 @@ def _pop_token_deltas(
     model: Pretrained, stored: dict[str, Tensor], source: str
 ) -> dict[str, Tensor]:
     """Remove PEFT's trainable token rows from ``stored``, and return their deltas from the base."""
-    indices: Any = configuration_of(source, "adapter_config.json").get("trainable_token_indices")
+    indices: Any = read_model_json(source, "adapter_config.json").get("trainable_token_indices")
     changes: dict[str, Tensor] = {}
     seen = set()
     for path, layer in token_rows.layers_of(base_of(model.module)):

@@ -7,10 +7,10 @@ from typing import Any
 from thinwire.config.config import Config
 from thinwire.data.rules import switches
 from thinwire.models._transformers_internals import attention_of
-from thinwire.models.flattening.trial import Joining, try_joining
+from thinwire.models.flattening.trial import Flattening, try_flattening
 
-#: The only models that join texts in stored runs with earlier data rules. This list never grows.
-_JOINED_BY_NAME = frozenset(
+#: The only models that flatten texts in stored runs with earlier data rules. This list never grows.
+_FLATTENED_BY_NAME = frozenset(
     (
         *("llama", "mistral", "qwen2", "qwen3", "smollm3", "phi", "phi3", "olmo2", "gpt2"),
         *("gpt_neox", "gemma2", "gemma3_text", "granite", "glm4", "mixtral", "qwen2_moe"),
@@ -19,42 +19,42 @@ _JOINED_BY_NAME = frozenset(
 )
 
 
-def choose_joining(stage: Any, config: Config, context: int, is_traced: bool) -> Joining:
-    """Return how the stages of a run's causal model join texts of up to ``context`` tokens."""
+def choose_flattening(stage: Any, config: Config, context: int, is_traced: bool) -> Flattening:
+    """Return how the stages of a run's causal model flatten texts of up to ``context`` tokens."""
     hf_config = stage.model_config
-    is_tried = switches(config.data.rules).joins_texts_by_trial
-    if not is_tried and hf_config.model_type not in _JOINED_BY_NAME:
-        return Joining()
-    joining: Joining = stage.joining
-    if is_tried and joining.packs and not switches(config.data.rules).joins_despite_router_logits:
-        joining = try_joining(stage.whole_class, hf_config, with_router_loss=True)
-    if joining.mixers and config.train.compile is not None:
-        return Joining(obstacle="its recurrent layers can't be compiled for joined texts")
+    is_tried = switches(config.data.rules).flattens_by_trial
+    if not is_tried and hf_config.model_type not in _FLATTENED_BY_NAME:
+        return Flattening()
+    flattening: Flattening = stage.flattening
+    if is_tried and flattening.packs and not switches(config.data.rules).flattens_despite_routers:
+        flattening = try_flattening(stage.whole_class, hf_config, with_router_loss=True)
+    if flattening.mixers and config.train.compile is not None:
+        return Flattening(obstacle="its recurrent layers can't be compiled for flattened texts")
     if not is_tried:
         # These runs keep their micro-batches, and the order of their sums.
         is_fused = attention_of(hf_config.get_text_config()) == "sdpa"
-        joining = joining._replace(
-            shares_prefixes=joining.shares_prefixes and is_fused and stage.routers is None,
+        flattening = flattening._replace(
+            shares_prefixes=flattening.shares_prefixes and is_fused and stage.routers is None,
             splits_packed_rows=not is_traced and config.has_own_widths,
             splits_windows=False,
         )
-    if joining.shares_prefixes and _switches_frequencies(hf_config, context):
+    if flattening.shares_prefixes and _switches_frequencies(hf_config, context):
         obstacle = "the model's rotary embedding depends on the length of the whole text"
-        return joining._replace(shares_prefixes=False, obstacle=obstacle)
-    return joining
+        return flattening._replace(shares_prefixes=False, obstacle=obstacle)
+    return flattening
 
 
-def describe_obstacle(joining: Joining, config: Config) -> str | None:
+def describe_obstacle(flattening: Flattening, config: Config) -> str | None:
     """Return the note that says which fast way a run can't take, and why."""
-    if not joining.obstacle:
+    if not flattening.obstacle:
         return None
-    if not joining.packs and (config.has_own_widths or config.data.pack):
+    if not flattening.packs and (config.has_own_widths or config.data.pack):
         return (
             "texts of unequal lengths run one by one, and share no common prompt, since they "
-            f"can't be joined in one row: {joining.obstacle}"
+            f"can't be flattened into one row: {flattening.obstacle}"
         )
     if config.may_share_prefixes:
-        return f"a common prompt is computed for each text, not shared: {joining.obstacle}"
+        return f"a common prompt is computed for each text, not shared: {flattening.obstacle}"
     return None
 
 

@@ -34,7 +34,7 @@ from thinwire.models.attention_sinks import fuse_attention_with_sinks
 from thinwire.models.counting.blocks import BlockCounter, Correction
 from thinwire.models.cutting import Balance, base_of
 from thinwire.models.files import Files
-from thinwire.models.flattening.trial import Joining
+from thinwire.models.flattening.trial import Flattening
 from thinwire.models.hub import HubError
 from thinwire.models.linear_attention import guard_kernels
 from thinwire.models.loading import allocate, configuration, improvise, materialise, skeleton
@@ -66,7 +66,7 @@ from thinwire.tasks.pretrained.estimates.weight_sizes import (
     narrows_tables,
     offloads_tables,
 )
-from thinwire.tasks.pretrained.flattening import choose_joining, describe_obstacle
+from thinwire.tasks.pretrained.flattening import choose_flattening, describe_obstacle
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils import devices
 from thinwire.utils.console.words import Detail, counted, one_line
@@ -317,17 +317,17 @@ class Pretrained(Model):
         layouts = [x for stage in self.stages for side in stage.layouts or () for x in side or ()]
         is_causal = KINDS[config.model.kind] == CAUSAL
         self.is_by_position = is_causal and all(layout.input == 0 for layout in layouts)
-        self._joining = Joining()
+        self._flattening = Flattening()
         if self.is_by_position:
             is_traced = isinstance(adapter, Watched)
-            self._joining = choose_joining(self.stages[0], config, context, is_traced)
+            self._flattening = choose_flattening(self.stages[0], config, context, is_traced)
         for stage in self.stages:
-            stage.joining = self._joining
+            stage.flattening = self._flattening
         self.can_pack = self.is_by_position and all(stage.packs for stage in self.stages)
         self._shorter: dict[int, Pretrained] = {}
         self.is_stochastic = config.model.dropout > 0 or config.lora.dropout > 0 or bool(alpha)
         # Each copy of a prefix would draw its own noise.
-        is_exact = self._joining.shares_prefixes and not self.is_stochastic
+        is_exact = self._flattening.shares_prefixes and not self.is_stochastic
         self.shares_prefixes = config.may_share_prefixes and is_exact
         self._check_ties()
         self._sizes = {
@@ -432,7 +432,7 @@ class Pretrained(Model):
     @property
     def notes(self) -> Sequence[str]:
         notes = []
-        if obstacle := describe_obstacle(self._joining, self.config):
+        if obstacle := describe_obstacle(self._flattening, self.config):
             notes.append(obstacle)
         if self.towers:
             notes.append("only the language model is trained; an export keeps the vision tower")
@@ -548,7 +548,9 @@ class Pretrained(Model):
     def _activations(self) -> footprint.ActivationEstimator:
         model = base_of(self.module)
         blocks = footprint.block_names([*self._sizes])
-        counter = BlockCounter(model, blocks, self._joining.mixers, *quantization_args(self.config))
+        counter = BlockCounter(
+            model, blocks, self._flattening.mixers, *quantization_args(self.config)
+        )
 
         def make_inputs(rows: int, positions: int) -> Sequence[Tensor]:
             return self.copy_for_length(positions).all_meta_inputs(rows)

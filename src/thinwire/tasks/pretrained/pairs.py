@@ -84,13 +84,13 @@ class PairSamples(batches.Samples):
 
     def get_batch(self, indices: Tensor, epoch: int = 0) -> Batch:
         """Return a batch whose ``target``, int64 [rows, positions], has the target texts."""
-        return _join_batches(self.inputs.get_batch(indices), self._outputs.get_batch(indices))
+        return _pair_batches(self.inputs.get_batch(indices), self._outputs.get_batch(indices))
 
     def pad_batch(self, batch: Batch, rows: int) -> Batch:
         assert batch.decoder_inputs is not None
         labels = batch.sample_ids.new_zeros(len(batch.inputs))
         outputs = dataclasses.replace(batch, inputs=batch.decoder_inputs)
-        return _join_batches(
+        return _pair_batches(
             self.inputs.pad_batch(dataclasses.replace(batch, target=labels), rows),
             self._outputs.pad_batch(outputs, rows),
         )
@@ -102,7 +102,7 @@ class PairSamples(batches.Samples):
         return self.inputs.count_tokens(indices) + self._outputs.count_tokens(indices)
 
 
-def _join_batches(encoder: Batch, decoder: Batch) -> Batch:
+def _pair_batches(encoder: Batch, decoder: Batch) -> Batch:
     return dataclasses.replace(
         encoder,
         target=decoder.target,

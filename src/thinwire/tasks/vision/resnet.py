@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from thinwire.config.config import Config, ConfigError
-from thinwire.config.model_kind import configuration_of
+from thinwire.config.model_kind import read_model_json
 from thinwire.config.resumed_settings import is_kept
 from thinwire.models.files import Files, read
 from thinwire.models.initial_weights import draw
@@ -122,7 +122,7 @@ class ResNet(Model):
         if (source := self.config.model.path) is not None:
             leaves = tuple(name for name, layer in stage.named_modules() if not [*layer.children()])
             with _wrap_checkpoint_errors(source):
-                layout = configuration_of(source)[LAYOUT]
+                layout = read_model_json(source)[LAYOUT]
                 stage_layout = {n: sizes for n, sizes in layout.items() if n.startswith(leaves)}
                 apply_layout(stage, stage_layout)
         return stage

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING
 
-from thinwire.config.config import Config, ConfigError, shortened
-from thinwire.config.model_kind import BUILT_IN, configuration_of
+from thinwire.config.config import Config, ConfigError, shorten
+from thinwire.config.model_kind import BUILT_IN, read_model_json
 from thinwire.config.resumed_settings import KEPT
 from thinwire.tasks.base import Data, Model, Task, sample_limits
 from thinwire.tasks.vision.architecture import BLOCKS, count_activations
@@ -40,7 +40,7 @@ class VisionTask(Task):
                 f"model.kind {kind} trains on images; name their folder with --data.path"
             )
         source = config.model.path
-        if source is not None and configuration_of(source).get(BUILT_IN) != kind:
+        if source is not None and read_model_json(source).get(BUILT_IN) != kind:
             raise ConfigError(
                 f"--model.path {source} is not a {kind} that thinwire shrink has written"
             )
@@ -52,7 +52,7 @@ class VisionTask(Task):
         blocks = len(BLOCKS[kind])
         if train.frozen > blocks:
             raise ConfigError(
-                f"train.frozen is {shortened(train.frozen)} but {kind} has {blocks} blocks: "
+                f"train.frozen is {shorten(train.frozen)} but {kind} has {blocks} blocks: "
                 f"nothing would be left to train; with {blocks} the head alone is trained"
             )
 
@@ -151,7 +151,7 @@ class VisionTask(Task):
     def save_base_files(self, config: Config, data: Data, folder: Path) -> None:
         if config.model.path is not None and not (folder / KEPT).exists():
             (folder / KEPT).mkdir()
-            settings = configuration_of(config.model.path)
+            settings = read_model_json(config.model.path)
             (folder / KEPT / "config.json").write_text(json.dumps(settings))
 
     def build_loss(self, model: Model) -> tw.TokenLoss:

@@ -118,7 +118,7 @@ def _specs(options: Options) -> list[str]:
         except tw.SpecError as error:
             if not any(spec.startswith(name.split()[-1]) for spec in options.specs):
                 raise ConfigError(str(error)) from None
-    sources = [name for file in options.files for name in plugins.sources_of(Path(file))]
+    sources = [name for file in options.files for name in plugins.list_sources(Path(file))]
     specs += [f"predicted(int8,by={name})" for name in sources if is_source(name)]
     for spec in options.specs:
         try:

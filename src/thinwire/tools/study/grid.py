@@ -34,7 +34,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.config import by_name, config, plugins
-from thinwire.config.spelling import from_text, text_of, typed_values
+from thinwire.config.spelling import convert_values, from_text, read_text
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.words import one_line
 from thinwire.utils.spec import nearest
@@ -82,7 +82,7 @@ class StudyCase:
         settings = dict(self.settings)
         if files := settings.pop("plugin", ()):
             with contextlib.suppress(OSError):  # loading the plugins reports the error
-                settings["plugin"] = plugins.digest(files).hex()
+                settings["plugin"] = plugins.hash_plugins(files).hex()
         text = json.dumps(dict(sorted(settings.items())))
         return hashlib.sha256(text.encode()).hexdigest()[:16]
 
@@ -138,7 +138,7 @@ def read(
     ``data.path=images``. Raises ConfigError if something is unknown, mistyped, or occurs twice.
     """
     document = _document(path)
-    shared = typed_values(_table(document, path), path) | _replaced(instead)
+    shared = convert_values(_table(document, path), path) | _replaced(instead)
     file_plugins = [path.parent / file for file in _texts(document, "plugins", path)]
     if plugin_files := [*file_plugins, *map(Path, files)]:
         shared["plugin"] = tuple(str(file.absolute()) for file in plugin_files)
@@ -211,7 +211,7 @@ def _table(table: Mapping[str, Any], path: Path) -> dict[str, Any]:
 
 def _replaced(texts: Sequence[str]) -> dict[str, Any]:
     """Parse settings from ``name=value``."""
-    setting_of = {entry.name: entry for entry in by_name.settings()}
+    setting_of = {entry.name: entry for entry in by_name.iter_settings()}
     values: dict[str, Any] = {}
     for text in texts:
         name, equals, value = text.partition("=")
@@ -235,7 +235,7 @@ def _check_rate(text: str, path: Path) -> None:
 
 def _document(path: Path) -> dict[str, Any]:
     try:
-        document = tomllib.loads(text_of(path))
+        document = tomllib.loads(read_text(path))
     except OSError as error:
         raise ConfigError(f"can't read the study {path}: {error.strerror}") from None
     except (ValueError, RecursionError) as error:  # UnicodeDecodeError among them
@@ -261,7 +261,7 @@ def _plans(entry: Mapping[str, Any], seeds: int | None, path: Path) -> Iterator[
     if several and "name" in entry:
         raise ConfigError(f"{path}: a plan with lists is several; leave its name out")
     for chosen in itertools.product(*choices):
-        values = typed_values(dict(zip(settings, chosen, strict=True)), path)
+        values = convert_values(dict(zip(settings, chosen, strict=True)), path)
         name = _text(entry, "name", _name(values), path)
         yield StudyPlan(name, values, _seeds(entry, seeds, path))
 

@@ -24,7 +24,7 @@ from rich.console import Console
 import thinwire as tw
 from thinwire import ranks
 from thinwire.config.config import LAYERS, Config, ConfigError, PlanConfig, ResolvedConfig
-from thinwire.config.plans import OFF, plan_of, write_edges
+from thinwire.config.plans import OFF, build_plan, write_edges
 from thinwire.data_parallel.exchanges import exchange
 from thinwire.data_parallel.reducer import DEFAULT
 from thinwire.planning.estimate.step_time import list_links
@@ -106,7 +106,7 @@ class AutoPlanner:
         exceptions = {edge: pair for edge, pair in self.pairs.items() if pair != common_pair}
         tied = self.config.plan.tied  # Naming an exchange would send an embedding's whole gradient.
         if self.chooser.job.rows is None:
-            tied = str(plan_of(self.config.plan).tied_exchange)  # as steps were simulated
+            tied = str(build_plan(self.config.plan).tied_exchange)  # as steps were simulated
         return dataclasses.replace(
             self.config.plan,
             forward=common_pair[0],
@@ -301,7 +301,7 @@ def choose_initial_plan(
     may_leave = not config.has_own_widths  # torch's own operations would pad every micro-batch.
     pairs = _broadcast_scheme_pairs(widths.choose(pairs, may_leave) if place.rank == 0 else None)
     planner = AutoPlanner(config, widths, routes, pairs, restarts)
-    config = ResolvedConfig.of(config, plan=planner.plan)
+    config = ResolvedConfig.freeze(config, plan=planner.plan)
     planner.config = config
     if place.rank == 0:
         expected_ms = 1e3 * widths.step_seconds(pairs)
@@ -338,7 +338,7 @@ def _replace_exchange(config: Config, spec: str) -> ResolvedConfig:
     config = expand_local_steps(dataclasses.replace(config.draft(), plan=plan))
     check_replicas(config)
     combinations.check_features(config)
-    return ResolvedConfig.of(config)
+    return ResolvedConfig.freeze(config)
 
 
 def describe_plan(plan: PlanConfig) -> str:

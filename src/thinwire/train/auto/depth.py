@@ -12,7 +12,7 @@ import math
 from typing import Any
 
 from thinwire import ranks
-from thinwire.config.quantities import link_latency, link_rate
+from thinwire.config.quantities import parse_link_latency, parse_link_rate
 from thinwire.pipeline.ahead_schedule import AHEAD, in_flight
 from thinwire.planning.estimate.step_time import build_step_spec
 from thinwire.planning.measure.link import probe_link
@@ -44,7 +44,9 @@ class PipelineDepthTuner:
         self._journal = journal
         config = run.config
         place = run.place
-        is_slow = link_rate(config.link) is not None or place.local_world_size < place.world_size
+        is_slow = (
+            parse_link_rate(config.link) is not None or place.local_world_size < place.world_size
+        )
         is_open = config.pipeline.schedule == AHEAD and config.pipeline.ahead is None
         # The pipelines of tensor-parallel shards wait for each other within a pass.
         is_open = is_open and run.tensor_shards is None
@@ -111,9 +113,9 @@ class PipelineDepthTuner:
         """Return the latency and both rates of the link to the next stage."""
         config = self._run.config
         pipeline = self._run.pipeline
-        rate = link_rate(config.link)
+        rate = parse_link_rate(config.link)
         if rate is not None:
-            return [link_latency(config.link), rate, rate]
+            return [parse_link_latency(config.link), rate, rate]
         rank = pipeline.rank
         control = pipeline.link_counters()[-1].training
         # Even ranks begin with the next stage and odd ones with the previous, so that both ends of

@@ -261,7 +261,9 @@ class Checkpoints:
             for rank, folder in checkpoint_part.rank_folders(root).items():
                 # Machines may share a ``checkpoint.dir``, but never a run folder of ``start``.
                 is_private = config.is_rearranged and root == self._run_folder.folder
-                has_moved = is_private and config.machine_of(rank) != config.machine_of(place.rank)
+                has_moved = is_private and config.get_machine(rank) != config.get_machine(
+                    place.rank
+                )
                 is_gone = rank >= place.world_size or has_moved
                 is_orphaned = is_gone and self._run_folder.local_rank == 0
                 if rank == place.rank or is_orphaned:

@@ -64,7 +64,7 @@ class RunFolder:
         if self.local_rank != 0:
             return
         if self.usual_settings:
-            config = by_name.build({**by_name.values_of(config), **self.usual_settings})
+            config = by_name.build({**by_name.to_values(config), **self.usual_settings})
         metrics.write_config(self.folder, config)
         elsewhere = [str(path) for path in self.all_shard_roots() if path != self.folder]
         self.update_info(

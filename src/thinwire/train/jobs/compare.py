@@ -45,7 +45,7 @@ def run_comparison(
     runs: dict[str, dict[str, Any]] = {}
     shard_dir = config.checkpoint.dir
     for name, plan in {"compressed": config.plan, **BASELINES}.items():
-        run_config = ResolvedConfig.of(
+        run_config = ResolvedConfig.freeze(
             config,
             plan=plan,
             traffic=Config.traffic if name in BASELINES else config.traffic,

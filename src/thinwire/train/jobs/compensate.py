@@ -25,7 +25,7 @@ from thinwire.config.config import (
     PlanConfig,
     ResolvedConfig,
 )
-from thinwire.config.plans import forward_text, plan_of
+from thinwire.config.plans import build_plan, forward_text
 from thinwire.config.requests import AS_TRAINED, OFF
 from thinwire.models.compensator import Compensator, correctable
 from thinwire.pipeline.request import row_lengths
@@ -76,7 +76,7 @@ def compensate_run(config: Config, folder: Path, options: Namespace) -> int:
 
     @waiting(screen, "building the model …")
     def load_run(plan: PlanConfig) -> Run:
-        run_config = ResolvedConfig.of(config, plan=plan, ref=Config.ref)
+        run_config = ResolvedConfig.freeze(config, plan=plan, ref=Config.ref)
         run = build_run(run_config, data, place, temporary)
         tensors = run.model.named_tensors(run.stages)
         run.load_state(fetch_entries(tensors, dict(enumerate(shards)), 0))
@@ -161,7 +161,7 @@ def _train_corrections(run: Run, trained: PlanConfig, options: Namespace, screen
 def _run_stages(run: Run, batch: Batch, plan: PlanConfig) -> Tensor:
     """Run all stages on a batch, with the plan's codecs between them."""
     values = batch.model_inputs(run.place.device)
-    links = plan_of(plan)
+    links = build_plan(plan)
     lengths = None if batch.lengths is None else batch.lengths.to(run.place.device)
     for stage in run.pipeline.stages:
         module = stage.submod
@@ -203,7 +203,7 @@ def _save_run(
     run: Run, folder: Path, manifest: dict[str, Any], screen: Console
 ) -> run_folder.RunFolder:
     """Save the run in ``folder``, with a checkpoint at the step of ``manifest``."""
-    config = ResolvedConfig.of(run.config, checkpoint=Config.checkpoint, json=False)
+    config = ResolvedConfig.freeze(run.config, checkpoint=Config.checkpoint, json=False)
     run = dataclasses.replace(run, config=config)
     run_folder.write_run_id(folder)
     stored = run_folder.open_new_run_folder(run.config, folder, 0, 0)

@@ -19,7 +19,7 @@ from thinwire.config.config import Config, ConfigError, PlanConfig, RefConfig, R
 from thinwire.config.plans import forward_text, read_edges, write_edges
 from thinwire.config.requests import AS_TRAINED, OFF, EvalRequest
 from thinwire.config.resumed_settings import read_classes
-from thinwire.config.traffic import with_merging
+from thinwire.config.traffic import split_merging
 from thinwire.models.files import Files
 from thinwire.pipeline.single_process import process_group
 from thinwire.planning.resolve import spec_checks
@@ -82,7 +82,9 @@ def evaluate_run(
     scorer = _Scorer(run_folder, latest, request, screen)
     codecs = request.codecs if shows_codecs else (OFF,)
     for plan, group in _group_codecs(trained, codecs, request.base).items():
-        scorer.score_plan(ResolvedConfig.of(config, plan=plan, ref=RefConfig()), data, place, group)
+        scorer.score_plan(
+            ResolvedConfig.freeze(config, plan=plan, ref=RefConfig()), data, place, group
+        )
 
     say(screen, f"step {latest.key.step} is scored on {_describe_samples(scorer, config, data)}")
     scores = _report_scores(scorer, trained, shows_codecs)
@@ -313,7 +315,7 @@ def _describe_batch_norm_source(request: EvalRequest) -> str:
 
 def build_eval_plan(trained: PlanConfig, codec: str) -> PlanConfig:
     """Return the plan for evaluating with a codec: without references, and without gradients."""
-    merged, rest = (trained.merge, codec) if codec == AS_TRAINED else with_merging(codec)
+    merged, rest = (trained.merge, codec) if codec == AS_TRAINED else split_merging(codec)
     difference = trained.difference if codec == AS_TRAINED else None
     plan = _replace_codec(trained, rest)
     return dataclasses.replace(plan, merge=merged or 0, difference=difference)

@@ -45,7 +45,7 @@ def _load_as_trained(config: Config, run_folder: RunFolder) -> tuple[Config, Dat
     train = dataclasses.replace(
         config.train, samples=trained.train.samples, quick=trained.train.quick
     )
-    config = ResolvedConfig.of(
+    config = ResolvedConfig.freeze(
         config, data=dataclasses.replace(trained.data, path=path), train=train
     )
     try:

@@ -85,10 +85,10 @@ def _load_source_model(
     if KINDS[run.model.kind] == LANGUAGE:
         raise ConfigError(f"for the built-in GPT, shrink the output of thinwire export {folder}")
     values = {}
-    for setting in by_name.settings():
-        is_inherited = setting.name.startswith(_INHERITED) and setting.is_of(run.model.kind)
-        if is_inherited and setting.of(run) not in (None, ()):
-            values[setting.name] = setting.of(run)
+    for setting in by_name.iter_settings():
+        is_inherited = setting.name.startswith(_INHERITED) and setting.applies_to(run.model.kind)
+        if is_inherited and setting.get_value(run) not in (None, ()):
+            values[setting.name] = setting.get_value(run)
     values.update(overrides)
     weights = export.open_weights(result.find_shards(folder))
     if KINDS[run.model.kind] == VISION:
@@ -161,9 +161,7 @@ def _format_finetune_toml(values: Mapping[str, Any], config: Config, out: Path) 
     paths = {"data.path": config.data.path, "data.validation": config.data.validation_path}
     resolved = {name: absolute(path) for name, path in paths.items() if path}
     dotted = {name: value for name, value in values.items() if "." in name}
-    return spelling.values_to_toml(
-        defaults | dotted | resolved | {"model.path": str(out.absolute())}
-    )
+    return spelling.format_toml(defaults | dotted | resolved | {"model.path": str(out.absolute())})
 
 
 def _print_result(shrunk: Shrunk, out: Path, as_json: bool) -> None:

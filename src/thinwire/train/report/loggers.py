@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
-from thinwire.config.by_name import values_of
+from thinwire.config.by_name import to_values
 from thinwire.config.config import Config, ConfigError
 from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.utils.console.words import one_line
@@ -58,7 +58,7 @@ def _build_init_kwargs(service: str, run_folder: RunFolder, config: Config) -> d
     return {
         "project": os.environ.get(f"{service}_PROJECT", "thinwire"),
         "name": os.environ.get(f"{service}_NAME", default_name),
-        "config": values_of(config),
+        "config": to_values(config),
         "resume": "allow",
     }
 

@@ -114,7 +114,7 @@ def _format_layers(stage: int, span: range) -> str:
 def _measure_latency(config: Config, place: RankPlace) -> dict[str, Any]:
     """Time round trips from rank 0 to each other machine (collective); rank 0 has the result."""
     world = dist.group.WORLD
-    firsts = [config.ranks_on(machine).start for machine in range(1, config.machines or 1)]
+    firsts = [config.get_ranks(machine).start for machine in range(1, config.machines or 1)]
     peers = [rank for rank in firsts if rank < place.world_size]
     if not peers:
         return {}

@@ -339,8 +339,8 @@ class ChatTemplate:
         if not thought:
             return False
         # A further line break would become one token with that of the prompt.
-        is_joined = bool(_OPEN_THOUGHT.fullmatch(thought)) and text[len(prompt) :][:1].isspace()
-        return is_joined or not text.startswith(prompt) or self._changes_prompt_tokens
+        is_merged = bool(_OPEN_THOUGHT.fullmatch(thought)) and text[len(prompt) :][:1].isspace()
+        return is_merged or not text.startswith(prompt) or self._changes_prompt_tokens
 
     @functools.cached_property
     def _changes_prompt_tokens(self) -> bool:

@@ -195,14 +195,14 @@ class ActivationEstimator:
         """Return the memory of each call of a block, with what several texts add to its tokens.
 
         A recurrent layer pads each text to whole chunks, and keeps a state for each. If the texts
-        are joined, it also sees copies of their prefix, and padding.
+        are flattened, it also sees copies of their prefix, and padding.
         """
         how = self._computation_of(load)
         calls = self._interpolate(name, load, how)
-        others = load.texts - (1 if how.is_joined else max(1, math.floor(load.rows)))
-        if not calls or others <= 0 or (how.is_joined and not calls[0].mixer_saved):
+        others = load.texts - (1 if how.is_flat else max(1, math.floor(load.rows)))
+        if not calls or others <= 0 or (how.is_flat and not calls[0].mixer_saved):
             return calls
-        if not how.is_joined:  # Each text has a pass of its own.
+        if not how.is_flat:  # Each text has a pass of its own.
             more = others * self._count(name, _Shape(1, _FEWEST_POSITIONS), how)[0].saved
             return [x._replace(saved=x.saved + more, peak=x.peak + more) for x in calls]
         # The texts share one pass, with its copies of weights, which so many rows outweigh.
@@ -218,7 +218,7 @@ class ActivationEstimator:
         return sizes
 
     def _mixer_factors(self, load: MicrobatchSpec) -> tuple[float, float]:
-        """Return how many times the positions of joined texts a mixer keeps, and has at once."""
+        """Return how many times the positions of flattened texts a mixer keeps, and has at once."""
         if load.is_on_cpu:  # There it is never recomputed.
             return load.spread, load.spread
         tokens = load.rows * load.positions
@@ -292,14 +292,14 @@ class ActivationEstimator:
             return _Shape(math.ceil(tokens / longest), min(tokens, longest))
         if load.rows <= 1:
             return _Shape(1, tokens)
-        if not self._is_joined(load):
+        if not self._is_flat(load):
             return _Shape(round(load.rows), load.positions)
         if load.prefix or load.max_tokens is not None:
             return _Shape(1, tokens)
         rows = max(1, tokens // max(load.positions, MICROBATCH_TOKENS))
         return _Shape(rows, math.ceil(tokens / rows))
 
-    def _is_joined(self, load: MicrobatchSpec) -> bool:
+    def _is_flat(self, load: MicrobatchSpec) -> bool:
         """Return whether samples of unlike lengths share rows, instead of being padded."""
         return self._packs and self._config.has_own_widths and load.is_uneven
 
@@ -310,8 +310,8 @@ class ActivationEstimator:
             autocast=getattr(torch, dtype) if load.is_mixed else None,
             is_on_cpu=load.is_on_cpu,
             fuses_attention=(load.converted_to or dtype) not in load.math_attention,
-            is_padded=load.is_uneven and not self._is_joined(load),
-            is_joined=self._is_joined(load) or (self._packs and config.data.pack),
+            is_padded=load.is_uneven and not self._is_flat(load),
+            is_flat=self._is_flat(load) or (self._packs and config.data.pack),
         )
 
 

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 import thinwire as tw
 from thinwire.models import _peft_internals
 from thinwire.models.packing import as_tuple
-from thinwire.pipeline.link.boundary import Layout
+from thinwire.pipeline.link.boundary import TensorLayout
 from thinwire.pipeline.plan import exact_or
 from thinwire.utils._torch_internals import own_parameters
 
@@ -133,9 +133,9 @@ def add_differences(tensors: Sequence[Tensor]) -> tuple[Tensor, ...]:
 
 
 def describe_layouts(
-    tensors: Sequence[Tensor], layouts: Sequence[Layout] | None, spec: str | None
-) -> list[Layout]:
+    tensors: Sequence[Tensor], layouts: Sequence[TensorLayout] | None, spec: str | None
+) -> list[TensorLayout]:
     """Return the layouts of ``add_differences``, given the policy's if the model has any."""
-    difference = Layout(0, True, functools.partial(choose_difference_scheme, spec))
-    policy = layouts or [Layout(0, True)] * len(tensors)
+    difference = TensorLayout(0, True, functools.partial(choose_difference_scheme, spec))
+    policy = layouts or [TensorLayout(0, True)] * len(tensors)
     return [*policy, *[difference] * len(find_differing(tensors))]
