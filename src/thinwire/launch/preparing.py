@@ -81,12 +81,25 @@ def warn_idle_device(config: Config, request: Request, is_explicit: bool) -> Non
         notify(line)
 
 
+def check_inputs(config: Config, scratch: Path) -> Config:
+    """Refuse bad data or a bad model, and return the settings with which machines are measured.
+
+    The weights are not needed, since the configuration alone tells whether a run fits.
+    """
+    from thinwire.planning.resolve.choosing import pin_chat_settings
+    from thinwire.tasks.registry import task_of
+
+    config, data = _load_data(config.draft(), scratch, False, lambda line: None)
+    task_of(config).build_model(config, data)
+    # A machine in another time zone would write another date into the chats.
+    return pin_chat_settings(config, data)
+
+
 def resolve_plan(
     config: ResolvedConfig,
     scratch: Path,
     resume_dir: Path | None = None,
     is_first: bool = True,
-    needs_weights: bool = True,
 ) -> ResolvedConfig:
     """Read the data, and choose the plan that suits it.
 
@@ -95,7 +108,6 @@ def resolve_plan(
         scratch: A temporary folder, in which the workers may find what has been read.
         resume_dir: The folder of the run, if it is resumed.
         is_first: Whether this machine has the first ranks, and shows the choices.
-        needs_weights: False before an arrangement, whose verdict needs the configuration alone.
     """
     from thinwire.models.files import NoWeights
     from thinwire.planning.estimate import memory
@@ -113,8 +125,7 @@ def resolve_plan(
         with waiting(console(config.json, quiet=not is_first), f"reading the data{source} …"):
             draft, data = _load_data(config.draft(), scratch, resume_dir is not None, lines.append)
             config = choose_defaults(draft, data, lines.append)
-            if needs_weights:
-                task_of(config).check_weights(config)
+            task_of(config).check_weights(config)
     except ConfigError as error:
         if resume_dir is not None:
             _check_data_paths(config)

@@ -501,7 +501,6 @@ def _build_offer(
         job = dataclasses.replace(
             request.arrange_job, sent=(stages["folder"], fields["has_own_head"])
         )
-        stages["slots"] = [{}] * request.nodes  # No weights are needed before the cuts are chosen.
     is_resumed = request.resume is not None and request.arrange_job is None
     return RunOffer(
         **fields, script=request.script, request=as_json(job), resumed=is_resumed
@@ -513,11 +512,10 @@ def _collect_inputs(config: Config, request: StartRequest) -> dict[str, Any]:
     sent, and the ``download`` that can begin at once."""
     scratch = request.scratch
     assert scratch is not None
-    if not (request.script or request.stored_job):
-        is_final = request.arrange_job is None
-        resumed = request.resume if is_final else None
-        resolved = ResolvedConfig.freeze(config)
-        config = preparing.resolve_plan(resolved, scratch, resumed, is_final, is_final)
+    if request.arrange_job:
+        config = preparing.check_inputs(config, scratch)
+    elif not (request.script or request.stored_job):
+        config = preparing.resolve_plan(ResolvedConfig.freeze(config), scratch, request.resume)
     # A stored run is checked here, before another machine fetches weights in vain.
     if isinstance(request.stored_job, EvalRequest) and request.resume:
         from thinwire.train.jobs.evaluate import prepare_evaluation
@@ -543,7 +541,8 @@ def _collect_inputs(config: Config, request: StartRequest) -> dict[str, Any]:
             sources[index] = sources[index]._replace(by_stage=True)
             root = next(iter(sources[index].roots))
             trained = None if has_data else request.resume
-            stages = packing.plan_stage_files(config, root, has_own_head, scratch, trained)
+            is_cut = request.arrange_job is None
+            stages = packing.plan_stage_files(config, root, has_own_head, scratch, trained, is_cut)
         elif request.nodes > 1 and not (request.is_doctor or request.stored_job):
             is_arranged = request.arrange_job is not None or request.rearranging.measures
             download = prefetch.plan_prefetch(config, is_arranged, scratch)

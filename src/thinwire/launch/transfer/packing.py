@@ -69,17 +69,27 @@ def has_untied_head(config: Config) -> bool:
 
 
 def plan_stage_files(
-    config: Config, folder: str, is_untied: bool, scratch: Path, trained: Path | None = None
+    config: Config,
+    folder: str,
+    is_untied: bool,
+    scratch: Path,
+    trained: Path | None = None,
+    is_cut: bool = True,
 ) -> dict[str, Any]:
     """Return the ``folder`` of a run's model, its ``Partial``, and each slot's items by file.
 
-    With the folder of a ``trained`` run, the model is built without the data.
+    With the folder of a ``trained`` run, the model is built without the data. Until the model
+    ``is_cut`` by an arrangement, its files are only checked, and the slots stay empty.
     """
     files = Files(folder)
     slots: list[dict[str, TensorEntry]] = [{} for _ in range(config.machines or 1)]
     # All weights of a kept model are in the run's checkpoint.
     if is_kept(folder) or not _has_weights(files):
         return {"folder": folder, "partial": Partial([], False), "slots": slots}
+    sizes = _read_tensor_sizes(files)
+    plan = {"folder": folder, "partial": Partial([*files.weights()], is_untied), "slots": slots}
+    if not is_cut:
+        return plan
     task = task_of(config)
     if trained is None:
         model = task.build_model(config, task.load_data(config, scratch))
@@ -87,7 +97,6 @@ def plan_stage_files(
         model = task.build_generation(config, trained).model
     assert isinstance(model, Pretrained)
     base = base_of(model.module)
-    sizes = _read_tensor_sizes(files)
     stored = StoredWeights(base, files)
     parallel = config.parallel
     cpu = torch.device("cpu")
@@ -100,7 +109,7 @@ def plan_stage_files(
         holding = Holding([model.stages[i] for i in indices], base, *quantization_args(config))
         for item in _iter_held_tensors(holding, stored, sizes, config.model.dtype):
             slots[config.get_machine(rank)][tensor_file(item.name, item.form)] = item
-    return {"folder": folder, "partial": Partial([*files.weights()], is_untied), "slots": slots}
+    return plan
 
 
 def _has_weights(files: Files) -> bool:

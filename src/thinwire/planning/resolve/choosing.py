@@ -53,15 +53,20 @@ def choose_defaults(
     if config.plan.gradients == BY_REPLICAS and config.parallel.data > 1 and averages:
         spec = DEFAULT if config.parallel.sync_every is None else FEEDBACK
         config = dataclasses.replace(config, plan=dataclasses.replace(config.plan, gradients=spec))
+    config = place_tied_stages(pin_chat_settings(config, data), data, log)
+    if parse_min_bytes(config):
+        config = skip_small_link_codecs(config, task_of(config).build_model(config, data), log)
+    return ResolvedConfig.freeze(_choose_backward_scheme(_choose_forward_scheme(config, data, log)))
+
+
+def pin_chat_settings(config: Config, data: Data) -> Config:
+    """Return the settings with the date and the thinking with which the chats were written."""
     if data.date is not None:  # so that the run has the same samples on another day
         config = dataclasses.replace(config, data=dataclasses.replace(config.data, date=data.date))
     if data.thinking is not None:  # so that other data are asked as these were trained
         chats = dataclasses.replace(config.data, thinking=data.thinking)
         config = dataclasses.replace(config, data=chats)
-    config = place_tied_stages(config, data, log)
-    if parse_min_bytes(config):
-        config = skip_small_link_codecs(config, task_of(config).build_model(config, data), log)
-    return ResolvedConfig.freeze(_choose_backward_scheme(_choose_forward_scheme(config, data, log)))
+    return config
 
 
 def _choose_forward_scheme(config: Config, data: Data, log: Callable[[str], None]) -> Config:
