@@ -14,9 +14,10 @@ from tests import forks
 from tests.chaos import Cluster
 from tests.machines.test_chat import FINETUNE, QUESTIONS, chat, expected_turns, prepare, turns_of
 from tests.machines.test_copies import Machine
+from thinwire.config.run_info import RunInfo
 from thinwire.launch.transfer import backup
 from thinwire.pipeline.state import fresh
-from thinwire.train.checkpoint import checkpoint_part, run_folder
+from thinwire.train.checkpoint import checkpoint_part
 from thinwire.train.checkpoint.manifest import software_versions
 from thinwire.train.jobs import result
 
@@ -66,8 +67,8 @@ def joined(tmp_path):
     """The folder of a machine that has the backup of step 3."""
     folder = tmp_path / "joined"
     (folder / ".joined").mkdir(parents=True)
-    run_folder.write_run_id(folder, "id")
-    run_folder.update_run_info(folder, steps=9, committed=6)
+    RunInfo.create(folder, "id")
+    RunInfo.update(folder, steps=9, committed=6)
     write_shards(tmp_path, 3)
     send(tmp_path, folder, 3)
     return folder

@@ -11,6 +11,7 @@ from tests import forks
 from tests.chaos import Cluster
 from tests.distributed.runs import TINY, Ending, run, text_in
 from thinwire.config import by_name
+from thinwire.config.run_info import RunInfo
 from thinwire.launch.protocol.conversation import RpcEndpoint
 from thinwire.launch.transfer import copies
 from thinwire.train.checkpoint import checkpoint_part, run_folder
@@ -116,7 +117,7 @@ def test_a_whole_part_is_preferred_to_a_copy_without_references(stopped):
     copied(stopped, "never", 1e9)
     # Earlier places of checkpoints are looked at after the run folder.
     shutil.move(stopped / "copy", stopped / "elsewhere")
-    identity = run_folder.read_run_info(stopped)["run"]
+    identity = RunInfo.read(stopped).run
     home = run_folder.RunFolder(stopped, stopped / "elsewhere", identity, "", 0)
     (parts,) = scan_shards(home).shards.values()
     assert [part.content for part in parts.values()] == [CopyLevel.WHOLE] * 2

@@ -18,6 +18,7 @@ import torch.distributed as dist
 from thinwire.config import by_name
 from thinwire.config.config import ConfigError
 from thinwire.config.requests import ArrangeRequest, as_json
+from thinwire.config.run_info import RunInfo
 from thinwire.launch import pause, torchrun
 from thinwire.launch.agent import agent, by_address, joiner, meeting
 from thinwire.launch.coordinator import (
@@ -36,7 +37,8 @@ from thinwire.launch.job import RunOffer
 from thinwire.launch.protocol import conversation
 from thinwire.network import interfaces
 from thinwire.network.tls.dialling import WrongKey
-from thinwire.train.checkpoint import metrics, run_folder
+from thinwire.train.checkpoint import metrics
+from thinwire.utils.disk import write_json
 from thinwire.utils.errors import LinkError
 
 TIMEOUT = 60
@@ -114,14 +116,14 @@ class Run:
         self.own = SimpleNamespace(
             link=Wire(b"desk", None), phase_name=None, relay=None, on_say=print
         )
-        run_folder.write_run_id(folder)
+        RunInfo.create(folder)
 
     def start(
         self, settings=None, kind=recovery.RecoveryPolicy, nodes=2, request=None, layout=None
     ):
         defaults = {"machines": 2, "nproc": 1, "checkpoint.copy": False}
         config = by_name.build(defaults | {"pipeline.deadline": TIMEOUT} | (settings or {}))
-        self.totals = TrafficTotals(run_folder.read_run_info(self.folder).get("sockets", {}))
+        self.totals = TrafficTotals(RunInfo.read(self.folder).sockets)
         offer = RunOffer(by_name.to_values(config), run="id", again="AGAIN", request=request)
         setup = recovery.Setup(offer, nodes, self.folder, self.totals, "AGAIN ON {}".format)
         setup = dataclasses.replace(setup, layout=layout)
@@ -281,7 +283,7 @@ def test_a_rank_is_started_again_three_times_for_each_checkpoint(run):
     run.start()
     desk, laptop = machines = run.machines("desk", "laptop")
     for step in (4, 8):
-        run_folder.update_run_info(run.folder, committed=step)
+        RunInfo.update(run.folder, committed=step)
         for _ in range(3):
             run.kill_a_rank(laptop, machines)
     assert desk.ending is None
@@ -300,7 +302,7 @@ def test_a_rank_is_started_again_three_times_for_each_checkpoint(run):
 def test_a_field_of_a_failure_decides_whether_resuming_is_suggested(run, why, is_resumable, remedy):
     run.start()
     desk, laptop = run.machines("desk", "laptop")
-    run_folder.update_run_info(run.folder, committed=4)
+    RunInfo.update(run.folder, committed=4)
     laptop.says("failed", failure=[2, why, False, False], is_resumable=is_resumable)
     run.wait()
     assert desk.ending == (2, f"error: laptop: {why}{remedy}")
@@ -332,7 +334,7 @@ def test_a_lost_machine_ends_the_run_after_the_timeout(run):
 def test_only_a_machine_with_the_checkpoint_replaces_the_lost_one(run):
     run.start()
     desk, laptop = run.machines("desk", "laptop")
-    run_folder.update_run_info(run.folder, committed=4)
+    RunInfo.update(run.folder, committed=4)
     laptop.end()
     run.wait()
     desk.says("ready", parts=[[0, 4]])
@@ -443,7 +445,7 @@ def test_a_resumed_run_counts_on_from_the_bytes_of_a_run_without_a_result(run):
         run.wait()
         assert not run.coordinator.has_result
         meeting._save_traffic(run.folder, run.totals.bytes_by_kind, run.coordinator)
-    assert run_folder.read_run_info(run.folder)["sockets"] == {
+    assert RunInfo.read(run.folder).sockets == {
         "all": [2460, 2460],
         "sent again": [14, 14],
     }
@@ -451,7 +453,7 @@ def test_a_resumed_run_counts_on_from_the_bytes_of_a_run_without_a_result(run):
 
 def test_the_summary_of_a_complete_run_explains_all_bytes_of_the_sockets(run):
     row = {"kind": "activations", "sent_bytes": 900, "uncompressed_bytes": 3600}
-    metrics.write_json(run.folder / metrics.SUMMARY, {"traffic": {"kinds": [row]}})
+    write_json(run.folder / metrics.SUMMARY, {"traffic": {"kinds": [row]}})
     run.start()
     for machine in send_1230_bytes(run):
         machine.says("ended", code=0)
@@ -561,7 +563,7 @@ def test_another_replica_has_the_result_if_the_first_one_fails(run):
 
 def test_a_new_machine_does_not_begin_the_run_again_from_an_older_step(run):
     (desk, laptop), _ = two_replicas(run)
-    run_folder.update_run_info(run.folder, committed=8)
+    RunInfo.update(run.folder, committed=8)
     laptop.end()
     run.wait()
     desk.fails("rank 0 was killed", killed=True)
@@ -727,14 +729,14 @@ def test_a_joining_machine_leaves_the_folders_of_other_runs_alone(
     monkeypatch.chdir(tmp_path)
     taken = tmp_path / "runs/tiny-joined"
     taken.mkdir(parents=True)
-    run_folder.write_run_id(taken, "other")
+    RunInfo.create(taken, "other")
     with pytest.raises(ConfigError, match="has other files"):
         new_joiner(own={"out": str(taken)})._claim_run_folder("tiny", "ours")
     machine = new_joiner()
     folder = machine._claim_run_folder("tiny", "ours")
     machine.release_folder()
     assert folder.name == "tiny-joined-1"
-    assert [run_folder.read_run_info(one)["run"] for one in (taken, folder)] == ["other", "ours"]
+    assert [RunInfo.read(one).run for one in (taken, folder)] == ["other", "ours"]
 
 
 def test_machines_with_the_same_line_name_each_setting_that_differs(caller):

@@ -18,10 +18,12 @@ from tests.distributed.runs import TINY, text_in
 from tests.train.pretrained.finetuning import ALONE, prepare
 from thinwire.cli import main, start_join
 from thinwire.config.config import Config, ConfigError
+from thinwire.config.run_info import RunInfo
 from thinwire.launch.agent import meeting
 from thinwire.planning.resolve import consistency
 from thinwire.train.checkpoint import metrics, run_folder
 from thinwire.train.checkpoint.metrics import read_metrics
+from thinwire.utils.disk import write_json
 
 TOKEN = "a-token-of-this-test"
 DIRECT = {"address": "desk:7000", "listen": "127.0.0.1:7000", "send": "data"}
@@ -75,7 +77,7 @@ def test_a_run_that_sent_nothing_differs_from_one_of_an_earlier_release(folder):
 
 @pytest.mark.parametrize("stored", [[], {"via": 7}])
 def test_damaged_options_are_refused_in_one_line(folder, stored, capsys):
-    run_folder.update_run_info(folder, meeting=stored)
+    RunInfo.update(folder, meeting=stored)
     assert main(["start", f"--resume={folder}"]) == 2
     assert capsys.readouterr().err == f"thinwire: error: {folder / 'run.json'} is damaged\n"
 
@@ -97,11 +99,11 @@ def test_a_run_that_has_not_begun_leaves_no_token_in_the_way(folder):
 
 def test_only_an_unfinished_run_in_the_way_is_offered_for_resuming(folder):
     config = Config(out=str(folder))
-    run_folder.update_run_info(folder, command="finetune")
+    RunInfo.update(folder, command="finetune")
     with pytest.raises(ConfigError) as refusal:
         consistency.check_out_folder(config)
     assert str(refusal.value).endswith(f"go on with: thinwire finetune --resume {folder}")
-    metrics.write_json(folder / metrics.SUMMARY, {})
+    write_json(folder / metrics.SUMMARY, {})
     with pytest.raises(ConfigError, match="not empty; name a new folder"):
         consistency.check_out_folder(config)
 

@@ -21,11 +21,11 @@ from tests.machines.test_decisions import NO_PAUSE, TIMEOUT, codes_of_leaving, s
 from thinwire.cli.join import join
 from thinwire.config import by_name
 from thinwire.config.config import ConfigError
+from thinwire.config.run_info import RunInfo
 from thinwire.launch.agent import meeting
 from thinwire.launch.job import Job, RunOffer
 from thinwire.launch.local import workers
 from thinwire.network.tls.dialling import NoThinwire, RunEnded, WrongKey
-from thinwire.train.checkpoint import run_folder
 from thinwire.utils import ram
 
 clock = test_decisions.clock
@@ -44,7 +44,7 @@ def train(run, settings=None):
     run.start(LIMITED | PRETRAINED | (settings or {}))
     machines = run.machines("desk", "laptop")
     run.own.phase_name = "training"
-    run_folder.update_run_info(run.folder, committed=4, steps=100)
+    RunInfo.update(run.folder, committed=4, steps=100)
     return machines
 
 
@@ -258,7 +258,7 @@ def test_lowered_settings_are_restored_after_a_checkpoint_and_ever_more_rarely(r
         began = step
         while len(desk.heard("halt")) == halts:
             step += 1
-            run_folder.update_run_info(run.folder, committed=step)
+            RunInfo.update(run.folder, committed=step)
             run.wait(30)
         waits.append(30 * (step - began))
         get_ready(run, *machines)

@@ -25,12 +25,13 @@ from tests.released.test_runs import ARCHIVES, LOSSES
 from thinwire.config import by_name, spelling
 from thinwire.config.config import ConfigError
 from thinwire.config.requests import Rearrangement, from_json
+from thinwire.config.run_info import RunInfo
 from thinwire.launch.agent import meeting
 from thinwire.launch.coordinator import rearranging
 from thinwire.planning.arrange.layout import GivenLayout, make_request, read_layout
 from thinwire.planning.resolve.choosing import build_sampler
 from thinwire.tasks.registry import task_of
-from thinwire.train.checkpoint import metrics, reachable, run_folder
+from thinwire.train.checkpoint import metrics, reachable
 
 PIPELINE = {"machines": 3, "pipeline.stages": 3, "pipeline.cuts": "2,3", "plan.forward": "raw"}
 MEASURED = GivenLayout({})
@@ -83,7 +84,7 @@ def trio(run, clock, monkeypatch):
         settings = PIPELINE | settings
         given = given or GivenLayout.from_config(by_name.build(settings))
         run.start(settings, nodes=3, layout=given)
-        run_folder.update_run_info(run.folder, steps=100)
+        RunInfo.update(run.folder, steps=100)
         return run.machines("desk", "laptop", "cloud")
 
     return start
@@ -170,14 +171,14 @@ def test_a_machine_that_returns_during_the_measuring_gets_its_place(run, trio):
     laptop = run.machine("laptop again")
     get_ready(run, desk, cloud)
     assert last_slots(desk, laptop, cloud) == [0, 1, 2]
-    assert "layout" not in run_folder.read_run_info(run.folder)
+    assert RunInfo.read(run.folder).layout is None
 
 
 def test_a_run_waits_as_long_as_the_steps_take_that_it_would_lose(run, trio):
     desk, laptop, cloud = trio()
     records = ({"step": step, "step_ms": 100e3} for step in range(1, 10))
     (run.folder / metrics.METRICS).write_text("".join(f"{json.dumps(x)}\n" for x in records))
-    run_folder.update_run_info(run.folder, committed=6)
+    RunInfo.update(run.folder, committed=6)
     lose(run, laptop, desk, cloud)
     assert "the run would begin again and lose 10 min of training" in desk.lines[-1]
     run.wait(500)
@@ -192,10 +193,10 @@ def test_each_absence_is_weighed_anew(run, trio):
     desk, laptop, cloud = trio()
     records = ({"step": step, "step_ms": 100e3} for step in range(1, 61))
     (run.folder / metrics.METRICS).write_text("".join(f"{json.dumps(x)}\n" for x in records))
-    run_folder.update_run_info(run.folder, committed=6)
+    RunInfo.update(run.folder, committed=6)
     lose(run, laptop, desk, cloud)
     laptop = run.machine("laptop again", parts=[[1, 6]])
-    run_folder.update_run_info(run.folder, committed=60)
+    RunInfo.update(run.folder, committed=60)
     lose(run, laptop, desk, cloud, seconds=5000)
     assert not requests_of(desk)
     run.wait(1001)
@@ -204,7 +205,7 @@ def test_each_absence_is_weighed_anew(run, trio):
 
 def test_a_run_that_trains_longer_never_goes_back_behind_its_result(run, trio, monkeypatch):
     desk, laptop, cloud = trio()
-    run_folder.update_run_info(run.folder, committed=6)
+    RunInfo.update(run.folder, committed=6)
     monkeypatch.setattr(reachable, "find_result_step", lambda *_: 6)
     lose(run, laptop, desk, cloud, seconds=10 * TIMEOUT)
     assert (requests_of(desk), "the run stays paused" in desk.lines[-1]) == ([], True)
@@ -349,11 +350,11 @@ def test_replicas_that_resume_on_one_machine_keep_their_newest_step_and_their_lo
         for machine in machines:
             machine.end()
         cluster.started.clear()
-        saved = run_folder.read_run_info(cluster.run)["committed"]
+        saved = RunInfo.read(cluster.run).committed
         resumed = cluster.typed("first", "start", "--resume=run", "--nodes=1")
         cluster.completes(resumed)
         assert "in 1 replica instead of 2" in resumed.out.read_text()
-    assert run_folder.read_run_info(cluster.run)["interruptions"][-1]["step"] >= saved
+    assert RunInfo.read(cluster.run).interruptions[-1]["step"] >= saved
     assert layout(cluster.run) == (1, 1, 1)
     forks.done("train", *words, "--nproc=2", "--out=whole", cwd=tmp_path)
     assert cluster.losses() == pytest.approx(read_losses(tmp_path / "whole"), abs=1e-4)
@@ -383,7 +384,7 @@ def test_the_best_model_outlasts_another_arrangement(before, after, joins, tmp_p
         stopped_at = len(cluster.losses())
         resumed = cluster.start("--resume=run", *after)
         cluster.completes(resumed, *([cluster.join()] if joins else []))
-    assert 0 < run_folder.read_run_info(cluster.run)["best"] < stopped_at
+    assert 0 < RunInfo.read(cluster.run).best < stopped_at
     lowest = min(x.get("val_loss_codec", math.inf) for x in metrics.read_metrics(cluster.run))
     shown = forks.done("eval", "run", "--json", cwd=cluster.run.parent).stdout
     assert json.loads(shown)["scores"][0]["loss"] == pytest.approx(lowest, abs=1e-4)

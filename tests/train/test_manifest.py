@@ -18,10 +18,10 @@ from safetensors.torch import load_file, save_file
 from tests.distributed.pool import Pool, WorkerError
 from tests.distributed.runs import TINY, Ending, loaded, run, text_in
 from thinwire.config.config import ConfigError
+from thinwire.config.run_info import RunInfo
 from thinwire.train.checkpoint import checkpoint_part
 from thinwire.train.checkpoint.manifest import find_manifest_fault
 from thinwire.train.checkpoint.metrics import read_metrics
-from thinwire.train.checkpoint.run_folder import read_run_info
 
 
 @pytest.fixture(scope="module")
@@ -142,7 +142,7 @@ def test_only_a_damaged_line_of_the_metrics_is_lost(tmp_path: Path) -> None:
 def test_a_damaged_run_file_is_named(text: str, tmp_path: Path) -> None:
     (tmp_path / "run.json").write_text(text)
     with pytest.raises(ConfigError, match=r"run\.json is damaged"):
-        read_run_info(tmp_path)
+        RunInfo.read(tmp_path)
 
 
 def test_what_lies_in_the_place_of_a_part_is_no_obstacle(tmp_path: Path) -> None:

@@ -24,7 +24,7 @@ def ladder(values):
 @pytest.mark.parametrize("more", [{}, {"pipeline.microbatches": 2}, {"train.recompute_above": "9"}])
 def test_relief_ends_with_single_samples_and_changes_only_what_a_resumed_run_may(more):
     first, *_, last = ladder(LORA | {"train.batch": 8} | more)
-    assert not [*resumed_settings.changed(first, last)]
+    assert not [*resumed_settings.iter_forbidden_changes(first, last)]
     assert last.train.recompute
     assert last.pipeline.microbatch_tokens == 1 or last.microbatch_rows == 1
 

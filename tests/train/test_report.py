@@ -28,6 +28,7 @@ from thinwire.train.report.step_costs import (
 from thinwire.train.report.summary import cpu_costs_per_step
 from thinwire.train.report.traffic import sum_traffic
 from thinwire.utils.console.screen import LiveLine
+from thinwire.utils.disk import write_json
 
 
 def link(direction: str, payload: int, edge: int = 0) -> dict[str, Any]:
@@ -389,8 +390,8 @@ def test_default_run_folders_never_collide(tmp_path: Path, monkeypatch: pytest.M
 
 def test_a_file_is_replaced_whole_or_not_at_all(tmp_path: Path) -> None:
     file = tmp_path / "summary.json"
-    metrics.write_json(file, {"loss": 1.0})
+    write_json(file, {"loss": 1.0})
     with pytest.raises(ValueError, match="JSON compliant"):
-        metrics.write_json(file, {"loss": float("nan")})
+        write_json(file, {"loss": float("nan")})
     assert json.loads(file.read_text()) == {"loss": 1.0}
     assert [p.name for p in tmp_path.iterdir()] == ["summary.json"]

@@ -12,7 +12,7 @@ from thinwire.cli import several_machines, start_join
 from thinwire.cli.arguments import settings_by_name
 from thinwire.cli.finetune_line import join_data_paths
 from thinwire.cli.stored_run import SAMPLES, SPLITS, build_run_parser, extract_settings, parse_count
-from thinwire.config import by_name, resumed_settings, spelling
+from thinwire.config import by_name, resumed_settings, spelling, stored_settings
 from thinwire.config.config import CAUSAL, KINDS, PRETRAINED, WHOLE, Config, ConfigError
 from thinwire.config.requests import AS_TRAINED, OFF, EvalRequest
 from thinwire.launch.local import launcher, processes
@@ -156,7 +156,7 @@ def _lacks_pairs(config: Config) -> bool:
 
 def _load_joined_config(folder: Path, request: EvalRequest, values: dict[str, Any]) -> Config:
     """Return the settings with which several machines score a run. Raises ConfigError."""
-    trained = by_name.build(resumed_settings.read_values(folder, ""))
+    trained = stored_settings.read_config(folder)
     if request.statistics is not None:
         raise ConfigError("--statistics is not sent to other machines; use --recalibrate instead")
     if trained.data.own and "data.path" not in values:
@@ -179,7 +179,7 @@ def _find_base(config: Config, folder: Path) -> str:
     if KINDS[config.model.kind] not in PRETRAINED:
         raise ConfigError(f"--base: {folder} was trained from scratch, so it has no base to score")
     path = str(config.model.path)
-    if not resumed_settings.is_kept(path):
+    if not stored_settings.is_kept(path):
         return path
     # A run that has trained all weights does without its base, unless that is to be scored.
     path = str(spelling.read_toml(folder / spelling.CONFIG_FILE)["model.path"])

@@ -13,10 +13,11 @@ from thinwire.cli.arguments import load_settings, parse_settings
 from thinwire.cli.finetune_line import add_model_and_data, apply_preset, split_model_and_data
 from thinwire.cli.finishing import finish_export
 from thinwire.cli.settings_help import FINETUNE_HELP
-from thinwire.config import by_name, resumed_settings, spelling
+from thinwire.config import by_name, resumed_settings, spelling, stored_settings
 from thinwire.config.config import CAUSAL, KINDS, ConfigError
 from thinwire.config.requests import ArrangeRequest, Reason
-from thinwire.config.resumed_settings import KEPT
+from thinwire.config.run_info import RunInfo
+from thinwire.config.stored_settings import KEPT
 from thinwire.launch.local import launcher
 from thinwire.launch.local.scratch import scratch_folder
 from thinwire.launch.messages import show_activity
@@ -138,7 +139,7 @@ def _resume_run(folder: Path, values: dict[str, Any], options: dict[str, str]) -
     nodes = start_join.parse_nodes(options.get("nodes") or str(stored.get("machines") or 1))
     # A run that others could join may begin with one machine: in elastic training, or if its
     # arrangement has left the others out. The line that it prints still says how to meet.
-    was_joinable = "meeting" in resumed_settings.read_run_facts(folder)
+    was_joinable = RunInfo.read_if_any(folder).meeting is not None
     has_address = bool(settings.get("address")) or "via" in options or "listen" in options
     # One that has gone on without the others takes them back.
     has_shrunk = stored.get("machines") == 1 and "parallel.sampling" in stored
@@ -203,15 +204,15 @@ def _suggest_next_commands(folder: Path) -> Iterator[str]:
     from thinwire.tasks.pretrained.gguf import can_export
     from thinwire.tasks.pretrained.gguf.hf_converter import find_converter
 
-    config = by_name.build(spelling.read_toml(folder / spelling.CONFIG_FILE))
+    config = stored_settings.read_config(folder)
     if config.train.save_best:
         yield from _suggest_other_step(folder, bool(config.lora.rank))
     is_causal = KINDS[config.model.kind] == CAUSAL
     if is_causal:
-        machines = resumed_settings.count_machines(config)
+        machines = stored_settings.count_machines(config)
         nodes = ["--nodes", str(machines)] if machines > 1 else []
-        system = resumed_settings.read_run_facts(folder).get("system")
-        if system or resumed_settings.has_learned_answers(config, folder):
+        system = RunInfo.read_if_any(folder).system
+        if system or stored_settings.has_learned_answers(config, folder):
             yield f"to talk to the model: {shell_line('thinwire', 'chat', str(folder), *nodes)}"
         else:
             line = shell_line("thinwire", "generate", str(folder), "PROMPT", *nodes)

@@ -8,7 +8,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from thinwire.config import by_name, spelling
+from thinwire.config import stored_settings
 from thinwire.config.config import Config, ConfigError
 from thinwire.launch.local import processes
 from thinwire.launch.messages import Phase, format_aborted, print_exit_reason, resume_hint
@@ -39,7 +39,7 @@ def finish_export(
     """
     if not (folder / SUMMARY).exists() or not (config.export_to or fetches):
         return False
-    stored = by_name.build(spelling.read_toml(folder / spelling.CONFIG_FILE))
+    stored = stored_settings.read_config(folder)
     if _get_stopping_criteria(config) != _get_stopping_criteria(stored):
         return False
     with waiting(console(config.json), "loading torch …"):

@@ -11,7 +11,7 @@ from typing import Any
 
 from thinwire.cli import several_machines, start_join
 from thinwire.cli.stored_run import build_run_parser, extract_settings
-from thinwire.config import by_name, resumed_settings
+from thinwire.config import resumed_settings, stored_settings
 from thinwire.config.config import CAUSAL, KINDS, Config, ConfigError
 from thinwire.config.requests import OFF, GenerateRequest
 from thinwire.launch.local import launcher
@@ -117,7 +117,7 @@ def launch_generation(
             folder, request, nodes, values, network, load_config
         )
     if request.converses:  # Further processes are of use only for further GPUs.
-        stored = by_name.build(resumed_settings.read_values(folder, ""))
+        stored = stored_settings.read_config(folder)
         ranks = min(stored.ranks, len(stored.get_ranks(0)))
         values.setdefault("nproc", 1 if stored.device == "cpu" else ranks)
     return launcher.launch(load_config(values), folder, request, words)

@@ -9,7 +9,7 @@ from typing import Any
 
 from thinwire.cli import start_join
 from thinwire.cli.stored_run import get_setting_help
-from thinwire.config import by_name, resumed_settings
+from thinwire.config import stored_settings
 from thinwire.config.config import ConfigError
 from thinwire.launch.agent.mistakes import share_config_errors
 from thinwire.utils.console.parser import Parser
@@ -50,9 +50,9 @@ def count_nodes(folder: Path, options: Mapping[str, str], has_address: bool = Fa
 
     ``has_address`` says that ``--address`` has been given for other machines to join at.
     """
-    stored = by_name.build(resumed_settings.read_values(folder, ""))
+    stored = stored_settings.read_config(folder)
     is_for_several = has_address or bool(options.keys() - {"nodes"})
-    default = max(2, resumed_settings.count_machines(stored)) if is_for_several else 1
+    default = max(2, stored_settings.count_machines(stored)) if is_for_several else 1
     nodes = start_join.parse_nodes(options.get("nodes", str(default)))
     if nodes == 1 and is_for_several:
         raise ConfigError("--via, --address and --listen are for several machines; raise --nodes")

@@ -15,10 +15,11 @@ from thinwire.cli import relay
 from thinwire.cli.arguments import load_settings, parse_settings, split_operands
 from thinwire.cli.finishing import finish_export, hint_resume_on_abort
 from thinwire.cli.settings_help import START_HELP
-from thinwire.config import by_name, resumed_settings, spelling
+from thinwire.config import by_name, resumed_settings, spelling, stored_settings
 from thinwire.config.address import MeetingPoint, parse, parse_listen
 from thinwire.config.config import Config, ConfigError, Typed
 from thinwire.config.requests import ArrangeRequest, StoredRunRequest, from_json
+from thinwire.config.run_info import RunInfo
 from thinwire.launch import preparing
 from thinwire.launch.messages import show_activity
 from thinwire.launch.script import entry_point
@@ -198,9 +199,7 @@ def restore_network_options(
     Raises:
         ConfigError: The stored options are damaged.
     """
-    stored = resumed_settings.read_run_facts(folder).get("meeting", {})
-    if not isinstance(stored, dict) or not all(isinstance(text, str) for text in stored.values()):
-        raise ConfigError(f"{folder / 'run.json'} is damaged")
+    stored = RunInfo.read(folder).meeting or {}
     saved = {name: stored[name] for name in ("address", "listen", "via", "send") if name in stored}
     if "via" in options:
         saved.pop("address", None)
@@ -338,7 +337,7 @@ def coordinate_stored_job(
     model = config.model.path
     # The model is sent if it was in training, or if the run has never had other machines.
     default = "model" if model and Path(model).is_dir() else ""
-    if "model" in options.get("send", default).split(",") or resumed_settings.is_kept(model or ""):
+    if "model" in options.get("send", default).split(",") or stored_settings.is_kept(model or ""):
         sent.append("model")
     request = meeting.StartRequest(
         nodes=nodes,
@@ -394,20 +393,19 @@ def _load_arrange_request(
 
     ``stored`` are the settings with which the machines were to be measured.
     """
-    from thinwire.train.checkpoint import run_folder
 
-    facts = run_folder.read_run_info(folder)
-    if "steps" in facts or "arrange" not in facts:
+    facts = RunInfo.read(folder)
+    if facts.steps or facts.arrange is None:
         return None
     try:
-        request = from_json(facts["arrange"])
-        values = dict(facts["arrange"]["values"])
+        request = from_json(facts.arrange)
+        values = dict(facts.arrange["values"])
     except (AttributeError, LookupError, TypeError, ValueError):
         request = None
     if not isinstance(request, ArrangeRequest):
         raise ConfigError(f"{folder / 'run.json'} is damaged")
     values.pop("out", None)
-    values["export_to"] = resumed_settings.find_export(folder, values)
+    values["export_to"] = stored_settings.find_export(folder, values)
     values["link.rate"] = Typed(stored.get("link.rate", "none"))  # It has been resolved already.
     # These hold the contents of files, or paths that are valid in any working folder.
     values |= {name: stored[name] for name in _RESOLVED if name in stored and name in values}

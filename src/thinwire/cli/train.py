@@ -8,7 +8,7 @@ from pathlib import Path
 
 from thinwire.cli.arguments import load_settings, parse_settings
 from thinwire.cli.finishing import finish_export
-from thinwire.config import by_name, resumed_settings
+from thinwire.config import by_name, resumed_settings, stored_settings
 from thinwire.config.config import Config, ConfigError
 from thinwire.data import files
 from thinwire.launch.agent.mistakes import share_config_errors
@@ -73,7 +73,7 @@ def parse_train_args(arguments: Sequence[str]) -> tuple[Config, Path | None]:
                 "auto chooses the schemes of every edge; leave --plan.edges out, or auto"
             )
         source = config.model.path
-        if source is not None and resumed_settings.is_kept(source):
+        if source is not None and stored_settings.is_kept(source):
             raise ConfigError(
                 f"--model.path {source} holds only a run's model files, without weights; "
                 f"write them with thinwire export {Path(source).parent}, and name that folder"

@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
-import json
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.config import by_name, chat_template, plugins, quantities, spelling
+from thinwire.config import by_name, chat_template, plugins, quantities
 from thinwire.config.by_name import Setting
 from thinwire.config.config import BY_EPOCHS, RULES, Config, ConfigError, PlanConfig, parse_counts
+from thinwire.config.run_info import RunInfo
+from thinwire.config.stored_settings import (
+    check_plugins,
+    count_machines,
+    find_export,
+    read_classes,
+    read_values,
+)
 from thinwire.data.rules import rules_for_added_data
-from thinwire.utils.console.words import shell_line, typed
+from thinwire.utils.console.words import typed
 from thinwire.utils.spec import respell_spec
 
 _SECTIONS = ("pipeline", "link", "parallel", "plan", "checkpoint")
@@ -54,14 +60,14 @@ def resumed(folder: Path, given: dict[str, Any], world_size: int | None) -> Conf
         given = given | {"data.chat_template": values["data.chat_template"]}
     values["export_to"] = find_export(folder, values)
     before = by_name.build(values)
-    for entry in changed(before, by_name.build(values | given)):
+    for entry in iter_forbidden_changes(before, by_name.build(values | given)):
         raise ConfigError(
             f"--{entry.name} can't change in a resumed run, where it is "
             f"{typed(entry.get_value(before))}; "
             "begin a new run for that"
         )
     if "plugin" not in given:
-        _check_plugins(f"--resume {folder}", values.get("plugin", ()))
+        check_plugins(f"--resume {folder}", values.get("plugin", ()))
     if _SIDE_BY_SIDE & set(given) and world_size is None and "nproc" not in given:
         given = {"parallel.pipeline": before.ranks} | given  # more replicas like those before
     machines = _machines(values | given)
@@ -73,79 +79,6 @@ def resumed(folder: Path, given: dict[str, Any], world_size: int | None) -> Conf
     return by_name.build(values | given)
 
 
-def read_run_facts(folder: Path) -> dict[str, Any]:
-    """Return the content of ``run.json`` without checking it, or nothing if it can't be read."""
-    try:
-        facts = json.loads((folder / "run.json").read_bytes())
-    except (OSError, ValueError, RecursionError):
-        return {}
-    return facts if isinstance(facts, dict) else {}
-
-
-def has_learned_answers(config: Config, folder: Path) -> bool:
-    """Return whether the run in ``folder`` was trained on the answers in chats."""
-    return config.data.loss == "assistant" or bool(read_run_facts(folder).get("chats"))
-
-
-def read_base_identity(folder: Path) -> dict[str, Any]:
-    """Return the recorded base. A machine that has only its stages knows it from its backup."""
-    base = read_run_facts(folder).get("base") or read_run_facts(folder / spelling.BACKUP).get(
-        "base"
-    )
-    return base if isinstance(base, dict) else {}
-
-
-def read_command(folder: Path) -> str:
-    """Return the name of the command with which the run in ``folder`` was last started."""
-    noted = read_run_facts(folder).get("command")
-    if noted in ("finetune", "start", "train"):
-        return str(noted)
-    # Earlier releases did not note it. Only a run that other machines join has a key.
-    return "start" if (folder / "key").exists() else "train"
-
-
-def resume_command(folder: Path) -> str:
-    """Return the command line that resumes the run in ``folder`` as it was last started."""
-    return shell_line("thinwire", read_command(folder), "--resume", str(folder))
-
-
-def is_unfinished(folder: Path) -> bool:
-    """Return whether ``--resume`` has steps or an export to do in ``folder``."""
-    # Only the starting machine resumes.
-    if not read_run_facts(folder) or (folder / ".joined").exists():
-        return False
-    try:
-        values = read_values(folder, "")
-    except ConfigError:
-        return False
-    # A run removes export_to from its settings once the export is done.
-    return bool(values.get("export_to")) or not (folder / "summary.json").exists()
-
-
-def find_export(folder: Path, values: Mapping[str, Any]) -> str | None:
-    """Return where a resumed run exports to, also if it has done so before or has moved."""
-    with contextlib.suppress(OSError, ValueError, KeyError, TypeError, RecursionError):
-        noted = json.loads((folder / "run.json").read_bytes())["export_to"]
-        return None if noted is None else str(folder / noted)
-    # The run has not begun, or it is one of an earlier release.
-    own = folder / ("adapter" if values.get("lora.rank") else "export")  # as finetune names it
-    if values.get("export_to") is None:
-        return str(own) if is_early_export(own) else None
-    stored = Path(values["export_to"])
-    # The folder above was the run's, but the run has moved or is resumed from another place.
-    has_moved = stored.name == own.name and not stored.parent.exists()
-    return str(own if has_moved else stored)
-
-
-def is_early_export(out: Path) -> bool:
-    """Return whether a folder was exported by a release that did not record the run there."""
-    try:
-        card = (out / "README.md").read_bytes()
-    except OSError:
-        return False
-    return b", trained with thinwire" in card and b"thinwire_run" not in card
-
-
 def evaluated(folder: Path, given: dict[str, Any], generates: bool = False) -> Config:
     """The settings with which the run in ``folder`` is evaluated: all its stages in one process,
     unless more are asked for. Plugins that are given go beside those of the run that are still
@@ -154,12 +87,12 @@ def evaluated(folder: Path, given: dict[str, Any], generates: bool = False) -> C
     Machines that join keep the run's stages if they can. A job that ``generates`` text needs one
     stage in each process there.
     """
-    values = read_values(folder, "")
+    values = read_values(folder)
     plugins, own = given.get("plugin", ()), values.get("plugin", ())
     if plugins:
         names = {Path(file).name for file in plugins}
         own = [f for f in own if Path(f).is_file() and Path(f).name not in names]
-    _check_plugins(str(folder), own)
+    check_plugins(str(folder), own)
     values |= _chosen(folder, values)
     given = {**given, "plugin": (*own, *plugins)}
     if "data.path" in given:  # others than those that were trained on
@@ -209,7 +142,7 @@ def continued(folder: Path, given: dict[str, Any]) -> Config:
     There is one replica with one stage in each process. By default, it has as many stages as in
     training.
     """
-    values = read_values(folder, "")
+    values = read_values(folder)
     values |= _chosen(folder, values)
     before = by_name.build(values)
     if not given.get("plugin"):  # The run's codecs or its architecture may come from its own.
@@ -251,17 +184,10 @@ def _lay_out_one_stage_each(
     return layout
 
 
-def count_machines(config: Config) -> int:
-    """Return the number of machines over which a stored run has spread one copy of its model."""
-    if not config.machines:
-        return 1
-    return config.get_machine(config.ranks * config.parallel.tensor - 1) + 1
-
-
 def _joined_cuts(folder: Path, ranks: int) -> str | None:
     """Return cuts that give each rank one stage, with as many blocks as it had in several."""
     try:
-        recorded = read_run_facts(folder)["machines"]["ranks"]
+        recorded = RunInfo.read_if_any(folder).machines["ranks"]
         blocks = [int(rank["blocks"]) for rank in recorded[: ranks - 1]]
     except (LookupError, TypeError, ValueError):  # Earlier releases did not record them.
         return None
@@ -272,21 +198,9 @@ def _chosen(folder: Path, values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the plan that a run with ``auto`` has chosen."""
     if not values.get("plan.auto"):
         return {}
-    try:
-        plan = json.loads((folder / "run.json").read_text(encoding="utf-8"))["plan"]
-        found = {name: plan[name] for name in ("forward", "backward", "edges")}
-    except (OSError, ValueError, KeyError, TypeError, RecursionError):
-        return {}  # it has not begun
+    plan = RunInfo.read_if_any(folder).plan
+    found = {name: plan.get(name) for name in ("forward", "backward", "edges")}
     return {f"plan.{name}": text for name, text in found.items() if isinstance(text, str)}
-
-
-KEPT = "model"  # in the folder of a pretrained model's run: its configuration and tokenizer
-
-
-def is_kept(source: str) -> bool:
-    """Return whether ``source`` is the copy of a model's files in a run folder, without weights."""
-    folder = Path(source)
-    return folder.name == KEPT and (folder.parent / spelling.CONFIG_FILE).is_file()
 
 
 def _classes_of(folder: Path, values: Mapping[str, Any]) -> dict[str, Any]:
@@ -296,67 +210,7 @@ def _classes_of(folder: Path, values: Mapping[str, Any]) -> dict[str, Any]:
     return {"data.classes": classes} if classes else {}
 
 
-def read_classes(folder: Path) -> tuple[str, ...]:
-    """Return the classes of a run's pretrained classifier, if its folder has them."""
-    kept = folder / KEPT / "config.json"
-    if not kept.is_file():
-        return ()
-    try:
-        names = json.loads(kept.read_text(encoding="utf-8"))["id2label"]
-        return tuple(str(names[str(place)]) for place in range(len(names)))
-    except (OSError, ValueError, KeyError, TypeError):
-        raise ConfigError(f"{kept} does not list the classes of the run") from None
-
-
-def _find_model(folder: Path, values: dict[str, Any]) -> None:
-    """If the base model is gone and the run has all weights, use the files in the run folder."""
-    source = values.get("model.path")
-    if source is None or values.get("lora.rank") is not None:
-        return
-    # A machine that has joined may have received only its stages.
-    is_whole = Path(source).exists() and not Path(source, "thinwire-partial.json").exists()
-    if not is_whole and (folder / KEPT / "config.json").is_file():
-        values["model.path"] = str(folder / KEPT)
-
-
-def _check_plugins(where: str, files: Iterable[str]) -> None:
-    """Refuse a run whose plugins have moved."""
-    for file in files:
-        if not Path(file).is_file():
-            raise ConfigError(
-                f"{where}: its plugin {file} is not there; name where it is with --plugin"
-            )
-
-
-def read_values(folder: Path, option: str) -> dict[str, Any]:
-    """The settings of the run in ``folder``, which ``option`` names."""
-    if not (folder / spelling.CONFIG_FILE).is_file():
-        raise ConfigError(f"{option}{folder} is not a run folder: it has no {spelling.CONFIG_FILE}")
-    values = spelling.read_toml(folder / spelling.CONFIG_FILE)
-    if values.get("compare"):
-        what = "resume" if option else "evaluate"
-        raise ConfigError(
-            f"{option}{folder} holds compared runs; {what} one of them, as {folder / 'compressed'}"
-        )
-    _find_model(folder, values)
-    # Earlier releases have recorded the commit only in run.json.
-    commit = read_base_identity(folder).get("commit")
-    if isinstance(commit, str):
-        values["model.commit"] = commit
-    return begun(values)
-
-
-def begun(values: dict[str, Any]) -> dict[str, Any]:
-    """Complete the settings of a stored run with those that its release did not have."""
-    if values.get("model.kind") == "causal-lm":  # Sharing changes the rows that links have cached.
-        values = {"pipeline.share_prefix": False} | values
-    if "data.rules" in values:
-        return values
-    # The first release had no data rules, and it summed tied gradients without compression.
-    return {"data.rules": 1, "plan.tied": "raw"} | values
-
-
-def changed(before: Config, now: Config) -> Iterator[Setting]:
+def iter_forbidden_changes(before: Config, now: Config) -> Iterator[Setting]:
     """Yield the settings that differ although a resumed run must keep them."""
     for entry in by_name.iter_settings():
         free = entry.resumable or entry.name.partition(".")[0] in _SECTIONS

@@ -8,8 +8,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from thinwire.config import resumed_settings
+from thinwire.config import stored_settings
 from thinwire.config.config import ConfigError
+from thinwire.config.run_info import RunInfo
 from thinwire.config.spelling import CONFIG_FILE, read_toml
 from thinwire.train.checkpoint.new_folder import discard_temporary
 from thinwire.train.checkpoint.stop import Stopped
@@ -85,11 +86,8 @@ def resume_hint(phase: Phase | None, command: Command) -> str:
     if phase.name == "complete":
         rest = _discard_partial_export(phase.folder, command)
         return rest and f"; the run in {phase.folder} is complete{rest}"
-    from thinwire.train.checkpoint import run_folder
-
-    with contextlib.suppress(ConfigError):
-        if step := run_folder.read_run_info(phase.folder).get("committed"):
-            return f"; go on from step {step} with: {command(phase.folder)}"
+    if step := RunInfo.read_if_any(phase.folder).committed:
+        return f"; go on from step {step} with: {command(phase.folder)}"
     return ""
 
 
@@ -111,7 +109,7 @@ def _discard_partial_export(folder: Path, command: Command) -> str:
 def resume_command(folder: Path, address: str | None = None) -> str:
     """Return the command that resumes a run, on each machine if several meet at ``address``."""
     if address is None:
-        return resumed_settings.resume_command(folder)
+        return stored_settings.resume_command(folder)
     return shell_line("thinwire", "train", "--resume", str(folder), "--address", address)
 
 

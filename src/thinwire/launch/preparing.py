@@ -16,6 +16,7 @@ from thinwire.config.requests import (
     GenerateRequest,
     Request,
 )
+from thinwire.config.run_info import RunInfo
 from thinwire.data import files
 from thinwire.launch.local import processes
 from thinwire.launch.messages import notify
@@ -113,13 +114,12 @@ def resolve_plan(
     from thinwire.planning.estimate import memory
     from thinwire.planning.resolve.choosing import choose_defaults
     from thinwire.tasks.registry import task_of
-    from thinwire.train.checkpoint import run_folder
     from thinwire.train.report import overview
 
     lines: list[str] = []
     source = f" and {config.model.path}" if config.model.path else ""
     if resume_dir is not None:
-        run_folder.read_run_info(resume_dir)
+        RunInfo.read(resume_dir)
     estimate = memory.precheck_memory(config) if is_first and resume_dir is None else None
     try:
         with waiting(console(config.json, quiet=not is_first), f"reading the data{source} …"):

@@ -8,15 +8,16 @@ from typing import Any
 from rich.console import Console
 
 from thinwire import ranks
+from thinwire.config.run_info import RunInfo
 from thinwire.store import is_held
 from thinwire.train.bad_steps import BadSteps
 from thinwire.train.build import Run
 from thinwire.train.checkpoint import checkpoint_part
 from thinwire.train.checkpoint.checkpoints import Checkpoints
 from thinwire.train.checkpoint.latest import find_checkpoint, shards_per_replica
-from thinwire.train.checkpoint.metrics import SUMMARY, replace_non_finite, write_json
+from thinwire.train.checkpoint.metrics import SUMMARY, replace_non_finite
 from thinwire.train.checkpoint.resume import load_weights
-from thinwire.train.checkpoint.run_folder import RunFolder, read_run_info
+from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.train.evaluation import evaluate_splits
 from thinwire.train.examples import BeforeAfterAnswers
 from thinwire.train.report.journal import Journal
@@ -24,6 +25,7 @@ from thinwire.train.report.metric_names import read_scores
 from thinwire.train.report.overview import write_report
 from thinwire.train.report.summary import build_summary
 from thinwire.utils.console.screen import say, waiting
+from thinwire.utils.disk import write_json
 
 
 def finish_run(
@@ -55,8 +57,8 @@ def finish_run(
             summary["examples"] = answers
         if explanation := _explain_validation(run, scores):
             summary["explanation"] = explanation
-        before = read_run_info(run_folder.folder).get("val_loss_before")
-        if isinstance(before, float):
+        before = RunInfo.read(run_folder.folder).val_loss_before
+        if before is not None:
             summary["val_loss_before"] = before
         journal.loggers.log(scores | {"step": journal.step})
     run.close()

@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from rich.console import Console
 
+from thinwire.config.run_info import RunInfo
 from thinwire.models import TextGenerator
 from thinwire.models.tracing.caches import describe_missing_cache
 from thinwire.tasks.pretrained.chats.replies import ReplyParser
@@ -74,8 +75,7 @@ class BeforeAfterAnswers:
             self._answerer.close()
         if not after:
             return []
-        before = run_folder.read_run_info(self._folder.folder).get("answers")
-        before = before if isinstance(before, dict) else {}
+        before = RunInfo.read(self._folder.folder).answers
         data = self._run.data
         assert isinstance(data, Texts)
         examples = []

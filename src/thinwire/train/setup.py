@@ -9,6 +9,7 @@ from functools import partial
 from rich.console import Console
 
 from thinwire.config.config import ResolvedConfig
+from thinwire.config.run_info import RunInfo
 from thinwire.planning.estimate import memory, storage
 from thinwire.tasks.base import Data, Model
 from thinwire.tasks.batches import Samples
@@ -16,7 +17,7 @@ from thinwire.train import elastic
 from thinwire.train.build import Run, build_run
 from thinwire.train.checkpoint import checkpoint_part
 from thinwire.train.checkpoint.resume import ResumedProgress, resume_run
-from thinwire.train.checkpoint.run_folder import RunFolder, read_run_info
+from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.train.first_weights import load_initial_adapter
 from thinwire.train.place import RankPlace
 from thinwire.train.report import machine_table
@@ -51,7 +52,7 @@ def set_up_run(
         need = memory.check_and_log_memory(
             config, local_ranks, place.rank, show, model, samples, cache_bytes
         )
-        run_info = read_run_info(run_folder.folder)
+        run_info = RunInfo.read(run_folder.folder)
         machines = machine_table.gather_machines(config, model, place, need, run_info)
         if show_overview and screen.is_terminal:
             screen.print(machines.to_table())
@@ -139,7 +140,7 @@ def record_interruption(
         say(screen, f"{cause}; {line}")
     else:
         say_detail(screen, "", line)
-    earlier = read_run_info(run_folder.folder).get("interruptions", [])
+    earlier = RunInfo.read(run_folder.folder).interruptions
     when = f"{datetime.datetime.now():%Y-%m-%d %H:%M:%S}"
     cause = cause or "the command had ended, and was resumed"
     record = {"time": when, "step": step, "cause": cause}

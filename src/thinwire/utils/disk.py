@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import sys
 import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 T = TypeVar("T")
 
@@ -69,3 +70,22 @@ def by_name(path: Path) -> tuple[str, ...]:
     """Return the key that sorts paths alike everywhere; by themselves they ignore case on
     Windows."""
     return path.parts
+
+
+def write_atomically(path: Path, text: str) -> None:
+    """Write a file atomically: readers see all of it or nothing."""
+    temporary = path.with_name(f".{path.name}.{os.getpid()}")
+    try:
+        with temporary.open("w", encoding="utf-8") as file:
+            file.write(text)
+            file.flush()
+            os.fsync(file.fileno())
+        patiently(temporary.replace, path)
+    except BaseException:
+        temporary.unlink(missing_ok=True)
+        raise
+
+
+def write_json(path: Path, document: dict[str, Any]) -> None:
+    """Write ``document`` as indented JSON, atomically; raises ValueError for NaN and infinities."""
+    write_atomically(path, json.dumps(document, indent=2, allow_nan=False) + "\n")

@@ -13,7 +13,7 @@ import transformers
 
 from tests.models import saved
 from thinwire.cli.train import read_arguments
-from thinwire.config import resumed_settings
+from thinwire.config import stored_settings
 from thinwire.config.config import Config, ConfigError
 from thinwire.data.records import Record
 from thinwire.planning.resolve.consistency import complete_config
@@ -135,8 +135,8 @@ def test_a_run_of_earlier_versions_goes_on_as_it_began(causal: str, tmp_path: Pa
     config, found = given(causal, data, "--model.context=16", "--data.rules=1")
     batch = training(config, found).get_batch(torch.arange(3))
     assert torch.equal(batch.inputs.flatten()[1:32], batch.target.flatten()[:31])
-    assert resumed_settings.begun({})["data.rules"] == 1
-    assert resumed_settings.begun({"data.rules": 2})["data.rules"] == 2
+    assert stored_settings.complete_old_settings({})["data.rules"] == 1
+    assert stored_settings.complete_old_settings({"data.rules": 2})["data.rules"] == 2
 
 
 def test_questions_and_answers_need_no_chat_template(tmp_path: Path) -> None:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from thinwire.config import by_name, plugins
 from thinwire.config.address import find_address
 from thinwire.config.config import Config, ConfigError
+from thinwire.config.run_info import RunInfo
 from thinwire.launch import preparing
 from thinwire.launch.agent import leftovers, versions
 from thinwire.launch.agent.agent import Agent
@@ -247,17 +248,16 @@ class Guest(Agent):
     def _claim_run_folder(self, name: str, run_id: str) -> Path:
         """Lock and return the run's existing or new folder. Machines on one disk get one each."""
         from thinwire.store import FolderInUseError, FolderLock
-        from thinwire.train.checkpoint import run_folder
 
         defaults = (safe_join(Path("runs"), f"{name}-joined{-k or ''}") for k in itertools.count())
         for folder in [Path(self.overrides["out"])] if self.overrides.get("out") else defaults:
             with contextlib.suppress(ConfigError, FolderInUseError):
                 is_new = not folder.exists() or {p.name for p in folder.iterdir()} <= {_CLAIM}
-                if is_new or run_folder.read_run_info(folder)["run"] == run_id:
+                if is_new or RunInfo.read(folder).run == run_id:
                     (folder / _CLAIM).mkdir(parents=True, exist_ok=True)
                     self._claim = FolderLock(folder / _CLAIM)
                     if is_new:
-                        run_folder.write_run_id(folder, run_id)
+                        RunInfo.create(folder, run_id)
                     return folder
         raise ConfigError(f"--out {folder} has other files, or is in use; name a new folder")
 

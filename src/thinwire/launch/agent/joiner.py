@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from thinwire.config import by_name
 from thinwire.config.config import ConfigError
 from thinwire.config.requests import ArrangeRequest, from_json
+from thinwire.config.run_info import RunInfo
 from thinwire.launch import preparing
 from thinwire.launch.agent.shard_holder import ShardHolder
 from thinwire.launch.job import Job, RunOffer
@@ -353,11 +354,10 @@ class Joiner(ShardHolder):
         self._admitted.set()
 
     def _send_ready(self) -> None:
-        from thinwire.train.checkpoint import run_folder
 
         slot = receiving.read_last_slot(self.stages_dir) if self.stages_dir else None
         if not slot and self.offer.run:
-            slot = run_folder.read_run_info(self.folder).get("slot")
+            slot = RunInfo.read(self.folder).slot
         self.send("ready", parts=[[*part] for part in self.resumable_shards()], slot=slot or 0)
 
     def on_arranged(
@@ -371,11 +371,10 @@ class Joiner(ShardHolder):
 
         The job is training unless there is a ``request``. It may go back to an earlier ``step``.
         """
-        from thinwire.train.checkpoint import run_folder
 
         if step is not None and not self.is_starter:
             with contextlib.suppress(OSError, ConfigError):  # The ranks report a full disk.
-                run_folder.update_run_info(self.folder, committed=int(step))
+                RunInfo.update(self.folder, committed=int(step))
         local = {s.name: s.get_value(self.config) for s in by_name.iter_settings() if s.per_machine}
         self.config = by_name.build(settings | local)
         self.offer = dataclasses.replace(self.offer, request=request, again=again)
@@ -408,13 +407,12 @@ class Joiner(ShardHolder):
     ) -> None:
         """Run this machine's ranks, after fetching the ``copies`` of their checkpoint."""
         from thinwire.train import out_of_memory
-        from thinwire.train.checkpoint import run_folder
 
         root = self.checkpoint_dir
         await self.fetch({n: FileRequest(safe_join(root, n), size) for n, size in copies.items()})
         slot = int(orders["slot"])
         if self.config.parallel.elastic and self.offer.run:
-            run_folder.update_run_info(self.folder, slot=slot)  # for the same data shard next time
+            RunInfo.update(self.folder, slot=slot)  # for the same data shard next time
         command = self.format_resume_command(self.folder)
         job = Job(
             by_name.to_values(self.config) | orders["relief"],

@@ -27,6 +27,7 @@ from thinwire.config.requests import (
     StoredRunRequest,
     as_json,
 )
+from thinwire.config.run_info import RunInfo
 from thinwire.launch import preparing
 from thinwire.launch.agent.guest import preload_and_check
 from thinwire.launch.agent.joiner import Joiner
@@ -48,6 +49,7 @@ from thinwire.planning.resolve.resolve import Launcher, resolve
 from thinwire.utils.console.screen import console, waiting
 from thinwire.utils.console.streams import lasting
 from thinwire.utils.console.words import counted, shell_line
+from thinwire.utils.disk import write_json
 
 if TYPE_CHECKING:
     from thinwire.launch.coordinator.recovery import Setup
@@ -145,7 +147,7 @@ def _prepare_run(config: Config, request: StartRequest, key: Key, fields: dict[s
 
     offer, stages = _build_offer(fields, request)
     if request.stored_job and request.resume:  # By these, the others find their run folders.
-        run = run_folder.read_run_info(request.resume)["run"]
+        run = RunInfo.read(request.resume).run
         offer = dataclasses.replace(offer, run=run, folder=request.resume.absolute().name)
     if request.script or request.is_doctor or request.stored_job:
         return Setup(
@@ -158,16 +160,16 @@ def _prepare_run(config: Config, request: StartRequest, key: Key, fields: dict[s
         request.arrange_job
     ):  # The folder's settings are only those with which machines are measured.
         metrics.write_config(folder, config)  # Its paths are absolute, for a resume from elsewhere.
-        run_folder.update_run_info(folder, arrange=as_json(request.arrange_job))
+        RunInfo.update(folder, arrange=as_json(request.arrange_job))
 
     def resume_command(nodes: int) -> str:
         return _format_resume_command(folder, dataclasses.replace(request, nodes=nodes))
 
-    record = run_folder.read_run_info(folder)
+    record = RunInfo.read(folder)
     name = folder.absolute().name
     again = resume_command(request.nodes)
-    offer = dataclasses.replace(offer, run=record["run"], folder=name, again=again)
-    totals = TrafficTotals(record.get("sockets", {}))
+    offer = dataclasses.replace(offer, run=record.run, folder=name, again=again)
+    totals = TrafficTotals(record.sockets)
     layout = _record_layout(folder, by_name.build(offer.settings), request)
     setup = Setup(offer, request.nodes, folder, totals, resume_command, stages)
     hint = _format_address_hint(request)
@@ -176,7 +178,6 @@ def _prepare_run(config: Config, request: StartRequest, key: Key, fields: dict[s
 
 def _record_layout(folder: Path, config: Config, request: StartRequest) -> GivenLayout:
     """Return what the user has decided about the run's layout, and keep that for later."""
-    from thinwire.train.checkpoint import run_folder
 
     layout = read_layout(folder, config)
     if request.rearranging is Rearranging.FASTEST:
@@ -187,7 +188,7 @@ def _record_layout(folder: Path, config: Config, request: StartRequest) -> Given
         layout = GivenLayout.from_config(config)
     if request.resume and not request.arrange_job:
         layout = layout.add_settings(request.typed)
-        run_folder.record_launch(folder, layout=layout._asdict())
+        RunInfo.record_launch(folder, layout=layout._asdict())
     return layout
 
 
@@ -327,16 +328,16 @@ def _format_address_hint(request: StartRequest) -> str:
 def _save_traffic(folder: Path, sums: dict[str, list[int]], coordinator: Coordinator) -> None:
     """Keep the bytes of all sockets for a resumed run, and add them to a complete one's summary."""
     from thinwire.launch.coordinator.totals import extend_traffic
-    from thinwire.train.checkpoint import metrics, run_folder
+    from thinwire.train.checkpoint import metrics
 
     with contextlib.suppress(OSError, ValueError):  # as on a full disk, which has been reported
-        run_folder.update_run_info(folder, sockets=sums)
+        RunInfo.update(folder, sockets=sums)
         if coordinator.has_result:
             summary = json.loads((folder / metrics.SUMMARY).read_bytes())
             is_elastic = coordinator.config.parallel.elastic
             rest = "other replicas and overhead" if is_elastic else "other overhead"
             summary["traffic"] = extend_traffic(summary["traffic"], sums, rest)
-            metrics.write_json(folder / metrics.SUMMARY, summary)
+            write_json(folder / metrics.SUMMARY, summary)
 
 
 async def _check_relay(point: MeetingPoint, token: str, key: Key) -> int:
@@ -426,7 +427,7 @@ def _save_connection_options(folder: Path, request: StartRequest) -> None:
 
     # An empty --send is stored too, or finetune would resume with its default, which sends files.
     options = {"send": ""} | _connection_options(request)
-    run_folder.record_launch(folder, command=request.command, meeting=options)
+    RunInfo.record_launch(folder, command=request.command, meeting=options)
     if request.via:
         secret = {"relay": _normalize_relay(request.via), "token": request.token}
         _write_secret(folder / run_folder.TOKEN_FILE, json.dumps(secret))

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from thinwire.config import by_name
+from thinwire.config.run_info import RunInfo
 from thinwire.launch.coordinator import coordinator
 from thinwire.launch.coordinator.coordinator import LOG, Policy, RunState
 from thinwire.launch.coordinator.rearranging import RearrangingPolicy
@@ -18,7 +19,7 @@ from thinwire.launch.protocol.conversation import SILENT_S
 from thinwire.launch.transfer.sending import StageSender
 from thinwire.planning.arrange.layout import GivenLayout, find_obstacle
 from thinwire.planning.arrange.report import format_duration
-from thinwire.train.checkpoint import reachable, run_folder
+from thinwire.train.checkpoint import reachable
 from thinwire.utils.console.words import Detail, counted, listed
 
 if TYPE_CHECKING:
@@ -182,7 +183,7 @@ class Arrivals:
         """Let the run save a checkpoint, and then arrange it with a machine that is ready."""
         policy = self._policy
         run = self._run
-        if 0 < policy.collector.saved_step("steps") <= policy.collector.saved_step():
+        if 0 < policy.collector.read_info().steps <= policy.collector.saved_step():
             return  # No step is left.
         # Each time, the run trains twice as long before it stops for a machine that comes and goes.
         calm_s = min(_MAX_CALM_S, (2**self._intakes - 1) * policy.config.pipeline.deadline)
@@ -269,7 +270,7 @@ class Arrivals:
         return [self._policy.config.get_machine(rank) for rank, _ in parts]
 
     def _has_result_shards(self, machine: MachineRecord, slot: int) -> bool:
-        step = self._policy.collector.result_step()
+        step = self._policy.collector.read_info().result_step
         return all((rank, step) in machine.shards for rank in self._policy.config.get_ranks(slot))
 
     def _fill_slot(self, slot: int, machine: MachineRecord) -> None:
@@ -329,7 +330,7 @@ class Arrivals:
         order = chosen["order"]
         if setup.folder is not None and chosen.get("bandwidth"):
             with contextlib.suppress(OSError):  # The ranks report a full disk.
-                run_folder.update_run_info(setup.folder, bandwidth=chosen["bandwidth"])
+                RunInfo.update(setup.folder, bandwidth=chosen["bandwidth"])
         LOG.info("the machines of the slots %s train, in this order", order)
         offer = dataclasses.replace(
             setup.offer,

@@ -5,11 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from thinwire.config.run_info import RunInfo
 from thinwire.launch.coordinator.coordinator import LOG, Coordinator
 from thinwire.launch.coordinator.records import MachineRecord
 from thinwire.launch.transfer.backup import count_replica_shards, list_backup_files
 from thinwire.launch.transfer.pace import TransferPace
-from thinwire.train.checkpoint import run_folder
 from thinwire.train.checkpoint.checkpoint_part import DamagedError
 from thinwire.utils.units import bytes_text
 
@@ -105,9 +105,11 @@ class BackupSender:
 
     def _collect_facts(self) -> dict[str, Any]:
         """Return the entries of ``run.json`` that a machine may lack, having seen only a part."""
-        run_info = run_folder.read_run_info(self._folder)
-        base = run_info.get("base", {})
+        run_info = RunInfo.read(self._folder)
+        base = run_info.base
         facts: dict[str, Any] = {"base": {k: base[k] for k in ("commit", "digest") if k in base}}
-        if "system" in run_info and not self._run.config.data.own:  # It is a part of the data.
-            facts["system"] = run_info["system"]
+        if (
+            run_info.system is not None and not self._run.config.data.own
+        ):  # It is a part of the data.
+            facts["system"] = run_info.system
         return facts

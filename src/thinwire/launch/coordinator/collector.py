@@ -8,13 +8,14 @@ import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+from thinwire.config.run_info import RunInfo
 from thinwire.launch.coordinator.backups import BackupSender
 from thinwire.launch.coordinator.coordinator import LOG, Coordinator, RunState
 from thinwire.launch.coordinator.records import MachineRecord, State
 from thinwire.launch.protocol.conversation import SILENT_S, TICK_S
 from thinwire.launch.transfer.copies import CheckpointCopy
 from thinwire.network.tls import sockets
-from thinwire.train.checkpoint import checkpoint_part, run_folder
+from thinwire.train.checkpoint import checkpoint_part
 from thinwire.train.checkpoint.checkpoint_part import DamagedError
 from thinwire.utils.console import status_line
 
@@ -45,21 +46,19 @@ class CheckpointCollector:
         is_spread = run.group_size > 1 or not config.parallel.elastic
         self._makes_copies = folder is not None and config.checkpoint.copy and is_spread
 
-    def saved_step(self, field: str = "committed") -> int:
-        """Return the step that ``run.json`` records under ``field``, or 0."""
-        if self._folder is None:
-            return 0
-        return int(run_folder.read_run_info(self._folder).get(field, 0))
+    def read_info(self) -> RunInfo:
+        """Return the state that the ranks have recorded, which is empty without a run folder."""
+        return RunInfo() if self._folder is None else RunInfo.read(self._folder)
 
-    def result_step(self) -> int:
-        """Return the step of the run's result."""
-        return self.saved_step("best") or self.saved_step()
+    def saved_step(self) -> int:
+        """Return the last step that all ranks have saved, or 0."""
+        return self.read_info().committed
 
     def unfetched_slots(self) -> range:
         """Return the slots of other machines whose shards of the result are still to be fetched."""
         if not self._makes_copies or self._run.agent.phase_name != "complete":
             return range(0)
-        if self.copies.step == self.result_step():  # It was copied during training.
+        if self.copies.step == self.read_info().result_step:  # It was copied during training.
             return range(0)
         config = self._run.config
         last_rank = config.processes // config.parallel.data - 1  # of one replica
@@ -82,7 +81,7 @@ class CheckpointCollector:
             return
         step = self.saved_step()
         # The last checkpoint is left to the end of the run, which needs less of it.
-        if max(self.copies.step, self._arranged_after) < step < self.saved_step("steps"):
+        if max(self.copies.step, self._arranged_after) < step < self.read_info().steps:
             self._copying = sockets.spawn(self._copy_and_back_up(step))
 
     async def _copy_and_back_up(self, step: int) -> None:
@@ -159,7 +158,7 @@ class CheckpointCollector:
             if self._folder is not None and config.ranks > len(config.get_ranks(0)):
                 self._run.agent.on_say(_NO_COPY)
             return
-        step = self.result_step()
+        step = self.read_info().result_step
         while True:
             machines = self._available_senders()
             if len(machines) > len(self.unfetched_slots()):

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from thinwire.config import by_name
 from thinwire.config.config import ConfigError
 from thinwire.config.requests import ArrangeRequest, Rearrangement, as_json
+from thinwire.config.run_info import RunInfo
 from thinwire.launch.coordinator import notices
 from thinwire.launch.coordinator.coordinator import CAUSE_WAIT_S, LOG, Policy, RunState, Wait
 from thinwire.launch.coordinator.records import MachineRecord, State
@@ -22,7 +23,7 @@ from thinwire.launch.local.workers import Failure
 from thinwire.launch.pause import Pause, format_limit
 from thinwire.launch.protocol.conversation import SILENT_S
 from thinwire.planning.arrange.layout import GivenLayout, make_request, make_survey_settings
-from thinwire.train.checkpoint import reachable, run_folder
+from thinwire.train.checkpoint import reachable
 from thinwire.utils.console.words import Detail, counted, listed
 
 if TYPE_CHECKING:
@@ -158,7 +159,7 @@ class RearrangingPolicy(Policy):
         if not self._newcomers or self._layout.processes or self._layout.uses_all:
             return wishes
         collector = self._previous.collector
-        steps_left = max(1, collector.saved_step("steps") - collector.saved_step())
+        steps_left = max(1, collector.read_info().steps - collector.saved_step())
         return wishes._replace(steps_left=steps_left, is_returning=bool(self._newcomers[0].shards))
 
     def _end_ranks(self) -> None:
@@ -217,7 +218,7 @@ class RearrangingPolicy(Policy):
         if previous.config.train.keeps_best:
             reachable.keep_copied_shards(self._folder, previous.config)
         try:
-            run_folder.record_launch(self._folder, layout=layout._asdict(), committed=step)
+            RunInfo.record_launch(self._folder, layout=layout._asdict(), committed=step)
         except ConfigError as error:  # The disk is full.
             self._give_up(run.host, Failure(2, str(error)))
             return

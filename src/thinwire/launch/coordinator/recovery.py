@@ -19,6 +19,7 @@ from typing import Any
 
 from thinwire.config import by_name
 from thinwire.config.requests import ArrangeRequest, from_json
+from thinwire.config.run_info import RunInfo
 from thinwire.launch.coordinator import coordinator, notices
 from thinwire.launch.coordinator.arrivals import Arrivals
 from thinwire.launch.coordinator.collector import CheckpointCollector
@@ -36,7 +37,7 @@ from thinwire.launch.transfer import inputs
 from thinwire.network.tls import sockets
 from thinwire.planning.arrange.layout import GivenLayout
 from thinwire.train import out_of_memory
-from thinwire.train.checkpoint import metrics, run_folder
+from thinwire.train.checkpoint import metrics
 from thinwire.utils.console import outcome
 from thinwire.utils.console.words import Detail, counted, listed
 
@@ -355,7 +356,7 @@ class RecoveryPolicy(Policy):
         step = self.collector.saved_step()
         is_training = all(m.state is State.RUNNING and not m.stop_signal for m in machines)
         is_over = (
-            step >= self.collector.saved_step("steps") or self.run.agent.phase_name != "training"
+            step >= self.collector.read_info().steps or self.run.agent.phase_name != "training"
         )
         if self._restore_timer.poll_due(step) and is_training and not is_over:
             cause = "the memory may be free again, so the usual settings are restored"
@@ -675,7 +676,7 @@ class RecoveryPolicy(Policy):
             agent.on_say(line)
             return
         if self.setup.folder is not None:  # The checkpoints here must not pass for the result.
-            run_folder.update_run_info(self.setup.folder, result_on=machine.host)
+            RunInfo.update(self.setup.folder, result_on=machine.host)
         if self.config.export_to is not None:
             agent.on_end(1, f"error: not exported; the run is {self.completion_message(machine)}")
 

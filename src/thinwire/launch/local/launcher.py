@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.config import by_name, resumed_settings
+from thinwire.config import by_name, stored_settings
 from thinwire.config.config import Config, ResolvedConfig
 from thinwire.config.requests import (
     ArrangeRequest,
@@ -25,6 +25,7 @@ from thinwire.config.requests import (
     StoredRunRequest,
     as_json,
 )
+from thinwire.config.run_info import RunInfo
 from thinwire.launch import messages, preparing
 from thinwire.launch.job import Job
 from thinwire.launch.local import processes
@@ -146,8 +147,8 @@ def _run_job(
     is_new = folder is None and request is None
     if is_new:
         folder = run_folder.create_new_run_folder(config)
-    if request is None and folder is not None and resumed_settings.read_command(folder) != command:
-        run_folder.record_launch(folder, command=command)
+    if request is None and folder is not None and stored_settings.read_command(folder) != command:
+        RunInfo.record_launch(folder, command=command)
     job = Job(
         by_name.to_values(config),
         request=as_json(request),
@@ -188,8 +189,8 @@ def _has_nodes_option(request: Request) -> bool:
 
 def _advise_more_machines(failure: Failure, folder: Path) -> Failure:
     """Return a lack of memory with the advice that suits the trained run in ``folder``."""
-    trained = by_name.build(resumed_settings.read_values(folder, ""))
-    nodes = max(2, resumed_settings.count_machines(trained))
+    trained = stored_settings.read_config(folder)
+    nodes = max(2, stored_settings.count_machines(trained))
     return failure._replace(
         reason=f"{failure.cause}. You can close other programs that use the memory, or spread the "
         f"model over several machines with --nodes {nodes}"

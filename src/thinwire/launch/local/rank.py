@@ -25,11 +25,11 @@ from thinwire.models.files import Files
 from thinwire.models.stored_weights import HAS_OWN_HEAD
 from thinwire.planning.measure import survey
 from thinwire.tasks.registry import task_of
-from thinwire.train.checkpoint.metrics import write_json
 from thinwire.train.checkpoint.stop import Stop, Stopped
 from thinwire.utils.console import status_line
 from thinwire.utils.console.screen import console
 from thinwire.utils.console.streams import erase_on_output, lasting
+from thinwire.utils.disk import write_json
 
 #: In elastic training, these are done by the first replica alone.
 _FIRST_REPLICA_ONLY = ("export_to", "push", "log")

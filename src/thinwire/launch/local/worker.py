@@ -21,6 +21,7 @@ import thinwire as tw
 from thinwire import ranks
 from thinwire.config.config import Config, ConfigError, ResolvedConfig
 from thinwire.config.requests import ArrangeRequest, GenerateRequest, Request
+from thinwire.config.run_info import RunInfo
 from thinwire.launch.local.workers import Failure
 from thinwire.launch.messages import (
     Command,
@@ -36,7 +37,6 @@ from thinwire.planning.widening import upcast_if_slow
 from thinwire.tasks.registry import task_of
 from thinwire.train import data_ranks, out_of_memory
 from thinwire.train.bad_steps import NotFinite
-from thinwire.train.checkpoint import run_folder
 from thinwire.train.checkpoint.metrics import replace_non_finite
 from thinwire.train.checkpoint.stop import Stopped
 from thinwire.train.jobs.arrange import Arrangement, choose_arrangement
@@ -149,9 +149,7 @@ def make_failure(
 
 def _has_checkpoint(folder: Path | None) -> bool:
     """Return whether the run in ``folder`` has a checkpoint."""
-    with contextlib.suppress(ConfigError):
-        return folder is not None and bool(run_folder.read_run_info(folder).get("committed"))
-    return False
+    return folder is not None and RunInfo.read_if_any(folder).committed > 0
 
 
 def run_request(

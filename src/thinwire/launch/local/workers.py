@@ -24,12 +24,11 @@ from thinwire.config.config import Config
 from thinwire.launch.job import Job
 from thinwire.launch.local import processes
 from thinwire.launch.messages import Phase, notify, print_exit_reason
-from thinwire.train.checkpoint.metrics import write_json
 from thinwire.train.checkpoint.stop import Stop, Stopped, block_signals
 from thinwire.utils.console import outcome, status_line
 from thinwire.utils.console.screen import console
 from thinwire.utils.console.words import Detail
-from thinwire.utils.disk import patiently
+from thinwire.utils.disk import patiently, write_json
 from thinwire.utils.ram import available_memory, count_oom_kills
 from thinwire.utils.signals import SIGNALS
 from thinwire.utils.units import bytes_text

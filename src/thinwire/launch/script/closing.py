@@ -12,6 +12,7 @@ from thinwire.train.report import overview
 from thinwire.train.report.page.report import REPORT
 from thinwire.utils.console import outcome
 from thinwire.utils.console.screen import console, say
+from thinwire.utils.disk import write_json
 
 
 def report_script_run(
@@ -24,7 +25,7 @@ def report_script_run(
     screen.print()
     overview.print_traffic(screen, traffic)
     folder = metrics.create_run_folder(config, display_name(script[0]).removesuffix(".py"))
-    metrics.write_json(folder / metrics.SUMMARY, summary)
+    write_json(folder / metrics.SUMMARY, summary)
     overview.write_report(folder, screen)
     say(screen, f"report: {folder / REPORT}")
     if config.json:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path, PurePath
 
 from thinwire.config.config import ConfigError
+from thinwire.config.run_info import RUN_FILE, RunInfo
 from thinwire.launch.messages import notify
 from thinwire.utils.console.words import counted, printable
 from thinwire.utils.units import bytes_text
@@ -103,12 +104,11 @@ def _find_private_ancestor(path: Path, root: Path, is_run: Callable[[Path], bool
 
 
 def _is_run_folder(folder: Path) -> bool:
-    from thinwire.train.checkpoint import run_folder
 
     with contextlib.suppress(ConfigError):
-        return bool(run_folder.read_run_info(folder))
+        return bool(RunInfo.read(folder))
     # Other programs write a run.json too, but a damaged run still has its key.
-    return (folder / "run.json").exists() and (folder / "key").exists()
+    return (folder / RUN_FILE).exists() and (folder / "key").exists()
 
 
 def _list_git_files(folder: Path) -> list[Path]:

@@ -14,8 +14,8 @@ from typing import Any
 from thinwire.launch.messages import notify
 from thinwire.launch.protocol.conversation import safe_join
 from thinwire.launch.transfer.inputs import RECEIVED, fingerprint
-from thinwire.train.checkpoint.metrics import write_json
 from thinwire.utils.console.words import counted, printable
+from thinwire.utils.disk import write_json
 
 #: The fingerprint of each file that has been placed, by its path.
 _PLACED = RECEIVED / "placed.json"

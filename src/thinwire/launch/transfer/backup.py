@@ -16,12 +16,13 @@ from typing import Any
 import xxhash
 from safetensors import SafetensorError
 
+from thinwire.config.run_info import RunInfo
 from thinwire.config.spelling import BACKUP, BASE_ROWS
 from thinwire.launch.protocol.conversation import FileRequest
 from thinwire.launch.transfer.receiving import check_disk_space
 from thinwire.models.files import open_any_size
 from thinwire.store.flush import flush
-from thinwire.train.checkpoint import checkpoint_part, metrics, run_folder
+from thinwire.train.checkpoint import checkpoint_part
 from thinwire.train.checkpoint.checkpoint_part import MANIFEST, DamagedError, Shard
 from thinwire.train.checkpoint.checkpoints import checkpoint_key
 from thinwire.train.checkpoint.latest import shards_per_replica
@@ -121,7 +122,7 @@ class BackupStore:
             DamagedError: They are not the weights of one checkpoint of this run.
             OSError: They can't be written.
         """
-        run_id = run_folder.read_run_info(self._folder)["run"]
+        run_id = RunInfo.read(self._folder).run
         folders = [_shard_folder(self._staging, rank, self._step) for rank in range(self._size)]
         shards = [checkpoint_part.trim_to_model(folder) for folder in folders]
         for rank, shard in enumerate(shards):
@@ -137,7 +138,7 @@ class BackupStore:
             _read_tensor_names(self._staging / BASE_ROWS)
             flush(self._staging / BASE_ROWS)
             patiently((self._staging / BASE_ROWS).replace, self._backup_dir / BASE_ROWS)
-        metrics.write_json(self._backup_dir / run_folder.RUN_FILE, {"run": run_id, **facts})
+        RunInfo.create(self._backup_dir, run_id, **facts)
         self._replace_shards(shards)
 
     def _replace_shards(self, shards: list[Shard]) -> None:

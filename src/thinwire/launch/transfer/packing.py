@@ -28,7 +28,7 @@ from torch import Tensor
 import thinwire as tw
 from thinwire.config import by_name, plugins
 from thinwire.config.config import Config
-from thinwire.config.resumed_settings import is_kept
+from thinwire.config.stored_settings import is_kept
 from thinwire.data.rules import switches
 from thinwire.launch.local import processes
 from thinwire.launch.transfer.receiving import DIGEST

@@ -10,9 +10,10 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from thinwire.config import by_name, resumed_settings
+from thinwire.config import by_name
 from thinwire.config.config import BY_REPLICAS, Config
 from thinwire.config.requests import ArrangeRequest, Rearrangement
+from thinwire.config.run_info import RunInfo
 from thinwire.planning.resolve import budgets
 from thinwire.utils.json_checks import list_of
 
@@ -107,20 +108,20 @@ class GivenLayout(NamedTuple):
 
 def read_layout(folder: Path, config: Config) -> GivenLayout:
     """Return what has been given of the layout of the run in ``folder``, which has ``config``."""
-    layout = _parse_layout(resumed_settings.read_run_facts(folder))
+    layout = _parse_layout(RunInfo.read_if_any(folder))
     is_shrunk = layout and len(layout.processes) > len(layout.homes) == (config.machines or 1)
     if layout is None or (layout.processes and not is_shrunk):
         return GivenLayout.from_config(config)
     return layout
 
 
-def _parse_layout(facts: Mapping[str, Any]) -> GivenLayout | None:
+def _parse_layout(facts: RunInfo) -> GivenLayout | None:
     """Return the stored layout, or that of a run's first arrangement. A damaged one is none."""
     try:
-        if "layout" in facts:
-            layout = GivenLayout(**facts["layout"])
+        if facts.layout:
+            layout = GivenLayout(**facts.layout)
         else:
-            request = facts["arrange"]
+            request = facts.arrange
             layout = GivenLayout(request["values"], uses_all=bool(request.get("uses_all")))
         settings = {name: value for name, value in layout.settings.items() if name in _CHOSEN}
         by_name.build(settings)

@@ -10,7 +10,7 @@ import math
 import os
 from pathlib import Path
 
-from thinwire.config import address, chat_template, resumed_settings
+from thinwire.config import address, chat_template, stored_settings
 from thinwire.config.adapter_config import NO_NEW_TOKENS
 from thinwire.config.by_name import DPO_SETTINGS, iter_settings
 from thinwire.config.config import (
@@ -354,10 +354,10 @@ def check_out_folder(config: Config) -> None:
         return
     out = Path(config.out)
     try:
-        if resumed_settings.is_unfinished(out):
+        if stored_settings.is_unfinished(out):
             raise ConfigError(
                 f"--out {out} is not empty, but has an unfinished run; name a new folder, or go on "
-                f"with: {resumed_settings.resume_command(out)}"
+                f"with: {stored_settings.resume_command(out)}"
             )
         if any(os.scandir(out)):
             raise ConfigError(

@@ -26,7 +26,7 @@ from thinwire.config.config import (
     Config,
     ConfigError,
 )
-from thinwire.config.resumed_settings import is_kept
+from thinwire.config.stored_settings import is_kept
 from thinwire.data.rules import switches
 from thinwire.models import adapter_of, split, token_rows
 from thinwire.models.attention_kernels import prefer_fused_kernels

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from thinwire.config import chat_template
 from thinwire.config.config import RULES, Config, ConfigError
-from thinwire.config.resumed_settings import KEPT
+from thinwire.config.stored_settings import KEPT
 from thinwire.data.conversations import (
     ASSISTANT,
     TEMPLATE_ARGUMENTS,

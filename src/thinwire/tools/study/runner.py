@@ -17,6 +17,7 @@ from typing import IO, Any
 
 from thinwire.config import by_name
 from thinwire.config.config import KINDS, VISION
+from thinwire.config.run_info import RUN_FILE
 from thinwire.config.spelling import to_toml
 from thinwire.tools.study.grid import StudyCase
 from thinwire.tools.study.results import Result, append, load, of_failure, of_run, scores, split_of
@@ -133,7 +134,7 @@ class Runner:
         folder = self._folder / "runs" / case.key
         if (folder / SUMMARY).exists():
             return _Running(case, folder, None, _temporary(), _temporary())
-        words, resumed = ["train", "--resume", str(folder)], (folder / "run.json").exists()
+        words, resumed = ["train", "--resume", str(folder)], (folder / RUN_FILE).exists()
         if not resumed:
             shutil.rmtree(folder, ignore_errors=True)
             folder.parent.mkdir(parents=True, exist_ok=True)

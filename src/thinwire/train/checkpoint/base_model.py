@@ -5,20 +5,20 @@ from __future__ import annotations
 from pathlib import Path
 
 from thinwire.config.config import KINDS, PRETRAINED, Config
-from thinwire.config.resumed_settings import is_kept, read_base_identity
-from thinwire.train.checkpoint import run_folder
+from thinwire.config.run_info import RunInfo
+from thinwire.config.stored_settings import is_kept, read_base_identity
 
 
 def record_or_check_base(config: Config, folder: Path) -> None:
     """Record the base of a run that begins, and check that of one that is resumed."""
     from thinwire.tasks.pretrained.exports import provenance
 
-    run_info = run_folder.read_run_info(folder)
+    run_info = RunInfo.read(folder)
     # Runs of earlier releases have checkpoints, but have recorded no base.
-    if "base" in run_info or run_info.get("committed"):
+    if run_info.base or run_info.committed:
         check_base_unchanged(config, folder)
     elif _has_full_base_model(config):
-        run_folder.update_run_info(folder, base=provenance.identify_model(config.model.source))
+        RunInfo.update(folder, base=provenance.identify_model(config.model.source))
 
 
 def check_base_unchanged(config: Config, folder: Path) -> None:

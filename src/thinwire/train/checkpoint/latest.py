@@ -13,12 +13,12 @@ from typing import Any
 
 from thinwire import ranks
 from thinwire.config.config import ConfigError
+from thinwire.config.run_info import RunInfo
 from thinwire.config.spelling import BACKUP, from_toml
 from thinwire.train.checkpoint import checkpoint_part
 from thinwire.train.checkpoint.checkpoint_part import CopyLevel
 from thinwire.train.checkpoint.checkpoints import Key, checkpoint_key
-from thinwire.train.checkpoint.run_folder import RunFolder, read_run_info, update_run_info
-from thinwire.utils.json_checks import list_of, text
+from thinwire.train.checkpoint.run_folder import RunFolder
 
 Fits = Callable[[Mapping[str, Any]], bool]
 
@@ -83,14 +83,14 @@ def find_checkpoint(
     a machine that has joined, which a run in progress may replace at any time.
     """
     visible = scan_shards(run_folder, with_backup)
-    run_info = read_run_info(run_folder.folder)
+    run_info = RunInfo.read(run_folder.folder)
     usable = visible.filter_by_copy_level(CopyLevel.TRAINING) if fits else visible
     results = [key for key, shards in visible.shards.items() if shards != usable.shards[key]]
     report = usable.to_json(rank, fits or (lambda manifest: False)) | {
-        "committed": run_info.get("committed", 0),
-        "best": None if fits else run_info.get("best"),
+        "committed": run_info.committed,
+        "best": None if fits else run_info.best,
         "results": results,
-        "diverged": diverged_checkpoints(run_info),
+        "diverged": run_info.diverged,
     }
     views = ranks.gather_json(report)
     diverged = _drop_diverged(views)
@@ -165,12 +165,6 @@ def _merge_visible_shards(views: list[dict[str, Any]]) -> tuple[dict[Key, set[in
     return writers, fitting
 
 
-def diverged_checkpoints(run_info: Mapping[str, Any]) -> list[str]:
-    """Return the names of the checkpoints that must not be used, from ``run.json``."""
-    names: Any = run_info.get("diverged")
-    return names if list_of(text)(names) else []
-
-
 def checkpoint_name(key: Key) -> str:
     return f"{key.attempt}-{key.step}"
 
@@ -185,9 +179,9 @@ def mark_diverged(run_folder: RunFolder, good_step: int) -> int:
     """
     keys = scan_shards(run_folder).shards
     names = {checkpoint_name(key) for key in keys if key.step > good_step}
-    names.update(diverged_checkpoints(read_run_info(run_folder.folder)))
+    names.update(RunInfo.read(run_folder.folder).diverged)
     # Without a committed step, no launcher recommends resuming with the same settings.
-    update_run_info(run_folder.folder, diverged=sorted(names), committed=0)
+    RunInfo.update(run_folder.folder, diverged=sorted(names), committed=0)
     return max((key.step for key in keys if checkpoint_name(key) not in names), default=0)
 
 

@@ -15,7 +15,7 @@ from typing import Any
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.spelling import CONFIG_FILE, to_toml
 from thinwire.data import files
-from thinwire.utils.disk import patiently
+from thinwire.utils.disk import write_atomically
 
 METRICS = "metrics.jsonl"
 SUMMARY = "summary.json"
@@ -57,25 +57,6 @@ def _try_claim_folder(folder: Path, config: Config) -> bool:
         if error.filename is None:  # it was made but not written, and would block the next try
             (folder / CONFIG_FILE).unlink(missing_ok=True)
         raise ConfigError(f"can't make the run folder {folder}: {error.strerror}") from None
-
-
-def write_atomically(path: Path, text: str) -> None:
-    """Write a file atomically: readers see all of it or nothing."""
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
-    try:
-        with temporary.open("w", encoding="utf-8") as file:
-            file.write(text)
-            file.flush()
-            os.fsync(file.fileno())
-        patiently(temporary.replace, path)
-    except BaseException:
-        temporary.unlink(missing_ok=True)
-        raise
-
-
-def write_json(path: Path, document: dict[str, Any]) -> None:
-    """Write ``document`` as indented JSON, atomically; raises ValueError for NaN and infinities."""
-    write_atomically(path, json.dumps(document, indent=2, allow_nan=False) + "\n")
 
 
 def write_config(folder: Path, config: Config) -> None:

@@ -7,11 +7,12 @@ from collections.abc import Collection
 from pathlib import Path
 
 from thinwire.config.config import Config
+from thinwire.config.run_info import RunInfo
 from thinwire.train.checkpoint import checkpoint_part, metrics
 from thinwire.train.checkpoint.checkpoint_part import CopyLevel
 from thinwire.train.checkpoint.latest import scan_shards, shards_per_replica
 from thinwire.train.checkpoint.new_folder import link_or_copy
-from thinwire.train.checkpoint.run_folder import RunFolder, read_run_info
+from thinwire.train.checkpoint.run_folder import RunFolder
 
 
 def find_reachable_step(folder: Path, config: Config, remote: Collection[tuple[int, int]]) -> int:
@@ -19,7 +20,7 @@ def find_reachable_step(folder: Path, config: Config, remote: Collection[tuple[i
 
     The shards are in the starting machine's ``folder``, or among the ``remote`` ranks and steps.
     """
-    committed = read_run_info(folder).get("committed", 0)
+    committed = RunInfo.read(folder).committed
     local = scan_shards(_open_run(folder, config)).filter_by_copy_level(CopyLevel.TRAINING).shards
     for key, shards in sorted(local.items(), reverse=True):
         if not shards or key.step > committed:
@@ -43,13 +44,13 @@ def find_result_step(folder: Path, config: Config) -> int:
 
 
 def _open_run(folder: Path, config: Config) -> RunFolder:
-    run_id = read_run_info(folder)["run"]
+    run_id = RunInfo.read(folder).run
     return RunFolder(folder, Path(config.checkpoint.dir or folder), run_id, "", 0)
 
 
 def count_lost_seconds(folder: Path, step: int) -> float:
     """Return the time of the saved steps that a run would repeat if it returned to ``step``."""
-    saved = read_run_info(folder).get("committed", 0)
+    saved = RunInfo.read(folder).committed
     records = (x for x in metrics.read_metrics(folder) if step < x["step"] <= saved)
     return sum(x["step_ms"] for x in records if isinstance(x.get("step_ms"), float)) / 1e3
 

@@ -23,7 +23,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 
 from thinwire import ranks
-from thinwire.config import by_name, resumed_settings, spelling
+from thinwire.config import by_name, resumed_settings, spelling, stored_settings
 from thinwire.config.config import BY_REPLICAS, Config, ConfigError
 from thinwire.data_parallel.exchanges import exchange
 from thinwire.models.files import open_any_size
@@ -116,7 +116,9 @@ def resume_run(run: Run, run_folder: RunFolder, screen: Console) -> ResumedProgr
 
 def read_saved_config(manifest: Mapping[str, Any], folder: Path) -> Config:
     """Return the settings with which a shard was written."""
-    return by_name.build(resumed_settings.begun(spelling.from_toml(manifest["config"], folder)))
+    return by_name.build(
+        stored_settings.complete_old_settings(spelling.from_toml(manifest["config"], folder))
+    )
 
 
 def _has_same_stages(run: Run, run_folder: RunFolder, manifest: Mapping[str, Any]) -> bool:
@@ -154,7 +156,7 @@ def _check_resumable(
     prefix = f"--resume {run_folder.folder}"
     if metadata["text"] != run.data.sha256:
         raise ConfigError(f"{prefix}: {run.task.mismatch_message}")
-    for entry in resumed_settings.changed(old_config, run.config):
+    for entry in resumed_settings.iter_forbidden_changes(old_config, run.config):
         raise ConfigError(f"{prefix}: {entry.name} is not what the run was trained with")
     if metadata["steps_per_epoch"] != run.steps_per_epoch:
         raise ConfigError(

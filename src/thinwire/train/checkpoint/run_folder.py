@@ -1,5 +1,4 @@
-"""The folder of a run on each machine, with ``run.json``: the run's id and where its checkpoint
-shards are.
+"""Creates, opens and locks the folder of a run on each machine.
 
 Machines need no shared disk. Rank 0 creates and names the folder; the first rank of every other
 machine creates one of the same name.
@@ -9,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import json
 import secrets
 import shutil
 from collections.abc import Callable, Iterator, Mapping
@@ -19,14 +17,13 @@ from typing import Any
 from thinwire import ranks
 from thinwire.config import by_name
 from thinwire.config.config import Config, ConfigError, PlanConfig
-from thinwire.config.resumed_settings import KEPT
+from thinwire.config.run_info import RUN_FILE, RunInfo
 from thinwire.config.spelling import CONFIG_FILE
+from thinwire.config.stored_settings import KEPT
 from thinwire.planning.resolve import consistency
 from thinwire.store import FolderInUseError, FolderLock
 from thinwire.train.checkpoint import checkpoint_part, metrics
-from thinwire.utils.disk import patiently
 
-RUN_FILE = "run.json"
 LOG_FILE = "coordinator.log"
 TOKEN_FILE = "relay-token"
 
@@ -54,7 +51,7 @@ class RunFolder:
     def update_info(self, **values: Any) -> None:
         """Update ``run.json`` on this machine."""
         if self.local_rank == 0 or self.has_taken_over:
-            update_run_info(self.folder, **values)
+            RunInfo.update(self.folder, **values)
 
     def record_settings(self, config: Config, steps: int, plan: PlanConfig) -> None:
         """Record the settings, the number of steps, the plan and the location of the shards.
@@ -67,10 +64,8 @@ class RunFolder:
             config = by_name.build({**by_name.to_values(config), **self.usual_settings})
         metrics.write_config(self.folder, config)
         elsewhere = [str(path) for path in self.all_shard_roots() if path != self.folder]
-        self.update_info(
-            steps=steps, parts=elsewhere, plan=dataclasses.asdict(plan), result_on=None
-        )
-        self.update_info(export_to=_relative_if_inside(config.export_to, self.folder))
+        out = _relative_if_inside(config.export_to, self.folder)
+        self.update_info(steps=steps, parts=elsewhere, plan=plan, result_on=None, export_to=out)
         summary = self.folder / metrics.SUMMARY
         if summary.exists():
             summary.replace(self.folder / f"summary-before-{steps}-steps.json")
@@ -78,8 +73,7 @@ class RunFolder:
     @property
     def saved_exchange(self) -> str | None:
         """The exchange that replicas used when the run was last started, if it is recorded."""
-        plan = read_run_info(self.folder).get("plan")
-        return plan.get("gradients") if isinstance(plan, dict) else None
+        return RunInfo.read(self.folder).plan.get("gradients")
 
     @contextlib.contextmanager
     def lock(self, rank: int) -> Iterator[None]:
@@ -108,7 +102,7 @@ class RunFolder:
 
     def all_shard_roots(self) -> list[Path]:
         """List all folders on this machine that may have checkpoint shards of the run."""
-        earlier = [Path(path) for path in read_run_info(self.folder).get("parts", [])]
+        earlier = [Path(path) for path in RunInfo.read(self.folder).parts]
         return list(dict.fromkeys([self.folder, *earlier, self.shard_root]))
 
 
@@ -121,68 +115,11 @@ def _relative_if_inside(out: str | None, folder: Path) -> str | None:
     return path.relative_to(folder).as_posix() if path.is_relative_to(folder) else str(path)
 
 
-def read_run_info(folder: Path) -> dict[str, Any]:
-    """Return the content of ``run.json``. Raises ConfigError if ``folder`` is no run folder."""
-    try:
-        content: dict[str, Any] = json.loads(patiently((folder / RUN_FILE).read_bytes))
-        if not _is_valid_run_info(content):
-            raise ValueError
-        return content
-    except FileNotFoundError:
-        raise ConfigError(f"{folder} is no run folder: it has no {RUN_FILE}") from None
-    except OSError as error:
-        raise ConfigError(f"can't read {folder / RUN_FILE}: {error.strerror}") from None
-    except (ValueError, RecursionError):
-        raise ConfigError(f"{folder / RUN_FILE} is damaged") from None
-
-
-def update_run_info(folder: Path, **values: Any) -> None:
-    """Update values in the ``run.json`` of ``folder``."""
-    metrics.write_json(folder / RUN_FILE, read_run_info(folder) | values)
-
-
-def record_launch(folder: Path, **values: Any) -> None:
-    """Record how a run is started, if that has changed. Raises ConfigError."""
-    run_info = read_run_info(folder)
-    # The run is not locked yet, so another process may be writing this file.
-    if all(run_info.get(name) == value for name, value in values.items()):
-        return
-    try:
-        update_run_info(folder, **values)
-    except OSError as error:
-        raise ConfigError(f"can't write {folder / RUN_FILE}: {error.strerror}") from None
-
-
-def _is_valid_run_info(content: Any) -> bool:
-    """Return whether the values of ``run.json`` have the expected types."""
-    return (
-        isinstance(content, dict)
-        and isinstance(content.get("run"), str)
-        and isinstance(content.get("parts", []), list)
-        and all(isinstance(path, str) and "\0" not in path for path in content.get("parts", []))
-        and type(content.get("committed", 0)) is int
-        and type(content.get("best", 0)) is int
-        and type(content.get("slot", 0)) is int
-        and isinstance(content.get("base", {}), dict)
-        and isinstance(content.get("interruptions", []), list)
-        and isinstance(content.get("system", ""), str)
-        and isinstance(content.get("sockets", {}), dict)
-        and all(map(_is_pair_of_ints, content.get("sockets", {}).values()))
-        and type(content.get("steps", 0)) is int
-        and type(content.get("threads", 1)) is int
-        and content.get("threads", 1) > 0
-    )
-
-
-def _is_pair_of_ints(value: Any) -> bool:
-    return isinstance(value, list) and [type(item) for item in value] == [int, int]
-
-
 def create_new_run_folder(config: Config) -> Path:
     """Create the folder of a new run, on the machine of rank 0. Raises ConfigError."""
     folder = metrics.create_run_folder(config)
     try:
-        write_run_id(folder)
+        RunInfo.create(folder)
     except OSError as error:
         clear_if_unstarted(folder)
         raise ConfigError(f"can't make the run folder {folder}: {error.strerror}") from None
@@ -201,18 +138,13 @@ def clear_if_unstarted(folder: Path) -> None:
                 path.unlink()
 
 
-def write_run_id(folder: Path, run_id: str | None = None) -> None:
-    """Write ``run.json`` with this run id, or a new one, to ``folder``."""
-    metrics.write_json(folder / RUN_FILE, {"run": run_id or secrets.token_hex(8), "parts": []})
-
-
 def create_subfolder(run_folder: RunFolder, name: str, config: Config, rank: int) -> RunFolder:
     """Create the subfolder for one of several runs that are compared (collective)."""
     folder = run_folder.folder / name
     if rank == 0:
         folder.mkdir()
         metrics.write_config(folder, config)
-        write_run_id(folder)
+        RunInfo.create(folder)
     return open_new_run_folder(config, folder, rank, run_folder.local_rank)
 
 
@@ -227,7 +159,7 @@ def open_new_run_folder(
     local = None
     if rank == 0:
         assert folder is not None
-        run_id = read_run_info(folder)["run"]
+        run_id = RunInfo.read(folder).run
         local = {"folder": str(folder), "run": run_id, "attempt": secrets.token_hex(8)}
     identity = ranks.gather_json(local)[0]
     run_folder = _build_run_folder(
@@ -246,7 +178,7 @@ def open_to_resume(config: Config, folder: Path, rank: int, local_rank: int) -> 
     another run.
     """
     run_folder = open_read_only(config, folder, rank, local_rank)
-    if "compensated" in read_run_info(folder):
+    if RunInfo.read(folder).compensated:
         raise ConfigError(f"{folder} is compensated for use; resume the run that it was made from")
     _call_and_share_error(rank, lambda: _prepare_rank_folder(run_folder, rank))
     return run_folder
@@ -256,7 +188,7 @@ def open_read_only(config: Config, folder: Path, rank: int, local_rank: int) -> 
     """Open the folder of a run like ``open_to_resume``, but without changing it."""
     local: dict[str, Any] = {"attempt": secrets.token_hex(8)}
     try:
-        local["run"] = read_run_info(folder)["run"]
+        local["run"] = RunInfo.read(folder).run
     except ConfigError as error:
         local["error"] = f"rank {rank}: {error}"
     reports = ranks.gather_json(local)
@@ -280,14 +212,14 @@ def _create_local_folder(config: Config, run_folder: RunFolder) -> None:
     if run_folder.local_rank != 0:
         return
     try:
-        if read_run_info(run_folder.folder)["run"] == run_folder.run_id:
+        if RunInfo.read(run_folder.folder).run == run_folder.run_id:
             return
     except ConfigError:
         pass
     config = dataclasses.replace(config.draft(), out=str(run_folder.folder))
     consistency.check_out_folder(config)
     metrics.create_run_folder(config)
-    write_run_id(run_folder.folder, run_folder.run_id)
+    RunInfo.create(run_folder.folder, run_folder.run_id)
 
 
 def _prepare_rank_folder(run_folder: RunFolder, rank: int) -> None:

@@ -11,7 +11,7 @@ from rich.table import Table
 
 from thinwire.config.config import CheckpointConfig, Config, PlanConfig, ResolvedConfig
 from thinwire.tasks.base import Data
-from thinwire.train.checkpoint import metrics, run_folder
+from thinwire.train.checkpoint import run_folder
 from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.train.checkpoint.stop import Stop
 from thinwire.train.loop import train
@@ -21,6 +21,7 @@ from thinwire.train.report.traffic import EVALUATION
 from thinwire.utils.console.bar import clock_text
 from thinwire.utils.console.screen import say, small_table
 from thinwire.utils.console.words import counted
+from thinwire.utils.disk import write_json
 
 BASELINES = {"fp32": PlanConfig("raw", "raw", "raw"), "bf16": PlanConfig("bf16", "bf16", "bf16")}
 _LABELS = {"fp32": "uncompressed (fp32)"}
@@ -75,7 +76,7 @@ def run_comparison(
     screen.print(build_table(runs))
     say(screen, f"run folders: {stored.folder}")
     if place.rank == 0:
-        metrics.write_json(stored.folder / "comparison.json", document["comparison"])
+        write_json(stored.folder / "comparison.json", document["comparison"])
         write_report(stored.folder, screen)
     return document
 

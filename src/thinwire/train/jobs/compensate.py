@@ -27,6 +27,7 @@ from thinwire.config.config import (
 )
 from thinwire.config.plans import build_plan, forward_text
 from thinwire.config.requests import AS_TRAINED, OFF
+from thinwire.config.run_info import RunInfo
 from thinwire.models.compensator import Compensator, correctable
 from thinwire.pipeline.request import row_lengths
 from thinwire.pipeline.single_process import process_group
@@ -205,7 +206,7 @@ def _save_run(
     """Save the run in ``folder``, with a checkpoint at the step of ``manifest``."""
     config = ResolvedConfig.freeze(run.config, checkpoint=Config.checkpoint, json=False)
     run = dataclasses.replace(run, config=config)
-    run_folder.write_run_id(folder)
+    RunInfo.create(folder)
     stored = run_folder.open_new_run_folder(run.config, folder, 0, 0)
     stored.record_settings(run.config, manifest["step"], run.config.plan)
     run.task.save_base_files(run.config, run.data, folder)

@@ -18,7 +18,7 @@ import thinwire as tw
 from thinwire.config.config import Config, ConfigError, PlanConfig, RefConfig, ResolvedConfig
 from thinwire.config.plans import forward_text, read_edges, write_edges
 from thinwire.config.requests import AS_TRAINED, OFF, EvalRequest
-from thinwire.config.resumed_settings import read_classes
+from thinwire.config.stored_settings import read_classes
 from thinwire.config.traffic import split_merging
 from thinwire.models.files import Files
 from thinwire.pipeline.single_process import process_group

@@ -12,6 +12,7 @@ from rich.console import Console
 from thinwire import ranks
 from thinwire.config.config import Config, ResolvedConfig
 from thinwire.config.requests import ArrangeRequest, DoctorRequest, GenerateRequest, Request
+from thinwire.config.run_info import RunInfo
 from thinwire.planning import threads
 from thinwire.planning.waiting import wait_for_all_ranks
 from thinwire.train.checkpoint import base_model, run_folder
@@ -118,7 +119,7 @@ def _limit_threads(
     if threads.requested_threads(config, process.local_world_size):
         return
     if folder.resumed:
-        count = run_folder.read_run_info(folder.folder).get("threads", limit)
+        count = RunInfo.read(folder.folder).threads or limit
     if count < limit:
         torch.set_num_threads(count)
         folder.update_info(threads=count)

@@ -16,9 +16,10 @@ from torch import Tensor
 
 import thinwire as tw
 from thinwire import ranks
-from thinwire.config import by_name, plugins, resumed_settings, spelling
+from thinwire.config import by_name, plugins, resumed_settings, spelling, stored_settings
 from thinwire.config.config import KINDS, VISION, Config, ConfigError
 from thinwire.config.plans import OFF, forward_text
+from thinwire.config.run_info import RunInfo
 from thinwire.models.files import Files
 from thinwire.models.tensor_files import TensorFiles, check_space, layout_of, write_tensors
 from thinwire.tasks.base import INITIAL_PREFIX
@@ -30,7 +31,7 @@ from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint import base_model, checkpoint_part, metrics, resume
 from thinwire.train.checkpoint.latest import find_checkpoint
 from thinwire.train.checkpoint.new_folder import atomic_folder, recover_replacement
-from thinwire.train.checkpoint.run_folder import RunFolder, read_run_info
+from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.train.checkpoint.weights import MODEL_FILE
 from thinwire.train.jobs import model_usage, publish, result
 from thinwire.train.place import RankPlace
@@ -130,9 +131,9 @@ def _is_export_of_run(out: Path, folder: Path) -> bool:
     """Return whether ``out`` is an export of the run in ``folder``."""
     if not out.is_dir():
         return False
-    if resumed_settings.is_early_export(out):
+    if stored_settings.is_early_export(out):
         return out.resolve().parent == folder.resolve()
-    return bool(provenance.read_card_metadata(out).get("run") == read_run_info(folder)["run"])
+    return bool(provenance.read_card_metadata(out).get("run") == RunInfo.read(folder).run)
 
 
 def is_export_current(config: Config, folder: Path) -> bool:
@@ -238,7 +239,7 @@ def _write_export(
 ) -> None:
     """Write and upload an export; ``fetch`` returns the weights, and gets a scratch folder."""
     screen = console(config.json)
-    base = resumed_settings.read_base_identity(folder)
+    base = stored_settings.read_base_identity(folder)
     if form in ("hf", gguf.MERGED) or (form == "adapter" and _adapter_exports_base(config, folder)):
         base_model.check_base_unchanged(config, folder)
     replaces = functools.partial(matches_any, patterns=publish.MODEL_PATTERNS)
@@ -264,8 +265,8 @@ def _write_export(
             task_of(config).export(config, weights, form, folder, temporary, stored_as)
             publish.update_base_path(temporary, out)
         shutil.rmtree(scratch)
-        as_trained = by_name.build(spelling.read_toml(folder / spelling.CONFIG_FILE))
-        recorded = provenance.make_card_metadata(read_run_info(folder)["run"], step, base)
+        as_trained = stored_settings.read_config(folder)
+        recorded = provenance.make_card_metadata(RunInfo.read(folder).run, step, base)
         usage = model_usage.describe_usage(config, folder, form, temporary)
         publish.write_model_card(
             as_trained,

@@ -16,12 +16,13 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from thinwire.config import by_name, spelling
+from thinwire.config import stored_settings
 from thinwire.config.config import ConfigError
+from thinwire.config.run_info import RunInfo
 from thinwire.counters import LinkCounters, link_name
 from thinwire.planning.estimate import storage
 from thinwire.store import is_held
-from thinwire.train.checkpoint import checkpoint_part, metrics, run_folder
+from thinwire.train.checkpoint import checkpoint_part, metrics
 from thinwire.train.checkpoint.checkpoints import Key, checkpoint_key
 from thinwire.train.checkpoint.states import list_rank_folders, verify_local_shards
 from thinwire.train.report import details, overview
@@ -57,14 +58,14 @@ def inspect_run(folder: Path, as_json: bool, resume_command: Callable[[Path], st
 
 def build_run_document(folder: Path) -> dict[str, Any]:
     """Describe the run and its local checkpoints as JSON; see docs/reference/run-folder.md."""
-    run_info = run_folder.read_run_info(folder)
-    config = by_name.build(spelling.read_toml(folder / spelling.CONFIG_FILE))
+    run_info = RunInfo.read(folder)
+    config = stored_settings.read_config(folder)
     if config.compare:
         raise ConfigError(
             f"{folder} holds compared runs; inspect one of them, as {folder / 'compressed'}"
         )
-    folders = list(dict.fromkeys([folder, *map(Path, run_info.get("parts", []))]))
-    states, intact = verify_local_shards(folders, run_info["run"])
+    folders = list(dict.fromkeys([folder, *map(Path, run_info.parts)]))
+    states, intact = verify_local_shards(folders, run_info.run)
     newest = _find_latest_shards(intact)
     replica_size = config.ranks * config.parallel.tensor
     links = _read_link_counters(newest, replica_size)
@@ -76,13 +77,13 @@ def build_run_document(folder: Path) -> dict[str, Any]:
         directions.append("gradients")
     return {
         "folder": str(folder),
-        "run": run_info["run"],
+        "run": run_info.run,
         "running": any(map(is_held, [folder, *(path for _, path in list_rank_folders(folders))])),
-        "complete": (folder / metrics.SUMMARY).exists() or "compensated" in run_info,
+        "complete": (folder / metrics.SUMMARY).exists() or run_info.compensated is not None,
         "step": max([0, *(record["step"] for record in records), *saved]),
-        "steps": run_info.get("steps"),
+        "steps": run_info.steps or None,
         "plan": {
-            direction: (run_info.get("plan") or {}).get(direction, getattr(config.plan, direction))
+            direction: run_info.plan.get(direction, getattr(config.plan, direction))
             for direction in directions
         },
         "schedule": config.pipeline.schedule,

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from thinwire.config.config import CAUSAL, IMAGE_CLASSIFIER, KINDS, PRETRAINED, SEQ2SEQ, Config
-from thinwire.config.resumed_settings import has_learned_answers
+from thinwire.config.stored_settings import has_learned_answers
 from thinwire.models.files import SHRUNK
 from thinwire.tasks.pretrained import gguf
 from thinwire.tasks.pretrained.chats.chat_setup import ChatSetup, load_chat_setup

@@ -9,7 +9,7 @@ from pathlib import Path
 from rich.console import Console
 
 from thinwire import ranks
-from thinwire.config import by_name, resumed_settings
+from thinwire.config import by_name, stored_settings
 from thinwire.config.config import Config, ConfigError, ResolvedConfig
 from thinwire.tasks.base import Data
 from thinwire.tasks.registry import task_of
@@ -37,7 +37,7 @@ def prefer_held_out(
 
 def _load_as_trained(config: Config, run_folder: RunFolder) -> tuple[Config, Data] | None:
     """Return the settings and the data with the run's own splits, or None for other data."""
-    trained = by_name.build(resumed_settings.read_values(run_folder.folder, ""))
+    trained = by_name.build(stored_settings.read_values(run_folder.folder))
     if trained.data.own and not config.data.own:  # Other machines may get only the named file.
         return None
     is_copy = _is_same_file(str(config.data.path), trained.data.path)

@@ -7,25 +7,21 @@ import json
 import sys
 from pathlib import Path
 
-from thinwire.config import resumed_settings
+from thinwire.config import stored_settings
 from thinwire.config.config import ConfigError
+from thinwire.config.run_info import RunInfo
 from thinwire.config.spelling import BACKUP
-from thinwire.train.checkpoint import checkpoint_part, metrics, run_folder
+from thinwire.train.checkpoint import checkpoint_part, metrics
 from thinwire.train.checkpoint.checkpoint_part import Shard
 from thinwire.train.checkpoint.checkpoints import Key, checkpoint_key
-from thinwire.train.checkpoint.latest import (
-    checkpoint_name,
-    diverged_checkpoints,
-    shards_per_replica,
-)
+from thinwire.train.checkpoint.latest import checkpoint_name, shards_per_replica
 from thinwire.train.checkpoint.states import verify_local_shards
 from thinwire.utils.console.words import listed, printable
 
 
 def result_step(folder: Path) -> int:
     """Return the step of a run's best model if it keeps one, or else of its last checkpoint."""
-    facts = run_folder.read_run_info(folder)
-    return int(facts.get("best") or facts.get("committed", 0))
+    return RunInfo.read(folder).result_step
 
 
 def is_complete(folder: Path) -> bool:
@@ -40,9 +36,9 @@ def is_joined(folder: Path) -> bool:
 
 def describe_step(folder: Path, step: int) -> str:
     """Return a note on which model of its run a machine that has joined uses."""
-    facts = run_folder.read_run_info(folder)
-    best = ", the best in validation" if step == facts.get("best") else ""
-    return f"note: this is the model of step {step} of {facts.get('steps', step)}{best}"
+    run_info = RunInfo.read(folder)
+    best = ", the best in validation" if step == run_info.best else ""
+    return f"note: this is the model of step {step} of {run_info.steps or step}{best}"
 
 
 def read_explanation(folder: Path, step: int) -> str:
@@ -71,11 +67,11 @@ def find_shards(folder: Path, step: int | None = None) -> list[Shard]:
     Raises:
         ConfigError: That model is damaged, or not on this machine.
     """
-    facts = run_folder.read_run_info(folder)
+    run_info = RunInfo.read(folder)
     models, damaged = _scan_checkpoints(folder)
     target = step or result_step(folder)
-    is_elsewhere = facts.get("result_on") and step is None
-    is_final = is_complete(folder) or "compensated" in facts
+    is_elsewhere = run_info.result_on and step is None
+    is_final = is_complete(folder) or run_info.compensated
     if step is None and not (is_final or is_elsewhere or target in damaged) and models:
         if target not in models:
             target = max(models)
@@ -88,7 +84,7 @@ def find_shards(folder: Path, step: int | None = None) -> list[Shard]:
         steps = listed([str(other) for other in sorted(models)])
         hint = f"; thinwire export --step takes another one that is here: {steps}"
     if is_elsewhere:
-        host = printable(str(facts["result_on"]))
+        host = printable(str(run_info.result_on))
         raise ConfigError(f"the result of {folder} is on {host}; export it there{hint}")
     if target in damaged:
         raise ConfigError(f"step {target} of {folder} is damaged ({damaged[target]}){hint}")
@@ -114,21 +110,19 @@ def _format_fetch_hint(folder: Path) -> str:
     """Return a hint on how to fetch the result, if this is the coordinator's run folder."""
     if not (folder / "key").exists():
         return ""
-    return f", or fetch it with: {resumed_settings.resume_command(folder)}"
+    return f", or fetch it with: {stored_settings.resume_command(folder)}"
 
 
 def _scan_checkpoints(folder: Path) -> tuple[dict[int, list[Shard]], dict[int, str]]:
     """Return by step the intact shards of a whole replica, and why other shards are damaged."""
-    facts = run_folder.read_run_info(folder)
-    parents = dict.fromkeys([folder, *map(Path, facts.get("parts", []))])
+    run_info = RunInfo.read(folder)
+    parents = dict.fromkeys([folder, *map(Path, run_info.parts)])
     copies = [parent / checkpoint_part.COPY for parent in parents]
-    states, intact = verify_local_shards([folder / BACKUP, *copies, *parents], facts["run"])
+    states, intact = verify_local_shards([folder / BACKUP, *copies, *parents], run_info.run)
     by_key: dict[Key, dict[int, Shard]] = {}
     for shard in intact:
         has_weights = shard.content >= checkpoint_part.CopyLevel.WEIGHTS
-        if has_weights and checkpoint_name(checkpoint_key(shard)) not in diverged_checkpoints(
-            facts
-        ):
+        if has_weights and checkpoint_name(checkpoint_key(shard)) not in run_info.diverged:
             by_key.setdefault(checkpoint_key(shard), {})[shard.manifest["rank"]] = shard
     models = {}
     for key, by_rank in sorted(by_key.items()):

@@ -16,7 +16,7 @@ from torch import Tensor
 from thinwire.config import by_name, resumed_settings, spelling
 from thinwire.config.config import KINDS, LANGUAGE, VISION, Config, ConfigError
 from thinwire.config.model_kind import BUILT_IN
-from thinwire.config.resumed_settings import KEPT
+from thinwire.config.stored_settings import KEPT
 from thinwire.data.files import absolute
 from thinwire.models.files import SHRUNK
 from thinwire.models.shrinking.compress import Shrunk, check, collaborative_compress
@@ -27,13 +27,13 @@ from thinwire.planning.resolve.resolve import resolve
 from thinwire.tasks.batches import Batch, epoch_order
 from thinwire.tasks.registry import task_of
 from thinwire.train import out_of_memory
-from thinwire.train.checkpoint.metrics import write_json
 from thinwire.train.checkpoint.new_folder import atomic_folder
 from thinwire.train.jobs import export, result
 from thinwire.utils import devices
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console, say, small_table, waiting
 from thinwire.utils.console.words import one_line, shell_line
+from thinwire.utils.disk import write_json
 
 RECIPE = "train.toml"
 _ONE_STAGE = {"nproc": 1, "pipeline.stages": 1, "pipeline.microbatches": 1, "lora.rank": None}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import torch.distributed as dist
@@ -15,6 +15,7 @@ from rich.text import Text
 import thinwire as tw
 from thinwire import ranks
 from thinwire.config.config import Config
+from thinwire.config.run_info import RunInfo
 from thinwire.network.tls.group import SealedGroup, transport_of
 from thinwire.planning.arithmetic import resolve_arithmetic
 from thinwire.planning.estimate import memory
@@ -79,7 +80,7 @@ def gather_machines(
     model: Model,
     place: RankPlace,
     need: memory.MemoryNeed | None,
-    run_info: Mapping[str, Any],
+    run_info: RunInfo,
 ) -> Machines:
     """Gather the facts of all ranks (collective). Only the ``run_info`` of rank 0 counts."""
     stages = tw.stages_of_rank(
@@ -96,10 +97,10 @@ def gather_machines(
         "capacity": memory.device_capacity(place.device),
     }
     link = _measure_latency(config, place)
-    if link and isinstance(run_info.get("bandwidth"), float):
-        link["bandwidth"] = run_info["bandwidth"]
+    if link and run_info.bandwidth:
+        link["bandwidth"] = run_info.bandwidth
     # Without a relay, ranks that can't reach each other meet at the first machine's own port.
-    if link and "via" not in (run_info.get("meeting") or ()):
+    if link and "via" not in (run_info.meeting or ()):
         link["is_relayed"] = False
     gathered = ranks.gather_json([local, link])
     return Machines([rank for rank, _ in gathered], **gathered[0][1])

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from thinwire import ranks
-from thinwire.train.checkpoint.metrics import write_atomically
+from thinwire.utils.disk import write_atomically
 
 if TYPE_CHECKING:
     from thinwire.train.build import Run

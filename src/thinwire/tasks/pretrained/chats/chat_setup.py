@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.config.config import Config, ConfigError
-from thinwire.config.resumed_settings import read_run_facts
+from thinwire.config.run_info import RunInfo
 from thinwire.config.spelling import BACKUP
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
@@ -52,9 +52,9 @@ def load_chat_setup(config: Config, folder: Path, tokenizer: Tokenizer | None = 
 def find_system_prompt(config: Config, folder: Path) -> str | None:
     """Return the system prompt of a run's chats; None if only its data know it, and are gone."""
     # A machine with stages from the middle has not read the data, but its backup has the prompt.
-    system = (read_run_facts(folder) | read_run_facts(folder / BACKUP)).get("system")
-    if isinstance(system, str):
-        return system
+    for info in map(RunInfo.read_if_any, (folder / BACKUP, folder)):
+        if info.system is not None:
+            return info.system
     try:  # Earlier releases did not record it.
         return texts.common_system_prompt(texts.read_records(config).train)
     except ConfigError:

@@ -17,8 +17,8 @@ from torch import Tensor
 
 from thinwire.config.config import CAUSAL, KINDS, QUANTIZED, Config, ConfigError
 from thinwire.config.requests import Reason
-from thinwire.config.resumed_settings import KEPT
 from thinwire.config.spelling import BACKUP, BASE_ROWS
+from thinwire.config.stored_settings import KEPT
 from thinwire.data.rules import switches
 from thinwire.models.dequantizing import quantization_of
 from thinwire.models.files import SHRUNK, WHOLE, Files

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.config.config import CAUSAL, CLASSIFIER, KINDS, Config
-from thinwire.config.resumed_settings import KEPT
+from thinwire.config.stored_settings import KEPT
 from thinwire.tasks.pretrained.chats.template_defaults import add_defaults
 from thinwire.tasks.pretrained.exports import base_files
 from thinwire.tasks.pretrained.model import build_meta_model, load_hf_config, untie_head

@@ -15,9 +15,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from thinwire.config import by_name, spelling
+from thinwire.config import stored_settings
 from thinwire.config.config import Config, ConfigError
-from thinwire.config.resumed_settings import is_kept, read_run_facts
+from thinwire.config.run_info import RunInfo
+from thinwire.config.stored_settings import is_kept
 from thinwire.models._transformers_internals import loaded_names
 from thinwire.models.dequantizing import Dequantized
 from thinwire.models.files import Files
@@ -58,7 +59,7 @@ class UnloadedTensors:
         if self._stored.method is not None:  # These scales quantize activations.
             names = {name for name in names if not name.endswith("_scale")}
         if names and config.lora.rank is None:  # The base of an adapter has been checked.
-            provenance.check_base(self._source, read_run_facts(folder).get("base", {}), str(folder))
+            provenance.check_base(self._source, RunInfo.read_if_any(folder).base, str(folder))
         with wrap_model_errors(self._source):
             sources = [stored for name in names for stored in self._stored.list_sources(name)]
             Files(self._source).fetch_tensors(sources, is_export=True)
@@ -83,10 +84,10 @@ class UnloadedTensors:
 
 def _find_base(config: Config, folder: Path) -> str:
     """Return the base of a run. One that has trained all weights reads the hub for nothing else."""
-    commit = read_run_facts(folder).get("base", {}).get("commit")
+    commit = RunInfo.read_if_any(folder).base.get("commit")
     if not (commit and is_kept(config.model.source)):
         return config.model.source
-    trained = by_name.build(spelling.read_toml(folder / spelling.CONFIG_FILE))
+    trained = stored_settings.read_config(folder)
     if Path(trained.model.source).is_absolute():
         raise ConfigError(f"{trained.model.source} is gone")
     return f"{Files(trained.model.source).source}@{commit}"

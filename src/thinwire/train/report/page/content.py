@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from thinwire.config.run_info import RUN_FILE, RunInfo
 from thinwire.train.report.metric_names import is_share, read_scores
 from thinwire.train.report.page.comparison import add_comparison
 from thinwire.train.report.page.history import PARSE_ERRORS, History, format_plan
@@ -80,7 +81,7 @@ class Runs:
 def _is_run(folder: Path) -> bool:
     """Return whether ``folder`` is a run's. Other programs have a ``config.toml`` too."""
     try:
-        if (folder / "config.toml").is_file() and (folder / "run.json").is_file():
+        if (folder / "config.toml").is_file() and (folder / RUN_FILE).is_file():
             return True
         return {"model", "plan", "pipeline"} <= _read_json_or_toml(folder / "config.toml").keys()
     except (OSError, ValueError):
@@ -105,12 +106,13 @@ def _read_json_or_toml(path: Path) -> dict[str, Any]:
 
 
 def _build_page_data(folder: Path, history: History) -> dict[str, Any]:
-    config, run_info, summary = (
-        _read_json_or_toml(folder / n) for n in ("config.toml", "run.json", "summary.json")
-    )
+    config = _read_json_or_toml(folder / "config.toml")
+    summary = _read_json_or_toml(folder / "summary.json")
+    # The run of a script has no such file.
+    run_info = RunInfo.read(folder, is_strict=False) if (folder / RUN_FILE).exists() else RunInfo()
     metrics = history.latest | summary
     settings = dict(_flatten_settings(config))
-    plan = run_info.get("plan", {})
+    plan = run_info.plan
     if settings.get("pipeline.stages") == "1":
         plan = {"gradients": plan.get("gradients")}
     events = history.events
@@ -120,9 +122,7 @@ def _build_page_data(folder: Path, history: History) -> dict[str, Any]:
     kinds = [*traffic["kinds"], traffic | {"kind": "total"}] if traffic else []
     if not any(kind["sent_bytes"] for kind in kinds):
         kinds = []
-    scores = [
-        (f"{s['loss']:.4f}", f"loss, {name}") for name, s in run_info.get("scores", {}).items()
-    ]
+    scores = [(f"{s['loss']:.4f}", f"loss, {name}") for name, s in run_info.scores.items()]
     return {
         "state": _describe_status(folder, history, run_info, summary),
         "val_loss": metrics.get("val_loss", metrics.get("val_loss_codec")),
@@ -130,10 +130,10 @@ def _build_page_data(folder: Path, history: History) -> dict[str, Any]:
         "results": dict(_result_rows(summary)),
         "bound": summary.get("bound", {}).get("sentence", ""),
         "machines": [*_machine_rows(run_info, summary)],
-        "network": _describe_network(run_info.get("machines", {})),
+        "network": _describe_network(run_info.machines),
         "interruptions": [
             [str(entry[name]) for name in ("step", "time", "cause")]
-            for entry in run_info.get("interruptions", ())
+            for entry in run_info.interruptions
         ],
         "examples": [
             [str(entry.get(name) or "–") for name in ("prompt", "expected", "before", "after")]
@@ -154,9 +154,9 @@ def _build_page_data(folder: Path, history: History) -> dict[str, Any]:
     }
 
 
-def _machine_rows(run_info: Mapping[str, Any], summary: Mapping[str, Any]) -> Iterator[list[str]]:
+def _machine_rows(run_info: RunInfo, summary: Mapping[str, Any]) -> Iterator[list[str]]:
     """Yield each rank's machine, device, layers, memory and busy share."""
-    ranks = run_info.get("machines", {}).get("ranks", [])
+    ranks = run_info.machines.get("ranks", [])
     # A run in progress has no summary, and that of one that has lost replicas lacks ranks.
     is_measured = len(summary.get("busy", ())) == len(summary.get("memory", ())) == len(ranks)
     for number, rank in enumerate(ranks):
@@ -196,7 +196,7 @@ def _flatten_settings(table: Mapping[str, Any], prefix: str = "") -> Iterator[tu
 
 
 def _describe_status(
-    folder: Path, history: History, run_info: Mapping[str, Any], summary: Mapping[str, Any]
+    folder: Path, history: History, run_info: RunInfo, summary: Mapping[str, Any]
 ) -> str:
     if "script" in summary:
         return f"complete: {' '.join(summary['script'])} in {clock_text(summary['train_s'])}"
@@ -206,12 +206,12 @@ def _describe_status(
         how = "stopped early" if steps < summary.get("planned_steps", 0) else "complete"
         suffix = f"; the model is that of step {best:,}" if best else ""
         return f"{how}: {steps:,} steps in {clock_text(summary['train_s'])}{suffix}"
-    if not history.points and "compensated" in run_info:
-        return f"trained with {run_info['compensated']} in another folder, and compensated"
+    if not history.points and run_info.compensated:
+        return f"trained with {run_info.compensated} in another folder, and compensated"
     if not history.points:
         return "no step is recorded here yet; of several machines, the first keeps the records"
     step, seconds, _ = history.points[-1]
-    steps = run_info.get("steps")
+    steps = run_info.steps
     where = f"step {step:,} of {steps or step:,}"
     if history.latest.get("stopped"):
         return f"stopped at {where}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -119,6 +119,6 @@ def _describe_events(record: dict[str, Any]) -> Iterator[str]:
     yield from (f"the run goes on without replica {k}" for k in record.get("lost_replicas", ()))
 
 
-def format_plan(plan: dict[str, Any]) -> str:
+def format_plan(plan: Mapping[str, Any]) -> str:
     names = ("merge", "forward", "backward", "edges", "gradients")
     return ", ".join(f"{n} {plan[n]}" for n in names if plan.get(n) not in (None, 0, "default"))

@@ -1,0 +1,137 @@
+"""Reads and writes ``run.json``, which has the state of a run on one machine."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import secrets
+from collections.abc import Mapping, Sequence
+from dataclasses import field
+from pathlib import Path
+from typing import Any
+
+from thinwire.utils.console.errors import ConfigError
+from thinwire.utils.disk import patiently, write_json
+from thinwire.utils.json_records import get_field_types, parse_value
+
+RUN_FILE = "run.json"
+
+
+@dataclasses.dataclass(frozen=True)
+class _RunState:
+    """The entries without which a run can't go on, so that a damaged one is an error."""
+
+    run: str = ""
+    parts: Sequence[str] = ()
+    steps: int = 0
+    committed: int = 0
+    best: int = 0
+    slot: int = 0
+    threads: int | None = None
+    base: Mapping[str, Any] = field(default_factory=dict)
+    system: str | None = None
+    meeting: Mapping[str, str] | None = None
+    interruptions: Sequence[Any] = ()
+    sockets: dict[str, list[int]] = field(default_factory=dict)
+
+
+@dataclasses.dataclass(frozen=True)
+class RunInfo(_RunState):
+    """The entries of ``run.json``, which docs/reference/run-folder.md describes.
+
+    An entry has its default if it is missing, as in the runs of earlier releases. The entries below
+    also have it if they are damaged.
+    """
+
+    command: str | None = None
+    arrange: Any = None
+    layout: Mapping[str, Any] | None = None
+    plan: Mapping[str, Any] = field(default_factory=dict)
+    #: None means that the run exports nothing, and "" that this is not recorded.
+    export_to: str | None = ""
+    result_on: str | None = None
+    diverged: Sequence[str] = ()
+    machines: Mapping[str, Any] = field(default_factory=dict)
+    bandwidth: float | None = None
+    chats: bool = False
+    answers: Mapping[str, Any] = field(default_factory=dict)
+    val_loss_before: float | None = None
+    compensated: str | None = None
+    scores: Mapping[str, Any] = field(default_factory=dict)
+
+    @property
+    def result_step(self) -> int:
+        """The step of the run's best model if it keeps one, or else of its last checkpoint."""
+        return self.best or self.committed
+
+    @classmethod
+    def read(cls, folder: Path, is_strict: bool = True) -> RunInfo:
+        """Return the state of the run in ``folder``.
+
+        Raises:
+            ConfigError: The file can't be read or, if ``is_strict``, a run could not go on with it.
+        """
+        stored = _read_entries(folder)
+        values = {}
+        for name, kind in get_field_types(RunInfo).items():
+            with contextlib.suppress(KeyError, TypeError):
+                values[name] = parse_value(kind, stored[name])
+        info = cls(**values)
+        damaged = (stored.keys() - values) & get_field_types(_RunState).keys()
+        if is_strict and (damaged or not info._is_plausible()):
+            raise ConfigError(f"{folder / RUN_FILE} is damaged")
+        return info
+
+    @classmethod
+    def read_if_any(cls, folder: Path) -> RunInfo:
+        """Return the intact entries in ``folder``, which need not be that of a run."""
+        with contextlib.suppress(ConfigError):
+            return cls.read(folder, is_strict=False)
+        return cls()
+
+    @staticmethod
+    def create(folder: Path, run_id: str | None = None, **entries: Any) -> None:
+        """Write the file of a run with this id, or with a new one. Raises OSError."""
+        _write_entries(folder, {"run": run_id or secrets.token_hex(8), "parts": []}, entries)
+
+    @staticmethod
+    def update(folder: Path, **entries: Any) -> None:
+        """Replace some entries, and keep all others, also unknown ones. Raises OSError."""
+        _write_entries(folder, _read_entries(folder), entries)
+
+    @classmethod
+    def record_launch(cls, folder: Path, **entries: Any) -> None:
+        """Record how a run is started, if that has changed. Raises ConfigError."""
+        info = cls.read(folder)
+        # The run is not locked yet, so another process may be writing this file.
+        if dataclasses.replace(info, **entries) == info:
+            return
+        try:
+            cls.update(folder, **entries)
+        except OSError as error:
+            raise ConfigError(f"can't write {folder / RUN_FILE}: {error.strerror}") from None
+
+    def _is_plausible(self) -> bool:
+        has_paths = all("\0" not in path for path in self.parts)
+        has_pairs = all(len(counts) == 2 for counts in self.sockets.values())
+        has_threads = self.threads is None or self.threads > 0
+        return bool(self.run) and has_paths and has_pairs and has_threads
+
+
+def _read_entries(folder: Path) -> dict[str, Any]:
+    try:
+        content = patiently((folder / RUN_FILE).read_bytes)
+        # A number that is not finite could not be written again.
+        return {**json.loads(content, parse_constant=lambda word: None)}
+    except FileNotFoundError:
+        raise ConfigError(f"{folder} is no run folder: it has no {RUN_FILE}") from None
+    except OSError as error:
+        raise ConfigError(f"can't read {folder / RUN_FILE}: {error.strerror}") from None
+    except (ValueError, TypeError, RecursionError):
+        raise ConfigError(f"{folder / RUN_FILE} is damaged") from None
+
+
+def _write_entries(folder: Path, stored: dict[str, Any], entries: Mapping[str, Any]) -> None:
+    values = dataclasses.asdict(RunInfo(**entries))  # This refuses a name that is no entry.
+    write_json(folder / RUN_FILE, stored | {name: values[name] for name in entries})
