@@ -22,7 +22,7 @@ from tests.machines.test_decisions import TIMEOUT, clock, run  # noqa: F401  The
 from tests.machines.test_finetune import layout, prepare
 from tests.released.store import losses_of
 from tests.released.test_runs import ARCHIVES, LOSSES
-from thinwire.config import by_name, spelling
+from thinwire.config import by_name, run_info, spelling
 from thinwire.config.config import ConfigError
 from thinwire.config.requests import Rearrangement, from_json
 from thinwire.config.run_info import RunInfo
@@ -218,7 +218,7 @@ def test_a_full_disk_keeps_a_run_paused_that_would_go_on_with_fewer(run, trio, m
     def refuse(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(metrics, "write_json", refuse)
+    monkeypatch.setattr(run_info, "write_json", refuse)
     arrange(run, desk, cloud)
     assert (desk.ending, "No space left" in desk.lines[-1]) == (None, True)
     get_ready(run, desk, cloud)
