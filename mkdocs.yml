@@ -69,15 +69,20 @@ nav:
       - reference/train.md
       - reference/fine-tuning.md
       - reference/models.md
+      - reference/lora.md
+      - reference/quantization.md
       - reference/images.md
       - reference/convert.md
       - reference/data.md
+      - reference/samples.md
       - reference/chats.md
       - reference/machines.md
+      - reference/transfers.md
       - reference/networks.md
       - reference/rearranging.md
       - reference/fault-tolerance.md
       - reference/devices.md
+      - reference/memory.md
       - reference/planning.md
       - reference/selftest.md
       - reference/bench.md
@@ -85,6 +90,7 @@ nav:
       - reference/evaluation.md
       - reference/chat.md
       - reference/export.md
+      - reference/gguf.md
       - reference/scripts.md
       - reference/pipeline.md
       - reference/data-parallel.md
@@ -97,6 +103,7 @@ nav:
       - reference/wire-format.md
   - Measurements:
       - measured.md
+      - quality.md
       - papers.md
       - repository/benchmarks/README.md
   - Development:
