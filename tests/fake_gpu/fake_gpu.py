@@ -1,7 +1,14 @@
 """A strict ``cuda`` or ``mps`` device for a CPU-only torch on Linux; see docs/reference/devices.md.
 
-The CPU's kernels compute the values, and the rules are those of the real device. As a script this
-compiles the C++ part, which otherwise happens on first use.
+The CPU's kernels compute the values, and the rules are those of the real device:
+
+* Tensors of two devices cannot be mixed, and host code cannot read device memory.
+* A non-blocking copy is complete only after a wait.
+* Memory runs out, and attention takes that of a fused kernel.
+* A timed product takes as long as on a card of the device's name and compute capability.
+* Half precision is multiplied in float32 and rounded, and MPS has no float64.
+
+As a script this compiles the C++ part, which otherwise happens on first use.
 """
 
 import collections

@@ -2,8 +2,8 @@
 
 A run stores the version of its rules, so that it resumes with the samples, the tensors and the loss
 that it began with. A change to any of these gets a switch here, which is off for earlier runs.
-Other code may pass the number on, but never compares it. ``docs/reference/data.md`` tells users how
-the versions differ.
+Other code may pass the number on, but never compares it. ``docs/reference/data.md`` tells users the
+main limits of each version, and sends them here for all differences.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class Switches:
     #: The rows of one table may have different ones of the usual shapes.
     mixes_row_shapes: bool = _since(4)
     #: Questions, their context and answers may be lists, objects or JSON, and an empty list counts
-    #: as an empty cell.
+    #: as an empty cell. Without this, the first answer of a list is taken.
     reads_structured_cells: bool = _since(4)
     #: A row that is left out is counted by the thing that it lacks, not always as "no text".
     names_empty_cells: bool = _since(4)
@@ -94,6 +94,7 @@ class Switches:
     # Conversations
 
     #: Other forms of conversations, such as those of Anthropic's API, become the usual one.
+    #: Without this, only ``chosen``, ``weight`` and ``train`` are known.
     converts_chat_forms: bool = _since(4)
     #: The text of a message part is looked for under more names, and results of tools keep their
     #: names and the fields of their message.

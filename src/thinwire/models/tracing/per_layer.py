@@ -102,6 +102,7 @@ class PerLayerEmbeddings:
                 continue
             layer: Any = stage.get_submodule(name)  # Each stage has its own copy of a gated module.
             if hasattr(layer, "base_layer"):
+                # Each stage keeps the whole adapter, whose gradients are summed like tied ones.
                 children_of(layer)["base_layer"] = shell(layer.base_layer)
             keep_columns(_unwrapped(layer), self._read_columns(name, own))
         if section.begin is None:
