@@ -11,7 +11,7 @@ from torch import nn
 import thinwire as tw
 from benchmarks.halp.floors import FOUR_BITS, Regression, replica, zeros
 from tests.distributed import runs
-from thinwire.data_parallel.averager import seed_of
+from thinwire.data_parallel.averager import make_seed
 from thinwire.optim import HALP, LPSGD, LPSVRG, SVRG, Centred
 
 
@@ -176,7 +176,7 @@ def in_turn(ranks):
     for step in range(1, 11):
         if step % 4 == 1:
             centre, grads = w.detach().clone(), [sum(share(w, r, 0) for r in range(ranks)) / ranks]
-        seeds = [seed_of(0, step, rank, 0) for rank in range(ranks)]
+        seeds = [make_seed(0, step, rank, 0) for rank in range(ranks)]
         sent = [
             coded(share(w, r, step) - share(centre, r, step), [seeds[r]] * ranks)
             for r in range(ranks)

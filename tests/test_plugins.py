@@ -65,7 +65,7 @@ def test_a_file_that_a_package_has_imported_is_not_run_again(
     monkeypatch.syspath_prepend(tmp_path)
     before = importlib.import_module("imported_before")
     assert plugins.load(path) == ["sign"]
-    assert spec.names_of(before.__name__) == ["sign"]
+    assert spec.list_names(before.__name__) == ["sign"]
 
 
 BAD = {

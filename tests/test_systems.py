@@ -166,7 +166,7 @@ def test_files_of_windows_have_the_same_order_and_classes(monkeypatch):
     assert [path.name for path in paths] == ["Zebra.txt", "apple.txt"]
     with monkeypatch.context() as windows:
         windows.setattr(os, "sep", "\\")
-        found = places.below("C:/texts/good/a.txt", "C:\\texts")
+        found = places.split_below("C:/texts/good/a.txt", "C:\\texts")
     assert found == ("good", "a.txt")
 
 

@@ -15,7 +15,7 @@ from torch.nn.functional import cross_entropy
 
 import thinwire as tw
 from tests.models.families import VOCAB
-from thinwire.models.model_inputs import example_input, input_names, logits
+from thinwire.models.model_inputs import get_input_names, get_logits, make_example
 from thinwire.pipeline.single_process import process_group
 
 SIZES = {
@@ -61,8 +61,8 @@ def made(name: str) -> Any:
 def entering(model: Any) -> dict[str, Tensor]:
     """A batch of each input, of unlike lengths."""
     inputs = {}
-    for number, name in enumerate(input_names(model)):
-        x = example_input(name, model.config)[:1]
+    for number, name in enumerate(get_input_names(model)):
+        x = make_example(name, model.config)[:1]
         shape = ROWS, *x.shape[1:]
         if not x.is_floating_point():
             inputs[name] = torch.randint(3, VOCAB, (ROWS, x.shape[1] - number))
@@ -81,11 +81,11 @@ def loss_of(output: Tensor, target: Tensor) -> Tensor:
 def whole(model: Any, inputs: dict[str, Tensor]) -> tuple[Tensor, float, dict[str, Any]]:
     """Classes to learn, and loss and gradients of one process in as many micro-batches."""
     with torch.no_grad():
-        target = logits(model(**inputs)).argsort(-1)[..., 0]
+        target = get_logits(model(**inputs)).argsort(-1)[..., 0]
     losses = []
     for cut in torch.arange(ROWS).chunk(PARTS):
         part = {name: x[cut] for name, x in inputs.items()}
-        loss = loss_of(logits(model(**part)), target[cut]) / PARTS
+        loss = loss_of(get_logits(model(**part)), target[cut]) / PARTS
         loss.backward()
         losses.append(loss.item())
     gradients = {name: p.grad for name, p in model.named_parameters()}

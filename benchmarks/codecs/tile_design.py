@@ -92,7 +92,7 @@ def main() -> int:
         report = {
             "command": shlex.join(["python", *sys.argv]),
             "date": datetime.date.today().isoformat(),
-            "machine": machine.described(),
+            "machine": machine.describe(),
             "snr_db": snr,
             "zstd": zstd,
         }

@@ -37,7 +37,7 @@ def resident(name: str) -> float:
 
 
 def memory(model: str, form: str) -> None:
-    loading.skeleton(model, None, loading.configuration(model))  # which imports its code
+    loading.build_skeleton(model, None, loading.load_config(model))  # which imports its code
     Path("/proc/self/clear_refs").write_text("5")
     before, stage = resident("VmRSS"), loaded(model, form)
     peak, tensors = resident("VmHWM") - before, [*stage.parameters(), *stage.buffers()]

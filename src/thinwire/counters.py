@@ -172,7 +172,7 @@ class LinkCounters:
         """Return the bytes that a tally has put on the link, including the transport overhead."""
         return tally.bytes + self.overhead * tally.messages
 
-    def _uncompressed(self, values: int) -> int:
+    def _count_raw_bytes(self, values: int) -> int:
         """Return the bytes that PyTorch would send for this number of values."""
         return round(self.value_bytes * values)
 
@@ -197,9 +197,9 @@ class LinkCounters:
             "evaluation_messages": self.evaluation.messages,
             "evaluation_bytes": self.evaluation.bytes,
             "sent_bytes": self._sent(t),
-            "uncompressed_bytes": self._uncompressed(t.values + self.rested_values),
+            "uncompressed_bytes": self._count_raw_bytes(t.values + self.rested_values),
             "evaluation_sent_bytes": self._sent(self.evaluation),
-            "evaluation_uncompressed_bytes": self._uncompressed(self.evaluation.values),
+            "evaluation_uncompressed_bytes": self._count_raw_bytes(self.evaluation.values),
             "kinds": {
                 kind.name.lower(): dataclasses.asdict(self.kinds[kind])
                 for kind in sorted(Kind, key=lambda kind: kind.name)

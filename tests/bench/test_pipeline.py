@@ -16,7 +16,7 @@ from thinwire.units import parse_latency, parse_rate
 
 from tests.forks import descendants, done, has_ended, thinwire
 from thinwire.config.config import ConfigError
-from thinwire.tools.bench.option_values import listed
+from thinwire.tools.bench.option_values import parse_lists
 from thinwire.tools.bench.pipeline import driver, runs, shaped
 from thinwire.tools.bench.pipeline.driver import PipelineBenchmark
 from thinwire.tools.bench.pipeline.pipeline_command import run
@@ -217,9 +217,9 @@ def test_replicas_of_tied_stages_send_what_their_codecs_give(tmp_path: Path) -> 
 
 
 def test_a_comma_after_a_number_without_unit_is_a_decimal_one() -> None:
-    rates = listed("--rate", ["1,5gbit,100mbit"], parse_rate)
+    rates = parse_lists("--rate", ["1,5gbit,100mbit"], parse_rate)
     assert rates == [1.5e9, 1e8]
-    assert listed("--latency", ["0,30ms"], parse_latency) == [0, 0.03]
+    assert parse_lists("--latency", ["0,30ms"], parse_latency) == [0, 0.03]
 
 
 @pytest.mark.long

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from thinwire.data.columns import Columns, Wanted, recognised
+from thinwire.data.columns import Columns, Wanted, detect_columns
 from thinwire.utils.errors import DataError
 
 LONG = ["The coffee was hot.", "We waited an hour.", "A lovely garden here.", "It rained in."]
@@ -15,7 +15,7 @@ SHORT = ["good", "bad", "good", "bad"]
 
 def find(rows: dict[str, list[Any]], **wanted: Any) -> Columns:
     values = [dict(zip(rows, row, strict=True)) for row in zip(*rows.values(), strict=True)]
-    return recognised(list(rows), values, Wanted(**wanted), "a.csv")
+    return detect_columns(list(rows), values, Wanted(**wanted), "a.csv")
 
 
 @pytest.mark.parametrize(

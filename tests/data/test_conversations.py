@@ -171,7 +171,7 @@ def test_a_result_that_is_no_text_becomes_json(result: object) -> None:
 
 
 def test_the_functions_that_gemini_groups_are_tools() -> None:
-    first, _ = conversations.equipped(HI, [{"functionDeclarations": [{"name": "add"}]}])
+    first, _ = conversations.add_tools(HI, [{"functionDeclarations": [{"name": "add"}]}])
     assert first["tools"] == [{"type": "function", "function": {"name": "add"}}]
 
 
@@ -194,8 +194,8 @@ def test_tools_and_what_is_not_to_be_learned_are_kept_with_the_messages() -> Non
     function = {"name": "add", "parameters": {"type": "object"}}
     whole = [{"type": "function", "function": function}]
     for tools in (whole, [function], json.dumps([function])):
-        assert conversations.equipped(HI, tools) == [{**HI[0], "tools": whole}, HI[1]]
-    assert conversations.equipped(HI, None) == conversations.equipped(HI, "[]") == HI
+        assert conversations.add_tools(HI, tools) == [{**HI[0], "tools": whole}, HI[1]]
+    assert conversations.add_tools(HI, None) == conversations.add_tools(HI, "[]") == HI
     for mark, learned in (
         ({"weight": 0}, False),
         ({"train": False}, False),
@@ -207,11 +207,11 @@ def test_tools_and_what_is_not_to_be_learned_are_kept_with_the_messages() -> Non
 
 def test_a_system_column_opens_what_has_no_opening() -> None:
     opening = {"role": "system", "content": "Be brief."}
-    assert conversations.opened(HI, "Be brief.") == [opening, *HI]
-    assert conversations.opened([opening, *HI], "Be long.") == [opening, *HI]
+    assert conversations.add_system(HI, "Be brief.") == [opening, *HI]
+    assert conversations.add_system([opening, *HI], "Be long.") == [opening, *HI]
     for said in ({"parts": [{"text": "Be brief."}]}, [{"text": "Be brief."}]):
-        assert conversations.opened(HI, said) == [opening, *HI]
-    assert conversations.opened(HI, None) == HI
+        assert conversations.add_system(HI, said) == [opening, *HI]
+    assert conversations.add_system(HI, None) == HI
 
 
 CALL = {"name": "fare", "arguments": {"zones": 2}}

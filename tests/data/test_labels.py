@@ -20,17 +20,17 @@ from thinwire.data import labels
     ],
 )
 def test_equal_labels_are_one_class(written: list[Any], classes: list[str]) -> None:
-    texts = [labels.spelled(value) for value in written]
+    texts = [labels.to_text(value) for value in written]
     counts: dict[str, int] = {}
     for text in texts:
         assert text is not None
         counts[text] = counts.get(text, 0) + 1
-    names = labels.classes(counts)
+    names = labels.assign_classes(counts)
     assert [names[text] for text in texts if text is not None] == classes
 
 
 def test_classes_that_are_known_stay_apart() -> None:
-    assert labels.classes({"us": 3, "US": 1, "Us": 1}, ["US", "us"]) == {
+    assert labels.assign_classes({"us": 3, "US": 1, "Us": 1}, ["US", "us"]) == {
         "us": "us",
         "US": "US",
         "Us": "US",
@@ -39,21 +39,21 @@ def test_classes_that_are_known_stay_apart() -> None:
 
 def test_no_label_is_no_class() -> None:
     names = ("neg", "pos")
-    assert [labels.spelled(v, names) for v in (0, 1, -1, 2, None)] == ["neg", "pos", *[None] * 3]
-    assert [labels.spelled(v) for v in ("", " ", None, float("nan"), -1)] == [*[None] * 4, "-1"]
+    assert [labels.to_text(v, names) for v in (0, 1, -1, 2, None)] == ["neg", "pos", *[None] * 3]
+    assert [labels.to_text(v) for v in ("", " ", None, float("nan"), -1)] == [*[None] * 4, "-1"]
     with pytest.raises(ValueError, match="list, not a class"):
-        labels.spelled([1, 2])
+        labels.to_text([1, 2])
 
 
 def test_numbers_are_in_the_order_of_their_size() -> None:
-    assert labels.ordered(["10", "9", "-1"]) == ["-1", "9", "10"]
-    assert labels.ordered(["10", "9.5"]) == ["9.5", "10"]
-    assert labels.ordered(["10", "9", "b"]) == ["10", "9", "b"]
+    assert labels.sort_names(["10", "9", "-1"]) == ["-1", "9", "10"]
+    assert labels.sort_names(["10", "9.5"]) == ["9.5", "10"]
+    assert labels.sort_names(["10", "9", "b"]) == ["10", "9", "b"]
 
 
 def test_classes_that_may_be_mistakes_are_pointed_out() -> None:
-    assert labels.doubts({"positive": 40, "negative": 39, "postive": 1}) == [
+    assert labels.list_doubts({"positive": 40, "negative": 39, "postive": 1}) == [
         "class seen once: 'postive'",
         "classes 'positive' and 'postive' look alike: 40 and 1 times",
     ]
-    assert labels.doubts({"1 star": 5, "2 stars": 5, "sport": 4, "news": 9}) == []
+    assert labels.list_doubts({"1 star": 5, "2 stars": 5, "sport": 4, "news": 9}) == []

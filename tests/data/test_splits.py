@@ -7,7 +7,7 @@ import pytest
 from thinwire.data import files, records
 from thinwire.data.columns import Wanted
 from thinwire.data.images import pictures
-from thinwire.data.splits import part_of
+from thinwire.data.splits import find_split
 
 NAMES = {
     "train": "train Training TRAIN train-00000-of-00001.parquet trainA x.train train_test.csv "
@@ -24,7 +24,7 @@ NAMES = {
     ("name", "part"), [(name, part) for part, names in NAMES.items() for name in names.split()]
 )
 def test_a_part_is_a_word_of_the_name(name, part):
-    assert part_of(name) == part
+    assert find_split(name) == part
 
 
 @pytest.fixture(autouse=True)
@@ -110,5 +110,5 @@ def test_a_folder_with_splits_is_validated_on_by_one_of_them():
 
 def test_each_entry_is_made_absolute_and_keeps_its_split(tmp_path):
     write("a.jsonl")
-    found = files.absolute("a.jsonl#train[:5%],shop/set/de#test")
+    found = files.to_absolute("a.jsonl#train[:5%],shop/set/de#test")
     assert found == f"{tmp_path / 'a.jsonl'}#train[:5%],shop/set/de#test"

@@ -89,17 +89,17 @@ def losses(*arriving: float) -> list[Loss]:
 def test_more_is_compressed_while_enough_arrives_and_steps_become_shorter(
     search: Search, arriving: tuple[float, ...], seconds: float, found: tuple[int, bool]
 ) -> None:
-    moved = GRAVAC._searched(search, losses(*arriving), seconds)
+    moved = GRAVAC._step_gravac(search, losses(*arriving), seconds)
     assert (moved.level, moved.is_over) == found
 
 
 def test_each_step_of_the_search_compresses_more_than_the_last_one() -> None:
     search, sent = Search(LEVEL), []
     for _ in range(3):
-        search = GRAVAC._searched(search, losses(0.9, 0.9, 0.9, 0.9), 0.0)
+        search = GRAVAC._step_gravac(search, losses(0.9, 0.9, 0.9, 0.9), 0.0)
         sent.append(str(GRAVAC.options[search.level]))
     assert sent == ["ef(topk:0.05)", "ef(topk:0.025)", "ef(topk:0.0125)"]
-    assert GRAVAC._searched(search, [Loss(0.0, [0.0] * len(GRAVAC.options))], 0.0) == search
+    assert GRAVAC._step_gravac(search, [Loss(0.0, [0.0] * len(GRAVAC.options))], 0.0) == search
 
 
 def test_what_an_option_loses_is_measured_of_its_own_message() -> None:

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from thinwire.data_parallel.exchanges.lowrank import orthonormal, product, revived, total
+from thinwire.data_parallel.exchanges.lowrank import orthonormal, product, revive, total
 
 
 @pytest.mark.parametrize("n", [1, 2, 3, 100, 1001])
@@ -40,7 +40,7 @@ def test_a_product_is_the_product() -> None:
 def test_a_column_that_vanished_comes_back() -> None:
     q = torch.ones(8, 2)
     q[:, 1] = 0
-    found = revived(q, 3)
+    found = revive(q, 3)
     assert torch.equal(found[:, 0], q[:, 0] / 2)  # columns are scaled by powers of two
     assert found[:, 1].abs().min() > 0
-    assert torch.equal(found, revived(q, 3))
+    assert torch.equal(found, revive(q, 3))

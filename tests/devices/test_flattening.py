@@ -22,7 +22,7 @@ def test_a_shared_prefix_has_the_loss_and_gradient_of_separate_chats(family):
 def quantized_stage(family):
     """Return a model of this year as one stage in NF4, with LoRA and micro-batches of 512."""
     config = todays.config_of(family).get_text_config()
-    model = loading.skeleton("", transformers.AutoModelForCausalLM, config, torch.float32)
+    model = loading.build_skeleton("", transformers.AutoModelForCausalLM, config, torch.float32)
     targets = ["in_proj", "q_proj", "v_proj"] if family == "nemotron-h" else "all-linear"
     stage = with_weights(model, "nf4", target_modules=targets)
     stage.tokens_per_pass = 512

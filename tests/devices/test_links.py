@@ -266,13 +266,13 @@ def decoding_threads(rank, size, device):
     """Return the names of the threads in which a step's messages are decoded."""
     _, pipeline = pipeline_on(rank, size, device, ("int8", "int8"))
     names = []
-    decoded = LinkReceiver._decoded
+    decoded = LinkReceiver._decode_message
 
     def noted(link, *arguments):
         names.append(threading.current_thread().name)
         return decoded(link, *arguments)
 
-    with mock.patch.object(LinkReceiver, "_decoded", noted):
+    with mock.patch.object(LinkReceiver, "_decode_message", noted):
         step(pipeline, 0)
     pipeline.close()
     return names

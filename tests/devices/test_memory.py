@@ -40,7 +40,7 @@ def untried():
     """Let each test meet a device that has not been tried or configured."""
 
     def forget():
-        attention_kernels._tried.cache_clear()
+        attention_kernels._try_kernel.cache_clear()
         devices._configure_allocator.cache_clear()
         devices._not_expandable.clear()
 
@@ -72,7 +72,7 @@ def without_grouped_kernels():
         with sdpa_kernel(SDPBackend.MATH) if is_grouped else contextlib.nullcontext():
             return own(query, key, *args, **kwargs)
 
-    attention_kernels._tried.cache_clear()
+    attention_kernels._try_kernel.cache_clear()
     with mock.patch.object(functional, "scaled_dot_product_attention", attention):
         yield
 
@@ -217,7 +217,7 @@ def test_a_prefix_takes_a_mask_unless_that_costs_the_fused_kernel(llama, masked)
     expected = stage(torch.cat([rows[:1].expand(3, -1), rows[1:]], dim=1))[:, 10:]
     with (
         mock.patch.object(
-            attention_kernels, "_tried", lambda *given: masked if given[-1] else "flash"
+            attention_kernels, "_try_kernel", lambda *given: masked if given[-1] else "flash"
         ),
         mock.patch.object(masks, "_attend_by_text", wraps=masks._attend_by_text) as split,
     ):
@@ -241,7 +241,7 @@ def test_a_machine_reports_its_kernel_and_its_allocator(llama, monkeypatch):
     config = settings(llama, f"--device={KIND}:0")
     with process_group():
         (usual,) = survey.gather_devices(config)[0].sites
-        attention_kernels._tried.cache_clear()
+        attention_kernels._try_kernel.cache_clear()
         monkeypatch.setenv("PYTORCH_ALLOC_CONF", "expandable_segments:False")
         with sdpa_kernel(SDPBackend.MATH):
             (other,) = survey.gather_devices(config)[0].sites

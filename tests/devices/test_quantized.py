@@ -61,7 +61,7 @@ def computing_in(dtype):
 def one_block(family, **sizes):
     """Return a model with one block on the meta device."""
     config = transformers.AutoConfig.for_model(family, vocab_size=64, num_hidden_layers=1, **sizes)
-    return loading.skeleton("", transformers.AutoModelForCausalLM, config, torch.float32)
+    return loading.build_skeleton("", transformers.AutoModelForCausalLM, config, torch.float32)
 
 
 def with_weights(model, form, **lora):
@@ -99,7 +99,7 @@ def test_widened_values_are_those_of_the_cpu_rounded_once(form, inputs, dtype):
     layer = quantized_layer(inputs, 90, form)
     expected = layer.weight.to(dtype)
     subnormal = 2**-24 if (form, dtype) == ("nf4", torch.float16) else 0
-    found = layer.to(KIND)._widened(dtype).cpu()
+    found = layer.to(KIND)._widen(dtype).cpu()
     torch.testing.assert_close(found, expected, atol=subnormal, rtol=0)
 
 
@@ -177,6 +177,6 @@ def test_bitsandbytes_is_checked_once_and_used_if_right(levels, calls, reason, m
     layer = quantized_layer(640, 8, "nf4")
     expected = layer.weight.bfloat16()
     for _ in range(2):
-        assert torch.equal(layer.to(KIND)._widened(torch.bfloat16).cpu(), expected)
+        assert torch.equal(layer.to(KIND)._widen(torch.bfloat16).cpu(), expected)
     assert module.calls == calls
     assert [reason in message for message in caplog.messages] == ([True] if reason else [])

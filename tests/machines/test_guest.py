@@ -20,7 +20,7 @@ from thinwire.config.config import Config, ConfigError
 from thinwire.launch.agent import leftovers, versions
 from thinwire.launch.agent.joiner import Joiner
 from thinwire.launch.job import RunOffer
-from thinwire.models.loading import configuration
+from thinwire.models.loading import load_config
 from thinwire.utils import foreign_code
 from thinwire.utils.installation import Installation
 
@@ -151,10 +151,10 @@ def test_a_plugin_that_a_later_message_names_is_not_run(no_code, tmp_path):
 def test_a_model_may_not_name_a_kernel_on_the_hub(no_code, tmp_path):
     config = {"model_type": "llama", "auto_map": {"AutoModel": "own.Model"}}
     (tmp_path / "config.json").write_text(json.dumps(config | {"attn_implementation": "sdpa"}))
-    configuration(tmp_path)
+    load_config(tmp_path)
     (tmp_path / "config.json").write_text(json.dumps(config | {"attn_implementation": "some/one"}))
     with pytest.raises(ValueError, match="some/one that its model names"):
-        configuration(tmp_path)
+        load_config(tmp_path)
 
 
 @pytest.mark.long

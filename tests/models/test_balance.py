@@ -9,17 +9,17 @@ import pytest
 
 import thinwire as tw
 from tests.models.families import made, tokens
-from thinwire.models import adapter_of
-from thinwire.models.balance import balanced, costs, thrifty
-from thinwire.models.tracing.watched import watched
+from thinwire.models import find_adapter
+from thinwire.models.balance import compute_costs, cut_evenly, cut_for_traffic
+from thinwire.models.tracing.watched import trace_model
 
 
 @pytest.mark.long
 def test_a_model_that_nobody_described_costs_what_its_adapter_finds() -> None:
     model = made("BertForSequenceClassification")
     for kind in ("time", "memory"):
-        pieces = costs(model, watched(model), kind, tokens(3))
-        known = costs(model, adapter_of(model), kind, tokens(3))
+        pieces = compute_costs(model, trace_model(model), kind, tokens(3))
+        known = compute_costs(model, find_adapter(model), kind, tokens(3))
         assert sum(pieces) == pytest.approx(sum(known), rel=0.05)
         assert max(pieces[1:-1]) == pytest.approx(max(known[1:-1]), rel=0.05)
 
@@ -40,14 +40,14 @@ def test_of_even_cuts_those_are_taken_that_send_the_least() -> None:
 
         ways = [*itertools.combinations(range(1, pieces), n - 1)]
         limit = 1.1 * min(map(dearest, ways)) + 1e-9
-        chosen = [stop for _, stop in thrifty(cost, crossing, n)][:-1]
+        chosen = [stop for _, stop in cut_for_traffic(cost, crossing, n)][:-1]
         assert dearest(chosen) <= limit
         assert sent(chosen) == min(sent(ends) for ends in ways if dearest(ends) <= limit)
 
 
 def test_cuts_that_all_send_as_much_are_the_most_even() -> None:
     cost = [3.0, 1.0, 1.0, 2.0, 2.0]
-    assert thrifty(cost, [], 3) == thrifty(cost, [4] * 4, 3) == balanced(cost, 3)
+    assert cut_for_traffic(cost, [], 3) == cut_for_traffic(cost, [4] * 4, 3) == cut_evenly(cost, 3)
 
 
 def test_weights_are_only_where_they_are_needed() -> None:

@@ -23,7 +23,7 @@ def test_bitsandbytes_passes_the_check_and_gives_the_weight(dtype, monkeypatch):
     quantized.quantize(layer, torch.randn(70, 650), "nf4")
     errors = {torch.bfloat16: 0, torch.float16: 2**-10, torch.float32: 1e-6}
     expected = layer.weight.to(dtype)
-    torch.testing.assert_close(layer._widened(dtype), expected, atol=0, rtol=errors[dtype])
+    torch.testing.assert_close(layer._widen(dtype), expected, atol=0, rtol=errors[dtype])
 
 
 def fake_bitsandbytes(levels):

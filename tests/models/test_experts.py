@@ -12,7 +12,7 @@ from tests.models import saved
 from thinwire.cli.train import read_arguments
 from thinwire.config.resumed_settings import evaluated
 from thinwire.models.experts import QuantizedExperts
-from thinwire.models.quantized import QuantizedLinear, parameters_of
+from thinwire.models.quantized import QuantizedLinear, count_parameters
 from thinwire.models.stored_weights import plain_name
 from thinwire.pipeline.single_process import process_group
 from thinwire.tasks.pretrained.model import Pretrained
@@ -118,7 +118,7 @@ def test_experts_take_a_share_of_the_memory_of_bfloat16(form, share):
     weight = torch.randn(2, 2048, 768)  # as the down projection of Qwen3-30B-A3B
     experts = QuantizedExperts(weight, False, form, "cpu")
     assert sum(x.nbytes for x in experts.buffers()) <= share * 2 * weight.numel()
-    assert parameters_of(experts) == weight.numel()
+    assert count_parameters(experts) == weight.numel()
 
 
 def test_nothing_as_large_as_an_expert_is_kept_for_the_backward_pass(tmp_path):

@@ -9,8 +9,8 @@ import thinwire as tw
 from tests.models import todays
 from thinwire.models.flattening import mixers
 from thinwire.models.flattening.trial import try_flattening
-from thinwire.models.shells import edited
-from thinwire.models.tracing.watched import watched
+from thinwire.models.shells import edit_copy
+from thinwire.models.tracing.watched import trace_model
 
 SIZES = {
     "vocab_size": 64,
@@ -60,8 +60,8 @@ def split(model, count):
     """Return the stages of a model's language model."""
     if not hasattr(model.config, "vision_config"):
         return tw.split(model, count)
-    adapter = watched(model)
-    return tw.split(edited(model, dict.fromkeys(adapter.towers(model))), count, adapter=adapter)
+    adapter = trace_model(model)
+    return tw.split(edit_copy(model, dict.fromkeys(adapter.towers(model))), count, adapter=adapter)
 
 
 def run_stages(stages, rows, **options):

@@ -19,7 +19,7 @@ def test_a_file_that_is_not_mapped_gives_the_same_tensors(tmp_path, monkeypatch)
     tensors |= {"scalar": torch.tensor(2.0), "empty": torch.empty(0, 3)}
     save_file(tensors, tmp_path / "file", {"format": "pt"})
     monkeypatch.setattr(files, "safe_open", mock.Mock(side_effect=RuntimeError("unable to mmap")))
-    with files.opened(tmp_path / "file") as file:
+    with files.open_tensors(tmp_path / "file") as file:
         assert save({name: file.get_tensor(name) for name in [*file.keys()]}) == save(tensors)
 
 
@@ -36,7 +36,7 @@ def test_a_file_that_is_larger_than_ram_and_swap_opens(tmp_path):
         file.write(len(text).to_bytes(8, "little") + text + bytes([1, 2, 3]))
         file.truncate(file.tell() + size)
     try:
-        with files.opened(path) as content:
+        with files.open_tensors(path) as content:
             assert content.get_tensor("small").tolist() == [1, 2, 3]
     finally:
         path.unlink()

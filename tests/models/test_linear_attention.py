@@ -13,7 +13,7 @@ import torch
 
 from tests.models import todays
 from tests.train.pretrained.test_adapters import configured
-from thinwire.models._transformers_internals import as_optional_kernel
+from thinwire.models._transformers_internals import find_optional_kernel
 from thinwire.models.linear_attention import avoid_whole_layer_kernels, describe_kernels
 from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.tasks.pretrained.task import CausalTask
@@ -30,7 +30,7 @@ def install(monkeypatch, model, name, kernel):
 
     source = inspect.getmodule(type(model))
     monkeypatch.setitem(sys.modules, "fast_kernels", types.SimpleNamespace(kernel=kernel))
-    fallback = as_optional_kernel(getattr(source, name)).fallback
+    fallback = find_optional_kernel(getattr(source, name)).fallback
     decorate = use_kernel_func_from_hub_with_fallback("kernel", "fast_kernels")
     monkeypatch.setattr(source, name, decorate(fallback))
 

@@ -15,7 +15,7 @@ from tests.models import todays
 from tests.models.test_tables import TABLE, TOKENS, count_bytes, model_of
 from thinwire.cli.train import read_arguments
 from thinwire.models.columns import whole_name
-from thinwire.models.packing import as_tuple
+from thinwire.models.packing import to_tuple
 from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.train.checkpoint.metrics import read_metrics
 
@@ -63,7 +63,7 @@ def run_stages(stages, x):
     """Return the logits, and the tensors that cross each cut."""
     crossings = [(x,)]
     for stage in stages:
-        crossings.append(as_tuple(stage(*crossings[-1])))
+        crossings.append(to_tuple(stage(*crossings[-1])))
     return crossings[-1][0], crossings[1:-1]
 
 

@@ -68,7 +68,7 @@ def test_a_stage_downloads_its_tensors_and_then_needs_no_hub(tmp_path, monkeypat
         # The first two requests are for the header.
         assert sum(hub.sent[2:]) == sum(x.nbytes for x in expected.values())
         monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
-        hub_module._opened.cache_clear()
+        hub_module._open_ranged.cache_clear()
         Files(MODEL).check_access()
         torch.testing.assert_close(tw.load(MODEL, 1, 2).state_dict(), expected, rtol=0, atol=0)
 
@@ -78,7 +78,7 @@ def test_a_cached_header_that_is_cut_short_is_fetched_again(hub):
     (header,) = Path(constants.HF_HUB_CACHE).rglob("header")
     whole = header.read_bytes()
     header.write_bytes(whole[:100])
-    hub_module._opened.cache_clear()
+    hub_module._open_ranged.cache_clear()
     assert fetch(hub, "b") == 8 + len(whole)  # The first request is for its length.
 
 
@@ -98,7 +98,7 @@ def test_the_client_does_not_take_ranges_for_the_file_and_its_download_replaces_
 
 def test_a_mapped_tensor_is_aligned_wherever_it_lies_in_its_piece(hub, monkeypatch):
     monkeypatch.setattr(hub_ranges, "_MAPPED_BYTES", 0)
-    tensor = Files(MODEL).remote(WHOLE).get_slice("b")
+    tensor = Files(MODEL).open_remote(WHOLE).get_slice("b")
     tensor.read(tensor.start - 5001, 3 * SIZE)
     assert fetch(hub, "bc") == 0
     assert tensor.values(0, 10).data_ptr() % 4 == 0

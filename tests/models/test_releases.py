@@ -11,12 +11,12 @@ import thinwire as tw
 from tests.models import saved
 from thinwire.config.by_name import build
 from thinwire.config.config import ConfigError
-from thinwire.models.releases import OLDEST, outdated
+from thinwire.models.releases import OLDEST, describe_outdated
 from thinwire.tasks.registry import task_of
 
 
 def test_installed_releases_will_do() -> None:
-    assert outdated() is None
+    assert describe_outdated() is None
 
 
 @pytest.mark.parametrize("name", OLDEST)

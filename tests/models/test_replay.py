@@ -17,6 +17,6 @@ def test_a_replay_repeats_in_place_operations_and_needs_no_other_input():
     table, hidden = torch.empty(5, device="meta"), torch.empty(3, device="meta")
     with Recording() as recording:
         bias, _ = biases(table, hidden)
-    replay = recording.behind(bias)
+    replay = recording.trace_back(bias)
     assert id(hidden) not in replay.needs
     assert replay({id(table): torch.arange(5.0)}, torch.device("cpu")).tolist() == [-1, 3, 5]

@@ -9,7 +9,7 @@ from torch.utils.flop_counter import FlopCounterMode
 
 import thinwire as tw
 from tests.models import families
-from thinwire.models.shrinking.rates import stepwise_order
+from thinwire.models.shrinking.rates import order_stepwise
 from thinwire.tasks.vision.resnet import ResNetStage
 
 
@@ -89,7 +89,7 @@ def test_the_stepwise_choice_drops_a_channel_whose_components_have_gone():
     matrix[0, :10, 0] = 1
     matrix[1:, 10] = 0.8 * torch.eye(2)
     assert matrix.square().sum((0, 2)).argmax() == 10
-    assert stepwise_order(matrix.flatten(1), 11)[-1] == 10
+    assert order_stepwise(matrix.flatten(1), 11)[-1] == 10
 
 
 def test_a_layer_whose_weight_is_read_stays():

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 import thinwire as tw
 from tests.models import todays
 from tests.models.families import CLASSES, LENGTH, VOCAB, tokens
-from thinwire.models import adapter_of
+from thinwire.models import find_adapter
 
 SIZES = {
     "hidden_size": 16,
@@ -311,7 +311,7 @@ def test_one_odd_place_among_equal_blocks_is_not_cut() -> None:
 
     model, x = Skipping(), torch.randn(3, 4)
     # The cuts before the blocks 4, 5 and 6 would lose the detached tensor.
-    pieces = adapter_of(model, x).pieces(model)
+    pieces = find_adapter(model, x).pieces(model)
     assert pieces > 1
     assert torch.equal(run(tw.split(model, pieces, example=x), x), model(x))
 

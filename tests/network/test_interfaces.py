@@ -31,13 +31,13 @@ def install(monkeypatch, machine):
 
 def test_an_interface_stands_for_its_ipv4_address(monkeypatch):
     install(monkeypatch, LAPTOP)
-    assert interfaces.address_of("wlan0") == "192.168.1.5"
-    assert interfaces.address_of("eth7") is None
+    assert interfaces.get_address("wlan0") == "192.168.1.5"
+    assert interfaces.get_address("eth7") is None
 
 
 def test_an_address_is_found_on_its_interface(monkeypatch):
     install(monkeypatch, LAPTOP)
-    found = [interfaces.interface_of(address) for address in ("10.8.0.2", "fe80::5", "10.8.0.3")]
+    found = [interfaces.find_interface(address) for address in ("10.8.0.2", "fe80::5", "10.8.0.3")]
     assert found == ["wg0", "wlan0", None]
 
 
@@ -84,7 +84,7 @@ def test_other_addresses_and_names_are_not_private(host):
     ],
 )
 def test_the_kind_of_an_address_says_who_reaches_it(interface, address, kind):
-    assert interfaces.kind_of(interface, address).partition(":")[0] == kind
+    assert interfaces.classify(interface, address).partition(":")[0] == kind
 
 
 def note_for(monkeypatch, host):

@@ -47,7 +47,7 @@ def test_a_ticket_can_be_neither_replayed_nor_altered():
     key, ticket, seen = Key(), Ticket(Way.DIRECT, b"link", b""), []
 
     def signed(challenge):
-        seen.append(ticket.signed(key.secret, challenge))
+        seen.append(ticket.sign(key.secret, challenge))
         return seen[-1]
 
     async def answers():

@@ -15,7 +15,7 @@ from tests.models import todays
 from tests.null_cuda.build import with_card
 from tests.plain_install import PLAIN
 from thinwire.config import spelling
-from thinwire.models._transformers_internals import as_saved, saved_layout
+from thinwire.models._transformers_internals import get_saved_layout, to_saved
 
 
 class Machine(NamedTuple):
@@ -38,7 +38,7 @@ def save_sparse_model(family, folder, **changes):
     todays.build(family).generation_config.save_pretrained(folder)
     with torch.device("meta"):
         model = getattr(transformers, config.architectures[0])(config)
-    tensors = as_saved(model, saved_layout(model.bfloat16()))
+    tensors = to_saved(model, get_saved_layout(model.bfloat16()))
     # A file that is larger than the RAM could not be mapped, and its holes would be read.
     shards = huggingface_hub.split_state_dict_into_shards_factory(
         tensors, get_storage_size=lambda x: x.nbytes, filename_pattern="model{suffix}.safetensors"

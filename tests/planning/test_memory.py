@@ -11,7 +11,7 @@ import transformers
 
 from tests.models import saved, todays
 from tests.train.pretrained.test_memory import CPU, settings
-from thinwire.models.attention_kernels import Heads, heads_of
+from thinwire.models.attention_kernels import Heads, get_heads
 from thinwire.models.counting.blocks import BlockCounter
 from thinwire.models.counting.storages import StorageCounter
 from thinwire.planning.arrange.balancing import Balancer
@@ -58,7 +58,7 @@ def test_fixed_segments_get_a_reserve_for_the_activations_alone() -> None:
     ],
 )
 def test_the_heads_are_read_from_any_configuration(kind: str, heads: Heads | None) -> None:
-    assert heads_of(transformers.AutoConfig.for_model(kind)) == heads
+    assert get_heads(transformers.AutoConfig.for_model(kind)) == heads
 
 
 def test_the_update_on_a_gpu_needs_a_copy_of_the_parameters() -> None:

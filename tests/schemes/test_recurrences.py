@@ -7,7 +7,7 @@ import torch
 
 from tests.schemes.links import Link, normal, visit
 from thinwire.schemes.prediction.fit import Fit
-from thinwire.schemes.prediction.outliers import ordinary_of
+from thinwire.schemes.prediction.outliers import count_ordinary
 
 WIDTH = 37
 LENGTHS = {4: 37, 9: 23, 2: 11}
@@ -125,4 +125,4 @@ def test_a_map_is_due_after_ten_steps_and_64_times_its_12_bytes(steps, nbytes, i
 
 
 def test_95_percent_of_the_positions_rounded_up_are_never_outliers():
-    assert [ordinary_of(count) for count in (1, 19, 21, 101)] == [1, 19, 20, 96]
+    assert [count_ordinary(count) for count in (1, 19, 21, 101)] == [1, 19, 20, 96]

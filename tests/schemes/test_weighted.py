@@ -165,7 +165,7 @@ def test_a_damaged_state_is_refused(name):
 def test_the_table_does_not_grow_with_the_vocabulary():
     statistics = TokenStatistics(8)
     statistics.learn(torch.arange(0, 150_000, 30).numpy(), normal(5000, 8))
-    assert TokenStatistics.restored(statistics.state_dict()).table.size == SLOTS
+    assert TokenStatistics.restore(statistics.state_dict()).table.size == SLOTS
 
 
 @pytest.mark.parametrize("spec", ["predicted(int4,by=token,weighted)", "delta(entropy:2,weighted)"])

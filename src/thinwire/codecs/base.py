@@ -188,9 +188,9 @@ class Codec(Named):
         """
         count, n = x2.shape
         for size, rows, spans in self._runs(count, n, sizes, x2.dtype):
-            values = _joined(x2[:, :size], rows)
-            rows_out = _joined(out, spans).view(len(values), self.row_nbytes(size, x2.dtype))
-            if not self._encode_rows(row_major(values), _joined(seeds, rows), rows_out):
+            values = _concat(x2[:, :size], rows)
+            rows_out = _concat(out, spans).view(len(values), self.row_nbytes(size, x2.dtype))
+            if not self._encode_rows(row_major(values), _concat(seeds, rows), rows_out):
                 return None
             if len(spans) > 1:
                 _spread(rows_out.flatten(), out, spans)
@@ -216,7 +216,7 @@ class Codec(Named):
             if size == 0:
                 continue
             n_rows = sum(run.stop - run.start for run in rows)
-            rows_bytes = _joined(payload, spans).view(n_rows, self.row_nbytes(size, y2.dtype))
+            rows_bytes = _concat(payload, spans).view(n_rows, self.row_nbytes(size, y2.dtype))
             values = self._decode_rows(rows_bytes, size, y2.dtype)
             if values is None:
                 return False
@@ -272,7 +272,7 @@ class Codec(Named):
         _check_tensor(self, x)
         self.check_dtype(x.dtype)
         count, n = layout(x.shape, rows)
-        x2 = _as_rows(x, count, n)
+        x2 = _to_rows(x, count, n)
         sizes = row_sizes(lengths, count, n)
         out = self.payload_buffer(x2, sizes, out)
         if out.numel() == 0:  # no values, in any number of rows
@@ -541,7 +541,7 @@ class Codec(Named):
             yield size, *by_size[size]
 
 
-def _joined(x: Tensor, parts: Sequence[slice]) -> Tensor:
+def _concat(x: Tensor, parts: Sequence[slice]) -> Tensor:
     """Return ``parts`` of the first dimension end to end; a single one is a view."""
     return x[parts[0]] if len(parts) == 1 else torch.cat([x[part] for part in parts])
 
@@ -613,7 +613,7 @@ def within(sizes: Sequence[int], width: int, device: torch.device) -> Tensor:
     return torch.arange(width, device=device) < ends[:, None]
 
 
-def _as_rows(x: Tensor, count: int, n: int) -> Tensor:
+def _to_rows(x: Tensor, count: int, n: int) -> Tensor:
     # only the views that change something: with cold caches each takes tens of microseconds
     if x.requires_grad or x.is_neg():
         x = x.detach().resolve_neg()

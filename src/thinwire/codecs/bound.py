@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from thinwire.codecs.base import Codec
-from thinwire.codecs.byte_planes import restored, shrunk
+from thinwire.codecs.byte_planes import restore, shrink
 from thinwire.codecs.valid import fill_valid, valid_values
 from thinwire.utils.errors import SpecError
 from thinwire.utils.spec import register
@@ -105,12 +105,12 @@ class ErrorBound(Codec):
         fits = np.abs(errors, out=errors) <= limit
         outliers = np.flatnonzero(~fits)
         multiples[outliers] = multiples[fits.argmax()] if fits.any() else 0
-        verbatim = _bytes_of(x)[outliers]
+        verbatim = _view_bytes(x)[outliers]
         rows = multiples.reshape(len(x2) if sizes is None else 1, -1)
         payload = self._payload(rows, step, outliers, verbatim)
         if payload is None or len(payload) >= len(out):
             # the rounded values, so that they do not depend on how a tensor was cut
-            _bytes_of(y)[outliers] = verbatim
+            _view_bytes(y)[outliers] = verbatim
             payload = y.view(torch.uint8)
         out[: len(payload)] = payload
         return len(payload)
@@ -125,13 +125,13 @@ class ErrorBound(Codec):
             return None
         distinct, places = _distinct_rows((rows - lowest).astype(_counting(levels)))
         gaps = np.diff(outliers, prepend=0).astype(np.uint32)
-        parts = [self._coded(numbers) for numbers in (distinct, places, gaps)]
+        parts = [self._pack(numbers) for numbers in (distinct, places, gaps)]
         counts = len(distinct), len(outliers), *map(len, parts)
         header = bytearray(_HEADER.pack(step, lowest, distinct.itemsize, *counts))
-        parts.append(shrunk(torch.from_numpy(verbatim.reshape(-1)), verbatim.shape[1]))
+        parts.append(shrink(torch.from_numpy(verbatim.reshape(-1)), verbatim.shape[1]))
         return torch.cat([torch.frombuffer(header, dtype=torch.uint8), *parts])
 
-    def _coded(self, numbers: NDArray[Any]) -> Tensor:
+    def _pack(self, numbers: NDArray[Any]) -> Tensor:
         """Return the bytes of unsigned integers, entropy-coded if they arrive sooner that way."""
         data = numbers.reshape(-1).view(np.uint8)
         if not len(data):
@@ -140,22 +140,22 @@ class ErrorBound(Codec):
         shares = counts[counts > 0] / counts.sum()
         saved_bits = 8 + shares @ np.log2(shares)  # of each byte
         pays = saved_bits / _rate(self.link) > 1 / _CODER_SPEED
-        return shrunk(torch.from_numpy(data), numbers.itemsize) if pays else torch.from_numpy(data)
+        return shrink(torch.from_numpy(data), numbers.itemsize) if pays else torch.from_numpy(data)
 
     def _decode_all(self, payload: Tensor, y2: Tensor, sizes: list[int] | None) -> bool:
         rows, n = y2.shape if sizes is None else (1, sum(sizes))
         try:
-            fill_valid(y2, sizes, _decoded(payload.cpu(), rows, n, y2.dtype))
+            fill_valid(y2, sizes, _decode(payload.cpu(), rows, n, y2.dtype))
         except (ValueError, IndexError, struct.error):
             return False
         return True
 
 
 @np.errstate(all="ignore")
-def _decoded(payload: Tensor, rows: int, n: int, dtype: torch.dtype) -> Tensor:
+def _decode(payload: Tensor, rows: int, n: int, dtype: torch.dtype) -> Tensor:
     """Return all values, 1-D; raises ValueError, IndexError or struct.error if it is damaged."""
     if len(payload) == rows * n * dtype.itemsize:
-        return restored(payload, rows * n, dtype.itemsize).view(dtype)
+        return restore(payload, rows * n, dtype.itemsize).view(dtype)
     header = _HEADER.unpack(payload[: _HEADER.size].numpy().tobytes())
     step, lowest, width, distinct, outliers, *sizes = header
     counts_fit = width in (1, 2, 4) and 0 < distinct <= rows and outliers <= rows * n < _MOST
@@ -169,8 +169,8 @@ def _decoded(payload: Tensor, rows: int, n: int, dtype: torch.dtype) -> Tensor:
         place_of = _numbers(places, rows, _counting(distinct))
         y = torch.from_numpy(y.view(torch.uint8).numpy()[place_of]).view(dtype)
     if outliers or len(verbatim):
-        exact = restored(verbatim, outliers, dtype.itemsize).view(outliers, dtype.itemsize)
-        _bytes_of(y)[_numbers(gaps, outliers, np.dtype("u4")).cumsum()] = exact.numpy()
+        exact = restore(verbatim, outliers, dtype.itemsize).view(outliers, dtype.itemsize)
+        _view_bytes(y)[_numbers(gaps, outliers, np.dtype("u4")).cumsum()] = exact.numpy()
     return y.view(-1)
 
 
@@ -209,9 +209,9 @@ def _counting(count: float) -> np.dtype[Any]:
 
 
 def _numbers(coded: Tensor, count: int, dtype: np.dtype[Any]) -> NDArray[Any]:
-    return restored(coded, count, dtype.itemsize).numpy().view(dtype)
+    return restore(coded, count, dtype.itemsize).numpy().view(dtype)
 
 
-def _bytes_of(x: Tensor) -> NDArray[Any]:
+def _view_bytes(x: Tensor) -> NDArray[Any]:
     """A view [values, bytes], through which a NaN keeps its payload."""
     return x.view(torch.uint8).numpy().reshape(-1, x.itemsize)

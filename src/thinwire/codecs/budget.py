@@ -91,7 +91,7 @@ class BudgetCodec(Codec):
     ) -> int | None:
         values = valid_values(x2, sizes)
         width = min(self.token_width or _PIECE, len(values))
-        tokens = as_tokens(values, width)
+        tokens = to_tokens(values, width)
         norms = token_kernels.norms(tokens)
         if norms is None:
             return None
@@ -126,7 +126,7 @@ class BudgetCodec(Codec):
         return True
 
     def row_energies(self, x: Tensor) -> list[float]:
-        tokens = as_tokens(valid_values(x, None), x.shape[1]) if x.numel() else None
+        tokens = to_tokens(valid_values(x, None), x.shape[1]) if x.numel() else None
         norms = None if tokens is None else token_kernels.norms(tokens)
         return super().row_energies(x) if norms is None else np.square(norms.rms(1)).tolist()
 
@@ -139,7 +139,7 @@ class BudgetCodec(Codec):
         """Decode into the tokens ``y``, and return whether the payload is valid."""
 
 
-def as_tokens(values: Tensor, width: int) -> Tensor:
+def to_tokens(values: Tensor, width: int) -> Tensor:
     """Cut 1-D ``values`` into tokens for the kernels, which are padded with zeros if necessary."""
     values = values if values.dtype in DTYPES else values.to(torch.float32)
     if len(values) % width:

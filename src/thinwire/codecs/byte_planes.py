@@ -22,7 +22,7 @@ from thinwire.codecs.valid import fill_valid, valid_values
 _SIZE = struct.Struct("<I")
 
 
-def shrunk(data: Tensor, width: int) -> Tensor:
+def shrink(data: Tensor, width: int) -> Tensor:
     """Code the bytes of values of ``width`` bytes, on the CPU; unchanged unless they shrink."""
     if not 0 < len(data) // width < 1 << 32:
         return data
@@ -34,9 +34,9 @@ def shrunk(data: Tensor, width: int) -> Tensor:
     return torch.cat(parts) if sum(map(len, parts)) < len(data) else data
 
 
-def restored(coded: Tensor, count: int, width: int) -> Tensor:
+def restore(coded: Tensor, count: int, width: int) -> Tensor:
     """Return the bytes of ``count`` values, in new memory; raises ValueError unless ``coded`` is
-    a result of ``shrunk`` for this number of values."""
+    a result of ``shrink`` for this number of values."""
     if len(coded) == count * width:
         return coded.clone(memory_format=torch.contiguous_format)
     data, at = np.empty((count, width), np.uint8), 0
@@ -83,14 +83,14 @@ class BytePlanes(Codec):
         values = given.to(self.to or given.dtype)
         if values is not given and _has_overflown(given, values):
             return None
-        coded = shrunk(values.view(torch.uint8), values.itemsize)
+        coded = shrink(values.view(torch.uint8), values.itemsize)
         out[: len(coded)] = coded
         return len(coded)
 
     def _decode_all(self, payload: Tensor, y2: Tensor, sizes: list[int] | None) -> bool:
         dtype, count = self.to or y2.dtype, y2.numel() if sizes is None else sum(sizes)
         try:
-            values = restored(payload.cpu(), count, dtype.itemsize).view(dtype)
+            values = restore(payload.cpu(), count, dtype.itemsize).view(dtype)
         except ValueError:
             return False
         if (narrow := saturated(values, y2.dtype)) is not values:

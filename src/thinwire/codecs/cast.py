@@ -61,18 +61,18 @@ class Cast(Codec):
             return True
         if not _all_finite(x, _DTYPES[self.to]):
             return False
-        if self._aligned(out):
+        if self._is_aligned(out):
             out.view(_DTYPES[self.to]).copy_(x)
         else:
             out.copy_(x.to(_DTYPES[self.to]).view(torch.uint8))
         return True
 
     def _decode_rows(self, payload: Tensor, n: int, dtype: torch.dtype) -> Tensor | None:
-        aligned = payload if self._aligned(payload) else payload.clone()
+        aligned = payload if self._is_aligned(payload) else payload.clone()
         values = aligned.view(_DTYPES[self.to])
         return values if _all_finite(values, values.dtype) else None
 
-    def _aligned(self, rows: Tensor) -> bool:
+    def _is_aligned(self, rows: Tensor) -> bool:
         """Return whether uint8 ``rows`` can be viewed as the target dtype."""
         size = _DTYPES[self.to].itemsize
         steps = (rows.storage_offset(), rows.data_ptr(), rows.stride(0))

@@ -88,7 +88,7 @@ class Entropy(BudgetCodec):
         return token_kernels.entropy_decode(Streams(words, sizes, escapes), model, y)
 
 
-def rounded(values: Tensor, payload: Tensor) -> Tensor:
+def round_to_step(values: Tensor, payload: Tensor) -> Tensor:
     """Round float32 ``values`` to the step of a valid payload.
 
     The result is the same for values that were encoded into it and for those that it decodes to.

@@ -35,7 +35,7 @@ class RandK(Codec):
     @property
     def values(self) -> Codec:
         """The codec of the kept values."""
-        return sparsity.values_of("randk", self.share)
+        return sparsity.get_value_codec("randk", self.share)
 
     @property
     def sparse(self) -> bool:

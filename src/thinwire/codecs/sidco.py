@@ -105,7 +105,7 @@ class Sidco(Counted):
 
     @property
     def values(self) -> Codec:
-        return sparsity.values_of("sidco", self.share)
+        return sparsity.get_value_codec("sidco", self.share)
 
     @property
     def sparse(self) -> bool:
@@ -134,7 +134,7 @@ class Sidco(Counted):
         if self._adaptions is not None and (passed or bool(magnitudes.any())):
             most = max(1, math.ceil(-math.log2(self.fraction)))
             self._adaptions[row] = self._adaptions[row].after(passed / asked, most)
-        above, passed = tails.corrected(magnitudes, fitted, passed, asked)
+        above, passed = tails.correct(magnitudes, fitted, passed, asked)
         if passed > self.most(x.shape[1]):
             return Selection(self.most(x.shape[1]))
         if 2 * passed >= asked:

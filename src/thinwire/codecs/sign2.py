@@ -24,8 +24,8 @@ class Sign2(TensorCodec):
     """A sign and one of two magnitudes."""
 
     def encode(self, x: Tensor) -> dict[str, Tensor | Bits]:
-        groups = _grouped(x.abs())
-        valid = _grouped(torch.ones_like(x))
+        groups = _group(x.abs())
+        valid = _group(torch.ones_like(x))
         mean = groups.sum(2) / valid.sum(2).clamp(min=1)
         large = (groups > mean[..., None]) & (valid > 0)
         small = ~large & (valid > 0)
@@ -45,7 +45,7 @@ class Sign2(TensorCodec):
         return torch.where(parts["negative"], -magnitudes, magnitudes)
 
 
-def _grouped(x: Tensor) -> Tensor:
+def _group(x: Tensor) -> Tensor:
     """[rows, groups, values], zeros at the end."""
     rest = -x.shape[1] % _GROUP
     return torch.nn.functional.pad(x, (0, rest)).view(len(x), -1, _GROUP)

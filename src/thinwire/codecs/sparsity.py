@@ -60,7 +60,7 @@ def shares_around(share: str) -> list[str]:
     return [f"{text}{slash}{coder}" for text in fitting]
 
 
-def values_of(name: str, share: str) -> Codec:
+def get_value_codec(name: str, share: str) -> Codec:
     """Return the codec of the kept values."""
     _, slash, coder = share.partition("/")
     return values_codec(name, coder) if slash else RAW

@@ -68,7 +68,7 @@ def threshold(x: Tensor, share: float, fit: Fit, stages: int) -> Fitted:
     return Fitted(above / scale, before / scale, count)
 
 
-def corrected(x: Tensor, fitted: Fitted, passed: int, wanted: int) -> tuple[Tensor, int]:
+def correct(x: Tensor, fitted: Fitted, passed: int, wanted: int) -> tuple[Tensor, int]:
     """Return a threshold that about ``wanted`` values of ``x`` exceed, and their exact number.
 
     ``passed`` values exceed the fitted threshold. The tail is taken to follow a power law between

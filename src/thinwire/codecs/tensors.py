@@ -135,7 +135,7 @@ def _forms(coder: TensorCodec, n: int) -> tuple[Form, ...]:
     device = "cpu" if n <= _MOST_ZEROS else "meta"
     x = torch.zeros((1, n), dtype=torch.float32, device=device)
     try:
-        tensors = _encoded(coder, x, torch.zeros(1, dtype=torch.int64, device=device))
+        tensors = _encode(coder, x, torch.zeros(1, dtype=torch.int64, device=device))
     except Exception as error:
         if device == "cpu":
             raise
@@ -143,10 +143,10 @@ def _forms(coder: TensorCodec, n: int) -> tuple[Form, ...]:
             f"codec {coder}: a row of {n} values; beyond {_MOST_ZEROS} its encode must run on "
             f"torch's meta device, but {type(error).__name__}: {str(error).partition(chr(10))[0]}"
         ) from error
-    return _forms_of(coder, tensors, 1, n)
+    return _list_forms(coder, tensors, 1, n)
 
 
-def _encoded(coder: TensorCodec, x: Tensor, seeds: Tensor) -> Mapping[str, Part]:
+def _encode(coder: TensorCodec, x: Tensor, seeds: Tensor) -> Mapping[str, Part]:
     tensors = coder.encode(x, seeds) if _takes_seeds(type(coder)) else coder.encode(x)
     if not isinstance(tensors, Mapping) or not all(isinstance(name, str) for name in tensors):
         raise ValueError(
@@ -155,7 +155,7 @@ def _encoded(coder: TensorCodec, x: Tensor, seeds: Tensor) -> Mapping[str, Part]
     return tensors
 
 
-def _forms_of(
+def _list_forms(
     coder: TensorCodec, parts_by_name: Mapping[str, Part], rows: int, n: int
 ) -> tuple[Form, ...]:
     most = coder.max_counts(n)
@@ -216,8 +216,8 @@ class OfTensors(Codec):
             return {}
         if not bool(torch.isfinite(values).all()):
             return None
-        tensors = _encoded(self.coder, values, seeds)
-        forms = _forms_of(self.coder, tensors, rows, n)
+        tensors = _encode(self.coder, values, seeds)
+        forms = _list_forms(self.coder, tensors, rows, n)
         for form, expected in zip(forms, self._forms(n), strict=False):
             if form != expected:
                 raise ValueError(
@@ -229,9 +229,9 @@ class OfTensors(Codec):
         return tensors
 
     def _decode_rows(self, payload: Tensor, n: int, dtype: torch.dtype) -> Tensor | None:
-        return self._decoded(packing.take(payload, self._forms(n)), payload.shape[0], n)
+        return self._run_decoder(packing.take(payload, self._forms(n)), payload.shape[0], n)
 
-    def _decoded(self, named_parts: Mapping[str, Any], rows: int, n: int) -> Tensor | None:
+    def _run_decoder(self, named_parts: Mapping[str, Any], rows: int, n: int) -> Tensor | None:
         """Decode parts with ``coder`` and check the result; None if it is not finite."""
         try:
             y = self.coder.decode(named_parts, n)
@@ -261,7 +261,7 @@ class OfRagged(OfTensors):
     ) -> int | None:
         count, n = x2.shape
         rows: list[Tensor] = [out[:0]] * count
-        for size, index in _by_size(sizes, count, n).items():
+        for size, index in _group_by_size(sizes, count, n).items():
             tensors = self._parts(x2[index, :size], seeds[index])
             if tensors is None:
                 return None
@@ -288,20 +288,20 @@ class OfRagged(OfTensors):
         if offset != payload.numel():
             raise ValueError(f"codec {self}: {payload.numel() - offset} bytes follow the last row")
         y2.zero_()
-        for size, index in _by_size(sizes, count, n).items():
+        for size, index in _group_by_size(sizes, count, n).items():
             if size == 0:
                 continue
             named_parts = packing.take_ragged(
                 [rows[i] for i in index], [counts[i] for i in index], self._forms(size)
             )
-            values = self._decoded(named_parts, len(index), size)
+            values = self._run_decoder(named_parts, len(index), size)
             if values is None:
                 return False
             y2[index, :size] = saturated(values, y2.dtype).to(y2.dtype)
         return True
 
 
-def _by_size(sizes: Sequence[int] | None, count: int, n: int) -> dict[int, list[int]]:
+def _group_by_size(sizes: Sequence[int] | None, count: int, n: int) -> dict[int, list[int]]:
     """Return the indices of the rows of each length."""
     rows_of: dict[int, list[int]] = {}
     for row, size in enumerate([n] * count if sizes is None else sizes):

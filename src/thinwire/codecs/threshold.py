@@ -46,7 +46,7 @@ class Threshold(Counted):
 
     @property
     def values(self) -> Codec:
-        return sparsity.values_of("threshold", self.factor)
+        return sparsity.get_value_codec("threshold", self.factor)
 
     @property
     def _times(self) -> Fraction:

@@ -26,7 +26,7 @@ import xxhash
 from numpy.typing import NDArray
 from torch import Tensor
 
-from thinwire.codecs.budget import BudgetCodec, Reader, as_tokens, nibbles
+from thinwire.codecs.budget import BudgetCodec, Reader, nibbles, to_tokens
 from thinwire.native import token_kernels
 from thinwire.native.tokens import LOG_ZERO, OCTAVE, Norms, logarithm, power
 from thinwire.utils.spec import register
@@ -62,7 +62,7 @@ class Tokenwise(BudgetCodec):
     stochastic = weighs_sinks = True
 
     def for_activations(self, activations: Tensor) -> Self:
-        tokens = as_tokens(activations, min(self.token_width, len(activations)))
+        tokens = to_tokens(activations, min(self.token_width, len(activations)))
         norms = token_kernels.norms(tokens)
         if norms is None:
             return self

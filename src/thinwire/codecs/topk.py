@@ -73,7 +73,7 @@ class TopK(Codec):
     @property
     def values(self) -> Codec:
         """The codec of the kept values."""
-        return sparsity.values_of("topk", self.share)
+        return sparsity.get_value_codec("topk", self.share)
 
     @property
     def stochastic(self) -> bool:
@@ -113,7 +113,7 @@ class TopK(Codec):
         if self.values == sparsity.RAW:
             starts = topk_kernels.encode(x, rows, out, None)
             return None if starts is None else int(starts[-1])
-        values, kept = self._values_of(rows, x)
+        values, kept = self._allocate(rows, x)
         starts = topk_kernels.encode(x, rows, out, values)
         if starts is None:
             return None
@@ -133,7 +133,7 @@ class TopK(Codec):
             coded = topk_kernels.take_values(rows, payload)
             if coded is None:
                 return False
-            values, kept = self._values_of(rows, y)
+            values, kept = self._allocate(rows, y)
             if not self.values._decode_all(coded, values, kept):
                 return False
         if not topk_kernels.decode(rows, payload, values, y):
@@ -185,7 +185,7 @@ class TopK(Codec):
         lengths = per_row({size: size for size in kept})
         return topk.Rows(lengths, per_row(kept), per_row(width), topk.modulus(self.fraction))
 
-    def _values_of(self, rows: topk.Rows, x: Tensor) -> tuple[Tensor, list[int] | None]:
+    def _allocate(self, rows: topk.Rows, x: Tensor) -> tuple[Tensor, list[int] | None]:
         """Allocate the kept values, [rows, most kept], and return how many each row has."""
         count = len(rows.kept)
         most = int(rows.kept.max()) if count else 0

@@ -39,12 +39,12 @@ class Zfp(Codec):
             raise SpecError(f"zfp: a rate of {self.rate} bits is not within {_LEAST_RATE} … 32")
         _zfpy()
 
-    def _padded(self, n: int) -> int:
+    def _round_up(self, n: int) -> int:
         """The values of a row in whole blocks and whole bytes."""
         return n + -n % (8 if self.rate % 2 else 4)
 
     def row_nbytes(self, n: int, dtype: torch.dtype) -> int:
-        return self._padded(n) * self.rate // 8
+        return self._round_up(n) * self.rate // 8
 
     def _encode_rows(self, x: Tensor, seeds: Tensor, out: Tensor) -> bool:
         if x.numel() == 0:
@@ -52,7 +52,7 @@ class Zfp(Codec):
         x = x.to("cpu", torch.float32)
         if not float(x.abs().max()) < _HUGE:
             return False
-        padding = x[:, -1:].expand(-1, self._padded(x.shape[1]) - x.shape[1])
+        padding = x[:, -1:].expand(-1, self._round_up(x.shape[1]) - x.shape[1])
         values = torch.cat([x, padding], 1).hardshrink(_TINY).view(-1)
         stream = _zfpy().compress_numpy(values.numpy(), rate=self.rate, write_header=False)
         out.copy_(
@@ -62,7 +62,7 @@ class Zfp(Codec):
 
     def _decode_rows(self, payload: Tensor, n: int, dtype: torch.dtype) -> Tensor | None:
         # the header is never received: ZFP would read as far as it says. It reads whole words.
-        header = _header(len(payload) * self._padded(n), self.rate)
+        header = _header(len(payload) * self._round_up(n), self.rate)
         stream = b"".join([header, payload.cpu().numpy().tobytes(), bytes(16)])
         values = torch.from_numpy(_zfpy().decompress_numpy(stream)).view(len(payload), -1)
         return values[:, :n].to(payload.device) if all_finite(values) else None

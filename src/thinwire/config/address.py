@@ -85,7 +85,7 @@ def parse_listen(text: str) -> tuple[str, int]:
 
 def find_address(interface: str | None, setting: str = "--link.interface") -> str:
     """Return the address of an interface, or "" for None; raises ConfigError if it is unknown."""
-    address = interfaces.address_of(interface) if interface else ""
+    address = interfaces.get_address(interface) if interface else ""
     if address is None:
         names = ", ".join(dict.fromkeys(name for name, _ in interfaces.addresses()))
         raise ConfigError(f"{setting} is {interface}, but there are {names}")

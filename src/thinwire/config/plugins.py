@@ -75,7 +75,7 @@ def load_all(files: Sequence[str], quiet: bool = False) -> list[str]:
 
 def list_sources(file: Path) -> list[str]:
     """The names of the sources and adapters that a plugin file which has been run registers."""
-    return [one for name in _find_modules(file.resolve()) for one in spec.noted(name)]
+    return [one for name in _find_modules(file.resolve()) for one in spec.list_noted(name)]
 
 
 def load_installed() -> list[str]:
@@ -107,7 +107,7 @@ def hash_plugins(files: Sequence[str]) -> bytes:
 
 def _list_imported_names(path: Path) -> list[str]:
     """What a module that was imported from ``path`` otherwise, as by an entry point, registers."""
-    return next((spec.names_of(name) for name in _find_modules(path)), [])
+    return next((spec.list_names(name) for name in _find_modules(path)), [])
 
 
 def _find_modules(path: Path) -> Iterator[str]:

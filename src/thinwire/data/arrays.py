@@ -54,7 +54,7 @@ class ImageFile(NamedTuple):
 Splits = dict[Part, list[ImageFile]]
 
 
-def _idx_files(folder: Path) -> dict[str, dict[str, Path]]:
+def _find_idx_files(folder: Path) -> dict[str, dict[str, Path]]:
     """Return the IDX files of images and labels in ``folder``, by the prefix of their names.
 
     Each file may be in a folder of its own name, as some programs unpack it.
@@ -69,16 +69,16 @@ def _idx_files(folder: Path) -> dict[str, dict[str, Path]]:
     return files
 
 
-def _cifar_batches(folder: Path) -> dict[int, Path]:
+def _find_cifar_files(folder: Path) -> dict[int, Path]:
     """Return CIFAR-10's training files by their numbers."""
     batches = {int(m[1]): p for p in folder.iterdir() if (m := _BATCH.fullmatch(p.name))}
     return dict(sorted(batches.items()))
 
 
-def root_of(folder: Path) -> Path | None:
+def find_root(folder: Path) -> Path | None:
     """Return ``folder`` or its only subfolder if it has IDX or CIFAR files, and otherwise None."""
     for _ in range(_MOST_NESTED):
-        if _idx_files(folder) or _cifar_batches(folder) or (folder / "train.bin").is_file():
+        if _find_idx_files(folder) or _find_cifar_files(folder) or (folder / "train.bin").is_file():
             return folder
         inside = [f for f in folder.iterdir() if f.is_dir() and f.name[0] not in "._"]
         if len(inside) != 1:
@@ -88,27 +88,27 @@ def root_of(folder: Path) -> Path | None:
 
 
 def read(root: Path, check_size: SizeCheck) -> tuple[Splits, int]:
-    """Return the files of each split in a folder that ``root_of`` found, and the number of classes.
+    """Return the files of each split in a folder from ``find_root``, and the number of classes.
 
     Raises:
         DataError: A file is missing or damaged.
         OSError: A file cannot be read.
     """
-    pairs = _idx_files(root)
-    return _idx_splits(root, pairs, check_size) if pairs else _cifar_splits(root, check_size)
+    pairs = _find_idx_files(root)
+    return _read_idx_splits(root, pairs, check_size) if pairs else _read_cifar(root, check_size)
 
 
 def find(folder: Path) -> Pictures | None:
     """Return the IDX or CIFAR images below ``folder``, or None. Raises as ``read`` does."""
-    root = root_of(folder)
+    root = find_root(folder)
     if root is None:
         return None
     splits, _ = read(root, lambda size, path: None)
-    parts = {split: _as_pictures(files) for split, files in splits.items()}
-    return Pictures(tuple(labels.ordered(parts["train"].labels)), parts, "images")
+    parts = {split: _to_images(files) for split, files in splits.items()}
+    return Pictures(tuple(labels.sort_names(parts["train"].labels)), parts, "images")
 
 
-def _idx_splits(
+def _read_idx_splits(
     root: Path, pairs: dict[str, dict[str, Path]], check_size: SizeCheck
 ) -> tuple[Splits, int]:
     for pair in pairs.values():
@@ -123,11 +123,11 @@ def _idx_splits(
             f"{root} has {names}; name a folder with one file of images to train on, and at most "
             "one to test on, such as t10k-images-idx3-ubyte"
         )
-    train = _idx_pair(pairs[trained[0]], check_size)
+    train = _read_idx_pair(pairs[trained[0]], check_size)
     classes = int(train.labels.max()) + 1
     if not tested:
         return {"train": [train]}, classes
-    test = _idx_pair(pairs[tested[0]], check_size)
+    test = _read_idx_pair(pairs[tested[0]], check_size)
     if test.pixels.shape[1:] != train.pixels.shape[1:]:
         sizes = ["×".join(map(str, file.pixels.shape[2:])) for file in (train, test)]
         raise DataError(f"{root} trains on {sizes[0]} and tests on {sizes[1]}")
@@ -139,7 +139,7 @@ def _idx_splits(
     return {"train": [train], "test": [test]}, classes
 
 
-def _idx_pair(pair: dict[str, Path], check_size: SizeCheck) -> ImageFile:
+def _read_idx_pair(pair: dict[str, Path], check_size: SizeCheck) -> ImageFile:
     pixels = read_idx(pair["images"], 3, check_size)
     numbers = read_idx(pair["labels"], 1, check_size)
     if len(pixels) != len(numbers):
@@ -152,14 +152,14 @@ def _idx_pair(pair: dict[str, Path], check_size: SizeCheck) -> ImageFile:
 
 def read_idx(path: Path, dimensions: int, check_size: SizeCheck) -> np.ndarray:
     """Return the uint8 values of an IDX file with this many dimensions. Raises as ``read`` does."""
-    size = _size(path)
+    size = _get_size(path)
     try:
         with path.open("rb") as start:  # Browsers unpack a download, and may keep its name.
             magic = start.read(2)
         is_packed = magic == b"\x1f\x8b" or (path.suffix == ".gz" and magic != bytes(2))
         most = size * (_MOST_INFLATED if is_packed else 1)
         with gzip.open(path) if is_packed else path.open("rb") as file:
-            shape = _idx_shape(file.read(4 + 4 * dimensions), dimensions, path)
+            shape = _parse_idx_shape(file.read(4 + 4 * dimensions), dimensions, path)
             count, values = math.prod(shape), b""
             if not count:
                 raise DataError(f"{path} is empty: its header says {shape}")
@@ -175,7 +175,7 @@ def read_idx(path: Path, dimensions: int, check_size: SizeCheck) -> np.ndarray:
     return np.frombuffer(bytearray(values), np.uint8).reshape(shape)
 
 
-def _idx_shape(head: bytes, dimensions: int, path: Path) -> tuple[int, ...]:
+def _parse_idx_shape(head: bytes, dimensions: int, path: Path) -> tuple[int, ...]:
     wanted = bytes([0, 0, _UNSIGNED_BYTE, dimensions])
     if head[:4] != wanted:
         raise DataError(
@@ -187,23 +187,23 @@ def _idx_shape(head: bytes, dimensions: int, path: Path) -> tuple[int, ...]:
     return struct.unpack(f">{dimensions}I", head[4:])
 
 
-def _cifar_splits(root: Path, check_size: SizeCheck) -> tuple[Splits, int]:
+def _read_cifar(root: Path, check_size: SizeCheck) -> tuple[Splits, int]:
     """Read CIFAR-10, or CIFAR-100 with its fine labels."""
     train, test, label_bytes, classes = [root / "train.bin"], root / "test.bin", 2, 100
-    if batches := _cifar_batches(root):
+    if batches := _find_cifar_files(root):
         for number in range(1, max(batches)):
             if number not in batches:
                 raise DataError(f"{root} has no data_batch_{number}.bin")
         train, test, label_bytes, classes = [*batches.values()], root / "test_batch.bin", 1, 10
     tested = [test] if test.exists() else []
-    check_size(sum(map(_size, train + tested)), root)
-    splits: Splits = {"train": [_cifar_file(path, label_bytes, classes) for path in train]}
+    check_size(sum(map(_get_size, train + tested)), root)
+    splits: Splits = {"train": [_read_cifar_file(path, label_bytes, classes) for path in train]}
     if tested:
-        splits["test"] = [_cifar_file(test, label_bytes, classes)]
+        splits["test"] = [_read_cifar_file(test, label_bytes, classes)]
     return splits, classes
 
 
-def _cifar_file(path: Path, label_bytes: int, classes: int) -> ImageFile:
+def _read_cifar_file(path: Path, label_bytes: int, classes: int) -> ImageFile:
     content, record = np.fromfile(path, np.uint8), label_bytes + math.prod(_CIFAR_SHAPE)
     if not len(content) or len(content) % record:
         raise DataError(
@@ -220,23 +220,23 @@ def _cifar_file(path: Path, label_bytes: int, classes: int) -> ImageFile:
     return ImageFile(path, records[:, label_bytes:].reshape(-1, *_CIFAR_SHAPE), numbers)
 
 
-def _size(path: Path) -> int:
+def _get_size(path: Path) -> int:
     if not path.is_file():
         raise DataError(f"{path} is not a file")
     return path.stat().st_size
 
 
-def _as_pictures(files: list[ImageFile]) -> PicturePart:
+def _to_images(files: list[ImageFile]) -> PicturePart:
     def pictures() -> Iterator[Picture]:
         for file in files:
             for number, pixels in enumerate(file.pixels):
-                yield _picture(file.path, number, pixels.transpose(1, 2, 0))
+                yield _encode_image(file.path, number, pixels.transpose(1, 2, 0))
 
     sources = frozenset(str(p) for file in files for p in (file.path, file.labels_path) if p)
     return PicturePart([str(number) for file in files for number in file.labels], pictures, sources)
 
 
-def _picture(path: Path, number: int, pixels: np.ndarray) -> Picture:
+def _encode_image(path: Path, number: int, pixels: np.ndarray) -> Picture:
     """Return an image ``[height, width, channels]`` as a PGM or PPM file."""
     height, width, channels = pixels.shape
     head = f"P{5 if channels == 1 else 6} {width} {height} 255\n".encode()

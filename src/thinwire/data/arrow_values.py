@@ -18,7 +18,7 @@ import pyarrow
 from pyarrow import compute, types
 
 from thinwire.data import column_names, conversations, message_parts
-from thinwire.data.columns import plain
+from thinwire.data.columns import fold_name
 
 Decoder = Callable[[Any], Any]
 #: A column, and the keys that lead to a value inside of it. Lists on the way have no key.
@@ -118,7 +118,7 @@ def _is_list(kind: Any) -> bool:
 
 
 def _is_text_column(name: str) -> bool:
-    return plain(name) in _TEXT_COLUMNS
+    return fold_name(name) in _TEXT_COLUMNS
 
 
 def _may_be_written(path: _Path) -> bool:

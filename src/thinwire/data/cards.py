@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 
-from thinwire.data.splits import Part, plain_part
+from thinwire.data.splits import Part, find_plain_split
 from thinwire.utils.errors import DataError
 
 CARD = "README.md"
@@ -20,7 +20,7 @@ _HEADER = re.compile(r"\s*---\n(.*?\n)---", re.DOTALL)
 _NAME = re.compile(r"[\w.]+")
 
 
-def _header(folder: Path) -> str:
+def _read_header(folder: Path) -> str:
     """Return the YAML header of the card in ``folder`` if it lists configurations, else ''."""
     with contextlib.suppress(OSError):
         match = _HEADER.match((folder / CARD).read_text(encoding="utf-8-sig", errors="replace"))
@@ -29,14 +29,14 @@ def _header(folder: Path) -> str:
     return ""
 
 
-def declares(folder: Path) -> bool:
+def declares_splits(folder: Path) -> bool:
     """Return whether ``folder`` says which files its splits have."""
     return bool(find_split_cards(folder))
 
 
 def find_split_cards(folder: Path) -> list[Path]:
     """Return the files of ``folder`` that say which files its splits have."""
-    found = [folder / CARD] if _header(folder) else []
+    found = [folder / CARD] if _read_header(folder) else []
     if (folder / SAVED).is_file():
         found.append(folder / SAVED)
     return found
@@ -45,11 +45,11 @@ def find_split_cards(folder: Path) -> list[Path]:
 def has_config(folder: Path, name: str) -> bool:
     """Return whether the card in ``folder`` has this configuration, without importing datasets."""
     named = rf"""config_name: *["']?{re.escape(name)}["']? *([,}}#]|$)"""
-    return re.search(named, _header(folder), re.MULTILINE) is not None
+    return re.search(named, _read_header(folder), re.MULTILINE) is not None
 
 
 @contextlib.contextmanager
-def _asking_datasets(name: str) -> Iterator[None]:
+def _explain_errors(name: str) -> Iterator[None]:
     """Turn whatever the datasets library raises about the data ``name`` into one line."""
     try:
         yield
@@ -62,7 +62,7 @@ def _asking_datasets(name: str) -> Iterator[None]:
         raise DataError(f"can't read the splits of {name}: {reason}") from None
 
 
-def splits(name: str, folder: Path, config: str | None = None) -> dict[str, list[str]]:
+def find_splits(name: str, folder: Path, config: str | None = None) -> dict[str, list[str]]:
     """Return the files of each split, relative to ``folder`` and in the order of their rows.
 
     Args:
@@ -74,7 +74,7 @@ def splits(name: str, folder: Path, config: str | None = None) -> dict[str, list
         DataError: The card is faulty, or has several configurations and none is chosen.
     """
     folder = folder.resolve()
-    with _asking_datasets(name):
+    with _explain_errors(name):
         if (folder / SAVED).is_file():
             saved = json.loads((folder / SAVED).read_text(encoding="utf-8"))["splits"]
             return {
@@ -85,16 +85,16 @@ def splits(name: str, folder: Path, config: str | None = None) -> dict[str, list
         from datasets import data_files
         from datasets.utils.metadata import MetadataConfigs
 
-        configs = MetadataConfigs.from_dataset_card_data(yaml.safe_load(_header(folder)) or {})
+        configs = MetadataConfigs.from_dataset_card_data(yaml.safe_load(_read_header(folder)) or {})
         configs = MetadataConfigs({str(key): value for key, value in configs.items()})
         config = config or configs.get_default_config_name()
         if configs and config not in configs:
             raise DataError(
-                f"{name} has {len(configs)} configurations: {_listed(configs)}; name one, as "
+                f"{name} has {len(configs)} configurations: {_show(configs)}; name one, as "
                 f"{name}/{next(iter(configs))}"
             )
         chosen = configs.get(config, {})
-        base = glob.escape((folder / _inside(name, chosen.get("data_dir") or "")).as_posix())
+        base = glob.escape((folder / _check_inside(name, chosen.get("data_dir") or "")).as_posix())
         patterns = data_files.sanitize_patterns(
             chosen.get("data_files") or data_files.get_data_patterns(base)
         )
@@ -102,7 +102,7 @@ def splits(name: str, folder: Path, config: str | None = None) -> dict[str, list
         for split, some in patterns.items():
             for pattern in some:
                 with contextlib.suppress(FileNotFoundError):
-                    matches = data_files.resolve_pattern(_inside(name, pattern), base)
+                    matches = data_files.resolve_pattern(_check_inside(name, pattern), base)
                     found[split] += [Path(file).relative_to(folder).as_posix() for file in matches]
         return found
 
@@ -112,17 +112,17 @@ def is_inside(path: str) -> bool:
     return not re.search(r"^[/\\~]|^\w:|::|://|(^|[/\\])\.\.($|[/\\])", path)
 
 
-def _inside(name: str, pattern: str) -> str:
+def _check_inside(name: str, pattern: str) -> str:
     if not is_inside(pattern):
         raise DataError(f"the card of {name} names {pattern}, which is outside the data set")
     return pattern
 
 
-def _listed(names: Collection[str]) -> str:
+def _show(names: Collection[str]) -> str:
     return ", ".join(list(names)[:8]) + (", …" if len(names) > 8 else "")
 
 
-def chosen(
+def choose_splits(
     name: str, found: Mapping[str, Collection[object]], spec: str | None, validating: bool
 ) -> dict[str, Part]:
     """Return the splits of ``found`` that are read, each with what it is used for.
@@ -135,24 +135,24 @@ def chosen(
     """
     there = [split for split in found if found[split]]
     if spec is not None:
-        named = [split for split, _, _ in spans(name, spec)]
+        named = [split for split, _, _ in parse_spans(name, spec)]
         if lacking := [split for split in named if split not in there]:
-            raise DataError(f"{name} has no split '{lacking[0]}', only {_listed(there) or 'none'}")
+            raise DataError(f"{name} has no split '{lacking[0]}', only {_show(there) or 'none'}")
         return dict.fromkeys(named, "train")
-    parts = {split: part for split in there if (part := plain_part(split))}
+    parts = {split: part for split in there if (part := find_plain_split(split))}
     for wanted in ("validation", "test", "train") if validating else ("train",):
         if some := [split for split in parts if parts[split] == wanted]:
             first: dict[str, Part] = dict.fromkeys(some, "train")
             return first if validating else first | parts
     if not there:
-        raise DataError(f"{name} has no files for its splits {_listed(found)}")
+        raise DataError(f"{name} has no files for its splits {_show(found)}")
     raise DataError(
-        f"{name} has no split '{'validation' if validating else 'train'}', only {_listed(there)}; "
+        f"{name} has no split '{'validation' if validating else 'train'}', only {_show(there)}; "
         f"name one, as {name}#{there[0]}"
     )
 
 
-def spans(
+def parse_spans(
     name: str, spec: str, count: Callable[[str], int] = lambda _: sys.maxsize
 ) -> list[tuple[str, int, int]]:
     """Return the split, first row and end of each term of ``spec``, such as ``train[:20%]+test``.
@@ -161,7 +161,7 @@ def spans(
     """
     if _NAME.fullmatch(spec):  # importing datasets takes seconds
         return [(spec, 0, sys.maxsize)]
-    with _asking_datasets(f"{name}#{spec}"):
+    with _explain_errors(f"{name}#{spec}"):
         from datasets import ReadInstruction
 
         names = re.findall(r"(?:^|\+)\s*([\w.]+)", spec)

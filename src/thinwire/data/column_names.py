@@ -1,4 +1,4 @@
-"""The usual names of table columns, in the spelling of ``columns.plain``."""
+"""The usual names of table columns, in the spelling of ``columns.fold_name``."""
 
 from __future__ import annotations
 

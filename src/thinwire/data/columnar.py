@@ -31,21 +31,21 @@ def read(file: File, head: bytes, restores_values: bool = False) -> Table:
     except ImportError:
         raise DataError(f"{file.name} needs pyarrow: pip install 'thinwire[tables]'") from None
     form = "parquet" if head.startswith(b"PAR1") else "arrow"
-    packed = None if file.path else file.unpacked()
+    packed = None if file.path else file.unpack()
 
     @contextlib.contextmanager
-    def opened() -> Iterator[tuple[Any, Iterator[Any]]]:
+    def open_batches() -> Iterator[tuple[Any, Iterator[Any]]]:
         """The schema and the batches."""
         try:
             with pyarrow.memory_map(str(file.path)) if packed is None else packed.start() as source:
-                yield _batches(source, head)
+                yield _read_batches(source, head)
         except pyarrow.ArrowException as error:
             reason = str(error).partition("\n")[0].rstrip(".")
             raise DataError(f"{file.name} is not a valid {form} file: {reason}") from None
         except OSError as error:
             raise DataError(f"can't read {file.name}: {error}") from None
 
-    with opened() as (schema, _):
+    with open_batches() as (schema, _):
         columns = tuple(name for name in schema.names if not name.startswith(_INDEX))
         known = schema.metadata or {}
 
@@ -53,26 +53,26 @@ def read(file: File, head: bytes, restores_values: bool = False) -> Table:
     def make_decoders() -> dict[str, Callable[[Any], Any]]:
         from thinwire.data import arrow_values  # which needs pyarrow
 
-        with opened() as (schema, batches):
+        with open_batches() as (schema, batches):
             return arrow_values.make_decoders(schema, batches)
 
     def rows() -> Iterator[Row]:
         number = 0
         decoders = make_decoders() if restores_values else {}
-        with opened() as (_, batches):
+        with open_batches() as (_, batches):
             for batch in batches:
-                for row in _texts(batch.select(columns)).to_pylist():
+                for row in _decode_texts(batch.select(columns)).to_pylist():
                     for name, decode in decoders.items():
                         if row.get(name) is not None:
                             row[name] = decode(row[name])
                     number += 1
                     yield f"row {number}", row
 
-    classes, item_classes = _classes(known), _classes(known, in_lists=True)
+    classes, item_classes = _read_classes(known), _read_classes(known, in_lists=True)
     return Table(file.name, form, columns, rows, classes=classes, item_classes=item_classes)
 
 
-def _batches(source: Any, head: bytes) -> tuple[Any, Iterator[Any]]:
+def _read_batches(source: Any, head: bytes) -> tuple[Any, Iterator[Any]]:
     from pyarrow import feather, ipc, parquet
 
     if head.startswith(b"PAR1"):
@@ -88,7 +88,7 @@ def _batches(source: Any, head: bytes) -> tuple[Any, Iterator[Any]]:
     return stream.schema, iter(stream)
 
 
-def _texts(batch: Any) -> Any:
+def _decode_texts(batch: Any) -> Any:
     """The batch with texts that were stored as bytes, as older programs do, as texts."""
     import pyarrow
 
@@ -100,7 +100,9 @@ def _texts(batch: Any) -> Any:
     return batch
 
 
-def _classes(metadata: dict[bytes, bytes], in_lists: bool = False) -> dict[str, tuple[str, ...]]:
+def _read_classes(
+    metadata: dict[bytes, bytes], in_lists: bool = False
+) -> dict[str, tuple[str, ...]]:
     """The names of numbered classes, which the datasets library stores beside the columns."""
     try:
         features = json.loads(metadata.get(b"huggingface", b"{}"))["info"]["features"]

@@ -23,8 +23,8 @@ def read(file: File, encoding: str) -> Table | None:
     The tags are the last column, the words the first that has no numbers; columns between them are
     called ``column 2``, ….
     """
-    with encodings.opened(file, encoding) as text:
-        sample = [fields for _, fields in itertools.islice(_lines(text), _SAMPLE) if fields]
+    with encodings.open_text(file, encoding) as text:
+        sample = [fields for _, fields in itertools.islice(_iter_lines(text), _SAMPLE) if fields]
     widths = set(map(len, sample))
     if len(widths) != 1 or min(widths) < 2 or OUTSIDE not in {fields[-1] for fields in sample}:
         return None
@@ -34,8 +34,8 @@ def read(file: File, encoding: str) -> Table | None:
     names[int(numbered and width > 2)], names[-1] = WORDS, TAGS
 
     def rows() -> Iterator[Row]:
-        with encodings.opened(file, encoding) as text:
-            for number, sentence in _sentences(text):
+        with encodings.open_text(file, encoding) as text:
+            for number, sentence in _iter_sentences(text):
                 for place, fields in enumerate(sentence):
                     if len(fields) != width:
                         raise DataError(
@@ -48,7 +48,7 @@ def read(file: File, encoding: str) -> Table | None:
     return Table(file.name, "conll", tuple(names), rows)
 
 
-def _lines(text: io.TextIOWrapper) -> Iterator[tuple[int, list[str]]]:
+def _iter_lines(text: io.TextIOWrapper) -> Iterator[tuple[int, list[str]]]:
     """The fields of each line with its number; none where a sentence ends."""
     for number, line in enumerate(text, 1):
         fields = line.rstrip("\r\n").split("\t") if "\t" in line else line.split()
@@ -56,9 +56,9 @@ def _lines(text: io.TextIOWrapper) -> Iterator[tuple[int, list[str]]]:
         yield number, [] if is_comment or not any(map(str.strip, fields)) else fields
 
 
-def _sentences(text: io.TextIOWrapper) -> Iterator[tuple[int, Sequence[list[str]]]]:
+def _iter_sentences(text: io.TextIOWrapper) -> Iterator[tuple[int, Sequence[list[str]]]]:
     """The fields of all words of each sentence, with the number of its first line."""
-    for has_words, lines in itertools.groupby(_lines(text), key=lambda line: bool(line[1])):
+    for has_words, lines in itertools.groupby(_iter_lines(text), key=lambda line: bool(line[1])):
         if has_words:
             found = list(lines)
             yield found[0][0], [fields for _, fields in found]

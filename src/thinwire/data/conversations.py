@@ -67,15 +67,15 @@ def read(value: Any, rules: int = RULES) -> list[Message]:
     ``role`` or ``from`` says who speaks, in any usual spelling; other roles stay as they are.
     """
     value = _split_printed_texts(value, rules)
-    value = _parsed(value) if isinstance(value, str) else value
+    value = _parse_literal(value) if isinstance(value, str) else value
     if isinstance(value, Mapping):
         inner = next((value[name] for name in _INSIDE if name in value), None)
         if inner is not None and switches(rules).converts_chat_forms:
-            chat = opened(read(inner, rules), value.get(SYSTEM), rules)
+            chat = add_system(read(inner, rules), value.get(SYSTEM), rules)
             if switches(rules).reads_template_arguments:
                 chat = add_template_arguments(chat, value.get(TEMPLATE_ARGUMENTS))
-            return equipped(chat, value.get("tools"), rules)
-        value = _transposed(value) if inner is None else inner
+            return add_tools(chat, value.get("tools"), rules)
+        value = _transpose(value) if inner is None else inner
     if not isinstance(value, Sequence) or isinstance(value, str | bytes) or not value:
         raise ValueError("is not a list of messages with role and content")
     value = decode_messages(value, rules)
@@ -88,8 +88,8 @@ def read(value: Any, rules: int = RULES) -> list[Message]:
         ]
     messages: list[Message] = []
     for entry in value:
-        for one in _rewritten(entry, rules) if switches(rules).converts_chat_forms else [entry]:
-            messages += _messages(one, len(messages) + 1, rules)
+        for one in _rewrite(entry, rules) if switches(rules).converts_chat_forms else [entry]:
+            messages += _read_entry(one, len(messages) + 1, rules)
     if not messages:
         raise EmptyError("has no messages", "no text")
     return _merge_calls(messages) if switches(rules).merges_calls else messages
@@ -114,7 +114,7 @@ def _split_printed_texts(value: Any, rules: int) -> Any:
     is_printed = isinstance(value, str) and _PRINTED_OBJECTS.fullmatch(value)
     if is_printed and switches(rules).decodes_listed_json:
         with contextlib.suppress(ValueError):
-            return [_parsed(text) for text in re.findall(_PRINTED_OBJECT, value)]
+            return [_parse_literal(text) for text in re.findall(_PRINTED_OBJECT, value)]
     return value
 
 
@@ -122,7 +122,7 @@ def _decode_object(entry: Any) -> Any:
     """Return the object that a text is the JSON of; anything else as it is."""
     if isinstance(entry, str) and entry.lstrip().startswith("{"):
         with contextlib.suppress(ValueError):
-            if isinstance(decoded := _parsed(entry), Mapping):
+            if isinstance(decoded := _parse_literal(entry), Mapping):
                 return decoded
     return entry
 
@@ -149,7 +149,7 @@ def _continues_turn(last: Message, call: Message) -> bool:
     return is_learned(last) == is_learned(call) and not both_think
 
 
-def _rewritten(entry: Any, rules: int) -> list[Any]:
+def _rewrite(entry: Any, rules: int) -> list[Any]:
     """Return the usual form of a message, which may be none or several."""
     if not isinstance(entry, Mapping):
         return [entry]
@@ -168,7 +168,7 @@ def _rewritten(entry: Any, rules: int) -> list[Any]:
         return [entry]
     said = next((key for key in SAID if entry.get(key) is not None), None)
     is_null = said is None and any(key in entry for key in SAID)
-    role = role_of(entry[speaker])
+    role = get_role(entry[speaker])
     if not switches(rules).reads_empty_messages:
         if role == SYSTEM and is_null:
             return []
@@ -180,38 +180,38 @@ def _rewritten(entry: Any, rules: int) -> list[Any]:
             return []
     elif role == TOOL and said and message_parts.is_tool_data(entry[said]):
         entry = {**entry, said: message_parts.format_result(entry[said])}
-    return message_parts.rewritten(entry, speaker, said, rules)
+    return message_parts.rewrite(entry, speaker, said, rules)
 
 
-def role_of(speaker: Any) -> str | None:
+def get_role(speaker: Any) -> str | None:
     """Return the usual role that ``speaker`` spells; None if it spells none."""
-    return _ROLES.get(_plain(speaker)) if isinstance(speaker, str) else None
+    return _ROLES.get(_fold_role(speaker)) if isinstance(speaker, str) else None
 
 
-def pair(first: str, second: str) -> list[Message]:
+def make_pair(first: str, second: str) -> list[Message]:
     """Return the content of a record with two texts that are classified together."""
     return [{"role": _OF_A_PAIR, "content": text} for text in (first, second)]
 
 
 def is_pair(content: Any) -> bool:
-    """Return whether ``pair`` has made the content of a record."""
+    """Return whether ``make_pair`` has made the content of a record."""
     return not isinstance(content, str) and content[0]["role"] == _OF_A_PAIR
 
 
-def unquoted(value: Any) -> Any:
+def parse_cell(value: Any) -> Any:
     """Return the messages or SQuAD's answers that a cell has as text; other values as they are."""
     if not isinstance(value, str):
         return value
-    if looks_like_one(value) or _MESSAGE.match(value) or _ANSWERS.match(value):
+    if looks_like_chat(value) or _MESSAGE.match(value) or _ANSWERS.match(value):
         with contextlib.suppress(ValueError):
-            return _parsed(_ARRAY.sub(r"\1", value) if _ANSWERS.match(value) else value)
+            return _parse_literal(_ARRAY.sub(r"\1", value) if _ANSWERS.match(value) else value)
     return value
 
 
 def are_messages(value: Any) -> bool:
     """Return whether a list or an object is meant as messages, not as JSON to be written."""
     if isinstance(value, Mapping):
-        value = next((value[name] for name in _INSIDE if name in value), None) or _transposed(value)
+        value = next((value[name] for name in _INSIDE if name in value), None) or _transpose(value)
     return isinstance(value, list) and any(map(is_message, value))
 
 
@@ -233,54 +233,56 @@ def is_message(value: Any) -> bool:
     if not isinstance(value, Mapping):
         return False
     speaker = next((value[key] for key in SPEAKERS if isinstance(value.get(key), str)), "")
-    return _plain(speaker) in _ROLES and any(key in value for key in (*SAID, "tool_calls"))
+    return _fold_role(speaker) in _ROLES and any(key in value for key in (*SAID, "tool_calls"))
 
 
-def exchange(prompt: Any, answer: Any, marked: bool = False, rules: int = RULES) -> list[Message]:
+def make_exchange(
+    prompt: Any, answer: Any, marked: bool = False, rules: int = RULES
+) -> list[Message]:
     """Return the messages of a question and its answer, each a text or a list of messages.
 
     The answer's messages may include the question. With ``marked``, the first message of the answer
-    gets the mark that ``completion`` reads.
+    gets the mark that ``find_completion`` reads.
     """
-    said = _side(answer, ASSISTANT, rules)
+    said = _read_side(answer, ASSISTANT, rules)
     if said[0]["role"] != ASSISTANT:
         return said
     if marked:
         are_texts = isinstance(prompt, str) and isinstance(answer, str | int | float)
         said[0] = said[0] | {COMPLETION: "text" if are_texts else "messages"}
-    return [*_side(prompt, USER, rules), *said]
+    return [*_read_side(prompt, USER, rules), *said]
 
 
-def completion(messages: Sequence[Message]) -> tuple[int, bool]:
-    """Return the place at which the answer of an ``exchange`` begins, and whether the exchange is
+def find_completion(messages: Sequence[Message]) -> tuple[int, bool]:
+    """Return the place at which the answer of an exchange begins, and whether the exchange is
     nothing but two plain texts. Unless it is marked, the answer is its last message."""
     place = next((i for i, m in enumerate(messages) if COMPLETION in m), len(messages) - 1)
     are_texts = messages[place].get(COMPLETION) == "text"
     return place, are_texts and len(messages) == 2 and "tools" not in messages[0]
 
 
-def opened(messages: list[Message], system: Any, rules: int = RULES) -> list[Message]:
+def add_system(messages: list[Message], system: Any, rules: int = RULES) -> list[Message]:
     """Prepend the text of a system column, unless the conversation has a system message."""
     if not system or messages[0]["role"] == SYSTEM:
         return messages
-    said = _content(system, rules)
+    said = _read_content(system, rules)
     return [{"role": SYSTEM, "content": said}, *messages] if said.strip() else messages
 
 
-def equipped(messages: list[Message], tools: Any, rules: int = RULES) -> list[Message]:
+def add_tools(messages: list[Message], tools: Any, rules: int = RULES) -> list[Message]:
     """Add the ``tools`` that the assistant may call, with names and parameters, to the first
     message."""
     if not tools:
         return messages
     tools = _split_printed_texts(tools, rules)
-    tools = _parsed(tools) if isinstance(tools, str) else tools
+    tools = _parse_literal(tools) if isinstance(tools, str) else tools
     if isinstance(tools, list) and switches(rules).decodes_listed_json:
         tools = [_decode_object(tool) for tool in tools]
     if not isinstance(tools, list) or not all(isinstance(tool, Mapping) for tool in tools):
         raise ValueError("has tools that are not a list of objects")
     if switches(rules).converts_tool_forms:
-        tools = [one for tool in tools for one in _declared(tool)]
-    functions = [tool if "function" in tool else _function(tool, rules) for tool in tools]
+        tools = [one for tool in tools for one in _list_functions(tool)]
+    functions = [tool if "function" in tool else _to_function(tool, rules) for tool in tools]
     return [{**messages[0], "tools": functions}, *messages[1:]] if functions else messages
 
 
@@ -288,7 +290,7 @@ def add_template_arguments(messages: list[Message], arguments: Any) -> list[Mess
     """Add arguments for the chat template, an object or its JSON, to the first message."""
     if isinstance(arguments, str):
         with contextlib.suppress(ValueError):
-            arguments = _parsed(arguments)
+            arguments = _parse_literal(arguments)
     if arguments in (None, "", {}):
         return messages
     if not isinstance(arguments, Mapping) or not all(isinstance(key, str) for key in arguments):
@@ -298,14 +300,14 @@ def add_template_arguments(messages: list[Message], arguments: Any) -> list[Mess
     return [{**messages[0], TEMPLATE_ARGUMENTS: filled}, *messages[1:]] if filled else messages
 
 
-def _declared(tool: Mapping[str, Any]) -> list[Any]:
+def _list_functions(tool: Mapping[str, Any]) -> list[Any]:
     """Return the functions that Gemini groups in one tool, or else the tool itself."""
     group = tool.get("functionDeclarations") or tool.get("function_declarations")
     is_group = isinstance(group, list) and all(isinstance(one, Mapping) for one in group)
     return list(group or ()) if is_group else [tool]
 
 
-def _function(tool: Mapping[str, Any], rules: int) -> dict[str, Any]:
+def _to_function(tool: Mapping[str, Any], rules: int) -> dict[str, Any]:
     names = {}
     if switches(rules).converts_chat_forms:
         names["input_schema"] = "parameters"  # Anthropic's word
@@ -318,7 +320,7 @@ def is_learned(message: Message) -> bool:
     return message["role"] == ASSISTANT and message.get("weight") is not False
 
 
-def _side(value: Any, role: str, rules: int) -> list[Message]:
+def _read_side(value: Any, role: str, rules: int) -> list[Message]:
     if isinstance(value, Mapping) and isinstance(value.get("text"), list):  # several right answers
         value = value["text"]
     if isinstance(value, list) and all(isinstance(text, str) for text in value):
@@ -332,9 +334,9 @@ def _side(value: Any, role: str, rules: int) -> list[Message]:
     return read(value, rules)
 
 
-def _parsed(text: str) -> Any:
+def _parse_literal(text: str) -> Any:
     """Parse JSON, or the Python literal that pandas writes into a .csv for a list."""
-    for parse in (json.loads, ast.literal_eval, _printed):
+    for parse in (json.loads, ast.literal_eval, _parse_numpy):
         try:
             return parse(text.strip())
         except (ValueError, SyntaxError, RecursionError, MemoryError, tokenize.TokenError):
@@ -342,7 +344,7 @@ def _parsed(text: str) -> Any:
     raise ValueError("is a text, neither JSON nor a list of messages")
 
 
-def _printed(text: str) -> Any:
+def _parse_numpy(text: str) -> Any:
     """Parse a list as numpy prints it, without commas between its objects."""
     tokens = [token.string for token in tokenize.generate_tokens(io.StringIO(text).readline)]
     filled = ["[", *filter(str.strip, tokens[1:])]
@@ -353,12 +355,12 @@ def _printed(text: str) -> Any:
     return ast.literal_eval(" ".join(parted))
 
 
-def looks_like_one(text: str) -> bool:
+def looks_like_chat(text: str) -> bool:
     """Whether a text is meant as a conversation, even if it is damaged."""
     return re.match(r"""\s*\[\s*\{\s*["'](role|from|content|value)["']\s*:""", text) is not None
 
 
-def _transposed(value: Mapping[str, Any]) -> Any:
+def _transpose(value: Mapping[str, Any]) -> Any:
     """Messages that are kept as a list of roles and one of contents."""
     columns = [column for column in value.values() if isinstance(column, list)]
     if len(columns) < len(value) or len({len(column) for column in columns}) != 1:
@@ -366,20 +368,20 @@ def _transposed(value: Mapping[str, Any]) -> Any:
     return [dict(zip(value, row, strict=True)) for row in zip(*columns, strict=True)]
 
 
-def _messages(entry: Any, number: int, rules: int) -> list[Message]:
+def _read_entry(entry: Any, number: int, rules: int) -> list[Message]:
     """One message, or those of a turn that names who speaks by its keys or by its order."""
     if isinstance(entry, Sequence) and not isinstance(entry, str | bytes) and len(entry) == 2:
-        return exchange(entry[0], entry[1], rules=rules)
+        return make_exchange(entry[0], entry[1], rules=rules)
     if not isinstance(entry, Mapping):
         raise ValueError(f"has {type(entry).__name__} as message {number}, not role and content")
     speaker = next((key for key in SPEAKERS if isinstance(entry.get(key), str)), None)
     if not (entry[speaker].strip() if speaker else SPEAKERS[0] not in entry):
         raise ValueError(f"has an empty role in message {number}")
     if speaker is None:
-        return _by_role_keys(entry, number, rules)
+        return _read_role_keys(entry, number, rules)
     said = next((key for key in SAID if key in entry), None)
     others = {k: v for k, v in entry.items() if k not in (speaker, said) and v not in (None, [])}
-    called = _plain(entry[speaker])
+    called = _fold_role(entry[speaker])
     message = {"role": _ROLES.get(called, entry[speaker]), **others}
     if any(message.get(mark, 1) in (0, "0") for mark in ("weight", "train")):
         message["weight"] = False  # other than the 0 of runs that learned it all the same
@@ -397,7 +399,7 @@ def _messages(entry: Any, number: int, rules: int) -> list[Message]:
     elif reads_empty and content in ([], [""]):
         is_silent = message["role"] in (USER, ASSISTANT) and not others.keys() & _SAID_BESIDE
     if "tool_calls" in message:
-        message["tool_calls"] = _calls(message["tool_calls"], rules)
+        message["tool_calls"] = _read_calls(message["tool_calls"], rules)
     elif is_silent:
         fault = f"has nothing that the {message['role']} says in message {number}"
         raise EmptyError(fault, "no text in a message")
@@ -405,26 +407,26 @@ def _messages(entry: Any, number: int, rules: int) -> list[Message]:
         raise ValueError(f"has no text in message {number}, only {', '.join(map(str, entry))}")
     if "tools" in message and switches(rules).converts_chat_forms:
         # These tools come from a part, in which they are JSON.
-        message = equipped([message], message.pop("tools"), rules)[0]
-    return [{"role": message.pop("role"), "content": _content(content, rules), **message}]
+        message = add_tools([message], message.pop("tools"), rules)[0]
+    return [{"role": message.pop("role"), "content": _read_content(content, rules), **message}]
 
 
-def _by_role_keys(entry: Mapping[str, Any], number: int, rules: int) -> list[Message]:
+def _read_role_keys(entry: Mapping[str, Any], number: int, rules: int) -> list[Message]:
     """Return the messages of an entry whose keys are roles, such as ``user`` and ``assistant``."""
-    roles = {key: _ROLES.get(_plain(key)) for key, said in entry.items() if said is not None}
+    roles = {key: _ROLES.get(_fold_role(key)) for key, said in entry.items() if said is not None}
     if not roles or None in roles.values():
         raise ValueError(f"has no role in message {number}, only {', '.join(map(str, entry))}")
     turns = list(roles)
     if switches(rules).converts_chat_forms:
         turns.sort(key=lambda key: _ORDER.index(roles[key]))
-    return [{"role": roles[key], "content": _content(entry[key], rules)} for key in turns]
+    return [{"role": roles[key], "content": _read_content(entry[key], rules)} for key in turns]
 
 
-def _plain(role: str) -> str:
+def _fold_role(role: str) -> str:
     return unicodedata.normalize("NFKC", role).strip(" :.#*").casefold()
 
 
-def _content(content: Any, rules: int) -> str:
+def _read_content(content: Any, rules: int) -> str:
     """Return the content of a message as one text; a list of parts may only contain texts."""
     if content is None:
         return ""
@@ -447,12 +449,12 @@ def _content(content: Any, rules: int) -> str:
     return "".join(texts)
 
 
-def _calls(calls: Any, rules: int) -> list[Any]:
+def _read_calls(calls: Any, rules: int) -> list[Any]:
     """Calls of tools with their arguments as an object, which templates write out."""
-    calls = _parsed(calls) if isinstance(calls, str) else calls
+    calls = _parse_literal(calls) if isinstance(calls, str) else calls
     found = []
     for given in calls if isinstance(calls, list) else [calls]:
-        call = _parsed(given) if isinstance(given, str) else given
+        call = _parse_literal(given) if isinstance(given, str) else given
         if not isinstance(call, Mapping):
             raise ValueError(f"has {type(call).__name__} where the call of a tool belongs")
         inner = call.get("function") or {k: call[k] for k in call if k != "type"}
@@ -463,19 +465,21 @@ def _calls(calls: Any, rules: int) -> list[Any]:
         if switches(rules).converts_tool_forms and key is not None:
             function["arguments"] = function.pop(key)
         if isinstance(function.get("arguments"), str):
-            function["arguments"] = _arguments(function["arguments"], function["name"], rules)
+            function["arguments"] = _decode_arguments(
+                function["arguments"], function["name"], rules
+            )
         outer = {k: v for k, v in call.items() if k == "id" and v is not None}
         found.append({**outer, "type": "function", "function": function})
     return found
 
 
-def _arguments(text: str, name: str, rules: int) -> Any:
+def _decode_arguments(text: str, name: str, rules: int) -> Any:
     """Decode the arguments of a call, which some files have encoded as JSON more than once."""
     try:
-        value = _parsed(text) if text.strip() else {}
+        value = _parse_literal(text) if text.strip() else {}
     except ValueError:
         raise ValueError(f"has a call of {name} whose arguments are not JSON") from None
     decodes_again = switches(rules).converts_tool_forms
     if decodes_again and isinstance(value, str) and value.lstrip()[:1] in ("", "{", "[", '"'):
-        return _arguments(value, name, rules)
+        return _decode_arguments(value, name, rules)
     return value

@@ -63,12 +63,12 @@ def read(file: File, encoding: str, is_named_so: bool, rules: int = RULES) -> Ta
     lines = lines[:-1] if is_cut else lines
     if is_named_so and lines:
         limits.check_columns(file.name, 1 + max(map(lines[0].count, _SEPARATORS)))
-    form = _form(lines, file.ending, is_named_so)
+    form = _detect_form(lines, file.ending, is_named_so)
     if form is None:
         return None
     if switches(rules).trusts_valid_tables:
         others = _SEPARATORS if is_named_so else ""
-        form = _valid(lines, form, others, len(sample) == _SAMPLE) or form
+        form = _find_valid_form(lines, form, others, len(sample) == _SAMPLE) or form
     omitted: dict[str, str] = {}
     usual = {",": "csv", "\t": "tsv"}
     notes = list(form.header.notes)
@@ -78,11 +78,13 @@ def read(file: File, encoding: str, is_named_so: bool, rules: int = RULES) -> Ta
     def rows() -> Iterator[Row]:
         above: int | None = form.above
         if form.is_valid:
-            with encodings.opened(file, encoding) as text:
-                above = yield from _valid_rows(text, form, file.name, omitted)
+            with encodings.open_text(file, encoding) as text:
+                above = yield from _iter_valid_rows(text, form, file.name, omitted)
         if above is not None:
-            with encodings.opened(file, encoding) as text:
-                yield from _rows(text, dataclasses.replace(form, above=above), file.name, omitted)
+            with encodings.open_text(file, encoding) as text:
+                yield from _iter_rows(
+                    text, dataclasses.replace(form, above=above), file.name, omitted
+                )
 
     names, plain = form.header.names, None
     is_plain = form.header.is_plain and not form.spaced and not form.escaped
@@ -94,7 +96,7 @@ def read(file: File, encoding: str, is_named_so: bool, rules: int = RULES) -> Ta
     )
 
 
-def _valid(lines: list[str], guess: Form, separators: str, is_cut: bool) -> Form | None:
+def _find_valid_form(lines: list[str], guess: Form, separators: str, is_cut: bool) -> Form | None:
     """Return the form in which Python's ``csv`` reads the lines consistently, if there is one."""
     single = None
     for separator in dict.fromkeys(guess.separator.replace(_NONE, "") + separators):
@@ -119,12 +121,12 @@ def _valid(lines: list[str], guess: Form, separators: str, is_cut: bool) -> Form
     return single
 
 
-def _valid_rows(
+def _iter_valid_rows(
     text: io.TextIOWrapper, form: Form, name: str, omitted: dict[str, str]
 ) -> Generator[Row, None, int | None]:
     """Yield rows as Python's ``csv`` reads them; return the lines above the first faulty one."""
     header, done = form.header, form.above
-    lines = itertools.islice(_lines(text, name), done, None)
+    lines = itertools.islice(_iter_lines(text, name), done, None)
     reader = csv.reader(lines, delimiter=form.separator, skipinitialspace=form.spaced, strict=True)
     names, length = [*header.names], max(header.width, header.shape.length)
     try:
@@ -147,17 +149,19 @@ def _valid_rows(
     return None
 
 
-def _lines(text: io.TextIOWrapper, name: str) -> Iterator[str]:
+def _iter_lines(text: io.TextIOWrapper, name: str) -> Iterator[str]:
     for number, line in enumerate(iter(functools.partial(text.readline, limits.LONGEST_ROW), "")):
         if len(line) == limits.LONGEST_ROW:
             raise limits.too_long(f"{name} line {number + 1}")
         yield line
 
 
-def _rows(text: io.TextIOWrapper, form: Form, name: str, omitted: dict[str, str]) -> Iterator[Row]:
+def _iter_rows(
+    text: io.TextIOWrapper, form: Form, name: str, omitted: dict[str, str]
+) -> Iterator[Row]:
     header, names, width = form.header, form.header.names, form.header.width
     is_plain = header.is_plain
-    for number, fields in _records(text, form, name):
+    for number, fields in _iter_records(text, form, name):
         where = f"line {number}"
         if is_plain and len(fields) == width and fields[0].strip() not in ("", names[0]):
             yield where, dict(zip(names, fields, strict=True))
@@ -167,13 +171,13 @@ def _rows(text: io.TextIOWrapper, form: Form, name: str, omitted: dict[str, str]
             omitted[where] = _REPEATED
 
 
-def _records(text: io.TextIOWrapper, form: Form, name: str) -> Iterator[tuple[int, list[str]]]:
+def _iter_records(text: io.TextIOWrapper, form: Form, name: str) -> Iterator[tuple[int, list[str]]]:
     """Each row's first line, counted from 1, and its fields.
 
     Quotes go around fields, which may have line breaks then. Where that can't be, as in a table
     with tabs whose texts begin with a quote, they are a part of the text.
     """
-    every = _lines(text, name)
+    every = _iter_lines(text, name)
     number = sum(1 for _ in itertools.islice(every, form.above)) + 1
 
     def read_on() -> list[str]:
@@ -181,7 +185,7 @@ def _records(text: io.TextIOWrapper, form: Form, name: str) -> Iterator[tuple[in
         while size < _BLOCK and (line := next(every, "")):
             lines.append(line)
             size += len(line)
-        return _unescaped(lines) if form.escaped else lines
+        return _unescape(lines) if form.escaped else lines
 
     lines = read_on()
     while lines:
@@ -202,7 +206,7 @@ def _records(text: io.TextIOWrapper, form: Form, name: str) -> Iterator[tuple[in
             is_open = reader.line_num == len(lines) and len(lines) - start < _LONGEST_RECORD
             more = read_on() if is_open else []
             if not more:
-                fields = _literal(lines[start], form.separator)
+                fields = _split_line(lines[start], form.separator)
                 if len(fields) != form.header.width:
                     raise DataError(
                         f"{name} line {number + start} has a quote that can't be read: {error}; "
@@ -216,7 +220,7 @@ def _records(text: io.TextIOWrapper, form: Form, name: str) -> Iterator[tuple[in
 
 def _separate(lines: list[str], form: Form) -> list[list[str]] | None:
     """The rows of lines with quotes around them all, where these are no text with line breaks."""
-    rows = [_literal(line, form.separator) for line in lines]
+    rows = [_split_line(line, form.separator) for line in lines]
     are_rows = form.separator != _NONE and all(
         len(fields) == form.header.width and not any(field.startswith(" ") for field in fields[1:])
         for fields in rows
@@ -224,7 +228,7 @@ def _separate(lines: list[str], form: Form) -> list[list[str]] | None:
     return rows if are_rows else None
 
 
-def _unescaped(lines: list[str]) -> list[str]:
+def _unescape(lines: list[str]) -> list[str]:
     return [line.replace('\\"', '""') for line in lines]
 
 
@@ -236,15 +240,15 @@ def _is_intact(lines: list[str], separator: str) -> bool:
         return False
 
 
-def _literal(line: str, separator: str) -> list[str]:
+def _split_line(line: str, separator: str) -> list[str]:
     return line.rstrip("\r\n").split(separator)
 
 
-def _form(lines: list[str], ending: str, is_named_so: bool) -> Form | None:
+def _detect_form(lines: list[str], ending: str, is_named_so: bool) -> Form | None:
     """The form in which the first lines are a table."""
     skipped, candidates, escaped = 0, _SEPARATORS, False
     if any('\\"' in line for line in lines):
-        plain = _unescaped(lines)
+        plain = _unescape(lines)
         escaped = any(_is_intact(plain, s) and not _is_intact(lines, s) for s in _SEPARATORS)
         lines = plain if escaped else lines
     if lines and (match := _SEPARATOR_LINE.fullmatch(lines[0])):

@@ -33,7 +33,7 @@ _OTHERS = (
 )
 
 
-def encoding_of(file: File, is_table: bool = False) -> str | None:
+def detect(file: File, is_table: bool = False) -> str | None:
     """The name that Python has for a file's encoding; None where the file is no text.
 
     ``is_table``: its name says so; then its cells may have any control characters.
@@ -43,7 +43,7 @@ def encoding_of(file: File, is_table: bool = False) -> str | None:
         for mark, name in _MARKS.items():
             if chunk.startswith(mark):
                 return name
-        if wide := _wide(chunk):
+        if wide := _detect_utf16(chunk):
             return wide
         is_text = is_table and chunk[:1] >= b" " and _is_utf8(chunk, len(chunk) == _CHUNK)
         if _is_binary(chunk) and not is_text:
@@ -63,16 +63,16 @@ def encoding_of(file: File, is_table: bool = False) -> str | None:
 
 
 @contextlib.contextmanager
-def opened(file: File, encoding: str) -> Iterator[io.TextIOWrapper]:
+def open_text(file: File, encoding: str) -> Iterator[io.TextIOWrapper]:
     """A file as text, with its line ends. A line that is not in ``encoding`` is a DataError."""
     with file.open() as stream:
         try:
             yield io.TextIOWrapper(stream, encoding, newline="")
         except UnicodeDecodeError:
-            raise _fault(file, encoding) from None
+            raise _explain_fault(file, encoding) from None
 
 
-def _fault(file: File, encoding: str) -> DataError:
+def _explain_fault(file: File, encoding: str) -> DataError:
     number = 1
     with file.open() as stream:
         for number, line in enumerate(stream, 1):  # noqa: B007  the last one is wanted
@@ -93,7 +93,7 @@ def _is_utf8(content: bytes, is_cut: bool = False) -> bool:
     return True
 
 
-def _wide(chunk: bytes) -> str | None:
+def _detect_utf16(chunk: bytes) -> str | None:
     """UTF-16 without a mark: every other byte of a western text is 0."""
     half = len(chunk) // 2
     if half and chunk[1::2].count(0) > 0.7 * half and chunk[::2].count(0) < 0.1 * half:

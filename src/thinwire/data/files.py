@@ -122,7 +122,7 @@ class File:
         with self.open() as stream:
             return stream.read(size)
 
-    def unpacked(self) -> File:
+    def unpack(self) -> File:
         """Return the same file with seekable streams."""
         if self.path is not None:
             source: Any = self.path.open("rb")
@@ -140,7 +140,7 @@ class File:
                     source.write(chunk)
             source.flush()
         return dataclasses.replace(
-            self, start=functools.partial(_section, _Shared(source), 0, size)
+            self, start=functools.partial(_open_section, _Shared(source), 0, size)
         )
 
 
@@ -167,12 +167,12 @@ def find(
     ``path``: a file, a folder with all below it, a pattern, the id of a data set on the hub, or
     several of these with commas between them; where the whole text is the name of something,
     that is meant. ``packed``: look into archives and compressed files that are in a folder too.
-    Of a data set that has splits, only those are found that ``cards.chosen`` takes.
+    Of a data set that has splits, only those are found that ``cards.choose_splits`` takes.
     """
     seen: set[object] = set()
-    for entry in entries(path, rules):
-        for file in _matches(entry, left_out, rules, validating):
-            for inner in _inside(file, left_out, 0) if packed or file.named else [file]:
+    for entry in parse_entries(path, rules):
+        for file in _find_matches(entry, left_out, rules, validating):
+            for inner in _unpack(file, left_out, 0) if packed or file.named else [file]:
                 name = inner.name
                 if switches(rules).reads_files_once:
                     name = os.path.abspath(name)  # noqa: PTH100  which also resolves ".."
@@ -189,19 +189,23 @@ def find(
                     )
 
 
-def size(path: str, rules: int = RULES, validating: bool = False) -> int:
+def estimate_size(path: str, rules: int = RULES, validating: bool = False) -> int:
     """About how many bytes the files that ``path`` stands for have when they are unpacked."""
-    found = (f for e in entries(path, rules) for f in _matches(e, LeftOver(), rules, validating))
+    found = (
+        f
+        for e in parse_entries(path, rules)
+        for f in _find_matches(e, LeftOver(), rules, validating)
+    )
     paths = [one.path for one in found if one.path is not None]
     if switches(rules).measures_unpacked_size:
-        return sum(map(_unpacked_size, paths))
+        return sum(map(_estimate_unpacked, paths))
     return sum(
         file.stat().st_size * (_UNPACKED if file.name.lower().endswith(_COMPRESSED) else 1)
         for file in paths
     )
 
 
-def _unpacked_size(path: Path) -> int:
+def _estimate_unpacked(path: Path) -> int:
     """Return the size that an archive lists, or extrapolate it from a compressed file's start."""
     with contextlib.suppress(OSError, *_DAMAGE), path.open("rb") as packed:  # Reading names it.
         head = packed.peek(8)
@@ -217,11 +221,11 @@ def _unpacked_size(path: Path) -> int:
     return path.stat().st_size
 
 
-def entries(path: str, rules: int = RULES) -> list[Entry]:
+def parse_entries(path: str, rules: int = RULES) -> list[Entry]:
     """Return the entries of a data path; a name that exists is never taken apart at , or #."""
-    if _is_there((whole := _entry(path, rules)).place) and "," not in whole.suffix:
+    if _is_there((whole := _parse_entry(path, rules)).place) and "," not in whole.suffix:
         return [whole]
-    return [_entry(text, rules) for text in split_list(path)]
+    return [_parse_entry(text, rules) for text in split_list(path)]
 
 
 def split_list(path: str) -> list[str]:
@@ -244,12 +248,12 @@ def split_list(path: str) -> list[str]:
     return names
 
 
-def _entry(text: str, rules: int) -> Entry:
+def _parse_entry(text: str, rules: int) -> Entry:
     if not switches(rules).reads_cards:
         return Entry(text)
     place, spec = text, None
     match = re.fullmatch(r"(.+)#([^/]+)", text)
-    if match and not (_is_there(text) or text.lower().endswith(hub.ENDINGS) or matching(text)):
+    if match and not (_is_there(text) or text.lower().endswith(hub.ENDINGS) or expand_glob(text)):
         place, spec = match[1], match[2]
     path = Path(place).expanduser()
     if len(path.parts) > 1 and not os.path.isfile(path):  # noqa: PTH113  as in _is_there
@@ -259,17 +263,17 @@ def _entry(text: str, rules: int) -> Entry:
     return Entry(place, None, spec)
 
 
-def roots(path: str, rules: int = RULES) -> str:
-    """Return ``path`` as the names of its files begin, which is how ``places.below`` needs it."""
+def strip_to_roots(path: str, rules: int = RULES) -> str:
+    """Return ``path`` as the names of its files begin, for ``places.split_below``."""
     if not switches(rules).reads_cards:
         return path
-    places = (entry.place.removeprefix("hf://datasets/") for entry in entries(path))
+    places = (entry.place.removeprefix("hf://datasets/") for entry in parse_entries(path))
     return ",".join(Path(place).expanduser().as_posix() for place in places)
 
 
-def absolute(path: str, rules: int = RULES) -> str:
+def to_absolute(path: str, rules: int = RULES) -> str:
     """Return ``path`` with its files and folders named so that any working folder finds them."""
-    found = entries(path, rules)
+    found = parse_entries(path, rules)
     # In a list, a name with commas is recognized only without a split behind it.
     is_ambiguous = "," in str(Path.cwd()) and any(entry.suffix for entry in found)
     if len(found) > 1 and (not switches(rules).reads_cards or is_ambiguous):
@@ -282,7 +286,7 @@ def absolute(path: str, rules: int = RULES) -> str:
 
 def check(path: str) -> None:
     """Raises DataError where ``path`` names something that is not there; the hub is not asked."""
-    for place, _, _ in entries(path):
+    for place, _, _ in parse_entries(path):
         if not glob.has_magic(place) and not hub.is_id(place) and not _is_there(place):
             raise DataError(f"there is no {place}")
 
@@ -292,12 +296,16 @@ def _is_there(part: str) -> bool:
     return os.path.exists(os.path.expanduser(Path(part)))  # noqa: PTH110, PTH111
 
 
-def _matches(entry: Entry, left_out: LeftOver, rules: int, validating: bool) -> Iterator[File]:
+def _find_matches(entry: Entry, left_out: LeftOver, rules: int, validating: bool) -> Iterator[File]:
     """The files on disk that an entry stands for, archives among them."""
     part, path = entry.place, Path(entry.place).expanduser()
-    if switches(rules).reads_cards and path.is_dir() and (entry.suffix or cards.declares(path)):
-        found = cards.splits(part, path, entry.config)
-        yield from _of_splits(path.as_posix(), path, found, entry, left_out, validating)
+    if (
+        switches(rules).reads_cards
+        and path.is_dir()
+        and (entry.suffix or cards.declares_splits(path))
+    ):
+        found = cards.find_splits(part, path, entry.config)
+        yield from _iter_splits(path.as_posix(), path, found, entry, left_out, validating)
         return
     if path.exists():
         roots = [path]
@@ -309,22 +317,22 @@ def _matches(entry: Entry, left_out: LeftOver, rules: int, validating: bool) -> 
         if fetched.lacks_card:
             left_out.add(f"{name}/{cards.CARD}", "a card that the cache lacks; file names decide")
         if fetched.splits is None:
-            yield from (_on_disk(folder / file, f"{name}/{file}") for file in fetched.files)
+            yield from (_make_file(folder / file, f"{name}/{file}") for file in fetched.files)
         else:
-            yield from _of_splits(name, folder, fetched.splits, entry, left_out, validating)
+            yield from _iter_splits(name, folder, fetched.splits, entry, left_out, validating)
         return
     elif not glob.has_magic(part):
         raise DataError(f"there is no {part}")
-    elif not (roots := matching(str(path))):
+    elif not (roots := expand_glob(str(path))):
         raise DataError(f"no file matches {part}")
     for root in roots:
         if root.is_dir():
-            yield from _below(root, left_out)
+            yield from _walk_folder(root, left_out)
         else:
-            yield _on_disk(root, root.as_posix(), named=root == path)
+            yield _make_file(root, root.as_posix(), named=root == path)
 
 
-def _of_splits(
+def _iter_splits(
     name: str,
     folder: Path,
     splits: Mapping[str, Sequence[str]],
@@ -334,7 +342,7 @@ def _of_splits(
 ) -> Iterator[File]:
     """Yield the files of the splits that are read, and name the splits that nobody asked for."""
     shown = entry.place + entry._replace(spec=None).suffix
-    chosen = cards.chosen(shown, splits, entry.spec, validating)
+    chosen = cards.choose_splits(shown, splits, entry.spec, validating)
     for split in () if entry.spec or validating else splits:
         if split not in chosen:
             why = "is not train, validation or test" if splits[split] else "has no files"
@@ -342,22 +350,22 @@ def _of_splits(
     card = frozenset(map(str, cards.find_split_cards(folder)))
     for split, part in sorted(chosen.items()):
         for file in splits[split]:
-            found = _on_disk(folder / file, PurePosixPath(name, file).as_posix())
+            found = _make_file(folder / file, PurePosixPath(name, file).as_posix())
             yield dataclasses.replace(found, split=split, part=part, sources=found.sources | card)
 
 
-def matching(pattern: str) -> list[Path]:
+def expand_glob(pattern: str) -> list[Path]:
     """The files and folders that match a pattern, in the same order on every system."""
     return sorted(map(Path, glob.glob(pattern, recursive=True)), key=disk.by_name)  # noqa: PTH207
 
 
-def _on_disk(path: Path, name: str, named: bool = False) -> File:
+def _make_file(path: Path, name: str, named: bool = False) -> File:
     origin = os.path.realpath(path)
     sources = frozenset([str(path)])
     return File(name, lambda: path.open("rb"), path, named, origin=origin, sources=sources)
 
 
-def _below(root: Path, left_out: LeftOver) -> Iterator[File]:
+def _walk_folder(root: Path, left_out: LeftOver) -> Iterator[File]:
     """The files in a folder and in those in it; of the hub's cache, those with their names."""
     if (root / "blobs").is_dir() and (root / "snapshots").is_dir():
         root /= "snapshots"
@@ -372,20 +380,22 @@ def _below(root: Path, left_out: LeftOver) -> Iterator[File]:
         paths.extend(Path(folder, name) for name in names)
     above = len(root.parts)
     for path in sorted(paths, key=disk.by_name):
-        if why := _litter(path.parts[above:]):
+        if why := _explain_litter(path.parts[above:]):
             left_out.add(path.as_posix(), why)
         elif path.is_file():
-            yield _on_disk(path, path.as_posix())
+            yield _make_file(path, path.as_posix())
 
 
-def data_files(root: Path) -> list[Path]:
+def list_data_files(root: Path) -> list[Path]:
     """Return the data files of a file or folder, without the files that systems leave there."""
     return (
-        [file.path for file in _below(root, LeftOver()) if file.path] if root.is_dir() else [root]
+        [file.path for file in _walk_folder(root, LeftOver()) if file.path]
+        if root.is_dir()
+        else [root]
     )
 
 
-def _litter(parts: tuple[str, ...]) -> str | None:
+def _explain_litter(parts: tuple[str, ...]) -> str | None:
     """Return why a file is ignored if systems or programs leave such files, and otherwise None."""
     if "__MACOSX" in parts or parts[-1].startswith("._") or parts[-1] == ".DS_Store":
         return "left by a Mac"
@@ -400,42 +410,42 @@ def _litter(parts: tuple[str, ...]) -> str | None:
     return None
 
 
-def _inside(file: File, left_out: LeftOver, depth: int) -> Iterator[File]:
+def _unpack(file: File, left_out: LeftOver, depth: int) -> Iterator[File]:
     """The files in an archive, the content of a compressed file, or the file itself."""
     head = file.head()
     members: list[File] | None = None
     for magic, decompressor in _DECOMPRESSORS.items():
         if head.startswith(magic):
-            _limit(file, depth)
-            start = functools.partial(_unpacking, decompressor, file.start)
+            _check_depth(file, depth)
+            start = functools.partial(_open_unpacked, decompressor, file.start)
             unpacked = dataclasses.replace(file, start=start, path=None)
-            yield from _inside(unpacked, left_out, depth + 1)
+            yield from _unpack(unpacked, left_out, depth + 1)
             return
     if head[257:262] == b"ustar":
-        members = _tar(file)
+        members = _list_tar(file)
     elif head.startswith(b"PK\x03\x04"):
-        members = _zip(file)
+        members = _list_zip(file)
     if members is None:
         is_whole = len(head) < _HEAD and file.path is not None
         yield dataclasses.replace(file, start=lambda: io.BytesIO(head)) if is_whole else file
         return
-    _limit(file, depth)
+    _check_depth(file, depth)
     for member in members:
-        if why := _litter(PurePosixPath(member.name.removeprefix(file.name + "/")).parts):
+        if why := _explain_litter(PurePosixPath(member.name.removeprefix(file.name + "/")).parts):
             left_out.add(member.name, why)
         else:
-            yield from _inside(member, left_out, depth + 1)
+            yield from _unpack(member, left_out, depth + 1)
 
 
-def _limit(file: File, depth: int) -> None:
+def _check_depth(file: File, depth: int) -> None:
     if depth == MOST_NESTED:
         raise DataError(f"{file.name} is packed more than {MOST_NESTED} times; unpack it first")
 
 
-def _zip(file: File) -> list[File] | None:
+def _list_zip(file: File) -> list[File] | None:
     """The files in a ``.zip``; None for a document of an office program, which is one too."""
     try:
-        archive = zipfile.ZipFile(file.unpacked().start())
+        archive = zipfile.ZipFile(file.unpack().start())
     except zipfile.BadZipFile as error:
         raise DataError(f"{file.name} is a damaged .zip: {error}; fetch it again") from None
     members = sorted((i for i in archive.infolist() if not i.is_dir()), key=lambda i: i.filename)
@@ -453,9 +463,9 @@ def _zip(file: File) -> list[File] | None:
     return [File(f"{file.name}/{m.filename}", functools.partial(start, m)) for m in members]
 
 
-def _tar(file: File) -> list[File]:
+def _list_tar(file: File) -> list[File]:
     """The files in a ``.tar``, each read from its place in it."""
-    stream = cast(io.BufferedReader, file.unpacked().start())
+    stream = cast(io.BufferedReader, file.unpack().start())
     try:
         members = [member for member in tarfile.TarFile(fileobj=stream) if member.isfile()]
     except tarfile.TarError as error:
@@ -464,7 +474,7 @@ def _tar(file: File) -> list[File]:
     return [
         File(
             f"{file.name}/{member.name.removeprefix('./')}",
-            functools.partial(_section, source, member.offset_data, member.size),
+            functools.partial(_open_section, source, member.offset_data, member.size),
         )
         for member in sorted(members, key=lambda m: m.name)
     ]
@@ -503,7 +513,7 @@ class _Section(io.RawIOBase):
         return len(content)
 
 
-def _section(source: _Shared, first: int, size: int) -> io.BufferedReader:
+def _open_section(source: _Shared, first: int, size: int) -> io.BufferedReader:
     return io.BufferedReader(_Section(source, first, size), _BUFFER)
 
 
@@ -528,14 +538,14 @@ class _Unpacking(io.RawIOBase):
         super().close()
 
 
-def _unpacking(
+def _open_unpacked(
     decompressor: Callable[[BinaryIO], Any], start: Callable[[], BinaryIO]
 ) -> io.BufferedReader:
     packed = start()
     return io.BufferedReader(_Unpacking(decompressor(packed), packed), _BUFFER)
 
 
-def _zstd(packed: BinaryIO) -> Any:
+def _open_zstd(packed: BinaryIO) -> Any:
     decompressor = zstandard.ZstdDecompressor(max_window_size=1 << 31)
     return decompressor.stream_reader(packed, read_across_frames=True)
 
@@ -544,5 +554,5 @@ _DECOMPRESSORS: dict[bytes, Callable[[BinaryIO], Any]] = {
     b"\x1f\x8b": lambda packed: gzip.GzipFile(fileobj=packed),
     b"BZh": bz2.BZ2File,
     b"\xfd7zXZ\x00": lzma.LZMAFile,
-    b"\x28\xb5\x2f\xfd": _zstd,
+    b"\x28\xb5\x2f\xfd": _open_zstd,
 }

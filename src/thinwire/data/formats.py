@@ -67,16 +67,16 @@ def has_plugins() -> bool:
     return bool(_FORMATS)
 
 
-def table(file: File, head: bytes) -> Table | None:
+def read_table(file: File, head: bytes) -> Table | None:
     """The table in a file with these first bytes; None where no plugin knows its format."""
     for name, form in _FORMATS.items():
         if (form.begins and head.startswith(form.begins)) or file.ending in form.endings:
-            return _table(file, name, form.read)
+            return _make_table(file, name, form.read)
     return None
 
 
-def _table(file: File, name: str, read: Reader) -> Table:
-    packed = file.unpacked()
+def _make_table(file: File, name: str, read: Reader) -> Table:
+    packed = file.unpack()
 
     def rows() -> Iterator[Row]:
         try:

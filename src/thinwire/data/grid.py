@@ -38,7 +38,7 @@ class Shape:
     texts: frozenset[int] = frozenset()
 
     @classmethod
-    def of(cls, rows: Sequence[Sequence[Any]], width: int) -> Shape:
+    def from_rows(cls, rows: Sequence[Sequence[Any]], width: int) -> Shape:
         """Return the shape of ``rows`` below a header of ``width`` cells."""
         sizes = [max(p for p, cell in enumerate(row, 1) if has_value(cell)) for row in rows]
         whole = [row for row in rows if len(row) >= width] or rows
@@ -124,7 +124,7 @@ class Header:
 def find_header(rows: Sequence[Sequence[Any]]) -> Header | None:
     """The header, given the first rows of a table; None where no row has a value."""
     filled = [sum(map(has_value, row)) for row in rows]
-    at = _header_row(rows, filled)
+    at = _find_header_row(rows, filled)
     if at is None:
         return None
     cells = [str(cell).strip() if has_value(cell) else "" for cell in rows[at]]
@@ -152,7 +152,7 @@ def find_header(rows: Sequence[Sequence[Any]]) -> Header | None:
             unique = f"{name} ({place + 1})"
             notes.append(f"a second column '{name}' is called '{unique}'")
         names[unique] = place
-    shape = Shape.of(below, len(cells))
+    shape = Shape.from_rows(below, len(cells))
     return Header(
         at + 1,
         tuple(names),
@@ -185,9 +185,9 @@ def _start(values: Sequence[str]) -> re.Pattern[str] | None:
     return re.compile(r"\S*\d\S*") if all(re.search(r"\d", value) for value in values) else None
 
 
-def _header_row(rows: Sequence[Sequence[Any]], filled: list[int]) -> int | None:
+def _find_header_row(rows: Sequence[Sequence[Any]], filled: list[int]) -> int | None:
     """The first row that is no title; one with a date or a number above a gap is a remark."""
-    usual = _usual(filled)
+    usual = _find_usual_width(filled)
     candidates = [
         i
         for i, count in enumerate(filled)
@@ -207,7 +207,7 @@ def _has_number(row: Sequence[Any]) -> bool:
     return any(str(cell).strip()[:1].isdecimal() for cell in row)
 
 
-def _usual(filled: list[int]) -> int:
+def _find_usual_width(filled: list[int]) -> int:
     """How many cells of a row are filled; of two numbers that are as frequent, the larger."""
     counts = Counter(count for count in filled if count > 0)
     return max(counts, key=lambda count: (counts[count], count), default=0)

@@ -60,7 +60,7 @@ def is_id(path: str) -> bool:
 def fetch(
     path: str, spec: str | None = None, validating: bool = False, rules: int = RULES
 ) -> Fetched:
-    """Fetch the files of the splits that ``cards.chosen`` takes for ``spec`` and ``validating``.
+    """Fetch the files of the splits that ``cards.choose_splits`` takes for these arguments.
 
     Raises DataError where they can't be had, or ``path`` names several data sets, as one for each
     language.
@@ -78,7 +78,7 @@ def fetch(
     if inside and "@" in inside and not revision and not inside.lower().endswith(ENDINGS):
         inside, _, revision = inside.rpartition("@")
     try:
-        return _fetched(_Repository(name, revision), inside, spec, validating, rules)
+        return _fetch_files(_Repository(name, revision), inside, spec, validating, rules)
     except DataError:
         raise
     except errors.GatedRepoError:
@@ -114,11 +114,11 @@ class _Repository:
             raise
         except Exception as error:
             self._is_reached = False
-            if not (files := self._cached()):
+            if not (files := self._list_cached()):
                 raise error from None
         self.files = sorted(file for file in files if cards.is_inside(file))
 
-    def _cached(self) -> list[str]:
+    def _list_cached(self) -> list[str]:
         import huggingface_hub as client
 
         with contextlib.suppress(Exception):  # after a passing fault this caches the list of files
@@ -146,7 +146,7 @@ class _Repository:
         )
         return Path(folder)
 
-    def card(self) -> bytes | None:
+    def read_card(self) -> bytes | None:
         """Return its card, which is empty if it has none; None if the cache lacks it."""
         from huggingface_hub import errors, hf_hub_download
 
@@ -165,12 +165,12 @@ class _Repository:
         return Path(file).read_bytes()
 
 
-def _fetched(
+def _fetch_files(
     repository: _Repository, inside: str | None, spec: str | None, validating: bool, rules: int
 ) -> Fetched:
     name = repository.name
     below = ""
-    card = repository.card() if switches(rules).reads_cards else b""
+    card = repository.read_card() if switches(rules).reads_cards else b""
     files = [file for file in repository.files if file.lower().endswith(ENDINGS)]
     config, found, unused = None, None, []
     with tempfile.TemporaryDirectory() as temporary:  # datasets needs only the names of the files
@@ -194,13 +194,15 @@ def _fetched(
                 (outline / file).parent.mkdir(parents=True, exist_ok=True)
                 (outline / file).touch()
             name, files = f"{name}/{below}".rstrip("/"), [f.removeprefix(below) for f in files]
-            found = cards.splits(name, outline / below, config)
-            if not cards.declares(outline / below):
-                found = _without_card(name, found, spec, validating)
+            found = cards.find_splits(name, outline / below, config)
+            if not cards.declares_splits(outline / below):
+                found = _infer_splits(name, found, spec, validating)
                 used = {file for some in (found or {"": files}).values() for file in some}
                 unused = [file for file in files if file not in used]
     if found is not None:
-        wanted = cards.chosen(f"{name}/{config}" if config else name, found, spec, validating)
+        wanted = cards.choose_splits(
+            f"{name}/{config}" if config else name, found, spec, validating
+        )
         files = [file for split in wanted for file in found[split]]
     folder = repository.download([below + file for file in files]) / below
     return Fetched(name, folder, files, config, found, tuple(unused), card is None)
@@ -210,7 +212,7 @@ def _matches(file: str, inside: str) -> bool:
     return file == inside or PurePosixPath(file).match(inside)
 
 
-def _without_card(
+def _infer_splits(
     name: str, found: dict[str, list[str]], spec: str | None, validating: bool
 ) -> dict[str, list[str]] | None:
     """Return the splits that datasets infers from the names of files, or None where it finds no
@@ -218,13 +220,13 @@ def _without_card(
     if spec is not None or validating:
         return found
     trained = [PurePosixPath(file) for file in found.get("train", ())]
-    folders = dict.fromkeys(str(f.parent) for f in trained if splits.part_of(f.name) == "train")
+    folders = dict.fromkeys(str(f.parent) for f in trained if splits.find_split(f.name) == "train")
     if len(folders) > 1:
         raise DataError(
             f"{name} has {len(folders)} data sets in it: {', '.join(list(folders)[:5])}"
             f"{', …' if len(folders) > 5 else ''}; name one, as {name}/{next(iter(folders))}"
         )
-    is_named = any(splits.part_of(step) == "train" for file in trained for step in file.parts)
+    is_named = any(splits.find_split(step) == "train" for file in trained for step in file.parts)
     is_sharded = any(
         re.search(r"-\d{5}-of-\d{5}", file) for some in found.values() for file in some
     )

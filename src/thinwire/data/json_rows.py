@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from thinwire.data import column_names, conversations, encodings, grid, limits, splits
-from thinwire.data.columns import plain
+from thinwire.data.columns import fold_name
 from thinwire.data.files import File
 from thinwire.data.rules import RULES, switches
 from thinwire.data.table import Row, Table
@@ -33,10 +33,10 @@ class EmptyError(DataError):
     """A file with an empty list."""
 
 
-def begins(file: File, encoding: str) -> bool:
+def looks_like_json(file: File, encoding: str) -> bool:
     """Whether a text begins with JSON objects, rather than with prose in brackets."""
     try:
-        first = [value for _, value in itertools.islice(_values(file, encoding), 1, _FIRST)]
+        first = [value for _, value in itertools.islice(_iter_values(file, encoding), 1, _FIRST)]
     except DataError:
         return False
     return bool(first) and all(isinstance(value, dict) for value in first)
@@ -44,7 +44,7 @@ def begins(file: File, encoding: str) -> bool:
 
 def read(file: File, encoding: str, rules: int = RULES) -> list[Table]:
     """The tables in a file; several where it has a list of rows for each split."""
-    values = _values(file, encoding)
+    values = _iter_values(file, encoding)
     with_list = next(values)[1]
     first = next(values, None)
     if first is None:
@@ -52,18 +52,18 @@ def read(file: File, encoding: str, rules: int = RULES) -> list[Table]:
     form = "json" if with_list else "jsonl"
     keys = []
     if isinstance(first[1], dict) and switches(rules).converts_chat_forms:
-        keys = [*map(plain, first[1])]
+        keys = [*map(fold_name, first[1])]
     has_ids = any(map(column_names.is_chat_id, keys))
     if with_list and conversations.is_message(first[1]) and not has_ids:  # one list a conversation
-        return [_of_lists(file.name, form, lambda: _values(file, encoding, enter=False))]
+        return [_read_lists(file.name, form, lambda: _iter_values(file, encoding, enter=False))]
     if with_list and isinstance(first[1], list):
-        return [_of_lists(file.name, form, lambda: _values(file, encoding))]
+        return [_read_lists(file.name, form, lambda: _iter_values(file, encoding))]
     is_row = file.ending in _LINES and any(key in column_names.CONTENTS for key in keys)
     if not with_list and isinstance(first[1], dict) and not is_row and next(values, None) is None:
-        return _of_object(file, first[1])
+        return _read_object(file, first[1])
 
     def rows() -> Iterator[Row]:
-        for where, value in itertools.islice(_values(file, encoding), 1, None):
+        for where, value in itertools.islice(_iter_values(file, encoding), 1, None):
             if isinstance(value, str):
                 value = {"text": value}
             if not isinstance(value, dict):
@@ -72,21 +72,21 @@ def read(file: File, encoding: str, rules: int = RULES) -> list[Table]:
 
     blocks = None
     if not with_list and encoding.startswith("utf-8") and switches(rules).copies_json_blocks:
-        blocks = functools.partial(_blocks, file)
-    return [dataclasses.replace(_table(file.name, form, rows), blocks=blocks)]
+        blocks = functools.partial(_iter_blocks, file)
+    return [dataclasses.replace(_make_table(file.name, form, rows), blocks=blocks)]
 
 
-def _blocks(file: File) -> Iterator[bytes]:
+def _iter_blocks(file: File) -> Iterator[bytes]:
     with file.open() as stream:
         while block := stream.read(_BLOCK):
             yield block + stream.readline(limits.LONGEST_ROW)
 
 
-def _of_lists(
+def _read_lists(
     name: str, form: str, values: Callable[[], Iterator[tuple[str, Any]]], part: str | None = None
 ) -> Table:
     """A table whose rows are lists: of the messages of a conversation, or of cells, perhaps below
-    a header. ``values``: as ``_values`` gives them."""
+    a header. ``values``: as ``_iter_values`` gives them."""
 
     def lists() -> Iterator[tuple[str, list[Any]]]:
         for where, value in itertools.islice(values(), 1, None):
@@ -96,7 +96,7 @@ def _of_lists(
 
     sample = [value for _, value in itertools.islice(lists(), _SAMPLE)]
     if sample[0] and conversations.is_message(sample[0][0]):
-        return _table(name, form, lambda: ((w, {"messages": v}) for w, v in lists()), part)
+        return _make_table(name, form, lambda: ((w, {"messages": v}) for w, v in lists()), part)
     header = grid.find_header(sample)
     if header is None:
         raise DataError(f"{name} has no records")
@@ -109,27 +109,27 @@ def _of_lists(
     return Table(name, form, header.names, rows, part, notes=header.notes)
 
 
-def _table(
+def _make_table(
     name: str, form: str, rows: Any, part: str | None = None, notes: tuple[str, ...] = ()
 ) -> Table:
     """A table whose columns are the keys of its first rows; gaps are None."""
     empty = dict.fromkeys(key for _, row in itertools.islice(rows(), _SAMPLE) for key in row)
     limits.check_columns(name, len(empty))
 
-    def filled() -> Iterator[Row]:
+    def fill_rows() -> Iterator[Row]:
         for where, row in rows():
             yield where, row if len(row) == len(empty) else {**empty, **row}
 
-    return Table(name, form, tuple(empty), filled, part, notes=notes)
+    return Table(name, form, tuple(empty), fill_rows, part, notes=notes)
 
 
-def _values(file: File, encoding: str, enter: bool = True) -> Iterator[tuple[str, Any]]:
+def _iter_values(file: File, encoding: str, enter: bool = True) -> Iterator[tuple[str, Any]]:
     """First whether a list is around the values, then each with the line where it begins.
 
     Commas between them are as good as line ends, since people have both, and so are the ends of
     lists in files that were joined. ``enter``: a list is around the values, and not one of them.
     """
-    with encodings.opened(file, encoding) as stream:
+    with encodings.open_text(file, encoding) as stream:
         text = _Text(stream, file.name)
         in_list = enter and text.next() == "["
         yield "", in_list
@@ -164,7 +164,7 @@ class _Text:
         while True:
             match = _BETWEEN.match(self._buffer, self.at)
             assert match is not None
-            self._go(match.end())
+            self._advance(match.end())
             if self.at < len(self._buffer):
                 return self._buffer[self.at]
             if not self._read_on():
@@ -182,7 +182,7 @@ class _Text:
                 is_cut = error.msg.startswith("Unterminated")
                 if (is_cut or error.pos > len(self._buffer) - _MARGIN) and self._read_on():
                     continue
-                self._go(error.pos)
+                self._advance(error.pos)
                 reason = error.msg.removesuffix(" at")
                 if reason == "Invalid control character" and self._buffer[self.at] in "\r\n":
                     reason = "a text does not end before the line does"
@@ -193,10 +193,10 @@ class _Text:
                 ) from None
             if end > len(self._buffer) - _MARGIN and self._read_on():
                 continue  # a number may go on
-            self._go(end)
+            self._advance(end)
             return value
 
-    def _go(self, to: int) -> None:
+    def _advance(self, to: int) -> None:
         self.line += self._buffer.count("\n", self.at, to)
         self.at = to
 
@@ -211,15 +211,17 @@ class _Text:
         return bool(more)
 
 
-def _of_object(file: File, value: dict[str, Any], part: str | None = None) -> list[Table]:
+def _read_object(file: File, value: dict[str, Any], part: str | None = None) -> list[Table]:
     """Return the tables in a file that is one object, or in its member for the split ``part``."""
-    if value and all(splits.part_of(key) and isinstance(value[key], list | dict) for key in value):
+    if value and all(
+        splits.find_split(key) and isinstance(value[key], list | dict) for key in value
+    ):
         inside = {key: {"": v} if isinstance(v, list) else v for key, v in value.items()}
-        return [table for key, inner in inside.items() for table in _of_object(file, inner, key)]
+        return [table for key, inner in inside.items() for table in _read_object(file, inner, key)]
     is_chat = any(isinstance(inner, list) and _are_messages(inner) for inner in value.values())
     lists = {} if is_chat else {key: rows for key, rows in value.items() if _are_rows(rows)}
-    if not lists and file.ending not in _LINES and (inner := _around_rows(value)):
-        return _of_object(file, inner, part)
+    if not lists and file.ending not in _LINES and (inner := _find_wrapper(value)):
+        return _read_object(file, inner, part)
     if len(value) == 1:
         lists |= {key: rows for key, rows in value.items() if _are_cells(rows)}
     if len(lists) > 1:
@@ -234,13 +236,13 @@ def _of_object(file: File, value: dict[str, Any], part: str | None = None) -> li
     elif file.ending in _LINES:
         form, records = "jsonl", [value]
     else:
-        records = _by_columns(value) or [value]
+        records = _transpose(value) or [value]
     place = "line" if form == "jsonl" else "row"
     rows = [(f"{place} {number}", record) for number, record in enumerate(records, 1)]
     if isinstance(records[0], list):
-        table = _of_lists(file.name, form, lambda: iter([("", None), *rows]), part)
+        table = _read_lists(file.name, form, lambda: iter([("", None), *rows]), part)
     else:
-        table = _table(file.name, form, lambda: iter(rows), part, notes)
+        table = _make_table(file.name, form, lambda: iter(rows), part, notes)
     beside = [name for name in value if name not in lists] if lists else []
     table.omitted.update({name: f"the key '{name}' beside the records" for name in beside})
     return [table]
@@ -252,7 +254,7 @@ def _are_rows(value: Any) -> bool:
     return are_objects and bool(value) and not _are_messages(value)
 
 
-def _around_rows(value: dict[str, Any]) -> dict[str, Any] | None:
+def _find_wrapper(value: dict[str, Any]) -> dict[str, Any] | None:
     """The only object in ``value``, if it has a list of records."""
     inside = [inner for inner in value.values() if isinstance(inner, dict)]
     return inside[0] if len(inside) == 1 and any(map(_are_rows, inside[0].values())) else None
@@ -271,7 +273,7 @@ def _are_messages(value: list[Any]) -> bool:
     return any(isinstance(message, dict) and _SPEAKERS & message.keys() for message in value)
 
 
-def _by_columns(value: Mapping[str, Any]) -> list[dict[str, Any]] | None:
+def _transpose(value: Mapping[str, Any]) -> list[dict[str, Any]] | None:
     """The records of an object with a list, or an object by row numbers, for each column.
 
     pandas writes these two, and one with ``columns`` and ``data``, and one by row numbers.

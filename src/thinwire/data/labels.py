@@ -19,7 +19,7 @@ _ALIKE = 0.8
 _MOST_GRADES, _FEW = 21, 4  # different numbers that may still be classes
 
 
-def spelled(value: Any, names: Sequence[str] | None = None) -> str | None:
+def to_text(value: Any, names: Sequence[str] | None = None) -> str | None:
     """A label as text, None where a record has none; ``names``: those of numbered labels, of which
     -1 stands for none. Raises ValueError for what can't be a class."""
     if isinstance(value, list) and len(value) < 2:  # as programs for several labels write one
@@ -37,7 +37,7 @@ def spelled(value: Any, names: Sequence[str] | None = None) -> str | None:
     return str(value)
 
 
-def sameness(label: str) -> str:
+def normalize(label: str) -> str:
     """Return a key that is equal for labels that differ only in case, blanks or number format."""
     label = " ".join(unicodedata.normalize("NFKC", label).split()).casefold()
     if _NUMBER.fullmatch(label) and "." in label:
@@ -45,22 +45,22 @@ def sameness(label: str) -> str:
     return "0" if label == "-0" else label
 
 
-def classes(counts: Mapping[str, int], known: Collection[str] = ()) -> dict[str, str]:
+def assign_classes(counts: Mapping[str, int], known: Collection[str] = ()) -> dict[str, str]:
     """The class of each label: equal ones are one, named as it is written most often.
 
     ``known``: names that have to stay apart, as they are.
     """
-    named = {sameness(name): name for name in reversed([*known])}
+    named = {normalize(name): name for name in reversed([*known])}
     written = Counter[str]()
     for label, count in counts.items():
         written[label.strip()] += count
     for label, _ in written.most_common():
-        same = sameness(label)
+        same = normalize(label)
         named.setdefault(same, same if _NUMBER.fullmatch(same) else label)
-    return {label: label if label in known else named[sameness(label)] for label in counts}
+    return {label: label if label in known else named[normalize(label)] for label in counts}
 
 
-def ordered(names: Iterable[str]) -> list[str]:
+def sort_names(names: Iterable[str]) -> list[str]:
     """Sort numbers by value, and names alphabetically."""
     distinct = set(names)
     if all(map(_WHOLE.fullmatch, distinct)):
@@ -91,14 +91,14 @@ def are_scores(values: Sequence[Any]) -> bool:
     return len(distinct) == len(numbers) > _FEW and not all((2 * x).is_integer() for x in distinct)
 
 
-def doubts(counts: Mapping[str, int]) -> list[str]:
+def list_doubts(counts: Mapping[str, int]) -> list[str]:
     """Lines on classes that may be mistakes: seen once, or like another in all but some letters."""
     lines = []
     once = [name for name, count in counts.items() if count == 1]
     if once and len(once) < len(counts):
         shown = ", ".join(f"'{name}'" for name in once[:5]) + (", …" if len(once) > 5 else "")
         lines.append(f"{'class' if len(once) == 1 else 'classes'} seen once: {shown}")
-    words = [name for name in ordered(counts) if len(name) > 3 and not re.search(r"[0-9]", name)]
+    words = [name for name in sort_names(counts) if len(name) > 3 and not re.search(r"[0-9]", name)]
     for place, name in enumerate(words if len(words) <= _MANY else []):
         like = difflib.get_close_matches(name, words[place + 1 :], n=1, cutoff=_ALIKE)
         if like:
@@ -109,6 +109,6 @@ def doubts(counts: Mapping[str, int]) -> list[str]:
     return lines
 
 
-def counted(counts: Mapping[str | None, int]) -> dict[str, int]:
+def sort_counts(counts: Mapping[str | None, int]) -> dict[str, int]:
     """How often each class is there, in their order; records without one don't count."""
-    return {name: counts[name] for name in ordered(name for name in counts if name is not None)}
+    return {name: counts[name] for name in sort_names(name for name in counts if name is not None)}

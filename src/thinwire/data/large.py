@@ -61,8 +61,8 @@ class Request:
     def size(self) -> int:
         """About how many bytes its files have when they are unpacked."""
         rules = self.wanted.rules
-        others = 0 if self.validation is None else files.size(self.validation, rules, True)
-        return files.size(self.path, rules) + others
+        others = 0 if self.validation is None else files.estimate_size(self.validation, rules, True)
+        return files.estimate_size(self.path, rules) + others
 
     def read(self, folder: Path | None = None, **options: Any) -> Records:
         """Its records; in memory, or stored in ``folder``. ``options``: of ``records.load``."""
@@ -73,43 +73,43 @@ class Request:
 def load(request: Request, shared: Path | None = None) -> Records:
     """The records of a request: in memory, or stored ones where they are large. Raises DataError.
 
-    ``shared``: as ``stored`` has it.
+    ``shared``: as ``store_if_large`` has it.
     """
-    if found := stored(request, shared):
+    if found := store_if_large(request, shared):
         return found
     if not switches(request.wanted.rules).limits_memory:
         return request.read()
     with contextlib.suppress(records.TooLargeError):
         return request.read(most=LARGE if request.wanted.plain else min(LARGE, TOKENIZED))
-    return _on_disk(request, shared)
+    return _load_or_store(request, shared)
 
 
-def stored(request: Request, shared: Path | None = None) -> Records | None:
+def store_if_large(request: Request, shared: Path | None = None) -> Records | None:
     """Return the records of a request on disk, or None if they have at most ``LARGE`` bytes.
 
     Other processes find the result in the folder ``shared``. Raises DataError.
     """
-    is_there = shared is not None and _folder(request, shared).exists()
+    is_there = shared is not None and _name_folder(request, shared).exists()
     if request.wanted.exact or not (is_there or request.size > LARGE):
         return None
-    return _on_disk(request, shared)
+    return _load_or_store(request, shared)
 
 
-def _folder(request: Request, shared: Path) -> Path:
+def _name_folder(request: Request, shared: Path) -> Path:
     asked = json.dumps(dataclasses.asdict(request))
     return shared / f"texts-{hashlib.sha256(asked.encode()).hexdigest()[:16]}"
 
 
-def _on_disk(request: Request, shared: Path | None) -> Records:
+def _load_or_store(request: Request, shared: Path | None) -> Records:
     with contextlib.ExitStack() as stack:
         if shared is None:  # open files outlive their folder
             shared = Path(tempfile.mkdtemp(prefix="thinwire-"))
             remove = stack.callback(functools.partial(shutil.rmtree, shared, ignore_errors=True))
             # Windows deletes no open file: once more at the exit, after the records are closed
-            weakref.finalize(stored, remove)
-        if not (folder := _folder(request, shared)).exists():
+            weakref.finalize(store_if_large, remove)
+        if not (folder := _name_folder(request, shared)).exists():
             _store(request, folder)
-        return _opened(folder)
+        return _open_records(folder)
 
 
 def _store(request: Request, folder: Path) -> None:
@@ -135,7 +135,7 @@ def _store(request: Request, folder: Path) -> None:
         disk.patiently(own.rename, folder)
 
 
-def _opened(folder: Path) -> Records:
+def _open_records(folder: Path) -> Records:
     about: dict[str, Any] = json.loads((folder / _ABOUT).read_text(encoding="utf-8"))
     parts = {name: StoredRecords(folder / name) for name in about["parts"]}
     return Records(
@@ -197,7 +197,7 @@ def _fill(folder: Path, request: Request) -> None:
         disk.patiently((folder / "validation").rename, folder / "unused")
         held = found.train.hold_out(folder / "validation", request.fraction, request.seed)
         if switches(request.wanted.rules).finds_leaked_chats:
-            leaked = leaks.removed(found.train, [held], request.wanted.rules) or []
+            leaked = leaks.remove_held_out(found.train, [held], request.wanted.rules) or []
             found = dataclasses.replace(found, left_out=(*found.left_out, *leaked))
     about = {
         "parts": [name for name in PARTS if name in parts],

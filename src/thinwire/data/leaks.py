@@ -11,14 +11,14 @@ from thinwire.data.conversations import ASSISTANT, TEMPLATE_ARGUMENTS, Message
 from thinwire.data.message_parts import REASONING
 from thinwire.data.record import RecordList
 from thinwire.data.rules import RULES, switches
-from thinwire.data.splits import part_of
-from thinwire.data.stored import StoredRecords, keys_of
+from thinwire.data.splits import find_split
+from thinwire.data.stored import StoredRecords, hash_records
 from thinwire.data.table import LeftOut
 
 _READ_FIELDS = ("role", "content", "name", "tools", TEMPLATE_ARGUMENTS)
 
 
-def removed(
+def remove_held_out(
     train: RecordList | StoredRecords,
     held: Sequence[RecordList | StoredRecords],
     rules: int = RULES,
@@ -30,8 +30,8 @@ def removed(
     """
     if not held:
         return []
-    keys = keys_of(train)
-    leaks = np.isin(keys, np.concatenate([keys_of(part) for part in held]))
+    keys = hash_records(train)
+    leaks = np.isin(keys, np.concatenate([hash_records(part) for part in held]))
     if switches(rules).finds_leaked_chats and not train.are_texts:
         leaks |= _find_leaked_chats(train, held)
     if not leaks.any():
@@ -39,7 +39,7 @@ def removed(
     if leaks.all():
         return None
     paths, files = train.files()
-    is_named = np.array([part_of(path.rpartition("/")[2]) == "train" for path in paths])[files]
+    is_named = np.array([find_split(path.rpartition("/")[2]) == "train" for path in paths])[files]
     copies = np.isin(files, files[leaks]) & ~is_named & ~leaks & np.isin(keys, keys[is_named])
     train.keep(~(leaks | copies))
     reasons = {"also validated or tested on": leaks, "also in the file to train on": copies}

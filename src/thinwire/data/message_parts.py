@@ -39,13 +39,13 @@ _ABOUT |= {"thoughtSignature", "thought_signature", "encrypted_content"}
 _TRUTHS = {"true": True, "1": True, "1.0": True, "false": False, "0": False, "0.0": False}
 
 
-def truth(value: Any) -> bool | None:
+def parse_flag(value: Any) -> bool | None:
     """Return the value of a flag in any spelling of JSON or a table, or None if it is not a
     flag."""
     return _TRUTHS.get(str(value).strip().lower()) if isinstance(value, str | int | float) else None
 
 
-def rewritten(
+def rewrite(
     entry: Mapping[str, Any], speaker: str, said: str | None, rules: int = RULES
 ) -> list[dict[str, Any]]:
     """Return a message with its mask as ``weight``, and its typed parts as fields or as messages.
@@ -62,7 +62,7 @@ def rewritten(
     message = {key: value for key, value in entry.items() if value is not None or key == said}
     if media := next((key for key in _MEDIA if message.get(key)), None):
         raise ValueError(f"has a message with '{media}'; only texts can be trained on")
-    flags = {key: flag for key in MARKS if (flag := truth(message.get(key))) is not None}
+    flags = {key: flag for key in MARKS if (flag := parse_flag(message.get(key))) is not None}
     message = {key: value for key, value in message.items() if key not in flags}
     if any(flag == (key in _MASKED) for key, flag in flags.items()):
         message["weight"] = False
@@ -74,15 +74,15 @@ def rewritten(
         parts = [parts] if "type" in parts else parts.get("parts", parts)
     if said is None or not isinstance(parts, list):
         return [message]
-    return _unpacked(message | {said: []}, parts, speaker, said, rules)
+    return _unpack_parts(message | {said: []}, parts, speaker, said, rules)
 
 
-def _unpacked(
+def _unpack_parts(
     message: dict[str, Any], parts: list[Any], speaker: str, said: str, rules: int
 ) -> list[dict[str, Any]]:
     """Add its parts to a message; the results of tools become messages that precede it."""
     results = []
-    for part in map(_usual, parts) if switches(rules).converts_message_parts else parts:
+    for part in map(_normalize_part, parts) if switches(rules).converts_message_parts else parts:
         kind = part.get("type") if isinstance(part, Mapping) else None
         if isinstance(part, Mapping):
             kind = "thinking" if part.get("thought") is True else kind
@@ -93,19 +93,19 @@ def _unpacked(
             call = {"tool_call_id": part.get("tool_use_id"), **unread}
             if switches(rules).converts_message_parts:
                 call["name"] = part.get("name")
-            results.append({speaker: "tool", "content": _inside(part, "content") or "", **call})
+            results.append({speaker: "tool", "content": _get_value(part, "content") or "", **call})
         elif kind in ("tool_use", "tool_call"):
-            function = {"name": part.get("name"), "arguments": _inside(part, "input") or {}}
-            call = _inside(part) or {"id": part.get("id"), "function": function}
+            function = {"name": part.get("name"), "arguments": _get_value(part, "input") or {}}
+            call = _get_value(part) or {"id": part.get("id"), "function": function}
             message["tool_calls"] = [*message.get("tool_calls", ()), call]
         elif kind in REASONING:
-            thought = str(_inside(part, str(kind)) or "")
+            thought = str(_get_value(part, str(kind)) or "")
             message[REASONING[0]] = message.get(REASONING[0], "") + thought
         elif kind in ("redacted_thinking", "tools"):
-            message[str(kind)] = _inside(part, "data")
+            message[str(kind)] = _get_value(part, "data")
         else:
             is_text = kind in ("text", "input_text", "output_text")
-            message[said].append(_inside(part) or "" if is_text else part)
+            message[said].append(_get_value(part) or "" if is_text else part)
     says_more = message[said] or message.keys() & {"tool_calls", *REASONING}
     if switches(rules).converts_message_parts and results and not says_more:
         fields = {key: value for key, value in message.items() if key not in (speaker, said)}
@@ -114,42 +114,42 @@ def _unpacked(
     return results if results and is_empty else [*results, message]
 
 
-def _usual(given: Any) -> Any:
+def _normalize_part(given: Any) -> Any:
     """Return a part as Anthropic writes it, with the keys that are not read, which get counted."""
     if not isinstance(given, Mapping):
         return given
-    part = _filled(given)
+    part = _drop_empty(given)
     kind = part.get("type")
     for key in (*_CALLS, *_RESULTS, "function"):
         if isinstance(part.get(key), Mapping):
-            inner = _filled(part.pop(key))
+            inner = _drop_empty(part.pop(key))
             part |= inner
             kind = "tool_call" if key == "function" else key
     if kind in ("redacted_thinking", "tools"):
-        return {"type": kind, "data": _taken(part, ("data", *_TEXT_KEYS))} | part
+        return {"type": kind, "data": _pop_value(part, ("data", *_TEXT_KEYS))} | part
     if kind in (*_CALLS, *_RESULTS):
         number = next((part.pop(key) for key in _CALL_IDS if key in part), None)
         name = part.pop("name", None) or part.pop("toolName", None)
         if kind in _RESULTS:
-            read = {"tool_use_id": number, "content": format_result(_taken(part, _RESULT_KEYS))}
+            read = {"tool_use_id": number, "content": format_result(_pop_value(part, _RESULT_KEYS))}
             return part | read | {"type": "tool_result", "name": name}
         if name is None:  # LLaMA-Factory has the whole call as JSON.
-            read = {"value": _taken(part, _TEXT_KEYS)}
+            read = {"value": _pop_value(part, _TEXT_KEYS)}
         else:
-            read = {"id": number, "name": name, "input": _taken(part, ARGUMENT_KEYS)}
+            read = {"id": number, "name": name, "input": _pop_value(part, ARGUMENT_KEYS)}
         return part | read | {"type": "tool_use"}
     if kind not in (*_TEXT_TYPES, *REASONING):
         raise ValueError(f"has a part of type {kind}; only texts can be trained on")
-    text = join_text(_taken(part, _TEXT_KEYS))
+    text = join_text(_pop_value(part, _TEXT_KEYS))
     return part | {"type": "thinking" if kind in REASONING else "text", "text": text}
 
 
-def _filled(part: Mapping[str, Any]) -> dict[str, Any]:
+def _drop_empty(part: Mapping[str, Any]) -> dict[str, Any]:
     """Return a part without the empty keys that a table gives it for the sake of other parts."""
     return {key: value for key, value in part.items() if value not in (None, "")}
 
 
-def _taken(part: dict[str, Any], keys: tuple[str, ...]) -> Any:
+def _pop_value(part: dict[str, Any], keys: tuple[str, ...]) -> Any:
     """Remove from a part the value that one of the keys has, and return it; None if it is empty.
 
     Raises:
@@ -181,7 +181,7 @@ def join_text(value: Any) -> str:
     if isinstance(value, list):
         return "".join(map(join_text, value))
     if isinstance(value, Mapping):
-        part = _usual(value)
+        part = _normalize_part(value)
         if part["type"] != "text":
             raise ValueError(f"has a part of type {part['type']} where a text belongs")
         return str(part["text"])
@@ -207,5 +207,5 @@ def is_tool_data(result: Any) -> bool:
     return not any(isinstance(value, Mapping) and value.keys() & keys for value in result)
 
 
-def _inside(part: Mapping[str, Any], *keys: str) -> Any:
+def _get_value(part: Mapping[str, Any], *keys: str) -> Any:
     return next((part[key] for key in (*keys, "text", "value") if part.get(key) is not None), None)

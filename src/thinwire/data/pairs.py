@@ -18,7 +18,7 @@ _USUAL = (
 )
 
 
-def spread(table: Table, text: str | None) -> Table:
+def spread_translations(table: Table, text: str | None) -> Table:
     """``table``; the texts in a column of translations, which are an object by languages, have
     columns of their own: ``source`` and ``target``, or by their languages where ``text`` names
     these."""
@@ -49,8 +49,8 @@ def spread(table: Table, text: str | None) -> Table:
     )
 
 
-def usual(names: Sequence[str]) -> str | None:
+def find_usual(names: Sequence[str]) -> str | None:
     """Return the ``--data.text`` for columns whose names mean a pair, or None."""
-    of_plain = {columns.plain(name): name for name in names}
+    of_plain = {columns.fold_name(name): name for name in names}
     pairs = (pair for pair in _USUAL if of_plain.keys() >= {*pair})
     return next((",".join(of_plain[name] for name in pair) for pair in pairs), None)

@@ -9,21 +9,21 @@ from collections.abc import Sequence
 from pathlib import PurePosixPath
 
 from thinwire.data.rules import RULES, switches
-from thinwire.data.splits import Part, part_of, parts_among
+from thinwire.data.splits import Part, assign_splits, find_split
 
 _UNLABELLED = re.compile(r"unsup(ervised)?|unlabell?ed", re.IGNORECASE)
 #: Subjects of ordinary texts, which name a split only beside a training split.
 _TOPIC = re.compile(r"(development|testing|evaluation)\.txt", re.IGNORECASE)
 
 
-def slashed(path: str) -> str:
+def use_slashes(path: str) -> str:
     """``path`` as it was typed, but with slashes on Windows too, as the names of files have."""
     return path.replace(os.sep, "/")
 
 
-def below(name: str, path: str) -> tuple[str, ...]:
+def split_below(name: str, path: str) -> tuple[str, ...]:
     """Return the folders and the file of ``name`` below the path in ``--data.path``."""
-    path = slashed(path)
+    path = use_slashes(path)
     if path == ".":
         return PurePosixPath(name).parts
     roots = [path, *(part.strip() for part in path.split(","))]
@@ -35,30 +35,30 @@ def below(name: str, path: str) -> tuple[str, ...]:
     return (PurePosixPath(name).name,)
 
 
-def _marks(places: Sequence[tuple[str, ...]], rules: int) -> list[list[Part | None]]:
+def _mark_splits(places: Sequence[tuple[str, ...]], rules: int) -> list[list[Part | None]]:
     """Return the split that each folder and file of each place names."""
     if not switches(rules).splits_by_siblings:
-        return [[*map(part_of, place)] for place in places]
+        return [[*map(find_split, place)] for place in places]
     siblings = defaultdict[tuple[str, ...], set[str]](set)
     for place in places:
         for depth, name in enumerate(place):
             siblings[place[:depth]].add(name)
-    parts = {folder: parts_among(names) for folder, names in siblings.items()}
+    parts = {folder: assign_splits(names) for folder, names in siblings.items()}
     return [[parts[place[:depth]][name] for depth, name in enumerate(place)] for place in places]
 
 
-def parts_of_tables(places: Sequence[tuple[str, ...]], rules: int = RULES) -> list[Part | None]:
+def find_table_splits(places: Sequence[tuple[str, ...]], rules: int = RULES) -> list[Part | None]:
     """Return the split that each table's name gives, or else the nearest folder that names one."""
-    return [next(filter(None, reversed(marks)), None) for marks in _marks(places, rules)]
+    return [next(filter(None, reversed(marks)), None) for marks in _mark_splits(places, rules)]
 
 
-def parts_of_texts(places: Sequence[tuple[str, ...]], rules: int = RULES) -> list[Part | None]:
+def find_text_splits(places: Sequence[tuple[str, ...]], rules: int = RULES) -> list[Part | None]:
     """Return the split of each text.
 
     Folders decide if one of them is the training split. File names decide if each names a split, or
     if all are ``.txt`` files in one folder. Otherwise such words in names are a coincidence.
     """
-    marks = _marks(places, rules)
+    marks = _mark_splits(places, rules)
     folders = [next(filter(None, some[:-1]), None) for some in marks]
     if "train" in folders:
         return folders
@@ -74,7 +74,7 @@ def parts_of_texts(places: Sequence[tuple[str, ...]], rules: int = RULES) -> lis
     ]
 
 
-def classes_of_texts(
+def find_text_classes(
     places: Sequence[tuple[str, ...]], exact: bool = False, rules: int = RULES
 ) -> list[str | None]:
     """Return the class of each text: its first folder that is neither common to all nor a split.
@@ -83,10 +83,10 @@ def classes_of_texts(
     """
     if exact:
         return [place[0] if len(place) > 1 else None for place in places]
-    parts = parts_of_texts(places, rules)
+    parts = find_text_splits(places, rules)
     has_parts = any(part is not None for part in parts)
     folders = [
-        [name for name in place[:-1] if not (has_parts and part_of(name))] for place in places
+        [name for name in place[:-1] if not (has_parts and find_split(name))] for place in places
     ]
     depth = max(map(len, folders), default=0)
     while depth > 1 and len({names[0] for names in folders if names}) == 1:

@@ -64,14 +64,14 @@ def copy(reader: RowReader, writer: Writer) -> bool:
                     if not filled.all():
                         batch, numbers = batch.filter(pyarrow.array(filled)), numbers[filled]
                 for column in (one for one in table.columns if one not in found.used):
-                    unused[column, found.why_unused(column)] += filled_cells(batch[column])
+                    unused[column, found.explain_unused(column)] += count_filled(batch[column])
                 classes = (
-                    writer.label(None) if label is None else label_numbers(batch[label], writer)
+                    writer.label(None) if label is None else encode_labels(batch[label], writer)
                 )
-                sizes, texts = contents(batch[text])
+                sizes, texts = get_contents(batch[text])
                 writer.extend(texts, sizes, classes, source, numbers)
     except pyarrow.ArrowInvalid:
-        writer.go_back(begin)
+        writer.truncate(begin)
         return False
     reader.account.lacking += Counter(lacking)
     reader.account.unused += unused
@@ -92,7 +92,7 @@ def _has_plain_quotes(table: PlainCsv) -> bool:
     return not is_inside
 
 
-def filled_cells(column: pyarrow.Array) -> int:
+def count_filled(column: pyarrow.Array) -> int:
     """Return how many cells have something in them."""
     present = column.drop_null()
     return int(has_value(present).sum()) if present.type == "string" else len(present)
@@ -102,13 +102,13 @@ def has_value(texts: pyarrow.StringArray) -> np.ndarray:
     """Which texts have more than blanks."""
     from pyarrow import compute
 
-    sizes, _ = contents(texts)
+    sizes, _ = get_contents(texts)
     are_blank: np.ndarray = compute.utf8_is_space(texts).to_numpy(zero_copy_only=False)
     filled: np.ndarray = (sizes > 0) & ~are_blank
     return filled
 
 
-def contents(texts: pyarrow.StringArray) -> tuple[np.ndarray, memoryview]:
+def get_contents(texts: pyarrow.StringArray) -> tuple[np.ndarray, memoryview]:
     """The bytes of each text, and all of them."""
     _, offsets, content = texts.buffers()
     places = np.frombuffer(offsets, np.int32)[texts.offset : texts.offset + len(texts) + 1]
@@ -116,9 +116,9 @@ def contents(texts: pyarrow.StringArray) -> tuple[np.ndarray, memoryview]:
     return np.diff(places).astype(np.int64), whole[places[0] : places[-1]]
 
 
-def label_numbers(column: pyarrow.StringArray, writer: Writer) -> np.ndarray:
+def encode_labels(column: pyarrow.StringArray, writer: Writer) -> np.ndarray:
     """The number that the writer has for the label of each row."""
     encoded = column.dictionary_encode()
-    numbers = [writer.label(labels.spelled(name)) for name in encoded.dictionary.to_pylist()]
+    numbers = [writer.label(labels.to_text(name)) for name in encoded.dictionary.to_pylist()]
     found: np.ndarray = np.array(numbers)[encoded.indices.to_numpy()]
     return found

@@ -13,7 +13,15 @@ from thinwire.data import conversations, plain_csv
 from thinwire.data.conversations import ASSISTANT, USER
 from thinwire.data.record import Record
 from thinwire.data.rows import BETWEEN, Field, RowReader, Sample
-from thinwire.data.stored import APART, LONG, PLAIN_EXCHANGE, PLAIN_MESSAGES, TEXT, Writer, unpacked
+from thinwire.data.stored import (
+    APART,
+    LONG,
+    PLAIN_EXCHANGE,
+    PLAIN_MESSAGES,
+    TEXT,
+    Writer,
+    unpack_chat,
+)
 
 
 class _Unusual(Exception):
@@ -39,7 +47,7 @@ def copy(reader: RowReader, sample: Sample, writer: Writer) -> int | None:
             rows = json.read_json(pyarrow.BufferReader(block)).combine_chunks()
             rows.validate(full=True)
             is_known = all(map(sample.has_values, rows.column_names))
-            if not is_known or len(rows) != _lines(block):
+            if not is_known or len(rows) != _count_lines(block):
                 return count
             _copy(rows.to_batches()[0], count + 1, reader, writer)
             count += len(rows)
@@ -48,7 +56,7 @@ def copy(reader: RowReader, sample: Sample, writer: Writer) -> int | None:
     return None
 
 
-def _lines(block: bytes) -> int:
+def _count_lines(block: bytes) -> int:
     """Count the lines of a block, except a few empty ones at its end, without copying it."""
     tail = block[-1024:]
     filled = np.frombuffer(block, np.uint8, len(block) - len(tail) + len(tail.rstrip()))
@@ -59,21 +67,21 @@ def _copy(rows: Any, first: int, reader: RowReader, writer: Writer) -> None:
     found, wanted, path = reader.columns, reader.wanted, reader.table.path
     roles = None
     if found.kind == "text":
-        contents, kind = _filled(rows[found.text[0]]), TEXT
+        contents, kind = _require_filled(rows[found.text[0]]), TEXT
     elif found.kind == "messages" and found.answer is None:
-        contents, roles = _conversations(rows[found.text[0]], wanted.plain)
+        contents, roles = _encode_chats(rows[found.text[0]], wanted.plain)
         kind = TEXT if wanted.plain else PLAIN_MESSAGES
     elif found.kind == "exchange" and not wanted.completions and not wanted.plain:
-        contents, kind = _exchanges(rows, found.text, str(found.answer)), PLAIN_EXCHANGE
+        contents, kind = _encode_exchanges(rows, found.text, str(found.answer)), PLAIN_EXCHANGE
     else:
         raise _Unusual
     labels: Any = writer.label(None)
     if found.label is not None:
         if rows[found.label].null_count or rows[found.label].type not in ("string", "int64"):
             raise _Unusual
-        if ((labels := plain_csv.label_numbers(rows[found.label], writer)) < 0).any():
+        if ((labels := plain_csv.encode_labels(rows[found.label], writer)) < 0).any():
             raise _Unusual
-    sizes, content = plain_csv.contents(contents)
+    sizes, content = plain_csv.get_contents(contents)
     if kind == TEXT and found.label is None and sizes.max() > LONG:  # which are stored in parts
         for number, text in enumerate(contents.cast("string").to_pylist(), first):
             writer.append(Record(text, None, path, f"line {number}"))
@@ -82,39 +90,41 @@ def _copy(rows: Any, first: int, reader: RowReader, writer: Writer) -> None:
         numbers = np.arange(first, first + len(rows))
         writer.extend(content, sizes, labels, writer.source(path, "line"), numbers, kind)
     for name in (name for name in rows.column_names if name not in found.used):
-        reader.account.unused[name, found.why_unused(name)] += plain_csv.filled_cells(rows[name])
+        reader.account.unused[name, found.explain_unused(name)] += plain_csv.count_filled(
+            rows[name]
+        )
     for role, (count, row, place) in (roles or {}).items():
-        example = unpacked(contents[row].as_py())
+        example = unpack_chat(contents[row].as_py())
         field = Field("content", example, place, f"{path} line {first + row}", False)
         reader.account.fields.setdefault((role, "content", True), field).count += count
 
 
-def _texts(column: Any) -> Any:
+def _require_texts(column: Any) -> Any:
     if column.type != "string" or column.null_count:
         raise _Unusual
     return column
 
 
-def _filled(column: Any) -> Any:
-    if not plain_csv.has_value(_texts(column)).all():
+def _require_filled(column: Any) -> Any:
+    if not plain_csv.has_value(_require_texts(column)).all():
         raise _Unusual
     return column
 
 
-def _exchanges(rows: Any, prompts: tuple[str, ...], answer: str) -> Any:
+def _encode_exchanges(rows: Any, prompts: tuple[str, ...], answer: str) -> Any:
     from pyarrow import compute
 
-    question = _filled(rows[prompts[0]])
+    question = _require_filled(rows[prompts[0]])
     for name in prompts[1:]:
-        further = _texts(rows[name])
+        further = _require_texts(rows[name])
         longer = compute.binary_join_element_wise(question, further, BETWEEN)
         question = compute.if_else(plain_csv.has_value(further), longer, question)
-    both = question.cast("binary"), _filled(rows[answer]).cast("binary")
+    both = question.cast("binary"), _require_filled(rows[answer]).cast("binary")
     parts = USER.encode(), both[0], ASSISTANT.encode(), both[1]
     return compute.binary_join_element_wise(*parts, APART)
 
 
-def _conversations(chats: Any, as_texts: bool) -> tuple[Any, dict[str, tuple[int, int, int]]]:
+def _encode_chats(chats: Any, as_texts: bool) -> tuple[Any, dict[str, tuple[int, int, int]]]:
     """Return the stored form of each chat, and for roles that a template may lack how many messages
     have them, and the row and the place of the first."""
     import pyarrow
@@ -129,10 +139,10 @@ def _conversations(chats: Any, as_texts: bool) -> tuple[Any, dict[str, tuple[int
     if len(keys) != 2 or speaker is None or said is None or not np.diff(starts).all():
         raise _Unusual
     texts, called = (
-        _texts(messages.field(said)),
-        _texts(messages.field(speaker)).dictionary_encode(),
+        _require_texts(messages.field(said)),
+        _require_texts(messages.field(speaker)).dictionary_encode(),
     )
-    roles = [*map(_role, called.dictionary.to_pylist())]
+    roles = [*map(_get_role, called.dictionary.to_pylist())]
     if as_texts:
         return compute.binary_join(pyarrow.ListArray.from_arrays(chats.offsets, texts), BETWEEN), {}
     others, numbers = {}, called.indices.to_numpy()
@@ -145,7 +155,7 @@ def _conversations(chats: Any, as_texts: bool) -> tuple[Any, dict[str, tuple[int
     return compute.binary_join(pyarrow.ListArray.from_arrays(chats.offsets, joined), APART), others
 
 
-def _role(speaker: str) -> str:
+def _get_role(speaker: str) -> str:
     try:
         (message,) = conversations.read([{"role": speaker, "content": "text"}])
     except ValueError:  # an empty role, or that of a call

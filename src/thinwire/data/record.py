@@ -71,11 +71,11 @@ class RecordList(list[Record]):
         """Whether all are texts, none a conversation."""
         return all(isinstance(record.content, str) for record in self)
 
-    def label_counts(self) -> Counter[str | None]:
+    def count_labels(self) -> Counter[str | None]:
         """How many records have each label, None where they have none."""
         return Counter(record.label for record in self)
 
-    def tag_counts(self) -> Counter[str | None]:
+    def count_tags(self) -> Counter[str | None]:
         """How many words have each tag."""
         return Counter(tag for record in self for _, _, tag in record.tags)
 
@@ -98,7 +98,7 @@ class RecordList(list[Record]):
         """Return where the next record will be."""
         return len(self)
 
-    def go_back(self, position: int) -> None:
+    def truncate(self, position: int) -> None:
         """Forget the records from ``position`` on."""
         del self[position:]
 

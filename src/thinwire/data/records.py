@@ -31,9 +31,17 @@ from thinwire.data.columns import Columns, NoColumnError, Rows, Wanted
 from thinwire.data.record import Record, RecordList
 from thinwire.data.rows import Field, RowReader, Sample, is_filled
 from thinwire.data.rules import switches
-from thinwire.data.splits import PARTS, Part, part_of, plain_part
+from thinwire.data.splits import PARTS, Part, find_plain_split, find_split
 from thinwire.data.stored import StoredRecords, Writer
-from thinwire.data.table import Contents, Document, LeftOut, Span, Table, by_reason, unite_sets
+from thinwire.data.table import (
+    Contents,
+    Document,
+    LeftOut,
+    Span,
+    Table,
+    count_by_reason,
+    unite_sets,
+)
 from thinwire.utils.console.words import Detail
 from thinwire.utils.errors import DataError
 
@@ -84,10 +92,10 @@ class Records:
     @property
     def classes(self) -> dict[str, int]:
         """How often each class is trained on, in the order of the classes."""
-        counts = self.train.label_counts()
+        counts = self.train.count_labels()
         if isinstance(self.train, RecordList) and None in counts:
-            counts |= self.train.tag_counts()
-        return labels.counted(counts)
+            counts |= self.train.count_tags()
+        return labels.sort_counts(counts)
 
     def account(self, is_lost: Callable[[Field], str | None]) -> tuple[LeftOut, ...]:
         """Return all that is left out; ``is_lost`` gives the reason if a field of messages is."""
@@ -100,7 +108,7 @@ class Records:
     @property
     def skipped(self) -> dict[str, int]:
         """How many things were left out, by the reason."""
-        return by_reason(self.left_out)
+        return count_by_reason(self.left_out)
 
 
 def load(
@@ -137,11 +145,11 @@ def load(
     reader = _Reader(wanted, until, folder, limit)
     reader.read(path, contents)
     if validation and others:
-        reader.read(validation, reader.held_out(validation, others), "validation")
+        reader.read(validation, reader.select_held_out(validation, others), "validation")
     return reader.records(path, known)
 
 
-def made_of(contents: Contents, path: str, wanted: Wanted) -> Records:
+def build_records(contents: Contents, path: str, wanted: Wanted) -> Records:
     """Return the records of ``contents`` that were already found under ``path``."""
     reader = _Reader(wanted)
     reader.read(path, contents)
@@ -177,7 +185,7 @@ class _Reader:
         self._trained: dict[str, list[Span]] = {}  # by their files
         self._sources: dict[Part, list[frozenset[str]]] = {name: [] for name in PARTS}
 
-    def held_out(self, path: str, contents: Contents) -> Contents:
+    def select_held_out(self, path: str, contents: Contents) -> Contents:
         """Return the validation data of ``--data.validation``: one split, if it has several.
 
         Raises DataError if some of its rows are trained on, unless it is a plain path.
@@ -185,8 +193,8 @@ class _Reader:
         if not self._switches.validates_on_one_split:
             return contents
         every: Sequence[Table | Document] = contents.tables or contents.documents
-        parts = self._parts_of(path, contents)
-        if len(files.entries(path)) == 1 and {*parts} > {"train"}:
+        parts = self._find_splits(path, contents)
+        if len(files.parse_entries(path)) == 1 and {*parts} > {"train"}:
             taken = "validation" if "validation" in parts else "test"
             every = [
                 dataclasses.replace(one, split="train")
@@ -206,30 +214,32 @@ class _Reader:
                 self._notes[f"{one.path} is validated on, but trained on too"] = None
         return contents
 
-    def _parts_of(self, path: str, contents: Contents) -> list[Part]:
+    def _find_splits(self, path: str, contents: Contents) -> list[Part]:
         """Return the split of each table, or of each text if there are no tables. A file that was
         named itself is trained on, whatever its name."""
-        rules, root = self._wanted.rules, files.roots(path, self._wanted.rules)
+        rules, root = self._wanted.rules, files.strip_to_roots(path, self._wanted.rules)
         every: Sequence[Table | Document] = contents.tables or contents.documents
-        below = [places.below(one.path, root) for one in every]
-        named = (places.parts_of_tables if contents.tables else places.parts_of_texts)(below, rules)
-        if len(every) == 1 and every[0].path == places.slashed(root):
+        below = [places.split_below(one.path, root) for one in every]
+        named = (places.find_table_splits if contents.tables else places.find_text_splits)(
+            below, rules
+        )
+        if len(every) == 1 and every[0].path == places.use_slashes(root):
             named = [None]
         if not contents.tables and self._wanted.exact:
             named = [None] * len(every)
         for place, table in enumerate(contents.tables):
             if table.part is not None:
-                named[place] = part_of(table.part)
+                named[place] = find_split(table.part)
         return [one.split or part or "train" for one, part in zip(every, named, strict=True)]
 
     def read(self, path: str, contents: Contents, into: Part | None = None) -> None:
         """Add the contents of ``path``; with ``into``, all of them belong to that split."""
         if into is not None:
             self._drop_split(into, path)
-        contents = self._prepared(contents)
+        contents = self._prepare(contents)
         self._left_out += contents.left_out
         every: Sequence[Table | Document] = contents.tables or contents.documents
-        parts = [into] * len(every) if into else self._parts_of(path, contents)
+        parts = [into] * len(every) if into else self._find_splits(path, contents)
         for one, part in zip(every, parts, strict=True):
             if part == "train":
                 self._trained.setdefault(one.span.file, []).append(one.span)
@@ -248,15 +258,17 @@ class _Reader:
             before.clear()
             self._sources[part].clear()
 
-    def _prepared(self, contents: Contents) -> Contents:
+    def _prepare(self, contents: Contents) -> Contents:
         """Return the tables or the texts that are to be read, with one record in each row."""
         wanted = self._wanted
         may_be_messages = not (wanted.labelled or wanted.text or wanted.tagged)
         if self._switches.converts_chat_forms and may_be_messages:
-            contents = row_chats.gathered(contents)
-        contents = self._chosen(contents)
+            contents = row_chats.gather_chats(contents)
+        contents = self._choose_contents(contents)
         if wanted.pairs:
-            opened = tuple(pairs.spread(table, wanted.text) for table in contents.tables)
+            opened = tuple(
+                pairs.spread_translations(table, wanted.text) for table in contents.tables
+            )
             contents = dataclasses.replace(contents, tables=opened)
         return contents
 
@@ -284,8 +296,8 @@ class _Reader:
     def _note_split(self, table: Table, part: Part) -> None:
         """Tell the user if a table is held out only because of one word in a longer name."""
         name = table.path.rpartition("/")[2]
-        is_evident = table.split or table.part or plain_part(name)
-        if not is_evident and part != "train" and part_of(name) == part:
+        is_evident = table.split or table.part or find_plain_split(name)
+        if not is_evident and part != "train" and find_split(name) == part:
             self._notes[f"{table.path} is the {part} split, by its name"] = None
 
     def _leave_out_texts(self, texts: Sequence[Document]) -> None:
@@ -300,7 +312,7 @@ class _Reader:
         """Count ``unused`` tables as sources if their names decide the splits of the others."""
         kept = [pair for pair in zip(contents.tables, parts, strict=True) if pair[0] not in unused]
         alone = Contents(tuple(table for table, _ in kept), ())
-        if self._parts_of(path, alone) != [part for _, part in kept]:
+        if self._find_splits(path, alone) != [part for _, part in kept]:
             self._sources["train"] += [table.sources for table in unused]
 
     def _note(self, table: Table) -> None:
@@ -317,28 +329,28 @@ class _Reader:
         sample, size = Sample(table, head), self._size
         begin: dict[Part, Any] = {name: one.position() for name, one in self._parts.items()}
 
-        def recognised() -> Columns:
+        def detect() -> Columns:
             if self._switches.revises_columns:
-                return self._columns_of(table, sample.columns, sample.rows, head[0][0], part)
-            return self._columns_of(table, table.columns, sample.rows[:_HEAD], head[0][0], part)
+                return self._find_columns(table, sample.columns, sample.rows, head[0][0], part)
+            return self._find_columns(table, table.columns, sample.rows[:_HEAD], head[0][0], part)
 
         reader: RowReader | None = None
         try:
-            reader = RowReader(table, recognised(), self._wanted)
+            reader = RowReader(table, detect(), self._wanted)
             self._read_rows(reader, sample, part, into)
         except TooLargeError:
             raise
         except DataError:
             with contextlib.suppress(DataError):  # The first fault is the one to report.
-                for _, row in self._in_time(table.rows(), time.monotonic() + _SEARCHED_S):
+                for _, row in self._iter_until(table.rows(), time.monotonic() + _SEARCHED_S):
                     sample.add(row)
-            if reader is not None and reader.columns == recognised():
+            if reader is not None and reader.columns == detect():
                 raise
             reader = None
-        if reader is None or (len(sample.rows) > len(head) and reader.columns != recognised()):
+        if reader is None or (len(sample.rows) > len(head) and reader.columns != detect()):
             for name, one in self._parts.items():
-                one.go_back(begin[name])
-            reader, self._size = RowReader(table, recognised(), self._wanted), size
+                one.truncate(begin[name])
+            reader, self._size = RowReader(table, detect(), self._wanted), size
             self._read_rows(reader, sample, part, into)
         self._recognised.setdefault(table.columns, reader.columns)
         self._add_account(reader, sample)
@@ -355,16 +367,16 @@ class _Reader:
             if (count := plain_json.copy(reader, sample, writer)) is None:
                 return
             copied = count
-        for place, row in self._in_time(itertools.islice(table.rows(), copied, None)):
+        for place, row in self._iter_until(itertools.islice(table.rows(), copied, None)):
             sample.add(row)
-            own = part_of(str(row.get(split))) if split and not into else part
+            own = find_split(str(row.get(split))) if split and not into else part
             is_skipped = own is None and self._switches.skips_unknown_splits
             if is_skipped and split and is_filled(row.get(split)):
                 reader.account.lacking[f"the split '{row[split]}'"] += 1
             elif (record := reader.record(place, row)) is not None:
                 self._append(own or part, record)
 
-    def _in_time(self, items: Iterable[_Item], end: float = math.inf) -> Iterator[_Item]:
+    def _iter_until(self, items: Iterable[_Item], end: float = math.inf) -> Iterator[_Item]:
         """Yield items until the time ``end``, or until a preview has read enough."""
         for number, item in enumerate(items, 1):
             is_full = self._until < math.inf and self._size > _MOST_PREVIEWED
@@ -380,7 +392,7 @@ class _Reader:
             return
         self._count(record.size + _OF_A_RECORD, record)
         texts = []
-        for text in self._in_time(more):
+        for text in self._iter_until(more):
             self._count(len(text), record)
             texts.append(text)
         if texts:
@@ -414,7 +426,7 @@ class _Reader:
             if self._fields.setdefault(key, field) is not field:
                 self._fields[key].count += field.count
 
-    def _columns_of(
+    def _find_columns(
         self, table: Table, names: tuple[str, ...], rows: Rows, place: str, part: Part
     ) -> Columns:
         """The columns of a table; tables with the same ones are read alike."""
@@ -425,19 +437,19 @@ class _Reader:
         if table.format.startswith("json"):
             where += f" {place}"
         if wanted.tagged:
-            return earlier or tagged.recognised(names, rows, wanted, where)
+            return earlier or tagged.detect_columns(names, rows, wanted, where)
         if earlier:
-            return columns.extended(earlier, names, rows, wanted, where)
+            return columns.extend_columns(earlier, names, rows, wanted, where)
         if wanted.pairs and wanted.text is None:
-            wanted = dataclasses.replace(wanted, text=pairs.usual(names))
+            wanted = dataclasses.replace(wanted, text=pairs.find_usual(names))
         if part != "train" and wanted.labelled is not False and self._recognised:
             label = next(iter(self._recognised.values())).label
             if label not in names and not wanted.exact:
                 # it may be for others to judge a model by
                 wanted = dataclasses.replace(wanted, label=None, labelled=None, by_name=True)
-        return columns.recognised(names, rows, wanted, where)
+        return columns.detect_columns(names, rows, wanted, where)
 
-    def _chosen(self, contents: Contents) -> Contents:
+    def _choose_contents(self, contents: Contents) -> Contents:
         """For a folder with texts and tables, return only the texts if they are the larger."""
         wanted, texts = self._wanted, contents.documents
         needs_tables = wanted.labelled or wanted.text or wanted.tagged or wanted.pairs
@@ -449,7 +461,7 @@ class _Reader:
         for table in contents.tables:
             with contextlib.suppress(DataError):
                 head = [row for _, row in itertools.islice(table.rows(), _HEAD)]
-                found = columns.recognised(table.columns, head, wanted, "")
+                found = columns.detect_columns(table.columns, head, wanted, "")
                 is_chat = found.kind != "text" and wanted.labelled is False and not wanted.plain
                 is_usual = found.kind != "text" or columns.is_usual(found.text[0]) or found.label
                 reader = RowReader(table, found, wanted)
@@ -474,11 +486,11 @@ class _Reader:
                 f"{documents[0].path} is a plain text, whose words have no tags; give a CoNLL "
                 "file, or a table with 'tokens' and 'ner_tags'"
             )
-        rules, root = self._wanted.rules, files.roots(path, self._wanted.rules)
-        below = [places.below(document.path, root) for document in documents]
-        classes = places.classes_of_texts(below, exact, rules)
+        rules, root = self._wanted.rules, files.strip_to_roots(path, self._wanted.rules)
+        below = [places.split_below(document.path, root) for document in documents]
+        classes = places.find_text_classes(below, exact, rules)
         if all(document.split for document in documents):  # whatever their splits' folders are
-            classes = places.classes_of_texts([("train", *place[-2:]) for place in below])
+            classes = places.find_text_classes([("train", *place[-2:]) for place in below])
         # A loose text lies beside the folders.
         is_loose = self._switches.heeds_loose_texts and any(len(place) == 1 for place in below)
         if labelled is False or (not labelled and (is_loose or len({*classes} - {None}) < 2)):
@@ -491,7 +503,7 @@ class _Reader:
         has_classes = any(classes)
         self._formats |= dict.fromkeys(["text"] if documents else [])
         every = sorted(zip(documents, parts, classes, strict=True), key=lambda x: x[1] != "train")
-        for document, part, label in self._in_time(every):
+        for document, part, label in self._iter_until(every):
             self._notes |= dict.fromkeys(f"{document.path}: {note}" for note in document.notes)
             if has_classes and label is None:
                 self._lacking[path, "in no folder of a class"] += 1
@@ -503,21 +515,21 @@ class _Reader:
     def records(self, path: str, known: Sequence[str]) -> Records:
         """Return all records that were read; equal labels become one class."""
         if not self._parts["train"]:
-            raise DataError(self._nothing(path))
+            raise DataError(self._explain_empty(path))
         parts = {name: part.close() for name, part in self._parts.items() if part}
         if not self._wanted.exact:
             _name_classes(parts.values(), known)
-            for name in _unlabelled(parts):
+            for name in _find_unlabelled(parts):
                 unlabelled = len(parts.pop(name))
                 self._left_out.append(LeftOut(f"the {name} split", "no labels", unlabelled))
         if self._switches.removes_leaks:
             held = [part for name, part in parts.items() if name != "train"]
-            if (leaked := leaks.removed(parts["train"], held, self._wanted.rules)) is None:
+            if (leaked := leaks.remove_held_out(parts["train"], held, self._wanted.rules)) is None:
                 self._notes[f"{path}: all that is trained on is also validated or tested on"] = None
             self._left_out += leaked or []
         needs_classes = self._wanted.labelled and not self._wanted.has_classes
         if self._switches.checks_columns and needs_classes:  # pyarrow's rows too
-            labels.check_classes([*parts["train"].label_counts()] * 2, f"{path}: the label")
+            labels.check_classes([*parts["train"].count_labels()] * 2, f"{path}: the label")
         self._left_out += [
             LeftOut(where, why, count) for (where, why), count in self._lacking.items() if count
         ]
@@ -529,21 +541,23 @@ class _Reader:
             tuple(self._formats),
             tuple(self._left_out),
             complete=self._complete,
-            unused=_unused(self._unused),
+            unused=_list_unused(self._unused),
             fields=(*self._fields.values(),),
             sources=unite_sets(one for name in parts for one in self._sources[name]),
         )
-        doubts = [] if self._wanted.exact or self._wanted.tagged else labels.doubts(found.classes)
+        doubts = (
+            [] if self._wanted.exact or self._wanted.tagged else labels.list_doubts(found.classes)
+        )
         return dataclasses.replace(found, notes=(*self._notes, *doubts))
 
-    def _nothing(self, path: str) -> str:
+    def _explain_empty(self, path: str) -> str:
         if any(self._parts.values()):
             return f"{path} has nothing to train on, only validation or test splits"
         lacking = [f"{count:,} with {why}" for (_, why), count in self._lacking.items()]
         return f"{path} has no records" + (f" but {', '.join(lacking)}" if lacking else "")
 
 
-def _unused(counts: Counter[tuple[str, str]]) -> tuple[LeftOut, ...]:
+def _list_unused(counts: Counter[tuple[str, str]]) -> tuple[LeftOut, ...]:
     """Return an entry for each column; those of a very wide table share one."""
     found = [LeftOut(f"the column '{name}'", why, n) for (name, why), n in counts.items() if n]
     if len(found) <= _MOST_NAMED:
@@ -556,17 +570,17 @@ def _unused(counts: Counter[tuple[str, str]]) -> tuple[LeftOut, ...]:
 def _name_classes(parts: Collection[RecordList | StoredRecords], known: Sequence[str]) -> None:
     counts = Counter[str]()
     for part in parts:
-        counts.update({name: n for name, n in part.label_counts().items() if name is not None})
-    names = labels.classes(counts, known)
+        counts.update({name: n for name, n in part.count_labels().items() if name is not None})
+    names = labels.assign_classes(counts, known)
     for part in parts:
         part.rename(names)
 
 
-def _unlabelled(parts: Mapping[Part, RecordList | StoredRecords]) -> list[Part]:
+def _find_unlabelled(parts: Mapping[Part, RecordList | StoredRecords]) -> list[Part]:
     """Return the splits without labels, or with -1 for all, if the training split has labels."""
-    trained = parts["train"].label_counts().keys()
+    trained = parts["train"].count_labels().keys()
     none = {None} if "-1" in trained else {None, "-1"}
     if trained == {None}:
         return []
     others = (name for name in parts if name != "train")
-    return [name for name in others if parts[name].label_counts().keys() <= none]
+    return [name for name in others if parts[name].count_labels().keys() <= none]

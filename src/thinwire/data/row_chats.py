@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 from thinwire.data import column_names, conversations
-from thinwire.data.columns import plain
+from thinwire.data.columns import fold_name
 from thinwire.data.table import Contents, Document, LeftOut, Row, Table
 from thinwire.utils.errors import DataError
 
@@ -22,7 +22,7 @@ _OF_AN_EXPORT = {"chat.html", "user.json", "message_feedback.json", "shared_conv
 _OF_AN_EXPORT |= {"model_comparisons.json", "user_settings.json", "export_manifest.json"}
 
 
-def gathered(contents: Contents) -> Contents:
+def gather_chats(contents: Contents) -> Contents:
     """Return ``contents`` with one conversation in each row of the tables that have these forms.
 
     Raises:
@@ -38,7 +38,7 @@ def gathered(contents: Contents) -> Contents:
     every: list[Table | Document] = [*contents.tables, *contents.documents]
     beside = [LeftOut(one.path, "no chats of the export") for one in every if is_beside(one)]
     return Contents(
-        tuple(_gathered(table) for table in contents.tables if not is_beside(table)),
+        tuple(_gather_table(table) for table in contents.tables if not is_beside(table)),
         tuple(text for text in contents.documents if not is_beside(text)),
         (*contents.left_out, *beside),
     )
@@ -48,20 +48,23 @@ def _is_export(table: Table) -> bool:
     return "mapping" in table.columns and "current_node" in table.columns
 
 
-def _gathered(table: Table) -> Table:
+def _gather_table(table: Table) -> Table:
     if _is_export(table):
-        return _of_trees(table)
-    role, said = _called(table, conversations.SPEAKERS), _called(table, conversations.SAID)
+        return _gather_trees(table)
+    role, said = (
+        _find_column(table, conversations.SPEAKERS),
+        _find_column(table, conversations.SAID),
+    )
     if role is None or said is None:
         return table
     head = [row for _, row in itertools.islice(table.rows(), _LOOKED_AT)]
-    roles = [conversations.role_of(_role(row.get(role))) for row in head]
-    key = next((name for name in table.columns if column_names.is_chat_id(plain(name))), None)
+    roles = [conversations.get_role(_get_role(row.get(role))) for row in head]
+    key = next((name for name in table.columns if column_names.is_chat_id(fold_name(name))), None)
     are_usual = conversations.ASSISTANT in roles and 2 * roles.count(None) <= len(roles)
-    if not are_usual and (key is None or plain(role) != "role"):
+    if not are_usual and (key is None or fold_name(role) != "role"):
         return table
-    parent = _called(table, ("parent id", "parent"))
-    if key is None and parent is None and plain(role) in ("author", "sender"):
+    parent = _find_column(table, ("parent id", "parent"))
+    if key is None and parent is None and fold_name(role) in ("author", "sender"):
         return table  # as of texts by people and by models
     if key is None or parent is not None:
         cause = f"they form trees by '{parent}'" if parent else "no column is a 'conversation_id'"
@@ -69,35 +72,35 @@ def _gathered(table: Table) -> Table:
             f"{table.path} has one message in each row, with its role in '{role}', but {cause}; "
             f"save one conversation in each row, or take them as texts with --data.text {said}"
         )
-    good = _called(table, sorted(column_names.GOOD))
+    good = _find_column(table, sorted(column_names.GOOD))
     is_flag = good and any(str(row.get(good)).lower() in ("true", "false") for row in head)
-    return _of_messages(table, key, role, said, good if is_flag else None)
+    return _gather_messages(table, key, role, said, good if is_flag else None)
 
 
-def _role(speaker: Any) -> Any:
+def _get_role(speaker: Any) -> Any:
     """Return the role of somebody in a log of consultations; others stay as they are."""
-    if plain(str(speaker)) in column_names.AGENTS:
+    if fold_name(str(speaker)) in column_names.AGENTS:
         return conversations.ASSISTANT
-    return conversations.USER if plain(str(speaker)) in column_names.CLIENTS else speaker
+    return conversations.USER if fold_name(str(speaker)) in column_names.CLIENTS else speaker
 
 
-def _called(table: Table, names: Collection[str]) -> str | None:
-    of_plain = {plain(name): name for name in table.columns}
+def _find_column(table: Table, names: Collection[str]) -> str | None:
+    of_plain = {fold_name(name): name for name in table.columns}
     return next((of_plain[name] for name in names if name in of_plain), None)
 
 
-def _of_messages(table: Table, key: str, role: str, said: str, good: str | None) -> Table:
-    turn = _called(table, column_names.TURNS)
+def _gather_messages(table: Table, key: str, role: str, said: str, good: str | None) -> Table:
+    turn = _find_column(table, column_names.TURNS)
     fields = [name for name in table.columns if name in conversations.FIELDS]
     others = [n for n in table.columns if n not in (key, role, said, turn, good, *fields)]
 
     def conversation(rows: list[Row]) -> Row:
-        places = [_place(row.get(turn)) for _, row in rows] if turn else [None]
+        places = [_get_sort_key(row.get(turn)) for _, row in rows] if turn else [None]
         if None not in places:
             rows = [rows[at] for at in sorted(range(len(rows)), key=lambda at: places[at] or 0)]
         messages = [
             {
-                "role": _role(row.get(role)),
+                "role": _get_role(row.get(role)),
                 "content": None if row.get(said) == "" else row.get(said),
             }
             | ({"train": row[good]} if good and row.get(good) not in (None, "") else {})
@@ -125,10 +128,12 @@ def _of_messages(table: Table, key: str, role: str, said: str, good: str | None)
         yield from map(conversation, chats.values())
 
     note = f"one message a row: roles in '{role}', texts in '{said}', conversations by '{key}'"
-    return _replaced(table, others, rows, note + (f", in the order of '{turn}'" if turn else ""))
+    return _replace_rows(
+        table, others, rows, note + (f", in the order of '{turn}'" if turn else "")
+    )
 
 
-def _place(value: Any) -> float | None:
+def _get_sort_key(value: Any) -> float | None:
     """Return the number or the time by which a message is sorted."""
     with contextlib.suppress(ValueError):
         return float(str(value))
@@ -138,13 +143,13 @@ def _place(value: Any) -> float | None:
     return None
 
 
-def _of_trees(table: Table) -> Table:
+def _gather_trees(table: Table) -> Table:
     others = [name for name in table.columns if name not in ("mapping", "current_node")]
 
     def rows() -> Iterator[Row]:
         for number, (place, row) in enumerate(table.rows()):
             try:
-                messages, omitted = _branch(row["mapping"], row["current_node"])
+                messages, omitted = _follow_branch(row["mapping"], row["current_node"])
             except (AttributeError, LookupError, TypeError):
                 raise DataError(
                     f"{table.path} {place}: 'mapping' is not a tree of messages as ChatGPT's"
@@ -153,10 +158,10 @@ def _of_trees(table: Table) -> Table:
             if messages is not None:
                 yield place, {name: row.get(name) for name in others} | {_MESSAGES: messages}
 
-    return _replaced(table, others, rows, "an export of ChatGPT, with the chats in 'mapping'")
+    return _replace_rows(table, others, rows, "an export of ChatGPT, with the chats in 'mapping'")
 
 
-def _branch(
+def _follow_branch(
     nodes: Mapping[str, Any], last: str | None
 ) -> tuple[list[dict[str, str]] | None, dict[str, str]]:
     """Return the messages that lead to the node ``last``, and why other nodes are left out."""
@@ -182,7 +187,7 @@ def _branch(
     return messages[::-1], omitted | dict.fromkeys(replaced, "a message that another has replaced")
 
 
-def _replaced(table: Table, others: list[str], rows: Any, note: str) -> Table:
+def _replace_rows(table: Table, others: list[str], rows: Any, note: str) -> Table:
     columns, notes = (_MESSAGES, *others), (*table.notes, note)
     return dataclasses.replace(
         table, columns=columns, rows=rows, notes=notes, plain=None, blocks=None

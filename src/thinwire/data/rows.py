@@ -13,7 +13,7 @@ from thinwire.data import columns, conversations, labels, limits, preferences, t
 from thinwire.data.columns import Columns, Wanted
 from thinwire.data.conversations import ASSISTANT, SYSTEM, USER, Message
 from thinwire.data.grid import has_value
-from thinwire.data.message_parts import truth
+from thinwire.data.message_parts import parse_flag
 from thinwire.data.record import Record
 from thinwire.data.rules import switches
 from thinwire.data.table import Row, Table
@@ -115,7 +115,7 @@ class RowReader:
 
     def record(self, place: str, row: Mapping[str, Any]) -> Record | None:
         """Return the record of a row; None if the row is left out, which is counted."""
-        found, unused = self._columns_of(row), dict[str, str]()
+        found, unused = self._find_columns(row), dict[str, str]()
         try:
             record = self._record(place, row, found, unused)
         except conversations.EmptyError as error:
@@ -124,7 +124,7 @@ class RowReader:
             return None
         for name, value in row.items():
             if name in unused or (name not in found.used and is_filled(value)):
-                self.account.unused[name, unused.get(name) or found.why_unused(name)] += 1
+                self.account.unused[name, unused.get(name) or found.explain_unused(name)] += 1
         if not isinstance(record.content, str) and not conversations.is_pair(record.content):
             self._count_fields(record)
             for rejected in record.sides[1:]:
@@ -134,7 +134,7 @@ class RowReader:
                 record.exchange = False
         return record
 
-    def _columns_of(self, row: Mapping[str, Any]) -> Columns:
+    def _find_columns(self, row: Mapping[str, Any]) -> Columns:
         """Return the table's columns, or those of a row that has another of the usual shapes."""
         found, wanted = self.columns, self.wanted
         needed = found.text[0], str(found.answer) if found.kind == "exchange" else found.text[0]
@@ -143,7 +143,7 @@ class RowReader:
             return found
         names = tuple(name for name, value in row.items() if is_filled(value))
         if names not in self._shapes and not (wanted.text or wanted.labelled):
-            self._shapes[names] = columns.of_shape(names, row, wanted)
+            self._shapes[names] = columns.match_shape(names, row, wanted)
         other = self._shapes.get(names) or found
         return found if other.kind == "text" and is_filled(row.get(found.text[0])) else other
 
@@ -154,27 +154,27 @@ class RowReader:
             try:
                 record = tagged.record(self.table, place, row, found)
             except ValueError as error:
-                raise self._wrong(place, str(found.label), error) from None
+                raise self._make_error(place, str(found.label), error) from None
             if isinstance(record, str):
                 raise conversations.EmptyError(record, record)
             return record
         if found.rejected is not None:
-            return self._preference(place, row, found, unused)
-        if found.good and is_filled(row.get(found.good)) and not truth(row[found.good]):
+            return self._read_preference(place, row, found, unused)
+        if found.good and is_filled(row.get(found.good)) and not parse_flag(row[found.good]):
             raise conversations.EmptyError("", f"an answer that '{found.good}' does not call good")
-        content, is_exchange = self._content(place, row, found, unused)
+        content, is_exchange = self._read_content(place, row, found, unused)
         label = None
         if found.label is not None:
             names = None if self.wanted.exact else self.table.classes.get(found.label)
             try:
-                label = labels.spelled(row.get(found.label), names)
+                label = labels.to_text(row.get(found.label), names)
             except ValueError as error:
-                raise self._wrong(place, found.label, error) from None
+                raise self._make_error(place, found.label, error) from None
             if label is None:
                 raise conversations.EmptyError("", "no label")
         return Record(content, label, self.table.path, place, is_exchange)
 
-    def _preference(
+    def _read_preference(
         self, place: str, row: Mapping[str, Any], found: Columns, unused: dict[str, str]
     ) -> Record:
         """Return the record of a preference pair. Each side is read as if it were the only one."""
@@ -185,19 +185,19 @@ class RowReader:
         other_row = row
         if found.answer == name:
             row, other_row = ({**row, name: x} for x in preferences.unpack_answers(row.get(name)))
-        chosen, is_exchange = self._content(place, row, found, unused)
-        rejected, _ = self._content(place, other_row, other_columns, unused)
+        chosen, is_exchange = self._read_content(place, row, found, unused)
+        rejected, _ = self._read_content(place, other_row, other_columns, unused)
         asked = row.get(found.text[0])
         if is_exchange and preferences.lacks_prompt(chosen, asked, self.wanted.rules):
             unused[found.text[0]] = "the answer is a whole conversation"
         record = Record(chosen, None, self.table.path, place, is_exchange, rejected=rejected)
         # As in TRL, the texts of a column 'prompt' get no chat template.
-        is_plain = columns.plain(found.text[0]) == "prompt" and not (
+        is_plain = columns.fold_name(found.text[0]) == "prompt" and not (
             found.frame or self.wanted.text
         )
         return preferences.mark_prompt(record, is_plain)
 
-    def _content(
+    def _read_content(
         self, place: str, row: Mapping[str, Any], found: Columns, unused: dict[str, str]
     ) -> tuple[Any, bool]:
         """Return the text or the conversation of a row, and whether that is an exchange."""
@@ -206,20 +206,20 @@ class RowReader:
         if reads_json and found.answer and self.table.format not in _TYPED:
             row = {
                 **row,
-                **{n: conversations.unquoted(row.get(n)) for n in (found.text[0], found.answer)},
+                **{n: conversations.parse_cell(row.get(n)) for n in (found.text[0], found.answer)},
             }
         if found.answer:
             sides = (found.text[0], found.answer)
             row = {**row, **{n: conversations.decode_messages(row.get(n), rules) for n in sides}}
         name, value = found.text[0], row.get(found.text[0])
         if found.kind == "exchange":
-            value = _prompt([row.get(column) for column in found.text], rules)
+            value = _build_prompt([row.get(column) for column in found.text], rules)
         if _is_empty(value) and not (wanted.exact and isinstance(value, str)):
             raise conversations.EmptyError("", "no text")
         is_exchange = found.kind == "exchange"
         try:
             if found.kind == "pair":
-                content: Any = conversations.pair(*(_written(row.get(n)) for n in found.text))
+                content: Any = conversations.make_pair(*(_to_text(row.get(n)) for n in found.text))
             elif found.kind == "text" and not isinstance(value, list | dict):
                 if not isinstance(content := value, str):
                     kind = type(value).__name__
@@ -233,20 +233,20 @@ class RowReader:
                     unused[found.answer] = "the conversation ends with an answer already"
             if is_exchange:
                 name = str(found.answer)
-                answer = self._answer(name, row.get(name), unused)
-                content = conversations.exchange(value, answer, wanted.completions, rules)
+                answer = self._read_answer(name, row.get(name), unused)
+                content = conversations.make_exchange(value, answer, wanted.completions, rules)
                 if not isinstance(answer, str) and found.kind == "exchange":
-                    unused |= _not_among(content, {n: row.get(n) for n in found.text})
+                    unused |= _find_unused(content, {n: row.get(n) for n in found.text})
             for name in found.frame:
-                content = self._framed(content, found, name, row.get(name), unused)
+                content = self._frame_chat(content, found, name, row.get(name), unused)
             _check_characters(content)
         except conversations.EmptyError:
             raise
         except ValueError as error:
-            raise self._wrong(place, name, error) from None
+            raise self._make_error(place, name, error) from None
         return value if wanted.exact else content, is_exchange
 
-    def _framed(
+    def _frame_chat(
         self, chat: list[Message], found: Columns, name: str, value: Any, unused: dict[str, str]
     ) -> list[Message]:
         """Return a chat with the ``value`` of one of the columns in ``found.frame``."""
@@ -258,14 +258,14 @@ class RowReader:
         if name == found.history:
             return [*conversations.read(value, rules), *chat]
         if name == found.tools:
-            return conversations.equipped(chat, value, rules)
+            return conversations.add_tools(chat, value, rules)
         if name == found.template_arguments:
             return conversations.add_template_arguments(chat, value)
         if chat[0]["role"] == SYSTEM and chat[0]["content"] != value:
             unused[name] = "the conversation has a system message already"
-        return conversations.opened(chat, value, rules)
+        return conversations.add_system(chat, value, rules)
 
-    def _answer(self, name: str, answer: Any, unused: dict[str, str]) -> Any:
+    def _read_answer(self, name: str, answer: Any, unused: dict[str, str]) -> Any:
         """Return an answer as a text or as messages; of several right ones, the first."""
         if _is_empty(answer):
             raise conversations.EmptyError("", "no answer")
@@ -275,15 +275,15 @@ class RowReader:
             messages = conversations.read(answer, self.wanted.rules)
             if any(message["role"] == ASSISTANT for message in messages):
                 return answer
-            return _written(answer)
+            return _to_text(answer)
         several = answer.get("text") if isinstance(answer, Mapping) else answer
         if not isinstance(several, list) or (
-            several is answer and columns.plain(name) != "answers"
+            several is answer and columns.fold_name(name) != "answers"
         ):
-            return _written(answer)
+            return _to_text(answer)
         if not several:
             raise conversations.EmptyError("", "no answer")
-        first, *others = (_written(x.get("text", x) if isinstance(x, dict) else x) for x in several)
+        first, *others = (_to_text(x.get("text", x) if isinstance(x, dict) else x) for x in several)
         if {*others} - {first}:
             unused[name] = "it has several answers, of which the first is taken"
         return first
@@ -309,7 +309,7 @@ class RowReader:
                         fields[at] = Field(key, messages, place, record.where, record.exchange)
                     fields[at].count += 1
 
-    def _wrong(self, place: str, column: str, error: ValueError) -> DataError:
+    def _make_error(self, place: str, column: str, error: ValueError) -> DataError:
         return DataError(f"{self.table.path} {place}: '{column}' {error}")
 
 
@@ -322,7 +322,7 @@ def _is_empty(value: Any) -> bool:
     return not is_filled(value) and value != {}
 
 
-def _not_among(messages: list[Message], cells: Mapping[str, Any]) -> dict[str, str]:
+def _find_unused(messages: list[Message], cells: Mapping[str, Any]) -> dict[str, str]:
     """Return the columns whose texts are not in the messages, with the reason."""
     return {
         name: "the answer is a whole conversation"
@@ -331,17 +331,17 @@ def _not_among(messages: list[Message], cells: Mapping[str, Any]) -> dict[str, s
     }
 
 
-def _prompt(parts: list[Any], rules: int) -> Any:
+def _build_prompt(parts: list[Any], rules: int) -> Any:
     """Return a question together with its context."""
     if not switches(rules).reads_structured_cells:
         texts = [part for part in parts if isinstance(part, str) and part.strip()]
         return BETWEEN.join(texts) if len(texts) > 1 and not _is_empty(parts[0]) else parts[0]
     if conversations.are_messages(parts[0]):
         return parts[0]
-    return BETWEEN.join(_written(part, "\n") for part in parts if is_filled(part))
+    return BETWEEN.join(_to_text(part, "\n") for part in parts if is_filled(part))
 
 
-def _written(value: Any, joint: str | None = None) -> str:
+def _to_text(value: Any, joint: str | None = None) -> str:
     """Return a cell as text: JSON, unless it is a text, or a list of texts to be joined."""
     if not is_filled(value):
         raise conversations.EmptyError("", "no text")

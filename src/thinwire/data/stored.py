@@ -98,7 +98,7 @@ class StoredRecords(Sequence[Record]):
         unfinished: np.ndarray = self.rows["kind"] == _UNFINISHED
         return unfinished
 
-    def label_counts(self) -> Counter[str | None]:
+    def count_labels(self) -> Counter[str | None]:
         """How many records have each label, None where they have none."""
         counts = np.bincount(self.rows["label"] + 1, minlength=len(self._labels) + 1).tolist()
         found = Counter[str | None]()
@@ -154,7 +154,7 @@ class StoredRecords(Sequence[Record]):
 
     def _record(self, row: Any) -> Record:
         kind, stored = int(row["kind"]), self._read(row)
-        content: Any = unpacked(stored) if kind >= PLAIN_MESSAGES else stored.decode()
+        content: Any = unpack_chat(stored) if kind >= PLAIN_MESSAGES else stored.decode()
         if kind in (_MESSAGES, _EXCHANGE):
             content = json.loads(content)
         label = None if row["label"] == _NO_LABEL else self._labels[row["label"]]
@@ -243,14 +243,14 @@ class Writer:
 
     def clear(self) -> None:
         """Forget all records."""
-        self.go_back(Position(0, 0))
+        self.truncate(Position(0, 0))
 
     def position(self) -> Position:
         """Where the next record will be."""
         self._flush()
         return self._at
 
-    def go_back(self, position: Position) -> None:
+    def truncate(self, position: Position) -> None:
         """Discard the records after ``position``."""
         self._flush()
         self._wait()
@@ -289,7 +289,9 @@ class Writer:
         records, self._pending, self._waiting = self._pending, [], 0
         if not records:
             return
-        contents, kinds = zip(*(_stored(record, self._packs) for record in records), strict=True)
+        contents, kinds = zip(
+            *(_encode_record(record, self._packs) for record in records), strict=True
+        )
         places = [record.place.partition(" ") for record in records]
         sources = [
             self.source(record.path, word)
@@ -310,7 +312,7 @@ def _describe(folder: Path, labels: Sequence[str], sources: Sequence[tuple[str, 
     (folder / "about.json").write_text(json.dumps(about), encoding="utf-8")
 
 
-def _stored(record: Record, packs: bool) -> tuple[bytes, int]:
+def _encode_record(record: Record, packs: bool) -> tuple[bytes, int]:
     """Return the bytes and the kind of a record."""
     if isinstance(content := record.content, str):
         return content.encode(), _UNFINISHED if record.unfinished else TEXT
@@ -321,16 +323,16 @@ def _stored(record: Record, packs: bool) -> tuple[bytes, int]:
     return written.encode(errors="backslashreplace"), _EXCHANGE if record.exchange else _MESSAGES
 
 
-def unpacked(content: bytes) -> list[dict[str, str]]:
+def unpack_chat(content: bytes) -> list[dict[str, str]]:
     """Return plain messages from their stored form."""
     texts = [text.decode() for text in content.split(APART)]
     return [{"role": r, "content": c} for r, c in zip(texts[::2], texts[1::2], strict=True)]
 
 
-def keys_of(records: RecordList | StoredRecords) -> np.ndarray:
+def hash_records(records: RecordList | StoredRecords) -> np.ndarray:
     """Return a hash of each record's content."""
     if isinstance(records, StoredRecords):
         keys: np.ndarray = records.rows["key"]
         return keys
-    contents = (_stored(record, True)[0] for record in records)
+    contents = (_encode_record(record, True)[0] for record in records)
     return np.fromiter(map(xxhash.xxh3_64_intdigest, contents), np.uint64, len(records))

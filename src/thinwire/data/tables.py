@@ -21,7 +21,7 @@ from thinwire.data import (
 )
 from thinwire.data.files import Entry, File, LeftOver
 from thinwire.data.rules import RULES, switches
-from thinwire.data.splits import part_of
+from thinwire.data.splits import find_split
 from thinwire.data.table import WHOLE, Contents, Document, Row, Span, Table
 from thinwire.utils.errors import DataError
 
@@ -90,12 +90,12 @@ def read(
     found: list[tuple[File, Table | Document]] = []
     faults: dict[str, DataError] = {}
     for file in files.find(path, left_out, True, rules, validating):
-        if not file.named and _DESCRIPTION.fullmatch(_base(file)):
+        if not file.named and _DESCRIPTION.fullmatch(_get_basename(file)):
             left_out.add(file.name, _DESCRIBES)
             continue
         try:
             form = None if _is_companion(file) else format
-            content = _content(file, form, left_out, tagged, rules)
+            content = _read_content(file, form, left_out, tagged, rules)
         except _Unreadable as error:
             if file.named:
                 raise DataError(f"{file.name} is {error}") from None
@@ -119,8 +119,8 @@ def read(
     has_tables = any(isinstance(content, Table) for _, content in found)
     kept: list[Table | Document] = []
     for entry, group in itertools.groupby(found, lambda pair: pair[0].entry.spec and pair[0].entry):
-        some = _without_copies([*group], has_tables, left_out)
-        kept += _selected(entry, some) if entry else _declared(some, validating)
+        some = _drop_copies([*group], has_tables, left_out)
+        kept += _select_rows(entry, some) if entry else _iter_declared(some, validating)
     if not kept:
         reasons = ", ".join(f"{thing.count} {thing.why}" for thing in left_out)
         raise DataError(f"{path} has nothing to read" + (f": {reasons}" if reasons else ""))
@@ -129,7 +129,7 @@ def read(
     return Contents(tables, documents, tuple(left_out))
 
 
-def _declared(found: Sequence[_Found], validating: bool) -> Iterator[Table | Document]:
+def _iter_declared(found: Sequence[_Found], validating: bool) -> Iterator[Table | Document]:
     """Yield the contents in the splits that their data sets give them."""
     divided = {file.entry for file, _ in found if file.part not in (None, "train")}
     for file, content in found:
@@ -139,35 +139,35 @@ def _declared(found: Sequence[_Found], validating: bool) -> Iterator[Table | Doc
             yield dataclasses.replace(content, part=content.part or file.part)
 
 
-def _selected(entry: Entry, found: Sequence[_Found]) -> list[Table | Document]:
+def _select_rows(entry: Entry, found: Sequence[_Found]) -> list[Table | Document]:
     """Return the rows that ``#SPLIT`` names; the rows of a text are its lines."""
     assert entry.spec is not None
     splits: dict[str, list[Table | Document]] = {}
     for file, content in found:
         own = content.part if isinstance(content, Table) else None
         # As for datasets, plain files are one split, train. They answer to their own names too.
-        by_name = part_of(_base(file)) or "train"
+        by_name = find_split(_get_basename(file)) or "train"
         for split in dict.fromkeys(
             [file.split or own] if file.split or own else ["train", by_name]
         ):
             splits.setdefault(str(split), []).append(content)
-    cards.chosen(entry.place, splits, entry.spec, False)
+    cards.choose_splits(entry.place, splits, entry.spec, False)
 
     counted: set[str] = set()  # the files whose lengths decide where a slice lies
 
     def count(split: str) -> int:
         counted.update(*(content.sources for content in splits[split]))
-        return sum(1 for content in splits[split] for _ in _rows(content))
+        return sum(1 for content in splits[split] for _ in _iter_rows(content))
 
     kept: list[Table | Document] = []
-    for split, first, end in cards.spans(entry.place, entry.spec, count):
+    for split, first, end in cards.parse_spans(entry.place, entry.spec, count):
         for content in splits[split]:
             if (first, end) == (WHOLE.first, WHOLE.end):
                 kept.append(dataclasses.replace(content, split="train"))
             elif first < end:
                 counted.update(content.sources)
-                size = sum(1 for _ in itertools.islice(_rows(content), end))
-                kept += [_sliced(content, first, size)] if first < size else []
+                size = sum(1 for _ in itertools.islice(_iter_rows(content), end))
+                kept += [_slice_rows(content, first, size)] if first < size else []
                 first, end = max(0, first - size), end - size
     if not kept:
         raise DataError(f"{entry.place}{entry.suffix} has no rows")
@@ -178,11 +178,11 @@ def _selected(entry: Entry, found: Sequence[_Found]) -> list[Table | Document]:
     ]
 
 
-def _rows(content: Table | Document) -> Iterator[Row | str]:
-    return content.rows() if isinstance(content, Table) else _lines(content)
+def _iter_rows(content: Table | Document) -> Iterator[Row | str]:
+    return content.rows() if isinstance(content, Table) else _iter_lines(content)
 
 
-def _lines(document: Document) -> Iterator[str]:
+def _iter_lines(document: Document) -> Iterator[str]:
     rest = ""
     for part in document.parts():
         *lines, rest = (rest + part).split("\n")
@@ -190,10 +190,10 @@ def _lines(document: Document) -> Iterator[str]:
     yield from filter(None, [rest])
 
 
-def _sliced(content: Table | Document, first: int, end: int) -> Table | Document:
+def _slice_rows(content: Table | Document, first: int, end: int) -> Table | Document:
     span = Span(content.span.file, first, end)
     if isinstance(content, Document):
-        text = "".join(itertools.islice(_lines(content), first, end))
+        text = "".join(itertools.islice(_iter_lines(content), first, end))
         return dataclasses.replace(content, parts=lambda: iter([text]), split="train", span=span)
     rows = content.rows
     return dataclasses.replace(
@@ -206,10 +206,10 @@ def _sliced(content: Table | Document, first: int, end: int) -> Table | Document
     )
 
 
-def inside(file: File, left_out: LeftOver) -> list[Table]:
+def read_file(file: File, left_out: LeftOver) -> list[Table]:
     """The tables in one file; none where it is something else."""
     try:
-        content = _content(file, None, left_out)
+        content = _read_content(file, None, left_out)
     except _Unreadable:
         return []
     if isinstance(content, Document):
@@ -217,15 +217,15 @@ def inside(file: File, left_out: LeftOver) -> list[Table]:
     return [dataclasses.replace(table, sources=file.sources) for table in content]
 
 
-def _base(file: File) -> str:
+def _get_basename(file: File) -> str:
     return file.name.rpartition("/")[2]
 
 
 def _is_companion(file: File) -> bool:
-    return not file.named and _COMPANION.fullmatch(_base(file)) is not None
+    return not file.named and _COMPANION.fullmatch(_get_basename(file)) is not None
 
 
-def _without_copies(found: Sequence[_Found], has_tables: bool, left_out: LeftOver) -> list[_Found]:
+def _drop_copies(found: Sequence[_Found], has_tables: bool, left_out: LeftOver) -> list[_Found]:
     """Return the contents without texts that describe tables, and without second copies of tables,
     which are unpacked or in another format."""
     kept: list[_Found] = []
@@ -250,7 +250,7 @@ def _start(table: Table) -> list[list[str]]:
     return [[str(value) for value in row.values()] for _, row in rows]
 
 
-def _content(
+def _read_content(
     file: File, form: str | None, left_out: LeftOver, tagged: bool = False, rules: int = 3
 ) -> list[Table] | Document:
     """The tables or the text in a file."""
@@ -261,53 +261,53 @@ def _content(
         raise DataError(f"{file.name} is only a Git LFS pointer: run git lfs pull in its folder")
     if form in ("parquet", "arrow") or (form is None and columnar.is_columnar(head)):
         return [columnar.read(file, head, switches(rules).restores_arrow_values)]
-    book = workbook.format_of(file, head) if form in (None, "xlsx") else None
+    book = workbook.detect_format(file, head) if form in (None, "xlsx") else None
     if book is not None or form == "xlsx":
         return workbook.read(file, left_out, book or "xlsx")
-    if form is None and (table := formats.table(file, head)):
+    if form is None and (table := formats.read_table(file, head)):
         return [table]
     for start, kind in _OTHERS.items():
         if re.match(start, head, re.DOTALL):
             raise _Unreadable(kind)
-    is_table = form is not None or _NAMED_TABLE.search(_base(file)) is not None
+    is_table = form is not None or _NAMED_TABLE.search(_get_basename(file)) is not None
     is_trusted = switches(rules).trusts_valid_tables and is_table and form != "text"
-    encoding = encodings.encoding_of(file, is_trusted)
+    encoding = encodings.detect(file, is_trusted)
     if encoding is None:
         raise _Unreadable("neither a table nor a text")
     if tagged and form in (None, "text") and (table := conll.read(file, encoding)):
-        return [_noted(table, encoding)]
+        return [_note_encoding(table, encoding)]
     if form == "text" or (form is None and _PROSE.fullmatch(file.ending)):
-        return _document(file, encoding)
+        return _make_document(file, encoding)
     if form in ("json", "jsonl") or (form is None and _is_json(file, encoding, head)):
-        return [_noted(table, encoding) for table in json_rows.read(file, encoding, rules)]
+        return [_note_encoding(table, encoding) for table in json_rows.read(file, encoding, rules)]
     if is_table and _WEB_PAGE.match(head):
         raise DataError(f"{file.name} is a web page; open it in a spreadsheet, save it as .xlsx")
     if table := delimited.read(file, encoding, is_table, rules):
-        return [_noted(table, encoding)]
+        return [_note_encoding(table, encoding)]
     if is_table:
         raise _Unreadable("a table without a row")
-    return _document(file, encoding)
+    return _make_document(file, encoding)
 
 
 def _is_json(file: File, encoding: str, head: bytes) -> bool:
     """Whether it has JSON in it, by its name, or else by its first value."""
     start = head[:_START].decode(encoding, "ignore").lstrip()
     return file.ending in _JSON or (
-        start.startswith(("{", "[")) and json_rows.begins(file, encoding)
+        start.startswith(("{", "[")) and json_rows.looks_like_json(file, encoding)
     )
 
 
-def _noted(content: _Content, encoding: str) -> _Content:
+def _note_encoding(content: _Content, encoding: str) -> _Content:
     """A table or a text with a note on an encoding that is not the usual one."""
     if encoding.startswith("utf-8"):
         return content
     return dataclasses.replace(content, notes=(f"encoding {encoding}", *content.notes))
 
 
-def _document(file: File, encoding: str) -> Document:
+def _make_document(file: File, encoding: str) -> Document:
     def parts() -> Iterator[str]:
-        with encodings.opened(file, encoding) as stream:
+        with encodings.open_text(file, encoding) as stream:
             while part := stream.read(_PART):
                 yield part
 
-    return _noted(Document(file.name, parts), encoding)
+    return _note_encoding(Document(file.name, parts), encoding)

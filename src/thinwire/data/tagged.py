@@ -27,38 +27,38 @@ _PIECE = re.compile(
 )
 
 
-def recognised(names: Sequence[str], rows: Rows, wanted: Wanted, where: str) -> Columns:
+def detect_columns(names: Sequence[str], rows: Rows, wanted: Wanted, where: str) -> Columns:
     """The columns of words or texts, and of their tags or entities. Raises NoColumnError."""
 
-    def called(known: Sequence[str], kind: type) -> str | None:
+    def find_named(known: Sequence[str], kind: type) -> str | None:
         """The first column of such a name whose values are lists or texts."""
         for plain_name in known:
             for name in names:
                 values = [row[name] for row in rows if row.get(name) is not None]
-                if columns.plain(name) == plain_name and values and isinstance(values[0], kind):
+                if columns.fold_name(name) == plain_name and values and isinstance(values[0], kind):
                     return name
         return None
 
-    def chosen(given: str, option: str) -> str:
+    def look_up(given: str, option: str) -> str:
         """The column that a setting names, in any spelling."""
-        found = called((columns.plain(given),), object)
+        found = find_named((columns.fold_name(given),), object)
         if found is None:
             raise DataError(
                 f"{where}: there is no column '{given}'{nearest(given, names)}; set --data.{option}"
             )
         return found
 
-    text = chosen(wanted.text, "text") if wanted.text else called(_WORDS, list)
-    text = text or called(_TEXTS, str) or called(_TEXTS, dict)
+    text = look_up(wanted.text, "text") if wanted.text else find_named(_WORDS, list)
+    text = text or find_named(_TEXTS, str) or find_named(_TEXTS, dict)
     are_words = text is not None and any(isinstance(row.get(text), list) for row in rows)
-    usual = called(_TAGS if are_words else _ENTITIES, list)
-    label = chosen(wanted.label, "label") if wanted.label else usual
+    usual = find_named(_TAGS if are_words else _ENTITIES, list)
+    label = look_up(wanted.label, "label") if wanted.label else usual
     if text is None or label is None:
         raise NoColumnError(
             f"{where}: there are neither words in 'tokens' with their 'ner_tags' nor a 'text' with "
             f"its 'entities'; there is {', '.join(names)}: choose with --data.text and --data.label"
         )
-    return Columns("tags", (text,), label=label, part=columns.of_parts(names, rows))
+    return Columns("tags", (text,), label=label, part=columns.find_split_column(names, rows))
 
 
 def record(table: Table, place: str, row: Mapping[str, Any], found: Columns) -> Record | str:
@@ -74,12 +74,14 @@ def record(table: Table, place: str, row: Mapping[str, Any], found: Columns) -> 
     if not isinstance(tags, list):
         raise ValueError(f"is {type(tags).__name__}, not a list")
     if isinstance(text, str):
-        return Record(text, None, table.path, place, tags=tuple(_marked(text, tags)))
+        return Record(text, None, table.path, place, tags=tuple(_tag_words(text, tags)))
     names = table.item_classes.get(found.label)
-    return _joined(text, [labels.spelled(tag, names) or OUTSIDE for tag in tags], table.path, place)
+    return _make_record(
+        text, [labels.to_text(tag, names) or OUTSIDE for tag in tags], table.path, place
+    )
 
 
-def _joined(words: Sequence[Any], tags: Sequence[str], path: str, place: str) -> Record:
+def _make_record(words: Sequence[Any], tags: Sequence[str], path: str, place: str) -> Record:
     """A record of words with blanks between them."""
     if len(words) != len(tags):
         raise ValueError(f"has {len(tags)} tags for {len(words)} words")
@@ -90,26 +92,26 @@ def _joined(words: Sequence[Any], tags: Sequence[str], path: str, place: str) ->
     return Record(" ".join(map(str, words)), None, path, place, tags=tuple(found))
 
 
-def _marked(text: str, entities: Sequence[Any]) -> Iterator[Tag]:
+def _tag_words(text: str, entities: Sequence[Any]) -> Iterator[Tag]:
     """The words of a text; those of entities are tagged B-NAME, and after the first one I-NAME."""
     at = 0
-    for start, end, name in sorted(_spans(entities), key=lambda span: (span[0], -span[1])):
+    for start, end, name in sorted(_iter_spans(entities), key=lambda span: (span[0], -span[1])):
         if not 0 <= start < end <= len(text):
             raise ValueError(f"has an entity from {start} to {end} in {len(text)} characters")
         if start < at:
             continue  # within the one before
-        yield from ((a, b, OUTSIDE) for a, b in _pieces(text, at, start))
-        for number, (a, b) in enumerate(_pieces(text, start, end)):
+        yield from ((a, b, OUTSIDE) for a, b in _find_pieces(text, at, start))
+        for number, (a, b) in enumerate(_find_pieces(text, start, end)):
             yield a, b, f"{'I' if number else 'B'}-{name}"
         at = end
-    yield from ((a, b, OUTSIDE) for a, b in _pieces(text, at, len(text)))
+    yield from ((a, b, OUTSIDE) for a, b in _find_pieces(text, at, len(text)))
 
 
-def _pieces(text: str, start: int, end: int) -> Iterator[tuple[int, int]]:
+def _find_pieces(text: str, start: int, end: int) -> Iterator[tuple[int, int]]:
     return (match.span() for match in _PIECE.finditer(text, start, end))
 
 
-def _spans(entities: Sequence[Any]) -> Iterator[tuple[int, int, str]]:
+def _iter_spans(entities: Sequence[Any]) -> Iterator[tuple[int, int, str]]:
     """Where entities begin and end, and their names, in any of the usual forms."""
     for entity in entities:
         if isinstance(entity, list) and len(entity) == 3:  # as doccano has them
@@ -117,7 +119,9 @@ def _spans(entities: Sequence[Any]) -> Iterator[tuple[int, int, str]]:
         elif not isinstance(entity, Mapping):
             raise ValueError(f"has {entity!r} where an entity belongs, with start, end and label")
         elif "result" in entity:  # of label-studio, whose annotators each have a list
-            yield from _spans([r["value"] for r in entity["result"] if r.get("type") == "labels"])
+            yield from _iter_spans(
+                [r["value"] for r in entity["result"] if r.get("type") == "labels"]
+            )
             continue
         else:
             start, end, name = (

@@ -25,11 +25,11 @@ _ZIP, _OLE = b"PK\x03\x04", b"\xd0\xcf\x11\xe0"
 _ODS = b"application/vnd.oasis.opendocument.spreadsheet"
 
 
-def format_of(file: File, head: bytes) -> str | None:
+def detect_format(file: File, head: bytes) -> str | None:
     """``xlsx``, ``ods`` or ``xls`` for a workbook with these first bytes, None for another file, or
     where the library is not installed that reads the latter two."""
     if head.startswith(_ZIP):
-        with zipfile.ZipFile(file.unpacked().start()) as archive:
+        with zipfile.ZipFile(file.unpack().start()) as archive:
             if "xl/workbook.xml" in archive.namelist():
                 return "xlsx"
     is_ods = head.startswith(_ZIP) and _ODS in head
@@ -40,8 +40,8 @@ def format_of(file: File, head: bytes) -> str | None:
 
 def read(file: File, left_out: LeftOver, form: str = "xlsx") -> list[Table]:
     """A table for each sheet that has one; hidden ones and remarks beside a table are left out."""
-    packed = file.unpacked()
-    sheets = functools.partial(_sheets if form == "xlsx" else _other_sheets, file.name, packed)
+    packed = file.unpack()
+    sheets = functools.partial(_read_xlsx if form == "xlsx" else _read_other, file.name, packed)
     headers: dict[str, grid.Header] = {}
     for title, (is_visible, rows) in sheets().items():
         header = grid.find_header(list(itertools.islice(rows(), _SAMPLE)))
@@ -55,14 +55,14 @@ def read(file: File, left_out: LeftOver, form: str = "xlsx") -> list[Table]:
             left_out.add(f"{file.name}/{title}", "a sheet without a table")
             del headers[title]
     return [
-        _table(
+        _make_table(
             file.name if len(headers) == 1 else f"{file.name}/{title}", title, form, header, sheets
         )
         for title, header in headers.items()
     ]
 
 
-def _sheets(name: str, packed: File) -> Sheets:
+def _read_xlsx(name: str, packed: File) -> Sheets:
     try:
         openpyxl: Any = importlib.import_module("openpyxl")  # has no types
     except ImportError:
@@ -73,12 +73,12 @@ def _sheets(name: str, packed: File) -> Sheets:
     except (KeyError, ValueError, zipfile.BadZipFile) as error:
         raise DataError(f"{name} is not a valid workbook: {error}") from None
     return {
-        sheet.title: (sheet.sheet_state == "visible", functools.partial(_cells, sheet))
+        sheet.title: (sheet.sheet_state == "visible", functools.partial(_iter_cells, sheet))
         for sheet in book.worksheets
     }
 
 
-def _other_sheets(name: str, packed: File) -> Sheets:
+def _read_other(name: str, packed: File) -> Sheets:
     """Return the sheets of a workbook of LibreOffice, or of Excel before 2007."""
     calamine: Any = importlib.import_module(_CALAMINE)
     try:
@@ -88,7 +88,7 @@ def _other_sheets(name: str, packed: File) -> Sheets:
 
     def cells(title: str) -> Iterator[list[str | None]]:
         for row in book.get_sheet_by_name(title).to_python(skip_empty_area=False):
-            yield [None if cell == "" else _text(cell) for cell in row]
+            yield [None if cell == "" else _to_text(cell) for cell in row]
 
     return {
         sheet.name: (
@@ -99,7 +99,7 @@ def _other_sheets(name: str, packed: File) -> Sheets:
     }
 
 
-def _table(
+def _make_table(
     name: str, title: str, form: str, header: grid.Header, sheets: Callable[[], Sheets]
 ) -> Table:
     named = {*header.places, *header.ignored}
@@ -115,14 +115,14 @@ def _table(
     return Table(name, form, header.names, rows, notes=header.notes)
 
 
-def _cells(sheet: Any) -> Iterator[list[str | None]]:
+def _iter_cells(sheet: Any) -> Iterator[list[str | None]]:
     """The cells of each row as texts, as they are in a .csv: nobody means 2024 to be no text."""
     sheet.reset_dimensions()  # some programs store wrong dimensions
     for row in sheet.iter_rows(values_only=True):
-        yield [None if cell is None else _text(cell) for cell in row]
+        yield [None if cell is None else _to_text(cell) for cell in row]
 
 
-def _text(cell: Any) -> str:
+def _to_text(cell: Any) -> str:
     if isinstance(cell, bool):
         return str(cell).upper()
     if isinstance(cell, float) and cell.is_integer():

@@ -63,7 +63,7 @@ def work_dtype(dtype: torch.dtype) -> torch.dtype:
     return torch.float64 if dtype == torch.float64 else torch.float32
 
 
-def seed_of(*numbers: int) -> int:
+def make_seed(*numbers: int) -> int:
     """Return the seed for rounding one message, from non-negative numbers that identify it."""
     return xxhash.xxh3_64_intdigest(struct.pack(f"<{len(numbers)}Q", *numbers)) >> 1
 
@@ -221,11 +221,11 @@ class Averager:
         ``numbers`` are the tensors' numbers, the same on all ranks. The division into buckets may
         change from step to step.
         """
-        seed = seed_of(self._seed, self._steps, self.peers.rank, bucket)
+        seed = make_seed(self._seed, self._steps, self.peers.rank, bucket)
         call, averaging = Call(bucket, seed, self._steps), self._bucket(bucket, tuple(numbers))
         if self.optimizer is not None:
             averaging.learning_rate = float(self.optimizer.param_groups[0]["lr"])
-        tensors = devices.moved(tensors, self._coded_on[self._like[numbers[0]][1]])
+        tensors = devices.move_all(tensors, self._coded_on[self._like[numbers[0]][1]])
         self._flow.begin(bucket, averaging.average(tensors, call))
 
     def finish(self) -> Averaged:
@@ -317,9 +317,9 @@ class Averager:
         """Create a bucket of these tensors; state that other buckets had for them moves along."""
         averaging, taken = self._new_bucket(numbers), set(numbers)
         for other in [b for b, of in self._bucket_of.items() if b == bucket or taken & set(of)]:
-            self._unassigned |= _copied(self._buckets.pop(other).state())
+            self._unassigned |= _copy_state(self._buckets.pop(other).state())
             del self._bucket_of[other]
-        averaging.load(_copied(averaging.state()) | self._unassigned)
+        averaging.load(_copy_state(averaging.state()) | self._unassigned)
         for name in averaging.state():
             self._unassigned.pop(name, None)
         self._buckets[bucket], self._bucket_of[bucket] = averaging, numbers
@@ -339,9 +339,9 @@ class Averager:
         """Return copies of this rank's state, by plain names."""
         self._follow_group()
         spec = torch.frombuffer(bytearray(str(self.exchange).encode()), dtype=torch.uint8)
-        state = {"steps": torch.tensor(self._steps), "spec": spec} | _copied(self._unassigned)
+        state = {"steps": torch.tensor(self._steps), "spec": spec} | _copy_state(self._unassigned)
         for averaging in self._buckets.values():
-            state |= _copied(averaging.state())
+            state |= _copy_state(averaging.state())
         return state
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
@@ -356,7 +356,7 @@ class Averager:
         """Check ``state`` as ``load_state_dict`` does, and return it in the form that ``adopt``
         takes."""
         self._follow_group()
-        steps = counted(state, "steps")
+        steps = read_count(state, "steps")
         spec = state.get("spec")
         expected = {"steps", "spec"}
         if spec is None or spec.dtype != torch.uint8:
@@ -392,12 +392,12 @@ def _among(chosen: Exchange, peers: Peers) -> Exchange:
     return active
 
 
-def square_of(x: Tensor) -> float:
+def sum_squares(x: Tensor) -> float:
     """Return the sum of the squares of all values, taken in float64 if the device has it."""
     return devices.squared_norms([x])[0]
 
 
-def digest_of(tensors: Iterable[Tensor]) -> str:
+def hash_tensors(tensors: Iterable[Tensor]) -> str:
     """Return a hash of all values, to compare ranks."""
     hashed = xxhash.xxh3_128()
     for x in tensors:
@@ -405,7 +405,7 @@ def digest_of(tensors: Iterable[Tensor]) -> str:
     return hashed.hexdigest()
 
 
-def counted(state: Mapping[str, Tensor], name: str) -> int:
+def read_count(state: Mapping[str, Tensor], name: str) -> int:
     """Return the counter ``name`` of a saved state; raises ValueError if there is none."""
     if not isinstance(state, Mapping) or not all(isinstance(x, Tensor) for x in state.values()):
         raise ValueError("a state is a dictionary of tensors")
@@ -415,5 +415,5 @@ def counted(state: Mapping[str, Tensor], name: str) -> int:
     return int(count)
 
 
-def _copied(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def _copy_state(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
     return {name: x.detach().clone() for name, x in state.items()}

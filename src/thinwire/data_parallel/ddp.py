@@ -25,7 +25,7 @@ from torch.nn.parallel import DistributedDataParallel
 from thinwire.data_parallel.averager import Averager
 from thinwire.data_parallel.averages import Averages
 from thinwire.data_parallel.exchanges import Exchange, exchange_of_gradients
-from thinwire.data_parallel.reducer import DEFAULT, check_seed, flat, model_of, peers_of, put_into
+from thinwire.data_parallel.reducer import DEFAULT, check_seed, flat, make_peers, put_into, to_model
 from thinwire.data_parallel.synchronize import begin_alike
 from thinwire.network import Transport
 from thinwire.utils.compatibility import Internal, internal
@@ -174,11 +174,11 @@ def compress_ddp(
             "tw.compress_fsdp, anything else tw.GradientReducer"
         )
     ignored = set(getattr(ddp, "parameters_to_ignore", ()))
-    model = model_of((n, p) for n, p in ddp.module.named_parameters() if n not in ignored)
+    model = to_model((n, p) for n, p in ddp.module.named_parameters() if n not in ignored)
     parameters = model.trained
     gradient_exchange = exchange_of_gradients(spec)
     check_seed(seed)
-    peers = peers_of(ddp.process_group, transport, deadline)
+    peers = make_peers(ddp.process_group, transport, deadline)
     averager = Averager(parameters, peers, gradient_exchange, seed)
     begin_alike(peers, model.parameters)  # other weights may have been loaded since DDP was made
     state = CompressedDDP(

@@ -20,11 +20,11 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 
 from thinwire.codecs import Codec, codec
-from thinwire.data_parallel.averager import counted, seed_of
+from thinwire.data_parallel.averager import make_seed, read_count
 from thinwire.data_parallel.exchanges import Exchange, Peers, Requantized, exchange
 from thinwire.data_parallel.exchanges.base import RESIDUALS
 from thinwire.data_parallel.exchanges.scatter import Pieces, Scatter, gather
-from thinwire.data_parallel.reducer import DEFAULT, check_seed, peers_of
+from thinwire.data_parallel.reducer import DEFAULT, check_seed, make_peers
 from thinwire.data_parallel.shards import Shards
 from thinwire.network import Transport
 from thinwire.utils.compatibility import renamed
@@ -58,7 +58,7 @@ class CompressedFSDP:
     @renamed(what="message")
     def seed(self, message: int) -> int:
         """Return the seed for rounding one message."""
-        return seed_of(self._seed, self._calls, self.peers.rank, message)
+        return make_seed(self._seed, self._calls, self.peers.rank, message)
 
     def sum(self, number: int, parts: Tensor, pieces: Pieces | None = None) -> Tensor | None:
         """Reduce-scatter the gradients of one sharded module, and return this rank's row of the
@@ -125,7 +125,7 @@ class CompressedFSDP:
             ValueError: If the state does not match the spec, the number of modules or the world
                 size, or if a residual is not finite.
         """
-        calls = counted(state, "calls")
+        calls = read_count(state, "calls")
         rows = {name: x for name, x in state.items() if name != "calls"}
         for name, x in rows.items():
             kind, _, number = name.partition(".")
@@ -273,7 +273,7 @@ def compress_fsdp(
     coder = None if params is None else codec(params)
     residual_dtype = (RESIDUALS[chosen.residual] or torch.float32) if chosen.residual else None
     state = CompressedFSDP(
-        peers_of(group, transport, deadline), chosen.codec, residual_dtype, seed, len(modules)
+        make_peers(group, transport, deadline), chosen.codec, residual_dtype, seed, len(modules)
     )
     for number, sharded in enumerate(modules):
         shards = Shards(sharded, state.peers.size)

@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 from thinwire.data_parallel.averager import Averaged
 from thinwire.data_parallel.exchanges import Exchange, Liec, exchange
 from thinwire.data_parallel.reducer import GradientReducer, Group, Params, flat, put
-from thinwire.data_parallel.synchronize import average_buffers, local, module_of
+from thinwire.data_parallel.synchronize import average_buffers, find_module, local
 from thinwire.utils import devices
 from thinwire.utils.errors import SpecError
 from thinwire.utils.spec import Named
@@ -57,7 +57,7 @@ class LiecReducer(GradientReducer):
         optimizer: Optimizer,
         **options: Any,
     ) -> None:
-        self._module, self._optimizer = module_of(params), optimizer
+        self._module, self._optimizer = find_module(params), optimizer
         super().__init__(params, group, spec, **options)
         if len(self._rates()) < len(self.trained_parameters):
             raise ValueError("the optimizer lacks some of the parameters")

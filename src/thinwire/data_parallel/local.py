@@ -30,8 +30,8 @@ from thinwire.data_parallel.averager import (
     Averaged,
     Averager,
     coding_device,
-    counted,
-    digest_of,
+    hash_tensors,
+    read_count,
     work_dtype,
 )
 from thinwire.data_parallel.averages import Averages
@@ -44,8 +44,8 @@ from thinwire.data_parallel.reducer import (
     Params,
     check_seed,
     flat,
-    model_of,
-    peers_of,
+    make_peers,
+    to_model,
 )
 from thinwire.data_parallel.synchronize import average_buffers, broadcast, say_broadcast
 from thinwire.network import Transport
@@ -150,7 +150,7 @@ class LocalSteps(Averages):
         check_rounds(every, overlap, fragments)
         if seconds is not None and not (isinstance(seconds, int | float) and seconds > 0):
             raise ValueError(f"seconds={seconds} is no time that a round can take")
-        self._model = model_of(params)
+        self._model = to_model(params)
         self._names = [name for name, _ in self._model.trained]
         self.trained_parameters: Internal[list[Tensor]] = [p for _, p in self._model.trained]
         self._lr, self._momentum, self._nesterov = lr, momentum, nesterov
@@ -162,7 +162,7 @@ class LocalSteps(Averages):
         if not suits_local_steps(gradient_exchange):
             raise SpecError(f"{gradient_exchange} cannot average local steps; use {FEEDBACK}")
         self._gossips = gradient_exchange.averages == "parameters"
-        peers = peers_of(group, transport, deadline)
+        peers = make_peers(group, transport, deadline)
         settings = {
             "every": every,
             "lr": lr,
@@ -484,7 +484,7 @@ class LocalSteps(Averages):
             ValueError: If the state does not match the parameters or the exchange. Nothing is
                 changed in that case.
         """
-        steps = counted(state, "steps")
+        steps = read_count(state, "steps")
         expected = {"steps", "samples", *self.common()}
         for key, x in self.common().items():
             if key not in state or state[key].shape != x.shape:
@@ -552,4 +552,4 @@ def _wide(parameter: Tensor, device: torch.device) -> Tensor:
 
 def _same(x: Tensor, before: Tensor | None) -> bool:
     """Return whether a buffer is unchanged, to the bit."""
-    return before is not None and digest_of([x]) == digest_of([before])
+    return before is not None and hash_tensors([x]) == hash_tensors([before])

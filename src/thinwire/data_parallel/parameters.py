@@ -16,7 +16,7 @@ from thinwire.data_parallel.averager import BUCKET, Averager
 from thinwire.data_parallel.averages import Averages
 from thinwire.data_parallel.exchanges import Exchange, Peers, exchange
 from thinwire.data_parallel.group import ReplicaGroup
-from thinwire.data_parallel.reducer import Group, Params, check_seed, connected, flat, model_of, put
+from thinwire.data_parallel.reducer import Group, Params, check_seed, connect, flat, put, to_model
 from thinwire.data_parallel.synchronize import begin_alike, local
 from thinwire.network import Transport
 from thinwire.utils.errors import SpecError
@@ -49,11 +49,11 @@ class ParameterExchange(Averages):
                 f"{parameter_exchange} averages {parameter_exchange.averages}, not parameters"
             )
         check_seed(seed)
-        model = model_of(params)
+        model = to_model(params)
         self._parameters = [parameter for _, parameter in model.trained]
         local_parts = [(name, local(p)) for name, p in model.trained]
         if not isinstance(group, ReplicaGroup):
-            group = ReplicaGroup(connected(group, transport, deadline), deadline, keep_going)
+            group = ReplicaGroup(connect(group, transport, deadline), deadline, keep_going)
         self._group = group
         super().__init__(Averager(local_parts, group, parameter_exchange, seed, bucket))
         self.averager.form()

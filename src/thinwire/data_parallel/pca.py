@@ -25,7 +25,7 @@ from thinwire.data_parallel.averager import Averager
 from thinwire.data_parallel.exchanges import Peers
 from thinwire.data_parallel.exchanges.power_iteration import random_factor
 from thinwire.data_parallel.exchanges.requantized import EXACT
-from thinwire.data_parallel.reducer import Group, check_seed, peers_of
+from thinwire.data_parallel.reducer import Group, check_seed, make_peers
 from thinwire.network import Transport
 from thinwire.utils import devices
 
@@ -107,7 +107,7 @@ def pca(
     with contextlib.ExitStack() as stack, torch.no_grad():
         peers = None
         if group is not None or transport is not None:
-            peers = stack.enter_context(contextlib.closing(peers_of(group, transport, deadline)))
+            peers = stack.enter_context(contextlib.closing(make_peers(group, transport, deadline)))
             stack.enter_context(peers.shared())
         x = data if isinstance(data, Tensor) else _tensor(data)
         _check(x, k, method, momentum, batch, tol, max_passes)
@@ -182,9 +182,9 @@ class _Covariance:
         self.mean = torch.zeros(x.shape[1], dtype=torch.float64)
         if center:
             total = sum(
-                (devices.in_float64(rows).sum(0).cpu() for rows in self._chunks()), self.mean
+                (devices.to_float64(rows).sum(0).cpu() for rows in self._chunks()), self.mean
             )
-            self.mean = self._summed(total[:, None].expand(self.shape))[:, 0] / self._count
+            self.mean = self._sum_ranks(total[:, None].expand(self.shape))[:, 0] / self._count
 
     def _chunks(self, rows: Tensor | None = None) -> Iterator[Tensor]:
         size = max(1, _CHUNK // self.shape[0])
@@ -193,7 +193,7 @@ class _Covariance:
         else:
             yield from (self._x[part.to(self._x.device)] for part in rows.split(size))
 
-    def _summed(self, block: Tensor) -> Tensor:
+    def _sum_ranks(self, block: Tensor) -> Tensor:
         total: Tensor | None = block
         if self._averager is not None:
             (total,) = self._averager.average(lambda _: block.reshape(-1)).means
@@ -208,14 +208,14 @@ class _Covariance:
 
     def times(self, block: Tensor, rows: Tensor | None = None, batches: int = 1) -> Tensor:
         """Return the product with ``block``, or its estimate from one of so many ``batches``."""
-        wide = devices.in_float64(self._x[:0])  # on the CPU, if the device has no float64
+        wide = devices.to_float64(self._x[:0])  # on the CPU, if the device has no float64
         mean, there = self.mean.to(wide.device), block.to(wide.device)
         total = torch.zeros_like(there)
         for chunk in self._chunks(rows):
-            centred = devices.in_float64(chunk) - mean
+            centred = devices.to_float64(chunk) - mean
             total.addmm_(centred.T, centred @ there)
         self.passes += 1 / batches
-        return self._summed(total.cpu()) * (batches / (self._count - 1))
+        return self._sum_ranks(total.cpu()) * (batches / (self._count - 1))
 
     def agreed(self, *tensors: Tensor) -> None:
         """Give all ranks the first one's values, since the last bits of LAPACK may differ."""

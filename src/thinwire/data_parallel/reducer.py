@@ -18,9 +18,9 @@ from thinwire.codecs.base import saturated
 from thinwire.data_parallel.averager import BUCKET, Averaged, Averager
 from thinwire.data_parallel.averages import Averages
 from thinwire.data_parallel.exchanges import Exchange, Peers, exchange_of_gradients
-from thinwire.data_parallel.synchronize import begin_alike, local, module_of
+from thinwire.data_parallel.synchronize import begin_alike, find_module, local
 from thinwire.network import Transport, TransportError
-from thinwire.network.tls.group import transport_of
+from thinwire.network.tls.group import make_transport
 from thinwire.utils.compatibility import Internal, internal
 from thinwire.utils.errors import LinkError
 
@@ -81,10 +81,10 @@ class GradientReducer(Averages):
     ) -> None:
         self.exchange = self.parse_exchange(spec)
         check_seed(seed)
-        model = model_of(params)
+        model = to_model(params)
         self.trained_parameters: Internal[list[nn.Parameter]] = [p for _, p in model.trained]
         local_parts = [(name, local(p)) for name, p in model.trained]
-        peers = peers_of(group, transport, deadline)
+        peers = make_peers(group, transport, deadline)
         super().__init__(Averager(local_parts, peers, self.exchange, seed, bucket))
         self.averager.form()
         begin_alike(self.peers, model.parameters, model.module)
@@ -190,9 +190,9 @@ class Model(NamedTuple):
         return [(name, p) for name, p in self.parameters if p.requires_grad]
 
 
-def model_of(params: Params) -> Model:
+def to_model(params: Params) -> Model:
     """Return the parameters that ``params`` stands for; raises ValueError if there are none."""
-    module = module_of(params)
+    module = find_module(params)
     distinct: dict[int, tuple[str, nn.Parameter]] = {}
     items = params.named_parameters() if isinstance(params, nn.Module) else params
     for number, item in enumerate(items):
@@ -211,16 +211,16 @@ def check_seed(seed: int) -> None:
         raise ValueError(f"seed={seed!r} is not an integer from 0 to 2^63 - 1")
 
 
-def peers_of(
+def make_peers(
     group: Group, transport: Transport | None, deadline: float, what: str = "gradients"
 ) -> Peers:
     """Return this rank among those of ``group``, over a new transport unless one is given."""
     if isinstance(group, Peers):
         return group
-    return Peers(connected(group, transport, deadline), deadline=deadline, what=what)
+    return Peers(connect(group, transport, deadline), deadline=deadline, what=what)
 
 
-def connected(group: Group, transport: Transport | None, deadline: float) -> Transport:
+def connect(group: Group, transport: Transport | None, deadline: float) -> Transport:
     """Return ``transport``, or else a new one among the ranks of a process group."""
     if not 0 < deadline < 1e9:
         raise ValueError(f"deadline={deadline} is not a positive number of seconds")
@@ -233,7 +233,7 @@ def connected(group: Group, transport: Transport | None, deadline: float) -> Tra
             f"group is {group!r}, not a process group that this rank is in; a mesh has get_group()"
         )
     try:
-        return transport_of(dist.get_process_group_ranks(group or dist.group.WORLD), deadline)
+        return make_transport(dist.get_process_group_ranks(group or dist.group.WORLD), deadline)
     except TransportError as error:
         raise LinkError(f"rank {dist.get_rank()}: {error}") from error
 

@@ -20,7 +20,7 @@ class Shards:
 
     def __init__(self, module: nn.Module, ranks: int) -> None:
         self._ranks = ranks
-        parameters = (p for m in _managed(module) for p in m.parameters(recurse=False))
+        parameters = (p for m in _iter_managed(module) for p in m.parameters(recurse=False))
         self._parameters = list(dict.fromkeys(parameters))
 
     def pieces(self, width: int, gradients: bool) -> Pieces:
@@ -42,12 +42,12 @@ class Shards:
         return pieces if offset == width else [[slice(0, width)]] * self._ranks
 
 
-def _managed(module: nn.Module) -> Iterator[nn.Module]:
+def _iter_managed(module: nn.Module) -> Iterator[nn.Module]:
     """Yield the modules whose parameters FSDP2 groups with those of ``module``, in torch's
     order."""
     for child in module.children():
         if not isinstance(child, FSDPModule):
-            yield from _managed(child)
+            yield from _iter_managed(child)
     yield module
 
 

@@ -13,12 +13,12 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
-from thinwire.data_parallel.averager import Averager, digest_of
+from thinwire.data_parallel.averager import Averager, hash_tensors
 from thinwire.data_parallel.exchanges import Peers
 from thinwire.data_parallel.exchanges.requantized import EXACT
 
 
-def module_of(params: Any) -> nn.Module | None:
+def find_module(params: Any) -> nn.Module | None:
     """Return the module of ``params``, which may also be the generator from its ``parameters()`` or
     ``named_parameters()``; None if it cannot be known, as for a list."""
     if inspect.isgenerator(params):
@@ -34,10 +34,10 @@ def local(x: Tensor) -> Tensor:
 def differing(peers: Peers, tensors: Mapping[str, Tensor]) -> list[str]:
     """Return the names of tensors that all ranks have in the same shape and dtype, but with
     different values (collective)."""
-    digests = peers.gather([digest_of(tensors.values()), *tensors])
+    digests = peers.gather([hash_tensors(tensors.values()), *tensors])
     if all(other == digests[0] for other in digests):
         return []
-    described = {name: [str(x.dtype), *x.shape, digest_of([x])] for name, x in tensors.items()}
+    described = {name: [str(x.dtype), *x.shape, hash_tensors([x])] for name, x in tensors.items()}
     ranks = peers.gather(described)
     return [
         name

@@ -16,8 +16,8 @@ from thinwire.data_parallel.ddp import CompressedDDP, compress_ddp
 from thinwire.data_parallel.exchanges import exchange_of_gradients
 from thinwire.data_parallel.reducer import DEFAULT, FEEDBACK
 from thinwire.data_parallel.synchronize import begin_alike, broadcast
-from thinwire.data_parallel.trainer_steps import AgreedSteps, LocalTraining, wrapped
-from thinwire.utils._torch_internals import hide_from_ddp, uncompiled
+from thinwire.data_parallel.trainer_steps import AgreedSteps, LocalTraining, wrap_method
+from thinwire.utils._torch_internals import hide_from_ddp, unwrap_compiled
 
 _LOG = logging.getLogger(__name__)
 
@@ -48,7 +48,7 @@ class CompressedTrainer:
             handler = trainer.callback_handler
             with contextlib.ExitStack() as stack:
                 if trainer.args.world_size > 1 and self in handler.callbacks:
-                    stack.enter_context(wrapped(handler, "on_train_end", self._end_training))
+                    stack.enter_context(wrap_method(handler, "on_train_end", self._end_training))
                     if every is not None:
                         self._local.install(stack)
                 return train(resume_from_checkpoint, *args, **named)
@@ -56,7 +56,7 @@ class CompressedTrainer:
         trainer.train = wrapped_train
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        ddp = uncompiled(self._trainer.model_wrapped)
+        ddp = unwrap_compiled(self._trainer.model_wrapped)
         if args.world_size == 1:
             _LOG.warning("one process trains, so nothing is sent; start several with torchrun")
             return

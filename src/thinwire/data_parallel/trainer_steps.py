@@ -34,7 +34,7 @@ _MESSAGE_NBYTES = 1 << 16  # room for a thousand metrics
 
 
 @contextlib.contextmanager
-def replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
+def patch(owner: Any, name: str, value: Any) -> Iterator[None]:
     """Give an attribute another value within the block."""
     original = getattr(owner, name)
     setattr(owner, name, value)
@@ -44,12 +44,12 @@ def replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
         setattr(owner, name, original)
 
 
-def wrapped(
+def wrap_method(
     owner: Any, name: str, wrapper: Callable[..., Any]
 ) -> contextlib.AbstractContextManager[None]:
     """Replace a method within the block by ``wrapper``, whose first argument is the original."""
     original = getattr(owner, name)
-    return replaced(owner, name, functools.wraps(original)(functools.partial(wrapper, original)))
+    return patch(owner, name, functools.wraps(original)(functools.partial(wrapper, original)))
 
 
 class AgreedSteps(LocalSteps):
@@ -67,7 +67,7 @@ class AgreedSteps(LocalSteps):
     def exchange(self, now: bool) -> None:
         """End the round, as ``step(now)`` does, without counting a step (collective)."""
         self.steps_taken -= 1  # ``step`` adds it again.
-        with replaced(self, "_is_agreed", True):
+        with patch(self, "_is_agreed", True):
             self.step(now, samples=0.0)
 
     def gather(self, value: Any) -> list[Any]:
@@ -80,7 +80,7 @@ class AgreedSteps(LocalSteps):
         """Give the model the parameters of the last exchange within the block."""
         with contextlib.ExitStack() as stack:
             for parameter, anchor in zip(self.trained_parameters, self.anchors, strict=True):
-                stack.enter_context(replaced(parameter, "data", anchor.to(parameter)))
+                stack.enter_context(patch(parameter, "data", anchor.to(parameter)))
             yield
 
 
@@ -123,12 +123,12 @@ class LocalTraining:
             (handler, "on_substep_end", self._end_substep),
             (handler, "on_step_end", self._end_step),
             (trainer, "_maybe_log_save_evaluate", self._follow_control),
-            (handler, "on_epoch_end", self._with_average),
-            (trainer, "evaluation_loop", self._with_average),
-            (trainer, "_save_checkpoint", self._with_average),
+            (handler, "on_epoch_end", self._average_before),
+            (trainer, "evaluation_loop", self._average_before),
+            (trainer, "_save_checkpoint", self._average_before),
             (trainer, "save_model", self._save_model),
         ):
-            stack.enter_context(wrapped(owner, name, wrapper))
+            stack.enter_context(wrap_method(owner, name, wrapper))
 
     def begin(self, steps: AgreedSteps) -> None:
         """Begin to train, with equal weights on all ranks."""
@@ -150,8 +150,8 @@ class LocalTraining:
         if isinstance(dataset, IterableDataset) and hasattr(dataset, "n_shards"):
             dataset = _Stream(dataset)
         with (
-            replaced(config, "dispatch_batches", False),
-            replaced(trainer, "train_dataset", dataset),
+            patch(config, "dispatch_batches", False),
+            patch(trainer, "train_dataset", dataset),
         ):
             return get_train_dataloader()
 
@@ -162,8 +162,8 @@ class LocalTraining:
             return torch.atleast_1d(data) if isinstance(data, torch.Tensor) else data
 
         with (
-            replaced(self._trainer.args, "average_tokens_across_devices", False),
-            replaced(self._trainer.accelerator, "gather_for_metrics", own),
+            patch(self._trainer.args, "average_tokens_across_devices", False),
+            patch(self._trainer.accelerator, "gather_for_metrics", own),
         ):
             return method(*args, **named)
 
@@ -174,7 +174,7 @@ class LocalTraining:
             self._input_tokens += int(count)
             return torch.zeros_like(count)
 
-        with replaced(self._trainer.accelerator, "gather", set_aside):
+        with patch(self._trainer.accelerator, "gather", set_aside):
             track(*args, **named)
 
     def _end_substep(self, notify: Callable[..., Any], *args: Any, **named: Any) -> Any:
@@ -192,7 +192,7 @@ class LocalTraining:
         DefaultFlowCallback().on_step_end(args, state, planned)
         ends_round = self._steps.ends_round() and not self._steps.overlaps
         ends_epoch = float(state.epoch).is_integer()
-        is_needed = ends_round or ends_epoch or _flags_of(planned) & _NEED_AVERAGE
+        is_needed = ends_round or ends_epoch or _get_flags(planned) & _NEED_AVERAGE
         self._agree(_AVERAGE if is_needed else None)
         return notify(args, state, *rest)
 
@@ -213,7 +213,7 @@ class LocalTraining:
             self._steps.exchange(now=False)
             self._is_averaged = not self._steps.overlaps
 
-    def _with_average(self, method: Callable[..., Any], *args: Any, **named: Any) -> Any:
+    def _average_before(self, method: Callable[..., Any], *args: Any, **named: Any) -> Any:
         """Average the weights before a method that all ranks call."""
         if not self._is_averaged:
             self._agree(_AVERAGE)
@@ -243,7 +243,7 @@ class LocalTraining:
         """
         control = self._trainer.control
         self._position += 1
-        self._withheld |= _flags_of(control)
+        self._withheld |= _get_flags(control)
         if request:
             self._withheld.add(request)
         agreed: set[str] = set()
@@ -305,5 +305,5 @@ class LocalTraining:
                 metrics["num_tokens"][:] = [self._trl_tokens]
 
 
-def _flags_of(control: Any) -> set[str]:
+def _get_flags(control: Any) -> set[str]:
     return {flag for flag in _FLAGS if getattr(control, flag)}

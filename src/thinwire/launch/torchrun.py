@@ -162,7 +162,7 @@ class Rendezvous:
         for rank in range(self.world_size):
             if address is None:
                 address = self._local_address_for(rank)
-        name = None if address is None else interfaces.interface_of(address)
+        name = None if address is None else interfaces.find_interface(address)
         if name is not None:
             os.environ.setdefault(interfaces.GLOO, name)
         self._joined = True

@@ -28,7 +28,7 @@ SCHEDULES: dict[str, Callable[[float], float]] = {
 
 def homogenisation(rows: Tensor, bound: ErrorBound) -> float:
     """Return the share of the distinct ``rows`` [n, dim] that coding makes equal to others."""
-    distinct = torch.unique(devices.in_float64(rows.detach()), dim=0)
+    distinct = torch.unique(devices.to_float64(rows.detach()), dim=0)
     coded = torch.round(distinct / bound.grid([rows]).step)
     return 1 - len(torch.unique(coded, dim=0)) / len(distinct)
 

@@ -22,9 +22,9 @@ from thinwire import frame
 from thinwire.codecs import Codec, codec
 from thinwire.codecs.sparsity import RAW as RAW
 from thinwire.counters import LinkCounters, Timers
-from thinwire.data_parallel.averager import seed_of, work_dtype
+from thinwire.data_parallel.averager import make_seed, work_dtype
 from thinwire.data_parallel.exchanges.peers import Round
-from thinwire.data_parallel.reducer import peers_of
+from thinwire.data_parallel.reducer import make_peers
 from thinwire.frame import Kind, Section
 from thinwire.network import MemoryTransport, Transport
 from thinwire.utils.errors import LinkError, NonFiniteError, SpecError
@@ -87,7 +87,7 @@ class Collective:
     ) -> None:
         if transport is None and not dist.is_initialized() and "WORLD_SIZE" not in os.environ:
             transport = MemoryTransport(1)
-        self.peers = peers_of(group, transport, deadline, "tensors")
+        self.peers = make_peers(group, transport, deadline, "tensors")
         self.rank, self.size, self.min_bytes = self.peers.rank, self.peers.size, min_bytes
         self.counters: dict[str, LinkCounters] = {}
         self.timers = Timers()
@@ -127,7 +127,7 @@ class Collective:
         Args:
             *numbers: Integers, such as the step number, from which this rank derives its seed.
         """
-        self._seed, self._encoded = seed_of(self.rank, *numbers), 0
+        self._seed, self._encoded = make_seed(self.rank, *numbers), 0
 
     def encode(self, x: Tensor, coder: Codec) -> Section:
         """Encode a tensor for :meth:`swap`.
@@ -140,7 +140,7 @@ class Collective:
         Returns:
             A section whose payload is on the CPU.
         """
-        began, seed = time.thread_time(), seed_of(self._seed, self._encoded) >> 1
+        began, seed = time.thread_time(), make_seed(self._seed, self._encoded) >> 1
         self._encoded += 1
         if x.nbytes < self.min_bytes or not (x.is_floating_point() or coder.name == "raw"):
             coder = RAW
@@ -186,7 +186,7 @@ class Collective:
             began = time.perf_counter()
             messages, rounds = self._carry([[*message, note] for message in sections])
             self.timers.wait_s += time.perf_counter() - began
-            notes = [_json_of(message, list, rank) for rank, message in enumerate(messages)]
+            notes = [_read_json(message, list, rank) for rank, message in enumerate(messages)]
             fault = _first_fault(notes)
             tensors = [] if fault else self._decode(messages, coder, rounds[0])
             for finished in rounds:
@@ -282,7 +282,7 @@ class Collective:
             message = [_json_section(sizes[rank])] if rank in large else messages[rank]
             first.send(rank, message, _values_in(message))
         arrived = dict(first.arrivals()) | {self.rank: messages[self.rank]}
-        notices = {rank: _json_of(arrived[rank], int | list, rank) for rank in others}
+        notices = {rank: _read_json(arrived[rank], int | list, rank) for rank in others}
         announced = {rank: size for rank, size in notices.items() if isinstance(size, int)}
         for rank, size in announced.items():
             if not 0 < size <= _LARGEST:
@@ -317,7 +317,7 @@ def _json_section(value: Any) -> Section:
     return frame.text_section(Kind.CONTROL, json.dumps(value, separators=(",", ":")))
 
 
-def _json_of(message: Sequence[Section], expected: Any, rank: int) -> Any:
+def _read_json(message: Sequence[Section], expected: Any, rank: int) -> Any:
     """Return the note of a message, or the size that it announces."""
     try:
         value = json.loads(message[-1].payload.numpy().tobytes())

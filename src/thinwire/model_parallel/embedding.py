@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from thinwire.codecs import Codec, codec
 from thinwire.codecs.bound import ErrorBound
-from thinwire.data_parallel.averager import seed_of
+from thinwire.data_parallel.averager import make_seed
 from thinwire.data_parallel.reducer import check_seed
 from thinwire.model_parallel import adaption
 from thinwire.model_parallel.collective import Collective, stateless
@@ -116,9 +116,9 @@ class ShardedEmbedding(nn.Module):
         if differing := [rank for rank, shape in enumerate(shapes) if shape != shapes[0]]:
             raise ValueError(f"rank 0 and rank {differing[0]} differ in their tables or their dim")
         #: The rank that has each table.
-        self.owners = _placed(self.rows, self.collective.size)
+        self.owners = _place_tables(self.rows, self.collective.size)
         self._own = {
-            name: _Table(rows, dim, seed_of(seed, number))
+            name: _Table(rows, dim, make_seed(seed, number))
             for number, (name, rows) in enumerate(self.rows.items())
             if self.owners[name] == self.collective.rank
         }
@@ -172,7 +172,7 @@ class ShardedEmbedding(nn.Module):
                 the message names the table.
         """
         try:
-            wanted = self._checked(ids)
+            wanted = self._check_ids(ids)
         except ValueError as error:
             self.collective.refuse(str(error), _LOSSLESS, "ids")
             raise
@@ -192,7 +192,7 @@ class ShardedEmbedding(nn.Module):
         }
         return torch.stack(list(vectors.values()), -2) if isinstance(ids, Tensor) else vectors
 
-    def _checked(self, ids: Tensor | Mapping[Any, Tensor]) -> dict[Any, Tensor]:
+    def _check_ids(self, ids: Tensor | Mapping[Any, Tensor]) -> dict[Any, Tensor]:
         """Return the ids of every table, int64; raises ValueError."""
         if self._rank != self.collective.rank:
             raise ValueError(
@@ -266,7 +266,7 @@ def _key(name: Any) -> str:
     return "of_" + str(name).replace("%", "%25").replace(".", "%2E")
 
 
-def _placed(rows: Mapping[Any, int], ranks: int) -> dict[Any, int]:
+def _place_tables(rows: Mapping[Any, int], ranks: int) -> dict[Any, int]:
     """Assign equally many tables to each rank, to balance traffic, and the largest ones to the
     ranks with the fewest rows."""
     loads, owners = [(0, 0)] * ranks, {}

@@ -128,7 +128,7 @@ class Route:
         # a rank that has sent nothing that learns still owes the others their gradients
         anchor = torch.empty(0, requires_grad=arrived.needs_grad)
         tied = _WayBack.apply(self, received, anchor, *sent)  # type: ignore[no-untyped-call]
-        return _grouped(tied, list(map(len, received)))
+        return _group(tied, list(map(len, received)))
 
 
 class _WayBack(torch.autograd.Function):
@@ -148,12 +148,12 @@ class _WayBack(torch.autograd.Function):
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
         _ = ctx.saved_tensors  # under activation checkpointing, all ranks recompute here
         route, collective = ctx.route, ctx.route.collective
-        sections = _grouped([collective.encode(grad, route.backward) for grad in grads], ctx.counts)
+        sections = _group([collective.encode(grad, route.backward) for grad in grads], ctx.counts)
         arrived = itertools.chain(*collective.swap(sections, route.backward, "backward").tensors)
         pairs = zip(arrived, ctx.devices, strict=True)
         return None, None, None, *(grad.to(device) / route.divisor for grad, device in pairs)
 
 
-def _grouped(items: Sequence[Any], counts: Sequence[int]) -> list[list[Any]]:
+def _group(items: Sequence[Any], counts: Sequence[int]) -> list[list[Any]]:
     rest = iter(items)
     return [list(itertools.islice(rest, count)) for count in counts]

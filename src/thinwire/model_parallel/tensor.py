@@ -32,29 +32,29 @@ class TensorGroup:
 
     def by_columns(self, x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
         """Return this rank's output features of a linear layer, from the whole input."""
-        x = _with_gradient(
-            x, _unchanged, lambda grad: self.collective.all_reduce(grad, self.backward, BACKWARD)
+        x = _apply_pair(
+            x, _identity, lambda grad: self.collective.all_reduce(grad, self.backward, BACKWARD)
         )
         return functional.linear(x, weight, bias)
 
     def by_rows(self, x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
         """Return the whole output of a linear layer, from this rank's input features."""
-        y = _with_gradient(
+        y = _apply_pair(
             functional.linear(x, weight),
             lambda part: self.collective.all_reduce(part, self.forward, self.kind),
-            _unchanged,
+            _identity,
         )
         return y if bias is None else y + bias.to(y.dtype)
 
     def gather(self, x: Tensor) -> Tensor:
         """Return the features of all ranks, from those of this one."""
-        return _with_gradient(x, lambda own: self._joined(own, self.forward, self.kind), self._own)
+        return _apply_pair(x, lambda own: self._gather(own, self.forward, self.kind), self._own)
 
     def split(self, x: Tensor) -> Tensor:
         """Return this rank's features, of all."""
-        return _with_gradient(x, self._own, lambda own: self._joined(own, self.backward, BACKWARD))
+        return _apply_pair(x, self._own, lambda own: self._gather(own, self.backward, BACKWARD))
 
-    def _joined(self, x: Tensor, coder: Codec, kind: str) -> Tensor:
+    def _gather(self, x: Tensor, coder: Codec, kind: str) -> Tensor:
         return torch.cat(self.collective.all_gather(x, coder, kind), -1)
 
     def _own(self, x: Tensor) -> Tensor:
@@ -63,11 +63,11 @@ class TensorGroup:
         return x[..., self.collective.rank * size :][..., :size]
 
 
-def _unchanged(x: Tensor) -> Tensor:
+def _identity(x: Tensor) -> Tensor:
     return x
 
 
-def _with_gradient(x: Tensor, forward: _Map, backward: _Map) -> Tensor:
+def _apply_pair(x: Tensor, forward: _Map, backward: _Map) -> Tensor:
     """Return ``forward(x)``, whose gradient goes through ``backward``."""
     y: Tensor = _Maps.apply(x, forward, backward)  # type: ignore[no-untyped-call]
     return y

@@ -5,7 +5,7 @@ from thinwire.models.adapter import Adapter, Chain, Part, Step, Transformer
 from thinwire.models.cutting import split
 from thinwire.models.generate import TextGenerator, Token
 from thinwire.models.loading import load
-from thinwire.models.registry import adapter_of, register_adapter
+from thinwire.models.registry import find_adapter, register_adapter
 from thinwire.models.stage import ModelStage
 
 __all__ = [
@@ -17,7 +17,7 @@ __all__ = [
     "TextGenerator",
     "Token",
     "Transformer",
-    "adapter_of",
+    "find_adapter",
     "load",
     "register_adapter",
     "split",

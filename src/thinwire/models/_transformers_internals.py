@@ -33,7 +33,7 @@ _MUTING = threading.RLock()  # so that two threads can't restore each other's re
 
 
 @contextlib.contextmanager
-def muting_once_only_warnings() -> Iterator[None]:
+def mute_once_only_warnings() -> Iterator[None]:
     """Drop the warnings that transformers gives only once, without using them up.
 
     A pass without values is not on the model's device, so it would report that kernels are missing.
@@ -51,12 +51,12 @@ def muting_once_only_warnings() -> Iterator[None]:
             loggers.warning_once = warn
 
 
-def constructor(auto_class: Any) -> Any:
+def get_constructor(auto_class: Any) -> Any:
     """Return the function that creates a model from a configuration, for any model class."""
     return getattr(auto_class, "from_config", None) or auto_class._from_config
 
 
-def attention_of(config: Any) -> str | None:
+def get_attention(config: Any) -> str | None:
     """Return the name of the attention implementation that a model's configuration has chosen."""
     name: str | None = config._attn_implementation
     return name
@@ -78,25 +78,25 @@ def find_blocks(model: Any) -> list[Any]:
     return [module for module in model.modules() if isinstance(module, GradientCheckpointingLayer)]
 
 
-def own_sdpa() -> Callable[..., Any]:
+def get_sdpa() -> Callable[..., Any]:
     """Return the function with which transformers calls torch's attention."""
     from transformers.integrations.sdpa_attention import sdpa_attention_forward
 
     return sdpa_attention_forward
 
 
-def ungrouped(attention: Any) -> Any:
+def ungroup_heads(attention: Any) -> Any:
     """Return a copy of an attention layer that expects a key and a value for each query head."""
     layer = copy.copy(attention)
     layer.num_key_value_groups = 1
     return layer
 
 
-def as_optional_kernel(function: object) -> OptionalKernel | None:
+def find_optional_kernel(function: object) -> OptionalKernel | None:
     """Return the choice that ``use_kernel_func_from_hub_with_fallback`` has made for a function."""
     if isinstance(function, nn.Module):  # The package ``kernels`` wraps it in a module.
-        function = _closure_of(type(function).forward).get("func")
-    choice = _closure_of(function)
+        function = _get_closure(type(function).forward).get("func")
+    choice = _get_closure(function)
     if not choice.keys() >= {"package", "implementation", "torch_function"}:
         return None
     names = getattr(function, "__globals__", {}).get("_PACKAGE_TO_DISTRIBUTION", {})
@@ -105,13 +105,13 @@ def as_optional_kernel(function: object) -> OptionalKernel | None:
     return OptionalKernel(distribution, choice["implementation"] is not fallback, fallback)
 
 
-def _closure_of(function: object) -> Mapping[str, Any]:
+def _get_closure(function: object) -> Mapping[str, Any]:
     if not inspect.isfunction(function) or function.__closure__ is None:
         return {}
     return inspect.getclosurevars(function).nonlocals
 
 
-def recorded_outputs(module: Any) -> Mapping[str, Any]:
+def get_recorded_outputs(module: Any) -> Mapping[str, Any]:
     """Return the table of the outputs that a model collects on request, such as router logits."""
     return getattr(module, "_can_record_outputs", None) or {}
 
@@ -149,13 +149,13 @@ def route_without_values(experts: Any) -> None:
     experts.config._experts_implementation = {"": "batched_mm"}
 
 
-def gated(experts: Any, x: Tensor) -> Tensor:
+def apply_gate(experts: Any, x: Tensor) -> Tensor:
     """Apply the experts' gate to the output of their first projection."""
     y: Tensor = experts._apply_gate(x)
     return y
 
 
-def normed(experts: Any, x: Tensor, chosen: Tensor) -> Tensor:
+def apply_norm(experts: Any, x: Tensor, chosen: Tensor) -> Tensor:
     """Apply the norm that some models have behind each expert."""
     if not getattr(experts, "has_post_expert_norm", False):
         return x
@@ -163,7 +163,7 @@ def normed(experts: Any, x: Tensor, chosen: Tensor) -> Tensor:
     return y
 
 
-def loaded_names(
+def match_names(
     model: Any, stored_names: Iterable[str], own: dict[str, Tensor]
 ) -> Iterator[tuple[str, str, Any, str | None]]:
     """Match the names in a checkpoint with a model's ``own``, as ``from_pretrained`` does.
@@ -187,7 +187,7 @@ def loaded_names(
             yield stored, name, None if pattern is None else by_pattern[pattern], pattern
 
 
-def saved_layout(model: Any) -> dict[str, Tensor]:
+def get_saved_layout(model: Any) -> dict[str, Tensor]:
     """Return the tensors that ``save_pretrained`` keeps, in its order and on the meta device."""
     from transformers.core_model_loading import dot_natural_key
     from transformers.modeling_utils import remove_tied_weights_from_state_dict
@@ -198,7 +198,7 @@ def saved_layout(model: Any) -> dict[str, Tensor]:
     return {name: state[name] for name in sorted(state, key=dot_natural_key)}
 
 
-def as_saved(model: Any, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+def to_saved(model: Any, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
     """Revert the conversions that ``from_pretrained`` applies, as ``save_pretrained`` does."""
     from transformers.core_model_loading import revert_weight_conversion
 

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from thinwire.models.packing import as_tuple
-from thinwire.models.shells import HandOn, edited, kept
-from thinwire.utils._torch_internals import base_of, children_of
+from thinwire.models.packing import to_tuple
+from thinwire.models.shells import HandOn, edit_copy, keep_only
+from thinwire.utils._torch_internals import get_children, get_view_base
 from thinwire.utils.compatibility import Internal
 
 if TYPE_CHECKING:
@@ -143,7 +143,7 @@ class Chain(Adapter):
             elif isinstance(piece, nn.Module):
                 steps.append(Step(lambda model, *inputs, module=piece: module(*inputs)))
             else:
-                steps += [_call(name) for name in _names(model, piece)]
+                steps += [_make_step(name) for name in _expand_name(model, piece)]
         return steps
 
     def pieces(self, model: nn.Module) -> int:
@@ -163,13 +163,13 @@ class Chain(Adapter):
             output: Any = inputs
             for step in steps:
                 output = step.run(stage, *inputs)
-                inputs = as_tuple(output)
+                inputs = to_tuple(output)
             return output
 
-        return Part(kept(model, {name for step in steps for name in step.uses}), run)
+        return Part(keep_only(model, {name for step in steps for name in step.uses}), run)
 
 
-def _names(model: nn.Module, piece: str) -> list[str]:
+def _expand_name(model: nn.Module, piece: str) -> list[str]:
     """The modules that a piece's name stands for."""
     path, star, rest = piece.partition(".*")
     try:
@@ -183,7 +183,7 @@ def _names(model: nn.Module, piece: str) -> list[str]:
         return [path]
     if rest:
         raise ValueError(f"'{piece}': .* must be at the end, and selects the modules in a list")
-    return [f"{path}.{name}" for name in children_of(module)]
+    return [f"{path}.{name}" for name in get_children(module)]
 
 
 def _works_in_place(model: nn.Module, name: str) -> bool:
@@ -194,7 +194,7 @@ def _works_in_place(model: nn.Module, name: str) -> bool:
     return any(getattr(submodule, "inplace", False) for submodule in module.modules())
 
 
-def _call(name: str) -> Step:
+def _make_step(name: str) -> Step:
     return Step(lambda model, *inputs: model.get_submodule(name)(*inputs), (name,))
 
 
@@ -237,10 +237,10 @@ class Transformer(Adapter):
     takes_lengths = True
 
     def pieces(self, model: nn.Module) -> int:
-        return len(children_of(model.get_submodule(self.layers)))
+        return len(get_children(model.get_submodule(self.layers)))
 
     def part(self, model: nn.Module, first: int, stop: int) -> Part:
-        names = list(children_of(model.get_submodule(self.layers)))
+        names = list(get_children(model.get_submodule(self.layers)))
         changes: dict[str, nn.Module | None] = {
             f"{self.layers}.{name}": None for name in names[:first] + names[stop:]
         }
@@ -249,10 +249,10 @@ class Transformer(Adapter):
             changes |= dict.fromkeys(self.once)
         if stop < len(names):
             changes |= dict.fromkeys(self.last, HandOn())
-        part = edited(model, changes)
-        for module in _way(part, self.layers):
+        part = edit_copy(model, changes)
+        for module in _list_ancestors(part, self.layers):
             if hasattr(module, "config"):
-                module.config = _shortened(module.config, len(names), first, stop)
+                module.config = _trim_config(module.config, len(names), first, stop)
         name = "inputs_embeds" if first else "input_ids"
         flags = {module.is_causal for module in part.modules() if hasattr(module, "is_causal")}
         is_causal = flags == {True} and getattr(model.config, "is_causal", True)
@@ -266,48 +266,48 @@ class Transformer(Adapter):
             # fastest attention kernel, and transformers does not wait for the mask's values.
             if is_causal and not (x.is_cpu or x.is_meta or self.masked):
                 lengths = None
-            arguments["attention_mask"] = self._mask(x, lengths)
+            arguments["attention_mask"] = self._make_mask(x, lengths)
             if getattr(stage.config, "output_router_logits", False):
                 arguments["output_router_logits"] = False  # The pipeline adds that loss itself.
             if cache is not None:
                 # Newer releases of transformers have renamed this argument.
                 takes = inspect.signature(stage.whole_class.forward).parameters
                 arguments["cache" if "cache" in takes else "past_key_values"] = cache
-            return without_view(
+            return drop_view(
                 stage.whole(**arguments, use_cache=cache is not None, return_dict=True).logits
             )
 
         can_flatten = is_causal and not self.masked
-        return Part(part, run, lambda stage: _cache(stage, first), can_flatten=can_flatten)
+        return Part(part, run, lambda stage: _make_cache(stage, first), can_flatten=can_flatten)
 
-    def _mask(self, x: Tensor, lengths: Tensor | None) -> Tensor | None:
+    def _make_mask(self, x: Tensor, lengths: Tensor | None) -> Tensor | None:
         """Which positions of ``x`` [rows, positions, …] are valid; None: all, if that will do."""
         if x.is_meta and not self.masked:  # a whole mask, which needs no look at its values
             return x.new_ones(len(x), 1, x.shape[1], x.shape[1], dtype=torch.bool)
         if lengths is None:
             return x.new_ones(x.shape[:2], dtype=torch.int64) if self.masked else None
-        return valid_positions(x, lengths)
+        return mask_padding(x, lengths)
 
 
-def valid_positions(x: Tensor, lengths: Tensor) -> Tensor:
+def mask_padding(x: Tensor, lengths: Tensor) -> Tensor:
     """Return the attention mask of ``x`` [rows, positions, …] for rows of these ``lengths``."""
     least = lengths.clamp(min=1)  # attention to nothing is no number
     return (torch.arange(x.shape[1], device=x.device) < least[:, None]).long()
 
 
-def without_view(x: Tensor) -> Tensor:
+def drop_view(x: Tensor) -> Tensor:
     """Return a tensor with the values of ``x`` that is not a view, if possible without a copy.
 
     Schedules that split the backward pass detach a stage's output, and torch can't detach a view.
     """
-    base = base_of(x)
+    base = get_view_base(x)
     if base is None:
         return x
     same = (base.shape, base.stride(), base.data_ptr()) == (x.shape, x.stride(), x.data_ptr())
     return base if same else x.clone()
 
 
-def _cache(stage: Any, first: int) -> Any:
+def _make_cache(stage: Any, first: int) -> Any:
     """Return the key-value cache of a part whose blocks are numbered from ``first``."""
     from transformers import DynamicCache
 
@@ -330,7 +330,7 @@ class Nothing(nn.Module):
         return torch.tensor(-0.0)
 
 
-def _way(module: nn.Module, name: str) -> list[nn.Module]:
+def _list_ancestors(module: nn.Module, name: str) -> list[nn.Module]:
     """Return ``module`` and all ancestors of its submodule ``name``."""
     modules = [module]
     for part in name.split(".")[:-1]:
@@ -338,7 +338,7 @@ def _way(module: nn.Module, name: str) -> list[nn.Module]:
     return modules
 
 
-def _shortened(config: Any, layers: int, first: int, stop: int) -> Any:
+def _trim_config(config: Any, layers: int, first: int, stop: int) -> Any:
     """Return a copy of a configuration with ``layers`` blocks for ``range(first, stop)``."""
     short = copy.copy(config)
     for name, value in vars(config).items():

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 from thinwire.models.adapter import Adapter, Chain, Step, Transformer
 from thinwire.models.registry import register_adapter
-from thinwire.utils._torch_internals import children_of
+from thinwire.utils._torch_internals import get_children
 
 # Causal language models, by the name of their base model.
 
@@ -30,7 +30,7 @@ register_adapter(
 )
 
 
-def _neox(model: nn.Module) -> Adapter:
+def _make_neox_adapter(model: nn.Module) -> Adapter:
     head = "lm_head" if hasattr(model, "lm_head") else "embed_out"  # of older releases
     return Transformer(
         "gpt_neox.layers",
@@ -39,7 +39,7 @@ def _neox(model: nn.Module) -> Adapter:
     )
 
 
-register_adapter("transformers.GPTNeoXForCausalLM", _neox)
+register_adapter("transformers.GPTNeoXForCausalLM", _make_neox_adapter)
 
 # Encoders that classify a sequence.
 
@@ -70,7 +70,7 @@ register_adapter(
 # Images.
 
 # A module that occurs twice is called twice.
-register_adapter(nn.Sequential, lambda model: Chain(*children_of(model)))
+register_adapter(nn.Sequential, lambda model: Chain(*get_children(model)))
 
 _STAGES = "layer1.*", "layer2.*", "layer3.*", "layer4.*"
 register_adapter(
@@ -90,7 +90,7 @@ register_adapter(
 )
 
 
-def _patches(model: Any, x: Tensor) -> Tensor:
+def _embed_torchvision(model: Any, x: Tensor) -> Tensor:
     """Run the layers of torchvision's vision transformer that precede its first block."""
     x = model._process_input(x)  # noqa: SLF001
     x = torch.cat([model.class_token.expand(len(x), -1, -1), x], dim=1)
@@ -101,7 +101,10 @@ def _patches(model: Any, x: Tensor) -> Tensor:
 register_adapter(
     "torchvision.VisionTransformer",
     Chain(
-        Step(_patches, ("conv_proj", "class_token", "encoder.pos_embedding", "encoder.dropout")),
+        Step(
+            _embed_torchvision,
+            ("conv_proj", "class_token", "encoder.pos_embedding", "encoder.dropout"),
+        ),
         "encoder.layers.*",
         "encoder.ln",
         Step(lambda model, x: model.heads(x[:, 0]), ("heads",)),
@@ -109,7 +112,7 @@ register_adapter(
 )
 
 
-def _embedded(model: Any, x: Tensor) -> Tensor:
+def _embed_timm(model: Any, x: Tensor) -> Tensor:
     """Run the layers of timm's vision transformer that precede its first block."""
     embedded: Tensor = model.norm_pre(model.patch_drop(model._pos_embed(model.patch_embed(x))))  # noqa: SLF001
     return embedded
@@ -119,7 +122,7 @@ register_adapter(
     "timm.VisionTransformer",
     Chain(
         Step(
-            _embedded,
+            _embed_timm,
             (
                 "patch_embed",
                 "cls_token",

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from thinwire.models._transformers_internals import own_sdpa, ungrouped
+from thinwire.models._transformers_internals import get_sdpa, ungroup_heads
 from thinwire.models.activation_checkpointing import hide_from_checkpointing
 
 MATH = "math"
@@ -39,7 +39,7 @@ class Kernel(NamedTuple):
     repeats: bool = False
 
 
-def heads_of(config: Any) -> Heads | None:
+def get_heads(config: Any) -> Heads | None:
     """Return the heads in the configuration of a text model; None if it names none."""
     if getattr(config, "is_heterogeneous", False):  # It refuses to name what differs by layer.
         config = config.per_layer_config[0]
@@ -55,7 +55,7 @@ def heads_of(config: Any) -> Heads | None:
     return heads if all(isinstance(number, int) for number in heads) else None
 
 
-def kernel_of(
+def find_kernel(
     device: torch.device, dtype: torch.dtype, heads: Heads, is_masked: bool
 ) -> Kernel | None:
     """Return the kernel with which ``device`` trains such attention; None if the trial fails.
@@ -63,17 +63,17 @@ def kernel_of(
     This computes on the device, so a process that must not hold a context there can't call it.
     """
     try:
-        name = _tried(device, dtype, heads, is_masked)
+        name = _try_kernel(device, dtype, heads, is_masked)
         if name != MATH or heads.keys == heads.queries:
             return Kernel(name)
-        name = _tried(device, dtype, heads._replace(keys=heads.queries), is_masked)
+        name = _try_kernel(device, dtype, heads._replace(keys=heads.queries), is_masked)
     except (RuntimeError, TypeError):  # The device lacks the dtype, or is full.
         return None
     return Kernel(name, repeats=name != MATH)
 
 
 @functools.cache
-def _tried(device: torch.device, dtype: torch.dtype, heads: Heads, is_masked: bool) -> str:
+def _try_kernel(device: torch.device, dtype: torch.dtype, heads: Heads, is_masked: bool) -> str:
     """Run attention on a few positions, and read the name of its kernel from autograd's graph.
 
     torch's ``_fused_sdp_choice`` would be shorter, but not every backend has it.
@@ -93,19 +93,19 @@ def _tried(device: torch.device, dtype: torch.dtype, heads: Heads, is_masked: bo
             is_causal=not is_masked,
             enable_gqa=heads.keys != heads.queries,
         )
-    operations = " ".join(_operations(output.grad_fn))
+    operations = " ".join(_iter_operations(output.grad_fn))
     if "Softmax" in operations:
         return MATH
     known = re.search("Flash|Efficient|Cudnn", operations)
     return known[0].lower() if known else "fused"
 
 
-def _operations(node: Any) -> Iterator[str]:
+def _iter_operations(node: Any) -> Iterator[str]:
     """Yield the names of a node of autograd's graph and of all nodes before it."""
     if node is not None:
         yield node.name()
         for earlier, _ in node.next_functions:
-            yield from _operations(earlier)
+            yield from _iter_operations(earlier)
 
 
 def prefer_fused_kernels() -> None:
@@ -113,7 +113,7 @@ def prefer_fused_kernels() -> None:
     from transformers import AttentionInterface
 
     # Models compare the name of their implementation with "sdpa", so another name would not do.
-    AttentionInterface.register("sdpa", functools.partial(_attend, own_sdpa()))
+    AttentionInterface.register("sdpa", functools.partial(_attend, get_sdpa()))
 
 
 def _attend(
@@ -131,7 +131,7 @@ def _attend(
         groups = query.shape[1] // key.shape[1]
         key = key.repeat_interleave(groups, dim=1)
         value = value.repeat_interleave(groups, dim=1)
-        module = ungrouped(module)
+        module = ungroup_heads(module)
     return sdpa(module, query, key, value, attention_mask, *args, **kwargs)
 
 
@@ -141,17 +141,17 @@ def _needs_repeats(query: Tensor, key: Tensor, value: Tensor, is_masked: bool) -
     # A single new token has few scores, and its cached keys are not worth a copy.
     if query.shape[1] == key.shape[1] or query.shape[2] == 1:
         return False
-    kernel = kernel_for(query, key, value, is_masked)
+    kernel = match_kernel(query, key, value, is_masked)
     return kernel is not None and kernel.repeats
 
 
-def kernel_for(query: Tensor, key: Tensor, value: Tensor, is_masked: bool) -> Kernel | None:
-    """Return the same as ``kernel_of``, for tensors [rows, heads, positions, features]."""
+def match_kernel(query: Tensor, key: Tensor, value: Tensor, is_masked: bool) -> Kernel | None:
+    """Return the same as ``find_kernel``, for tensors [rows, heads, positions, features]."""
     heads = Heads(query.shape[1], key.shape[1], key.shape[3], value.shape[3])
-    return kernel_of(query.device, dtype_of(query), heads, is_masked)
+    return find_kernel(query.device, infer_dtype(query), heads, is_masked)
 
 
-def dtype_of(query: Tensor) -> torch.dtype:
+def infer_dtype(query: Tensor) -> torch.dtype:
     """Return the dtype in which attention computes with these queries."""
     kind = query.device.type
     return torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else query.dtype

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from thinwire.models._transformers_internals import EAGER_ATTENTION
-from thinwire.models.shells import shell
+from thinwire.models.shells import make_shell
 from thinwire.models.widening import autocast_input
 
 _ADDED_FEATURES = 8  # One is needed, but CUDA's kernels take only multiples of 8.
@@ -54,7 +54,7 @@ def _replace_eager(source: Any) -> _Attention:
 def _agrees_with_eager(eager: _Attention, layer: Any) -> bool:
     draw = functools.partial(torch.randn, generator=torch.Generator().manual_seed(0))
     heads = layer.sinks.numel()
-    twin = shell(layer)
+    twin = make_shell(layer)
     twin.sinks = nn.Parameter(draw(layer.sinks.shape))
     query = draw(1, heads, *_TRIED_SHAPE)
     key, value = draw(2, 1, heads // getattr(layer, "num_key_value_groups", 1), *_TRIED_SHAPE)

@@ -11,8 +11,8 @@ from torch import Tensor, nn
 
 from thinwire.models.adapter import Adapter, Part
 from thinwire.models.metering import Cost, measure
-from thinwire.models.packing import as_tuple
-from thinwire.models.stage import ModelStage, stages_of
+from thinwire.models.packing import to_tuple
+from thinwire.models.stage import ModelStage, build_stages
 from thinwire.models.tracing.watched import Watched
 
 _LENGTH = 128  # tokens of an example where none was given
@@ -31,7 +31,7 @@ def build_parts(
     return [part._replace(pieces=range(*ends)) for part, ends in zip(parts, ranges, strict=True)]
 
 
-def costs(
+def compute_costs(
     model: nn.Module, adapter: Adapter, kind: str, example: Tensor | tuple[Tensor, ...] | None
 ) -> list[float]:
     """The cost of each piece: ``params``, ``time`` (operations of its forward) or ``memory``
@@ -46,19 +46,19 @@ def costs(
     parts = build_parts(model, adapter, [(piece, piece + 1) for piece in range(count)])
     if kind == "params":
         return [float(sum(p.numel() for p in part.module.parameters())) for part in parts]
-    stages = stages_of(model, parts, adapter.takes_lengths)
+    stages = build_stages(model, parts, adapter.takes_lengths)
     if isinstance(example, Tensor):
         example = (example,)
     if isinstance(adapter, Watched):
         costs = adapter.costs(example)
     else:
-        costs = _measured(stages[0].meta_stages, example or _entering(model))
+        costs = _measure_stages(stages[0].meta_stages, example or _make_example(model))
     if kind == "time":
         return [float(cost.operations) for cost in costs]
-    return [_held(stage) + cost.kept for stage, cost in zip(stages, costs, strict=True)]
+    return [_count_held_bytes(stage) + cost.kept for stage, cost in zip(stages, costs, strict=True)]
 
 
-def balanced(cost: Sequence[float], n: int) -> list[tuple[int, int]]:
+def cut_evenly(cost: Sequence[float], n: int) -> list[tuple[int, int]]:
     """Cut pieces into ``n`` ranges ``(first, stop)`` that minimize the highest cost.
 
     Ties are broken by the second highest cost, and so on.
@@ -80,13 +80,15 @@ def balanced(cost: Sequence[float], n: int) -> list[tuple[int, int]]:
     return list(itertools.pairwise([0, *least[count][1]]))
 
 
-def thrifty(cost: Sequence[float], crossing: Sequence[int], n: int) -> list[tuple[int, int]]:
-    """Cut pieces like ``balanced``, but prefer cuts that send less if no cost grows by much.
+def cut_for_traffic(
+    cost: Sequence[float], crossing: Sequence[int], n: int
+) -> list[tuple[int, int]]:
+    """Cut pieces like ``cut_evenly``, but prefer cuts that send less if no cost grows by much.
 
     ``crossing`` is the number of values that cross the cut after each piece but the last. It is
     empty if that is the same for all cuts.
     """
-    ranges = balanced(cost, n)
+    ranges = cut_evenly(cost, n)
     if len(set(crossing)) < 2:
         return ranges
     total, sent = [0.0, *itertools.accumulate(cost)], [*crossing, 0]
@@ -108,7 +110,7 @@ def thrifty(cost: Sequence[float], crossing: Sequence[int], n: int) -> list[tupl
     return list(itertools.pairwise([0, *stops]))
 
 
-def _entering(model: Any) -> tuple[Tensor, ...]:
+def _make_example(model: Any) -> tuple[Tensor, ...]:
     config = getattr(model, "config", None)
     if hasattr(config, "vocab_size"):
         length = min(_LENGTH, getattr(config, "max_position_embeddings", _LENGTH))
@@ -118,18 +120,18 @@ def _entering(model: Any) -> tuple[Tensor, ...]:
     )
 
 
-def _measured(twins: Sequence[ModelStage], example: tuple[Tensor, ...]) -> list[Cost]:
+def _measure_stages(twins: Sequence[ModelStage], example: tuple[Tensor, ...]) -> list[Cost]:
     """Run the stages one after the other, without weights."""
     costs = []
     entering: tuple[Any, ...] = tuple(x.to("meta") for x in example)
     for twin in twins:
         output, cost = measure(twin, twin.parameters(), *entering)
-        entering = as_tuple(output)
+        entering = to_tuple(output)
         costs.append(cost)
     return costs
 
 
-def _held(stage: nn.Module) -> float:
+def _count_held_bytes(stage: nn.Module) -> float:
     sizes = (
         p.numel() * (_LEARNING if p.requires_grad else p.element_size()) for p in stage.parameters()
     )

@@ -1,6 +1,6 @@
 """Multiplies the tokens of many quantized experts at once on an accelerator.
 
-The experts that have tokens are sorted by their counts. As many as ``experts_at_once`` allows are
+The experts that have tokens are sorted by their counts. As many as ``count_batched`` allows are
 widened together. Among these, experts with similar counts form a batch, whose tokens are padded to
 one length for ``torch.bmm``. Neither widened weights nor padded tokens are kept for the backward
 pass.
@@ -29,7 +29,7 @@ _SPARE_ROWS = 16
 _ALIGNED_ROWS = 8  # cuBLAS is fastest for multiples of 16 bytes.
 
 
-def experts_at_once(shape: Sequence[int]) -> int:
+def count_batched(shape: Sequence[int]) -> int:
     """Return how many matrices of a projection of ``shape``, [experts, …], are widened together."""
     return min(shape[0], max(1, _VALUES_AT_ONCE // math.prod(shape[1:])))
 
@@ -50,32 +50,32 @@ class _Batch:
     sources: Tensor
     targets: Tensor
 
-    def within(self, start: int, stop: int) -> _Batch:
+    def narrow(self, start: int, stop: int) -> _Batch:
         """Return the part of this batch between two places."""
         start = max(start, self.start)
         stop = min(stop, self.stop)
         own = slice(start - self.start, stop - self.start)
         return _Batch(start, stop, self.sources[own], self.targets[own])
 
-    def padded(self, x: Tensor) -> Tensor:
+    def pad_rows(self, x: Tensor) -> Tensor:
         """Return this batch's rows of ``x`` [tokens, features] as [experts, length, features]."""
         return x.index_select(0, self.sources.flatten()).view(*self.sources.shape, -1)
 
 
-def _padded_length(count: int) -> int:
+def _align_length(count: int) -> int:
     return count + -count % _ALIGNED_ROWS
 
 
-def _borders(counts: Sequence[int]) -> list[int]:
+def _find_borders(counts: Sequence[int]) -> list[int]:
     """Return where the batches of these descending counts start, and where the last one stops."""
     borders = [0]
     room = 0.0  # the rows of padding that the current batch may still have
     for place, count in enumerate(counts):
         allowed = _ROWS_A_TOKEN * count + _SPARE_ROWS
-        room += allowed - _padded_length(counts[borders[-1]])
+        room += allowed - _align_length(counts[borders[-1]])
         if room < 0:
             borders.append(place)
-            room = allowed - _padded_length(count)
+            room = allowed - _align_length(count)
     return [*borders, len(counts)]
 
 
@@ -86,11 +86,11 @@ class Batches:
         sizes = np.array(counts, dtype=np.int64)
         ends = sizes.cumsum()
         experts = np.argsort(-sizes, kind="stable")[: np.count_nonzero(sizes)]
-        spans = list(itertools.pairwise(_borders(sizes[experts].tolist())))
+        spans = list(itertools.pairwise(_find_borders(sizes[experts].tolist())))
         arrays = [experts]
         for start, stop in spans:
             own = experts[start:stop, None]
-            rows = ends[own] - sizes[own] + np.arange(_padded_length(counts[experts[start]]))
+            rows = ends[own] - sizes[own] + np.arange(_align_length(counts[experts[start]]))
             sources = np.minimum(rows, ends[own] - 1)
             targets = np.where(rows < ends[own], rows, ends[-1])
             arrays.append(np.stack([sources, targets]))
@@ -130,23 +130,23 @@ class Batches:
     ) -> Tensor:
         """Return [tokens, width], from ``product(batch, padded x, weights)`` of each batch."""
         result = x.new_empty(len(x) + 1, width)  # The last row takes the results of the padding.
-        step = experts_at_once((len(stacks["codes"]), _values_of_one(stacks)))
+        step = count_batched((len(stacks["codes"]), _count_values(stacks)))
         for start in range(0, len(self._experts), step):
             stop = start + step
             chosen = self._experts[start:stop]
             wide = widen(**{n: s.index_select(0, chosen) for n, s in stacks.items()}, dtype=x.dtype)
             for whole in self._batches:
                 if whole.start < stop and start < whole.stop:
-                    batch = whole.within(start, stop)
+                    batch = whole.narrow(start, stop)
                     own = slice(batch.start - start, batch.stop - start)
-                    y = product(batch, batch.padded(x), wide[own])
+                    y = product(batch, batch.pad_rows(x), wide[own])
                     result.index_copy_(0, batch.targets.flatten(), y.flatten(0, 1))
                     del y
             del wide  # Otherwise it would still exist while the next experts are widened.
         return result[:-1]
 
 
-def _values_of_one(stacks: Mapping[str, Tensor]) -> int:
+def _count_values(stacks: Mapping[str, Tensor]) -> int:
     """Return the size of one expert's widened matrix."""
     codes = stacks["codes"]
     return math.prod(codes.shape[1:]) * (2 if codes.dtype == torch.uint8 else 1)
@@ -183,7 +183,7 @@ class _Projection(torch.autograd.Function):
         def product(batch: _Batch, padded: Tensor, weights: Tensor) -> Tensor:
             of_x = torch.bmm(padded, weights[..., : ctx.inputs])
             if saved:
-                x = batch.padded(saved[0])
+                x = batch.pad_rows(saved[0])
                 a, b = (factor[batch.start : batch.stop] for factor in saved[1:])
                 # A token that is repeated as padding must count only once.
                 padded.masked_fill_(batch.targets[..., None] == len(gradient), 0)

@@ -39,7 +39,7 @@ class CodecBesideIds:
     def max_nbytes(self, shape: Sequence[int], dtype: torch.dtype) -> int:
         """Return the most bytes that ``encode`` returns for a tensor of ``shape``."""
         rows, positions, _ = shape
-        return rows * positions * DIGITS + self._codec.max_nbytes(_without_ids(shape), dtype)
+        return rows * positions * DIGITS + self._codec.max_nbytes(_strip_ids(shape), dtype)
 
     def encode(self, x: Tensor) -> Tensor:
         """Return the bytes of ``x`` [rows, positions, width]."""
@@ -56,11 +56,11 @@ class CodecBesideIds:
         highest = int(from_digits(digits).max())
         if highest >= self._vocab_size:
             raise FrameError(f"the text has token {highest} of only {self._vocab_size}")
-        values = self._codec.decode(payload[size:].clone(), _without_ids(shape), dtype)
+        values = self._codec.decode(payload[size:].clone(), _strip_ids(shape), dtype)
         return torch.cat([values, digits.to(dtype)], dim=2)
 
 
-def _without_ids(shape: Sequence[int]) -> tuple[int, int, int]:
+def _strip_ids(shape: Sequence[int]) -> tuple[int, int, int]:
     rows, positions, width = shape
     if width <= DIGITS:
         raise FrameError(f"{width} values are too few for a hidden state and a token id")

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from thinwire.models.shells import shell
+from thinwire.models.shells import make_shell
 from thinwire.models.shrinking.layers import is_matrix
 from thinwire.utils._torch_internals import own_parameters
 from thinwire.utils.errors import NonFiniteError
@@ -44,7 +44,7 @@ class _Rungs(nn.Module):
         )
         self.to(layer.weight.device)
 
-    def corrected(self, layer: _Layer, gate: Tensor) -> tuple[Tensor, Tensor | None]:
+    def correct_weights(self, layer: _Layer, gate: Tensor) -> tuple[Tensor, Tensor | None]:
         """Return the layer's weight and bias with the rungs that ``gate`` adds or subtracts."""
         weight, bias, gate = layer.weight, layer.bias, gate.to(self.up)
         change = (gate[:, None, None] * self.up).transpose(0, 1).flatten(1) @ self.down.flatten(
@@ -104,7 +104,7 @@ class Compensator(nn.Module):
         if not isinstance(rank, int) or rank < 0:
             raise ValueError(f"rank={rank!r} is not a non-negative integer")
         # in plain containers, so that the model is no part of this module's state
-        self._of_model, self.layers = list(model.modules()), correctable(model, layers)
+        self._of_model, self.layers = list(model.modules()), find_correctable(model, layers)
         generator, rungs = torch.Generator().manual_seed(seed), len(self.degrees) - 1
         self._rungs = {
             layer: _Rungs(layer, rungs, rank, generator) for layer in self.layers.values()
@@ -154,7 +154,7 @@ class Compensator(nn.Module):
         The corrections are then switched off, and the model no longer needs the compensator.
         """
         for layer, rungs in self._rungs.items():
-            weight, bias = rungs.corrected(layer, self._gate)
+            weight, bias = rungs.correct_weights(layer, self._gate)
             layer.weight.copy_(weight)
             if layer.bias is not None and bias is not None:
                 layer.bias.copy_(bias)
@@ -199,7 +199,7 @@ class Compensator(nn.Module):
         gate, modes = self._gate, [module.training for module in self._of_model]
         self._of_model[0].eval()
         try:
-            for batch in itertools.islice(_repeated(batches), steps):
+            for batch in itertools.islice(_cycle_batches(batches), steps):
                 optimizer.zero_grad()
                 losses.append(self._distil(logits, batch, *self._draws.choice(pairs)))
                 optimizer.step()
@@ -234,18 +234,20 @@ class Compensator(nn.Module):
         for layer in self._rungs:
             vars(layer).pop("forward", None)
             if gate.any():
-                vars(layer)["forward"] = functools.partial(self._corrected, layer)
+                vars(layer)["forward"] = functools.partial(self._run_corrected, layer)
 
-    def _corrected(self, layer: _Layer, x: Tensor) -> Tensor:
+    def _run_corrected(self, layer: _Layer, x: Tensor) -> Tensor:
         """Run a layer with the very weights that ``merge`` would give it."""
-        twin: Any = shell(layer)
-        weight, bias = self._rungs[layer].corrected(layer, self._gate)
+        twin: Any = make_shell(layer)
+        weight, bias = self._rungs[layer].correct_weights(layer, self._gate)
         own_parameters(twin).update(weight=weight, bias=bias)
         y: Tensor = type(layer).forward(twin, x)
         return y
 
 
-def correctable(model: nn.Module, patterns: str | Sequence[str] | None = None) -> dict[str, _Layer]:
+def find_correctable(
+    model: nn.Module, patterns: str | Sequence[str] | None = None
+) -> dict[str, _Layer]:
     """Return the layers that can be corrected, by name; raises ValueError if a pattern has none."""
     modules = dict(model.named_modules())
     owners = collections.Counter(p for m in modules.values() for p in m.parameters(recurse=False))
@@ -270,7 +272,7 @@ def correctable(model: nn.Module, patterns: str | Sequence[str] | None = None) -
     return chosen
 
 
-def _repeated(batches: Iterable[Any]) -> Iterator[Any]:
+def _cycle_batches(batches: Iterable[Any]) -> Iterator[Any]:
     while True:
         rest = iter(batches)
         if not (first := list(itertools.islice(rest, 1))):

@@ -13,11 +13,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from thinwire.models.experts import quantizable_experts
+from thinwire.models.experts import find_quantizable_experts
 from thinwire.models.narrow import NarrowLinear, WidenedLinear
-from thinwire.models.quantized import QuantizedLinear, quantizable
+from thinwire.models.quantized import QuantizedLinear, find_quantizable
 from thinwire.models.shells import extend_class
-from thinwire.models.tracing.hollow import gates
+from thinwire.models.tracing.hollow import iter_gates
 from thinwire.utils._torch_internals import tree_map_only
 
 _HALF_DTYPES = (torch.bfloat16, torch.float16)
@@ -39,8 +39,8 @@ def convert_to_float16(stage: nn.Module) -> None:
 
 def convert_to_float32(stage: nn.Module) -> None:
     """Let a stage with weights in bfloat16 or float16 compute in float32, in place."""
-    in_blocks = quantizable(stage)
-    experts = quantizable_experts(stage)
+    in_blocks = find_quantizable(stage)
+    experts = find_quantizable_experts(stage)
     for name, layer, x in _iter_half_tensors(stage):
         is_matrix = x.dim() == 2
         if name in experts:  # Their kernels take one dtype, and bfloat16 has the range of float32.
@@ -82,7 +82,7 @@ def _set_compute_dtype(stage: nn.Module, dtype: torch.dtype) -> None:
         vars(layer)["compute_dtype"] = dtype
         if isinstance(layer, nn.Embedding) and not isinstance(layer, _ConvertedEmbedding):
             extend_class(layer, _ConvertedEmbedding)
-    for gate in gates(stage):
+    for gate in iter_gates(stage):
         gate.run.replace_bfloat16(dtype)
 
 

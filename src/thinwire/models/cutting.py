@@ -9,10 +9,10 @@ from typing import Any, Literal
 from torch import Tensor, nn
 
 from thinwire.models.adapter import Adapter
-from thinwire.models.balance import build_parts, costs, thrifty
-from thinwire.models.model_inputs import as_inputs
-from thinwire.models.registry import adapter_of
-from thinwire.models.stage import ModelStage, stages_of
+from thinwire.models.balance import build_parts, compute_costs, cut_for_traffic
+from thinwire.models.model_inputs import to_inputs
+from thinwire.models.registry import find_adapter
+from thinwire.models.stage import ModelStage, build_stages
 from thinwire.models.tracing.watched import Watched
 
 Balance = Literal["params", "time", "memory"] | Sequence[int]
@@ -61,10 +61,10 @@ def split(
         x = torch.randn(2, 8)
         assert torch.equal(last(first(x)), model(x))
     """
-    model = base_of(model)
+    model = get_base(model)
     if isinstance(example, Mapping):
-        example = as_inputs(model, example)
-    adapter = adapter or adapter_of(model, example)
+        example = to_inputs(model, example)
+    adapter = adapter or find_adapter(model, example)
     pieces = adapter.pieces(model)
     if n < 1 or n > pieces:
         raise ValueError(
@@ -74,16 +74,18 @@ def split(
     if isinstance(balance, str):
         ranges = [(0, pieces)]
         if n > 1:
-            ranges = thrifty(costs(model, adapter, balance, example), adapter.crossing, n)
+            ranges = cut_for_traffic(
+                compute_costs(model, adapter, balance, example), adapter.crossing, n
+            )
     else:
-        ranges = _as_asked(balance, n, pieces)
-    stages = stages_of(model, build_parts(model, adapter, ranges), adapter.takes_lengths)
+        ranges = _cut_by_sizes(balance, n, pieces)
+    stages = build_stages(model, build_parts(model, adapter, ranges), adapter.takes_lengths)
     if isinstance(adapter, Watched):
         adapter.trim_stages(stages)
     return stages
 
 
-def _as_asked(sizes: Sequence[int], n: int, pieces: int) -> list[tuple[int, int]]:
+def _cut_by_sizes(sizes: Sequence[int], n: int, pieces: int) -> list[tuple[int, int]]:
     if len(sizes) != n or sum(sizes) != pieces or min(sizes) < 1:
         raise ValueError(
             f"balance {list(sizes)} doesn't cut {pieces} pieces into {n} stages: give {n} numbers "
@@ -92,7 +94,7 @@ def _as_asked(sizes: Sequence[int], n: int, pieces: int) -> list[tuple[int, int]
     return list(itertools.pairwise([0, *itertools.accumulate(sizes)]))
 
 
-def base_of(model: Any) -> nn.Module:
+def get_base(model: Any) -> nn.Module:
     """``model``, or the one within it that PEFT has put adapters into."""
     base = getattr(model, "get_base_model", None)
     if base is None:

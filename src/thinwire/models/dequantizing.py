@@ -22,7 +22,7 @@ _STATES = (".quant_state.bitsandbytes__nf4", ".quant_state.bitsandbytes__fp4")
 _MAPS = ("absmax", "quant_map", "nested_absmax", "nested_quant_map")
 
 
-def method_of(settings: Any, source: object) -> str | None:
+def get_method(settings: Any, source: object) -> str | None:
     """Return the method that a ``quantization_config`` names, or None if there is none.
 
     Raises:
@@ -41,7 +41,7 @@ def method_of(settings: Any, source: object) -> str | None:
     return method
 
 
-def quantization_of(files: Files) -> Any:
+def read_quantization(files: Files) -> Any:
     """Return the ``quantization_config`` of a checkpoint or of its language model, or None."""
     config = json.loads(files.need("config.json").read_bytes())
     return config.get(KEY) or (config.get("text_config") or {}).get(KEY)
@@ -61,9 +61,9 @@ class Dequantized:
 
     def __init__(self, files: Files) -> None:
         self._files, self._file_of = files, files.weights()
-        self._settings = quantization_of(files)
-        self.method = method_of(self._settings, files.source)
-        self.parts = _parts(self.method, self._file_of) if self.method else {}
+        self._settings = read_quantization(files)
+        self.method = get_method(self._settings, files.source)
+        self.parts = _find_parts(self.method, self._file_of) if self.method else {}
         used = {key for parts in self.parts.values() for key in parts.values()}
         self.names = (self._file_of.keys() - used) | self.parts.keys()
 
@@ -83,7 +83,7 @@ class Dequantized:
         parts = read(self._files, names, file_of, lambda name, tensor: tensor)
         try:
             if name in self.parts:
-                return self._decoded(parts).to(dtype)
+                return self._decode(parts).to(dtype)
             if self.method and dtype.is_floating_point and parts["weight"].element_size() == 1:
                 raise ValueError("its scales are missing")
         except (RuntimeError, ValueError, LookupError, TypeError, ArithmeticError) as error:
@@ -95,16 +95,16 @@ class Dequantized:
         tensor: Tensor = parts["weight"]
         return tensor
 
-    def _decoded(self, parts: Mapping[str, Tensor]) -> Tensor:
+    def _decode(self, parts: Mapping[str, Tensor]) -> Tensor:
         if self.method == "fp8":
             block = self._settings.get("weight_block_size", (128, 128))
-            return _fp8(parts["weight"], parts["scales"], block)
+            return _decode_fp8(parts["weight"], parts["scales"], block)
         if self.method == "mxfp4":
-            return _mxfp4(parts["blocks"], parts["scales"])
-        return _four_bits(parts) if "state" in parts else _eight_bits(parts)
+            return _decode_mxfp4(parts["blocks"], parts["scales"])
+        return _decode_4bit(parts) if "state" in parts else _decode_8bit(parts)
 
 
-def _parts(method: str, stored: Collection[str]) -> dict[str, dict[str, str]]:
+def _find_parts(method: str, stored: Collection[str]) -> dict[str, dict[str, str]]:
     """Find the quantized tensors by the names of their scales, since any layer may be skipped."""
     found = {}
     for key in stored:
@@ -126,7 +126,7 @@ def _parts(method: str, stored: Collection[str]) -> dict[str, dict[str, str]]:
     }
 
 
-def _fp8(weight: Tensor, scales: Tensor, block: Any) -> Tensor:
+def _decode_fp8(weight: Tensor, scales: Tensor, block: Any) -> Tensor:
     """Dequantize a matrix, or a stack of them, that has one scale for each block."""
     try:
         from transformers.integrations.finegrained_fp8 import Fp8Dequantize
@@ -151,7 +151,7 @@ def _fp8(weight: Tensor, scales: Tensor, block: Any) -> Tensor:
     return result[..., :rows, :columns].contiguous()
 
 
-def _mxfp4(blocks: Tensor, scales: Tensor) -> Tensor:
+def _decode_mxfp4(blocks: Tensor, scales: Tensor) -> Tensor:
     """Dequantize the experts of a layer to bfloat16, which holds their values exactly."""
     from transformers.integrations.mxfp4 import convert_moe_packed_tensors
 
@@ -160,22 +160,22 @@ def _mxfp4(blocks: Tensor, scales: Tensor) -> Tensor:
     return convert_moe_packed_tensors(blocks, scales, rows_per_chunk=2**16)
 
 
-def _four_bits(parts: Mapping[str, Tensor]) -> Tensor:
+def _decode_4bit(parts: Mapping[str, Tensor]) -> Tensor:
     """Dequantize NF4 or FP4: two indices into a table in each byte, and a scale for each block."""
     state = json.loads(parts["state"].numpy().tobytes())
     shape, scales = torch.Size(state["shape"]), parts["absmax"]
     if "nested_offset" in state:  # double quantization
         nested = parts["nested_quant_map"][scales.int()]
-        scales = _scaled(nested, parts["nested_absmax"], state["nested_blocksize"])
+        scales = _scale_blocks(nested, parts["nested_absmax"], state["nested_blocksize"])
         scales += state["nested_offset"]
     packed = parts["weight"].flatten().view(torch.uint8)  # which may be stored as any type
     pairs = torch.cartesian_prod(*[parts["quant_map"].float()] * 2)  # the two values of each byte
     values = pairs.index_select(0, packed.int()).flatten()[: shape.numel()]
     dtype = {"float16": torch.float16, "bfloat16": torch.bfloat16}.get(state["dtype"], values.dtype)
-    return _scaled(values, scales, state["blocksize"]).view(shape).to(dtype)
+    return _scale_blocks(values, scales, state["blocksize"]).view(shape).to(dtype)
 
 
-def _scaled(values: Tensor, scales: Tensor, block: int) -> Tensor:
+def _scale_blocks(values: Tensor, scales: Tensor, block: int) -> Tensor:
     """Multiply each block of ``values`` by its scale, in place. The last block may be shorter."""
     if scales.shape != (math.ceil(len(values) / block),):
         raise ValueError(f"it has {scales.numel()} scales for {len(values)} values")
@@ -185,7 +185,7 @@ def _scaled(values: Tensor, scales: Tensor, block: int) -> Tensor:
     return values
 
 
-def _eight_bits(parts: Mapping[str, Tensor]) -> Tensor:
+def _decode_8bit(parts: Mapping[str, Tensor]) -> Tensor:
     """Dequantize LLM.int8(), which stores the largest magnitude of each row."""
     if "format" in parts and parts["format"].item() != 0:
         raise ValueError("its values are in the order of one kind of GPU, not in rows")

@@ -19,10 +19,10 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.models._peft_internals import has_swapped_features, replace_activation
-from thinwire.models._transformers_internals import gated, normed, route_experts
+from thinwire.models._transformers_internals import apply_gate, apply_norm, route_experts
 from thinwire.models.batched_experts import Batches
 from thinwire.models.quantized import empty_parts, quantize
-from thinwire.models.stored_weights import plain_name, tied_names
+from thinwire.models.stored_weights import list_tied_names, plain_name
 from thinwire.utils._torch_internals import own_parameters
 
 _IMPLEMENTATION = "thinwire_quantized"  # the name in transformers' ExpertsInterface
@@ -96,7 +96,7 @@ class QuantizedExperts(nn.ModuleList):
 
 
 @torch.compiler.disable  # type: ignore[untyped-decorator]
-def _routed(experts: Any, hidden_states: Tensor, indices: Tensor, weights: Tensor) -> Tensor:
+def _run_experts(experts: Any, hidden_states: Tensor, indices: Tensor, weights: Tensor) -> Tensor:
     """Return the weighted sum of each token's experts, for transformers' ``ExpertsInterface``.
 
     Args:
@@ -111,7 +111,7 @@ def _routed(experts: Any, hidden_states: Tensor, indices: Tensor, weights: Tenso
     counts = [end - start for start, end in itertools.pairwise([0, *starts, len(chosen)])]
     batches = None if chosen.is_cpu else Batches(counts, chosen.device)
 
-    def projected(name: str, x: Tensor) -> Tensor:
+    def project(name: str, x: Tensor) -> Tensor:
         projection = getattr(experts, name)
         y: Tensor
         if batches is None:
@@ -125,17 +125,17 @@ def _routed(experts: Any, hidden_states: Tensor, indices: Tensor, weights: Tenso
     # Both selections are permutations, so their gradients are the same in every run on a GPU too.
     x = hidden_states.repeat_interleave(indices.shape[1], 0).index_select(0, order)
     if experts.has_gate:
-        x = gated(experts, projected("gate_up_proj", x))
+        x = apply_gate(experts, project("gate_up_proj", x))
     else:
-        x = experts.act_fn(projected("up_proj", x))
-    x = projected("down_proj", x)
-    x = normed(experts, x, chosen)
+        x = experts.act_fn(project("up_proj", x))
+    x = project("down_proj", x)
+    x = apply_norm(experts, x, chosen)
     x = x.index_select(0, order.argsort()).view(*indices.shape, -1)
     return (x * weights[..., None]).sum(1).to(hidden_states.dtype)
 
 
 @contextlib.contextmanager
-def _adapted(wrapper: Any, names: Sequence[str]) -> Iterator[None]:
+def _activate_adapters(wrapper: Any, names: Sequence[str]) -> Iterator[None]:
     """Activate the named adapters of PEFT's ``ParamWrapper`` as factors.
 
     PEFT itself adds their product to the weights, which builds the matrices of all experts.
@@ -169,7 +169,7 @@ def quantize_experts(
     device: torch.device | str,
     parts: Mapping[str, Tensor] | None = None,
 ) -> None:
-    """Replace the parameter ``name``, one of ``quantizable_experts``, by ``weight`` in ``form``.
+    """Replace the quantizable projection ``name`` by ``weight`` in ``form``.
 
     If ``parts`` has the stacked buffers already, only the shape of ``weight`` is used.
 
@@ -183,18 +183,18 @@ def quantize_experts(
     setattr(experts, projection, quantized)
     if type(experts).__name__ != _BATCHED:
         experts.config = copy.copy(experts.config)  # The model's is shared with wide experts.
-        route_experts(experts.config, _IMPLEMENTATION, _routed)
+        route_experts(experts.config, _IMPLEMENTATION, _run_experts)
     while path.endswith(".base_layer"):  # PEFT nests one wrapper for each adapted parameter.
         path = path.removesuffix(".base_layer")
         wrapper: Any = model.get_submodule(path)
         if wrapper.parameter_name == projection:
-            replace_activation(wrapper, functools.partial(_adapted, wrapper))
+            replace_activation(wrapper, functools.partial(_activate_adapters, wrapper))
 
 
-def quantizable_experts(model: nn.Module) -> set[str]:
+def find_quantizable_experts(model: nn.Module) -> set[str]:
     """Return the names of the fused projections whose layout is known, unless they are shared or
     PEFT trains them whole."""
-    shared = {name for names in tied_names(model) for name in names}
+    shared = {name for names in list_tied_names(model) for name in names}
     found: set[str] = set()
     for path, module in model.named_modules():
         has_interface = all(hasattr(module, key) for key in ("_apply_gate", "has_gate"))
@@ -206,7 +206,7 @@ def quantizable_experts(model: nn.Module) -> set[str]:
     return found
 
 
-def wide_experts(stages: Sequence[nn.Module]) -> list[str]:
+def list_wide_experts(stages: Sequence[nn.Module]) -> list[str]:
     """Return the names of the experts' matrices that are not quantized, with * for a layer."""
     return sorted(
         {

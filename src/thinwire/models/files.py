@@ -15,7 +15,7 @@ import xxhash
 from safetensors import SafetensorError, safe_open
 
 from thinwire.models import hub
-from thinwire.models.hub import HubError, fetch, has, nowhere
+from thinwire.models.hub import HubError, describe_missing, fetch, has
 from thinwire.models.ranged_file import RangedFile
 from thinwire.utils import hub_cache
 
@@ -110,10 +110,10 @@ class Files:
         if path is None and self._is_folder:
             raise ValueError(f"{self.source} has no {name}, so it is not a model folder")
         if path is None:
-            raise HubError(nowhere(self.source, name))
+            raise HubError(describe_missing(self.source, name))
         return path
 
-    def first(self, *names: str) -> Path | None:
+    def find_first(self, *names: str) -> Path | None:
         """The first of these files that there is; None if the model has none of them.
 
         Without the hub one that the cache has will do, though the model may have one before it.
@@ -147,24 +147,24 @@ class Files:
         try:
             index = self.find(INDEX)
         except HubError:
-            weights = self._of_single(WHOLE)  # Without the hub, one in the cache will do.
+            weights = self._index_single(WHOLE)  # Without the hub, one in the cache will do.
             if weights is None:
                 raise
             return weights
         if index is not None:
-            return self._indexed(index)
+            return self._read_index(index)
         for name in (WHOLE, SHRUNK):
-            weights = self._of_single(name)
+            weights = self._index_single(name)
             if weights is not None:
                 return weights
-        raise self._why_none()
+        raise self._explain_no_weights()
 
-    def remote(self, name: str) -> RangedFile | None:
+    def open_remote(self, name: str) -> RangedFile | None:
         """Open a safetensors file that the cache lacks, or has in part; None for any other."""
         if self._is_folder or name in self._fetched:
             return None
         try:
-            return hub.remote(self.source, name, self.commit)
+            return hub.open_remote(self.source, name, self.commit)
         except SafetensorError as error:
             raise ValueError(
                 f"{self.source}: {name} is not a valid safetensors file: {error}"
@@ -204,18 +204,18 @@ class Files:
             groups.setdefault(file_of[name], set()).add(name)
         return {shard: x if len(x) < counts[shard] else None for shard, x in groups.items()}
 
-    def _of_single(self, name: str) -> dict[str, str] | None:
+    def _index_single(self, name: str) -> dict[str, str] | None:
         """Return the result of ``weights`` for a model in one file; None if there is none."""
-        remote = self.remote(name)
+        remote = self.open_remote(name)
         if remote is not None:
             return dict.fromkeys(remote.keys(), name)
         path = self.find(name)
         if path is None:
             return None
-        with opened(path) as file:
+        with open_tensors(path) as file:
             return dict.fromkeys(file.keys(), name)
 
-    def _indexed(self, index: Path) -> dict[str, str]:
+    def _read_index(self, index: Path) -> dict[str, str]:
         try:
             file_of = json.loads(index.read_text(encoding="utf-8"))["weight_map"]
             weights = {str(name): str(file) for name, file in file_of.items()}
@@ -226,7 +226,7 @@ class Files:
                 raise ValueError(f"{self.source}: {INDEX} names {file}, which is outside the model")
         return weights
 
-    def _why_none(self) -> ValueError:
+    def _explain_no_weights(self) -> ValueError:
         other = next((name for name in _OTHERS if self._has(name)), None)
         if other is not None:
             return ValueError(
@@ -242,7 +242,7 @@ class Files:
         return has(self.source, name, self.commit)
 
 
-def opened(path: Path) -> Any:
+def open_tensors(path: Path) -> Any:
     """A safetensors file; raises ValueError where it is none."""
     try:
         return open_any_size(path)
@@ -309,10 +309,10 @@ def read(
 
 
 def _open_shard(files: Files, name: str) -> Any:
-    remote = files.remote(name)
+    remote = files.open_remote(name)
     if remote is not None:
         return remote
     path = files.need(name) if files.partial else files.find(name)
     if path is None:
         raise ValueError(f"{files.source}: {name} is missing, which its index names")
-    return opened(path)
+    return open_tensors(path)

@@ -25,7 +25,7 @@ from thinwire.codecs import Codec, codec
 from thinwire.models.carried_ids import CodecBesideIds
 from thinwire.models.tracing.caches import StageCache
 from thinwire.network import Handle, MemoryTransport, Transport, TransportError
-from thinwire.network.tls.group import transport_of
+from thinwire.network.tls.group import make_transport
 from thinwire.utils.compatibility import Internal, internal
 from thinwire.utils.errors import FrameError, LinkError
 
@@ -145,7 +145,7 @@ class TextGenerator:
         self._device = tensors[0].device if tensors else torch.device("cpu")
         self._own = transport is None
         if transport is None:
-            transport = transport_of() if self._last else MemoryTransport()
+            transport = make_transport() if self._last else MemoryTransport()
         self._transport = transport
         self._cache: Any = None
         self._processor_for = processor_for
@@ -203,7 +203,7 @@ class TextGenerator:
             raise ValueError(f"a prompt has the shape [positions], not {tuple(prompt.shape)}")
         ends = {end} if end is None or isinstance(end, int) else {*end}
         at = time.perf_counter()
-        with contextlib.closing(self._steps(prompt[None], most)) as steps:
+        with contextlib.closing(self._iter_steps(prompt[None], most)) as steps:
             for (token,), busy in steps:
                 now = time.perf_counter()
                 yield Token(token, now - at, busy / 1e6)
@@ -234,7 +234,7 @@ class TextGenerator:
             )
         answers: list[list[int]] = [[] for _ in prompts]
         unfinished = set(range(len(prompts)))
-        with contextlib.closing(self._steps(prompts, most)) as steps:
+        with contextlib.closing(self._iter_steps(prompts, most)) as steps:
             for tokens, _ in steps:
                 for row in unfinished:
                     answers[row].append(tokens[row])
@@ -243,25 +243,25 @@ class TextGenerator:
                     break
         return answers
 
-    def _steps(self, texts: Tensor, most: int) -> Generator[tuple[list[int], int], None, None]:
+    def _iter_steps(self, texts: Tensor, most: int) -> Generator[tuple[list[int], int], None, None]:
         """Yield the next token of each row, and the microseconds that ranks were computing."""
-        switches = _rope_switches(self._stage)
+        switches = _find_rope_switches(self._stage)
         self._rows, self._lengths, self._position = len(texts), (texts.shape[1], most), 0
         texts = texts.cpu()
-        self.cached_positions = self._known(texts, switches)
+        self.cached_positions = self._count_cached(texts, switches)
         try:
             for _ in range(most):
                 if self._position in switches:  # the cached keys have the earlier factors
                     self._end_text()
                     self.cached_positions = 0
                 self._text = texts[0].tolist() if self._processor_for is not None else []
-                tokens, busy = self._next(texts)
+                tokens, busy = self._run_step(texts)
                 texts = torch.cat([texts, torch.tensor(tokens)[:, None]], 1)
                 yield tokens, busy
         finally:  # also if the caller stops early
             self._end_text()
 
-    def _known(self, texts: Tensor, switches: Collection[int]) -> int:
+    def _count_cached(self, texts: Tensor, switches: Collection[int]) -> int:
         """Return how many positions at the beginning of a prompt are in the caches."""
         if not self._history or len(texts) > 1:
             return 0
@@ -277,20 +277,20 @@ class TextGenerator:
             self._send_on(_Kind.END)
         self._position = 0
 
-    def _next(self, texts: Tensor) -> tuple[list[int], int]:
+    def _run_step(self, texts: Tensor) -> tuple[list[int], int]:
         begins, self._busy_us = self._position == 0, 0
         if begins:
             self._begin()
         inputs = texts[:, self._position :]
         if not self._last:
-            return self._sampled(self._run(inputs)), self._busy_us
+            return self._sample_rows(self._run(inputs)), self._busy_us
         others = struct.Struct(f"<{self._rows - 1}I")
         answer = self._transport.post_receive(self._last, _CHANNEL, _HEADER.size + others.size)
         hidden = self._run(inputs)
         if begins:
             self._open(hidden)
-        self._pass_on(hidden)
-        reply = self._received(answer, self._last)
+        self._send_hidden(hidden)
+        reply = self._receive(answer, self._last)
         if len(reply.payload) != others.size:
             raise FrameError(f"stage {self._last} has not sent a token for each of the texts")
         return [reply.position, *others.unpack(reply.payload)], reply.busy_us
@@ -319,7 +319,7 @@ class TextGenerator:
         while True:
             size = _HEADER.size + _OPENING.size + _ROWS.size
             handle = self._transport.post_receive(before, _CHANNEL, size)
-            message = self._received(handle, before, patient=True)
+            message = self._receive(handle, before, patient=True)
             if message.kind is _Kind.CLOSE:
                 self._send_on(_Kind.CLOSE)
                 return
@@ -351,7 +351,7 @@ class TextGenerator:
             self._send_on(_Kind.TEXT, text)
         self._begin()
         while True:
-            message = self._received(handle, before, patient=self._position > 0)
+            message = self._receive(handle, before, patient=self._position > 0)
             if message.kind is _Kind.END:
                 self._send_on(_Kind.END)
                 return
@@ -363,9 +363,9 @@ class TextGenerator:
             self._busy_us += round(1e6 * (time.perf_counter() - start))
             hidden = self._run(hidden)
             if self._stage.stage_index < self._last:
-                self._pass_on(hidden)
+                self._send_hidden(hidden)
             else:
-                first, *others = self._sampled(hidden)
+                first, *others = self._sample_rows(hidden)
                 self._text.append(first)
                 self._send(0, _Kind.TOKEN, struct.pack(f"<{rows - 1}I", *others), first)
             positions = 1
@@ -374,7 +374,7 @@ class TextGenerator:
         """Receive the tokens that the logits processor needs, and return the payload."""
         layout = struct.Struct(f"<{2 + positions}I")
         handle = self._transport.post_receive(before, _CHANNEL, _HEADER.size + layout.size)
-        message = self._received(handle, before)
+        message = self._receive(handle, before)
         if message.kind is not _Kind.TEXT or len(message.payload) != layout.size:
             raise FrameError(f"stage {before} has not sent the {positions} tokens of its text")
         prompt, most, *self._text = layout.unpack(message.payload)
@@ -396,7 +396,7 @@ class TextGenerator:
         if self._history and self.cached_positions:
             inputs = torch.cat(self._history, 1)
             self._history = [inputs[:, : self.cached_positions]]
-            self._is_stale = not _cropped(self._cache, inputs.shape[1] - self.cached_positions)
+            self._is_stale = not _crop_cache(self._cache, inputs.shape[1] - self.cached_positions)
         elif self._history:
             self._history = []
         if self._is_stale or not self.cached_positions:
@@ -415,7 +415,7 @@ class TextGenerator:
                 inputs = torch.cat(self._history, 1)
                 self._is_stale = False
         is_last = self._stage.stage_index == self._last
-        with _last_logits_only(self._stage) if is_last else contextlib.nullcontext():
+        with _keep_last_logits(self._stage) if is_last else contextlib.nullcontext():
             output = self._stage(inputs.to(self._device), cache=self._cache)
         wanted = 1 if is_last else count
         output = output[:, -wanted:].cpu()  # coded and sampled on the host
@@ -423,10 +423,10 @@ class TextGenerator:
         self._busy_us += round(1e6 * (time.perf_counter() - start))
         return output
 
-    def _sampled(self, logits: Tensor) -> list[int]:
-        return [self._token_of(row) for row in logits[:, -1].float()]
+    def _sample_rows(self, logits: Tensor) -> list[int]:
+        return [self._sample_token(row) for row in logits[:, -1].float()]
 
-    def _token_of(self, last: Tensor) -> int:
+    def _sample_token(self, last: Tensor) -> int:
         if self._processor is not None:
             if max(self._text) >= len(last):
                 raise FrameError(f"the text has token {max(self._text)} of only {len(last)}")
@@ -438,7 +438,7 @@ class TextGenerator:
         chances[chances.cumsum(-1) - chances >= self._top_p] = 0
         return int(order[torch.multinomial(chances, 1, generator=self._random)])
 
-    def _pass_on(self, hidden: Tensor) -> None:
+    def _send_hidden(self, hidden: Tensor) -> None:
         start = time.perf_counter()
         payload = self._codec.encode(hidden).numpy().tobytes()
         self._busy_us += round(1e6 * (time.perf_counter() - start))
@@ -460,7 +460,7 @@ class TextGenerator:
             raise LinkError(f"stage {self._stage.stage_index}: {error}") from error
         self.sent_bytes += len(head) + len(payload) + self._transport.overhead_bytes
 
-    def _received(self, handle: Handle, source: int, patient: bool = False) -> _Message:
+    def _receive(self, handle: Handle, source: int, patient: bool = False) -> _Message:
         """Wait for a message; with ``patient`` there is no timeout, since the caller may pause."""
         seconds = 1e6 if patient else self._deadline
         try:
@@ -469,7 +469,7 @@ class TextGenerator:
             index = self._stage.stage_index
             raise LinkError(f"stage {index}: no token from stage {source}: {error}") from error
         self._transport.release(handle)
-        return _parsed(data, source)
+        return _parse_message(data, source)
 
     def close(self) -> None:
         """Flush pending messages, and close the transport if this generator created it.
@@ -484,7 +484,7 @@ class TextGenerator:
 
 
 @contextlib.contextmanager
-def _last_logits_only(stage: Any) -> Iterator[None]:
+def _keep_last_logits(stage: Any) -> Iterator[None]:
     """Let the head of a last stage compute only the last position, whose logits are sampled."""
     head = stage.get_output_embeddings() if hasattr(stage, "get_output_embeddings") else None
     if head is None:
@@ -500,7 +500,7 @@ def _last_logits_only(stage: Any) -> Iterator[None]:
         yield
 
 
-def _cropped(cache: Any, count: int) -> bool:
+def _crop_cache(cache: Any, count: int) -> bool:
     """Remove the last ``count`` positions from a cache, and return whether a prompt can follow.
 
     Sliding windows and recurrent states have forgotten what they would need for it.
@@ -516,7 +516,7 @@ def _cropped(cache: Any, count: int) -> bool:
     return True
 
 
-def _rope_switches(stage: TextStage) -> set[int]:
+def _find_rope_switches(stage: TextStage) -> set[int]:
     """Return the lengths beyond which a model with long RoPE takes its long factors."""
     config = getattr(stage, "config", None)
     rope = getattr(getattr(config, "text_config", config), "rope_parameters", None) or {}
@@ -527,7 +527,7 @@ def _rope_switches(stage: TextStage) -> set[int]:
     }
 
 
-def _parsed(data: bytes, source: int) -> _Message:
+def _parse_message(data: bytes, source: int) -> _Message:
     """A message that is intact; raises FrameError."""
     if len(data) < _HEADER.size:
         raise FrameError(f"stage {source} has sent {len(data)} bytes, less than a header")

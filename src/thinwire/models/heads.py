@@ -8,14 +8,14 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from thinwire.models.tracing.cut_search import evaluating
+from thinwire.models.tracing.cut_search import use_eval_mode
 from thinwire.pipeline.chunked_head import ChunkedHead
 
 _POSITIONS = 3
 _LOUD = 1000.0  # hidden states this large show any soft-capping
 
 
-def head_of(stage: Any, config: Any) -> ChunkedHead:
+def build_head(stage: Any, config: Any) -> ChunkedHead:
     """Return the head of a last stage that has its weights.
 
     The configuration suggests how the model changes its head's output. One short forward pass
@@ -57,7 +57,7 @@ def _probe(stage: Any, layer: nn.Module) -> tuple[Tensor, Tensor] | None:
         return given[-1]
 
     entering, _ = stage.arguments(torch.empty(1, _POSITIONS, dtype=torch.int64))
-    with evaluating(stage), torch.no_grad(), layer.register_forward_pre_hook(replace):
+    with use_eval_mode(stage), torch.no_grad(), layer.register_forward_pre_hook(replace):
         # A call of the stage itself would make torch.compile trace it for this shape.
         logits = stage.forward(*(torch.zeros_like(x, device=device) for x in entering))
     is_plain = len(given) == 1 and given[0].shape[:-1] == (1, _POSITIONS)

@@ -9,14 +9,14 @@ import torch
 from torch import Tensor
 
 from thinwire.models.columns import whole_name
-from thinwire.models.experts import are_transposed, quantizable_experts, quantize_experts
-from thinwire.models.files import Files, opened, tensor_file
+from thinwire.models.experts import are_transposed, find_quantizable_experts, quantize_experts
+from thinwire.models.files import Files, open_tensors, tensor_file
 from thinwire.models.narrow import vocabulary_matrices
-from thinwire.models.quantized import check_parts, quantizable, quantize
+from thinwire.models.quantized import check_parts, find_quantizable, quantize
 from thinwire.models.shrinking.layers import is_transposed
 from thinwire.models.stage import ModelStage
 from thinwire.models.stored_weights import plain_name
-from thinwire.models.tables import offloadable_tables, table_weights
+from thinwire.models.tables import find_offloadable, table_weights
 
 
 class Holding:
@@ -41,7 +41,7 @@ class Holding:
         offloads: bool = False,
     ) -> None:
         self.vocabulary = vocabulary_matrices(model, narrows_tables) if narrows else set()
-        self.in_ram = offloadable_tables(stages, table_weights(model)) if offloads else set()
+        self.in_ram = find_offloadable(stages, table_weights(model)) if offloads else set()
         self.tensors = {
             name: tensor.bfloat16() if whole_name(name) in self.vocabulary else tensor
             for stage in stages
@@ -50,19 +50,19 @@ class Holding:
         self.narrow = {name for name, x in self.tensors.items() if x.dtype == torch.bfloat16}
         self._form = form or ""
         self._owners = {n: s for s in stages for n in s.named_tensors() if n not in s.shared_names}
-        self._experts = quantizable_experts(model) if form and with_experts else set()
-        linear = quantizable(model) if form else set()
+        self._experts = find_quantizable_experts(model) if form and with_experts else set()
+        linear = find_quantizable(model) if form else set()
         self.quantized = {
-            name: (is_transposed if name in linear else are_transposed)(self._layer(name))
+            name: (is_transposed if name in linear else are_transposed)(self._get_layer(name))
             for name in self._owners
             if name in linear or name in self._experts
         }
 
-    def device_of(self, name: str, device: torch.device | str) -> torch.device | str:
+    def get_device(self, name: str, device: torch.device | str) -> torch.device | str:
         """Return where a tensor is held if its stage is on ``device``."""
         return "cpu" if name in self.in_ram else device
 
-    def _layer(self, name: str) -> Any:
+    def _get_layer(self, name: str) -> Any:
         return self._owners[name].get_submodule(name.rpartition(".")[0])
 
     def shape(self, name: str) -> torch.Size:
@@ -80,10 +80,10 @@ class Holding:
         if name in self._experts:
             quantize_experts(self._owners[name], name, weight, self._form, device, parts)
         else:
-            quantize(self._layer(name), weight, self._form, device, parts)
+            quantize(self._get_layer(name), weight, self._form, device, parts)
 
 
-def received_parts(
+def read_received(
     files: Files, name: str, shape: Sequence[int], form: str
 ) -> dict[str, Tensor] | None:
     """Return the buffers of a tensor that this machine has received in quantized form, or None.
@@ -93,7 +93,7 @@ def received_parts(
     """
     if not files.partial or (path := files.find(tensor_file(plain_name(name), form))) is None:
         return None
-    with opened(path) as file:
+    with open_tensors(path) as file:
         parts = {part: file.get_tensor(part) for part in [*file.keys()]}
     try:
         check_parts(parts, shape, form)

@@ -22,9 +22,9 @@ from thinwire.utils.hub_ranges import Span, merge_spans
 from thinwire.utils.hub_requests import (
     RATE_LIMITED,
     ask_briefly,
+    get_status,
     is_cdn_refusal,
     may_pass,
-    status_of,
 )
 from thinwire.utils.units import bytes_text
 
@@ -44,7 +44,7 @@ def fetch(model: str, name: str, revision: str | None = None) -> Path | None:
 
     None if the model has no such file. Raises HubError where that can't be found out.
     """
-    with _explaining(model, name, revision):
+    with _explain_errors(model, name, revision):
         return hub_cache.fetch_file(model, name, revision)
 
 
@@ -58,7 +58,7 @@ def fetch_weights(model: str, wanted: Wanted, revision: str | None, is_export: b
             f"note: the export downloads {amount} of {model} that this machine lacks"
         )
     try:
-        with _explaining(model, files[0].name if len(files) == 1 else "a shard", revision):
+        with _explain_errors(model, files[0].name if len(files) == 1 else "a shard", revision):
             download_files(files)
     except NoRanges as error:
         wrapping.to_stderr(f"note: {error}, so whole files are downloaded")
@@ -76,14 +76,14 @@ def plan_download(
     """
     files = []
     for name, tensors in sorted(wanted.items()):
-        with _explaining(model, name, revision):
+        with _explain_errors(model, name, revision):
             file = hub_cache.find_lacking(model, name, revision, is_patient)
         if file is None:
             continue
         if tensors is not None and not file.is_cached:
             # Without a usable header, the whole file and its hash show what is wrong.
             with contextlib.suppress(NoRanges, SafetensorError):
-                file = dataclasses.replace(file, spans=find_spans(_opened(file), tensors))
+                file = dataclasses.replace(file, spans=find_spans(_open_ranged(file), tensors))
         if not _has_spans(file):
             files.append(file)
     _check_space(model, sum(file.lacking for file in files))
@@ -100,7 +100,7 @@ def _has_spans(file: HubFile) -> bool:
 
 
 @contextlib.contextmanager
-def _explaining(model: str, name: str, revision: str | None) -> Iterator[None]:
+def _explain_errors(model: str, name: str, revision: str | None) -> Iterator[None]:
     """Turn the errors of the hub's client into a HubError."""
     from huggingface_hub.errors import LocalEntryNotFoundError
 
@@ -109,33 +109,33 @@ def _explaining(model: str, name: str, revision: str | None) -> Iterator[None]:
     except (NoRanges, SafetensorError):
         raise
     except LocalEntryNotFoundError as error:
-        raise HubError(_why(model, name, revision, error.__cause__ or error)) from None
+        raise HubError(_describe_error(model, name, revision, error.__cause__ or error)) from None
     except Exception as error:  # noqa: BLE001  also what the client's own HTTP library raises
-        raise HubError(_why(model, name, revision, error)) from None
+        raise HubError(_describe_error(model, name, revision, error)) from None
 
 
-def remote(model: str, name: str, revision: str | None = None) -> RangedFile | None:
+def open_remote(model: str, name: str, revision: str | None = None) -> RangedFile | None:
     """Open a safetensors file on the hub by reading its header; None if it is not to be fetched,
     because the cache has it or the hub does not offer it, or if its header can't be had alone.
 
     Reading downloads the ranges that the cache lacks. It raises HubError, SafetensorError, or
     NoRanges if the hub sends only whole files.
     """
-    with _explaining(model, name, revision):
+    with _explain_errors(model, name, revision):
         file = hub_cache.find_lacking(model, name, revision)
     try:
-        return None if file is None or file.is_cached else _opened(file)
+        return None if file is None or file.is_cached else _open_ranged(file)
     except NoRanges:
         return None
 
 
 @functools.lru_cache(maxsize=256)  # A shard is opened again for each of its tensors.
-def _opened(file: HubFile) -> RangedFile:
+def _open_ranged(file: HubFile) -> RangedFile:
     def read(start: int, size: int) -> memoryview:
-        with _explaining(file.model, file.name, file.commit):
+        with _explain_errors(file.model, file.name, file.commit):
             return file.read(start, size)
 
-    with _explaining(file.model, file.name, file.commit):
+    with _explain_errors(file.model, file.name, file.commit):
         header = hub_cache.recall_header(file) or read_header(file.peek)
     shard = RangedFile(read, header)  # A damaged header raises before it is kept.
     hub_cache.remember_header(file, header)
@@ -144,13 +144,13 @@ def _opened(file: HubFile) -> RangedFile:
 
 def check_access(model: str, name: str, revision: str | None = None) -> None:
     """Raise HubError if the hub refuses a file to this machine, or offline mode is set."""
-    with _explaining(model, name, revision):
+    with _explain_errors(model, name, revision):
         try:
             # The cache may know the file from a time when this machine had access.
             ask_briefly(lambda: HubFile.ask(model, name, revision), is_needed=False)
         except Exception as error:
             # The download reports a missing file, and any other failure if it lasts.
-            if not may_pass(error) and status_of(error) != 404:
+            if not may_pass(error) and get_status(error) != 404:
                 raise
 
 
@@ -179,7 +179,7 @@ def has(model: str, name: str, revision: str | None = None) -> bool:
         return False
 
 
-def _why(model: str, name: str, revision: str | None, error: BaseException) -> str:
+def _describe_error(model: str, name: str, revision: str | None, error: BaseException) -> str:
     """One line on an error of the hub's client."""
     from huggingface_hub import constants, errors
 
@@ -187,15 +187,15 @@ def _why(model: str, name: str, revision: str | None, error: BaseException) -> s
     if is_cdn_refusal(error):
         return (
             f"{hub} allows the download of {name} of {model}, but its file server keeps refusing "
-            f"it (HTTP {status_of(error)}); try again later, or check your proxy"
+            f"it (HTTP {get_status(error)}); try again later, or check your proxy"
         )
-    if status_of(error) == RATE_LIMITED:
+    if get_status(error) == RATE_LIMITED:
         return f"the rate limit of {hub} does not end; try again later, or {_LOGIN} to raise it"
     if isinstance(error, errors.GatedRepoError):
         return f"{model} is gated: ask for access at {hub}/{model}, then {_LOGIN}"
     absent = errors.HFValidationError | errors.RepositoryNotFoundError
-    if isinstance(error, absent) or status_of(error) in (401, 403):
-        return nowhere(model, name)
+    if isinstance(error, absent) or get_status(error) in (401, 403):
+        return describe_missing(model, name)
     if isinstance(error, errors.RevisionNotFoundError):
         if hub_cache.is_commit(revision):  # A run that has pinned it takes no branch instead.
             return f"{model} has no commit {revision}; name the id or a folder of that model"
@@ -214,7 +214,7 @@ def _why(model: str, name: str, revision: str | None, error: BaseException) -> s
     return f"{lacking}, and {hub} can't be reached ({text}); try again with a network, or {copied}"
 
 
-def nowhere(model: str, name: str) -> str:
+def describe_missing(model: str, name: str) -> str:
     """One line on a model that is neither here nor on the hub: perhaps a folder was meant."""
     from huggingface_hub import constants
 

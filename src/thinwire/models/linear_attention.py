@@ -19,7 +19,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from thinwire.models._transformers_internals import OptionalKernel, as_optional_kernel
+from thinwire.models._transformers_internals import OptionalKernel, find_optional_kernel
 from thinwire.models.activation_checkpointing import hide_from_checkpointing
 from thinwire.models.counting.training import list_tensors
 from thinwire.utils import devices
@@ -196,6 +196,6 @@ def _find_kernels(model: nn.Module) -> Iterator[tuple[ModuleType, str, OptionalK
     for source in map(sys.modules.__getitem__, names):
         for name, function in list(vars(source).items()):
             is_guarded = isinstance(function, _TriedKernel)
-            kernel = function.kernel if is_guarded else as_optional_kernel(function)
+            kernel = function.kernel if is_guarded else find_optional_kernel(function)
             if kernel is not None:
                 yield source, name, kernel

@@ -14,22 +14,26 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from thinwire.models._transformers_internals import constructor, group_experts, list_implementations
+from thinwire.models._transformers_internals import (
+    get_constructor,
+    group_experts,
+    list_implementations,
+)
 from thinwire.models.columns import whole_name
-from thinwire.models.cutting import Balance, base_of, split
-from thinwire.models.dequantizing import KEY, method_of
-from thinwire.models.experts import wide_experts
+from thinwire.models.cutting import Balance, get_base, split
+from thinwire.models.dequantizing import KEY, get_method
+from thinwire.models.experts import list_wide_experts
 from thinwire.models.files import Files
-from thinwire.models.holding import Holding, received_parts
+from thinwire.models.holding import Holding, read_received
 from thinwire.models.initial_weights import draw
 from thinwire.models.narrow import is_stored_in_bf16, narrow
 from thinwire.models.quantized import GROUPS, empty_parts
-from thinwire.models.registry import adapter_of
-from thinwire.models.releases import outdated
+from thinwire.models.registry import find_adapter
+from thinwire.models.releases import describe_outdated
 from thinwire.models.shrinking.layers import LAYOUT, apply_layout
 from thinwire.models.stage import ModelStage
 from thinwire.models.stored_weights import StoredWeights, untie_as_stored
-from thinwire.models.tables import keep_in_ram, token_tables
+from thinwire.models.tables import find_token_tables, keep_in_ram
 from thinwire.models.token_rows import CHANGES
 from thinwire.models.tracing.watched import Watched
 from thinwire.utils import broken_packages, foreign_code, hub_cache
@@ -110,10 +114,10 @@ def load(
     files = Files(source, revision)
     if not Path(source).is_dir():  # The branch may have moved since an earlier call.
         hub_cache.resolve_commit(files.source, files.revision, refresh=True)
-    config = configuration(source, revision, **changes)
+    config = load_config(source, revision, **changes)
     form = dtype if isinstance(dtype, str) and dtype in GROUPS else None
     narrows = form is not None and is_stored_in_bf16(config)
-    model = skeleton(source, auto_class, config, torch.float32 if form else dtype)
+    model = build_skeleton(source, auto_class, config, torch.float32 if form else dtype)
     untie_as_stored(model, files)
     if form is not None:
         _freeze_other_tables(model)
@@ -121,27 +125,27 @@ def load(
         with parameters_on_meta():
             model = prepare(model)
         check_adapters(model)
-    adapter = adapter_of(base_of(model))
-    can_be_saved = form is None and base_of(model) is model
+    adapter = find_adapter(get_base(model))
+    can_be_saved = form is None and get_base(model) is model
     if isinstance(adapter, Watched) and not can_be_saved:
-        adapter = adapter.split_per_layer_embeddings(base_of(model))
+        adapter = adapter.split_per_layer_embeddings(get_base(model))
     stages = split(model, of, balance, adapter=adapter)
     chosen = [stages[index] for index in indices]
-    materialise(chosen, base_of(model), files, device, seed, form, True, narrows, narrows)
+    materialise(chosen, get_base(model), files, device, seed, form, True, narrows, narrows)
     return chosen[0] if isinstance(stage, int) else chosen
 
 
 def _freeze_other_tables(model: Any) -> None:
     """Freeze the tables of tokens that are not the input embedding, nor tied to it."""
-    tables = token_tables(model)
+    tables = find_token_tables(model)
     for table in tables[1:]:
         if table.weight is not tables[0].weight:
             table.weight.requires_grad_(False)
 
 
-def configuration(source: str | Path, revision: str | None = None, **changes: Any) -> Any:
+def load_config(source: str | Path, revision: str | None = None, **changes: Any) -> Any:
     """Return the configuration of a model of the transformers library; raises as ``load`` does."""
-    if (old := outdated()) is not None:
+    if (old := describe_outdated()) is not None:
         raise ValueError(old)
     import transformers
 
@@ -176,20 +180,20 @@ def configuration(source: str | Path, revision: str | None = None, **changes: An
     return config
 
 
-def skeleton(
+def build_skeleton(
     source: str | Path, auto_class: Any, config: Any, dtype: torch.dtype | str | None = None
 ) -> Any:
     """A model of the transformers library whose parameters have no memory; see ``load``."""
     import transformers
 
     for part in (config, config.get_text_config()):  # the model gets dequantized weights
-        method_of(vars(part).pop(KEY, None), source)
+        get_method(vars(part).pop(KEY, None), source)
     if auto_class is None:
         name = (config.architectures or ["none"])[0]
         auto_class = getattr(transformers, name, None)
         if auto_class is None:
             raise ValueError(f"{source}: transformers has no class {name}; give auto_class")
-    make = constructor(auto_class)
+    make = get_constructor(auto_class)
     with parameters_on_meta():
         model = make(config, **({} if dtype is None else {"dtype": dtype}))
     group_experts(model)
@@ -206,13 +210,13 @@ def parameters_on_meta() -> Iterator[None]:
     """Parameters of modules that are made meanwhile take no memory; buffers have their values."""
     register: Any = nn.Module.register_parameter
 
-    def without_memory(module: nn.Module, name: str, parameter: nn.Parameter | None) -> None:
+    def register_on_meta(module: nn.Module, name: str, parameter: nn.Parameter | None) -> None:
         if parameter is not None and not parameter.is_meta:
             parameter = nn.Parameter(parameter.detach().to("meta"), parameter.requires_grad)
         register(module, name, parameter)
 
     kind: Any = nn.Module
-    kind.register_parameter = without_memory
+    kind.register_parameter = register_on_meta
     try:
         with _WithoutDraws():
             yield
@@ -277,7 +281,7 @@ def materialise(
     tensors, read_tensors = holding.tensors, {}
     stored.fetch(tensors)
     for name in holding.quantized:
-        if form and (parts := received_parts(files, name, holding.shape(name), form)):
+        if form and (parts := read_received(files, name, holding.shape(name), form)):
             holding.quantize(name, tensors.pop(name), device, parts)
     received = dict(model.named_parameters()) if files.partial else {}
     what = f"loading and quantizing to {form}" if form else "loading the weights"
@@ -289,24 +293,24 @@ def materialise(
             del tensors[name]
         else:
             read_tensors[name] = x.to(
-                holding.device_of(name, device), tensors[name].dtype, copy=True
+                holding.get_device(name, device), tensors[name].dtype, copy=True
             )
-    for name in _other_classes(model, tensors, read_tensors):
+    for name in _find_mismatched(model, tensors, read_tensors):
         del read_tensors[name]
     new = tensors.keys() - read_tensors.keys()
     _check_new(model, new, files)
     spread = getattr(model.config, "initializer_range", _SPREAD)
     for name, tensor in tensors.items():
         if name in new:
-            read_tensors[name] = _initial_value(name, tensor, seed, spread)
+            read_tensors[name] = _draw_initial(name, tensor, seed, spread)
         elif read_tensors[name].shape != tensor.shape:
             raise ValueError(
                 f"{files.source}: {name} has shape {tuple(read_tensors[name].shape)}, not "
                 f"{tuple(tensor.shape)} as its configuration says"
             )
-        read_tensors[name] = read_tensors[name].to(holding.device_of(name, device), tensor.dtype)
+        read_tensors[name] = read_tensors[name].to(holding.get_device(name, device), tensor.dtype)
     _place(stages, read_tensors, holding, device)
-    if form and with_experts and (wide := wide_experts(stages)):
+    if form and with_experts and (wide := list_wide_experts(stages)):
         _LOG.warning("note: these experts are not quantized to %s: %s", form, ", ".join(wide))
 
 
@@ -365,7 +369,7 @@ def _place(
             narrow(stage.get_submodule(name.removesuffix(".weight")))
 
 
-def missing(model: Any, files: Files) -> list[str]:
+def find_missing(model: Any, files: Files) -> list[str]:
     """Return the names of the parameters of ``model`` that the files lack, such as a new head."""
     stored = StoredWeights(model, files)
     return [name for name, _ in model.named_parameters() if name not in stored]
@@ -393,7 +397,7 @@ def classifies(model: Any) -> bool:
     return type(model).__name__.endswith(kinds)
 
 
-def _other_classes(
+def _find_mismatched(
     model: Any, tensors: Mapping[str, Tensor], found: Mapping[str, Tensor]
 ) -> list[str]:
     """Return the tensors of an image or token head for other classes, which start from scratch."""
@@ -432,7 +436,7 @@ def _is_added(name: str, names: Collection[str]) -> bool:
     return any(f"{'.'.join(parts[:end])}.base_layer" in names for end in range(1, len(parts)))
 
 
-def _initial_value(name: str, tensor: Tensor, seed: int, spread: float) -> Tensor:
+def _draw_initial(name: str, tensor: Tensor, seed: int, spread: float) -> Tensor:
     """Return the initial value of a new tensor, which depends only on its name and the seed."""
     value = torch.zeros(tensor.shape, dtype=tensor.dtype)
     if name.endswith(CHANGES):

@@ -47,12 +47,12 @@ def merge_tokens(x: Tensor, count: int, protected: int = 1) -> Tensor:
     sizes = torch.ones_like(patches[..., :1], dtype=torch.float32)
     while count:
         pairs = min(count, patches.shape[1] // 2)
-        patches, sizes = _merged(patches, sizes, pairs)
+        patches, sizes = _merge_pairs(patches, sizes, pairs)
         count -= pairs
     return torch.cat([x[:, :protected], patches.to(x.dtype)], dim=1)
 
 
-def _merged(x: Tensor, sizes: Tensor, pairs: int) -> tuple[Tensor, Tensor]:
+def _merge_pairs(x: Tensor, sizes: Tensor, pairs: int) -> tuple[Tensor, Tensor]:
     """Bipartite matching: each odd token picks the most similar even one, and the best ``pairs``
     are joined. ``sizes``: how many patches each token is the mean of."""
     rows, tokens, _ = x.shape
@@ -63,15 +63,15 @@ def _merged(x: Tensor, sizes: Tensor, pairs: int) -> tuple[Tensor, Tensor]:
     place = best.new_ones(rows, tokens).scatter(1, leaving, 0).cumsum(1) - 1
     place = place.scatter(1, leaving, place.gather(1, 2 * partner.gather(1, best)))
 
-    def summed(values: Tensor) -> Tensor:
+    def sum_pairs(values: Tensor) -> Tensor:
         total = values.new_zeros(rows, tokens - pairs, values.shape[2])
         return total.scatter_add(1, place[..., None].expand_as(values), values)
 
-    new_sizes = summed(sizes)
-    return summed(x * sizes) / new_sizes, new_sizes
+    new_sizes = sum_pairs(sizes)
+    return sum_pairs(x * sizes) / new_sizes, new_sizes
 
 
-def prefix_tokens(model: nn.Module) -> int:
+def count_prefix_tokens(model: nn.Module) -> int:
     """Return how many tokens of a vision transformer are no patches; raises ValueError for models
     that can't go on with fewer tokens."""
     config: Any = getattr(model, "config", None)

@@ -11,8 +11,8 @@ from torch import Tensor
 from torch.autograd.graph import saved_tensors_hooks
 from torch.utils.flop_counter import FlopCounterMode
 
-from thinwire.models.tracing.hollow import WAYS, EndOfStage, Gate, Run, Section, altered
-from thinwire.utils._torch_internals import base_of, tree_map_only
+from thinwire.models.tracing.hollow import WAYS, EndOfStage, Gate, Run, Section, alter_ghost
+from thinwire.utils._torch_internals import get_view_base, tree_map_only
 
 _META = torch.device("meta")
 
@@ -29,7 +29,7 @@ def measure(module: Any, own: Iterable[Tensor], /, *args: Any, **named: Any) -> 
     weights, sizes = {id(x) for x in own}, {}
 
     def keep(x: Tensor) -> Tensor:
-        base = base_of(x)  # Each tensor counts once, with all its views.
+        base = get_view_base(x)  # Each tensor counts once, with all its views.
         if base is None:
             base = x
         if id(base) not in weights:
@@ -51,30 +51,30 @@ class Meter(Run):
         self._last = len(calls) - 1
 
     def on_return(self, gate: Gate, call: int, args: Any, named: Any) -> Any:
-        self.costs.append(_cost(gate, args, named))
+        self.costs.append(_try_measure(gate, args, named))
         if call == self._last:  # The logits are not needed.
             raise EndOfStage
         return super().on_return(gate, call, args, named)
 
 
-def _cost(gate: Gate, args: Any, named: Any) -> Cost:
+def _try_measure(gate: Gate, args: Any, named: Any) -> Cost:
     """The cost of a call; none where the module can't run without values."""
     for kind, place in WAYS:
         with contextlib.suppress(RuntimeError, NotImplementedError), place, torch.enable_grad():
-            return _measured(gate, args, named, kind)
+            return _measure_call(gate, args, named, kind)
     return Cost(0, 0)
 
 
-def _measured(gate: Gate, args: Any, named: Any, kind: torch.dtype | None) -> Cost:
+def _measure_call(gate: Gate, args: Any, named: Any, kind: torch.dtype | None) -> Cost:
     weights: list[Tensor] = []
 
-    def learning(x: Tensor) -> Tensor:
+    def make_trainable(x: Tensor) -> Tensor:
         learns = x.is_floating_point()
         x = x.detach().to(_META, kind if learns else None).requires_grad_(learns)
         weights.append(x)
         return x
 
-    module = altered(gate.ghost, learning)
+    module = alter_ghost(gate.ghost, make_trainable)
     # copies, since a module may change what it is given
-    args, named = tree_map_only(Tensor, lambda x: learning(x).clone(), (args, named))
+    args, named = tree_map_only(Tensor, lambda x: make_trainable(x).clone(), (args, named))
     return measure(module, weights, *args, **named)[1]

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from thinwire.models.adapter import valid_positions
+from thinwire.models.adapter import mask_padding
 from thinwire.models.tracing.hollow import Cut
 from thinwire.utils._torch_internals import tree_leaves
 
@@ -54,15 +54,15 @@ class ModelInputs:
         cache: Any = None,
     ) -> Tensor:
         """The logits of a forward of the class ``kind``, which may continue a ``cache``."""
-        settings = _settings(kind, inputs[0], lengths) | self._overrides
+        settings = _make_kwargs(kind, inputs[0], lengths) | self._overrides
         if cache is not None:
-            settings |= {_cache_argument(kind): cache, "use_cache": True}
+            settings |= {_find_cache_name(kind): cache, "use_cache": True}
         if self._is_pooled and lengths is not None:
-            padded = inputs[0].masked_fill(valid_positions(inputs[0], lengths) == 0, self._pad)
+            padded = inputs[0].masked_fill(mask_padding(inputs[0], lengths) == 0, self._pad)
             inputs = [padded, *inputs[1:]]
         if not self._names:
-            return logits(forward(*inputs, **settings))
-        return logits(forward(**dict(zip(self._names, inputs, strict=False)), **settings))
+            return get_logits(forward(*inputs, **settings))
+        return get_logits(forward(**dict(zip(self._names, inputs, strict=False)), **settings))
 
     def random(self) -> list[Tensor]:
         """Other examples, without padding."""
@@ -76,7 +76,7 @@ class ModelInputs:
             inputs.append(other)
         return inputs
 
-    def stand_ins(
+    def make_placeholders(
         self, cut: Cut | None = None, sent: Sequence[Tensor] = (), lengths: Tensor | None = None
     ) -> list[Tensor]:
         """Return the model's inputs for a stage that begins at ``cut`` and was ``sent`` tensors.
@@ -104,23 +104,23 @@ class ModelInputs:
         return inputs
 
 
-def logits(output: Any) -> Tensor:
+def get_logits(output: Any) -> Tensor:
     """Return the logits in a model's output, or else its first tensor."""
     tensors = (x for x in tree_leaves(output) if isinstance(x, Tensor))
     found: Tensor | None = getattr(output, "logits", None)
     return next(tensors) if found is None else found
 
 
-def _settings(kind: Any, x: Tensor, lengths: Tensor | None) -> dict[str, Any]:
+def _make_kwargs(kind: Any, x: Tensor, lengths: Tensor | None) -> dict[str, Any]:
     """Return the keyword arguments of a class's forward; ``lengths`` are the valid positions."""
     names = inspect.signature(kind.forward).parameters
     given: dict[str, Any] = {"use_cache": False} if "use_cache" in names else {}
     if "attention_mask" in names and lengths is not None:
-        given["attention_mask"] = valid_positions(x, lengths)
+        given["attention_mask"] = mask_padding(x, lengths)
     return given
 
 
-def _cache_argument(kind: Any) -> str:
+def _find_cache_name(kind: Any) -> str:
     """Return the name by which a class's forward takes its cache, which depends on the release."""
     names = inspect.signature(kind.forward).parameters
     return next((name for name in ("cache", "cache_params") if name in names), "past_key_values")
@@ -139,7 +139,7 @@ def has_towers(model: Any) -> bool:
     return bool(model.main_input_name == "input_ids" and not model.config.is_encoder_decoder)
 
 
-def as_inputs(model: Any, batch: Mapping[str, Any]) -> tuple[Tensor, ...]:
+def to_inputs(model: Any, batch: Mapping[str, Any]) -> tuple[Tensor, ...]:
     """Return the inputs of the first stage from a batch that the model takes by keywords.
 
     Stages compute masks and positions themselves, and labels go to the loss.
@@ -147,7 +147,7 @@ def as_inputs(model: Any, batch: Mapping[str, Any]) -> tuple[Tensor, ...]:
     Raises:
         ValueError: The batch lacks the model's first input, or has one that stages cannot take.
     """
-    names = input_names(model) or [*inspect.signature(model.forward).parameters]
+    names = get_input_names(model) or [*inspect.signature(model.forward).parameters]
     given = {name: x for name, x in batch.items() if isinstance(x, Tensor)}
     if "decoder_input_ids" in names and "labels" in given:
         given.setdefault("decoder_input_ids", given["labels"].clamp(min=0))
@@ -162,7 +162,7 @@ def as_inputs(model: Any, batch: Mapping[str, Any]) -> tuple[Tensor, ...]:
     return tuple(given[name] for name in taken)
 
 
-def input_names(model: Any) -> list[str]:
+def get_input_names(model: Any) -> list[str]:
     """The inputs of a model of the transformers library; none of others."""
     if not hasattr(model, "main_input_name"):
         return []
@@ -172,7 +172,7 @@ def input_names(model: Any) -> list[str]:
     return [first, *(name for name in ("pixel_values",) if name in takes and name != first)]
 
 
-def example_input(name: str, config: Any) -> Tensor:
+def make_example(name: str, config: Any) -> Tensor:
     """An example of an input of the transformers library's models."""
     if name.endswith("input_ids"):
         return torch.zeros(_ROWS, _POSITIONS, dtype=torch.int64)

@@ -13,9 +13,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from thinwire.models.quantized import by_rows, scratch
+from thinwire.models.quantized import get_scratch, multiply_rows
 from thinwire.models.shells import extend_class
-from thinwire.models.tables import token_tables
+from thinwire.models.tables import find_token_tables
 from thinwire.models.widening import autocast_input
 from thinwire.utils._torch_internals import own_parameters
 
@@ -30,8 +30,8 @@ def is_stored_in_bf16(hf_config: Any) -> bool:
 
 def vocabulary_matrices(model: Any, with_all_tables: bool = False) -> set[str]:
     """Return the names of the frozen input embedding and head, and ``with_all_tables`` also those
-    of the other frozen ``token_tables``."""
-    tables = token_tables(model)
+    of the other frozen token tables."""
+    tables = find_token_tables(model)
     if not tables:
         return set()
     head = model.get_output_embeddings()
@@ -83,7 +83,7 @@ class NarrowLinear(nn.Linear):
 
     def rows(self) -> Iterator[Tensor]:
         """Yield the weight in float32, some rows at a time, each valid until the next."""
-        space = scratch(self.weight.device)
+        space = get_scratch(self.weight.device)
         for rows in self.weight.split(max(1, len(space) // self.in_features)):
             yield space[: rows.numel()].view_as(rows).copy_(rows)
 
@@ -94,7 +94,7 @@ class NarrowLinear(nn.Linear):
         if not x.numel():  # A chunked head gets no positions in the stage's forward pass.
             return x.new_empty(*x.shape[:-1], self.out_features, dtype=torch.float32)
         if x.is_cpu or x.is_meta:
-            return by_rows(x.float(), self)
+            return multiply_rows(x.float(), self)
         x = autocast_input(x.float())
         y: Tensor = _SlicedProduct.apply(x, self.weight)  # type: ignore[no-untyped-call]
         return y if self.bias is None else y + self.bias.to(y.dtype)
@@ -124,13 +124,13 @@ class _SlicedProduct(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor) -> Tensor:
         ctx.weight = weight
-        return _by_slices(x, weight)
+        return _multiply_slices(x, weight)
 
     @staticmethod
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None]:
-        return _by_slices(gradient, ctx.weight.T), None
+        return _multiply_slices(gradient, ctx.weight.T), None
 
 
-def _by_slices(x: Tensor, weight: Tensor) -> Tensor:
+def _multiply_slices(x: Tensor, weight: Tensor) -> Tensor:
     count = _ALIGNED_ROWS * max(1, VALUES_PER_SLICE // weight.shape[1] // _ALIGNED_ROWS)
     return torch.cat([functional.linear(x, rows.to(x.dtype)) for rows in weight.split(count)], -1)

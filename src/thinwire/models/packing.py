@@ -48,7 +48,7 @@ def run_unpadded(
     outputs = []
     for sizes, *part in zip(passes, *parts, strict=True):
         text_lengths = torch.tensor([sizes]) if len(sizes) > 1 else None
-        outputs.append(as_tuple(run(tuple(part), text_lengths)))
+        outputs.append(to_tuple(run(tuple(part), text_lengths)))
     padded = []
     for pieces in zip(*outputs, strict=True):
         flat = torch.cat(pieces, dim=1)[0]
@@ -58,6 +58,6 @@ def run_unpadded(
     return padded[0] if len(padded) == 1 else tuple(padded)
 
 
-def as_tuple(output: Any) -> tuple[Tensor, ...]:
+def to_tuple(output: Any) -> tuple[Tensor, ...]:
     """Return the output of a module as a tuple, even if it is a single tensor."""
     return output if isinstance(output, tuple) else (output,)

@@ -30,19 +30,19 @@ _COLUMNS_AN_OUTLIER = 320
 
 
 @functools.cache
-def _pairs(device: torch.device) -> Tensor:
+def _make_pairs(device: torch.device) -> Tensor:
     """The two levels of each byte as one int64, which is looked up twice as fast."""
     return torch.cartesian_prod(nf4_levels(), nf4_levels()).view(torch.int64).flatten().to(device)
 
 
-def scratch(device: torch.device) -> Tensor:
+def get_scratch(device: torch.device) -> Tensor:
     """Return the buffer in which all layers widen their rows; new pages would take longer."""
-    return _scratch(device, threading.get_ident())
+    return _make_scratch(device, threading.get_ident())
 
 
 @functools.lru_cache(maxsize=8)
 @torch.inference_mode(False)
-def _scratch(device: torch.device, thread: int) -> Tensor:
+def _make_scratch(device: torch.device, thread: int) -> Tensor:
     return torch.empty(_WIDENED, dtype=torch.float32, device=device)
 
 
@@ -70,7 +70,7 @@ class QuantizedLinear(nn.Module):
         count = max(1, _WIDENED // (self.in_features + GROUPS["int8"]))
         group = GROUPS["nf4" if self.codes.dtype == torch.uint8 else "int8"]
         if self.codes.is_cpu:
-            room = scratch(self.codes.device)
+            room = get_scratch(self.codes.device)
         else:  # An accelerator allocates fast, and would miss the buffer's memory for good.
             room = self.scales.new_empty(group * self.scales[:count].numel(), dtype=torch.float32)
         for first in range(0, len(self.codes), count):
@@ -79,7 +79,7 @@ class QuantizedLinear(nn.Module):
             )
             wide, scales = room[: group * scales.numel()].view(-1, group), scales.view(-1, 1)
             if codes.dtype == torch.uint8:
-                nibbles.widen(codes.flatten(0, 1), scales, _pairs(codes.device), wide)
+                nibbles.widen(codes.flatten(0, 1), scales, _make_pairs(codes.device), wide)
             else:
                 wide.copy_(codes.flatten(0, 1)).mul_(scales.float())
             wide = wide.view(len(codes), -1).index_copy_(1, self.columns, exact.float())
@@ -88,11 +88,11 @@ class QuantizedLinear(nn.Module):
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def forward(self, x: Tensor) -> Tensor:
         if x.is_cpu:
-            return by_rows(x, self)
+            return multiply_rows(x, self)
         y: Tensor = _WholeProduct.apply(autocast_input(x), self)  # type: ignore[no-untyped-call]
         return y if self.bias is None else y + self.bias.to(y.dtype)
 
-    def _widened(self, dtype: torch.dtype) -> Tensor:
+    def _widen(self, dtype: torch.dtype) -> Tensor:
         wide = widen(self.codes, self.scales, self.columns, self.outliers, dtype)
         return wide[:, : self.in_features]
 
@@ -101,14 +101,14 @@ class _WholeProduct(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x: Tensor, layer: QuantizedLinear) -> Tensor:
         ctx.layer = layer
-        return functional.linear(x, layer._widened(x.dtype))  # noqa: SLF001
+        return functional.linear(x, layer._widen(x.dtype))  # noqa: SLF001
 
     @staticmethod
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None]:
-        return gradient @ ctx.layer._widened(gradient.dtype), None  # noqa: SLF001
+        return gradient @ ctx.layer._widen(gradient.dtype), None  # noqa: SLF001
 
 
-def by_rows(x: Tensor, layer: Any) -> Tensor:
+def multiply_rows(x: Tensor, layer: Any) -> Tensor:
     """Apply a frozen linear layer whose method ``rows`` yields its weight."""
     y: Tensor = _Product.apply(x, layer)  # type: ignore[no-untyped-call]
     return y if layer.bias is None else y + layer.bias.to(y.dtype)
@@ -196,7 +196,9 @@ def encode(weight: Tensor, form: str) -> dict[str, Tensor]:
         values = functional.pad(
             weight[rows].float().index_fill(1, columns, 0), (0, -inputs % group)
         )
-        codes[rows], scales[rows] = _coded(values.contiguous().unflatten(1, (-1, group)), form)
+        codes[rows], scales[rows] = _encode_groups(
+            values.contiguous().unflatten(1, (-1, group)), form
+        )
     return parts
 
 
@@ -218,7 +220,7 @@ def check_parts(parts: Mapping[str, Tensor], shape: Sequence[int], form: str) ->
         raise ValueError(f"its columns are not distinct indices below {shape[-1]}")
 
 
-def _coded(groups: Tensor, form: str) -> tuple[Tensor, Tensor]:
+def _encode_groups(groups: Tensor, form: str) -> tuple[Tensor, Tensor]:
     largest = groups.abs().amax(-1, keepdim=True).clamp(min=1e-30)
     if form == "int8":
         scales = (largest / 127).bfloat16()
@@ -230,7 +232,7 @@ def _coded(groups: Tensor, form: str) -> tuple[Tensor, Tensor]:
     return nearest[..., ::2] << 4 | nearest[..., 1::2], scales
 
 
-def quantizable(model: nn.Module) -> set[str]:
+def find_quantizable(model: nn.Module) -> set[str]:
     """Return the names of the weights of linear layers in blocks, but shared ones and adapters'."""
     owners = collections.Counter(p for _, p in model.named_parameters(remove_duplicate=False))
     return {
@@ -241,7 +243,7 @@ def quantizable(model: nn.Module) -> set[str]:
     }
 
 
-def parameters_of(model: nn.Module) -> int:
+def count_parameters(model: nn.Module) -> int:
     """Return how many parameters a model has, the quantized ones too."""
     layers = [layer for layer in model.modules() if isinstance(layer, QuantizedLinear)]
     return sum(p.numel() for p in model.parameters()) + sum(

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from torch import Tensor, nn
 
 from thinwire.models.adapter import Adapter, Transformer
-from thinwire.models.tracing.watched import watched
+from thinwire.models.tracing.watched import trace_model
 from thinwire.utils import spec
 
 Maker = Callable[[nn.Module], Adapter]
@@ -31,19 +31,19 @@ def register_adapter(model: type[nn.Module] | str, adapter: Adapter | Maker) -> 
         tw.register_adapter(MyModel, tw.Chain("embed", "blocks.*", "norm", "head"))
         stages = tw.split(MyModel(), 2)
     """
-    name = model if isinstance(model, str) else _key(model)
+    name = model if isinstance(model, str) else _make_key(model)
     _ADAPTERS[name] = adapter
     spec.note(sys._getframe(1).f_globals["__name__"], name)  # the module that calls  # noqa: SLF001
 
 
-def adapter_of(model: nn.Module, example: Tensor | tuple[Tensor, ...] | None = None) -> Adapter:
+def find_adapter(model: nn.Module, example: Tensor | tuple[Tensor, ...] | None = None) -> Adapter:
     """Return the registered adapter of a model, or else one that is found by tracing it.
 
     ``example`` is one micro-batch of inputs. Models outside the transformers library can only be
     traced with it; otherwise a ValueError shows how to write an adapter.
     """
     for kind in type(model).__mro__:
-        registered = _ADAPTERS.get(_key(kind))
+        registered = _ADAPTERS.get(_make_key(kind))
         if registered is None:
             continue
         adapter = registered if isinstance(registered, Adapter) else registered(model)
@@ -51,8 +51,8 @@ def adapter_of(model: nn.Module, example: Tensor | tuple[Tensor, ...] | None = N
         same = getattr(type(model), "forward", None) is getattr(kind, "forward", None)
         if runs_itself or same:  # else it is another model
             return adapter
-    if example is not None or _key(type(model)).startswith("transformers."):
-        return watched(model, example)
+    if example is not None or _make_key(type(model)).startswith("transformers."):
+        return trace_model(model, example)
     name = type(model).__name__
     lists = nn.ModuleList | nn.Sequential
     children = ", ".join(
@@ -66,5 +66,5 @@ def adapter_of(model: nn.Module, example: Tensor | tuple[Tensor, ...] | None = N
     )
 
 
-def _key(kind: type) -> str:
+def _make_key(kind: type) -> str:
     return f"{kind.__module__.partition('.')[0]}.{kind.__name__}"

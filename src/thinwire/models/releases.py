@@ -9,7 +9,7 @@ from importlib import metadata
 OLDEST = {"transformers": (5, 4), "peft": (0, 18), "accelerate": (1, 2)}
 
 
-def outdated() -> str | None:
+def describe_outdated() -> str | None:
     """Return one line that names an installed release that is too old, or None."""
     for name, oldest in OLDEST.items():
         try:

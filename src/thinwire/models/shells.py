@@ -13,7 +13,7 @@ from typing import Any
 
 from torch import nn
 
-from thinwire.utils._torch_internals import REGISTRIES, children_of, own_buffers, own_parameters
+from thinwire.utils._torch_internals import REGISTRIES, get_children, own_buffers, own_parameters
 
 
 class HandOn(nn.Module):
@@ -24,7 +24,7 @@ class HandOn(nn.Module):
         return inputs[0] if embedded is None else embedded
 
 
-def shell(module: nn.Module) -> nn.Module:
+def make_shell(module: nn.Module) -> nn.Module:
     """Return a shallow copy of ``module``, whose children can be removed independently."""
     new = module.__class__.__new__(module.__class__)
     new.__dict__.update(module.__dict__)
@@ -36,57 +36,57 @@ def shell(module: nn.Module) -> nn.Module:
 def extend_class(layer: object, mixin: type) -> None:
     """Let the methods of ``mixin`` override those of one layer."""
     kind: type = type(layer)
-    layer.__class__ = _subclass(kind, mixin)
+    layer.__class__ = _make_subclass(kind, mixin)
 
 
 @functools.cache
-def _subclass(kind: type, mixin: type) -> type:
+def _make_subclass(kind: type, mixin: type) -> type:
     return type(kind.__name__, (mixin, kind), {"__module__": mixin.__module__})
 
 
-def edited(module: nn.Module, changes: Mapping[str, nn.Module | None]) -> nn.Module:
+def edit_copy(module: nn.Module, changes: Mapping[str, nn.Module | None]) -> nn.Module:
     """``module`` with other modules in the places that ``changes`` names, or none; a place that is
     empty stays so. Raises ValueError where there is no such place."""
-    new = shell(module)
+    new = make_shell(module)
     inner: dict[str, dict[str, nn.Module | None]] = {}
     for name, change in changes.items():
         child, dot, rest = name.partition(".")
-        if child not in children_of(module) and getattr(module, child, module) is None:
+        if child not in get_children(module) and getattr(module, child, module) is None:
             continue
-        if child not in children_of(module):
-            names = ", ".join(children_of(module))
+        if child not in get_children(module):
+            names = ", ".join(get_children(module))
             raise ValueError(f"{type(module).__name__} has no module '{child}'; it has {names}")
-        if children_of(module)[child] is None:
+        if get_children(module)[child] is None:
             continue
         if dot:
             inner.setdefault(child, {})[rest] = change
         elif change is None and isinstance(module, nn.ModuleList | nn.Sequential | nn.ModuleDict):
-            del children_of(new)[child]
+            del get_children(new)[child]
         else:
-            children_of(new)[child] = change
+            get_children(new)[child] = change
     for child, below in inner.items():
-        child_module = children_of(module)[child]
+        child_module = get_children(module)[child]
         assert child_module is not None
-        children_of(new)[child] = edited(child_module, below)
+        get_children(new)[child] = edit_copy(child_module, below)
     return new
 
 
-def kept(module: nn.Module, names: Set[str]) -> nn.Module:
+def keep_only(module: nn.Module, names: Set[str]) -> nn.Module:
     """``module`` with no other modules, parameters and buffers than those of the given names; the
     places in a list stay those that they were."""
-    new = shell(module)
+    new = make_shell(module)
     for tensors in (own_parameters(new), own_buffers(new)):
         for name in tensors:
             if name not in names:
                 tensors[name] = None
-    for child, child_module in children_of(module).items():
+    for child, child_module in get_children(module).items():
         if child in names:
             continue
         below = {name.partition(".")[2] for name in names if name.startswith(f"{child}.")}
         if below and child_module is not None:
-            children_of(new)[child] = kept(child_module, below)
+            get_children(new)[child] = keep_only(child_module, below)
         elif isinstance(module, nn.ModuleList):
-            children_of(new)[child] = HandOn()
+            get_children(new)[child] = HandOn()
         else:
-            del children_of(new)[child]
+            del get_children(new)[child]
     return new

@@ -24,12 +24,12 @@ from thinwire.models.adapter import Part
 from thinwire.models.files import INDEX
 from thinwire.models.flattening.texts import FlatTexts
 from thinwire.models.flattening.trial import Flattening, try_flattening
-from thinwire.models.heads import head_of
-from thinwire.models.merging import merge_tokens, prefix_tokens
-from thinwire.models.packing import MAX_PADDING, as_tuple, run_unpadded
+from thinwire.models.heads import build_head
+from thinwire.models.merging import count_prefix_tokens, merge_tokens
+from thinwire.models.packing import MAX_PADDING, run_unpadded, to_tuple
 from thinwire.models.quantized import QuantizedLinear
-from thinwire.models.releases import outdated
-from thinwire.models.routers import routers_of
+from thinwire.models.releases import describe_outdated
+from thinwire.models.routers import find_routers
 from thinwire.pipeline import PipelineStage
 from thinwire.pipeline.chunked_head import ChunkedHead
 from thinwire.pipeline.request import row_lengths
@@ -107,21 +107,21 @@ class ModelStage(nn.Module):
         Returns:
             The tensor or tuple of tensors that the next stage takes, or the logits.
         """
-        run = self._until_head if hidden else functools.partial(self.model_part.run, self)
+        run = self._run_until_head if hidden else functools.partial(self.model_part.run, self)
         if (prefix_rows or branches) and not self.flattening.shares_prefixes:
             raise ValueError(
                 f"stage {self.stage_index} got a shared prefix, but can't compute one; install the "
                 "same version of transformers on all machines, or add --pipeline.share-prefix false"
             )
         if lengths is not None and branches:
-            return self._with_branches(run, inputs, lengths)
+            return self._run_branches(run, inputs, lengths)
         if lengths is not None and prefix_rows:  # These leading rows hold a prefix of all others.
-            return self._with_prefix(run, inputs, lengths, prefix_rows)
+            return self._run_with_prefix(run, inputs, lengths, prefix_rows)
         if self.checkpointing is not None:
             self.checkpointing.choose(inputs[0].shape[:2].numel())
         # The estimate of memory counts a micro-batch with its padding.
         run_packed = functools.partial(self._run_packed, run, inputs[0].shape[:2].numel())
-        if lengths is not None and (tokens := self._shared_tokens(inputs[0], lengths)) is not None:
+        if lengths is not None and (tokens := self._get_pass_limit(inputs[0], lengths)) is not None:
             return run_unpadded(run_packed, inputs, lengths, tokens)
         if lengths is not None and lengths.dim() == 2:
             return run_packed(inputs, lengths)
@@ -130,7 +130,7 @@ class ModelStage(nn.Module):
             lengths = None if self.packs else devices.upload(lengths, inputs[0].device)
         output = run(inputs, lengths, cache)
         if self._merged_tokens and self.stage_index < self.num_stages - 1:
-            return merge_tokens(output, self._merged_tokens, prefix_tokens(self))
+            return merge_tokens(output, self._merged_tokens, count_prefix_tokens(self))
         return output
 
     @functools.cached_property
@@ -149,7 +149,7 @@ class ModelStage(nn.Module):
         """Whether one pass can compute several texts of unequal lengths."""
         return self.model_part.packs or self.flattening.packs
 
-    def _with_prefix(
+    def _run_with_prefix(
         self, run: Callable[..., Any], inputs: tuple[Tensor, ...], lengths: Tensor, prefix_rows: int
     ) -> Any:
         """Run all rows as one, in which each text attends to the prefix and to itself."""
@@ -161,7 +161,7 @@ class ModelStage(nn.Module):
             lambda x, _: self._run_flat(run, x, texts), inputs, lengths, texts.width
         )
 
-    def _with_branches(
+    def _run_branches(
         self, run: Callable[..., Any], inputs: tuple[Tensor, ...], lengths: Tensor
     ) -> Any:
         """Run packed rows in which the first of three or more texts is a prefix of the others."""
@@ -213,7 +213,7 @@ class ModelStage(nn.Module):
             finally:
                 del self._arguments
 
-    def _shared_tokens(self, x: Tensor, lengths: Tensor) -> int | None:
+    def _get_pass_limit(self, x: Tensor, lengths: Tensor) -> int | None:
         """Return up to how many tokens the texts of ``x`` share a pass; None runs it as it is."""
         is_packed = lengths.dim() == 2
         if is_packed and not self.packs:
@@ -224,9 +224,11 @@ class ModelStage(nn.Module):
             return None
         return max(self.tokens_per_pass, x.shape[1]) if self.packs else 0
 
-    def _until_head(self, inputs: tuple[Tensor, ...], lengths: Tensor | None, cache: Any) -> Tensor:
+    def _run_until_head(
+        self, inputs: tuple[Tensor, ...], lengths: Tensor | None, cache: Any
+    ) -> Tensor:
         assert self.chunked_head is not None
-        with self.chunked_head.bypassed() as taken:
+        with self.chunked_head.bypass() as taken:
             self.model_part.run(self, inputs, lengths, cache)
         return taken[0].clone()  # schedules detach what a stage returns, and torch detaches no view
 
@@ -241,7 +243,7 @@ class ModelStage(nn.Module):
             ValueError: The head cannot be separated from the model.
         """
         with self.autocast():
-            self.chunked_head = head_of(self, self.model_config)
+            self.chunked_head = build_head(self, self.model_config)
 
     def merge_tokens(self, count: int) -> None:
         """Merge similar tokens of a vision transformer before each cut.
@@ -255,7 +257,7 @@ class ModelStage(nn.Module):
             ValueError: The model is not a supported vision transformer.
         """
         if count:
-            prefix_tokens(self)
+            count_prefix_tokens(self)
         for stage in (self, *self.meta_stages):
             stage._merged_tokens = count  # noqa: SLF001
 
@@ -271,7 +273,7 @@ class ModelStage(nn.Module):
         Raises:
             ValueError: A coefficient was given for a model without such a loss.
         """
-        self.routers = routers_of(self, self.model_config, coefficient)
+        self.routers = find_routers(self, self.model_config, coefficient)
 
     def new_cache(self) -> Any:
         """Create an empty key-value cache for generating one text token by token.
@@ -342,10 +344,10 @@ class ModelStage(nn.Module):
                 with torch.enable_grad():
                     output = twin(*leaving)
             except Exception as error:
-                if (old := outdated()) is not None:
+                if (old := describe_outdated()) is not None:
                     raise ValueError(old) from error
                 raise
-            leaving = tuple(x.detach().requires_grad_(x.requires_grad) for x in as_tuple(output))
+            leaving = tuple(x.detach().requires_grad_(x.requires_grad) for x in to_tuple(output))
             known[kind] = leaving
             yield leaving
 
@@ -380,15 +382,15 @@ class ModelStage(nn.Module):
         folder = Path(folder)
         files: dict[str, str] = {}
         for twin in reversed(self.meta_stages):  # the first stage saves a shared tensor
-            files |= dict.fromkeys(twin.named_tensors(), _file_of(twin))
+            files |= dict.fromkeys(twin.named_tensors(), _name_file(twin))
         if any(".base_layer." in name for name in files):
             raise ValueError("a model with adapters can't be saved stage by stage")
         if any(isinstance(module, QuantizedLinear) for module in self.modules()):
             raise ValueError("quantized weights are not saved; load their source again")
         folder.mkdir(parents=True, exist_ok=True)
         tensors = {n: t.detach().cpu() for n, t in self.named_tensors().items()}
-        part = {n: t.contiguous() for n, t in tensors.items() if files[n] == _file_of(self)}
-        save_file(part, folder / _file_of(self), metadata={"format": "pt"})
+        part = {n: t.contiguous() for n, t in tensors.items() if files[n] == _name_file(self)}
+        save_file(part, folder / _name_file(self), metadata={"format": "pt"})
         if self.stage_index:
             return
         sizes = {n: t.nbytes for twin in self.meta_stages for n, t in twin.named_tensors().items()}
@@ -418,17 +420,17 @@ class ModelStage(nn.Module):
         )
 
 
-def _file_of(stage: ModelStage) -> str:
+def _name_file(stage: ModelStage) -> str:
     return f"model-{stage.stage_index + 1:05}-of-{stage.num_stages:05}.safetensors"
 
 
 @functools.cache
-def _class_of(kind: type) -> type[ModelStage]:
+def _make_class(kind: type) -> type[ModelStage]:
     """Return the stage class for a model class."""
     return type(f"{kind.__name__}Stage", (ModelStage, kind), {"__module__": __name__})
 
 
-def stages_of(model: nn.Module, parts: Sequence[Part], takes_lengths: bool) -> list[ModelStage]:
+def build_stages(model: nn.Module, parts: Sequence[Part], takes_lengths: bool) -> list[ModelStage]:
     """The stages of ``model`` that ``parts`` make, in order; they share its modules."""
     names = {id(p): name for name, p in model.named_parameters()}  # the first of several names
     owners = collections.Counter[str]()
@@ -436,7 +438,7 @@ def stages_of(model: nn.Module, parts: Sequence[Part], takes_lengths: bool) -> l
     for index, part in enumerate(parts):
         stage = part.module
         kind: type = type(stage)
-        stage.__class__ = _class_of(kind)
+        stage.__class__ = _make_class(kind)
         assert isinstance(stage, ModelStage)
         stage.stage_index, stage.num_stages = index, len(parts)
         stage.takes_lengths, stage.model_part = takes_lengths, part._replace(module=nn.Identity())
@@ -452,7 +454,7 @@ def stages_of(model: nn.Module, parts: Sequence[Part], takes_lengths: bool) -> l
             "modules in its adapter"
         )
     shared = frozenset(name for name, count in owners.items() if count > 1)
-    twins = _on_meta(stages)
+    twins = _copy_to_meta(stages)
     for stage in stages:
         stage.shared_names, stage.meta_stages = shared, twins
         stage.model_config = getattr(model, "config", None)
@@ -470,7 +472,7 @@ def _mix_without_values(mixture: nn.Module) -> None:
             module.requires_grad_(any(x.requires_grad for x in module.parameters()))
 
 
-def _on_meta(stages: list[ModelStage]) -> list[ModelStage]:
+def _copy_to_meta(stages: list[ModelStage]) -> list[ModelStage]:
     """Copies without memory: each tensor is replaced by one on the meta device."""
     copies: dict[int, Any] = {}
     for stage in stages:

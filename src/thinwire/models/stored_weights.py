@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from thinwire.models._transformers_internals import loaded_names
+from thinwire.models._transformers_internals import match_names
 from thinwire.models.columns import take_part, whole_name
 from thinwire.models.dequantizing import Dequantized
 from thinwire.models.files import Files
@@ -74,9 +74,9 @@ class StoredWeights:
             for name, module in model.named_modules()
             if isinstance(module, Conv1D) and self._stored.method == "bitsandbytes"
         }
-        groups = _groups(model, self._stored.names)
+        groups = _match_groups(model, self._stored.names)
         self._groups = {name: group for group in groups for name in group.results}
-        for tied in tied_names(model):  # a checkpoint may have any one of them
+        for tied in list_tied_names(model):  # a checkpoint may have any one of them
             names = [*map(plain_name, tied)]
             if stored := [name for name in names if name in self._groups]:
                 self._groups = dict.fromkeys(names, self._groups[stored[0]]) | self._groups
@@ -92,12 +92,15 @@ class StoredWeights:
         A tensor may be mapped from its file, so copy what you keep. Only the files that hold these
         tensors are opened. ``narrow`` names those that are kept in bfloat16.
         """
-        for group, wanted in self._grouped(names):
-            tensors = self._converted(group, all(name in narrow for name in wanted))
+        for group, wanted in self._group_names(names):
+            tensors = self._convert_group(group, all(name in narrow for name in wanted))
             for name in wanted:
-                yield name, self._part(name, tensors.get(plain_name(name), tensors[group.first]))
+                yield (
+                    name,
+                    self._take_part(name, tensors.get(plain_name(name), tensors[group.first])),
+                )
 
-    def _part(self, name: str, stored: Tensor) -> Tensor:
+    def _take_part(self, name: str, stored: Tensor) -> Tensor:
         """Return a stage's part of a tensor; one of a wrong shape stays whole, to be refused."""
         whole = whole_name(name)
         if whole == name or stored.shape != self._model.get_parameter(whole).shape:
@@ -107,7 +110,7 @@ class StoredWeights:
     def sources(self, names: Collection[str], narrow: Collection[str]) -> dict[str, bool]:
         """Return the stored names that ``read`` needs, each with whether bfloat16 is enough."""
         found: dict[str, bool] = {}
-        for group, wanted in self._grouped(names):
+        for group, wanted in self._group_names(names):
             for stored in group.sources:
                 if stored in self._stored.parts:
                     found |= dict.fromkeys(self._stored.parts[stored].values(), False)
@@ -124,13 +127,13 @@ class StoredWeights:
         """Download together what ``read`` needs for these tensors. Raises HubError."""
         self._files.fetch_tensors(self.sources(names, ()), is_export)
 
-    def _grouped(self, names: Collection[str]) -> list[tuple[_Group, list[str]]]:
+    def _group_names(self, names: Collection[str]) -> list[tuple[_Group, list[str]]]:
         by_group: dict[str, list[str]] = {}
         for name in filter(self.__contains__, names):
             by_group.setdefault(self._groups[plain_name(name)].first, []).append(name)
         return [(self._groups[plain_name(wanted[0])], wanted) for wanted in by_group.values()]
 
-    def _converted(self, group: _Group, is_narrow: bool) -> dict[str, Tensor]:
+    def _convert_group(self, group: _Group, is_narrow: bool) -> dict[str, Tensor]:
         tensors = {name: self._stored.read(name, group.dtype, is_narrow) for name in group.sources}
         if group.converter is None:
             stored, x = tensors.popitem()
@@ -157,11 +160,11 @@ class StoredWeights:
         return not torch.equal(x, y.to(x.dtype))
 
 
-def _groups(model: Any, stored_names: Collection[str]) -> list[_Group]:
+def _match_groups(model: Any, stored_names: Collection[str]) -> list[_Group]:
     """Match stored names with the names of the model, as ``from_pretrained`` does."""
     own = {plain_name(name): tensor for name, tensor in model.state_dict().items()}
     groups: dict[str, _Group] = {}
-    for stored, name, converter, pattern in loaded_names(model, stored_names, own):
+    for stored, name, converter, pattern in match_names(model, stored_names, own):
         if pattern is None:
             groups[name] = _Group(name, own[name].dtype, None, {stored: None})
         else:
@@ -170,7 +173,7 @@ def _groups(model: Any, stored_names: Collection[str]) -> list[_Group]:
     return [*groups.values()]
 
 
-def tied_names(model: nn.Module) -> list[list[str]]:
+def list_tied_names(model: nn.Module) -> list[list[str]]:
     """Return the names of each parameter that has several."""
     names: dict[int, list[str]] = {}
     for name, parameter in model.named_parameters(remove_duplicate=False):
@@ -184,7 +187,7 @@ def untie_as_stored(model: Any, files: Files) -> bool:
     ``from_pretrained`` does the same. The configuration is corrected, so that the head is saved.
     Returns whether the head has been untied.
     """
-    head, tied = model.get_output_embeddings(), tied_names(model)
+    head, tied = model.get_output_embeddings(), list_tied_names(model)
     name = next((f"{n}.weight" for n, module in model.named_modules() if module is head), None)
     embedding = next((names[0] for names in tied if name in names[1:]), None)
     if name is None or embedding is None:

@@ -15,7 +15,7 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from thinwire.models.columns import whole_name
-from thinwire.models.registry import adapter_of
+from thinwire.models.registry import find_adapter
 from thinwire.models.shells import extend_class
 from thinwire.models.stage import ModelStage
 from thinwire.models.tracing.watched import Watched
@@ -23,7 +23,7 @@ from thinwire.utils import devices
 from thinwire.utils._torch_internals import own_parameters
 
 
-def token_tables(model: Any) -> list[nn.Embedding]:
+def find_token_tables(model: Any) -> list[nn.Embedding]:
     """Return the input embedding of a model, followed by its other tables with a row for each
     token, such as per-layer embeddings and those of n-grams."""
     try:
@@ -41,7 +41,7 @@ def token_tables(model: Any) -> list[nn.Embedding]:
         if 2 * layer.num_embeddings > embedding.num_embeddings
     }
     # The registered architectures have no other tables of tokens.
-    adapter = adapter_of(model) if others else None
+    adapter = find_adapter(model) if others else None
     if not isinstance(adapter, Watched):
         return [embedding]
     # A model reads the weight of a table that it never calls, instead of looking rows up.
@@ -71,8 +71,8 @@ def only_looks_up(stage: ModelStage, name: str) -> bool:
 
 
 def table_weights(model: Any) -> set[str]:
-    """Return the names of the frozen weights of ``token_tables``."""
-    tables = token_tables(model)
+    """Return the names of the frozen weights of token tables."""
+    tables = find_token_tables(model)
     return {
         f"{name}.weight"
         for name, layer in model.named_modules(remove_duplicate=False)
@@ -80,7 +80,7 @@ def table_weights(model: Any) -> set[str]:
     }
 
 
-def offloadable_tables(stages: Sequence[ModelStage], tables: set[str]) -> set[str]:
+def find_offloadable(stages: Sequence[ModelStage], tables: set[str]) -> set[str]:
     """Return the names in ``named_tensors`` of those ``tables`` that ``stages`` only look rows up
     in. A table that is also the head of one of these stages is needed on the device."""
     looked_up = set()
@@ -96,7 +96,7 @@ def offloadable_tables(stages: Sequence[ModelStage], tables: set[str]) -> set[st
 
 
 def keep_in_ram(stage: ModelStage, tables: set[str]) -> None:
-    """Let a stage keep these ``offloadable_tables`` on the CPU wherever it is moved.
+    """Let a stage keep these offloadable tables on the CPU wherever it is moved.
 
     A table stays in the state dict, but is no longer among the parameters, since those tell other
     code on which device a stage computes.

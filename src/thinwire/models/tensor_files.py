@@ -17,7 +17,7 @@ import torch
 from safetensors.torch import save
 from torch import Tensor
 
-from thinwire.models.files import INDEX, opened
+from thinwire.models.files import INDEX, open_tensors
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.errors import ConfigError, NoSpaceError
 from thinwire.utils.console.words import one_line
@@ -35,7 +35,7 @@ class TensorFiles(Mapping[str, Tensor]):
 
     def __init__(self, paths: Iterable[Path]) -> None:
         try:
-            self._paths = {name: path for path in paths for name in opened(path).keys()}  # noqa: SIM118
+            self._paths = {name: path for path in paths for name in open_tensors(path).keys()}  # noqa: SIM118
         except ValueError as error:
             raise ConfigError(one_line(error)) from None
 
@@ -45,7 +45,9 @@ class TensorFiles(Mapping[str, Tensor]):
 
     def __getitem__(self, name: str) -> Tensor:
         try:
-            with opened(self._paths[name]) as file:  # A file that stays open keeps what was read.
+            with open_tensors(
+                self._paths[name]
+            ) as file:  # A file that stays open keeps what was read.
                 tensor: Tensor = file.get_tensor(name)
         except ValueError as error:
             raise ConfigError(f"{one_line(error)}; export when the run has stopped") from None
@@ -58,7 +60,7 @@ class TensorFiles(Mapping[str, Tensor]):
         return len(self._paths)
 
 
-def layout_of(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def to_layout(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return tensors of the same shapes and dtypes on the meta device."""
     return {name: tensor.to("meta") for name, tensor in tensors.items()}
 
@@ -97,7 +99,7 @@ def write_tensors(
     check_space(path.parent, size)
     files = {path: [*layout]}
     if shard_bytes is not None and size > shard_bytes:
-        files = _shards(layout, path, shard_bytes)
+        files = _plan_shards(layout, path, shard_bytes)
     places = {
         name: (shard, offset)
         for shard, names in files.items()
@@ -112,7 +114,7 @@ def write_tensors(
     assert not places, [*places]
 
 
-def _shards(layout: dict[str, Tensor], path: Path, limit: int) -> dict[Path, list[str]]:
+def _plan_shards(layout: dict[str, Tensor], path: Path, limit: int) -> dict[Path, list[str]]:
     """Return the names of the tensors in each shard, and write the index of the shards."""
     from huggingface_hub import split_state_dict_into_shards_factory
 
@@ -135,7 +137,11 @@ def _write_header(layout: Mapping[str, Tensor], path: Path) -> dict[str, int]:
     ):  # for alignment
         starts[name], end = end, end + x.nbytes
         offsets = [starts[name], end]
-        entries[name] = {"dtype": _code(x.dtype), "shape": [*x.shape], "data_offsets": offsets}
+        entries[name] = {
+            "dtype": _name_dtype(x.dtype),
+            "shape": [*x.shape],
+            "data_offsets": offsets,
+        }
     header = json.dumps({"__metadata__": {"format": "pt"}} | entries).encode()
     header += b" " * (-len(header) % _LENGTH)
     path.write_bytes(len(header).to_bytes(_LENGTH, "little") + header)
@@ -143,7 +149,7 @@ def _write_header(layout: Mapping[str, Tensor], path: Path) -> dict[str, int]:
 
 
 @functools.cache
-def _code(dtype: torch.dtype) -> str:
+def _name_dtype(dtype: torch.dtype) -> str:
     """Return the name that safetensors has for a dtype, such as ``BF16``."""
     return str(json.loads(save({"x": torch.empty(0, dtype=dtype)})[_LENGTH:])["x"]["dtype"])
 
@@ -161,7 +167,7 @@ def _write_at(tensor: Tensor, path: Path, offset: int) -> None:
         file.write(tensor.contiguous().view(-1).view(torch.uint8).numpy().data)
 
 
-def noted(data: bytes, name: str) -> Any:
+def read_metadata(data: bytes, name: str) -> Any:
     """Read a JSON value from the metadata of a safetensors document."""
     size = int.from_bytes(data[:8], "little")  # of the header, as safetensors writes it
     return json.loads(json.loads(data[8 : 8 + size])["__metadata__"][name])

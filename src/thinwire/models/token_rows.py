@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from thinwire.utils._torch_internals import base_of, own_parameters
+from thinwire.utils._torch_internals import get_view_base, own_parameters
 
 CHANGES = "token_changes"  # the name of the parameter, of shape [tokens, width]
 
@@ -51,7 +51,7 @@ def add(model: Any, tokens: Sequence[int], with_embedding: bool = True) -> None:
         layer.register_forward_hook(hook, prepend=True)
 
 
-def layers_of(model: nn.Module) -> Iterator[tuple[str, Any]]:
+def iter_layers(model: nn.Module) -> Iterator[tuple[str, Any]]:
     """Yield the layers that have trainable rows with their names, the embedding first."""
     return (
         (name, layer) for name, layer in model.named_modules() if CHANGES in own_parameters(layer)
@@ -61,7 +61,9 @@ def layers_of(model: nn.Module) -> Iterator[tuple[str, Any]]:
 def _add_to_logits(layer: Any, inputs: tuple[Tensor, ...], logits: Tensor) -> Tensor:
     hidden = inputs[0]
     more = functional.linear(hidden, layer.token_changes.to(hidden.dtype)).to(logits.dtype)
-    if base_of(logits) is not None:  # Autograd would copy the gradient of a view several times.
+    if (
+        get_view_base(logits) is not None
+    ):  # Autograd would copy the gradient of a view several times.
         return logits.index_add(-1, layer.token_ids, more)
     # A linear layer does not keep its result for the backward pass, so it can be overwritten.
     return logits.index_add_(-1, layer.token_ids, more)

@@ -54,9 +54,9 @@ def widen(
         # The kernel multiplies in float32, and rounds as it writes.
         wide = torch.mul(codes, scales.float(), out=torch.empty_like(codes, dtype=dtype))
     elif _has_bitsandbytes(codes.device, dtype):
-        wide = _by_bitsandbytes(codes, scales, dtype)
+        wide = _widen_by_bnb(codes, scales, dtype)
     else:
-        wide = _by_table(codes, scales, dtype)
+        wide = _widen_by_table(codes, scales, dtype)
     wide = wide.view(*codes.shape[:-2], -1)
     if not columns.numel():
         return wide
@@ -69,35 +69,35 @@ def widen(
     return wide
 
 
-def _mantissas() -> Tensor:
+def _list_mantissas() -> Tensor:
     """Return all values of bfloat16 from 1 to below 2, as float32 [128, 1, 1]."""
     return 1 + torch.arange(_MANTISSA + 1, dtype=torch.float32).view(-1, 1, 1) / (_MANTISSA + 1)
 
 
-def _products() -> Tensor:
+def _compute_products() -> Tensor:
     """Return the two levels of each byte times each mantissa, float32 [128, 256, 2]."""
-    return _mantissas() * torch.cartesian_prod(nf4_levels(), nf4_levels())
+    return _list_mantissas() * torch.cartesian_prod(nf4_levels(), nf4_levels())
 
 
 @functools.cache
-def _table(device: torch.device, dtype: torch.dtype) -> Tensor:
-    """Return ``_products`` with each pair as one integer, which one lookup fetches."""
+def _make_table(device: torch.device, dtype: torch.dtype) -> Tensor:
+    """Return the products with each pair as one integer, which one lookup fetches."""
     pair = torch.int64 if dtype == torch.float32 else torch.int32
-    return devices.upload(_products().to(dtype).view(pair).flatten(), device)
+    return devices.upload(_compute_products().to(dtype).view(pair).flatten(), device)
 
 
-def _by_table(codes: Tensor, scales: Tensor, dtype: torch.dtype) -> Tensor:
+def _widen_by_table(codes: Tensor, scales: Tensor, dtype: torch.dtype) -> Tensor:
     # Rounded levels times scales would be rounded twice, and float32 levels take a third more
     # traffic. So the table holds the products with a scale's mantissa, and its exponent is exact.
     bits = scales.bfloat16().view(torch.int16)
     places = torch.empty_like(codes, dtype=torch.int32)
     torch.add(codes, bits & _MANTISSA, alpha=256, out=places)
-    pairs = _table(codes.device, dtype).index_select(0, places.flatten())
+    pairs = _make_table(codes.device, dtype).index_select(0, places.flatten())
     powers = (bits & ~_MANTISSA).view(torch.bfloat16)
     return pairs.view(dtype).view(*codes.shape[:-1], -1).mul_(powers)
 
 
-def _by_bitsandbytes(codes: Tensor, scales: Tensor, dtype: torch.dtype) -> Tensor:
+def _widen_by_bnb(codes: Tensor, scales: Tensor, dtype: torch.dtype) -> Tensor:
     functional = importlib.import_module("bitsandbytes.functional")
     group = 2 * codes.shape[-1]
     state = functional.QuantState(
@@ -133,9 +133,11 @@ def _has_bitsandbytes(device: torch.device, dtype: torch.dtype) -> bool:
 def _check_bitsandbytes(device: torch.device, dtype: torch.dtype) -> None:
     """Raise ValueError unless bitsandbytes gives our values for each byte and each mantissa."""
     codes = torch.arange(256).to(torch.uint8).view(16, 16).repeat(_MANTISSA + 1, 1, 1)
-    scales = _mantissas().expand(-1, 16, 1).bfloat16()
-    found = _by_bitsandbytes(codes.to(device), scales.to(device), dtype).cpu().view(-1)
-    ends = [(_products().view(-1) * (1 + e)).to(dtype) for e in (-_LEVEL_ERROR, _LEVEL_ERROR)]
+    scales = _list_mantissas().expand(-1, 16, 1).bfloat16()
+    found = _widen_by_bnb(codes.to(device), scales.to(device), dtype).cpu().view(-1)
+    ends = [
+        (_compute_products().view(-1) * (1 + e)).to(dtype) for e in (-_LEVEL_ERROR, _LEVEL_ERROR)
+    ]
     is_within = (torch.minimum(*ends) <= found) & (found <= torch.maximum(*ends))
     if found.dtype != dtype or not is_within.all():
         raise ValueError("its dequantize_4bit gives other values than thinwire")

@@ -133,7 +133,7 @@ def cost(x: Tensor, model: Model, stride: int) -> int:
     return int(_entries(values, classes, model, tables().costs).sum())
 
 
-def _by_step(values: Tensor, padding: int) -> Tensor:
+def _to_steps(values: Tensor, padding: int) -> Tensor:
     """Lay out ``values`` [tokens, width] as [steps, blocks, 32], with ``padding`` at the end."""
     count, width = values.shape
     tokens = min(count, block_tokens(width))
@@ -144,8 +144,8 @@ def _by_step(values: Tensor, padding: int) -> Tensor:
 def encode(x: Tensor, model: Model, capacity: int) -> Streams | None:
     """Code the tokens ``x``; the result may be None if it takes more than ``capacity`` bytes."""
     entries = _entries(x, _classes(model), model, tables().codes)
-    frequencies = _by_step(entries >> _SLOT_BITS & _SLOTS - 1, _SLOTS).long()  # keeps a state
-    starts = _by_step(entries & _SLOTS - 1, 0)
+    frequencies = _to_steps(entries >> _SLOT_BITS & _SLOTS - 1, _SLOTS).long()  # keeps a state
+    starts = _to_steps(entries & _SLOTS - 1, 0)
     limits = frequencies << 31 - _SLOT_BITS
     states = torch.full(starts.shape[1:], _LEAST_STATE)
     words = torch.empty_like(frequencies)
@@ -170,7 +170,7 @@ def decode(streams: Streams, model: Model, y: Tensor) -> bool:
     if bool(((states < _LEAST_STATE) | (states >= 1 << 31)).any()):
         return False
     table, classes = torch.from_numpy(tables().symbols).flatten().long(), _classes(model)
-    offsets = _by_step(classes << _SLOT_BITS, -1)
+    offsets = _to_steps(classes << _SLOT_BITS, -1)
     is_padding = offsets < 0
     entries = torch.empty(offsets.shape, dtype=torch.int64)
     for step in range(len(offsets)):

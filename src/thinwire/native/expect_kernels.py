@@ -167,10 +167,10 @@ def _tables(
 def _function(name: str) -> Callable[..., Any]:
     handle = library.library()
     assert handle is not None
-    return _declared(handle, name)
+    return _declare(handle, name)
 
 
 @functools.cache
-def _declared(handle: ctypes.CDLL, name: str) -> Callable[..., Any]:
+def _declare(handle: ctypes.CDLL, name: str) -> Callable[..., Any]:
     result = _INT if name == "_far" else None
     return library.function(handle, f"tw_expect{name}", result, *_SIGNATURES[name])

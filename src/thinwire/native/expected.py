@@ -17,7 +17,7 @@ from torch import Tensor
 from thinwire.native import library
 from thinwire.native.delta_reference import StorageFormat
 from thinwire.native.expect import LinearMap
-from thinwire.native.kernels import format_of, format_of_tile
+from thinwire.native.kernels import format_of_tile, to_struct
 from thinwire.native.reference import IntegerFormat
 from thinwire.native.tensors import DTYPES
 from thinwire.native.tile import TileFormat
@@ -74,7 +74,7 @@ class PredictedStep:
         self._known = _Known(
             *(*shape, width, count, *map(ctypes.addressof, pointers), scale, 1.0 / scale),
             None if references is None else ctypes.addressof(references),
-            _packed(storage),
+            _pack_format(storage),
         )
 
     def see(self, rows: Sequence[Tensor], storage: StorageFormat, seen: Tensor) -> None:
@@ -83,7 +83,7 @@ class PredictedStep:
         pointers = _pointers(rows)
         self._held += [rows, pointers, seen]
         self._known.source, self._known.seen = ctypes.addressof(pointers), seen.data_ptr()
-        self._known.source_packed = _packed(storage)
+        self._known.source_packed = _pack_format(storage)
 
     def add_map(
         self, centres: Sequence[Tensor], linear: LinearMap | None, every: int, shown: Tensor | None
@@ -166,12 +166,12 @@ class PredictedStep:
         return status < 0
 
 
-def _packed(storage: StorageFormat) -> int | None:
-    return ctypes.addressof(format_of(storage)._obj) if isinstance(storage, IntegerFormat) else None  # noqa: SLF001
+def _pack_format(storage: StorageFormat) -> int | None:
+    return ctypes.addressof(to_struct(storage)._obj) if isinstance(storage, IntegerFormat) else None  # noqa: SLF001
 
 
 def _native_format(fmt: IntegerFormat | TileFormat) -> Any:
-    return format_of(fmt) if isinstance(fmt, IntegerFormat) else format_of_tile(fmt)
+    return to_struct(fmt) if isinstance(fmt, IntegerFormat) else format_of_tile(fmt)
 
 
 def _pointers(tensors: Sequence[Tensor]) -> Any:
@@ -186,11 +186,11 @@ def _becomes(y: Tensor, after: Any, observed: Tensor | None) -> _Becomes:
 def _functions() -> tuple[Any, Any]:
     handle = library.library()
     assert handle is not None
-    return _declared(handle)
+    return _declare(handle)
 
 
 @functools.cache
-def _declared(handle: ctypes.CDLL) -> tuple[Any, Any]:
+def _declare(handle: ctypes.CDLL) -> tuple[Any, Any]:
     declare = functools.partial(library.function, handle)
     both = _LONG, _POINTER, _POINTER
     encode = _INT, _POINTER, _POINTER, _LONG, _POINTER, _POINTER, _INT

@@ -44,7 +44,7 @@ class _Format(ctypes.Structure):
     _fields_ = (("bits", ctypes.c_int32), ("flags", ctypes.c_int32), ("group", ctypes.c_int64))
 
 
-def format_of(fmt: IntegerFormat) -> Any:
+def to_struct(fmt: IntegerFormat) -> Any:
     """Return the ``tw_format`` of a format, cached in its object: hashing six fields takes longer
     than a kernel."""
     native = fmt.__dict__.get("_native")
@@ -100,14 +100,14 @@ class _Functions:
 
 
 @functools.cache
-def _declared(handle: ctypes.CDLL) -> _Functions:
+def _declare(handle: ctypes.CDLL) -> _Functions:
     return _Functions(handle)
 
 
 def _functions() -> _Functions:
     handle = library.library()
     assert handle is not None
-    return _declared(handle)
+    return _declare(handle)
 
 
 def addresses(rows: Sequence[Tensor] | Tensor) -> Any:
@@ -120,7 +120,7 @@ def addresses(rows: Sequence[Tensor] | Tensor) -> Any:
 
 
 def _storage(storage: StorageFormat) -> tuple[int, Any]:
-    return (DTYPES[storage], None) if isinstance(storage, torch.dtype) else (0, format_of(storage))
+    return (DTYPES[storage], None) if isinstance(storage, torch.dtype) else (0, to_struct(storage))
 
 
 def encode(
@@ -133,7 +133,7 @@ def encode(
     """
     x = with_rows(x)
     return _functions().encode(
-        format_of(fmt),
+        to_struct(fmt),
         *arguments(x, sizes),
         seeds.data_ptr() if fmt.stochastic else None,
         out.data_ptr(),
@@ -148,7 +148,7 @@ def decode(payload: Tensor, sizes: Sequence[int] | None, fmt: IntegerFormat, y: 
     """
     threads = torch.get_num_threads()
     return (
-        _functions().decode(format_of(fmt), payload.data_ptr(), *arguments(y, sizes), threads) < 0
+        _functions().decode(to_struct(fmt), payload.data_ptr(), *arguments(y, sizes), threads) < 0
     )
 
 
@@ -172,7 +172,7 @@ def delta_encode(
     """
     x = with_rows(x if x.dtype != torch.float16 else x.to(torch.float32))
     return _functions().delta_encode(
-        format_of(fmt),
+        to_struct(fmt),
         *arguments(x, sizes),
         *_storage(storage),
         addresses(before),
@@ -207,7 +207,7 @@ def delta_decode(
     rows, n = shape
     return (
         _functions().delta_decode(
-            format_of(fmt),
+            to_struct(fmt),
             payload.data_ptr(),
             rows,
             n,
@@ -239,7 +239,7 @@ class Bound:
         functions = _functions()
         self._encode, self._decode = functions.encode, functions.decode
         self._delta_encode, self._delta_decode = functions.delta_encode, functions.delta_decode
-        self._fmt, self._dtype, self._rows, self._n = format_of(fmt), DTYPES[dtype], rows, n
+        self._fmt, self._dtype, self._rows, self._n = to_struct(fmt), DTYPES[dtype], rows, n
         self._how = _storage(storage)
         self._energies = (ctypes.c_float * (2 * rows))()
 

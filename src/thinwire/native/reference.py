@@ -136,11 +136,11 @@ def decode_rows(payload: Tensor, n: int, fmt: IntegerFormat) -> Tensor | None:
     if n == 0 or rows == 0:
         return torch.zeros((rows, n), dtype=torch.float32, device=payload.device)
     count = fmt.groups(n)
-    scales = _typed(payload[:, : 2 * count], torch.bfloat16).to(torch.float32)
+    scales = _from_bytes(payload[:, : 2 * count], torch.bfloat16).to(torch.float32)
     start_byte = 2 * count
     offsets = None
     if not fmt.symmetric:
-        offsets = _typed(payload[:, start_byte : start_byte + 4 * count], torch.float32)
+        offsets = _from_bytes(payload[:, start_byte : start_byte + 4 * count], torch.float32)
         start_byte += 4 * count
     base = torch.zeros_like(scales) if offsets is None else offsets
     if not _decodable(scales, base, fmt, fmt.limit(n)):
@@ -159,7 +159,7 @@ def decode_rows(payload: Tensor, n: int, fmt: IntegerFormat) -> Tensor | None:
     return hadamard.unrotate(y, fmt.group) if fmt.hadamard else y
 
 
-def _typed(packed: Tensor, dtype: torch.dtype) -> Tensor:
+def _from_bytes(packed: Tensor, dtype: torch.dtype) -> Tensor:
     """Copy bytes [rows, k] to values of ``dtype``; a slice might not be aligned."""
     return packed.clone(memory_format=torch.contiguous_format).view(dtype)
 

@@ -49,9 +49,9 @@ def decode(payload: Tensor, sizes: Sequence[int] | None, fmt: TileFormat, y: Ten
 def _function(name: str) -> Callable[..., int]:
     handle = library.library()
     assert handle is not None
-    return _declared(handle, name)
+    return _declare(handle, name)
 
 
 @functools.cache
-def _declared(handle: ctypes.CDLL, name: str) -> Callable[..., int]:
+def _declare(handle: ctypes.CDLL, name: str) -> Callable[..., int]:
     return library.function(handle, f"tw_tile_{name}", _LONG, *_SIGNATURES[name])

@@ -34,11 +34,11 @@ def call_kernel(name: str, *arguments: Any) -> int:
         for x in arguments
     ]
     numbers = [x if isinstance(x, int) else array_address(x) for x in held]
-    return _declared(name, len(numbers))(*numbers)
+    return _declare(name, len(numbers))(*numbers)
 
 
 @functools.cache
-def _declared(name: str, count: int) -> Callable[..., int]:
+def _declare(name: str, count: int) -> Callable[..., int]:
     handle = library.library()
     assert handle is not None
     return library.function(handle, f"tw_{name}", _LONG, *[_LONG] * count)

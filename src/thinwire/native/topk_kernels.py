@@ -105,10 +105,10 @@ def _function(name: str, x: Tensor) -> Callable[..., int] | None:
     handle = library.library() if x.device.type == "cpu" else None
     if handle is None:
         return None
-    return _declared(handle, name)
+    return _declare(handle, name)
 
 
 @functools.cache
-def _declared(handle: ctypes.CDLL, name: str) -> Callable[..., Any]:
+def _declare(handle: ctypes.CDLL, name: str) -> Callable[..., Any]:
     result, arguments = _SIGNATURES[name]
     return library.function(handle, f"tw_topk_{name}", result, *_ROWS, *arguments)

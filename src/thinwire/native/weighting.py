@@ -53,7 +53,7 @@ def weigh(x: Tensor, y: Tensor, prediction: Prediction, factors: Factors, z: Ten
     if _has_kernels(z):
         call_kernel("weighting_weigh", x, y, _addresses(prediction, factors), z)
     else:
-        difference = x[prediction.places].float() - _expected(y, prediction)
+        difference = x[prediction.places].float() - _predict(y, prediction)
         torch.mul(difference, _outer(factors), out=z)
 
 
@@ -69,7 +69,7 @@ def restore(z: Tensor, step: float, prediction: Prediction, factors: Factors, y:
         return bool(call_kernel("weighting_restore", z, steps, _addresses(prediction, factors), y))
     units = z * inverse
     rounded = torch.where(units.abs() < _WHOLE, (units.round() + 0.0) * step, z)  # without -0
-    values = _expected(y, prediction) + rounded * _outer(factors)
+    values = _predict(y, prediction) + rounded * _outer(factors)
     y[prediction.places] = values
     return bool(values.isfinite().all())
 
@@ -82,7 +82,7 @@ def _addresses(prediction: Prediction, factors: Factors) -> NDArray[np.int64]:
     return np.array([array_address(array) for array in (*prediction, *factors)], np.int64)
 
 
-def _expected(y: Tensor, prediction: Prediction) -> Tensor:
+def _predict(y: Tensor, prediction: Prediction) -> Tensor:
     places, slots, table, mean = map(torch.from_numpy, prediction)
     return torch.where(slots[:, None] == REFERENCE, y[places], table[slots] + mean)
 

@@ -88,7 +88,7 @@ class GlooTransport(Transport):
         if group is None:
             if not dist.is_initialized():
                 raise ValueError("GlooTransport needs torch.distributed.init_process_group first")
-            group = _group_of(ranks or list(range(dist.get_world_size())), deadline)
+            group = _make_group(ranks or list(range(dist.get_world_size())), deadline)
         self._group = group
         self.address, self.size = group.rank(), group.size()
         self._pending: deque[tuple[list[dist.Work], Message]] = deque()
@@ -101,13 +101,13 @@ class GlooTransport(Transport):
     def post_receive(self, source: int, channel: int, max_bytes: int) -> Handle:
         into = self.room(max_bytes)
         first = into.buffer[: _LENGTH.size + (0 if self._sends_length_apart else max_bytes)]
-        with _explained(f"nothing can arrive from {source}"):
+        with _wrap_errors(f"nothing can arrive from {source}"):
             work = self._group.recv([first], source, channel)
         return _GlooHandle(source, channel, max_bytes, into, work)
 
     def wait(self, handle: Handle, timeout: float) -> memoryview:
         assert isinstance(handle, _GlooHandle)
-        with _explained(f"nothing arrived from {handle.source}", timeout):
+        with _wrap_errors(f"nothing arrived from {handle.source}", timeout):
             _wait(handle.work, timeout)
         view = handle.into.view
         (length,) = _LENGTH.unpack_from(view)
@@ -120,7 +120,7 @@ class GlooTransport(Transport):
             )
         if self._sends_length_apart and length:
             body = handle.into.buffer[_LENGTH.size : _LENGTH.size + length]
-            with _explained(f"nothing arrived from {handle.source}", timeout):
+            with _wrap_errors(f"nothing arrived from {handle.source}", timeout):
                 _wait(self._group.recv([body], handle.source, _BODY + number), timeout)
         return view[_LENGTH.size : _LENGTH.size + length]
 
@@ -136,7 +136,7 @@ class GlooTransport(Transport):
         if self._sends_length_apart:
             parts = {channel: content[: _LENGTH.size], _BODY + number: content[_LENGTH.size :]}
         # gloo reports completion in wait() only, so buffers are kept until flush
-        with _explained(f"a message to {target} could not be sent"):
+        with _wrap_errors(f"a message to {target} could not be sent"):
             works = [self._group.send([x], target, tag) for tag, x in parts.items() if len(x)]
         self._pending.append((works, message))
 
@@ -145,7 +145,7 @@ class GlooTransport(Transport):
         end = time.monotonic() + timeout
         while self._pending:  # after a lost connection, the next call goes on with the rest
             works, message = self._pending.popleft()
-            with _explained("a message was not taken", timeout):
+            with _wrap_errors("a message was not taken", timeout):
                 for work in works:
                     _wait(work, end - time.monotonic())
             self.recycle(message)
@@ -182,7 +182,7 @@ def _linger(pending: Sequence[tuple[list[dist.Work], Message]]) -> None:
                 _wait(work, end - time.monotonic())
 
 
-def _group_of(ranks: list[int], deadline: float) -> Any:
+def _make_group(ranks: list[int], deadline: float) -> Any:
     """Create a gloo group over ``ranks`` of the default one.
 
     For a subset this does not use torch's ``new_group``: that requires every rank to take part, or
@@ -198,7 +198,7 @@ def _group_of(ranks: list[int], deadline: float) -> Any:
     store = dist.PrefixStore(f"{name}/{number}", store)  # type: ignore[attr-defined]
     _meet([rank for rank in ranks if rank != own_rank], store, deadline)
     remaining = timedelta(seconds=max(end - time.monotonic(), 1.0))
-    with _explained(f"ranks {ranks} could not be connected", deadline):
+    with _wrap_errors(f"ranks {ranks} could not be connected", deadline):
         if len(ranks) == dist.get_world_size():
             return dist.new_group(backend="gloo", timeout=remaining)
         return dist.ProcessGroupGloo(store, ranks.index(own_rank), len(ranks), remaining)
@@ -214,17 +214,17 @@ def _meet(others: Sequence[int], store: Any, deadline: float) -> None:
     if "cpu:gloo" not in dist.get_backend_config():
         store.set(f"here/{dist.get_rank()}", "")
         for other in others:
-            with _explained(f"rank {other} has not come", deadline):
+            with _wrap_errors(f"rank {other} has not come", deadline):
                 store.wait([f"here/{other}"], timedelta(seconds=max(end - time.monotonic(), 0.001)))
         return
     token, works = torch.zeros(1, dtype=torch.uint8), []
     for other in others:
-        with _explained(f"rank {other} has not come", deadline):
+        with _wrap_errors(f"rank {other} has not come", deadline):
             works.append((other, dist.irecv(token.clone(), other, tag=_MEETING_TAG)))
             works.append((other, dist.isend(token, other, tag=_MEETING_TAG)))
     for other, work in works:
         assert work is not None
-        with _explained(f"rank {other} has not come", deadline):
+        with _wrap_errors(f"rank {other} has not come", deadline):
             _wait(work, end - time.monotonic())
 
 
@@ -233,7 +233,7 @@ def _wait(work: dist.Work, timeout: float) -> None:
 
 
 @contextlib.contextmanager
-def _explained(what: str, timeout: float = 0.0) -> Iterator[None]:
+def _wrap_errors(what: str, timeout: float = 0.0) -> Iterator[None]:
     """Turn gloo's RuntimeError into a TransportError that begins with ``what``."""
     try:
         yield

@@ -35,12 +35,12 @@ def addresses() -> list[tuple[str, str]]:
     ]
 
 
-def interface_of(address: str) -> str | None:
+def find_interface(address: str) -> str | None:
     """Return the interface with this IP address."""
     return next((name for name, other in addresses() if other == address), None)
 
 
-def address_of(interface: str) -> str | None:
+def get_address(interface: str) -> str | None:
     """Return the address on which gloo listens for an interface."""
     return next((address for name, address in addresses() if name == interface), None)
 
@@ -80,7 +80,7 @@ def is_private(host: str) -> bool:
     return False
 
 
-def kind_of(interface: str, address: str) -> str:
+def classify(interface: str, address: str) -> str:
     """Return who can reach an address, as far as it and its interface tell."""
     number = ipaddress.ip_address(address)
     if number.is_loopback:

@@ -218,9 +218,9 @@ class Transport(ABC):
 
     def _send_any(self, target: int, channel: int, message: Content) -> None:
         made = message() if callable(message) else message
-        self._send(target, channel, made if isinstance(made, Message) else self._joined(made))
+        self._send(target, channel, made if isinstance(made, Message) else self._concat(made))
 
-    def _joined(self, parts: Parts) -> Message:
+    def _concat(self, parts: Parts) -> Message:
         sizes = [memoryview(part).nbytes for part in parts]
         message = self.room(sum(sizes))
         message.start = message.end = self.headroom

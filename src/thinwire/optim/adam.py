@@ -20,12 +20,12 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from thinwire.data_parallel.averager import Averager, counted, work_dtype
+from thinwire.data_parallel.averager import Averager, read_count, work_dtype
 from thinwire.data_parallel.exchanges import Exchange, exchange_of_gradients
 from thinwire.data_parallel.exchanges.lowrank import total
 from thinwire.data_parallel.exchanges.requantized import EXACT
-from thinwire.data_parallel.reducer import FEEDBACK, check_seed, flat, peers_of
-from thinwire.data_parallel.synchronize import begin_alike, module_of
+from thinwire.data_parallel.reducer import FEEDBACK, check_seed, flat, make_peers
+from thinwire.data_parallel.synchronize import begin_alike, find_module
 from thinwire.network import Transport
 from thinwire.optim.registry import register_optimizer
 
@@ -103,7 +103,7 @@ class QuantizedAdam(Optimizer):
             raise ValueError(f"betas={betas} are not within 0 … 1, without 1")
         if not isinstance(warmup, int) or warmup < 1:
             raise ValueError(f"warmup={warmup!r}: the variance needs one exact step at least")
-        module = module_of(params)  # before the generator is empty
+        module = find_module(params)  # before the generator is empty
         super().__init__(
             params, {"lr": lr, "betas": betas, "eps": eps, "weight_decay": weight_decay}
         )
@@ -114,7 +114,7 @@ class QuantizedAdam(Optimizer):
             raise ValueError("there is no parameter that needs a gradient")
         momentum_exchange = exchange_of_gradients(spec)
         check_seed(seed)
-        self.peers = peers_of(group, transport, deadline)
+        self.peers = make_peers(group, transport, deadline)
         named = [(str(number), p.detach()) for number, p in enumerate(self._trained)]
         settings = {
             "warmup": warmup,
@@ -160,14 +160,14 @@ class QuantizedAdam(Optimizer):
                 loss = closure()
         with self.peers.shared():
             frozen = self._steps >= self.warmup
-            means = self._averaged(frozen)
+            means = self._average(frozen)
         self.skipped = means is None
         if means is not None:
             self._steps += 1
             self._move(means, frozen)
         return loss
 
-    def _averaged(self, frozen: bool) -> list[Tensor | None] | None:
+    def _average(self, frozen: bool) -> list[Tensor | None] | None:
         """Return the means over the ranks: of gradients in the warm-up, of momenta once the
         variance is frozen.
 
@@ -289,7 +289,7 @@ class QuantizedAdam(Optimizer):
         exchange_state = state.pop("exchange", None)
         if not isinstance(exchange_state, Mapping):
             raise ValueError("the state has no 'exchange': it was saved by another optimizer")
-        steps = counted(exchange_state, "steps")
+        steps = read_count(exchange_state, "steps")
 
         prepared_states = []
         for prefix, averager in (("compressed.", self._compressed), ("exact.", self._exact)):
@@ -297,7 +297,7 @@ class QuantizedAdam(Optimizer):
                 k.removeprefix(prefix): v for k, v in exchange_state.items() if k.startswith(prefix)
             }
             prepared_states.append((averager, averager.prepared(part)))
-        moments = self._checked(state.get("state", {}), steps)
+        moments = self._check_moments(state.get("state", {}), steps)
         super().load_state_dict(state)
         for parameter, tensors in moments.items():  # torch casts them to the parameters' dtype
             self.state[parameter] = {what: x.clone() for what, x in tensors.items()}
@@ -305,7 +305,7 @@ class QuantizedAdam(Optimizer):
             averager.adopt(prepared)
         self._steps = steps
 
-    def _checked(
+    def _check_moments(
         self, state: Mapping[int, Any], steps: int
     ) -> dict[nn.Parameter, dict[str, Tensor]]:
         """Return the moments that ``state`` has for each parameter; raises ValueError if they do

@@ -47,11 +47,11 @@ def centred_linear_backward(
     This is the backward pass of ``centred_linear``. ``grad`` is the output's gradient, as a
     ``Centred``.
     """
-    of_input = centred_linear(grad, _by_feature(weight))
-    of_weight = centred_linear(_by_feature(grad), _by_feature(x))
-    return of_input, of_weight, _by_feature(grad).offset.sum(1)
+    of_input = centred_linear(grad, _to_feature_rows(weight))
+    of_weight = centred_linear(_to_feature_rows(grad), _to_feature_rows(x))
+    return of_input, of_weight, _to_feature_rows(grad).offset.sum(1)
 
 
-def _by_feature(x: Centred) -> Centred:
+def _to_feature_rows(x: Centred) -> Centred:
     """[…, features] as [features, all others]."""
     return Centred(*(part.reshape(-1, part.shape[-1]).T for part in x))

@@ -20,11 +20,11 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
-from thinwire.data_parallel.averager import counted, seed_of
+from thinwire.data_parallel.averager import make_seed, read_count
 from thinwire.data_parallel.exchanges import Exchange, Peers
 from thinwire.data_parallel.exchanges.lowrank import total
 from thinwire.data_parallel.reducer import DEFAULT, check_seed
-from thinwire.data_parallel.synchronize import module_of
+from thinwire.data_parallel.synchronize import find_module
 from thinwire.network import Transport
 from thinwire.optim.means import Gradients, Means
 from thinwire.optim.registry import register_optimizer
@@ -73,7 +73,7 @@ class HALP(Optimizer):
         self.period, self.seed, self.steps = period and int(period), seed, 0
         self._noise = torch.Generator()
         self._means: Means | None = None
-        module = module_of(params)  # before the generator is empty
+        module = find_module(params)  # before the generator is empty
         grid = {"mu": mu, "bits": bits, "scale": scale, "rounding": rounding}
         super().__init__(
             params, {"lr": lr, "momentum": momentum, "weight_decay": weight_decay, **grid}
@@ -127,9 +127,9 @@ class HALP(Optimizer):
             changes = list(map(_difference, here, at_centre))
         if self._means is not None:
             changes = self._means.coded(changes)
-        self._noise.manual_seed(seed_of(self.seed, self.steps))
-        pairs = zip(self._grouped(), changes, strict=True)
-        moves = [(p, self._moved(p, change, group)) for (p, group), change in pairs]
+        self._noise.manual_seed(make_seed(self.seed, self.steps))
+        pairs = zip(self._list_params(), changes, strict=True)
+        moves = [(p, self._compute_next(p, change, group)) for (p, group), change in pairs]
         for parameter, (value, state) in moves:
             parameter.copy_(value)
             self.state[parameter].update(state)
@@ -139,7 +139,7 @@ class HALP(Optimizer):
     def _parameters(self) -> list[Tensor]:
         return [p for group in self.param_groups for p in group["params"]]
 
-    def _grouped(self) -> list[tuple[Tensor, Group]]:
+    def _list_params(self) -> list[tuple[Tensor, Group]]:
         return [(p, group) for group in self.param_groups for p in group["params"]]
 
     def _gradients(self, closure: Closure | None, name: str = "closure") -> tuple[Any, Gradients]:
@@ -175,15 +175,15 @@ class HALP(Optimizer):
         """Make the parameters the centre, and fit the grids to their full gradients."""
         if self._means is not None:
             grads = self._means.exact(grads)
-        pairs = zip(self._grouped(), grads, strict=True)
+        pairs = zip(self._list_params(), grads, strict=True)
         full = {p: g + group["weight_decay"] * p for (p, group), g in pairs if g is not None}
         # summed in an order that is the same on all machines, as the grids of replicas have to be
         squares = {
-            p: float(total(devices.in_float64(g).square().flatten())) for p, g in full.items()
+            p: float(total(devices.to_float64(g).square().flatten())) for p, g in full.items()
         }
         if not math.isfinite(of_all := sum(squares.values())):
             raise NonFiniteError("the full gradient is not finite; lower lr, or raise mu or bits")
-        for parameter, group in self._grouped():
+        for parameter, group in self._list_params():
             state = self.state[parameter]
             for outdated in ("centre", "full_gradient", "offset", "scale"):
                 state.pop(outdated, None)
@@ -194,7 +194,7 @@ class HALP(Optimizer):
                 norm = math.sqrt(of_all if group["scale"] == "global" else squares[parameter])
                 state["scale"] = norm / (group["mu"] * (2 ** (group["bits"] - 1) - 1))
 
-    def _moved(self, w: Tensor, change: Tensor | None, group: Group) -> tuple[Tensor, Group]:
+    def _compute_next(self, w: Tensor, change: Tensor | None, group: Group) -> tuple[Tensor, Group]:
         """Return a parameter's next value, and the updates of its state."""
         news: Group = {}
         state = self.state[w]
@@ -212,7 +212,7 @@ class HALP(Optimizer):
             return w, news
         wanted = direction * (-group["lr"] / scale)
         before = state.get("offset", 0) if centred else (w / scale).round_()
-        wanted = self._rounded(wanted, group["rounding"]).add_(before)
+        wanted = self._round(wanted, group["rounding"]).add_(before)
         reach = 2 ** (group["bits"] - 1)
         codes = wanted.clamp(-reach, reach - 1)
         if not torch.equal(codes, wanted):
@@ -223,7 +223,7 @@ class HALP(Optimizer):
         news["offset"] = codes.to(torch.int8 if group["bits"] <= 8 else torch.int16)
         return codes.mul_(scale).add_(state["centre"]), news
 
-    def _rounded(self, x: Tensor, rounding: str) -> Tensor:
+    def _round(self, x: Tensor, rounding: str) -> Tensor:
         if rounding == "nearest":
             return x.round_()
         noise = torch.rand(x.shape, dtype=x.dtype, device="cpu", generator=self._noise)
@@ -241,7 +241,7 @@ class HALP(Optimizer):
         """Continue from this rank's ``state_dict``; raises ValueError if it does not fit."""
         state = dict(state_dict)
         progress = state.pop("progress", {})
-        steps = counted(progress, "steps")
+        steps = read_count(progress, "steps")
         if self._means is not None:
             self._means.load_state_dict(progress)
         super().load_state_dict(state)

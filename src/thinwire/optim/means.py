@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from thinwire.data_parallel.averager import Averager
 from thinwire.data_parallel.exchanges import Exchange, exchange_of_gradients
 from thinwire.data_parallel.exchanges.requantized import EXACT
-from thinwire.data_parallel.reducer import flat, peers_of
+from thinwire.data_parallel.reducer import flat, make_peers
 from thinwire.data_parallel.synchronize import begin_alike
 from thinwire.network import Transport
 from thinwire.utils.errors import NonFiniteError
@@ -37,7 +37,7 @@ class Means:
         settings: Mapping[str, Any],
     ) -> None:
         exchange = exchange_of_gradients(spec)
-        self.peers, self._parameters = peers_of(*link), parameters
+        self.peers, self._parameters = make_peers(*link), parameters
         self._trained = [number for number, p in enumerate(parameters) if p.requires_grad]
         named = [(str(number), parameters[number].detach()) for number in self._trained]
         self._exact = Averager(named, self.peers, EXACT, seed, settings=settings)
@@ -47,13 +47,13 @@ class Means:
 
     def exact(self, tensors: Gradients) -> Gradients:
         """Return the means in the tensors' own precision (collective)."""
-        return self._averaged(self._exact, tensors)
+        return self._average(self._exact, tensors)
 
     def coded(self, tensors: Gradients) -> Gradients:
         """Return the means as the exchange gives them (collective)."""
-        return self._averaged(self._coded, tensors)
+        return self._average(self._coded, tensors)
 
-    def _averaged(self, averager: Averager, tensors: Gradients) -> Gradients:
+    def _average(self, averager: Averager, tensors: Gradients) -> Gradients:
         with self.peers.shared():
             averaged = averager.average(lambda n: flat(tensors[self._trained[n]]))
         averager.settle(averaged.finite)

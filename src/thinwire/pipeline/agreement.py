@@ -19,11 +19,11 @@ from thinwire.pipeline.request import (
     Request,
     context_digests,
     context_error,
+    copy_context,
     extras_error,
     input_error,
-    keys_of,
+    make_keys,
     row_lengths,
-    with_own_context,
 )
 from thinwire.pipeline.stage import PipelineStage
 
@@ -99,7 +99,7 @@ class Agreement:
     def plan(self, request: Request) -> StepPlan:
         """Return the plan of the step for which this rank was called (collective)."""
         self._failures.check()
-        request = with_own_context(request)
+        request = copy_context(request)
         announced = None if self._first is None else self._announcement(self._first, request)
         with self._failures.shared():
             announced = self._control.broadcast_header(announced, root=self._root)
@@ -162,7 +162,7 @@ class Agreement:
             if error is None and needed and missing:
                 error = f"plan {limits.schemes} needs context with {', '.join(missing)}"
             if error is None and request.context is not None:
-                error = self._context_error(request.context, *sizes_of(request))
+                error = self._context_error(request.context, *get_sizes(request))
             if error is not None:
                 return {"error": error}
             return header(request, self._unchanged_rows(first, request))
@@ -190,7 +190,7 @@ class Agreement:
         if not request.train or request.sample_ids is None:
             return None
         lengths = None if request.lengths is None else row_lengths(request.lengths).tolist()
-        keys = keys_of(request.sample_ids)
+        keys = make_keys(request.sample_ids)
         return self._frozen.known(first.inputs, request.inputs, keys, lengths, _texts(request))
 
     def _mismatch(self, header: dict[str, Any], request: Request) -> str | None:
@@ -202,7 +202,7 @@ class Agreement:
             )
         if ids is not None and not isinstance(ids, Tensor):
             return f"rank {self._rank} was given sample_ids that are not a tensor"
-        if ids is not None and header["ids"] not in (None, keys_of(ids)):
+        if ids is not None and header["ids"] not in (None, make_keys(ids)):
             return f"rank {self._rank} was given other sample_ids than the first stage's rank"
         if lengths is not None and header["lengths"] != row_lengths(lengths).tolist():
             return f"rank {self._rank} was given other lengths than the first stage's rank"
@@ -238,7 +238,7 @@ class Agreement:
         return self._frozen.changed() if request.train else None
 
 
-def sizes_of(request: Request) -> tuple[int, int | None]:
+def get_sizes(request: Request) -> tuple[int, int | None]:
     """Return the rows and positions of the first stage's inputs."""
     shape = request.inputs[0].shape
     return shape[0] if shape else 0, shape[1] if len(shape) > 1 else None
@@ -250,7 +250,7 @@ def header(request: Request, known: str | None) -> dict[str, Any]:
     ``known`` has a digit for each row, which is 1 if its input is the same as at the sample's last
     visit.
     """
-    rows, seq_len = sizes_of(request)
+    rows, seq_len = get_sizes(request)
     ids, following, lengths = request.sample_ids, request.next_ids, request.lengths
     return {
         "error": None,
@@ -258,8 +258,8 @@ def header(request: Request, known: str | None) -> dict[str, Any]:
         "codec": request.codec,
         "rows": rows,
         "seq_len": seq_len,
-        "ids": None if ids is None else keys_of(ids),
-        "next": None if following is None else keys_of(following),
+        "ids": None if ids is None else make_keys(ids),
+        "next": None if following is None else make_keys(following),
         "lengths": None if lengths is None else row_lengths(lengths).tolist(),
         **({"texts": texts} if (texts := _texts(request)) else {}),
         **({"shapes": [list(shape) for shape in request.shapes]} if request.shapes else {}),
@@ -269,7 +269,7 @@ def header(request: Request, known: str | None) -> dict[str, Any]:
         "dense": bool(request.dense),
         "measure": bool(request.measure),
         "context": context_digests(request.context),
-        "positions_of": _positions_of(request.inputs),
+        "positions_of": _list_positions(request.inputs),
     }
 
 
@@ -280,7 +280,7 @@ def _texts(request: Request) -> list[list[int]]:
     return [[size for size in row if size] for row in request.lengths.tolist()]
 
 
-def _positions_of(inputs: Sequence[Tensor]) -> list[int | None]:
+def _list_positions(inputs: Sequence[Tensor]) -> list[int | None]:
     """Return the number of positions of each input, or nothing for a single input, for which
     ``seq_len`` suffices."""
     lengths = [x.shape[1] if x.dim() > 1 else None for x in inputs]

@@ -74,7 +74,7 @@ class ChunkedHead:
         return logits if self._cap is None else torch.tanh(logits / self._cap) * self._cap
 
     @contextlib.contextmanager
-    def bypassed(self) -> Iterator[list[Tensor]]:
+    def bypass(self) -> Iterator[list[Tensor]]:
         """Collect the layer's inputs in a forward pass, and give it an input without positions
         instead."""
         taken: list[Tensor] = []

@@ -18,8 +18,8 @@ from torch.nn.parallel import DistributedDataParallel
 from thinwire.pipeline.ahead_schedule import AHEAD, ScheduleAhead1F1B
 from thinwire.pipeline.loss import adds_up
 from thinwire.pipeline.objective import Objective
-from thinwire.pipeline.torch_internals import loss_of as loss_of
-from thinwire.pipeline.torch_internals import microbatches_of as microbatches_of
+from thinwire.pipeline.torch_internals import get_loss_fn as get_loss_fn
+from thinwire.pipeline.torch_internals import get_microbatches as get_microbatches
 from thinwire.pipeline.torch_internals import missing
 from thinwire.pipeline.v_schedule import ScheduleV1F1B
 from thinwire.utils.errors import EngineError
@@ -235,7 +235,7 @@ def check_modules(name: str, modules: Sequence[nn.Module]) -> None:
             )
 
 
-def tied_of(modules: Iterable[nn.Module]) -> dict[str, nn.Parameter]:
+def find_tied(modules: Iterable[nn.Module]) -> dict[str, nn.Parameter]:
     """Return the parameters that modules declare as shared with other stages, by name.
 
     Raises ValueError if two modules have separate copies of one.
@@ -264,11 +264,11 @@ def schedule_name(schedule: Any) -> str:
 
 def has_mean_loss(schedule: Any) -> bool:
     """Return whether a step's loss is the mean over its micro-batches, not the sum."""
-    return schedule.scale_grads and not isinstance(loss_of(schedule), Objective)
+    return schedule.scale_grads and not isinstance(get_loss_fn(schedule), Objective)
 
 
 @contextlib.contextmanager
-def undivided(schedule: Any) -> Iterator[None]:
+def skip_division(schedule: Any) -> Iterator[None]:
     """Keep a schedule from dividing gradients inside the block.
 
     torch would divide everything that parameters have accumulated, including earlier steps, and

@@ -16,7 +16,7 @@ from safetensors.torch import load_file, save_file
 
 from thinwire.counters import link_name
 from thinwire.pipeline.link import EdgeEnd, LinkReceiver, LinkSender
-from thinwire.pipeline.references import COMPARE_EVERY, place_of, unequal
+from thinwire.pipeline.references import COMPARE_EVERY, get_place, unequal
 from thinwire.schemes import scheme
 from thinwire.schemes.prediction import Expectations, form_of
 from thinwire.utils.spec import respell_spec
@@ -54,7 +54,7 @@ class LearnedExpectations:
     def __init__(self, ends: Sequence[EdgeEnd]) -> None:
         links = [link for end in ends for link in end.links]
         self._held = [
-            _LearningEnd(place_of(link, index), link, state.learned)
+            _LearningEnd(get_place(link, index), link, state.learned)
             for link in links
             for index, state in link.states.items()
             if state.learned is not None
@@ -91,7 +91,7 @@ class LearnedExpectations:
         for end in self._held:
             tensors = end.state.state_dict()  # none, where nothing was learned yet
             on_host = {name: t.contiguous().cpu() for name, t in tensors.items()}
-            save_file(on_host, folder / _file_of(end.where))
+            save_file(on_host, folder / _name_file(end.where))
             written.append({**end.where, "scheme": str(end.link.scheme)})
         return written
 
@@ -110,7 +110,7 @@ class LearnedExpectations:
                 reasons[end.name] = f"saved for {entries[0]['scheme']}, not {end.link.scheme}"
             else:
                 try:
-                    end.read(folder / _file_of(end.where))
+                    end.read(folder / _name_file(end.where))
                 except (ValueError, OSError, SafetensorError) as error:
                     end.state.forget()
                     reasons[end.name] = str(error)
@@ -127,7 +127,7 @@ class LearnedExpectations:
             end.state.forget()
             tensor = {k: v for k, v in end.where.items() if k in _TENSOR}
             files = [
-                (entry["role"] != end.link.role, folder / _file_of(entry), entry["scheme"])
+                (entry["role"] != end.link.role, folder / _name_file(entry), entry["scheme"])
                 for folder, written in parts.items()
                 for entry in written
                 if all(entry[k] == v for k, v in tensor.items())
@@ -146,7 +146,7 @@ class LearnedExpectations:
         return reasons
 
 
-def _file_of(where: Mapping[str, Any]) -> str:
+def _name_file(where: Mapping[str, Any]) -> str:
     return "learned-{edge}-{direction}-{tensor}-{role}.safetensors".format(**where)
 
 

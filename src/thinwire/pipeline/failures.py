@@ -11,7 +11,7 @@ from thinwire.pipeline.gradients import Gradients
 from thinwire.pipeline.link import EdgeEnd
 from thinwire.pipeline.tied_rows import TiedRows
 from thinwire.utils.errors import LinkError, NonFiniteError
-from thinwire.utils.errors import reason_of as reason_of
+from thinwire.utils.errors import get_reason as get_reason
 
 _DRAIN_SECONDS = 1.0
 
@@ -51,8 +51,8 @@ class Failures:
         except BaseException as error:
             # after an error in a sender thread, this one only hears that its neighbour aborts
             in_threads = (end.outgoing.thread_error for end in self._ends)
-            origin = origin_of(next(filter(None, in_threads), error), self._rank)
-            kind, self.reason = reason_of(origin, self._rank)
+            origin = unwrap_error(next(filter(None, in_threads), error), self._rank)
+            kind, self.reason = get_reason(origin, self._rank)
             ends = (end.outgoing.abort for end in self._ends)
             aborts = [*ends, self._control.abort, self._gradients.abort]
             aborts += [] if self._tied_rows is None else [self._tied_rows.abort]
@@ -65,7 +65,7 @@ class Failures:
             raise
 
 
-def origin_of(error: BaseException, rank: int) -> BaseException:
+def unwrap_error(error: BaseException, rank: int) -> BaseException:
     """Return our own error inside one that torch's schedule has wrapped, else ``error`` itself."""
     cause: BaseException | None = error
     while cause is not None:

@@ -37,8 +37,8 @@ from thinwire.utils._torch_internals import (
     BatchNorm,
     Dropout,
     InstanceNorm,
+    get_version,
     is_wrapper_subclass,
-    version_of,
 )
 
 _LOG = logging.getLogger(__name__)
@@ -73,13 +73,13 @@ def doubt(stage: WatchedStage) -> str | None:
         if not _counts_changes(tensor):
             return f"{name!r} is not a plain tensor, whose changes can be detected"
     for name, module in stage.submod.named_modules():
-        reason = _doubt_of(module)
+        reason = _find_doubt(module)
         if reason is not None:
             return f"module {name!r} ({type(module).__name__}) {reason}"
     return None
 
 
-def _doubt_of(module: nn.Module) -> str | None:
+def _find_doubt(module: nn.Module) -> str | None:
     """Return why a module, without its children, may not be constant; None if it may."""
     if isinstance(module, DistributedDataParallel | FSDPModule):
         return "moves its parameters"
@@ -182,7 +182,7 @@ class Watch:
 
     def _look(self) -> dict[str, tuple[Tensor, int, int]]:
         return {
-            name: (t, version_of(t), t.data_ptr()) if _counts_changes(t) else (t, -1, -1)
+            name: (t, get_version(t), t.data_ptr()) if _counts_changes(t) else (t, -1, -1)
             for name, t in _tensors(self.stage.submod)
         }
 

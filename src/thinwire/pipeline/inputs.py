@@ -9,7 +9,7 @@ import xxhash
 from torch import Tensor
 
 from thinwire.pipeline.link.boundary import Boundary
-from thinwire.store import signed, unsigned
+from thinwire.store import to_signed, to_unsigned
 
 
 class Inputs:
@@ -46,7 +46,7 @@ class Inputs:
 
     def save(self) -> dict[str, Tensor]:
         """Return plain tensors for ``load``: int64 ``keys`` and ``hashes``."""
-        hashes = [signed(hash_) for hash_ in self._seen.values()]
+        hashes = [to_signed(hash_) for hash_ in self._seen.values()]
         return {
             "keys": torch.tensor(list(self._seen), dtype=torch.int64),
             "hashes": torch.tensor(hashes, dtype=torch.int64),
@@ -63,7 +63,7 @@ class Inputs:
         ):
             raise ValueError("it does not have a hash for each sample")
         pairs = zip(keys.tolist(), hashes.tolist(), strict=True)
-        self._seen = {key: unsigned(hash_) for key, hash_ in pairs}
+        self._seen = {key: to_unsigned(hash_) for key, hash_ in pairs}
 
 
 def _hashes(

@@ -29,7 +29,7 @@ from torch import Tensor, nn
 from thinwire.counters import LinkCounters, Timers
 from thinwire.frame import Direction
 from thinwire.network import Transport
-from thinwire.network.tls.group import transport_of
+from thinwire.network.tls.group import make_transport
 from thinwire.pipeline import engine, reports, state, uneven
 from thinwire.pipeline.agreement import Agreement, Limits, check_deadline, check_numbers
 from thinwire.pipeline.ahead_schedule import forwards_ahead
@@ -37,7 +37,7 @@ from thinwire.pipeline.assembly import Connector, Setup, compare, group_ranks, r
 from thinwire.pipeline.control import Control
 from thinwire.pipeline.expectations import LearnedExpectations
 from thinwire.pipeline.expectations import lines as learned_lines
-from thinwire.pipeline.failures import Failures, reason_of
+from thinwire.pipeline.failures import Failures, get_reason
 from thinwire.pipeline.frozen import Frozen
 from thinwire.pipeline.gradients import Gradients, Replicas, TensorShards
 from thinwire.pipeline.link.boundary import StepPlan
@@ -164,7 +164,7 @@ class Pipeline:
         self.schedule, self.stages, self.plan = schedule, list(stages), plan or Plan()
         self.max_grad_norm, self.seed = max_grad_norm, seed
         self.deadline, self._replicas = deadline, reducer
-        self.n_microbatches = engine.microbatches_of(schedule)
+        self.n_microbatches = engine.get_microbatches(schedule)
         check_numbers(window, seed, max_grad_norm)
         check_deadline(deadline)
         check_deadline(first_deadline)
@@ -173,15 +173,15 @@ class Pipeline:
         first = self.stages[0]
         self.rank: int = first.group_rank
         stage_ranks: dict[int, int] = dict(first.stage_index_to_group_rank)
-        self.transport = transport or transport_of(group_ranks(first.group), first_deadline)
+        self.transport = transport or make_transport(group_ranks(first.group), first_deadline)
         self.timers = Timers()
         self._first_stage = next((s for s in self.stages if s.is_first), None)
         self._last_stage = next((s for s in self.stages if s.is_last), None)
-        self._loss = engine.loss_of(schedule)
+        self._loss = engine.get_loss_fn(schedule)
         addresses = [0] if self.transport.in_process else range(first.group_size)
         self._control = Control(self.transport, self.rank, addresses, rank_names(stage_ranks))
         self._control.deadline = first_deadline
-        tied = engine.tied_of(s.submod for s in self.stages) if tied is None else tied
+        tied = engine.find_tied(s.submod for s in self.stages) if tied is None else tied
         self._setup = self._compare_rank_setups(schedule_name, tied, tied_rows, skip_frozen)
         rows = self._setup.max_rows * self.n_microbatches
         self._control.allow_rows(rows, 2 * sum(self._setup.outputs), self._setup.max_positions)
@@ -212,7 +212,7 @@ class Pipeline:
         name, first = engine.schedule_name(self.schedule), self.stages[0]
         engine.check_microbatches(name, first.num_stages, first.group_size, self.n_microbatches)
         engine.check_modules(name, [s.submod for s in self.stages])
-        warn_of_whole_logits(engine.loss_of(self.schedule), [s.submod for s in self.stages])
+        warn_of_whole_logits(engine.get_loss_fn(self.schedule), [s.submod for s in self.stages])
         return name
 
     def _share_tied_rows(self, name: str | None) -> TiedRows | None:
@@ -316,7 +316,7 @@ class Pipeline:
             mean_loss = engine.has_mean_loss(self.schedule)
             return compare(self._control, self.stages, self.plan, settings, tied, mean_loss)
         except LinkError as error:  # a ValueError is raised on all ranks anyway
-            self._control.abort(*reason_of(error, self.rank))
+            self._control.abort(*get_reason(error, self.rank))
             self.transport.drain(_DRAIN_SECONDS)
             raise
 
@@ -390,7 +390,7 @@ class Pipeline:
             columns = zip(*self._control.gather_setup(loaded), strict=True)
             ref_errors, input_errors, broken, prediction_errors, digests, tied_errors = columns
             self._frozen.conclude(-1 if stage is None else stage for stage in broken)
-            lines = state.without_references(
+            lines = state.explain_no_references(
                 {link: text for reasons in ref_errors for link, text in reasons.items()}
             )
             lines += [
@@ -492,7 +492,7 @@ class Pipeline:
 
     def link_reports(self) -> list[dict[str, Any]]:
         """Return all links' counters as plain numbers, the same on all ranks (collective)."""
-        return reports.of_links(self._all_gather_list([c.report() for c in self.link_counters()]))
+        return reports.list_links(self._all_gather_list([c.report() for c in self.link_counters()]))
 
     def fidelity_reports(self) -> list[dict[str, Any]]:
         """Return the compression error of every link in the last step (collective).
@@ -503,7 +503,7 @@ class Pipeline:
             One dictionary for each link, with ``edge``, ``direction``, ``relative_error``,
             ``cosine`` and ``outlier_ratio``.
         """
-        return reports.in_order(self._all_gather_list(reports.fidelity(self._ends)))
+        return reports.sort_links(self._all_gather_list(reports.fidelity(self._ends)))
 
     def reference_reports(self) -> list[dict[str, Any]]:
         """Return the number and size of the references of all links (collective).
@@ -681,7 +681,7 @@ class Pipeline:
             return self._agreement.plan(request)
         except ValueError as error:
             if self._replicas is not None:
-                self._replicas.abort(*reason_of(error, self.rank))
+                self._replicas.abort(*get_reason(error, self.rank))
             raise
 
     def eval(
@@ -803,7 +803,7 @@ class Pipeline:
         is_uneven = bool(plan.microbatches[0].widths)
         run = self.schedule.step if plan.train else self.schedule.eval
         with (
-            engine.undivided(self.schedule),
+            engine.skip_division(self.schedule),
             self._fuse_head_and_loss(),
             contextlib.ExitStack() as stack,
         ):

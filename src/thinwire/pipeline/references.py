@@ -129,7 +129,7 @@ class LinkReferences:
         """Every store with its link, and its place as JSON values."""
         for _, link in self.ends:
             for index, store in link.stores.items():
-                yield place_of(link, index), link, store
+                yield get_place(link, index), link, store
 
     @functools.cached_property
     def stores(self) -> list[tuple[str, ReferenceStore]]:
@@ -198,7 +198,7 @@ class LinkReferences:
             ram = _part(self.storage.ram, link.reference_bytes, total)
             disk = _part(self.storage.disk, link.reference_bytes, total)
             for index, store in link.stores.items():
-                file = rows_of(place_of(link, index))
+                file = name_rows(get_place(link, index))
                 share = None if ram is None else ram // len(link.stores)
                 limit = None if disk is None else disk // len(link.stores)
                 files = SlotFiles(folder, file, limit)
@@ -209,7 +209,7 @@ class LinkReferences:
     def acquire(self, plan: StepPlan, gather: Gather) -> None:
         """Load the references for the step into RAM, and compare them unless the last step did."""
         keys = plan.keys
-        with self._timed():
+        with self._count_time():
             for link, store in self._link_stores:
                 store.acquire(link.own_keys(keys), link.own_keys(plan.next_keys or ()))
         # The caller may have put the announced samples into another order.
@@ -220,7 +220,7 @@ class LinkReferences:
     def fetch(self, plan: StepPlan) -> None:
         """Start reading the references for the next step."""
         if plan.next_keys:
-            with self._timed():
+            with self._count_time():
                 for link, store in self._link_stores:
                     store.fetch(link.own_keys(plan.next_keys))
 
@@ -230,18 +230,18 @@ class LinkReferences:
             return {}
         for _, store in self.stores:
             store.settle()
-        return self._by_link(lambda link, store: f"{store.keys_digest(link.own_keys(keys)):x}")
+        return self._map_links(lambda link, store: f"{store.keys_digest(link.own_keys(keys)):x}")
 
     def report(self, plan: StepPlan) -> list[Any]:
         """Return this rank's part of a step's result: digests for the next step's samples, and at
         intervals for all."""
         self._steps += 1
-        with self._timed():
+        with self._count_time():
             all_digests = self._digests() if self._steps % COMPARE_EVERY == 0 else None
             return [self.keys_digest(plan.next_keys), all_digests]
 
     @contextlib.contextmanager
-    def _timed(self) -> Iterator[None]:
+    def _count_time(self) -> Iterator[None]:
         """Count the CPU time of the block as encoding."""
         start = time.thread_time()
         yield
@@ -249,9 +249,9 @@ class LinkReferences:
 
     def _digests(self) -> dict[str, list[str]]:
         """Return digests of all references, by link, one for each end on this rank."""
-        return self._by_link(lambda link, store: f"{store.digest():x}")
+        return self._map_links(lambda link, store: f"{store.digest():x}")
 
-    def _by_link(self, what: Callable[[End, ReferenceStore], str]) -> dict[str, list[str]]:
+    def _map_links(self, what: Callable[[End, ReferenceStore], str]) -> dict[str, list[str]]:
         """Return the results of ``what`` for the stores of shared links, by link, one for each end
         on this rank."""
         results: dict[str, list[str]] = {}
@@ -274,7 +274,7 @@ class LinkReferences:
         """Compare all references of all links, and drop those that differ; returns whether all were
         equal."""
         # the clocks too, as they decide on evictions
-        by_rank = gather([self._digests(), self._by_link(lambda link, store: f"{store.clock}")])
+        by_rank = gather([self._digests(), self._map_links(lambda link, store: f"{store.clock}")])
         unequal_clocks = unequal(clocks for _, clocks in by_rank)
         for name, link in self.ends:
             if name in unequal_clocks:
@@ -326,7 +326,7 @@ class LinkReferences:
         ends = [(name, link) for name, link in self.ends if name in links]
         for name, link in ends:
             own_lists.setdefault(name, []).append([what(link, s) for s in link.stores.values()])
-        by_link = _by_name(gather(own_lists))
+        by_link = _merge_ranks(gather(own_lists))
         for name, link in ends:
             first_end, second_end = by_link[name]
             places = {
@@ -390,12 +390,12 @@ class LinkReferences:
             self._lock.release()
 
 
-def rows_of(where: Mapping[str, Any]) -> str:
+def name_rows(where: Mapping[str, Any]) -> str:
     """Return the prefix of a store's file names."""
     return "{edge}-{direction}-{tensor}-{role}".format(**where)
 
 
-def place_of(link: End, index: int) -> dict[str, Any]:
+def get_place(link: End, index: int) -> dict[str, Any]:
     """Return the place of a store at a link's end, as JSON values."""
     return {
         "edge": link.place.edge,
@@ -409,7 +409,7 @@ def _part(total: int | None, weight: int, total_weight: int) -> int | None:
     return None if total is None else total * weight // max(total_weight, 1)
 
 
-def _by_name(by_rank: Iterable[dict[str, list[Any]]]) -> dict[str, list[Any]]:
+def _merge_ranks(by_rank: Iterable[dict[str, list[Any]]]) -> dict[str, list[Any]]:
     """Merge the ranks' lists by link."""
     merged: dict[str, list[Any]] = {}
     for lists in by_rank:
@@ -420,4 +420,4 @@ def _by_name(by_rank: Iterable[dict[str, list[Any]]]) -> dict[str, list[Any]]:
 
 def unequal(by_rank: Iterable[dict[str, list[str]]]) -> set[str]:
     """Return the links whose two ends reported different values."""
-    return {name for name, values in _by_name(by_rank).items() if len(set(values)) > 1}
+    return {name for name, values in _merge_ranks(by_rank).items() if len(set(values)) > 1}

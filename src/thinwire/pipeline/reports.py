@@ -9,14 +9,14 @@ from thinwire.counters import sum_reports
 from thinwire.pipeline.link import EdgeEnd
 
 
-def of_links(reports: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+def list_links(reports: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
     """Return the counters of each link in order, then those of tied rows and gradients, if any, and
     of control messages."""
     groups = [
         [report for report in reports if report["direction"] == kind]
         for kind in ("rows", "tied", "control")
     ]
-    links = in_order(report for report in reports if report["edge"] >= 0)
+    links = sort_links(report for report in reports if report["edge"] >= 0)
     return [*links, *(sum_reports(group) for group in groups if group)]
 
 
@@ -33,5 +33,5 @@ def fidelity(ends: Sequence[EdgeEnd]) -> list[dict[str, Any]]:
     ]
 
 
-def in_order(links: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
+def sort_links(links: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
     return sorted(links, key=lambda link: (link["edge"], link["direction"] != "forward"))

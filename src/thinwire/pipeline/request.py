@@ -13,7 +13,7 @@ import xxhash
 from torch import Tensor
 
 from thinwire.pipeline.link.boundary import Boundary
-from thinwire.store import signed
+from thinwire.store import to_signed
 
 MAX_PREFIX_ROWS = 8  # of a micro-batch
 
@@ -72,7 +72,7 @@ def input_error(
         return f"the first stage takes {len(boundaries)} inputs, {len(inputs)} were given"
     for boundary, x in zip(boundaries, inputs, strict=True):
         if not isinstance(x, Tensor) or x.is_meta:
-            return f"input {boundary.index} is {_kind_of(x)}; a tensor with values is needed"
+            return f"input {boundary.index} is {_name_kind(x)}; a tensor with values is needed"
     sizes = list(inputs[0].shape)
     rows = sizes[0] if sizes else 0
     if request.shapes is not None:
@@ -148,13 +148,13 @@ def context_error(context: Any, rows: int | None) -> str | None:
     if context is None:
         return None
     if not isinstance(context, Mapping):
-        return f"context must be a dictionary of tensors, not {_kind_of(context)}"
+        return f"context must be a dictionary of tensors, not {_name_kind(context)}"
     for name, tensor in context.items():
         what = f"context[{name!r}]"
         if not isinstance(name, str):
             return f"context has the name {name!r}; names are text"
         if not isinstance(tensor, Tensor) or tensor.is_meta:
-            return f"{what} is {_kind_of(tensor)}; int64 tensors by name are needed"
+            return f"{what} is {_name_kind(tensor)}; int64 tensors by name are needed"
         shape_fits = tensor.dim() in (1, 2) and rows in (None, tensor.shape[0])
         if str(tensor.dtype) != "torch.int64" or not shape_fits:
             return (
@@ -167,14 +167,14 @@ def context_error(context: Any, rows: int | None) -> str | None:
 def extras_error(extras: Any, rows: int) -> str | None:
     """Return an error message for the ``extras`` of ``rows`` rows, or None if they are valid."""
     if not isinstance(extras, Mapping | None):
-        return f"extras must be a dictionary of tensors, not {_kind_of(extras)}"
+        return f"extras must be a dictionary of tensors, not {_name_kind(extras)}"
     for name, tensor in (extras or {}).items():
         if not isinstance(tensor, Tensor) or tensor.is_meta or tensor.shape[:1] != (rows,):
             return f"extras[{name!r}] must be a tensor with {rows} rows, like the target"
     return None
 
 
-def with_own_context(request: Request) -> Request:
+def copy_context(request: Request) -> Request:
     """Return the request with a copy of its context on the host, where predictions are made; later
     changes of the inputs have no effect on it."""
     context = request.context
@@ -203,7 +203,7 @@ def _ids_error(what: str, ids: Any, rows: int | None) -> str | None:
         "each id"
     )
     if not isinstance(ids, Tensor) or ids.is_meta:
-        return f"{expected}, not {_kind_of(ids)}"
+        return f"{expected}, not {_name_kind(ids)}"
     shape_fits = ids.dim() == 1 or (ids.dim() == 2 and ids.shape[1] == 2)
     if str(ids.dtype) != "torch.int64" or not shape_fits or rows not in (None, ids.shape[0]):
         return f"{expected}, not {ids.dtype} of shape {tuple(ids.shape)}"
@@ -219,7 +219,7 @@ def _scale_error(loss_scale: Any) -> str | None:
     return f"loss_scale={loss_scale!r}: a finite number above 0, or None"
 
 
-def keys_of(ids: Tensor) -> list[int]:
+def make_keys(ids: Tensor) -> list[int]:
     """Return a key for each id, [rows] int64, or for each pair of an id and a seed, [rows, 2].
 
     A pair's key is a 64-bit hash of both, as a signed number.
@@ -228,7 +228,7 @@ def keys_of(ids: Tensor) -> list[int]:
         keys: list[int] = ids.tolist()
         return keys
     packed = [struct.pack("<2q", *pair) for pair in ids.tolist()]
-    return [signed(xxhash.xxh3_64_intdigest(pair)) for pair in packed]
+    return [to_signed(xxhash.xxh3_64_intdigest(pair)) for pair in packed]
 
 
 def row_lengths(lengths: Tensor) -> Tensor:
@@ -240,7 +240,7 @@ def _per_row_error(what: str, values: Any, rows: int) -> str | None:
     if values is None:
         return None
     if not isinstance(values, Tensor):
-        return f"{what} must be an int64 tensor of shape ({rows},), not {_kind_of(values)}"
+        return f"{what} must be an int64 tensor of shape ({rows},), not {_name_kind(values)}"
     if str(values.dtype) != "torch.int64" or values.shape != (rows,):
         return (
             f"{what} must be int64 of shape ({rows},), "
@@ -261,5 +261,5 @@ def _lengths_error(lengths: Any, sizes: Sequence[int]) -> str | None:
     return None
 
 
-def _kind_of(value: Any) -> str:
+def _name_kind(value: Any) -> str:
     return "a meta tensor" if isinstance(value, Tensor) else f"a {type(value).__name__}"

@@ -29,7 +29,7 @@ from thinwire.pipeline.torch_internals import (
     spare_buffers,
 )
 from thinwire.utils import devices
-from thinwire.utils._torch_internals import base_of
+from thinwire.utils._torch_internals import get_view_base
 from thinwire.utils.compatibility import Internal
 
 if TYPE_CHECKING:
@@ -369,7 +369,7 @@ class PipelineStage(pipelining.PipelineStage):
             self.tied_rows.after_backward(bwd_chunk_id)
         if self.next is not None:
             release_gradients(self)
-        if is_full and loss is not None and base_of(loss) is None:
+        if is_full and loss is not None and get_view_base(loss) is None:
             loss.detach_()  # The schedule keeps the losses, whose graphs would keep the inputs.
 
     def _can_split_backward(self, outputs: Sequence[Tensor]) -> bool:

@@ -16,7 +16,7 @@ from safetensors.torch import load_file, save_file
 from thinwire.counters import SUMS, LinkCounters, Tally, link_name
 from thinwire.data_parallel.exchanges import exchange
 from thinwire.pipeline.frozen import Frozen
-from thinwire.pipeline.references import LinkReferences, rows_of
+from thinwire.pipeline.references import LinkReferences, name_rows
 from thinwire.pipeline.tied import TiedGradients
 from thinwire.schemes import scheme
 from thinwire.store import checkpoint
@@ -101,7 +101,9 @@ def save_references(references: LinkReferences, folder: Path) -> list[dict[str, 
     written = []
     for where, link, store in references.placed:
         tensors = checkpoint.save(store)
-        save_file({key: tensor.cpu() for key, tensor in tensors.items()}, folder / _file_of(where))
+        save_file(
+            {key: tensor.cpu() for key, tensor in tensors.items()}, folder / _name_file(where)
+        )
         references.pin(_token(folder), store, tensors)
         written.append(
             {
@@ -120,10 +122,10 @@ def load_references(
 ) -> dict[str, str]:
     """Restore every end's references from ``save_references``; returns by link why some start
     without."""
-    by_place = {rows_of(entry): entry for entry in written}
+    by_place = {name_rows(entry): entry for entry in written}
     reasons = {}
     for where, link, store in references.placed:
-        entry = by_place.get(rows_of(where))
+        entry = by_place.get(name_rows(where))
         name = link_name(where["edge"], where["direction"])
         store.clear()
         if entry is None:
@@ -133,7 +135,7 @@ def load_references(
         else:
             try:
                 tensors = checkpoint.restore(
-                    store, load_file(folder / _file_of(where)), link.device
+                    store, load_file(folder / _name_file(where)), link.device
                 )
             except (ValueError, OSError, SafetensorError) as error:
                 reasons[name] = str(error)
@@ -149,11 +151,11 @@ def hold_references(
     references: LinkReferences, folder: Path, written: Sequence[Mapping[str, Any]]
 ) -> None:
     """Protect the rows that another checkpoint, in ``folder``, needs."""
-    places = set(map(rows_of, written))
+    places = set(map(name_rows, written))
     for where, _, store in references.placed:
-        if rows_of(where) in places:
+        if name_rows(where) in places:
             with contextlib.suppress(ValueError, OSError, SafetensorError):  # nothing can be read
-                tensors = checkpoint.hold(store, load_file(folder / _file_of(where)))
+                tensors = checkpoint.hold(store, load_file(folder / _name_file(where)))
                 references.pin(_token(folder), store, tensors)
 
 
@@ -213,7 +215,7 @@ class DroppedReferences(str):
     __slots__ = ()
 
 
-def without_references(reasons: Mapping[str, str]) -> list[str]:
+def explain_no_references(reasons: Mapping[str, str]) -> list[str]:
     """Return a line for each reason why links start without references; ``reasons`` by link."""
     links_of: dict[str, list[str]] = {}
     for link, reason in sorted(reasons.items()):
@@ -239,8 +241,8 @@ def restore_counters(counters: Sequence[LinkCounters], saved: Sequence[Mapping[s
             counter.add(before.pop(0))
 
 
-def _file_of(where: Mapping[str, Any]) -> str:
-    return f"link-{rows_of(where)}.safetensors"
+def _name_file(where: Mapping[str, Any]) -> str:
+    return f"link-{name_rows(where)}.safetensors"
 
 
 def _token(folder: Path) -> str:

@@ -55,7 +55,7 @@ class TiedGradients:
         owned = [tie for tie in self.ties if tie.owners[0] == self._control.rank]
         sent = 2 * sum(self.exchange.nbytes(tie.parameter.shape) for tie in owned)
         others = microbatches * sum(
-            link.scheme_of(boundary.index).row_nbytes(math.prod(boundary.shape), boundary.dtype)
+            link.get_scheme(boundary.index).row_nbytes(math.prod(boundary.shape), boundary.dtype)
             for end in ends
             for link in end.links
             for boundary in link.boundaries
@@ -105,7 +105,7 @@ class TiedGradients:
             grad = grad.to_dense() if grad.is_sparse else grad.contiguous()
             grad, averaging = grad.to(self._devices[tie.slot]), self._averagings.get(tie.slot)
             if averaging is None:
-                parameter.grad = devices.upload(_added(grad, peers, tie.slot), parameter.device)
+                parameter.grad = devices.upload(_sum_grads(grad, peers, tie.slot), parameter.device)
                 continue
             seed_text = f"{self._seed}:{step}:{tie.name}:{peers.rank}".encode()
             seed = int.from_bytes(hashlib.blake2b(seed_text, digest_size=8).digest(), "little") >> 1
@@ -143,7 +143,7 @@ class TiedGradients:
             peers.abort(kind, why)
 
 
-def _added(grad: Tensor, peers: Peers, bucket: int) -> Tensor:
+def _sum_grads(grad: Tensor, peers: Peers, bucket: int) -> Tensor:
     """Return the sum of the owners' uncompressed gradients, in the order of the owners."""
     round_ = peers.round(1, bucket, [grad.nbytes] * peers.size)
     payload = grad.view(-1).view(torch.uint8).cpu()

@@ -37,7 +37,7 @@ from thinwire.pipeline.stage import PipelineStage
 from thinwire.schemes.base import RAW
 from thinwire.utils import devices
 from thinwire.utils.background import Background
-from thinwire.utils.errors import FrameError, LinkError, NonFiniteError, reason_of
+from thinwire.utils.errors import FrameError, LinkError, NonFiniteError, get_reason
 
 # The rows and the gradients of a micro-batch have its number. These messages have the next ones.
 _STEP_IDS = CHANNELS_A_LINK
@@ -97,7 +97,7 @@ class _Messages:
         if (source, number) in self._posted:
             return
         address = self.control.addresses[source]
-        with self._explained("from", source):
+        with self._add_context("from", source):
             self._posted[source, number] = self.control.transport.post_receive(
                 address, self._channel + number, payload_bytes + _FRAME_BYTES
             )
@@ -126,12 +126,12 @@ class _Messages:
             return frame.build(place, [section])
 
         address = self.control.addresses[target]
-        with self._explained("to", target):
+        with self._add_context("to", target):
             self.control.transport.send(address, self._channel + number, encode, ready)
 
     def receive_rows(self, source: int, number: int, codec: Codec, like: Tensor) -> Tensor:
         """Return a tensor of the shape and dtype of ``like``, on the host."""
-        with self._received(source, number, self.control.deadline) as section:
+        with self._open_section(source, number, self.control.deadline) as section:
             expected = str(codec), like.dtype, tuple(like.shape)
             found = section.codec, section.dtype, section.shape
             if found != expected:
@@ -148,7 +148,7 @@ class _Messages:
         All values are below the limit of their line.
         """
         self.post(source, number, 4 * len(limits) * limits[0])
-        with self._received(source, number, timeout) as section:
+        with self._open_section(source, number, timeout) as section:
             shape = section.shape
             if section.dtype != torch.int32 or len(shape) != 2 or shape[0] != len(limits):
                 raise FrameError(f"{section.dtype} of shape {shape} is no list of rows")
@@ -176,11 +176,11 @@ class _Messages:
         return Place(self.control.run, self.step, number, self._edge, Direction.EXCHANGE)
 
     @contextlib.contextmanager
-    def _received(self, source: int, number: int, timeout: float) -> Iterator[Section]:
+    def _open_section(self, source: int, number: int, timeout: float) -> Iterator[Section]:
         """Yield the section of a posted receive. Errors inside the block blame its sender."""
         transport = self.control.transport
         handle = self._posted.pop((source, number))
-        with self._explained("from", source):
+        with self._add_context("from", source):
             start = time.perf_counter()
             data = transport.wait(handle, timeout)
             if timeout != _PATIENT_S:
@@ -193,7 +193,7 @@ class _Messages:
         transport.release(handle)
 
     @contextlib.contextmanager
-    def _explained(self, direction: str, other: int) -> Iterator[None]:
+    def _add_context(self, direction: str, other: int) -> Iterator[None]:
         try:
             yield
         except (TransportError, FrameError, ValueError) as error:
@@ -405,7 +405,7 @@ class _Owner(TiedRows):
                 rows = self._table.detach().index_select(0, ids.to(self._table.device))
                 self._send(self._root, _REQUEST, rows.cpu(), RAW)
         except Exception as error:
-            self.abort(*reason_of(error, self._rank))
+            self.abort(*get_reason(error, self._rank))
             raise
 
 

@@ -158,12 +158,12 @@ class ReorderedSchedule(schedules.ScheduleInterleaved1F1B):
         return [schedules._Action.from_str(action) for action in order]
 
 
-def microbatches_of(schedule: Any) -> int:
+def get_microbatches(schedule: Any) -> int:
     """Return the number of micro-batches of a schedule object."""
     return typing.cast(int, schedule._n_microbatches)
 
 
-def loss_of(schedule: Any) -> Any:
+def get_loss_fn(schedule: Any) -> Any:
     """Return the loss function of a schedule object."""
     return schedule._loss_fn
 

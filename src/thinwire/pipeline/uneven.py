@@ -18,7 +18,7 @@ from thinwire.pipeline.agreement import narrow_like_input
 from thinwire.pipeline.link.boundary import StepPlan
 from thinwire.pipeline.objective import Objective
 from thinwire.pipeline.stage import PipelineStage
-from thinwire.pipeline.torch_internals import loss_of, microbatches_of, replace_loss
+from thinwire.pipeline.torch_internals import get_loss_fn, get_microbatches, replace_loss
 from thinwire.utils import devices
 
 
@@ -42,7 +42,7 @@ def target_given(
     schedule: Any, plan: StepPlan, target: Tensor, extras: Mapping[str, Tensor]
 ) -> Iterator[Tensor]:
     """Let the loss take its rows of ``target`` and ``extras``, and yield the schedule's target."""
-    loss_fn = loss_of(schedule)
+    loss_fn = get_loss_fn(schedule)
     batch_widths = plan.positions_of or (plan.seq_len,)
     rows = [microbatch.rows for microbatch in plan.microbatches]
 
@@ -59,4 +59,4 @@ def target_given(
         return loss_fn(output, take_rows(target, number))
 
     with replace_loss(schedule, loss_by_number):
-        yield torch.arange(microbatches_of(schedule))
+        yield torch.arange(get_microbatches(schedule))

@@ -19,7 +19,7 @@ _TRANSFER_S = 1.5
 
 
 @functools.lru_cache(maxsize=16)
-def order_of(ranks: int, microbatches: int) -> tuple[tuple[str, ...], ...]:
+def make_order(ranks: int, microbatches: int) -> tuple[tuple[str, ...], ...]:
     """Return each rank's actions, in the form of ``OrderedSchedule.order``.
 
     Each rank does whatever it can do first, preferring backward passes and later stages. It starts
@@ -63,6 +63,6 @@ def order_of(ranks: int, microbatches: int) -> tuple[tuple[str, ...], ...]:
 
 
 class ScheduleV1F1B(OrderedSchedule):
-    """The schedule with the order of ``order_of``."""
+    """The schedule with the order of ``make_order``."""
 
-    order = staticmethod(order_of)
+    order = staticmethod(make_order)

@@ -54,7 +54,7 @@ def prepare_stage(
     return stage
 
 
-def arithmetic_of(stage: BuiltInStage) -> Arithmetic:
+def get_arithmetic(stage: BuiltInStage) -> Arithmetic:
     """Return how a stage computes after ``prepare_stage``."""
     arithmetic: Arithmetic = vars(stage)["arithmetic"]
     return arithmetic
@@ -73,20 +73,20 @@ def _wrap_forward(
 ) -> None:
     """Let a stage cast its inputs and outputs, and run under autocast while it is mixed."""
     forward = stage.forward
-    is_narrow = config.model.dtype == "bfloat16" and arithmetic_of(stage).is_converted
+    is_narrow = config.model.dtype == "bfloat16" and get_arithmetic(stage).is_converted
     sends_bf16 = is_narrow and stage.stage_index < config.num_stages - 1
     declared: Sequence[Tensor] = ()
     if sends_bf16 and model is not None:  # Some models keep a tensor in float32, as Mamba does.
         _, declared = model.meta_stage_io(stage.stage_index, config.num_stages, 1)
 
     def autocast() -> contextlib.AbstractContextManager[Any]:
-        arithmetic = arithmetic_of(stage)
+        arithmetic = get_arithmetic(stage)
         if not arithmetic.is_mixed:
             return contextlib.nullcontext()
         return torch.autocast(device.type, getattr(torch, arithmetic.dtype))
 
     def forward_with_casts(*inputs: Tensor, **kwargs: Any) -> Any:
-        arithmetic = arithmetic_of(stage)  # It changes if the run falls back from float16.
+        arithmetic = get_arithmetic(stage)  # It changes if the run falls back from float16.
         dtype = getattr(torch, arithmetic.dtype)
         if is_narrow:
             inputs = converting.cast_floats(inputs, dtype)
@@ -131,7 +131,7 @@ class Fallback:
 
     def __init__(self, config: Config, stages: Sequence[BuiltInStage], rank: int) -> None:
         self._config = config
-        self._stages = [stage for stage in stages if arithmetic_of(stage).dtype == "float16"]
+        self._stages = [stage for stage in stages if get_arithmetic(stage).dtype == "float16"]
         # Replicas that exchange gradients overflow together, and those with local steps do not.
         is_first_of_replica = rank % (config.ranks * config.parallel.tensor) == 0
         self._is_shown = rank == 0 or (is_first_of_replica and bool(config.parallel.sync_every))
@@ -148,7 +148,7 @@ class Fallback:
         self.is_pending = False
         self.is_done = True
         for stage in self._stages:
-            _set_arithmetic(stage, Arithmetic(is_converted=arithmetic_of(stage).is_converted))
+            _set_arithmetic(stage, Arithmetic(is_converted=get_arithmetic(stage).is_converted))
         if self._is_shown:
             _LOG.warning("note: %s, so the stages in float16 fall back to float32", cause)
         if self._config.parallel.data == 1:  # Other replicas need not be here, and can't wait.

@@ -39,7 +39,7 @@ from thinwire.schemes.base import (
     check_standalone,
     expect_sections,
 )
-from thinwire.schemes.rows import Space, as_rows, keys_of, lengths_at, rows_at, seeds_at
+from thinwire.schemes.rows import Space, get_keys, lengths_at, rows_at, seeds_at, to_rows
 from thinwire.schemes.value import Value, ValueReceiver
 from thinwire.store import ReferenceStore
 from thinwire.store import Visit as Mode
@@ -142,7 +142,7 @@ class _FeedbackSender(Sender):
 
     def begin_step(self, visits: Sequence[Visit], dense: bool = False) -> None:
         self._next, self._dropped = {}, []
-        microbatches = [(keys_of(visit), visit.lengths) for visit in visits]
+        microbatches = [(get_keys(visit), visit.lengths) for visit in visits]
         plan = self.store.plan(microbatches)
         self.store.begin(microbatches, plan)
         self._kept = [[m in (Mode.FIRST, Mode.AGAIN) for m in modes] for modes in plan.visits]
@@ -151,14 +151,14 @@ class _FeedbackSender(Sender):
     def encode(
         self, x: Tensor, microbatch: int, visit: Visit, out: Tensor | None = None
     ) -> list[Section]:
-        keys = keys_of(visit)
+        keys = get_keys(visit)
         kept = [row for row, is_kept in enumerate(self._kept[microbatch]) if is_kept]
         if self._dense:
             section = self.as_it_is(x, microbatch, visit, out)
             self._dropped += [keys[row] for row in kept]
             return [section]
         check_finite(x, self._codec, visit.valid)
-        values = as_rows(x)
+        values = to_rows(x)
         stored_lengths = self.store.lengths
         revisited = [row for row in kept if stored_lengths.get(keys[row]) == visit.lengths[row]]
         residual = torch.zeros(values.shape, device=values.device)
@@ -203,7 +203,7 @@ class _FeedbackSender(Sender):
         self.store.load_state_dict(state)
 
 
-def _coded(
+def _encode(
     coder: Codec, x: Tensor, visit: Visit, rows: Sequence[int], space: Space
 ) -> tuple[Tensor, Tensor]:
     """Encode ``rows`` of ``x`` [all rows, n]; return the payload and its decoded values."""
@@ -224,7 +224,7 @@ class _Sender(_FeedbackSender):
         space: Space,
     ) -> tuple[list[Section], Tensor]:
         total = saturated(values.to(torch.float32) + residual, values.dtype).to(values.dtype)
-        payload, sent = _coded(self._codec, total, visit, range(len(values)), space)
+        payload, sent = _encode(self._codec, total, visit, range(len(values)), space)
         section = Section(Kind.VALUE, str(self._codec), values.dtype, tuple(values.shape), payload)
         self.note_support(self._codec, section, microbatch, visit)
         return [section], sent
@@ -249,13 +249,13 @@ class _MixedSender(_FeedbackSender):
         first = [row for row in range(len(values)) if row not in revisited]
         sections = []
         if first:
-            payload, sent[first] = _coded(self._codec, values, visit, first, space)
+            payload, sent[first] = _encode(self._codec, values, visit, first, space)
             sections.append(self._section(Kind.VALUE, self._codec, values, first, payload))
         if later:
-            payload, value_part = _coded(self._half, values, visit, later, space)
+            payload, value_part = _encode(self._half, values, visit, later, space)
             sections.append(self._section(Kind.VALUE, self._half, values, later, payload))
             rest = saturated(residual, values.dtype).to(values.dtype)
-            payload, residual_part = _coded(self._half, rest, visit, later, space)
+            payload, residual_part = _encode(self._half, rest, visit, later, space)
             sections.append(self._section(Kind.RESIDUAL, self._half, values, later, payload))
             sent[list(later)] = _together(value_part, residual_part)
         return sections, sent

@@ -27,7 +27,7 @@ from thinwire.schemes.base import (
     check_finite,
     expect_sections,
 )
-from thinwire.schemes.rows import as_rows
+from thinwire.schemes.rows import to_rows
 from thinwire.schemes.value import Value
 from thinwire.utils.errors import FrameError
 
@@ -101,10 +101,10 @@ class _MaskSender(MaskEnd, Sender):
     ) -> list[Section]:
         if self._dense:
             return [self.as_it_is(x, microbatch, visit, out)]
-        coder, values = self._codec.values, as_rows(x)
+        coder, values = self._codec.values, to_rows(x)
         mask, kept = self._mask(microbatch, visit, values.shape[1])
         check_finite(x, self._name, visit.valid)
-        part, lengths = _gathered(values, mask.to(values.device), kept)
+        part, lengths = _gather(values, mask.to(values.device), kept)
         payload = coder.encode(part, len(part), lengths, visit.seeds, out)
         if self.measuring:
             decoded = coder.decode(payload, part.shape, x.dtype, len(part), lengths)
@@ -135,7 +135,7 @@ class _MaskReceiver(MaskEnd, Receiver):
         return y.view(shape)
 
 
-def _gathered(x: Tensor, mask: Tensor, kept: Sequence[int]) -> tuple[Tensor, list[int] | None]:
+def _gather(x: Tensor, mask: Tensor, kept: Sequence[int]) -> tuple[Tensor, list[int] | None]:
     """Return the values of ``x`` at ``mask`` as [rows, most kept], and lengths if they differ."""
     most = max(kept, default=0)
     part = x.new_zeros((len(kept), most))

@@ -12,14 +12,14 @@ from thinwire.codecs.base import within
 from thinwire.schemes.base import Visit, keys_digest
 
 
-def keys_of(visit: Visit) -> tuple[int, ...]:
+def get_keys(visit: Visit) -> tuple[int, ...]:
     """Return the visit's keys; raises ValueError if it has none."""
     if visit.keys is None:
         raise ValueError("the scheme needs sample_ids: pass them to Pipeline.step")
     return visit.keys
 
 
-def digest_of(visit: Visit, keys: Sequence[int]) -> int:
+def hash_keys(visit: Visit, keys: Sequence[int]) -> int:
     """Return the digest of some of the visit's keys, which is cached for all of them."""
     return visit.keys_digest if len(keys) == len(visit.lengths) else keys_digest(keys)
 
@@ -29,7 +29,7 @@ def keys_at(keys: Sequence[int], rows: Sequence[int]) -> Sequence[int]:
     return keys if len(rows) == len(keys) else [keys[r] for r in rows]
 
 
-def as_rows(x: Tensor) -> Tensor:
+def to_rows(x: Tensor) -> Tensor:
     """Reshape ``x`` [rows, …] to [rows, values]."""
     return x.detach().reshape(x.shape[0], math.prod(x.shape[1:]))
 

@@ -28,7 +28,7 @@ from thinwire.schemes.base import (
     expect_sections,
     limit_cache,
 )
-from thinwire.schemes.rows import as_rows
+from thinwire.schemes.rows import to_rows
 from thinwire.utils.errors import FrameError
 
 
@@ -110,7 +110,7 @@ class _ValueEnd(End):
 
     def _keep(self, microbatch: int, y: Tensor) -> None:
         if self.keeps:
-            self._transmitted[microbatch] = as_rows(y).to(torch.float32)
+            self._transmitted[microbatch] = to_rows(y).to(torch.float32)
 
     def foresee(
         self, microbatch: int, visit: Visit, shape: tuple[int, ...], dtype: torch.dtype

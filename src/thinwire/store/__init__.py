@@ -2,7 +2,7 @@
 
 from thinwire.store.background import Background
 from thinwire.store.plan import Members, StepVisits, Visit, plan_step
-from thinwire.store.reference import Reference, signed, unsigned
+from thinwire.store.reference import Reference, to_signed, to_unsigned
 from thinwire.store.references import ReferenceStore
 from thinwire.store.slots import SlotFiles
 from thinwire.store.tier import Tier
@@ -21,6 +21,6 @@ __all__ = [
     "Visit",
     "is_held",
     "plan_step",
-    "signed",
-    "unsigned",
+    "to_signed",
+    "to_unsigned",
 ]

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
-from thinwire.store.reference import signed, unsigned
+from thinwire.store.reference import to_signed, to_unsigned
 from thinwire.store.references import ReferenceStore
 from thinwire.store.slots import Slot, SlotFiles, slot_size
 
@@ -30,7 +30,7 @@ def save(store: ReferenceStore) -> dict[str, Tensor]:
     return {
         **store.table(references),
         "slots": torch.tensor(slots, dtype=torch.int64).reshape(-1, 2),
-        "hashes": torch.tensor([signed(h) for h in hashes], dtype=torch.int64),
+        "hashes": torch.tensor([to_signed(h) for h in hashes], dtype=torch.int64),
     }
 
 
@@ -57,7 +57,7 @@ def restore(
     store.tier.files.adopt(slots, live=True)
     references = store.fill(saved, [None] * len(slots))
     for reference, slot, hash_ in zip(references, slots, saved["hashes"].tolist(), strict=True):
-        reference.slot, reference.hash, reference.clean = slot, unsigned(hash_), True
+        reference.slot, reference.hash, reference.clean = slot, to_unsigned(hash_), True
     return saved
 
 

@@ -39,23 +39,23 @@ class Reference:
         """A 64-bit hash of the row's bytes; cached, else the row must be in RAM."""
         if self.hash is None:
             assert self.row is not None
-            self.hash = xxhash.xxh3_64_intdigest(bytes_of(self.row))
+            self.hash = xxhash.xxh3_64_intdigest(to_bytes(self.row))
         return self.hash
 
 
 _WRAP = 1 << 64
 
 
-def signed(hash_: int) -> int:
+def to_signed(hash_: int) -> int:
     """Convert a 64-bit hash to the signed number that an int64 tensor holds."""
     return hash_ - _WRAP * (hash_ >> 63)
 
 
-def unsigned(number: int) -> int:
-    """Convert the result of ``signed`` back to the hash."""
+def to_unsigned(number: int) -> int:
+    """Convert the result of ``to_signed`` back to the hash."""
     return number % _WRAP
 
 
-def bytes_of(row: Tensor) -> memoryview:
+def to_bytes(row: Tensor) -> memoryview:
     """Return a reference's bytes; a view if it is in host memory."""
     return row.cpu().view(torch.uint8).numpy().data

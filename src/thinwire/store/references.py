@@ -95,7 +95,7 @@ class ReferenceStore:
         """
         if self.tier is None:
             return
-        stored = self._stored(keys)
+        stored = self._list_stored(keys)
         needed = {reference.key for reference in stored}.union(following)
         self.tier.rest(self._used, needed)
         self.drop([reference.key for reference in self.tier.load(stored)])
@@ -103,9 +103,9 @@ class ReferenceStore:
     def fetch(self, keys: Iterable[int]) -> None:
         """Start reading the references of ``keys`` for the next step."""
         if self.tier is not None:
-            self.tier.fetch(self._stored(keys))
+            self.tier.fetch(self._list_stored(keys))
 
-    def _stored(self, keys: Iterable[int]) -> list[Reference]:
+    def _list_stored(self, keys: Iterable[int]) -> list[Reference]:
         """Return the stored references among ``keys``."""
         return [self._held[key] for key in keys if key in self._held]
 
@@ -130,7 +130,7 @@ class ReferenceStore:
         if self.members is not None:
             self.members.advance(microbatches, plan)
         if self.tier is not None:
-            self._used = self._stored({key for keys, _ in microbatches for key in keys})
+            self._used = self._list_stored({key for keys, _ in microbatches for key in keys})
 
     def put(
         self, keys: Sequence[int], rows: Sequence[Tensor], values: Sequence[int]

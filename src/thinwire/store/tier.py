@@ -20,7 +20,7 @@ from torch import Tensor
 
 from thinwire.codecs.reference_format import ReferenceFormat
 from thinwire.store.background import Background
-from thinwire.store.reference import Reference, bytes_of
+from thinwire.store.reference import Reference, to_bytes
 from thinwire.store.slots import Slot, SlotFiles
 
 #: The steps whose rows may be in RAM beside the resident ones: the last, which is being written,
@@ -111,7 +111,7 @@ class Tier:
         rows: list[Tensor | None] = []
         for slot, values, hash_ in sources:
             row = self.ref_format.empty(values)
-            view = bytes_of(row)
+            view = to_bytes(row)
             try:
                 complete = slot is not None and self.files.read(slot, view)
             except OSError:
@@ -182,7 +182,7 @@ class Tier:
         hashes = []
         for slot, row in work:
             assert slot is not None
-            view = bytes_of(row)
+            view = to_bytes(row)
             self.files.write(slot, view)
             self.traffic.written_bytes += len(view)
             hashes.append(xxhash.xxh3_64_intdigest(view))

@@ -13,8 +13,8 @@ import thinwire as tw
 from thinwire import ranks
 from thinwire.models import TextGenerator
 from thinwire.models.tracing.caches import describe_missing_cache
-from thinwire.models.tracing.cut_search import evaluating
-from thinwire.network.tls.group import transport_of
+from thinwire.models.tracing.cut_search import use_eval_mode
+from thinwire.network.tls.group import make_transport
 from thinwire.train.build import Run
 from thinwire.utils.console.screen import say
 from thinwire.utils.console.words import printable
@@ -74,7 +74,7 @@ class Answerer:
         if run.config.ranks == 1:
             self._transport = tw.MemoryTransport()
         else:
-            self._transport = transport_of(run.place.pipeline_ranks, self._timeout)
+            self._transport = make_transport(run.place.pipeline_ranks, self._timeout)
         stage: Any = run.stages[0]
         config = stage.model_config.get_text_config()
         #: The most tokens that a prompt and its answer may have.
@@ -91,7 +91,7 @@ class Answerer:
         generator = TextGenerator(stage, self._transport, "raw", deadline=self._timeout)
         rows = run.pipeline.tied_rows
         fresh_rows = contextlib.nullcontext() if rows is None else rows.generating()
-        with evaluating(stage), fresh_rows, contextlib.closing(generator):
+        with use_eval_mode(stage), fresh_rows, contextlib.closing(generator):
             if run.place.pipeline_rank == 0:
                 yield generator
             else:

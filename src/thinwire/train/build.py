@@ -22,7 +22,7 @@ from thinwire.config.plans import build_plan
 from thinwire.config.quantities import parse_link_latency, parse_link_rate
 from thinwire.models.activation_checkpointing import Checkpointing
 from thinwire.models.linear_attention import compile_kernels
-from thinwire.network.tls.group import transport_of
+from thinwire.network.tls.group import make_transport
 from thinwire.optim.registry import OptimizerSpec
 from thinwire.planning import precision
 from thinwire.planning.estimate import memory, storage
@@ -187,7 +187,7 @@ class Run:
         deadline = self.config.pipeline.first_deadline
         if not self.config.parallel.keep_going or place.replicas == 1:
             return contextlib.nullcontext()
-        everyone = transport_of([*range(place.world_size)], deadline)
+        everyone = make_transport([*range(place.world_size)], deadline)
         return ranks.surviving(everyone, place.world_size // place.replicas, deadline)
 
     def is_due(self, step: int, interval: int) -> bool:
@@ -430,7 +430,7 @@ def build_transports(
     if is_in_memory:
         inner = tw.MemoryTransport()
     else:
-        inner = transport_of(place.pipeline_ranks, config.pipeline.first_deadline)
+        inner = make_transport(place.pipeline_ranks, config.pipeline.first_deadline)
     rate = parse_link_rate(config.link)
     latency = parse_link_latency(config.link)
     emulated = None if rate is None else tw.EmulatedTransport(inner, rate, latency)
@@ -446,7 +446,7 @@ def build_transports(
 
 
 def _open_side_transport(base: tw.Transport, config: Config, members: list[int]) -> tw.Transport:
-    return share_emulated_link(transport_of(members, config.pipeline.first_deadline), base)
+    return share_emulated_link(make_transport(members, config.pipeline.first_deadline), base)
 
 
 def share_emulated_link(transport: tw.Transport, base: tw.Transport) -> tw.Transport:

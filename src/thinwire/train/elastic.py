@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from thinwire.data_parallel import ReplicaGroup
-from thinwire.data_parallel.averager import digest_of
+from thinwire.data_parallel.averager import hash_tensors
 from thinwire.train.build import Run, share_emulated_link
 from thinwire.train.checkpoint import weights
 from thinwire.train.place import Roster
@@ -96,7 +96,7 @@ def _sync_new_replicas(
     common = averages.common()
     tensors = common | run.replicas.buffers if common else run.replicas.tensors
     is_compared = averages.agrees and (status["is_new"] or group.rank == 0)
-    state = [status["step"], is_compared and digest_of((common or tensors).values())]
+    state = [status["step"], is_compared and hash_tensors((common or tensors).values())]
     statuses = group.gather(status | {"state": state})
     first = statuses[0]
     if not first["has_model"]:

@@ -20,7 +20,7 @@ import thinwire as tw
 from thinwire import ranks
 from thinwire.config.config import Config
 from thinwire.data_parallel import ReplicaGroup, averages_of
-from thinwire.data_parallel.averager import digest_of, square_of
+from thinwire.data_parallel.averager import hash_tensors, sum_squares
 from thinwire.data_parallel.averages import Replicating
 from thinwire.data_parallel.exchanges import Exchange, Local, exchange
 from thinwire.data_parallel.synchronize import average_buffers
@@ -284,8 +284,8 @@ class Replicas:
         before = [parameter.detach().clone() for parameter in self._parameters]
         self._average_tensors(self.tensors)
         pairs = list(zip(before, self._parameters, strict=True))
-        own_distance = sum(square_of(x - mean) for x, mean in pairs)
-        own_norm = sum(map(square_of, self._parameters))
+        own_distance = sum(sum_squares(x - mean) for x, mean in pairs)
+        own_norm = sum(map(sum_squares, self._parameters))
         squares_of_ranks = ranks.gather_json((own_distance, own_norm))
         squared_distance = sum(distance for distance, _ in squares_of_ranks)
         squared_norm = sum(norm for _, norm in squares_of_ranks)
@@ -359,7 +359,7 @@ class Replicas:
         """Whether the replicas have the same parameters, or need not have them (collective)."""
         if self.averages is None or not self.averages.agrees or self.averages.overlaps:
             return True
-        return len(set(self.gather(digest_of(self._parameters)))) == 1
+        return len(set(self.gather(hash_tensors(self._parameters)))) == 1
 
     def close(self) -> None:
         """Release the transport."""

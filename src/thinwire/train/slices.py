@@ -17,7 +17,7 @@ from torch import Tensor, nn
 import thinwire as tw
 from thinwire.config.config import Config
 from thinwire.config.quantities import parse_min_bytes
-from thinwire.data_parallel.averager import square_of
+from thinwire.data_parallel.averager import sum_squares
 from thinwire.data_parallel.synchronize import broadcast
 from thinwire.model_parallel.collective import RAW, Collective
 from thinwire.model_parallel.tensor import FORWARD, TensorGroup
@@ -65,7 +65,7 @@ class TensorParallelShards:
     def agree(self, stop: bool) -> tuple[float, bool]:
         """Return the squared norm of the sharded gradients, and whether any shard asks to stop."""
         grads = [p.grad for p in self._sliced if p.grad is not None]
-        square = sum(square_of(g) for g in grads)
+        square = sum(sum_squares(g) for g in grads)
         self.collective.peers.counters = self.collective.counter("control", RAW)
         squares, stops = zip(*self.collective.peers.tell([square, stop])(), strict=True)
         return math.fsum(squares), any(stops)

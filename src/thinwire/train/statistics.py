@@ -35,7 +35,7 @@ class _ChannelSums:
     def add(self, x: Tensor) -> None:
         """Add an input of the shape [rows, channels, …]."""
         over = [d for d in range(x.dim()) if d != 1]
-        wide = devices.in_float64(x.detach())
+        wide = devices.to_float64(x.detach())
         self.count += x.numel() // x.shape[1]
         self.total = self.total + wide.sum(over)
         self.squares = self.squares + wide.square().sum(over)

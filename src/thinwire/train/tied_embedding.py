@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from thinwire import ranks
 from thinwire.config.config import Config
-from thinwire.models.packing import as_tuple
+from thinwire.models.packing import to_tuple
 from thinwire.pipeline.tied_rows import list_constant_rows
 from thinwire.planning.estimate.work import example_inputs
 from thinwire.tasks.base import Model, filter_cross_rank_ties, find_row_tie, may_send_rows
@@ -77,7 +77,7 @@ def _try_lookup(
     try:
         inputs = example_inputs(short, index, config.num_stages, 1, device)
         inputs = [x if x.is_floating_point() else x.fill_(_TRIAL_TOKEN) for x in inputs]
-        outputs = as_tuple(stage.forward(*inputs))  # A call of the stage might compile it.
+        outputs = to_tuple(stage.forward(*inputs))  # A call of the stage might compile it.
         # The sum of a normalized output would have no gradient.
         loss = torch.stack([(y * torch.rand_like(y)).sum() for y in outputs if y.requires_grad])
         (gradient,) = torch.autograd.grad(loss.sum(), table, materialize_grads=True)

@@ -42,7 +42,7 @@ NEW_GROUP = "_new_process_group_helper"
 REGISTRIES = ("_modules", "_parameters", "_buffers", "_non_persistent_buffers_set")
 
 
-def children_of(module: nn.Module) -> dict[str, nn.Module | None]:
+def get_children(module: nn.Module) -> dict[str, nn.Module | None]:
     """Return the module's own registry of children, with empty places and repeated modules."""
     return module._modules
 
@@ -72,17 +72,17 @@ def forget_forward_hooks(module: nn.Module) -> None:
     module._forward_hooks = OrderedDict()
 
 
-def base_of(x: Tensor) -> Tensor | None:
+def get_view_base(x: Tensor) -> Tensor | None:
     """Return the tensor of which ``x`` is a view, or None if it is no view."""
     return x._base
 
 
-def version_of(x: Tensor) -> int:
+def get_version(x: Tensor) -> int:
     """Return how often ``x`` has been changed in place."""
     return x._version
 
 
-def uncompiled(module: Any) -> Any:
+def unwrap_compiled(module: Any) -> Any:
     """Return the module that ``torch.compile`` has wrapped, or ``module`` itself."""
     return getattr(module, "_orig_mod", module)
 

@@ -170,7 +170,7 @@ def has_bf16(device: torch.device) -> bool:
     return device.type == "xpu" and torch.xpu.is_bf16_supported(including_emulation=False)
 
 
-def fault_of(name: str) -> str:
+def find_fault(name: str) -> str:
     """Try a copy, and a small forward and backward pass, on the device ``name``.
 
     Returns:
@@ -221,7 +221,7 @@ def has_float64(device: torch.device) -> bool:
         return False
 
 
-def in_float64(x: Tensor) -> Tensor:
+def to_float64(x: Tensor) -> Tensor:
     """Return ``x`` in float64, on the host if its device lacks that dtype."""
     return (x if has_float64(x.device) else x.cpu()).double()
 
@@ -263,10 +263,10 @@ def download(tensors: Sequence[Tensor | None]) -> tuple[list[Tensor | None], tor
     copies = [None if x is None else x.detach().to(CPU, non_blocking=is_deferred) for x in tensors]
     if any(x is not None and not x.is_cpu and x.numel() for x in tensors):
         _uploading.clear()
-    return copies, _recorded(device) if is_deferred else None
+    return copies, _record_event(device) if is_deferred else None
 
 
-def _recorded(device: torch.device, timed: bool = False) -> torch.Event:
+def _record_event(device: torch.device, timed: bool = False) -> torch.Event:
     event = torch.Event(device, enable_timing=timed)
     event.record(torch.accelerator.current_stream(device))  # which need not be the current device
     return event
@@ -283,7 +283,7 @@ def upload(x: Tensor, device: torch.device) -> Tensor:
     return x.to(device, non_blocking=True)
 
 
-def moved(tensors: Sequence[Tensor | None], device: torch.device) -> Sequence[Tensor | None]:
+def move_all(tensors: Sequence[Tensor | None], device: torch.device) -> Sequence[Tensor | None]:
     """Return 1-D tensors, all of one device, on ``device``; a single copy moves them all."""
     present = [x for x in tensors if x is not None]
     if not present or present[0].device == device:
@@ -325,9 +325,9 @@ class Stopwatch:
         device = self._device
         if _times_events(device):
             self._collect()
-            start = _recorded(device, timed=True)
+            start = _record_event(device, timed=True)
             yield
-            self._events.append((start, _recorded(device, timed=True)))
+            self._events.append((start, _record_event(device, timed=True)))
             return
         began = time.perf_counter()
         yield
@@ -357,7 +357,7 @@ def _times_events(device: torch.device) -> bool:
     if device.type not in _WITH_EVENTS:
         return False
     try:
-        start, end = _recorded(device, timed=True), _recorded(device, timed=True)
+        start, end = _record_event(device, timed=True), _record_event(device, timed=True)
         end.synchronize()
         start.elapsed_time(end)
     except RuntimeError:  # not every driver can

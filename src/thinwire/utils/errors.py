@@ -57,7 +57,7 @@ def is_caused_by(error: BaseException | None, kind: type[BaseException]) -> bool
     return error is not None
 
 
-def reason_of(error: BaseException, rank: int) -> tuple[str, str]:
+def get_reason(error: BaseException, rank: int) -> tuple[str, str]:
     """Return (kind, text) of an error for the other ranks: ours unchanged, others by their first
     cause."""
     if isinstance(error, PeerAborted):

@@ -22,11 +22,11 @@ from thinwire.utils.hub_requests import (
     Retries,
     ask_briefly,
     forget_failures,
+    get_status,
     is_cdn_refusal,
     may_pass,
     raise_recent_failure,
     remember_failure,
-    status_of,
 )
 
 _SHORT_TIMEOUT_S = 5  # of a request whose answer the cache can replace
@@ -72,9 +72,9 @@ def _look_up_commit(model: str, revision: str) -> str | None:
         found = ask(timeout=_SHORT_TIMEOUT_S) if cached else ask_briefly(ask, is_needed=True)
         commit = found.commit_hash
     except Exception as error:  # noqa: BLE001  also what the client's HTTP library raises
-        commit = _commit_of(error) if _is_missing(error) else None  # An adapter has no such file.
+        commit = _get_commit(error) if _is_missing(error) else None  # An adapter has no such file.
         if cached and may_pass(error):
-            if status_of(error) != RATE_LIMITED:  # A file that is lacking is worth that wait.
+            if get_status(error) != RATE_LIMITED:  # A file that is lacking is worth that wait.
                 remember_failure(error)
             wrapping.to_stderr(
                 f"note: the hub is not available, so the cached commit {cached[:8]} of {model} "
@@ -130,7 +130,7 @@ def find_lacking(
     except Exception as error:
         if not _is_missing(error):
             raise
-        if is_commit(commit := _commit_of(error)):
+        if is_commit(commit := _get_commit(error)):
             _remember(model_folder(model) / ".no_exist" / commit / name, "")
         return None
 
@@ -187,7 +187,7 @@ def list_files(model: str, revision: str | None) -> list[str]:
         info = HfApi().model_info(model, revision=revision, timeout=_SHORT_TIMEOUT_S)
         names = [file.rfilename for file in info.siblings or ()]
     except Exception as error:  # noqa: BLE001  as above
-        if status_of(error) != 404:
+        if get_status(error) != 404:
             return []
         names = []
     if is_commit(revision):
@@ -212,10 +212,10 @@ def _is_missing(error: Exception) -> bool:
 
     # A mirror does not say which item is missing.
     others = errors.RepositoryNotFoundError | errors.RevisionNotFoundError
-    return status_of(error) == 404 and not (isinstance(error, others) or is_cdn_refusal(error))
+    return get_status(error) == 404 and not (isinstance(error, others) or is_cdn_refusal(error))
 
 
-def _commit_of(error: Any) -> str:
+def _get_commit(error: Any) -> str:
     return str(error.response.headers.get("X-Repo-Commit", ""))
 
 

@@ -23,8 +23,8 @@ from thinwire.utils.console import status_line, wrapping
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console
 from thinwire.utils.disk import patiently
-from thinwire.utils.hub_ranges import Piece, RangeCache, Span, count_bytes, read_pieces, size_of
-from thinwire.utils.hub_requests import Retries, status_of
+from thinwire.utils.hub_ranges import Piece, RangeCache, Span, count_bytes, get_size, read_pieces
+from thinwire.utils.hub_requests import Retries, get_status
 
 T = TypeVar("T")
 #: ``_Progress.show`` for one file. It ends a download that has been given up by raising.
@@ -109,9 +109,9 @@ class HubFile:
 
     def _count_lacking(self, spans: Sequence[Span] | None) -> int:
         if spans is None and self._needs_client:  # The client reuses no ranges.
-            return max(0, (self.size or 0) - self._arrived())
+            return max(0, (self.size or 0) - self._count_arrived())
         if spans is None:
-            spans = [(self._arrived(), self.size or 0)]
+            spans = [(self._count_arrived(), self.size or 0)]
         return count_bytes(self.ranges.find_gaps(spans))
 
     def _choose_spans(self) -> Sequence[Span] | None:
@@ -165,7 +165,7 @@ class HubFile:
             if content is not None:
                 return content
             download_files([dataclasses.replace(self, spans=(span,))])
-        whole = [Piece(0, size_of(path), path) for path in (self.blob, self.snapshot)]
+        whole = [Piece(0, get_size(path), path) for path in (self.blob, self.snapshot)]
         return read_pieces(whole, *span) or memoryview(b"")
 
     def download(self, tick: Tick) -> None:
@@ -177,7 +177,7 @@ class HubFile:
         from huggingface_hub import hf_hub_download
 
         if self.spans is not None:
-            with self._locked(tick):
+            with self._hold_lock(tick):
                 # The choice is made only now, since another rank may have fetched the rest.
                 if not self.is_cached and (spans := self._choose_spans()) is not None:
                     self._download_spans(spans, tick)
@@ -203,7 +203,7 @@ class HubFile:
         """Append to the file of a piece until it has all its bytes. Raises NoRanges."""
 
         def find_end() -> int:
-            return piece.start + size_of(piece.path)
+            return piece.start + get_size(piece.path)
 
         def append_once() -> None:
             start = find_end()
@@ -226,7 +226,7 @@ class HubFile:
             while find_end() < piece.stop:
                 _repeat(append_once, find_end, tick)
         except OSError as error:
-            if status_of(error) in (400, _BEYOND_THE_END):
+            if get_status(error) in (400, _BEYOND_THE_END):
                 raise NoRanges(self.name) from None
             raise
 
@@ -248,7 +248,7 @@ class HubFile:
         self.blob.parent.mkdir(parents=True, exist_ok=True)
         self.snapshot.parent.mkdir(parents=True, exist_ok=True)
         has_links = are_symlinks_supported(self.blob.parents[2])
-        with self._locked(tick):
+        with self._hold_lock(tick):
             if not self.is_cached:
                 # After a damaged download, the second attempt starts from nothing.
                 if not (self._complete(tick) or self._complete(tick)):
@@ -260,7 +260,7 @@ class HubFile:
                 self.snapshot.symlink_to(os.path.relpath(self.blob, self.snapshot.parent))
 
     @contextlib.contextmanager
-    def _locked(self, tick: Tick) -> Iterator[None]:
+    def _hold_lock(self, tick: Tick) -> Iterator[None]:
         """Hold the client's lock of the file, and show the progress of a process that has it."""
         from huggingface_hub.utils import WeakFileLock  # type: ignore[attr-defined]
 
@@ -273,23 +273,23 @@ class HubFile:
                 with contextlib.suppress(TimeoutError):
                     held.enter_context(WeakFileLock(lock, timeout=_POLL_S))
                     break
-                arrived = self._arrived(), self.ranges.list_pieces()
+                arrived = self._count_arrived(), self.ranges.list_pieces()
                 if arrived != seen:  # A process that is stuck must not count as progress.
                     tick()
                 seen = arrived
             yield
 
-    def _arrived(self) -> int:
+    def _count_arrived(self) -> int:
         """Return the bytes of the unfinished download."""
-        return size_of(self._beginning)
+        return get_size(self._beginning)
 
     def _complete(self, tick: Tick) -> bool:
         """Fetch the rest of the file. Returns False, and removes it, if it is damaged."""
-        if not self._arrived():
+        if not self._count_arrived():
             self.ranges.restart_beginning()
         has_ranges = self._join_pieces(tick)
-        _repeat(lambda: self._append(tick), self._arrived, tick)
-        if self.size in (None, self._arrived()) and self._has_digest(tick):
+        _repeat(lambda: self._append(tick), self._count_arrived, tick)
+        if self.size in (None, self._count_arrived()) and self._has_digest(tick):
             return True
         if has_ranges:
             wrapping.to_stderr(
@@ -309,7 +309,7 @@ class HubFile:
             for piece in pieces:
                 self._fill_piece(Piece(0, piece.start, self._beginning), tick)
                 with piece.path.open("rb") as source, self._beginning.open("ab") as file:
-                    source.seek(self._arrived() - piece.start)
+                    source.seek(self._count_arrived() - piece.start)
                     while block := source.read(_BLOCK):
                         file.write(block)
                         tick()
@@ -324,17 +324,17 @@ class HubFile:
 
     def _append(self, tick: Tick) -> None:
         """Make one request for the rest of the file."""
-        start = self._arrived()
+        start = self._count_arrived()
         if self.size is not None and start >= self.size:
             return
         try:
             with self._response(f"{start}-" if start else None) as response:
                 self._write(response, start, tick)
         except OSError as error:
-            if not start or status_of(error) != _BEYOND_THE_END:
+            if not start or get_status(error) != _BEYOND_THE_END:
                 raise
             return
-        if self._arrived() < (self.size or 0):
+        if self._count_arrived() < (self.size or 0):
             raise ConnectionError(f"{self.name} has ended early")
 
     def _write(self, response: Any, start: int, tick: Tick) -> None:

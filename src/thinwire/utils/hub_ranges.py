@@ -79,9 +79,9 @@ class RangeCache:
         with contextlib.suppress(FileNotFoundError):
             for path in self.folder.iterdir():
                 if path.name == "begun":
-                    pieces.append(Piece(0, size_of(self.beginning), self.beginning))
+                    pieces.append(Piece(0, get_size(self.beginning), self.beginning))
                 elif path.name.isdecimal():
-                    pieces.append(Piece(int(path.name), int(path.name) + size_of(path), path))
+                    pieces.append(Piece(int(path.name), int(path.name) + get_size(path), path))
         return sorted(piece for piece in pieces if piece.start < piece.stop)
 
     def find_gaps(self, spans: Iterable[Span]) -> list[Span]:
@@ -133,7 +133,7 @@ def count_bytes(spans: Iterable[Span]) -> int:
     return sum(stop - start for start, stop in spans)
 
 
-def size_of(path: Path) -> int:
+def get_size(path: Path) -> int:
     """Return the bytes of a file, or 0 if there is none."""
     try:
         return path.stat().st_size

@@ -51,7 +51,7 @@ class Retries:
 
     def wait_or_raise(self, error: Exception) -> None:
         """Wait before another request, unless ``error`` will last or has come too often."""
-        if status_of(error) == RATE_LIMITED:
+        if get_status(error) == RATE_LIMITED:
             seconds = _seconds_until_reset(error)
             self._limited_s += seconds
             if self._limited_s > 3 * _WINDOW_S:
@@ -113,14 +113,14 @@ def forget_failures() -> None:
     _FAILURES.clear()
 
 
-def status_of(error: BaseException) -> int | None:
+def get_status(error: BaseException) -> int | None:
     """Return the HTTP status of the hub's response, if there was one."""
     return getattr(getattr(error, "response", None), "status_code", None)
 
 
 def may_pass(error: BaseException) -> bool:
     """Return whether an error is one of the network, or of a hub that is down or busy."""
-    status = status_of(error)
+    status = get_status(error)
     if status is not None:
         return status in (408, RATE_LIMITED) or status >= 500
     # The client uses httpx or httpx2, depending on its release.
@@ -130,7 +130,7 @@ def may_pass(error: BaseException) -> bool:
 
 def is_cdn_refusal(error: Any) -> bool:
     """Return whether the hub has redirected a download, and its CDN has then refused it."""
-    return status_of(error) in (400, 401, 403, 404, 410) and bool(error.response.history)
+    return get_status(error) in (400, 401, 403, 404, 410) and bool(error.response.history)
 
 
 def _seconds_until_reset(error: Any) -> int:

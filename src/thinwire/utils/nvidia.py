@@ -133,11 +133,11 @@ def _advise(cards: Sequence[_Card], driver: int | None) -> str:
 
 
 def _list_cards() -> list[_Card]:
-    names = re.findall(r"^GPU \d+: (.+) \(UUID: ", _output_of("--list-gpus"), re.MULTILINE)
+    names = re.findall(r"^GPU \d+: (.+) \(UUID: ", _run_smi("--list-gpus"), re.MULTILINE)
     if not names:
         return []
     # Drivers before release 510 do not know this field.
-    table = _output_of("--query-gpu=name,compute_cap", "--format=csv,noheader")
+    table = _run_smi("--query-gpu=name,compute_cap", "--format=csv,noheader")
     rows = re.findall(r"^(.+), *(\d+)\.(\d)\s*$", table, re.MULTILINE)
     capabilities = {name: int(major + minor) for name, major, minor in rows}
     return [_Card(name, capabilities.get(name)) for name in names]
@@ -146,7 +146,7 @@ def _list_cards() -> list[_Card]:
 def _read_driver_cuda() -> int | None:
     """Return the major version of CUDA that the driver is for, if it tells that."""
     # Newer drivers write "CUDA UMD Version".
-    match = re.search(r"CUDA (?:UMD )?Version: *(\d+)\.\d+", _output_of())
+    match = re.search(r"CUDA (?:UMD )?Version: *(\d+)\.\d+", _run_smi())
     return int(match[1]) if match else None
 
 
@@ -159,7 +159,7 @@ def _hides_all(visible: str, count: int) -> bool:
     return not first.startswith(("GPU-", "MIG-"))
 
 
-def _output_of(*arguments: str) -> str:
+def _run_smi(*arguments: str) -> str:
     """Return what ``nvidia-smi`` prints, or nothing unless it succeeds in time."""
     program = shutil.which("nvidia-smi")
     if program is None:

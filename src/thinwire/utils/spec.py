@@ -206,7 +206,7 @@ def register(
         _check_class(cls, kind)
         key = _key(name, kind)
         taken = _REGISTRY[key].cls if key in _REGISTRY else cls
-        if _place_of(taken) != _place_of(cls) and not _REGISTRY[key].yields:
+        if _get_place(taken) != _get_place(cls) and not _REGISTRY[key].yields:
             raise ValueError(
                 f"the spec name {name!r} is taken by {taken.__qualname__} of {taken.__module__}"
             )
@@ -254,7 +254,7 @@ def _check_class(cls: Any, kind: Kind) -> None:
             raise ValueError(f"{cls.__name__} has no {name}, which every {kind} needs")
 
 
-def _place_of(cls: type) -> tuple[str, str]:
+def _get_place(cls: type) -> tuple[str, str]:
     return cls.__module__, cls.__qualname__
 
 
@@ -264,7 +264,7 @@ def names(kind: Kind | None = None) -> list[str]:
     return sorted(name.removeprefix(_OF_OPTIMIZERS) for name in found)
 
 
-def names_of(module: str) -> list[str]:
+def list_names(module: str) -> list[str]:
     """The names of the classes that ``module`` defines, as ``registered`` has them, sorted."""
     return sorted(n for n, entry in _REGISTRY.items() if entry.cls.__module__ == module)
 
@@ -275,7 +275,7 @@ def note(module: str, name: str) -> None:
     _NOTED.setdefault(module, []).append(name)
 
 
-def noted(module: str) -> list[str]:
+def list_noted(module: str) -> list[str]:
     """Return the names that ``note`` has recorded for ``module``."""
     return list(_NOTED.get(module, ()))
 
@@ -354,11 +354,11 @@ def parse(text: str, kind: Literal["optimizer"] | None = None) -> Any:
         raise SpecError(f"a spec is a string such as 'int4', not {type(text).__name__}")
     if len(text) > _MAX_LENGTH:
         raise SpecError(f"a spec of {len(text)} characters; at most {_MAX_LENGTH} are read")
-    return _parsed(text, kind)
+    return _parse_cached(text, kind)
 
 
 @functools.lru_cache(maxsize=1024)
-def _parsed(text: str, kind: Literal["optimizer"] | None) -> Any:
+def _parse_cached(text: str, kind: Literal["optimizer"] | None) -> Any:
     """Parse a spec string. Results are frozen, so that all callers can share them."""
     reader = _Reader("".join(text.split()), text, kind)
     value = reader.spec([])
@@ -381,7 +381,7 @@ def respell_spec(text: str, read: Callable[[str], object] = parse) -> str:
 
 def forget() -> None:
     """Clear the cache, so that specs are parsed from scratch, as in another process."""
-    _parsed.cache_clear()
+    _parse_cached.cache_clear()
 
 
 class _Reader:

@@ -62,10 +62,10 @@ def activate_with_values(activate, device):
     return activate(device)
 
 
-@wraps("thinwire.utils.devices", "fault_of")
-def try_device_with_floats(fault_of, name):
+@wraps("thinwire.utils.devices", "find_fault")
+def try_device_with_floats(find_fault, name):
     enter_mode().has_floats = True  # The trial has a process of its own.
-    return fault_of(name)
+    return find_fault(name)
 
 
 @wraps("thinwire.models.widening", "_check_bitsandbytes")

@@ -199,7 +199,10 @@ def test_earlier_rules_keep_their_tokens(tmp_path: Path) -> None:
 def test_only_a_completion_counts(
     tmp_path: Path, prompt: Any, answer: Any, whole: str, counted: str
 ) -> None:
-    ours, content = Tokenizer(saved(tmp_path)), conversations.exchange(prompt, answer, marked=True)
+    ours, content = (
+        Tokenizer(saved(tmp_path)),
+        conversations.make_exchange(prompt, answer, marked=True),
+    )
     assert ours.hf.decode(tokens(ours, content, "completion", True)[0]) == whole
     assert learned(ours, content, "completion", True) == counted
 

@@ -57,9 +57,9 @@ def read(path):
 def test_each_file_is_read_once_and_from_any_folder(home, monkeypatch):
     path = join_data_paths([*NAMES, "./a.jsonl", str(home / NAMES[2]), "one-*.jsonl"])
     assert [record.path for record in read(path)] == NAMES
-    stored = files.absolute(path)
+    stored = files.to_absolute(path)
     assert len(read(stored)) == len(NAMES)
-    stored = files.absolute(join_data_paths(NAMES))
+    stored = files.to_absolute(join_data_paths(NAMES))
     monkeypatch.chdir(home.parent)
     assert [Path(record.path).name for record in read(stored)] == NAMES
 

@@ -49,7 +49,7 @@ class PicturePart:
     sources: frozenset[str] = frozenset()
 
     @classmethod
-    def of_files(cls, files: Sequence[tuple[str, File]]) -> PicturePart:
+    def from_files(cls, files: Sequence[tuple[str, File]]) -> PicturePart:
         """Return the split with these pairs of a label and an image file."""
         labels = [label for label, _ in files]
         sources = unite_sets(file.sources for _, file in files)
@@ -86,7 +86,7 @@ def check_train(path: str, parts: Container[Part]) -> None:
         raise DataError(f"{path} has nothing to train on, only validation or test splits")
 
 
-def _pillow() -> Any:
+def _import_pillow() -> Any:
     """Pillow's module of images."""
     try:
         return importlib.import_module("PIL.Image")
@@ -97,12 +97,12 @@ def _pillow() -> Any:
 
 
 @functools.cache
-def _formats() -> tuple[tuple[str, ...], tuple[str, ...], frozenset[str]]:
+def _list_formats() -> tuple[tuple[str, ...], tuple[str, ...], frozenset[str]]:
     """All formats that Pillow reads, those that it knows surely by their first bytes, and the
     endings of all."""
     with contextlib.suppress(ImportError):
         importlib.import_module("pillow_heif").register_heif_opener()
-    image = _pillow()
+    image = _import_pillow()
     image.init()
     usual = ("PNG", "JPEG")  # first, as they are tried in this order
     every = (*usual, *(name for name in image.ID if name not in (*usual, *_FOREIGN)))
@@ -114,16 +114,16 @@ def _formats() -> tuple[tuple[str, ...], tuple[str, ...], frozenset[str]]:
     )
 
 
-def opened(stream: BinaryIO, formats: Sequence[str] | None = None) -> Any:
+def open_image(stream: BinaryIO, formats: Sequence[str] | None = None) -> Any:
     """An image of Pillow, whose format its content tells."""
     file = stream if stream.seekable() else io.BytesIO(stream.read())
-    every = formats or _formats()[0]
+    every = formats or _list_formats()[0]
     if "HEIF" not in every and _HEIF.match(file.read(12)):
         raise DataError("it is a HEIC image, which needs pillow-heif: pip install pillow-heif")
     file.seek(0)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # of its size, which its reader bounds
-        return _pillow().open(file, formats=every)
+        return _import_pillow().open(file, formats=every)
 
 
 def is_called_one(file: File) -> bool:
@@ -135,12 +135,12 @@ def is_called_one(file: File) -> bool:
 def is_picture(file: File) -> bool:
     """Return whether a file is an image: by its ending, so that a damaged one is not skipped, or
     else by its content."""
-    _pillow()
-    _, sure, endings = _formats()
+    _import_pillow()
+    _, sure, endings = _list_formats()
     if file.ending in endings:
         return True
     try:
-        with file.start() as stream, opened(stream, sure):
+        with file.start() as stream, open_image(stream, sure):
             return True
     except DataError as error:
         raise DataError(f"{file.name}: {error}") from None

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from thinwire.data import files, labels, places, tables
-from thinwire.data.columns import plain
-from thinwire.data.images.image_files import Picture, PicturePart, Pictures, check_train, opened
+from thinwire.data.columns import fold_name
+from thinwire.data.images.image_files import Picture, PicturePart, Pictures, check_train, open_image
 from thinwire.data.rules import RULES
 from thinwire.data.splits import Part
 from thinwire.data.table import LeftOut, Table, unite_sets
@@ -27,11 +27,16 @@ def find(
 
     ``label``: the column with their classes, None to find it.
     """
-    contents, root = tables.read(path, None, False, rules, validating), files.roots(path, rules)
-    named = places.parts_of_tables([places.below(t.path, root) for t in contents.tables], rules)
+    contents, root = (
+        tables.read(path, None, False, rules, validating),
+        files.strip_to_roots(path, rules),
+    )
+    named = places.find_table_splits(
+        [places.split_below(t.path, root) for t in contents.tables], rules
+    )
     rows_of: dict[Part, list[_Rows]] = {}
     for table, by_name in zip(contents.tables, named, strict=True):
-        if rows := _rows(table, label):
+        if rows := _find_rows(table, label):
             is_trained = len(contents.tables) == 1 or table.part == "train"
             part = table.split or (None if is_trained else by_name) or "train"
             rows_of.setdefault(part, []).append(rows)
@@ -49,10 +54,10 @@ def find(
         left_out += [LeftOut(f"the column '{n}' of {part}", "not used", len(read)) for n in unused]
         if kept:
             sources = unite_sets(rows.table.sources for rows in every)
-            parts[part] = PicturePart(kept, functools.partial(_pictures, every), sources)
+            parts[part] = PicturePart(kept, functools.partial(_iter_images, every), sources)
     check_train(path, parts)
     names = next((rows.names for rows in rows_of["train"] if rows.names), None)
-    classes = tuple(names or labels.ordered(parts["train"].labels))
+    classes = tuple(names or labels.sort_names(parts["train"].labels))
     for part, pictures in parts.items():
         if others := {*pictures.labels} - {*classes}:
             raise DataError(f"{path}: class '{min(others)}' of the {part} split is not trained on")
@@ -74,35 +79,35 @@ class _Rows:
         """The class of each row, None where it has none."""
         for place, row in self.table.rows():
             try:
-                yield labels.spelled(row[self.label], self.names)
+                yield labels.to_text(row[self.label], self.names)
             except ValueError as error:
                 raise DataError(f"{self.table.path} {place}: '{self.label}' {error}") from None
 
 
-def _pictures(found: Iterable[_Rows]) -> Iterator[Picture]:
+def _iter_images(found: Iterable[_Rows]) -> Iterator[Picture]:
     for rows in found:
         for place, row in rows.table.rows():
-            if labels.spelled(row[rows.label], rows.names) is None:
+            if labels.to_text(row[rows.label], rows.names) is None:
                 continue
-            where, content = f"{rows.table.path} {place}", _bytes(row[rows.image])
+            where, content = f"{rows.table.path} {place}", _get_bytes(row[rows.image])
             if content is None:
                 raise DataError(f"{where}: '{rows.image}' has no image in it")
             yield Picture(where, functools.partial(io.BytesIO, content))
 
 
-def _bytes(value: Any) -> bytes | None:
+def _get_bytes(value: Any) -> bytes | None:
     """The file of an image, as the datasets library stores it, or as bytes alone."""
     value = value.get("bytes") if isinstance(value, dict) else value
     return value if isinstance(value, bytes) else None
 
 
-def image_column(table: Table) -> str | None:
+def find_image_column(table: Table) -> str | None:
     """The column with images, None where a table has none."""
     _, first = next(table.rows(), ("", {}))
     for name, value in first.items():
-        if content := _bytes(value):
+        if content := _get_bytes(value):
             try:
-                with opened(io.BytesIO(content)):
+                with open_image(io.BytesIO(content)):
                     return name
             except DataError:
                 raise
@@ -111,13 +116,13 @@ def image_column(table: Table) -> str | None:
     return None
 
 
-def _rows(table: Table, given: str | None) -> _Rows | None:
+def _find_rows(table: Table, given: str | None) -> _Rows | None:
     """The columns of a table that has images."""
-    image = image_column(table)
+    image = find_image_column(table)
     if image is None:
         return None
     others = [name for name in table.columns if name != image]
-    usual = [name for known in _LABELS for name in others if plain(name) == known]
+    usual = [name for known in _LABELS for name in others if fold_name(name) == known]
     named = [given] if given in others else [*usual, *(n for n in table.classes if n in others)]
     label = next(iter(named or others), None)
     if label is None or (not named and len(others) > 1) or given not in (None, label):

@@ -16,7 +16,7 @@ from pathlib import PurePosixPath
 from thinwire.data import columns, files, labels, places, tables
 from thinwire.data.files import File, LeftOver
 from thinwire.data.images.image_files import PicturePart, Pictures, Placed, check_train
-from thinwire.data.splits import Part, part_of
+from thinwire.data.splits import Part, find_split
 from thinwire.data.table import Table
 from thinwire.utils.errors import DataError
 
@@ -34,7 +34,7 @@ _SEPARATORS = re.compile(r"[/\\]+")
 
 def has_metadata(beside: Iterable[File]) -> bool:
     """Return whether a ``metadata.*`` label file exists. It takes precedence over folder names."""
-    return any(_stem(file) == "metadata" and file.ending in _ENDINGS for file in beside)
+    return any(_get_stem(file) == "metadata" and file.ending in _ENDINGS for file in beside)
 
 
 def find(
@@ -50,54 +50,56 @@ def find(
     ``label`` is the column with the classes, or None to detect it. An image's split comes from its
     row, else from its folder, else from the name of the table.
     """
-    index, folders = _Index(file for _, file in found), _splits(found, rules)
+    index, folders = _Index(file for _, file in found), _find_splits(found, rules)
     kept: dict[Part, dict[str, tuple[str, File]]] = defaultdict(dict)
     used: dict[str, None] = {}
     sources: set[str] = set()
-    lists, root = [*_tables(beside, left)], files.roots(path, rules)
-    by_name = places.parts_of_tables([places.below(table.path, root) for table in lists], rules)
+    lists, root = [*_iter_tables(beside, left)], files.strip_to_roots(path, rules)
+    by_name = places.find_table_splits(
+        [places.split_below(table.path, root) for table in lists], rules
+    )
     for table, named in zip(lists, by_name, strict=True):
         rows = [row for _, row in itertools.islice(table.rows(), _HEAD)]
-        column = _file_column(table, rows, index)
+        column = _find_file_column(table, rows, index)
         if column is None:
             continue
         others = [name for name in table.columns if name != column]
-        has_label = label is None or columns.plain(label) in map(columns.plain, others)
-        classes = columns.of_classes(others, rows, label, table.path) if has_label else None
+        has_label = label is None or columns.fold_name(label) in map(columns.fold_name, others)
+        classes = columns.find_class_column(others, rows, label, table.path) if has_label else None
         if classes is None:
             left.add(table.path, "no column with classes")
             continue
         used |= dict.fromkeys(table.columns)
-        parts = columns.of_parts(others, rows)
+        parts = columns.find_split_column(others, rows)
         sources.update(table.sources)
         names = table.classes.get(classes)
-        labelled = [row for row in rows if labels.spelled(row[classes], names) is not None]
-        if 2 * len(_images_in(labelled, column, index)) <= len(rows):
+        labelled = [row for row in rows if labels.to_text(row[classes], names) is not None]
+        if 2 * len(_list_images(labelled, column, index)) <= len(rows):
             # Without the images that have no label, the column would not be recognised.
-            sources.update(*(file.sources for file in _images_in(rows, column, index)))
+            sources.update(*(file.sources for file in _list_images(rows, column, index)))
         for _, row in table.rows():
             file = index.file(row[column], named)
-            name = labels.spelled(row[classes], names)
+            name = labels.to_text(row[classes], names)
             if file is None or name is None:
                 why = "no picture" if file is None else "no label"
                 left.add(f"{table.path} {row[column]}", why)
                 continue
-            own = parts and part_of(str(row[parts]))
+            own = parts and find_split(str(row[parts]))
             part = file.part or own or folders[file.name] or named or "train"
             kept[part].setdefault(file.name, (name, file))
     if not kept:
         return None
     check_train(path, kept)
-    pictures = _classified(kept, found, tuple(used), left)
+    pictures = _build_splits(kept, found, tuple(used), left)
     # A table is recognised by the images of all splits, also of one that is replaced later.
     train = dataclasses.replace(pictures.parts["train"], sources=pictures.sources | sources)
     return dataclasses.replace(pictures, parts={**pictures.parts, "train": train})
 
 
-def in_names(found: Sequence[Placed], left: LeftOver, rules: int) -> Pictures | None:
+def label_by_names(found: Sequence[Placed], left: LeftOver, rules: int) -> Pictures | None:
     """Images whose names are that of their class and a number; None where they are not."""
     kept: dict[Part, dict[str, tuple[str, File]]] = defaultdict(dict)
-    folders = _splits(found, rules)
+    folders = _find_splits(found, rules)
     for _, file in found:
         part = folders[file.name] or "train"
         if match := _NUMBERED.fullmatch(PurePosixPath(file.name).stem):
@@ -107,11 +109,11 @@ def in_names(found: Sequence[Placed], left: LeftOver, rules: int) -> Pictures | 
     counts = Counter(name for name, _ in kept["train"].values())
     if len(counts) < 2 or min(counts.values()) < 2 or any(map(_CAMERAS.fullmatch, counts)):
         return None
-    pictures = _classified(kept, found, (), left)
+    pictures = _build_splits(kept, found, (), left)
     return dataclasses.replace(pictures, notes=("the classes are in the names of the images",))
 
 
-def _classified(
+def _build_splits(
     kept: dict[Part, dict[str, tuple[str, File]]],
     found: Sequence[Placed],
     names: tuple[str, ...],
@@ -123,46 +125,46 @@ def _classified(
         if file.name not in listed:
             left.add(file.name, "no label")
     spelled = Counter(label for part in kept.values() for label, _ in part.values())
-    same = labels.classes(spelled)
-    parts = {part: _part_of_pictures(inside.values(), same) for part, inside in kept.items()}
-    classes = tuple(labels.ordered(parts["train"].labels))
+    same = labels.assign_classes(spelled)
+    parts = {part: _build_split(inside.values(), same) for part, inside in kept.items()}
+    classes = tuple(labels.sort_names(parts["train"].labels))
     for part, pictures in parts.items():
         if others := {*pictures.labels} - {*classes}:
             raise DataError(f"class '{min(others)}' of the {part} split is not trained on")
     return Pictures(classes, parts, "images", tuple(left), names)
 
 
-def _part_of_pictures(found: Iterable[tuple[str, File]], same: dict[str, str]) -> PicturePart:
+def _build_split(found: Iterable[tuple[str, File]], same: dict[str, str]) -> PicturePart:
     ordered = sorted(found, key=lambda pair: pair[1].name)
-    return PicturePart.of_files([(same[label], file) for label, file in ordered])
+    return PicturePart.from_files([(same[label], file) for label, file in ordered])
 
 
-def _tables(beside: Iterable[File], left: LeftOver) -> Iterator[Table]:
+def _iter_tables(beside: Iterable[File], left: LeftOver) -> Iterator[Table]:
     for file in beside:
-        if file.ending in _ENDINGS and not _EXAMPLE.fullmatch(_stem(file)):
-            yield from tables.inside(file, left)
+        if file.ending in _ENDINGS and not _EXAMPLE.fullmatch(_get_stem(file)):
+            yield from tables.read_file(file, left)
         else:
             left.add(file.name, "no picture")
 
 
-def _stem(file: File) -> str:
+def _get_stem(file: File) -> str:
     return PurePosixPath(file.name).name.partition(".")[0]
 
 
-def _splits(found: Sequence[Placed], rules: int) -> dict[str, Part | None]:
+def _find_splits(found: Sequence[Placed], rules: int) -> dict[str, Part | None]:
     """Return the split that the folders of each image name."""
-    named = places.parts_of_tables([place[:-1] for place, _ in found], rules)
+    named = places.find_table_splits([place[:-1] for place, _ in found], rules)
     return {file.name: file.part or part for (_, file), part in zip(found, named, strict=True)}
 
 
-def _file_column(table: Table, rows: columns.Rows, index: _Index) -> str | None:
+def _find_file_column(table: Table, rows: columns.Rows, index: _Index) -> str | None:
     """The column that names the most images, in most of its rows."""
-    named = {name: len(_images_in(rows, name, index)) for name in table.columns}
+    named = {name: len(_list_images(rows, name, index)) for name in table.columns}
     best = max(named, key=lambda name: (named[name], name == _FILE), default=None)
     return best if best is not None and 2 * named[best] > len(rows) else None
 
 
-def _images_in(rows: columns.Rows, column: str, index: _Index) -> list[File]:
+def _list_images(rows: columns.Rows, column: str, index: _Index) -> list[File]:
     """Return the distinct images that a column names."""
     found = (index.file(row.get(column), None) for row in rows)
     return [*{file.name: file for file in found if file}.values()]
@@ -191,6 +193,6 @@ class _Index:
         if len(found) > 1:
             end = "/".join(("", *folders[-1:], name))
             found = [f for f in found if folders and end in f.name.lower()] or [
-                f for f in found if part in map(part_of, PurePosixPath(f.name).parts[:-1])
+                f for f in found if part in map(find_split, PurePosixPath(f.name).parts[:-1])
             ]
         return found[0] if found else None

@@ -20,7 +20,7 @@ from thinwire.data.images.image_files import (
     is_picture,
 )
 from thinwire.data.rules import RULES, rules_for_added_data, switches
-from thinwire.data.splits import Part, are_twins, part_of, parts_among
+from thinwire.data.splits import Part, are_twins, assign_splits, find_split
 from thinwire.utils.disk import by_name
 from thinwire.utils.errors import DataError
 
@@ -51,7 +51,7 @@ def find(
     ``files.find``. Raises a one-line DataError if the classes can't be determined.
     """
     rules = 1 if first else rules
-    root = files.roots(path, rules)
+    root = files.strip_to_roots(path, rules)
     if Path(path).is_dir() and (images := arrays.find(Path(path))):
         return images
     for packed in (False, True):  # an archive beside images is where they come from
@@ -60,7 +60,7 @@ def find(
         beside: list[File] = []
         for file in files.find(path, left_out, packed, rules, validating):
             if file.ending in _FIRST if first else is_picture(file):
-                pictures.append((_placed(file, root, rules), file))
+                pictures.append((_get_folders(file, root, rules), file))
             else:
                 beside.append(file)
         if any(columnar.is_columnar(file.head(8)) for file in beside) and (
@@ -70,11 +70,11 @@ def find(
         if pictures:
             if sliced := next((f.entry for _, f in pictures if "[" in (f.entry.spec or "")), None):
                 raise DataError(f"{sliced.place}{sliced.suffix}: only tables of images are sliced")
-            return _classified(path, pictures, beside, label, left_out, rules)
+            return _label_images(path, pictures, beside, label, left_out, rules)
     return None
 
 
-def _classified(
+def _label_images(
     path: str,
     found: list[Placed],
     beside: Sequence[File],
@@ -87,18 +87,20 @@ def _classified(
     in_folders = copy.deepcopy(left_out)
     first = not switches(rules).finds_image_layouts
 
-    def listed() -> Pictures | None:
+    def label_by_table() -> Pictures | None:
         return lists.find(path, found, beside, label, copy.deepcopy(left_out), rules)
 
     has_list = not first and (label is not None or lists.has_metadata(beside))
-    if has_list and (pictures := listed()):
+    if has_list and (pictures := label_by_table()):
         return pictures
     for file in beside:
         in_folders.add(file.name, "no picture")
     try:
-        return _in_folders(path, found, in_folders, rules)
+        return _label_by_folders(path, found, in_folders, rules)
     except _NoClassesError:
-        if not first and (pictures := listed() or lists.in_names(found, in_folders, rules)):
+        if not first and (
+            pictures := label_by_table() or lists.label_by_names(found, in_folders, rules)
+        ):
             return pictures
         raise
 
@@ -106,7 +108,7 @@ def _classified(
 def are_meant(path: str, rules: int = RULES) -> bool:
     """Whether ``path`` stands for images rather than for texts: most files are, or tables have
     some."""
-    if Path(path).is_dir() and arrays.root_of(Path(path)):
+    if Path(path).is_dir() and arrays.find_root(Path(path)):
         return True
     for packed in (False, True):
         every = list(files.find(path, LeftOver(), packed, rules))
@@ -114,10 +116,10 @@ def are_meant(path: str, rules: int = RULES) -> bool:
             return 2 * count > len(every)
     heads = ((file, file.head()) for file in every[:_FEW])
     table = next((columnar.read(file, h) for file, h in heads if columnar.is_columnar(h)), None)
-    return table is not None and image_tables.image_column(table) is not None
+    return table is not None and image_tables.find_image_column(table) is not None
 
 
-def validated(
+def add_validation(
     pictures: Pictures, path: str, label: str | None = None, rules: int = RULES
 ) -> Pictures:
     """Return ``pictures`` with the images of ``path`` as the validation split.
@@ -127,7 +129,7 @@ def validated(
     others = find(path, False, label, rules_for_added_data(rules), validating=True)
     if others is None:
         raise DataError(f"{path} has no images to validate on")
-    named = _named(pictures.classes)
+    named = _make_class_lookup(pictures.classes)
     part = others.parts["train"]
     if switches(rules).validates_on_one_split:
         part = others.parts.get("validation") or others.parts.get("test") or part
@@ -146,38 +148,38 @@ def validated(
     return dataclasses.replace(pictures, parts={**pictures.parts, "validation": part})
 
 
-def _placed(file: File, path: str, rules: int) -> tuple[str, ...]:
+def _get_folders(file: File, path: str, rules: int) -> tuple[str, ...]:
     """The folders of a file below ``path``; of several, below what these are in. Where a data set
     has splits, these are the split and the folder of the class."""
     if file.part is not None:
-        *above, name = places.below(file.name, path)
+        *above, name = places.split_below(file.name, path)
         is_split = len(above) == 1 and above[0] == file.split
         return (file.part, *([] if is_split else above[-1:]), name)
-    roots = [part.strip().rstrip("/") for part in places.slashed(path).split(",")]
+    roots = [part.strip().rstrip("/") for part in places.use_slashes(path).split(",")]
     if len(roots) > 1 and not Path(path).exists():
         for root in roots:
             if file.name.startswith(root + "/"):
                 place = PurePosixPath(file.name.removeprefix(root + "/")).parts
                 name = PurePosixPath(root).name
                 if not switches(rules).splits_by_siblings or len(place) == 1:
-                    return (name, *place) if len(place) == 1 or part_of(name) else place
-                parts = parts_among([PurePosixPath(other).name for other in roots])
+                    return (name, *place) if len(place) == 1 or find_split(name) else place
+                parts = assign_splits([PurePosixPath(other).name for other in roots])
                 return (parts[name] or "train", *place) if any(parts.values()) else place
-    return places.below(file.name, path)
+    return places.split_below(file.name, path)
 
 
-def _named(classes: Sequence[str]) -> Callable[[str], str | None]:
+def _make_class_lookup(classes: Sequence[str]) -> Callable[[str], str | None]:
     """Finds the class that a name means, however it is capitalised."""
-    alike = {labels.sameness(name): name for name in classes}
-    return lambda name: name if name in classes else alike.get(labels.sameness(name))
+    alike = {labels.normalize(name): name for name in classes}
+    return lambda name: name if name in classes else alike.get(labels.normalize(name))
 
 
-def _in_folders(path: str, found: list[Placed], left_out: LeftOver, rules: int) -> Pictures:
+def _label_by_folders(path: str, found: list[Placed], left_out: LeftOver, rules: int) -> Pictures:
     """Return images that have a folder for each class, perhaps below a folder for each split."""
-    found = _unwrapped(found)
+    found = _strip_common(found)
     first = not switches(rules).finds_image_layouts
-    parted = _by_split(path, found if first else _without_others(found, left_out), rules)
-    parts = {part: _unwrapped(inside) for part, inside in parted.items()}
+    parted = _group_by_split(path, found if first else _drop_others(found, left_out), rules)
+    parts = {part: _strip_common(inside) for part, inside in parted.items()}
     check_train(path, parts)
     classes = sorted({place[0] for place, _ in parts["train"] if len(place) > 1})
     if len(classes) < 2:
@@ -185,20 +187,20 @@ def _in_folders(path: str, found: list[Placed], left_out: LeftOver, rules: int) 
             f"{path} has images in {'one folder' if classes else 'no folders'}; one "
             "for each of two classes or more is needed, or a table with their names and classes"
         )
-    if not first and {*map(part_of, classes)} in _SPLIT_SETS:
+    if not first and {*map(find_split, classes)} in _SPLIT_SETS:
         raise _NoClassesError(
             f"{path} has images in {' and '.join(classes)}, but none in folders of classes; a "
             "folder for each class is needed, or a table with their names and classes"
         )
     _note_empty(parts["train"], classes, left_out)
-    ready = {part: _labelled(inside, classes, left_out) for part, inside in parts.items()}
+    ready = {part: _label_split(inside, classes, left_out) for part, inside in parts.items()}
     kept = {part: pictures for part, pictures in ready.items() if pictures.labels}
     return Pictures(tuple(classes), kept, "images", tuple(left_out))
 
 
-def _labelled(found: list[Placed], classes: Sequence[str], left_out: LeftOver) -> PicturePart:
+def _label_split(found: list[Placed], classes: Sequence[str], left_out: LeftOver) -> PicturePart:
     """Label the images of a split by their folders, which name ``classes`` in any letter case."""
-    named = _named(classes)
+    named = _make_class_lookup(classes)
     names = {place[0]: named(place[0]) for place, _ in found if len(place) > 1}
     kept: list[tuple[str, File]] = []
     for place, file in found:
@@ -210,27 +212,27 @@ def _labelled(found: list[Placed], classes: Sequence[str], left_out: LeftOver) -
             kept.append((name, file))
         else:
             raise DataError(f"{file.name}: '{place[0]}' is a class that is not trained on")
-    return PicturePart.of_files(kept)
+    return PicturePart.from_files(kept)
 
 
-def _unwrapped(found: list[Placed]) -> list[Placed]:
+def _strip_common(found: list[Placed]) -> list[Placed]:
     """Remove the leading folders that all images share."""
     while len({place[0] for place, _ in found}) == 1 and all(len(place) > 2 for place, _ in found):
         found = [(place[1:], file) for place, file in found]
     return found
 
 
-def _without_others(found: Sequence[Placed], left_out: LeftOver) -> list[Placed]:
+def _drop_others(found: Sequence[Placed], left_out: LeftOver) -> list[Placed]:
     """Leave out folders beside the splits that have none of their classes, such as images for
     prediction."""
     folders: dict[str, set[str]] = {}
     for place, _ in found:
         folders.setdefault(place[0] if len(place) > 1 else "", set()).update(place[1:-1])
-    trained = {name for above in folders if part_of(above) == "train" for name in folders[above]}
+    trained = {name for above in folders if find_split(above) == "train" for name in folders[above]}
     others = {
         name
         for name, inside in folders.items()
-        if name and trained and part_of(name) is None and not trained & inside
+        if name and trained and find_split(name) is None and not trained & inside
     }
     for place, file in found:
         if place[0] in others:
@@ -238,14 +240,14 @@ def _without_others(found: Sequence[Placed], left_out: LeftOver) -> list[Placed]
     return [(place, file) for place, file in found if place[0] not in others]
 
 
-def _by_split(path: str, found: Sequence[Placed], rules: int) -> dict[Part, list[Placed]]:
+def _group_by_split(path: str, found: Sequence[Placed], rules: int) -> dict[Part, list[Placed]]:
     """Group images by the split that a folder above or below their class names."""
-    above = {place[0]: part_of(place[0]) for place, _ in found if len(place) > 1}
+    above = {place[0]: find_split(place[0]) for place, _ in found if len(place) > 1}
     first = not switches(rules).finds_image_layouts
     if first:
         above = {name: part if name == part else None for name, part in above.items()}
     elif switches(rules).splits_by_siblings:
-        above = parts_among(above)
+        above = assign_splits(above)
         held = [name for name, part in above.items() if part]
         for name in above.keys() - held:
             above[name] = "train" if any(are_twins(name, other) for other in held) else None
@@ -257,14 +259,14 @@ def _by_split(path: str, found: Sequence[Placed], rules: int) -> dict[Part, list
             f"{path} has {min(others)} beside {min({*above} - {*others})}, which may be a class or "
             "another split; move it elsewhere"
         )
-    below = {part_of(place[1]) if len(place) > 2 else None for place, _ in found}
+    below = {find_split(place[1]) if len(place) > 2 else None for place, _ in found}
     parts: dict[Part, list[Placed]] = {}
     for place, file in found:
         part: Part | None = "train"
         if has_parts and not others:
             part, place = above.get(place[0]), place[1:] or place
         elif "train" in below and None not in below and not first:
-            part, place = part_of(place[1]), (place[0], *place[2:])
+            part, place = find_split(place[1]), (place[0], *place[2:])
         parts.setdefault(part or "train", []).append((place, file))
     return parts
 

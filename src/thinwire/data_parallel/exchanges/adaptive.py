@@ -123,9 +123,9 @@ class Adaptive(Exchange):
             raise LinkError(f"a rank has reported losses that do not fit: {error}") from error
         search = measured[0].search
         if window is not None:
-            search = self._followed(window, measured, losses)
+            search = self._step_accordion(window, measured, losses)
         elif self.gain < 1:
-            search = self._searched(search, losses, seconds)
+            search = self._step_gravac(search, losses, seconds)
         choice = [search.level] * len(losses)
         if self.layers:
             shapes = [member.shape for bucket in measured for member in bucket.members]
@@ -147,7 +147,7 @@ class Adaptive(Exchange):
             for option, count in sorted(values.items())
         }
 
-    def _searched(self, search: Search, losses: Sequence[Loss], seconds: float) -> Search:
+    def _step_gravac(self, search: Search, losses: Sequence[Loss], seconds: float) -> Search:
         """One step of GraVAC's search."""
         if not any(loss.energy for loss in losses):
             return search
@@ -159,7 +159,7 @@ class Adaptive(Exchange):
             return search._replace(throughput=0.0)
         return Search(level + 1, _WORTH * throughput if seconds else 0.0)
 
-    def _followed(
+    def _step_accordion(
         self, window: Window, buckets: Sequence[AdaptiveAveraging], losses: Sequence[Loss]
     ) -> Search:
         """By Accordion's rule: ``uniform``, or the last option by which enough arrives."""

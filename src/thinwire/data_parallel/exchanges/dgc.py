@@ -62,7 +62,7 @@ class DGC(Exchange):
         stage = (
             min(_STAGES * (step - 1) // self.warmup, _STAGES - 1) if self.warmup else _STAGES - 1
         )
-        return _codec_of(self.share, stage)
+        return _make_codec(self.share, stage)
 
     def averaging(
         self, members: Sequence[Member], dtype: torch.dtype, device: torch.device, peers: Peers
@@ -71,7 +71,7 @@ class DGC(Exchange):
 
 
 @functools.lru_cache(maxsize=64)
-def _codec_of(share: str, stage: int) -> TopK:
+def _make_codec(share: str, stage: int) -> TopK:
     number, slash, values = share.partition("/")
     final = float(number)
     if stage == _STAGES - 1 or final >= _FIRST_SHARE:

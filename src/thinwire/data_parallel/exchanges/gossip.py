@@ -24,7 +24,7 @@ from thinwire.data_parallel.exchanges.coding import (
     parse_first_message,
     with_presence,
 )
-from thinwire.data_parallel.exchanges.graph import check_gossip, fitting, neighbours, unreached
+from thinwire.data_parallel.exchanges.graph import check_gossip, find_unreached, fitting, neighbours
 from thinwire.data_parallel.exchanges.peers import Peers
 from thinwire.data_parallel.exchanges.requantized import EXACT
 from thinwire.utils.errors import SpecError
@@ -80,7 +80,7 @@ class Gossip(Exchange):
         return dataclasses.replace(self, graph=fitting(self.graph, ranks)) if ranks > 1 else EXACT
 
     def cut_off(self, ranks: int, lost: Collection[int]) -> set[int]:
-        return unreached(neighbours(self.graph, ranks), lost)
+        return find_unreached(neighbours(self.graph, ranks), lost)
 
     def averaging(
         self, members: Sequence[Member], dtype: torch.dtype, device: torch.device, peers: Peers

@@ -41,9 +41,9 @@ def neighbours(graph: str, ranks: int) -> list[dict[int, float]]:
             raise SpecError(f"the pair {a}-{b} is not of two of the {ranks} replicas, from 0 on")
         partners[a].add(b)
         partners[b].add(a)
-    apart = unreached(partners)
+    apart = find_unreached(partners)
     if apart:
-        raise SpecError(f"the graph {graph} joins replica 0 with all but {_listed(apart)}")
+        raise SpecError(f"the graph {graph} joins replica 0 with all but {_format(apart)}")
     return [
         {other: 1 / (1 + max(len(partners[other]), len(own))) for other in sorted(own)}
         for own in partners
@@ -65,7 +65,7 @@ def _edges(graph: str, ranks: int) -> Iterable[tuple[int, int]]:
     return [(int(a), int(b)) for a, b in pairs]
 
 
-def unreached(partners: Sequence[Iterable[int]], lost: Collection[int] = ()) -> set[int]:
+def find_unreached(partners: Sequence[Iterable[int]], lost: Collection[int] = ()) -> set[int]:
     """Return the ranks that the first one doesn't reach through others, ``lost`` ones left out."""
     rest = set(range(len(partners))) - set(lost)
     new = {min(rest)}
@@ -75,5 +75,5 @@ def unreached(partners: Sequence[Iterable[int]], lost: Collection[int] = ()) -> 
     return rest
 
 
-def _listed(ranks: Iterable[int]) -> str:
+def _format(ranks: Iterable[int]) -> str:
     return ", ".join(map(str, sorted(ranks)))

@@ -29,7 +29,7 @@ def fewest_bytes(
     for sizes, losses in zip(nbytes, errors, strict=True):
         lost = np.add.outer(lost, np.asarray(losses, dtype=np.float64)).ravel()
         cost = np.add.outer(cost, np.asarray(sizes, dtype=np.float64)).ravel()
-        kept = _thinned(_undominated(lost, cost, limit), lost, limit)
+        kept = _thin_out(_drop_dominated(lost, cost, limit), lost, limit)
         parents.append((kept // len(sizes), kept % len(sizes)))
         lost, cost = lost[kept], cost[kept]
     usual_cost = sum(row[k] for row, k in zip(nbytes, usual, strict=True))
@@ -42,7 +42,7 @@ def fewest_bytes(
     return choice[::-1]
 
 
-def _undominated(lost: np.ndarray, cost: np.ndarray, limit: float) -> np.ndarray:
+def _drop_dominated(lost: np.ndarray, cost: np.ndarray, limit: float) -> np.ndarray:
     """Those within the limit of which no other both costs and loses less, by rising cost."""
     order = np.lexsort((lost, cost))
     order = order[lost[order] <= limit]
@@ -50,7 +50,7 @@ def _undominated(lost: np.ndarray, cost: np.ndarray, limit: float) -> np.ndarray
     return order[np.concatenate(([True], lost[order][1:] < least[:-1]))[: len(order)]]
 
 
-def _thinned(kept: np.ndarray, lost: np.ndarray, limit: float) -> np.ndarray:
+def _thin_out(kept: np.ndarray, lost: np.ndarray, limit: float) -> np.ndarray:
     """At most ``_MOST`` of them: the cheapest of each range of losses."""
     if len(kept) <= _MOST:
         return kept

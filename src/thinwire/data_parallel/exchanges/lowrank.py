@@ -28,7 +28,7 @@ from thinwire.data_parallel.exchanges.power_iteration import (
     orthonormal,
     product,
     random_factor,
-    revived,
+    revive,
     total,
 )
 from thinwire.data_parallel.exchanges.requantized import EXACT, RequantizedAveraging
@@ -41,7 +41,7 @@ __all__ = [
     "orthonormal",
     "product",
     "random_factor",
-    "revived",
+    "revive",
     "total",
 ]
 

@@ -53,7 +53,7 @@ class MixedAveraging(Averaging):
         self._form()
         for averaging in self._averagings.values():
             fresh = averaging.state()
-            averaging.load({name: _fitted(before.get(name, x), x) for name, x in fresh.items()})
+            averaging.load({name: _resize(before.get(name, x), x) for name, x in fresh.items()})
 
     def average(self, tensors: Sequence[Tensor | None], call: Call) -> Steps:
         running = {
@@ -123,7 +123,7 @@ class MixedAveraging(Averaging):
         self._averagings = other._averagings
 
 
-def _fitted(kept: Tensor, fresh: Tensor) -> Tensor:
+def _resize(kept: Tensor, fresh: Tensor) -> Tensor:
     """``kept`` in the shape of ``fresh``: a factor of more columns keeps those that it had."""
     if kept.shape == fresh.shape:
         return kept

@@ -43,22 +43,22 @@ class PowerIteration:
 
     def basis(self, image: Tensor) -> Tensor:
         """Take M q [n, r], and return orthonormal columns that span it."""
-        basis, self._scale = factored(image)
+        basis, self._scale = factorize(image)
         return basis
 
     def advance(self, back: Tensor) -> None:
         """Take M' p [m, r] of the last ``basis`` p, and set the next ``q``."""
         if self._momentum == 0.0:
-            self.q = revived(back, self._number)
+            self.q = revive(back, self._number)
             return
         following = product(back, self._scale.t().to(back))
         if self._before is not None:
             following -= self._beta(back) * self._before
-        q, scale = factored(following)
+        q, scale = factorize(following)
         if bool(torch.linalg.cond(scale) < _ILL):
-            self._before, self.q = divided(self.q, scale.to(q)), q
+            self._before, self.q = divide(self.q, scale.to(q)), q
         else:
-            self._before, self.q = None, revived(q, self._number)
+            self._before, self.q = None, revive(q, self._number)
 
     def _beta(self, back: Tensor) -> float:
         """Return the momentum: an estimate below the best one is safe, one above it is not."""
@@ -77,7 +77,7 @@ def random_factor(shape: tuple[int, ...], number: int, draw: int) -> Tensor:
     return noise.uniform(seeds, math.prod(shape))[0].view(shape) * 2 - 1
 
 
-def revived(q: Tensor, number: int) -> Tensor:
+def revive(q: Tensor, number: int) -> Tensor:
     """Scale the columns of ``q`` by powers of two to values near 1, and replace vanished ones by
     noise."""
     largest = q.abs().amax(0)
@@ -91,10 +91,10 @@ def revived(q: Tensor, number: int) -> Tensor:
 def orthonormal(p: Tensor) -> Tensor:
     """Return orthonormal columns that span those of ``p`` [n, r]; zero for a linearly dependent
     one."""
-    return factored(p)[0]
+    return factorize(p)[0]
 
 
-def factored(p: Tensor) -> tuple[Tensor, Tensor]:
+def factorize(p: Tensor) -> tuple[Tensor, Tensor]:
     """Return the ``orthonormal`` columns of ``p`` [n, r], and the upper triangle [r, r], in float64
     on the CPU, by which to multiply them for ``p``.
 
@@ -118,7 +118,7 @@ def factored(p: Tensor) -> tuple[Tensor, Tensor]:
     return torch.stack(columns, 1).to(p.dtype), scale.cpu()
 
 
-def divided(q: Tensor, scale: Tensor) -> Tensor:
+def divide(q: Tensor, scale: Tensor) -> Tensor:
     """Return q R^-1 for q [m, r] and an upper triangle R [r, r], column by column."""
     columns: list[Tensor] = []
     for number, column in enumerate(q.unbind(1)):

@@ -24,13 +24,13 @@ from thinwire.data_parallel.exchanges.coding import (
     parse_first_message,
     with_presence,
 )
-from thinwire.data_parallel.exchanges.graph import check_gossip, fitting, neighbours, unreached
+from thinwire.data_parallel.exchanges.graph import check_gossip, find_unreached, fitting, neighbours
 from thinwire.data_parallel.exchanges.peers import Peers
 from thinwire.data_parallel.exchanges.power_iteration import (
     orthonormal,
     product,
     random_factor,
-    revived,
+    revive,
 )
 from thinwire.data_parallel.exchanges.requantized import EXACT
 from thinwire.utils.errors import SpecError
@@ -70,7 +70,7 @@ class PowerGossip(Exchange):
         return dataclasses.replace(self, graph=fitting(self.graph, ranks)) if ranks > 1 else EXACT
 
     def cut_off(self, ranks: int, lost: Collection[int]) -> set[int]:
-        return unreached(neighbours(self.graph, ranks), lost)
+        return find_unreached(neighbours(self.graph, ranks), lost)
 
     def averaging(
         self, members: Sequence[Member], dtype: torch.dtype, device: torch.device, peers: Peers
@@ -121,7 +121,7 @@ class PowerGossipAveraging(Averaging):
         ]  # fmt: skip
         # Equal models leave a factor of zeros, from which no later difference could be found.
         bases = {
-            (partner, index): orthonormal(revived(pair[side], self.members[index].number))
+            (partner, index): orthonormal(revive(pair[side], self.members[index].number))
             for (partner, index), pair in self._factors.items()
         }
         mine = {partner: self._seen(x, bases, partner, side) for partner in self._weights}

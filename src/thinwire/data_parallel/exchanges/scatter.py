@@ -61,7 +61,7 @@ class Scatter:
         self.residual.propose(list(rows.clone()))
         self.residual.commit()
 
-    def _residual_of(self, width: int, device: torch.device) -> Residual | None:
+    def _get_residual(self, width: int, device: torch.device) -> Residual | None:
         """Return the residual for rows of ``width`` values, if there is one.
 
         Shorter rows than before mean that some parameters were not used in this step. Which ones is
@@ -84,7 +84,7 @@ class Scatter:
         peers, width = self._peers, parts.shape[1]
         dtype = torch.float64 if parts.dtype == torch.float64 else torch.float32
         values = parts.to(dtype, copy=True)
-        residual = self._residual_of(width, values.device)
+        residual = self._get_residual(width, values.device)
         if residual is not None:
             residual.add_to(list(values))
         rows = Rows(self._codec, pieces or [[slice(0, width)]] * peers.size)

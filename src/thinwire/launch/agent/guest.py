@@ -226,9 +226,9 @@ class Guest(Agent):
 
         def check() -> None:
             if foreign_code.is_refused():
-                from thinwire.models.loading import configuration
+                from thinwire.models.loading import load_config
 
-                configuration(model.source)
+                load_config(model.source)
             if not Path(str(model.path)).exists():
                 Files(model.source).check_access()
 

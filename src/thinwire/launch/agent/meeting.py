@@ -384,7 +384,7 @@ def _make_relay_reporter(point: MeetingPoint) -> Callable[[OSError | None], None
 
 def _reachability_warning(point: MeetingPoint, port: int, request: StartRequest) -> str | None:
     """Return a note if machines in other networks may not reach this one at ``point``."""
-    interface = interfaces.interface_of(point.host)
+    interface = interfaces.find_interface(point.host)
     if interface is None:
         is_local = sockets.is_loopback(point.host)
         with contextlib.suppress(ConfigError):
@@ -392,7 +392,7 @@ def _reachability_warning(point: MeetingPoint, port: int, request: StartRequest)
         hint = "" if request.listen else "; --listen names another port here"
         forward = f"its port {point.port} must be forwarded to port {port} here{hint}"
         return None if is_local else f"{point.host} is not this machine's own address, so {forward}"
-    if not interfaces.is_private(point.host) or "VPN" in interfaces.kind_of(interface, point.host):
+    if not interfaces.is_private(point.host) or "VPN" in interfaces.classify(interface, point.host):
         return None
     if has_calm_screen():
         return (

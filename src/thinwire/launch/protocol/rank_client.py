@@ -74,7 +74,7 @@ class RankClient:
         if self._uses_gloo:
             # torch's store warns of every machine whose own address has no name.
             os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
-            if name := interfaces.interface_of(host):
+            if name := interfaces.find_interface(host):
                 os.environ[interfaces.GLOO] = name
             if rank == 0:
                 self._store = self._connect_store(host, 0)

@@ -46,7 +46,7 @@ from thinwire.network import MemoryTransport
 from thinwire.network.tls.group import World
 from thinwire.network.tls.transport import SealedTransport
 from thinwire.train.place import Roster
-from thinwire.utils._torch_internals import inner_schedulers, preserving_versions, uncompiled
+from thinwire.utils._torch_internals import inner_schedulers, preserving_versions, unwrap_compiled
 from thinwire.utils.errors import LinkError
 
 # A founder waits for the others for one of these reasons.
@@ -176,7 +176,7 @@ class ScriptSteps:
         # Hooks on the model itself would be copied or pickled with it.
         def before_forward(model: nn.Module, _: Any) -> None:
             # Nothing can be exchanged inside a graph, but its wrappers pass through here too.
-            if torch.compiler.is_compiling() or _unwrap_model(model) is not uncompiled(module):
+            if torch.compiler.is_compiling() or _unwrap_model(model) is not unwrap_compiled(module):
                 return
             if torch.is_grad_enabled():
                 self._is_in_step = True
@@ -411,5 +411,5 @@ class ScriptSteps:
 
 def _unwrap_model(model: nn.Module) -> Any:
     """Return a model without the wrappers of DDP and ``torch.compile``, in either order."""
-    model = uncompiled(model)
-    return uncompiled(model.module) if isinstance(model, DistributedDataParallel) else model
+    model = unwrap_compiled(model)
+    return unwrap_compiled(model.module) if isinstance(model, DistributedDataParallel) else model

@@ -16,8 +16,8 @@ from rich.console import Console
 from thinwire.config import by_name, plugins
 from thinwire.config.config import Config, ConfigError
 from thinwire.data import cards, hub
-from thinwire.data.files import Entry, data_files, entries, matching, split_list
-from thinwire.data.places import slashed
+from thinwire.data.files import Entry, expand_glob, list_data_files, parse_entries, split_list
+from thinwire.data.places import use_slashes
 from thinwire.data.rules import switches
 from thinwire.launch.local import processes
 from thinwire.launch.protocol.conversation import RpcEndpoint, safe_join
@@ -118,7 +118,7 @@ def list_sources(
             listed, sent_split = _list_entry_files(
                 setting, files, is_sent, config.data.rules, read, screen
             )
-            text = slashed(entry.place)
+            text = use_slashes(entry.place)
             source = Source(
                 setting,
                 text,
@@ -139,7 +139,7 @@ def list_sources(
 def _numbered_entries(setting: str, path: str, config: Config) -> list[tuple[int | None, Entry]]:
     """Return the entries of a data path with splits or ids, or else the path without a number."""
     if setting.startswith("data."):
-        parsed = entries(path, config.data.rules)
+        parsed = parse_entries(path, config.data.rules)
         if any(entry.suffix or hub.is_id(entry.place) for entry in parsed):
             return [*enumerate(parsed)]
     return [(None, Entry(path))]
@@ -182,7 +182,7 @@ def _list_data_files(config: Config, shared: Path | None = None) -> list[str]:
 
 def _absolute_path(path: str | Path) -> str:
     """Return a path without ``..``. Links stay, since a file is sent by the name it is read by."""
-    return slashed(os.path.abspath(path))  # noqa: PTH100
+    return use_slashes(os.path.abspath(path))  # noqa: PTH100
 
 
 def _names_under_root(paths: list[str], root: Path) -> list[str]:
@@ -214,7 +214,7 @@ def _list_entry_files(
             if switches(rules).reads_cards and (fetched.splits is not None or len(roots) > 1):
                 roots = [fetched.folder]
                 config = fetched.config or None
-                if config is None and not cards.declares(fetched.folder):
+                if config is None and not cards.declares_splits(fetched.folder):
                     config = cards.DEFAULT
                 if fetched.splits is None:
                     config = "**/*" if entry.spec else None
@@ -248,7 +248,7 @@ def _split_patterns(text: str) -> list[str]:
 
 def _expand_pattern(pattern: str) -> list[Path]:
     """Return the matches of a pattern; a name that exists is none, even with ``[`` or ``*``."""
-    return [Path(pattern)] if os.path.exists(pattern) else matching(pattern)  # noqa: PTH110
+    return [Path(pattern)] if os.path.exists(pattern) else expand_glob(pattern)  # noqa: PTH110
 
 
 def _matching_patterns(text: str, roots: Collection[str]) -> list[str]:
@@ -288,7 +288,7 @@ def _list_model_files(folder: Path) -> list[str]:
 
 
 def _list_plugin_files(root: Path) -> list[str]:
-    return [path.relative_to(root).as_posix() for path in data_files(root)]
+    return [path.relative_to(root).as_posix() for path in list_data_files(root)]
 
 
 def _fingerprint_files(root: Path, names: list[str], screen: Console) -> dict[str, list[Any]]:
@@ -429,7 +429,7 @@ async def _localize_source(
     if not (source.roots or source.is_id):
         return "", ""  # The run reads nothing of this entry.
     if source.setting in overrides and source.entry is not None:
-        parsed = entries(text)
+        parsed = parse_entries(text)
         if len(parsed) <= source.entry:
             raise ConfigError(f"--{source.setting} {text} lacks an entry for {source.text}")
         text = parsed[source.entry].place
@@ -523,7 +523,7 @@ async def _find_extra_files(source: Source, text: str, screen: Console) -> list[
     pairs = await _match_roots(source, text, screen)
     expected = {safe_join(root, name) for root, files in pairs for name in files}
     roots = _expand_paths(text)
-    return [path for root in roots for path in data_files(root) if path not in expected]
+    return [path for root in roots for path in list_data_files(root) if path not in expected]
 
 
 def _try_list_data_files(values: Mapping[str, Any]) -> tuple[set[str], str | None]:

@@ -32,8 +32,8 @@ from thinwire.config.stored_settings import is_kept
 from thinwire.data.rules import switches
 from thinwire.launch.local import processes
 from thinwire.launch.transfer.receiving import DIGEST
-from thinwire.models.cutting import base_of
-from thinwire.models.files import Files, NoWeights, Partial, opened, read, tensor_file
+from thinwire.models.cutting import get_base
+from thinwire.models.files import Files, NoWeights, Partial, open_tensors, read, tensor_file
 from thinwire.models.holding import Holding
 from thinwire.models.quantized import GROUPS, empty_parts, encode
 from thinwire.models.stored_weights import StoredWeights, plain_name, untie_as_stored
@@ -96,7 +96,7 @@ def plan_stage_files(
     else:
         model = task.build_generation(config, trained).model
     assert isinstance(model, Pretrained)
-    base = base_of(model.module)
+    base = get_base(model.module)
     stored = StoredWeights(base, files)
     parallel = config.parallel
     cpu = torch.device("cpu")
@@ -124,7 +124,7 @@ def _read_tensor_sizes(files: Files) -> dict[str, tuple[int, int]]:
     """Return the number of values of each stored tensor, and the bits of a value."""
     sizes = {}
     for shard in {*files.weights().values()}:
-        with opened(files.need(shard)) as file:
+        with open_tensors(files.need(shard)) as file:
             for name in [*file.keys()]:
                 tensor = file.get_slice(name)
                 # The name of a dtype has its bits, as "BF16" has. "BOOL" takes a byte.

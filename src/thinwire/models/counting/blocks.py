@@ -16,20 +16,20 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from thinwire.models._transformers_internals import muting_once_only_warnings
+from thinwire.models._transformers_internals import mute_once_only_warnings
 from thinwire.models.counting.emulation import EmulatedDevice, autocast_on_meta
 from thinwire.models.counting.storages import StorageCounter
 from thinwire.models.counting.training import Allocator, BlockBytes, list_tensors, train_block
-from thinwire.models.experts import are_transposed, quantizable_experts, quantize_experts
-from thinwire.models.model_inputs import ModelInputs, input_names
+from thinwire.models.experts import are_transposed, find_quantizable_experts, quantize_experts
+from thinwire.models.model_inputs import ModelInputs, get_input_names
 from thinwire.models.narrow import vocabulary_matrices
-from thinwire.models.quantized import empty_parts, quantizable, quantize
-from thinwire.models.shells import shell
+from thinwire.models.quantized import empty_parts, find_quantizable, quantize
+from thinwire.models.shells import make_shell
 from thinwire.models.shrinking.layers import is_transposed
 from thinwire.models.widening import widen
 from thinwire.utils._torch_internals import (
-    children_of,
     forget_forward_hooks,
+    get_children,
     own_buffers,
     own_parameters,
     tree_map_only,
@@ -101,10 +101,10 @@ class BlockCounter:
         self._model = model
         self._mixers = mixers
         self._form = form or ""
-        self._linear = quantizable(model) if form else set()
-        self._experts = quantizable_experts(model) if form and with_experts else set()
+        self._linear = find_quantizable(model) if form else set()
+        self._experts = find_quantizable_experts(model) if form and with_experts else set()
         self._narrow = vocabulary_matrices(model) if narrows else set()
-        self._kinds = {name: _kind_of(model.get_submodule(name)) for name in blocks}
+        self._kinds = {name: _make_block_key(model.get_submodule(name)) for name in blocks}
         self._copies: dict[Hashable, nn.Module] = {}
         for name, kind in self._kinds.items():
             if kind not in self._copies:
@@ -156,7 +156,7 @@ class BlockCounter:
     ) -> Correction:
         block = self._copy_block(trial.name, device)
         args, kwargs = tree_map_only(
-            Tensor, lambda x: storages.values_of(x).to(device), (trial.args, trial.kwargs)
+            Tensor, lambda x: storages.get_values(x).to(device), (trial.args, trial.kwargs)
         )
 
         def train() -> BlockBytes:
@@ -187,7 +187,7 @@ class BlockCounter:
             tensors = list_tensors((args, kwargs))
             embedding = 0
             if not counts:
-                embedding = storages.live - _storage_bytes(tensors)
+                embedding = storages.live - _count_bytes(tensors)
             arguments.extend(tensors[1:])
             kind = self._kinds[name]
             key = kind, tuple((x.shape, x.dtype) for x in tensors)
@@ -196,34 +196,34 @@ class BlockCounter:
                 trials[key] = _Trial(name, args, kwargs, output, size)
             size = trials[key].size
             # Another argument may have a gradient, to which each block adds one of the same size.
-            gradients = 2 * _storage_bytes([x for x in tensors[1:] if x.requires_grad])
+            gradients = 2 * _count_bytes([x for x in tensors[1:] if x.requires_grad])
             counts[name].append(size._replace(peak=size.peak + gradients, embedding=embedding))
             return trials[key].output
 
-        model: Any = self._hollow_model(call_block, how)
+        model: Any = self._build_hollow(call_block, how)
         autocast = autocast_on_meta(how.autocast)
         device = EmulatedDevice(how.is_on_cpu, how.fuses_attention, shares_bias=how.is_flat)
         with (
             torch.random.fork_rng(devices=[]),
-            muting_once_only_warnings(),
+            mute_once_only_warnings(),
             torch.enable_grad(),
             autocast,
             device,
             storages,
         ):
             _call_model(model, inputs, is_masked=how.is_padded or how.is_flat)
-        shared = _storage_bytes(arguments)
+        shared = _count_bytes(arguments)
         if how.is_flat:  # Attention keeps a bias for each boolean mask.
             masks = [x for x in arguments if x.dtype == torch.bool and x.dim() == 4]
-            shared += _storage_bytes(masks) * (how.autocast or model.dtype).itemsize
+            shared += _count_bytes(masks) * (how.autocast or model.dtype).itemsize
         return {name: [x._replace(shared=shared) for x in calls] for name, calls in counts.items()}
 
-    def _hollow_model(self, call_block: Any, how: Computation) -> nn.Module:
+    def _build_hollow(self, call_block: Any, how: Computation) -> nn.Module:
         """Return a copy of the model on the meta device, whose blocks are ``call_block``."""
         stand_ins = {}
         for name in self._kinds:
             block = self._model.get_submodule(name)
-            stand_in = shell(block)  # The model may read its attributes.
+            stand_in = make_shell(block)  # The model may read its attributes.
             forget_forward_hooks(stand_in)
             # Older releases of transformers would checkpoint even a replaced ``forward``.
             vars(stand_in)["gradient_checkpointing"] = False
@@ -243,10 +243,10 @@ class BlockCounter:
         for path, weight in [*block.named_parameters()]:
             layer = block.get_submodule(path.rpartition(".")[0])
             if f"{name}.{path}" in self._linear:
-                parts = self._zero_parts(weight, is_transposed(layer), device)
+                parts = self._make_zero_parts(weight, is_transposed(layer), device)
                 quantize(layer, weight, self._form, device, parts)
             elif f"{name}.{path}" in self._experts:
-                parts = self._zero_parts(weight, are_transposed(layer), device)
+                parts = self._make_zero_parts(weight, are_transposed(layer), device)
                 quantize_experts(block, path, weight, self._form, device, parts)
         for module in block.modules():
             _replace_tensors(
@@ -257,14 +257,14 @@ class BlockCounter:
                 parameter.grad = torch.zeros_like(parameter)
         return block
 
-    def _zero_parts(
+    def _make_zero_parts(
         self, weight: Tensor, has_inputs_first: bool, device: torch.device
     ) -> dict[str, Tensor]:
         shape = weight.mT.shape if has_inputs_first else weight.shape
         return {name: x.zero_() for name, x in empty_parts(shape, self._form, str(device)).items()}
 
 
-def _kind_of(block: nn.Module) -> tuple[Any, ...]:
+def _make_block_key(block: nn.Module) -> tuple[Any, ...]:
     """Return a key that blocks share if they have the same layers, weights and options.
 
     Integers are left out, since each block knows its index.
@@ -282,14 +282,14 @@ def _copy_to_meta(
     """Return a copy without values and without activation checkpointing."""
     if module in replaced:
         return replaced[module]
-    new = shell(module)
+    new = make_shell(module)
     new.training = is_training
     if hasattr(new, "gradient_checkpointing"):
         vars(new)["gradient_checkpointing"] = False
     _replace_tensors(new, lambda x: x.detach().to(_META))
-    for name, child in children_of(module).items():
+    for name, child in get_children(module).items():
         if child is not None:
-            children_of(new)[name] = _copy_to_meta(child, is_training, replaced)
+            get_children(new)[name] = _copy_to_meta(child, is_training, replaced)
     return new
 
 
@@ -312,10 +312,10 @@ def _call_model(model: Any, examples: Sequence[Tensor], is_masked: bool) -> None
         rows, positions = inputs[0].shape[:2]
         lengths = torch.full((rows,), positions - 1).to(_META)
     on_cpu = [torch.zeros(x.shape[1:], dtype=x.dtype)[None] for x in examples]
-    ModelInputs(model, on_cpu, input_names(model)).call(model, type(model), inputs, lengths)
+    ModelInputs(model, on_cpu, get_input_names(model)).call(model, type(model), inputs, lengths)
 
 
-def _storage_bytes(tensors: Sequence[Tensor]) -> int:
+def _count_bytes(tensors: Sequence[Tensor]) -> int:
     """Return the bytes of the distinct storages of some tensors on the meta device."""
     storages = {id(x.untyped_storage()): x.untyped_storage() for x in tensors if x.is_meta}
     return sum(storage.nbytes() for storage in storages.values())

@@ -55,17 +55,17 @@ class StorageCounter(TorchDispatchMode):
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         self.operations += 1
         kwargs = kwargs or {}
-        inputs = [*_tensors((args, [*kwargs.values()]))]
+        inputs = [*_iter_tensors((args, [*kwargs.values()]))]
         if kwargs.get("device") != _META and not any(x.is_meta for x in inputs):
             return func(*args, **kwargs)
         if kwargs.get("device") == _CPU or torch.Tag.data_dependent_output in func.tags:
             return self._run_with_values(func, args, kwargs)
         output = self._run_without_values(func, args, kwargs, inputs)
-        outputs = [x for x in _tensors([output]) if x.is_meta]
+        outputs = [x for x in _iter_tensors([output]) if x.is_meta]
         self._count(func, inputs, outputs)
         if not func.is_view and self._should_compute(inputs, outputs):
             with contextlib.suppress(RuntimeError, IndexError):  # The values then stay unknown.
-                values = _tensors([self._run_with_values(func, args, kwargs)])
+                values = _iter_tensors([self._run_with_values(func, args, kwargs)])
                 for x, value in zip(outputs, values, strict=True):
                     if not x.is_floating_point():
                         self._keep_values(x, value)
@@ -139,13 +139,13 @@ class StorageCounter(TorchDispatchMode):
     def _run_with_values(self, func: Any, args: Any, kwargs: Any) -> Any:
         def to_cpu(x: Any) -> Any:
             if isinstance(x, Tensor):
-                return self.values_of(x)
+                return self.get_values(x)
             return _CPU if isinstance(x, torch.device) else x
 
         args, kwargs = tree_map(to_cpu, (args, kwargs))
         return func(*args, **kwargs)
 
-    def values_of(self, x: Tensor) -> Tensor:
+    def get_values(self, x: Tensor) -> Tensor:
         """Return ``x`` on the CPU, with arbitrary values where its own are not known."""
         if not x.is_meta:
             return x
@@ -164,7 +164,7 @@ class StorageCounter(TorchDispatchMode):
         if key not in self._values:
             nbytes = x.untyped_storage().nbytes()
             self._values[key] = torch.zeros(nbytes, dtype=torch.uint8).untyped_storage()
-        self.values_of(x).copy_(value.clone())
+        self.get_values(x).copy_(value.clone())
 
 
 def _run_in_bfloat16(func: Any, args: Any, kwargs: Any, inputs: Sequence[Tensor]) -> Any:
@@ -181,13 +181,13 @@ def _storage_id(x: Tensor) -> int:
     return id(x.untyped_storage())
 
 
-def _tensors(values: Sequence[Any]) -> Iterator[Tensor]:
+def _iter_tensors(values: Sequence[Any]) -> Iterator[Tensor]:
     """Yield the tensors in nested sequences, several times as fast as ``tree_leaves`` would."""
     for value in values:
         if isinstance(value, Tensor):
             yield value
         elif isinstance(value, list | tuple):
-            yield from _tensors(value)
+            yield from _iter_tensors(value)
 
 
 def _describe(value: Any) -> tuple[Any, ...]:

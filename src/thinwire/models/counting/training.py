@@ -63,7 +63,7 @@ def train_block(
     calls = []
 
     def note_call(mixer: nn.Module, args: Any, kwargs: Any) -> None:
-        calls.append((mixer, *tree_map_only(Tensor, _without_memory, (args, kwargs))))
+        calls.append((mixer, *tree_map_only(Tensor, _drop_storage, (args, kwargs))))
 
     with contextlib.ExitStack() as stack:
         for module in block.modules():
@@ -93,7 +93,7 @@ def _train_module(
     forward_peak = memory.peak + list_tensors(output)[0].nbytes
     # The product makes a gradient of full size, as the next block would.
     loss = (2 * list_tensors(output)[0]).sum()
-    like = tree_map_only(Tensor, _without_memory, output)
+    like = tree_map_only(Tensor, _drop_storage, output)
     del args, kwargs, output
     saved = memory.live - start
     with torch.autocast(source.device.type, enabled=False):
@@ -102,7 +102,7 @@ def _train_module(
     return size, tree_map_only(Tensor, Tensor.clone, like)
 
 
-def _without_memory(x: Tensor) -> Tensor:
+def _drop_storage(x: Tensor) -> Tensor:
     """Return zeros like ``x`` that all lie in one place; integers are returned as they are."""
     return x.new_zeros(()).expand(x.shape) if x.is_floating_point() else x
 

@@ -16,8 +16,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from thinwire.models._transformers_internals import attention_of
-from thinwire.models.attention_kernels import MATH, dtype_of, kernel_for
+from thinwire.models._transformers_internals import get_attention
+from thinwire.models.attention_kernels import MATH, infer_dtype, match_kernel
 from thinwire.models.flattening.texts import FlatTexts
 from thinwire.utils import devices
 from thinwire.utils._torch_internals import as_plain_tensors
@@ -79,7 +79,7 @@ def make_arguments(
     windows = find_windows(config, texts)
 
     def finish(visible: Tensor, has_window: bool) -> Tensor:
-        if attention_of(config) != "sdpa":  # Eager attention adds the mask to its scores.
+        if get_attention(config) != "sdpa":  # Eager attention adds the mask to its scores.
             zeros = torch.zeros_like(visible, dtype=like.dtype)
             return zeros.masked_fill_(~visible, torch.finfo(like.dtype).min)
         if not may_split:
@@ -127,9 +127,9 @@ class _TextsMask(Tensor):
         with as_plain_tensors():
             if func is not functional.scaled_dot_product_attention or not isinstance(mask, cls):
                 return func(*args, **kwargs)
-            if mask.groups and _goes_by_text(args, mask):
+            if mask.groups and _attends_by_text(args, mask):
                 return _attend_by_text(args, mask, kwargs)
-            return func(*args, **kwargs | {"attn_mask": mask.bias(dtype_of(args[0]))})
+            return func(*args, **kwargs | {"attn_mask": mask.bias(infer_dtype(args[0]))})
 
     def bias(self, dtype: torch.dtype) -> Tensor:
         """Return the additive mask. Every layer would otherwise make and keep one of its own."""
@@ -142,7 +142,7 @@ class _TextsMask(Tensor):
         return self._bias
 
 
-def _goes_by_text(tensors: Sequence[Tensor], mask: _TextsMask) -> bool:
+def _attends_by_text(tensors: Sequence[Tensor], mask: _TextsMask) -> bool:
     """A CPU saves the masked pairs. A GPU saves launches, unless a mask costs its fused kernel."""
     query, key, value = tensors
     if query.is_cpu:
@@ -150,8 +150,8 @@ def _goes_by_text(tensors: Sequence[Tensor], mask: _TextsMask) -> bool:
         return copied <= _MOST_COPIES * sum(map(sum, mask.groups))
     if mask.has_window:  # Each text would need a mask too.
         return False
-    masked = kernel_for(query, key, value, is_masked=True)
-    plain = kernel_for(query, key, value, is_masked=False)
+    masked = match_kernel(query, key, value, is_masked=True)
+    plain = match_kernel(query, key, value, is_masked=False)
     return masked is not None and plain is not None and masked.name == MATH != plain.name
 
 

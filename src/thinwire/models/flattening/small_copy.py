@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from thinwire.models._transformers_internals import constructor, find_blocks, use_eager_experts
+from thinwire.models._transformers_internals import find_blocks, get_constructor, use_eager_experts
 from thinwire.utils._torch_internals import own_parameters
 
 #: A text for the copy has at most so many tokens.
@@ -37,7 +37,7 @@ def build_small_copy(model_class: type, config: Any) -> Any:
     config = copy.deepcopy(config)
     _limit_settings(config.get_text_config())
     with parameters_on_meta():
-        model = constructor(model_class)(config, dtype=torch.float32)
+        model = get_constructor(model_class)(config, dtype=torch.float32)
     use_eager_experts(model)
     draw = torch.Generator().manual_seed(0)
     repeated = _skip_repeated_blocks(model)
@@ -91,7 +91,7 @@ def _skip_repeated_blocks(model: Any) -> list[nn.Module]:
         if kind in outputs:
             repeated.append(block)
             vars(block)["forward"] = functools.partial(
-                _pass_on, functools.partial(outputs.get, kind)
+                _skip_block, functools.partial(outputs.get, kind)
             )
         else:
             outputs[kind] = None
@@ -115,7 +115,7 @@ def _note_output(
     outputs[kind] = output
 
 
-def _pass_on(get_example: Callable[[], Any], hidden_states: Tensor, *_: Any, **__: Any) -> Any:
+def _skip_block(get_example: Callable[[], Any], hidden_states: Tensor, *_: Any, **__: Any) -> Any:
     """Return ``hidden_states`` in the form of the example, which some blocks give a tuple."""
     example = get_example()
     return (hidden_states, *example[1:]) if isinstance(example, tuple) else hidden_states

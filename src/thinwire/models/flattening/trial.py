@@ -13,12 +13,12 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from thinwire.models._transformers_internals import attention_of, find_blocks
+from thinwire.models._transformers_internals import find_blocks, get_attention
 from thinwire.models.flattening.masks import MaskForm, find_windows, list_mask_forms, make_arguments
 from thinwire.models.flattening.mixers import WholeTexts
 from thinwire.models.flattening.small_copy import MAX_TOKENS, build_small_copy
 from thinwire.models.flattening.texts import FlatTexts
-from thinwire.models.packing import as_tuple
+from thinwire.models.packing import to_tuple
 from thinwire.utils.console.words import one_line
 
 _PREFIX = 5
@@ -92,7 +92,7 @@ def try_flattening(model_class: type, config: Any, with_router_loss: bool = Fals
     if not with_router_loss and getattr(config.get_text_config(), "output_router_logits", False):
         config = copy.deepcopy(config)
         config.get_text_config().output_router_logits = False
-    attention = attention_of(config.get_text_config())
+    attention = get_attention(config.get_text_config())
     key = model_class, config.to_json_string(use_diff=False), attention
     if key not in _RESULTS:
         try:
@@ -180,7 +180,7 @@ def _change_first_token(
 ) -> None:
     """Run a layer again with another first token, and note whether the later outputs change."""
     x = args[0] if args else kwargs.get("hidden_states")
-    output = as_tuple(output)[0]
+    output = to_tuple(output)[0]
     is_by_position = all(isinstance(y, Tensor) and y.shape[:-1] == (1, tokens) for y in (x, output))
     if type(layer) in mixes or not is_by_position:
         return
@@ -189,4 +189,4 @@ def _change_first_token(
         other = layer.forward(changed, *args[1:], **kwargs)
     else:
         other = layer.forward(**kwargs | {"hidden_states": changed})
-    mixes[type(layer)] = not _is_close(as_tuple(other)[0][:, 1:], output[:, 1:])
+    mixes[type(layer)] = not _is_close(to_tuple(other)[0][:, 1:], output[:, 1:])

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from thinwire.models.shrinking.layers import is_channelwise, is_matrix, narrowed, sizes
+from thinwire.models.shrinking.layers import get_sizes, is_channelwise, is_matrix, narrow_layer
 from thinwire.utils.spec import nearest
 
 KEPT = "it was to be kept"
@@ -35,7 +35,7 @@ class Channels(NamedTuple):
         return torch.arange(inputs).view(self.number, -1)[kept].flatten()
 
 
-def refusals(model: nn.Module, run: Trial, keep: Sequence[str]) -> dict[str, str]:
+def find_refusals(model: nn.Module, run: Trial, keep: Sequence[str]) -> dict[str, str]:
     """Return why modules with a matrix have to stay as they are, by name."""
     owners = collections.Counter(p for _, p in model.named_parameters(remove_duplicate=False))
     if is_matrix(model):
@@ -57,19 +57,19 @@ def refusals(model: nn.Module, run: Trial, keep: Sequence[str]) -> dict[str, str
             reasons[name] = (
                 f"{type(module).__name__} is not a plain linear layer or dense convolution"
             )
-    if _tried(model, plain, run) is None:
-        read = (name for name in plain if _tried(model, {name: plain[name]}, run) is None)
+    if _try_modules(model, plain, run) is None:
+        read = (name for name in plain if _try_modules(model, {name: plain[name]}, run) is None)
         reasons |= dict.fromkeys(read, "the model reads its attributes")
     return reasons
 
 
-def prunable(model: nn.Module, run: Trial, layers: Sequence[str]) -> dict[str, Channels]:
+def find_prunable(model: nn.Module, run: Trial, layers: Sequence[str]) -> dict[str, Channels]:
     """Return the channels that can be pruned, by the one of ``layers`` that reads them."""
-    proposed = dict(_proposed(model, run, layers))
+    proposed = dict(_propose_channels(model, run, layers))
     return {name: one for name, one in proposed.items() if _is_sound(model, run, name, one)}
 
 
-def _proposed(
+def _propose_channels(
     model: nn.Module, run: Trial, layers: Sequence[str]
 ) -> Iterator[tuple[str, Channels]]:
     import torch_pruning
@@ -83,7 +83,7 @@ def _proposed(
         if layer not in graph.module2node:
             continue
         producers, readers = set[str](), set[str]()
-        for module, is_output in _coupled(graph, layer):
+        for module, is_output in _iter_coupled(graph, layer):
             if module in names:
                 (producers if is_output else readers).add(names[module])
         seen |= producers
@@ -93,10 +93,10 @@ def _proposed(
             and readers <= {*layers} - producers
             and all(map(is_channelwise, others))
         ):
-            yield readers.pop(), Channels(sizes(layer)[1], tuple(sorted(producers)))
+            yield readers.pop(), Channels(get_sizes(layer)[1], tuple(sorted(producers)))
 
 
-def _coupled(graph: Any, layer: nn.Module) -> Iterator[tuple[Any, bool]]:
+def _iter_coupled(graph: Any, layer: nn.Module) -> Iterator[tuple[Any, bool]]:
     """Yield the modules that lose channels with a layer's outputs, and whether these are outputs.
 
     The graph's own groups follow each index, which may take hours in attention.
@@ -116,18 +116,18 @@ def _is_sound(model: nn.Module, run: Trial, name: str, channels: Channels) -> bo
     producers = {one: model.get_submodule(one) for one in channels.producers}
     if (
         number < 2
-        or sizes(reader)[0] % number
-        or {sizes(p)[1] for p in producers.values()} != {number}
+        or get_sizes(reader)[0] % number
+        or {get_sizes(p)[1] for p in producers.values()} != {number}
     ):
         return False
     order = torch.randperm(number, generator=torch.Generator().manual_seed(0))
     kept, gone = order.tensor_split([number // 2 | 1])  # odd, which heads and groups don't bear
-    masked: Any = narrowed(reader)
-    masked.weight.data[:, channels.columns(gone, sizes(reader)[0])] = 0
-    pruned = {one: narrowed(module, outputs=kept) for one, module in producers.items()}
-    pruned[name] = narrowed(reader, channels.columns(kept, sizes(reader)[0]))
-    found = _tried(model, pruned, run, pruned[name])
-    expected = found and _tried(model, {name: masked}, run, masked)
+    masked: Any = narrow_layer(reader)
+    masked.weight.data[:, channels.columns(gone, get_sizes(reader)[0])] = 0
+    pruned = {one: narrow_layer(module, outputs=kept) for one, module in producers.items()}
+    pruned[name] = narrow_layer(reader, channels.columns(kept, get_sizes(reader)[0]))
+    found = _try_modules(model, pruned, run, pruned[name])
+    expected = found and _try_modules(model, {name: masked}, run, masked)
     tolerance = max(1e-3, 4 * torch.finfo(masked.weight.dtype).eps)
     if not (found and expected) or not all(
         x.shape == y.shape and (x - y).norm() <= tolerance * y.norm()
@@ -135,13 +135,15 @@ def _is_sound(model: nn.Module, run: Trial, name: str, channels: Channels) -> bo
     ):
         return False
     # another head may read them in training alone
-    trains = _tried(model.train(), pruned, run) is not None or _tried(model, {}, run) is None
+    trains = (
+        _try_modules(model.train(), pruned, run) is not None or _try_modules(model, {}, run) is None
+    )
     model.eval()
     return trains
 
 
 @torch.no_grad()
-def _tried(
+def _try_modules(
     model: nn.Module, modules: Mapping[str, nn.Module], run: Trial, watched: nn.Module | None = None
 ) -> list[Tensor] | None:
     """Return the outputs of ``watched`` and the loss with replaced modules, or None on failure."""

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.flop_counter import FlopCounterMode
 
-from thinwire.models.model_inputs import logits
+from thinwire.models.model_inputs import get_logits
 from thinwire.models.shrinking import channels, layers
 from thinwire.models.shrinking.rates import TOLERANCE, Allocation, Scored
 from thinwire.utils._torch_internals import BatchNorm
@@ -71,7 +71,7 @@ def _cross_entropy(model: nn.Module, batch: Any) -> Tensor:
             "a batch is (inputs, classes) or a dict with labels; for others give loss="
         )
     *inputs, target = (x.to(next(model.parameters()).device) for x in batch)
-    return nn.functional.cross_entropy(logits(model(*inputs)).flatten(0, -2), target.flatten())
+    return nn.functional.cross_entropy(get_logits(model(*inputs)).flatten(0, -2), target.flatten())
 
 
 @torch.enable_grad()
@@ -105,13 +105,13 @@ def collaborative_compress(
     check(budget, method)
     if not (sample := list(itertools.islice(loader, batches))):
         raise ValueError("the loader has no batches")
-    work = _copied(model).eval()
-    before = _figures(work, sample, loss)
+    work = _copy_model(model).eval()
+    before = _measure(work, sample, loss)
     advance(0.1)
     run = functools.partial(loss, work.requires_grad_(), sample[0])
-    left = channels.refusals(work, run, [keep] if isinstance(keep, str) else keep)
+    left = channels.find_refusals(work, run, [keep] if isinstance(keep, str) else keep)
     _warn(left)
-    scored, flops = _scored(work, sample, loss, left, stepwise=method == "both")
+    scored, flops = _score_layers(work, sample, loss, left, stepwise=method == "both")
     advance(0.45)
     results, target = [], budget * before.flops
     trials = list(itertools.product(METHODS if method == "both" else [method], (True, False)))
@@ -119,12 +119,12 @@ def collaborative_compress(
         allocation = Allocation(scored, flops | {"": before.flops}, way, relative)
         if budget < 1:
             allocation.fit(target)
-        small, layout = _rebuilt(model, scored, allocation)
+        small, layout = _rebuild_model(model, scored, allocation)
         if layout:
             _recalibrate(small, sample, loss)
-        results.append(Shrunk(small, layout, way, before, _figures(small, sample, loss), left))
+        results.append(Shrunk(small, layout, way, before, _measure(small, sample, loss), left))
         advance(0.45 / len(trials))
-    best = min(results, key=functools.partial(_badness, target))
+    best = min(results, key=functools.partial(_rank_result, target))
     _check_reached(best.after.flops / before.flops, budget)
     for name, module in model.named_modules():
         best.model.get_submodule(name).train(module.training)
@@ -141,7 +141,7 @@ def check(budget: float, method: str) -> None:
         raise ValueError("shrinking needs torch-pruning; pip install 'thinwire[shrink]'")
 
 
-def _badness(target: float, result: Shrunk) -> tuple[bool, float, float]:
+def _rank_result(target: float, result: Shrunk) -> tuple[bool, float, float]:
     excess = result.after.flops / target - 1
     return excess > TOLERANCE, max(abs(excess), TOLERANCE), result.after.loss
 
@@ -153,7 +153,7 @@ def _check_reached(share: float, budget: float) -> None:
         _LOG.warning("the layers are too small to come closer to the budget than %.3g", share)
 
 
-def _copied(model: nn.Module) -> nn.Module:
+def _copy_model(model: nn.Module) -> nn.Module:
     """Copy a model, also where hooks have left computed weights in it."""
     values = (x for module in model.modules() for x in vars(module).values())
     return copy.deepcopy(
@@ -169,7 +169,7 @@ def _warn(left: Mapping[str, str]) -> None:
 
 
 @torch.no_grad()
-def _figures(model: nn.Module, sample: Sequence[Any], loss: Loss) -> Figures:
+def _measure(model: nn.Module, sample: Sequence[Any], loss: Loss) -> Figures:
     # with gradients, or torch's attention takes a fused way that is not counted
     with torch.enable_grad(), FlopCounterMode(display=False) as counter:
         loss(model, sample[0])
@@ -181,15 +181,15 @@ def _figures(model: nn.Module, sample: Sequence[Any], loss: Loss) -> Figures:
     )
 
 
-def _scored(
+def _score_layers(
     model: nn.Module, sample: Sequence[Any], loss: Loss, left: Mapping[str, str], stepwise: bool
 ) -> tuple[dict[str, Scored], dict[str, int]]:
     """Return the layers that may change, and the FLOPs of all; ``model`` is used up."""
     for name, module in list(model.named_modules()):
         if layers.is_transposed(module) and name not in left:
-            model.set_submodule(name, layers.narrowed(module))
+            model.set_submodule(name, layers.narrow_layer(module))
     run = functools.partial(loss, model, sample[0])
-    flops, modules = _flops(model, run), dict[str, Any](model.named_modules())
+    flops, modules = _count_flops(model, run), dict[str, Any](model.named_modules())
     weights = {
         n: modules[n].weight for n in flops if n and n not in left and layers.is_matrix(modules[n])
     }
@@ -203,7 +203,7 @@ def _scored(
         for total, gradient in zip(squares.values(), gradients, strict=True):
             total += gradient.float().square() / len(sample)
     try:
-        free = channels.prunable(model, run, [*weights])
+        free = channels.find_prunable(model, run, [*weights])
     except (RuntimeError, LookupError, TypeError, AttributeError, AssertionError) as error:
         _LOG.warning("no channels are pruned: torch-pruning can't follow the model (%r)", error)
         free = {}
@@ -213,7 +213,7 @@ def _scored(
     return scored, flops
 
 
-def _flops(model: nn.Module, run: channels.Trial) -> dict[str, int]:
+def _count_flops(model: nn.Module, run: channels.Trial) -> dict[str, int]:
     flops: dict[str, int] = collections.defaultdict(int)
 
     def count(name: str, module: Any, inputs: Any, output: Tensor) -> None:
@@ -227,26 +227,26 @@ def _flops(model: nn.Module, run: channels.Trial) -> dict[str, int]:
     return flops
 
 
-def _rebuilt(
+def _rebuild_model(
     model: nn.Module, scored: Mapping[str, Scored], allocation: Allocation
 ) -> tuple[nn.Module, layers.LayerSizes]:
-    small, layout = _copied(model), {}
-    kept = {name: one.kept(allocation.chosen(name)[0]) for name, one in scored.items()}
+    small, layout = _copy_model(model), {}
+    kept = {name: one.select(allocation.get_choice(name)[0]) for name, one in scored.items()}
     outputs = {p: kept[name] for name, one in scored.items() for p in one.channels.producers}
     for name in {**scored, **outputs}:
         old, rows = small.get_submodule(name), outputs.get(name, slice(None))
-        new = layers.narrowed(old, outputs=rows)
+        new = layers.narrow_layer(old, outputs=rows)
         if name in scored:
-            count, rank = allocation.chosen(name)
-            new = layers.narrowed(
-                new, scored[name].channels.columns(kept[name], layers.sizes(old)[0])
+            count, rank = allocation.get_choice(name)
+            new = layers.narrow_layer(
+                new, scored[name].channels.columns(kept[name], layers.get_sizes(old)[0])
             )
-            matrix = layers.weight_of(new).flatten(1)
+            matrix = layers.get_weight(new).flatten(1)
             if 0 < rank * sum(matrix.shape) < matrix.numel():
-                new = layers.factored(new, *scored[name].factors(count, rows, rank))
-        if layers.sizes(new) != layers.sizes(old):
+                new = layers.factor_layer(new, *scored[name].factorize(count, rows, rank))
+        if layers.get_sizes(new) != layers.get_sizes(old):
             small.set_submodule(name, new)
-            layout[name] = layers.sizes(new)
+            layout[name] = layers.get_sizes(new)
     return small.eval(), layout
 
 

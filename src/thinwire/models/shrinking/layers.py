@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from thinwire.models.shells import shell
+from thinwire.models.shells import make_shell
 from thinwire.utils._torch_internals import BatchNorm
 
 LAYOUT = "thinwire_layout"  # its name in a config.json
@@ -35,28 +35,28 @@ def is_channelwise(layer: Any) -> bool:
     return isinstance(layer, BatchNorm)
 
 
-def weight_of(layer: Any) -> Tensor:
+def get_weight(layer: Any) -> Tensor:
     """Return the weight as [outputs, inputs, …]."""
     weight: Tensor = layer.weight.detach()
     return weight.T if is_transposed(layer) else weight
 
 
-def sizes(layer: Any) -> list[int]:
+def get_sizes(layer: Any) -> list[int]:
     """Return the entry of a module in a layout."""
     if isinstance(layer, nn.Sequential):
-        (inputs, rank, _), (_, outputs, _) = map(sizes, layer)
+        (inputs, rank, _), (_, outputs, _) = map(get_sizes, layer)
         return [inputs, outputs, rank]
     if is_channelwise(layer):
         return [getattr(layer, "num_features", 0) or layer.groups] * 2 + [0]
-    return [*weight_of(layer).shape[1::-1], 0]
+    return [*get_weight(layer).shape[1::-1], 0]
 
 
-def narrowed(layer: Any, inputs: Any = slice(None), outputs: Any = slice(None)) -> nn.Module:
+def narrow_layer(layer: Any, inputs: Any = slice(None), outputs: Any = slice(None)) -> nn.Module:
     """Return a copy of a layer with the channels that two indices select."""
     if is_matrix(layer):
         bias = None if layer.bias is None else layer.bias[outputs]
-        return _like(layer, weight_of(layer)[outputs][:, inputs], bias)
-    new = shell(layer)
+        return _build_like(layer, get_weight(layer)[outputs][:, inputs], bias)
+    new = make_shell(layer)
     for name, tensor in layer.state_dict(keep_vars=True).items():
         if tensor.dim():
             part, is_learned = tensor.detach()[outputs].clone(), isinstance(tensor, nn.Parameter)
@@ -66,16 +66,18 @@ def narrowed(layer: Any, inputs: Any = slice(None), outputs: Any = slice(None)) 
     return new
 
 
-def factored(layer: Any, first: Tensor, second: Tensor) -> nn.Sequential:
+def factor_layer(layer: Any, first: Tensor, second: Tensor) -> nn.Sequential:
     """Return two layers that multiply by ``second @ first`` where ``layer`` has its weight."""
-    _, inputs, *kernel = weight_of(layer).shape
+    _, inputs, *kernel = get_weight(layer).shape
     return nn.Sequential(
-        _like(layer, first.reshape(-1, inputs, *kernel), None),
-        _like(layer, second.reshape(*second.shape, *[1] * len(kernel)), layer.bias, slides=False),
+        _build_like(layer, first.reshape(-1, inputs, *kernel), None),
+        _build_like(
+            layer, second.reshape(*second.shape, *[1] * len(kernel)), layer.bias, slides=False
+        ),
     )
 
 
-def _like(layer: Any, weight: Tensor, bias: Tensor | None, slides: bool = True) -> nn.Module:
+def _build_like(layer: Any, weight: Tensor, bias: Tensor | None, slides: bool = True) -> nn.Module:
     outputs, inputs, *kernel = weight.shape
     if kernel:
         names = ("stride", "padding", "dilation", "padding_mode") if slides else ()
@@ -113,11 +115,11 @@ def apply_layout(model: nn.Module, layout: LayerSizes) -> None:
     for name, entry in layout.items():
         try:
             inputs, outputs, rank = entry
-            layer = narrowed(model.get_submodule(name), slice(inputs), slice(outputs))
+            layer = narrow_layer(model.get_submodule(name), slice(inputs), slice(outputs))
             if rank:
-                weight = weight_of(layer).flatten(1)
-                layer = factored(layer, weight[:rank], weight[:, :rank])
-            if sizes(layer) != [*entry]:
+                weight = get_weight(layer).flatten(1)
+                layer = factor_layer(layer, weight[:rank], weight[:, :rank])
+            if get_sizes(layer) != [*entry]:
                 raise ValueError
         except (AttributeError, TypeError, ValueError, RuntimeError):
             raise ValueError(f"the layout of '{name}', {entry}, does not fit this model") from None

@@ -40,31 +40,31 @@ class Scored:
         energy = self._scaled.square().sum(0).view(self.channels.number, -1).sum(1)
         self._order = energy.argsort(descending=True, stable=True)
         if stepwise and channels:
-            self._order = stepwise_order(self._scaled, channels.number)
+            self._order = order_stepwise(self._scaled, channels.number)
         self.total = float(energy.sum()) or 1.0  # the score of removing everything
         break_even = self._scaled.numel() // (self.outputs + self.width)
         self.counts, self.ranks = _spread(1, len(energy), _STEPS), _spread(0, break_even, _STEPS)
-        self.table = _tails(energy[self._order])[self.counts, None] + self._truncated()
+        self.table = _sum_tails(energy[self._order])[self.counts, None] + self._score_truncations()
 
-    def kept(self, count: int) -> Tensor:
+    def select(self, count: int) -> Tensor:
         """Return the best ``count`` channels, in their order."""
         return self._order[:count].sort().values
 
-    def _truncated(self) -> Tensor:
+    def _score_truncations(self) -> Tensor:
         knots, rows = _spread(1, self.channels.number, _KNOTS), []
         for count in knots.tolist():
-            matrix = self._scaled[:, self.channels.columns(self.kept(count), self.width)].double()
+            matrix = self._scaled[:, self.channels.columns(self.select(count), self.width)].double()
             gram = matrix @ matrix.T if len(matrix) < matrix.shape[1] else matrix.T @ matrix
-            tails = _tails(torch.linalg.eigvalsh(gram).clamp(min=0).flip(0))
+            tails = _sum_tails(torch.linalg.eigvalsh(gram).clamp(min=0).flip(0))
             rows.append(tails[self.ranks.clamp(max=len(gram))] * (self.ranks > 0))
         after = torch.searchsorted(knots, self.counts)
         before, table = (after - 1).clamp(min=0), torch.stack(rows)
         share = (self.counts - knots[before]) / (knots[after] - knots[before]).clamp(min=1)
         return table[before].lerp(table[after], share.double()[:, None])
 
-    def factors(self, count: int, outputs: Tensor | slice, rank: int) -> tuple[Tensor, Tensor]:
+    def factorize(self, count: int, outputs: Tensor | slice, rank: int) -> tuple[Tensor, Tensor]:
         """Return the two matrices that stand for what is left of the weight, the first first."""
-        columns = self.channels.columns(self.kept(count), self.width)
+        columns = self.channels.columns(self.select(count), self.width)
         u, s, v = torch.linalg.svd(self._scaled[outputs][:, columns], full_matrices=False)
         first, second = v[:rank] / self._columns[columns], (u * s)[:, :rank] / self._rows[outputs]
         # both of one size, or one of them would learn far faster
@@ -72,7 +72,7 @@ class Scored:
         return first * balance[:, None], second / balance
 
 
-def stepwise_order(matrix: Tensor, channels: int) -> Tensor:
+def order_stepwise(matrix: Tensor, channels: int) -> Tensor:
     """Return the channels of ``matrix`` in the reverse order of the paper's stepwise removal.
 
     Each step removes the channels and singular components with the lowest scores, and scores what
@@ -101,7 +101,7 @@ def _spread(first: int, last: int, most: int) -> Tensor:
     return torch.tensor(sorted({first + (last - first) * i // (most - 1) for i in range(most)}))
 
 
-def _tails(energies: Tensor) -> Tensor:
+def _sum_tails(energies: Tensor) -> Tensor:
     """Return the sum of all from each place on, then 0."""
     return torch.nn.functional.pad(energies.double().flip(0).cumsum(0).flip(0), (0, 1))
 
@@ -120,7 +120,7 @@ class Allocation:
         self._whole = {name: (len(one.counts) - 1, 0) for name, one in layers.items()}
         self._choices = dict(self._whole)
 
-    def chosen(self, name: str) -> tuple[int, int]:
+    def get_choice(self, name: str) -> tuple[int, int]:
         """Return the channels that a layer keeps, and its rank."""
         (row, column), layer = self._choices[name], self._layers[name]
         return int(layer.counts[row]), int(layer.ranks[column])
@@ -128,7 +128,9 @@ class Allocation:
     def total(self) -> float:
         """Return the FLOPs of the model."""
         names = dict.fromkeys((*self._layers, *self._reader))
-        return self._flops[""] + sum(float(self._cost(n)) - self._flops.get(n, 0) for n in names)
+        return self._flops[""] + sum(
+            float(self._count_flops(n)) - self._flops.get(n, 0) for n in names
+        )
 
     def fit(self, budget: float) -> None:
         """Approach ``budget`` FLOPs with the lowest sum of scores.
@@ -137,9 +139,9 @@ class Allocation:
         """
         low, high = -120.0, 40.0  # its logarithm
         for _ in range(20):
-            self._at_price(math.exp(middle := (low + high) / 2))
+            self._choose_at_price(math.exp(middle := (low + high) / 2))
             low, high = (middle, high) if self.total() > budget else (low, middle)
-        self._at_price(math.exp(high))
+        self._choose_at_price(math.exp(high))
         for _ in self._layers:  # spend what is left
             if not self._move(self.total() + 1, budget):
                 break
@@ -151,42 +153,42 @@ class Allocation:
         for step, (name, (row, column)) in itertools.product((1, 2, 3), before.items()):
             for choice in ((max(row - step, 0), column), (row, max(column - step, 0))):
                 self._choices = before | {name: choice}
-                if self._options(name)[0][choice] < math.inf and self._move(least, most):
+                if self._list_options(name)[0][choice] < math.inf and self._move(least, most):
                     return
         self._choices = before
 
-    def _at_price(self, price: float) -> None:
+    def _choose_at_price(self, price: float) -> None:
         self._choices = dict(self._whole)
         for name in [*self._layers] * 3:  # a layer's cost depends on the choices of its neighbours
-            scores, costs = self._options(name)
-            self._choices[name] = _lowest(scores + price * costs)
+            scores, costs = self._list_options(name)
+            self._choices[name] = _find_lowest(scores + price * costs)
 
     def _move(self, least: float, most: float) -> bool:
         """Make the best change of one layer that leads to ``least`` to ``most`` FLOPs, if any."""
         total, moves = self.total(), []
         for name, now in self._choices.items():
-            scores, costs = self._options(name)
+            scores, costs = self._list_options(name)
             totals = total + costs - costs[now]
             changes = (scores - scores[now]).where((least <= totals) & (totals <= most), math.inf)
-            moves.append((float(changes.min()), name, _lowest(changes)))
+            moves.append((float(changes.min()), name, _find_lowest(changes)))
         change, name, choice = min(moves)
         if is_made := change <= 0 or (change < math.inf and total < (1 - TOLERANCE) * most):
             self._choices[name] = choice
         return is_made
 
-    def _options(self, name: str) -> tuple[Tensor, Tensor]:
+    def _list_options(self, name: str) -> tuple[Tensor, Tensor]:
         """Return a layer's table, and the FLOPs of it and its producers for each entry."""
         layer = self._layers[name]
         shares = layer.counts.double()[:, None] / layer.channels.number
-        costs = self._cost(name, shares, layer.ranks)
+        costs = self._count_flops(name, shares, layer.ranks)
         is_allowed = (layer.ranks == 0) | ((costs < costs[:, :1]) & (self._method != "prune"))
         is_allowed &= (shares == 1) | (self._method != "decompose")
         for producer in layer.channels.producers:
-            costs = costs + self._cost(producer, outputs=shares)
+            costs = costs + self._count_flops(producer, outputs=shares)
         table = layer.table / layer.total if self._relative else layer.table
         return table.where(is_allowed, math.inf), costs
 
-    def _cost(
+    def _count_flops(
         self,
         name: str,
         inputs: Tensor | None = None,
@@ -194,18 +196,18 @@ class Allocation:
         outputs: Tensor | None = None,
     ) -> Tensor:
         """Return a module's FLOPs for shares of its channels and a rank; None: as chosen."""
-        outputs = self._share(self._reader.get(name)) if outputs is None else outputs
+        outputs = self._get_share(self._reader.get(name)) if outputs is None else outputs
         if name not in self._layers:
             return self._flops.get(name, 0) * outputs
-        layer, inputs = self._layers[name], self._share(name) if inputs is None else inputs
+        layer, inputs = self._layers[name], self._get_share(name) if inputs is None else inputs
         rank = layer.ranks[self._choices[name][1]] if rank is None else rank
         dense, factors = inputs * outputs, rank * (inputs / layer.outputs + outputs / layer.width)
         return self._flops[name] * factors.where((rank > 0) & (factors < dense), dense)
 
-    def _share(self, name: str | None) -> Tensor:
-        share = 1 if name is None else self.chosen(name)[0] / self._layers[name].channels.number
+    def _get_share(self, name: str | None) -> Tensor:
+        share = 1 if name is None else self.get_choice(name)[0] / self._layers[name].channels.number
         return torch.tensor(share, dtype=torch.float64)
 
 
-def _lowest(table: Tensor) -> Choice:
+def _find_lowest(table: Tensor) -> Choice:
     return divmod(int(table.argmin()), table.shape[1])

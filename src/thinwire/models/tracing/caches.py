@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from thinwire.models.tracing.cut_search import evaluating
+from thinwire.models.tracing.cut_search import use_eval_mode
 
 #: Runs a stage on [rows, positions, …], with a cache of the transformers library or with None.
 Step = Callable[[Tensor, Any], Tensor]
@@ -65,7 +65,7 @@ class _LayerCache(StageCache):
     """
 
     def __init__(self, config: Any, takes_several: bool) -> None:
-        self._cache = _partial_cache_class()(config=config)
+        self._cache = _make_cache_class()(config=config)
         self._takes_several = takes_several
 
     def extend(self, step: Step, x: Tensor) -> Tensor:
@@ -92,7 +92,7 @@ class _LayerCache(StageCache):
 
 
 @functools.cache
-def _partial_cache_class() -> Any:
+def _make_cache_class() -> Any:
     """Return the class of a cache of which only some layers are filled."""
     from transformers.cache_utils import CacheLayerMixin, DynamicCache
 
@@ -143,7 +143,7 @@ def choose_cache(stage: Any, step: Step, draw_input: Callable[[int, int], Tensor
     if stage.model_config is None or any(p.is_meta for p in stage.parameters()):
         return _InputCache()
     if stage not in _TRIED:
-        with torch.no_grad(), evaluating(stage):
+        with torch.no_grad(), use_eval_mode(stage):
             _TRIED[stage] = _try_cache(stage, step, draw_input)
     if _TRIED[stage] is _Continues.NONE:
         return _InputCache()
@@ -164,7 +164,7 @@ def _try_cache(stage: Any, step: Step, draw_input: Callable[[int, int], Tensor])
     try:
         x = draw_input(_ROWS, sum(_ONE_BY_ONE))
         expected = step(x, None)
-        resolution = _resolution(stage, expected)
+        resolution = _estimate_rounding(stage, expected)
         rounding = measure_error(_ONE_BY_ONE)
         if rounding <= 2 * math.sqrt(resolution):  # About half of the digits agree.
             continues = _Continues.ONE
@@ -178,7 +178,7 @@ def _try_cache(stage: Any, step: Step, draw_input: Callable[[int, int], Tensor])
     return continues
 
 
-def _resolution(stage: nn.Module, output: Tensor) -> float:
+def _estimate_rounding(stage: nn.Module, output: Tensor) -> float:
     """Return the relative rounding error of the operations that have computed ``output``."""
     dtypes = {p.dtype for p in stage.parameters() if p.is_floating_point()}
     dtypes |= {output.dtype, torch.float32}  # Some layers always compute in float32.

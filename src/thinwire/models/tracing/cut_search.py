@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from thinwire.models._transformers_internals import muting_once_only_warnings
+from thinwire.models._transformers_internals import mute_once_only_warnings
 from thinwire.models.model_inputs import ModelInputs
 from thinwire.models.tracing.hollow import (
     Crossing,
@@ -21,10 +21,10 @@ from thinwire.models.tracing.hollow import (
     Run,
     Section,
     Zeros,
-    gates,
-    hollow_copy,
+    copy_hollow,
+    iter_gates,
 )
-from thinwire.models.tracing.shape_rules import kind_of
+from thinwire.models.tracing.shape_rules import make_signature
 from thinwire.utils._torch_internals import tree_flatten, tree_leaves, tree_unflatten
 
 _READS = frozenset(("__bool__", "__float__", "__int__", "allclose", "equal", "item"))
@@ -41,17 +41,17 @@ class Blueprint:
     def __init__(
         self, model: nn.Module, inputs: ModelInputs, is_inner: bool, is_mixed: bool = False
     ) -> None:
-        self._hollow, self.blocks = hollow_copy(model, is_inner, is_mixed)
+        self._hollow, self.blocks = copy_hollow(model, is_inner, is_mixed)
         self._inputs = inputs
-        self._gates = [*gates(self._hollow)]
+        self._gates = [*iter_gates(self._hollow)]
         try:
-            with self._narrowing(_head_name(model)):
+            with self._narrow_head(_find_head_name(model)):
                 self._search()
         except (RuntimeError, IndexError):  # The model needs all logits, as to add a bias to them.
             self._search()
 
     @contextlib.contextmanager
-    def _narrowing(self, head: str) -> Iterator[None]:
+    def _narrow_head(self, head: str) -> Iterator[None]:
         """Let the module that is or has the ``head`` return the logits of only a few words."""
         narrowed = [gate for gate in self._gates if f"{head}.".startswith(f"{gate.name}.")]
         for gate in narrowed:
@@ -74,23 +74,23 @@ class Blueprint:
         self.recomputed = recorder.recomputed
         #: The module after which the model branches on values that a stage would lack.
         self.decides_after: str | None = None
-        self.cuts = self._proven([*recorder.cuts()])
+        self.cuts = self._verify_cuts([*recorder.cuts()])
 
     def run(self, run: Any, inputs: Sequence[Tensor], received: Sequence[Tensor] = ()) -> Any:
         """Run the model, whose modules are left to ``run``."""
         for gate in self._gates:
             gate.run = run
         kind = type(self._hollow)
-        with evaluating(self._hollow), muting_once_only_warnings():
+        with use_eval_mode(self._hollow), mute_once_only_warnings():
             return run(lambda: self._inputs.call(self._hollow, kind, inputs), received)
 
-    def _proven(self, cuts: Sequence[Cut]) -> list[Cut]:
+    def _verify_cuts(self, cuts: Sequence[Cut]) -> list[Cut]:
         """Return the cuts after which the model depends only on the tensors that cross them.
 
         Each cut also gets the inputs that later calls need. A proof takes two passes through the
         model, so one cut stands for all of its kind, as long as no proof fails.
         """
-        usual, other = self._inputs.stand_ins(), self._inputs.random()
+        usual, other = self._inputs.make_placeholders(), self._inputs.random()
         drawn: dict[Any, Tensor] = {}
         probe = Probe(self.calls, self.recomputed, drawn)
         with probe.opposite:  # It has nothing to invert here, and only notes the functions.
@@ -120,7 +120,7 @@ class Blueprint:
         for cut in reversed(cuts):
             lengths = {form.input for form in cut.crossings.values()}
             needed |= {i for i in everything if self._inputs.are_texts[i]} - lengths
-            kind = probe.kind_of_cut(cut), frozenset(needed)
+            kind = probe.make_cut_key(cut), frozenset(needed)
             is_proven = (is_regular and kind in proven_kinds) or holds(cut, everything - needed)
             if is_proven:
                 proven_kinds.add(kind)
@@ -133,14 +133,14 @@ class Blueprint:
         return proven[::-1]
 
 
-def _head_name(model: Any) -> str:
+def _find_head_name(model: Any) -> str:
     """Return the name of a language model's output layer, or an empty string."""
     head = model.get_output_embeddings() if hasattr(model, "get_output_embeddings") else None
     return next((name for name, module in model.named_modules() if module is head), "")
 
 
 @contextlib.contextmanager
-def evaluating(model: nn.Module) -> Iterator[None]:
+def use_eval_mode(model: nn.Module) -> Iterator[None]:
     """Turn off dropout temporarily, since it would look like an unknown dependency."""
     modes = [(module, module.training) for module in model.modules()]
     for module, _ in modes:  # one by one: those without weights are the whole model's own
@@ -191,12 +191,14 @@ class Probe(Run):
         self.opposite.is_active = False
         if self._cut is None:
             classes = tuple(map(type, gate.ghost.modules()))
-            self._kinds.append((classes, kind_of(args, named), tuple(self.opposite.functions)))
+            self._kinds.append(
+                (classes, make_signature(args, named), tuple(self.opposite.functions))
+            )
         self.opposite.functions.clear()
         leaves, tree = tree_flatten(super().on_return(gate, call, args, named))
         for place, x in enumerate(leaves):
             if isinstance(x, Tensor) and x.is_floating_point():
-                seed, is_other = self._seed(gate, Crossing(call, place), args, named)
+                seed, is_other = self._choose_seed(gate, Crossing(call, place), args, named)
                 if (seed, x.shape) not in self._drawn:
                     draw = torch.Generator().manual_seed(seed)
                     self._drawn[seed, x.shape] = torch.randn(x.shape, generator=draw)
@@ -206,18 +208,20 @@ class Probe(Run):
         self.opposite.is_active = True
         return tree_unflatten(leaves, tree)
 
-    def _seed(self, gate: Gate, crossing: Crossing, args: Any, named: Any) -> tuple[int, bool]:
+    def _choose_seed(
+        self, gate: Gate, crossing: Crossing, args: Any, named: Any
+    ) -> tuple[int, bool]:
         """Return the seed of a tensor's values, and whether it differs from the usual seed."""
         cut = self._cut
         if crossing in self._derived:
-            _, values = gate.behind(crossing.leaf, args, named)
+            _, values = gate.trace_back(crossing.leaf, args, named)
             return hash((crossing, *(str(x.tolist()) for x in values))) % 2**63, False
         is_other = cut is not None and crossing.call < cut.call and crossing not in cut.crossings
         usual = 2 * crossing.call
         seed = usual + 1 if is_other else usual
         return seed, is_other
 
-    def kind_of_cut(self, cut: Cut) -> Hashable:
+    def make_cut_key(self, cut: Cut) -> Hashable:
         """Return a key that cuts share if the model does the same before and behind them."""
         # The previous call is another one for each cut, while earlier ones are usually the same.
         crossings = tuple(
@@ -289,13 +293,13 @@ class Recorder:
         self._output = forward()
         return self._output
 
-    def called(self, gate: Gate, args: Any, named: Any) -> Any:
+    def on_call(self, gate: Gate, args: Any, named: Any) -> Any:
         """Return the output of a module, marked in the autograd graph."""
         call = len(self.calls)
         self.calls.append(gate.name)
         given = [x for x in tree_leaves((args, named)) if isinstance(x, Tensor) and x.requires_grad]
         leaves, tree = tree_flatten(
-            self._zeros.returned(call, lambda: gate.shapes(args, named), self.device)
+            self._zeros.make_output(call, lambda: gate.infer_shapes(args, named), self.device)
         )
         if gate.shares_state:
             self._unproven.add(call)
@@ -305,9 +309,9 @@ class Recorder:
                 self._shapes[crossing] = x.shape
                 if self._sizes[0][0] not in x.shape:
                     with contextlib.suppress(RuntimeError, NotImplementedError):  # looks at values
-                        names, values = gate.behind(place, args, named)
+                        names, values = gate.trace_back(place, args, named)
                         self.recomputed[crossing] = [f"{gate.name}.{name}" for name in names]
-                        self._made_of[crossing] = _sources(values, call)
+                        self._made_of[crossing] = _find_sources(values, call)
                 leaves[place] = _Returned.apply(  # type: ignore[no-untyped-call]
                     crossing, x, self._learned, *given
                 )
@@ -324,19 +328,19 @@ class Recorder:
             if any(before < call for before in self._unproven):
                 continue
             assert self._output is not None
-            needed = _sources([self._output], call)
-            recomputed = self._all_recomputed(needed & self.recomputed.keys())
+            needed = _find_sources([self._output], call)
+            recomputed = self._add_dependencies(needed & self.recomputed.keys())
             crossings = sorted(needed - recomputed, reverse=True)  # the latest first: hidden states
             if (
                 crossings
                 and not recomputed - self.recomputed.keys()
                 and all(map(self._has_rows, crossings))
             ):
-                forms = {c: self._form(self._shapes[c]) for c in crossings}
+                forms = {c: self._infer_form(self._shapes[c]) for c in crossings}
                 values = sum(self._shapes[c].numel() for c in crossings)
                 yield Cut(call, forms, values, recomputed=frozenset(recomputed))
 
-    def _all_recomputed(self, recomputed: set[Crossing]) -> set[Crossing]:
+    def _add_dependencies(self, recomputed: set[Crossing]) -> set[Crossing]:
         """Add the tensors that these depend on."""
         while (
             more := {c for crossing in recomputed for c in self._made_of.get(crossing, ())}
@@ -348,7 +352,7 @@ class Recorder:
     def _has_rows(self, crossing: Crossing) -> bool:
         return self._sizes[0][0] in self._shapes[crossing]
 
-    def _form(self, shape: Sequence[int]) -> Form:
+    def _infer_form(self, shape: Sequence[int]) -> Form:
         rows, *rest = sorted(range(len(shape)), key=lambda d: shape[d] != self._sizes[0][0])
         for number, sizes in enumerate(self._sizes):
             for d in rest if len(sizes) > 1 else ():
@@ -358,7 +362,7 @@ class Recorder:
         return Form((rows, *rest), None)
 
 
-def _sources(tensors: Sequence[Tensor], call: int) -> set[Crossing]:
+def _find_sources(tensors: Sequence[Tensor], call: int) -> set[Crossing]:
     """Return the outputs of calls before ``call`` that ``tensors`` are computed from."""
     found: set[Crossing] = set()
     nodes: list[Any] = [x.grad_fn for x in tensors if x.grad_fn is not None]

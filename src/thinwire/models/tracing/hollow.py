@@ -18,20 +18,20 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.models import _peft_internals
-from thinwire.models._transformers_internals import muting_once_only_warnings
-from thinwire.models.shells import edited, shell
+from thinwire.models._transformers_internals import mute_once_only_warnings
+from thinwire.models.shells import edit_copy, make_shell
 from thinwire.models.tracing.replay import Recording, Replay
-from thinwire.models.tracing.shape_rules import ShapeRule, kind_of, sizes_of
+from thinwire.models.tracing.shape_rules import ShapeRule, list_sizes, make_signature
 from thinwire.utils._torch_internals import (
-    children_of,
     forget_forward_hooks,
+    get_children,
+    get_version,
     own_buffers,
     own_parameters,
     tree_flatten,
     tree_leaves,
     tree_map_only,
     tree_unflatten,
-    version_of,
 )
 
 _META = torch.device("meta")
@@ -132,15 +132,15 @@ class Gate:
         return new
 
     def __call__(self, *args: Any, **named: Any) -> Any:
-        return self.run.called(self, args, named)
+        return self.run.on_call(self, args, named)
 
-    def computed(self, args: Any, named: Any) -> Any:
+    def compute(self, args: Any, named: Any) -> Any:
         """Return the real output of the module."""
         return type(self._module).forward(self._module, *args, **named)
 
-    def shapes(self, args: Any, named: Any) -> Any:
+    def infer_shapes(self, args: Any, named: Any) -> Any:
         """Return the output of the module without values."""
-        kind, sizes = kind_of(args, named), sizes_of(args, named)
+        kind, sizes = make_signature(args, named), list_sizes(args, named)
         may_share_state = False
         if not self._was_called:
             self._was_called = True
@@ -149,71 +149,73 @@ class Gate:
             may_share_state = not all(map(_is_value, tree_leaves((args, named))))
         rule = self._rules.get(kind)
         if rule is None or may_share_state or self.shares_state:
-            output = self._shaped(args, named)
-            if kind_of(args, named) == kind:
+            output = self._run_ghost(args, named)
+            if make_signature(args, named) == kind:
                 self._rules.setdefault(kind, ShapeRule(sizes, output))
             else:  # it has to run each time, to leave the same behind
                 self.shares_state = True
         elif (output := rule.output(sizes)) is None:
-            output = self._shaped(args, named)
+            output = self._run_ghost(args, named)
             rule.learn(sizes, output)
         if self.max_features is not None:
             return tree_map_only(Tensor, lambda x: x[..., : self.max_features], output)
         return output
 
-    def _shaped(self, args: Any, named: Any) -> Any:
+    def _run_ghost(self, args: Any, named: Any) -> Any:
         """Run the ghost on the meta device if possible; experts need real values."""
-        with torch.no_grad(), muting_once_only_warnings():
+        with torch.no_grad(), mute_once_only_warnings():
             for kind, place in WAYS:
                 with contextlib.suppress(RuntimeError, NotImplementedError), place:
-                    return self._without_values(args, named, kind)
-            return altered(self.ghost, zeros_without_memory)(*args, **named)
+                    return self._run_on_meta(args, named, kind)
+            return alter_ghost(self.ghost, zeros_without_memory)(*args, **named)
 
-    def _without_values(self, args: Any, named: Any, kind: torch.dtype | None) -> Any:
-        args, named = tree_map_only(Tensor, _without_memory, (args, named))
+    def _run_on_meta(self, args: Any, named: Any, kind: torch.dtype | None) -> Any:
+        args, named = tree_map_only(Tensor, _to_meta, (args, named))
         if kind is None:
             return self.ghost(*args, **named)
         before = next((x.dtype for x in tree_leaves((args, named)) if _is_float(x)), torch.float32)
         args, named = tree_map_only(Tensor, lambda x: _cast(x, kind), (args, named))
-        output = altered(self.ghost, lambda x: _cast(x, kind))(*args, **named)
+        output = alter_ghost(self.ghost, lambda x: _cast(x, kind))(*args, **named)
         return tree_map_only(Tensor, lambda x: _cast(x, before), output)
 
-    def recomputed(self, leaf: int, args: Any, named: Any) -> Tensor:
+    def recompute(self, leaf: int, args: Any, named: Any) -> Tensor:
         """Recompute one output of the module from the few weights that it depends on."""
         taken, replay = self._replay(leaf, args, named)
         real = dict(zip(map(id, taken), tree_leaves((args, named)), strict=True))
-        for key, name in self._weights(replay).items():
+        for key, name in self._name_weights(replay).items():
             path, _, last = name.rpartition(".")
             real[key] = getattr(self._module.get_submodule(path), last)
         return replay({k: x for k, x in real.items() if k in replay.needs}, self.run.device)
 
-    def behind(self, leaf: int, args: Any, named: Any) -> tuple[list[str], list[Tensor]]:
+    def trace_back(self, leaf: int, args: Any, named: Any) -> tuple[list[str], list[Tensor]]:
         """Return the names of the weights and the arguments that one output depends on."""
         taken, replay = self._replay(leaf, args, named)
         pairs = zip(taken, tree_leaves((args, named)), strict=True)
-        return [*self._weights(replay).values()], [x for t, x in pairs if id(t) in replay.needs]
+        return [*self._name_weights(replay).values()], [
+            x for t, x in pairs if id(t) in replay.needs
+        ]
 
     def _replay(self, leaf: int, args: Any, named: Any) -> tuple[list[Any], Replay]:
         """Return the arguments of a traced run, and the operations that compute one output."""
-        kind = kind_of(args, named)
+        kind = make_signature(args, named)
         if (leaf, kind) in self._general:
             return self._general[leaf, kind]
-        key = kind, *sizes_of(args, named)
+        key = kind, *list_sizes(args, named)
         if key not in self._traces:
             if len(self._traces) >= _SHAPES:
                 self._traces.clear()
-            taken = tree_map_only(Tensor, _without_memory, (args, named))
-            with torch.no_grad(), muting_once_only_warnings(), _META, Recording() as recording:
+            taken = tree_map_only(Tensor, _to_meta, (args, named))
+            with torch.no_grad(), mute_once_only_warnings(), _META, Recording() as recording:
                 output = self.ghost(*taken[0], **taken[1])
             self._traces[key] = _Trace(tree_leaves(taken), recording, tree_leaves(output), {})
         trace = self._traces[key]
         if leaf not in trace.replays:
-            replay = trace.replays[leaf] = trace.recording.behind(trace.output[leaf])
+            replay = trace.replays[leaf] = trace.recording.trace_back(trace.output[leaf])
             if replay.is_general:
                 self._general[leaf, kind] = trace.taken, replay
         return trace.taken, trace.replays[leaf]
 
-    def _weights(self, replay: Replay) -> dict[int, str]:
+    def _name_weights(self, replay: Replay) -> dict[int, str]:
         """The names of the module's tensors that ``replay`` needs, by the ids of those without
         memory."""
         return {
@@ -265,7 +267,7 @@ class Run:
     def __call__(self, forward: Callable[[], Any], received: Sequence[Tensor]) -> Any:
         """Return the output of ``forward``, or the tensors for the next stage."""
         self._received = {
-            crossing: self._as_returned(x, form.order)
+            crossing: self._to_returned(x, form.order)
             for (crossing, form), x in zip(self._taken.items(), received, strict=True)
         }
         self._noted, self.position, self._is_running = {}, 0, True
@@ -281,13 +283,13 @@ class Run:
         finally:
             self._received, self._noted, self._is_running = {}, {}, False
 
-    def _as_returned(self, x: Tensor, order: Sequence[int]) -> Tensor:
+    def _to_returned(self, x: Tensor, order: Sequence[int]) -> Tensor:
         """A copy, which others may change, with its dimensions as they were before it was sent."""
         if [*order] == sorted(order):
             return x.clone()
-        return _unpermuted(x, order).contiguous()
+        return _unpermute(x, order).contiguous()
 
-    def _as_sent(self, x: Tensor, order: Sequence[int]) -> Tensor:
+    def _to_sent(self, x: Tensor, order: Sequence[int]) -> Tensor:
         """A copy, which others can't change, with rows first and positions second."""
         return x.permute(*order).clone()
 
@@ -319,10 +321,10 @@ class Run:
         """Let the modules without weights return ``dtype``, as those of a converted stage do."""
         self._zeros = Zeros(dtype)
 
-    def called(self, gate: Gate, args: Any, named: Any) -> Any:
+    def on_call(self, gate: Gate, args: Any, named: Any) -> Any:
         """Return the output of a module in this stage."""
         if not self._is_running:  # computed again in the backward pass
-            return gate.computed(args, named)
+            return gate.compute(args, named)
         call, self.position = self.position, self.position + 1
         end = self._section.end
         if end is not None and call == end.call:
@@ -332,9 +334,9 @@ class Run:
         if call >= len(self._calls) or self._calls[call] != gate.name:
             raise ValueError(f"{gate.name} is called at another place: {_CHANGING}")
         output = self.on_return(gate, call, args, named)
-        return self._exchanged(gate, call, args, named, output) if call in self._busy else output
+        return self._exchange(gate, call, args, named, output) if call in self._busy else output
 
-    def _exchanged(self, gate: Gate, call: int, args: Any, named: Any, output: Any) -> Any:
+    def _exchange(self, gate: Gate, call: int, args: Any, named: Any, output: Any) -> Any:
         """Insert received tensors into a module's output, and record those for the next stage."""
         leaves, tree = tree_flatten(output)
         for leaf in range(len(leaves)):
@@ -342,25 +344,27 @@ class Run:
             if crossing in self._received:
                 leaves[leaf] = self._received[crossing]
             elif crossing in self._recomputed and not self._is_hollow:
-                leaves[leaf] = gate.recomputed(leaf, args, named)
+                leaves[leaf] = gate.recompute(leaf, args, named)
             self.note(crossing, leaves[leaf])
         return tree_unflatten(leaves, tree)
 
     def note(self, crossing: Crossing, x: Tensor) -> None:
         """Record the value of a tensor if the next stage needs it."""
         if crossing in self._given:
-            self._noted[crossing] = self._as_sent(x, self._given[crossing].order)
+            self._noted[crossing] = self._to_sent(x, self._given[crossing].order)
 
     def on_return(self, gate: Gate, call: int, args: Any, named: Any) -> Any:
         is_repeated = call in self._repeated and not self._is_rehearsing
         if (call >= self._section.first or is_repeated) and not self._is_hollow:
-            return gate.computed(args, named)
+            return gate.compute(args, named)
         earlier = self._earlier
         if earlier is None:
-            return self._zeros.returned(call, lambda: gate.shapes(args, named), self.device)
+            return self._zeros.make_output(
+                call, lambda: gate.infer_shapes(args, named), self.device
+            )
         if self._is_rehearsing:
-            earlier.append(tree_map_only(Tensor, _without_memory, gate.shapes(args, named)))
-        return self._zeros.returned(call, lambda: earlier[call], self.device)
+            earlier.append(tree_map_only(Tensor, _to_meta, gate.infer_shapes(args, named)))
+        return self._zeros.make_output(call, lambda: earlier[call], self.device)
 
 
 class ShapeRun(Run):
@@ -376,22 +380,22 @@ class ShapeRun(Run):
         self._strided: dict[Tensor, Tensor] = {}  # for each of the zeros, its layout in memory
 
     def on_return(self, gate: Gate, call: int, args: Any, named: Any) -> Any:
-        stand_in = _without_memory if call == self._last else self._make_zeros
-        return tree_map_only(Tensor, stand_in, gate.shapes(args, named))
+        stand_in = _to_meta if call == self._last else self._make_zeros
+        return tree_map_only(Tensor, stand_in, gate.infer_shapes(args, named))
 
     def _make_zeros(self, like: Tensor) -> Tensor:
         zeros = zeros_without_memory(like)
         self._strided[zeros] = like
         return zeros
 
-    def _as_returned(self, x: Tensor, order: Sequence[int]) -> Tensor:
-        return _unpermuted(x, order)
+    def _to_returned(self, x: Tensor, order: Sequence[int]) -> Tensor:
+        return _unpermute(x, order)
 
-    def _as_sent(self, x: Tensor, order: Sequence[int]) -> Tensor:
+    def _to_sent(self, x: Tensor, order: Sequence[int]) -> Tensor:
         return self._strided.get(x, x).permute(*order)
 
 
-def _unpermuted(x: Tensor, order: Sequence[int]) -> Tensor:
+def _unpermute(x: Tensor, order: Sequence[int]) -> Tensor:
     return x.permute([order.index(d) for d in range(x.dim())])
 
 
@@ -418,7 +422,7 @@ class Zeros:
             self._tensors.clear()
         self._current = self._outputs.setdefault(received, {})
 
-    def returned(self, call: int, shapes: Callable[[], Any], device: torch.device) -> Any:
+    def make_output(self, call: int, shapes: Callable[[], Any], device: torch.device) -> Any:
         """Return zeros for a call whose output has these ``shapes``."""
         if torch.is_inference_mode_enabled():  # whose tensors don't tell whether they were changed
             return tree_map_only(Tensor, lambda x: self._create(x, device), shapes())
@@ -426,13 +430,13 @@ class Zeros:
             output, tensors = self._current[call]
             if all(map(_is_unchanged, tensors)):
                 return output
-        output = tree_map_only(Tensor, lambda x: self._tensor(x, device), shapes())
+        output = tree_map_only(Tensor, lambda x: self._get_tensor(x, device), shapes())
         if isinstance(output, Tensor | tuple):  # others may be changed themselves
             tensors = [x for x in tree_leaves(output) if isinstance(x, Tensor)]
             self._current[call] = output, tensors
         return output
 
-    def _tensor(self, x: Tensor, device: torch.device) -> Tensor:
+    def _get_tensor(self, x: Tensor, device: torch.device) -> Tensor:
         """The same one for all that have its shape."""
         key = x.shape, x.dtype, device
         if key not in self._tensors or not _is_unchanged(self._tensors[key]):
@@ -445,7 +449,7 @@ class Zeros:
 
 
 def _is_unchanged(x: Tensor) -> bool:
-    return not version_of(x) and not x.requires_grad
+    return not get_version(x) and not x.requires_grad
 
 
 class EndOfStage(Exception):
@@ -456,7 +460,7 @@ class _Rehearsed(Exception):
     """Raised when a pass that only notes shapes reaches the stage's own modules."""
 
 
-def hollow_copy(
+def copy_hollow(
     model: nn.Module, is_inner: bool, is_mixed: bool
 ) -> tuple[nn.Module, dict[str, bool]]:
     """Return a copy of ``model`` that computes only shapes, and its modules with weights.
@@ -465,15 +469,19 @@ def hollow_copy(
     outer lists of modules. In a model without such lists, all of them are blocks. With
     ``is_mixed``, the blocks of a list may have different classes.
     """
-    blocks = dict(_blocks(model, is_inner, is_mixed)) or dict(_steps(model))
-    modules = blocks | dict(_others(model, blocks))
+    blocks = dict(_iter_blocks(model, is_inner, is_mixed)) or dict(_iter_steps(model))
+    modules = blocks | dict(_iter_others(model, blocks))
     run = Run((), Section())
-    ghosts = {name: shared_ghost(module) for name, module in modules.items()}
+    ghosts = {name: share_ghost(module) for name, module in modules.items()}
     # Modules without weights are copied too, or their buffers would follow a stage to its device.
-    copied = altered(model, lambda x: x)
-    copied = edited(copied, {n: gated_by_ghost(run, n, None, ghost) for n, ghost in ghosts.items()})
+    copied = alter_ghost(model, lambda x: x)
+    copied = edit_copy(
+        copied, {n: add_ghost_gate(run, n, None, ghost) for n, ghost in ghosts.items()}
+    )
     rules: dict[Hashable, dict[Any, Any]] = {}
-    for gate in gates(copied):  # A pass without values takes up to a tenth of a second for a block.
+    for gate in iter_gates(
+        copied
+    ):  # A pass without values takes up to a tenth of a second for a block.
         gate.rules_by_first_call = rules.setdefault(_describe(gate.ghost), {})
     for module in copied.modules():  # those around blocks may have parameters of their own
         for name, p in own_parameters(module).items():
@@ -483,73 +491,73 @@ def hollow_copy(
     return copied, {name: name in blocks for name in modules}
 
 
-def gated(
+def add_gate(
     run: Run, name: str, module: nn.Module, is_own: bool, held: Collection[str] = ()
 ) -> nn.Module:
     """Return ``module`` with a gate. Unless it ``is_own``, it keeps only the weights in
     ``held``."""
-    ghost = _ghost(module)
-    new: Any = shell(module) if is_own else _holding(ghost, module, held)
+    ghost = _make_ghost(module)
+    new: Any = make_shell(module) if is_own else _fill_ghost(ghost, module, held)
     new.forward = Gate(run, name, new, ghost)
     return new  # type: ignore[no-any-return]
 
 
-def shared_ghost(module: nn.Module) -> nn.Module:
+def share_ghost(module: nn.Module) -> nn.Module:
     """Return a copy of ``module`` that gives only shapes, for all stages and their copies."""
-    ghost = _ghost(module)
+    ghost = _make_ghost(module)
     for child in ghost.children():
         child.eval()  # A batch norm in training would refuse a single row.
         vars(child)["__deepcopy__"] = lambda memo, child=child: child
     return ghost
 
 
-def gated_by_ghost(run: Run, name: str, module: nn.Module | None, ghost: nn.Module) -> nn.Module:
-    """Return ``module`` with a gate and a ``shared_ghost``; None stands for another stage's.
+def add_ghost_gate(run: Run, name: str, module: nn.Module | None, ghost: nn.Module) -> nn.Module:
+    """Return ``module`` with a gate and a shared ghost; None stands for another stage's.
 
     The children of another stage's module remain as attributes only. If they were modules of the
     stage, the work of cutting would grow with the square of the model's depth.
     """
-    new: Any = shell(ghost if module is None else module)
+    new: Any = make_shell(ghost if module is None else module)
     # Containers and PEFT's wrappers look their children up in ways of their own.
     is_wrapper = type(ghost).__getattr__ is not nn.Module.__getattr__
     if module is None and not (is_wrapper or isinstance(ghost, nn.Sequential)):
-        vars(new).update(children_of(new))
-        children_of(new).clear()
+        vars(new).update(get_children(new))
+        get_children(new).clear()
         # Whoever asks the module itself finds them. Unlike a method, a function is never copied.
         new.modules = lambda: ghost.modules()  # noqa: PLW0108
     new.forward = Gate(run, name, new, ghost)
     return new  # type: ignore[no-any-return]
 
 
-def gates(module: nn.Module) -> Iterator[Gate]:
+def iter_gates(module: nn.Module) -> Iterator[Gate]:
     """Yield the gates of the modules in ``module``."""
     forwards = (inner.__dict__.get("forward") for inner in module.modules())
     return (forward for forward in forwards if isinstance(forward, Gate))
 
 
-def _ghost(module: nn.Module) -> nn.Module:
+def _make_ghost(module: nn.Module) -> nn.Module:
     """A copy whose tensors have shapes alone, and are no parameters any more."""
-    new = shell(module)
+    new = make_shell(module)
     for tensors in (own_parameters(new), own_buffers(new)):
-        new.__dict__ |= {n: None if x is None else _without_memory(x) for n, x in tensors.items()}
+        new.__dict__ |= {n: None if x is None else _to_meta(x) for n, x in tensors.items()}
         tensors.clear()
     forget_forward_hooks(new)  # by which transformers collects hidden states
     if type(module).__name__ == "ParamWrapper":  # PEFT needs a parameter to adapt; shapes stay
         _peft_internals.deactivate(new)
-    for name, child in children_of(new).items():
-        children_of(new)[name] = None if child is None else _ghost(child)
+    for name, child in get_children(new).items():
+        get_children(new)[name] = None if child is None else _make_ghost(child)
     return new
 
 
-def _holding(ghost: nn.Module, module: nn.Module, names: Collection[str]) -> nn.Module:
+def _fill_ghost(ghost: nn.Module, module: nn.Module, names: Collection[str]) -> nn.Module:
     """A ghost of ``module`` that has some of its tensors."""
-    new = shell(ghost)
+    new = make_shell(ghost)
     for name in names:
         child, dot, _ = name.partition(".")
         if dot:
             below = [n.partition(".")[2] for n in names if n.startswith(f"{child}.")]
             inner = module.get_submodule(child)
-            children_of(new)[child] = _holding(ghost.get_submodule(child), inner, below)
+            get_children(new)[child] = _fill_ghost(ghost.get_submodule(child), inner, below)
             continue
         del new.__dict__[name]
         for registry in (own_parameters, own_buffers):
@@ -558,14 +566,14 @@ def _holding(ghost: nn.Module, module: nn.Module, names: Collection[str]) -> nn.
     return new
 
 
-def altered(ghost: nn.Module, change: Callable[[Tensor], Tensor]) -> nn.Module:
+def alter_ghost(ghost: nn.Module, change: Callable[[Tensor], Tensor]) -> nn.Module:
     """Copy a ghost and all its modules, and apply ``change`` to their plain tensors."""
-    new = shell(ghost)
+    new = make_shell(ghost)
     for name, x in ghost.__dict__.items():
         if isinstance(x, Tensor):
             new.__dict__[name] = change(x)
-    for name, child in children_of(new).items():
-        children_of(new)[name] = None if child is None else altered(child, change)
+    for name, child in get_children(new).items():
+        get_children(new)[name] = None if child is None else alter_ghost(child, change)
     return new
 
 
@@ -582,11 +590,11 @@ def zeros_without_memory(x: Tensor) -> Tensor:
     return torch.zeros((), dtype=x.dtype).expand(x.shape)
 
 
-def _without_memory(x: Tensor) -> Tensor:
+def _to_meta(x: Tensor) -> Tensor:
     return x.detach().to(_META)
 
 
-def _blocks(
+def _iter_blocks(
     module: nn.Module, is_inner: bool, is_mixed: bool = False, prefix: str = ""
 ) -> Iterator[tuple[str, nn.Module]]:
     """The modules in lists of modules of one class, with their names; where there are lists within
@@ -595,28 +603,28 @@ def _blocks(
     is_list = isinstance(module, nn.ModuleList | nn.Sequential)
     is_list = is_list and (is_mixed or len({type(child) for _, child in children}) == 1)
     for name, child in children:
-        inner = list(_blocks(child, is_inner, is_mixed, f"{prefix}{name}."))
+        inner = list(_iter_blocks(child, is_inner, is_mixed, f"{prefix}{name}."))
         if is_list and _has_weights(child) and not (inner and is_inner):
             inner = [(prefix + name, child)]
         yield from inner
 
 
-def _steps(module: nn.Module, prefix: str = "") -> Iterator[tuple[str, nn.Module]]:
+def _iter_steps(module: nn.Module, prefix: str = "") -> Iterator[tuple[str, nn.Module]]:
     """The modules with weights that ``module`` itself calls, and those in its lists."""
     for name, child in module.named_children():
         if isinstance(child, nn.ModuleList | nn.ModuleDict | nn.Sequential):
-            yield from _steps(child, f"{prefix}{name}.")
+            yield from _iter_steps(child, f"{prefix}{name}.")
         elif _has_weights(child):
             yield prefix + name, child
 
 
 def has_nested_blocks(model: nn.Module) -> bool:
     """Whether there are lists of blocks within blocks, so that the inner ones are others."""
-    inner, outer = (dict(_blocks(model, is_inner)) for is_inner in (True, False))
+    inner, outer = (dict(_iter_blocks(model, is_inner)) for is_inner in (True, False))
     return inner.keys() != outer.keys()
 
 
-def _others(
+def _iter_others(
     module: nn.Module, blocks: Mapping[str, nn.Module], prefix: str = ""
 ) -> Iterator[tuple[str, nn.Module]]:
     """The largest modules that have weights, and neither are blocks nor have some."""
@@ -626,7 +634,7 @@ def _others(
             continue
         is_called = not isinstance(child, nn.ModuleList | nn.ModuleDict)
         if not is_called or any(block.startswith(f"{path}.") for block in blocks):
-            yield from _others(child, blocks, f"{path}.")
+            yield from _iter_others(child, blocks, f"{path}.")
         elif _has_weights(child):
             yield path, child
 

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 
 from thinwire.models.columns import keep_columns, output_width
 from thinwire.models.model_inputs import ModelInputs
-from thinwire.models.shells import shell
+from thinwire.models.shells import make_shell
 from thinwire.models.tracing.cut_search import Blueprint
 from thinwire.models.tracing.hollow import (
     Crossing,
@@ -29,12 +29,12 @@ from thinwire.models.tracing.hollow import (
     Gate,
     Run,
     Section,
-    altered,
+    alter_ghost,
 )
 from thinwire.utils._torch_internals import (
-    children_of,
     forget_forward_hooks,
     forward_hooks,
+    get_children,
     tree_leaves,
     tree_map_only,
 )
@@ -73,7 +73,7 @@ class PerLayerEmbeddings:
 
     def is_frozen(self, model: nn.Module, name: str) -> bool:
         """Return whether one of the layers in ``columns`` has a frozen weight."""
-        layer = _unwrapped(model.get_submodule(name))
+        layer = _unwrap(model.get_submodule(name))
         return output_width(layer) is not None and not layer.weight.requires_grad
 
     def _read_columns(self, name: str, calls: range) -> range:
@@ -87,7 +87,7 @@ class PerLayerEmbeddings:
         count = 0
         for name in self.columns:
             if self.is_frozen(model, name):
-                layer = _unwrapped(model.get_submodule(name))
+                layer = _unwrap(model.get_submodule(name))
                 per_column = layer.weight.numel() // output_width(layer)
                 count += per_column * len(self._read_columns(name, calls))
         return count
@@ -103,8 +103,8 @@ class PerLayerEmbeddings:
             layer: Any = stage.get_submodule(name)  # Each stage has its own copy of a gated module.
             if hasattr(layer, "base_layer"):
                 # Each stage keeps the whole adapter, whose gradients are summed like tied ones.
-                children_of(layer)["base_layer"] = shell(layer.base_layer)
-            keep_columns(_unwrapped(layer), self._read_columns(name, own))
+                get_children(layer)["base_layer"] = make_shell(layer.base_layer)
+            keep_columns(_unwrap(layer), self._read_columns(name, own))
         if section.begin is None:
             _send_after_hooks(stage.get_submodule(calls[self.embedding.call]), self.embedding)
 
@@ -123,7 +123,7 @@ def _note_embedding(crossing: Crossing, embedding: Any, inputs: Any, output: Ten
     embedding.forward.run.note(crossing, output if learns else output.detach())
 
 
-def _unwrapped(layer: nn.Module) -> Any:
+def _unwrap(layer: nn.Module) -> Any:
     """Return the layer that PEFT has wrapped, or else ``layer``."""
     return getattr(layer, "base_layer", layer)
 
@@ -138,14 +138,14 @@ def find_per_layer_embeddings(
         return None
     first = next((call for call, name in enumerate(calls) if blueprint.blocks[name]), 0)
     modules = [model.get_submodule(name) for name in calls[:first]]
-    tables = [call for call, x in enumerate(modules) if isinstance(_unwrapped(x), nn.Embedding)]
+    tables = [call for call, x in enumerate(modules) if isinstance(_unwrap(x), nn.Embedding)]
     if len(tables) != 2 or len({*calls[:first]}) < first:
         return None
     embedding, table = tables
     is_sent = any(crossing.call == table for crossing in crossings)
     if not is_sent or modules[embedding] is not model.get_input_embeddings():
         return None
-    widths = [output_width(_unwrapped(module)) for module in modules]
+    widths = [output_width(_unwrap(module)) for module in modules]
     if widths[table] is None:
         return None
     repeated = frozenset(range(first)) - {embedding}
@@ -153,7 +153,7 @@ def find_per_layer_embeddings(
     trial = _ColumnTrial(calls, repeated, alike)
     try:
         with torch.inference_mode(False), torch.enable_grad():
-            blueprint.run(trial, inputs.stand_ins())
+            blueprint.run(trial, inputs.make_placeholders())
     except (RuntimeError, IndexError):  # A module can't compute with arbitrary weights.
         return None
     columns = {
@@ -163,7 +163,7 @@ def find_per_layer_embeddings(
     }
     if calls[table] not in columns:
         return None
-    form = Form((0, 1, 2), 0, (_unwrapped(modules[embedding]).embedding_dim,))
+    form = Form((0, 1, 2), 0, (_unwrap(modules[embedding]).embedding_dim,))
     return PerLayerEmbeddings(Crossing(embedding, 0), form, repeated, calls[table], columns)
 
 
@@ -193,14 +193,14 @@ class _ColumnTrial(Run):
         if call in self.columns:
             return self._mark_columns(gate, call, args[0])
         if call in self._computed:
-            return altered(gate.ghost, _ones)(*args, **named)
+            return alter_ghost(gate.ghost, _make_ones)(*args, **named)
         self._note_columns(call, tree_leaves((args, named)))
         if call == self._last:  # The logits are not needed.
             raise EndOfStage
         return tree_map_only(Tensor, self._draw_like, super().on_return(gate, call, args, named))
 
     def _mark_columns(self, gate: Gate, call: int, x: Tensor) -> Tensor:
-        layer: Any = altered(_unwrapped(gate.ghost), _ones)
+        layer: Any = alter_ghost(_unwrap(gate.ghost), _make_ones)
         marker = self._draw_like(torch.empty(output_width(layer) or 0, dtype=layer.weight.dtype))
         self._markers[call] = marker.requires_grad_()
         if not isinstance(layer, nn.Embedding):
@@ -233,6 +233,6 @@ class _ColumnTrial(Run):
         return (1 + torch.rand(x.shape, generator=self._random)).to(x.dtype)
 
 
-def _ones(x: Tensor) -> Tensor:
+def _make_ones(x: Tensor) -> Tensor:
     """Return ones of the shape of ``x`` that take no memory."""
     return torch.ones((), dtype=x.dtype).expand(x.shape)

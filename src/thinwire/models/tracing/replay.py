@@ -38,16 +38,16 @@ class Recording(TorchFunctionMode):
         self._operations.append(_Operation(func, args, kwargs or {}, output))
         return output
 
-    def behind(self, tensor: Tensor) -> Replay:
+    def trace_back(self, tensor: Tensor) -> Replay:
         """The operations that ``tensor`` is computed by."""
         needed, operations = {id(tensor)}, list[_Operation]()
         for operation in reversed(self._operations):
-            changed = {id(x) for x in _tensors(operation.output)}
+            changed = {id(x) for x in _list_tensors(operation.output)}
             if _works_in_place(operation.run):
-                changed |= {id(x) for x in _tensors(operation.args[:1])}
+                changed |= {id(x) for x in _list_tensors(operation.args[:1])}
             if not needed.isdisjoint(changed):
                 operations.append(operation)
-                needed |= {id(x) for x in _tensors((operation.args, operation.named))}
+                needed |= {id(x) for x in _list_tensors((operation.args, operation.named))}
         return Replay(tensor, operations[::-1], needed)
 
 
@@ -77,11 +77,13 @@ class Replay:
             for run, args, named, output in self._operations:
                 args, named = tree_map(real, (args, named))
                 made = run(*args, **named)
-                values |= dict(zip(map(id, _tensors(output)), _tensors(made), strict=True))
+                values |= dict(
+                    zip(map(id, _list_tensors(output)), _list_tensors(made), strict=True)
+                )
         return values[id(self._result)]
 
 
-def _tensors(values: Any) -> list[Tensor]:
+def _list_tensors(values: Any) -> list[Tensor]:
     return [x for x in tree_leaves(values) if isinstance(x, Tensor)]
 
 

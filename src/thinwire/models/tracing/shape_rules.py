@@ -18,7 +18,7 @@ _META = torch.device("meta")
 _CONSTANT = -1
 
 
-def kind_of(args: Any, named: Any) -> Any:
+def make_signature(args: Any, named: Any) -> Any:
     """Return the signature of a call, which leaves out sizes and integers."""
     return tuple(
         (x.dim(), x.dtype) if isinstance(x, Tensor) else int if _is_size(x) else repr(x)
@@ -26,7 +26,7 @@ def kind_of(args: Any, named: Any) -> Any:
     )
 
 
-def sizes_of(args: Any, named: Any) -> list[int]:
+def list_sizes(args: Any, named: Any) -> list[int]:
     """The sizes of all tensors that a call is given, and the whole numbers."""
     sizes: list[int] = []
     for x in tree_leaves((args, named)):
@@ -47,10 +47,10 @@ class ShapeRule:
 
     def __init__(self, given: Sequence[int], output: Any) -> None:
         self._leaves, self._tree = tree_flatten(output)
-        self._sources = self._fitting(given, self._leaves)
+        self._sources = self._find_sources(given, self._leaves)
         self._known = {tuple(given): output}
 
-    def _fitting(self, given: Sequence[int], leaves: Sequence[Any]) -> list[list[set[int]]]:
+    def _find_sources(self, given: Sequence[int], leaves: Sequence[Any]) -> list[list[set[int]]]:
         """Return the possible sources of each size of the output."""
         return [
             [{_CONSTANT, *(i for i, size in enumerate(given) if size == n)} for n in x.shape]
@@ -62,10 +62,10 @@ class ShapeRule:
         """Keep the rules that also fit this call."""
         self._known[tuple(given)] = output
         leaves, tree = tree_flatten(output)
-        if tree != self._tree or [*map(_form, leaves)] != [*map(_form, self._leaves)]:
+        if tree != self._tree or [*map(_get_form, leaves)] != [*map(_get_form, self._leaves)]:
             self._sources = [[set()]]
             return
-        fitting = self._fitting(given, leaves)
+        fitting = self._find_sources(given, leaves)
         tensors = (x for x in self._leaves if isinstance(x, Tensor))
         news = (x for x in leaves if isinstance(x, Tensor))
         for before, now, old, new in zip(self._sources, fitting, tensors, news, strict=False):
@@ -90,5 +90,5 @@ class ShapeRule:
         return tree_unflatten(leaves, self._tree)
 
 
-def _form(x: Any) -> Any:
+def _get_form(x: Any) -> Any:
     return (x.dim(), x.dtype) if isinstance(x, Tensor) else repr(x)

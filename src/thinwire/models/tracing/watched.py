@@ -19,29 +19,29 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from thinwire.models.adapter import Adapter, Part, without_view
+from thinwire.models.adapter import Adapter, Part, drop_view
 from thinwire.models.carried_ids import DIGITS, from_digits, to_digits
 from thinwire.models.metering import Cost, Meter
-from thinwire.models.model_inputs import ModelInputs, example_input, has_towers, input_names
-from thinwire.models.packing import as_tuple
-from thinwire.models.shells import edited
+from thinwire.models.model_inputs import ModelInputs, get_input_names, has_towers, make_example
+from thinwire.models.packing import to_tuple
+from thinwire.models.shells import edit_copy
 from thinwire.models.tracing.caches import StageCache, choose_cache
-from thinwire.models.tracing.cut_search import Blueprint, evaluating
+from thinwire.models.tracing.cut_search import Blueprint, use_eval_mode
 from thinwire.models.tracing.hollow import (
     Cut,
     Run,
     Section,
     ShapeRun,
-    gated,
-    gated_by_ghost,
-    gates,
+    add_gate,
+    add_ghost_gate,
     has_nested_blocks,
-    shared_ghost,
+    iter_gates,
+    share_ghost,
     zeros_without_memory,
 )
 from thinwire.models.tracing.per_layer import PerLayerEmbeddings, find_per_layer_embeddings
 from thinwire.pipeline.link.boundary import TensorLayout
-from thinwire.utils._torch_internals import children_of, own_parameters
+from thinwire.utils._torch_internals import get_children, own_parameters
 
 if TYPE_CHECKING:
     from thinwire.models.stage import ModelStage
@@ -115,7 +115,7 @@ class Watched(Adapter):
             return
         for stage in stages:
             pieces = stage.model_part.pieces
-            section = self._section(pieces.start, pieces.stop)
+            section = self._make_section(pieces.start, pieces.stop)
             self._per_layer.trim_stage(stage, section, self._blueprint.calls)
 
     def is_called(self, name: str) -> bool:
@@ -128,24 +128,24 @@ class Watched(Adapter):
     def costs(self, example: Sequence[Tensor] | None) -> list[Cost]:
         """The cost of each piece, where ``example`` enters the model."""
         calls = Meter(self._blueprint.calls)
-        self._blueprint.run(calls, self._inputs.stand_ins() if example is None else example)
-        return [Cost(*map(sum, zip(*calls.costs[own], strict=True))) for own in self._own_calls()]
+        self._blueprint.run(calls, self._inputs.make_placeholders() if example is None else example)
+        return [Cost(*map(sum, zip(*calls.costs[own], strict=True))) for own in self._list_calls()]
 
     def sizes(self, model: nn.Module) -> list[int]:
         """The parameters of each piece."""
         sizes = []
-        for own in self._own_calls():
+        for own in self._list_calls():
             modules = map(model.get_submodule, {*self._blueprint.calls[own]})
             sizes.append(sum({id(p): p.numel() for m in modules for p in m.parameters()}.values()))
         if self._per_layer is not None:
             calls = range(len(self._blueprint.calls))
-            for piece, own in enumerate(self._own_calls()):
+            for piece, own in enumerate(self._list_calls()):
                 moved = self._per_layer.count_parameters(model, calls[own])
                 sizes[0] -= moved
                 sizes[piece] += moved
         return sizes
 
-    def _own_calls(self) -> list[slice]:
+    def _list_calls(self) -> list[slice]:
         """Return the range of calls of each piece."""
         ends = [*(cut.call for cut in self._cuts), None]
         return [slice(*ends) for ends in itertools.pairwise([0, *ends])]
@@ -157,23 +157,25 @@ class Watched(Adapter):
         """Return the ``part`` of each range, for which the model is examined only once."""
         outline = _Outline({}, [], [])
         if ranges != [(0, self.pieces(model))]:
-            uncalled, towers = self._other_names(model), self.towers(model)
+            uncalled, towers = self._find_aliases(model), self.towers(model)
             names = dict.fromkeys([*self._blueprint.calls, *uncalled, *towers])
-            ghosts = {name: shared_ghost(model.get_submodule(name)) for name in names}
+            ghosts = {name: share_ghost(model.get_submodule(name)) for name in names}
             outline = _Outline(ghosts, uncalled, towers)
         return [self._build_part(model, outline, first, stop) for first, stop in ranges]
 
-    def _section(self, first: int, stop: int) -> Section:
+    def _make_section(self, first: int, stop: int) -> Section:
         """Return the calls of the pieces in ``range(first, stop)``."""
         begin = self._cuts[first - 1] if first else None
         end = self._cuts[stop - 1] if stop <= len(self._cuts) else None
         return Section(begin, end)
 
     def _build_part(self, model: Any, outline: _Outline, first: int, stop: int) -> Part:
-        section = self._section(first, stop)
+        section = self._make_section(first, stop)
         begin, end = section.begin, section.end
         # a model that runs as a whole stays as it is
-        part = edited(model, {} if section == Section() else self._gated(model, outline, section))
+        part = edit_copy(
+            model, {} if section == Section() else self._gate_modules(model, outline, section)
+        )
 
         def forward(
             stage: ModelStage, inputs: tuple[Any, ...], lengths: Tensor | None, cache: Any
@@ -182,8 +184,8 @@ class Watched(Adapter):
                 step = functools.partial(self._step, stage, section, lengths)
                 return cache.extend(step, inputs[0])
             if inputs[0].is_meta:
-                return self._shaped_briefly(stage, section, inputs)
-            return _alone(self._computed(stage, section, inputs, lengths))
+                return self._infer_briefly(stage, section, inputs)
+            return _unwrap_single(self._run_stage(stage, section, inputs, lengths))
 
         def new_cache(stage: ModelStage) -> StageCache:
             step = functools.partial(self._step, stage, section, None)
@@ -191,14 +193,14 @@ class Watched(Adapter):
 
         is_plain = all(map(self._is_plain, self._cuts)) and len(self._inputs.examples) == 1
         if not is_plain:
-            leaving = None if end is None else self._layouts(end)
-            part.__dict__["layouts"] = self._layouts(begin), leaving
+            leaving = None if end is None else self._list_layouts(end)
+            part.__dict__["layouts"] = self._list_layouts(begin), leaving
         if any(cut and cut.repeated for cut in (begin, end)):  # Generation sends token ids too.
             part.__dict__["sent_vocab_size"] = model.config.get_text_config().vocab_size
-        continues = self._continues((begin, end))
+        continues = self._can_generate((begin, end))
         return Part(part, forward, new_cache if continues else None, can_flatten=continues)
 
-    def _computed(
+    def _run_stage(
         self,
         stage: ModelStage,
         section: Section,
@@ -208,12 +210,12 @@ class Watched(Adapter):
     ) -> list[Tensor]:
         """Run a stage, with a ``cache`` of the transformers library or none."""
         begin, end = section.begin, section.end
-        given = inputs if begin is None else self._inputs.stand_ins(begin, inputs, lengths)
+        given = inputs if begin is None else self._inputs.make_placeholders(begin, inputs, lengths)
         run_whole = functools.partial(
             self._inputs.call, stage.whole, stage.whole_class, given, lengths
         )
-        gate = next(gates(stage), None)
-        received = _received(begin, inputs)
+        gate = next(iter_gates(stage), None)
+        received = _get_received(begin, inputs)
         if gate is None:
             output = run_whole(cache)
         elif cache is None:
@@ -232,8 +234,10 @@ class Watched(Adapter):
         drops_cache = stage.training and any(
             getattr(module, "gradient_checkpointing", False) for module in stage.modules()
         )
-        with evaluating(stage) if drops_cache else contextlib.nullcontext():
-            outputs = self._computed(stage, section, _separated(x, section.begin), lengths, cache)
+        with use_eval_mode(stage) if drops_cache else contextlib.nullcontext():
+            outputs = self._run_stage(
+                stage, section, _split_inputs(x, section.begin), lengths, cache
+            )
         if section.end is not None and section.end.inputs:
             outputs[-1] = to_digits(outputs[-1], outputs[0].dtype)
         return torch.cat([y.flatten(2) for y in outputs], dim=2)
@@ -255,7 +259,7 @@ class Watched(Adapter):
             x = torch.cat([x, to_digits(ids, x.dtype)], dim=2)
         return x.to(device, entering[0].dtype)
 
-    def _continues(self, cuts: Sequence[Cut | None]) -> bool:
+    def _can_generate(self, cuts: Sequence[Cut | None]) -> bool:
         """Return whether a stage between these cuts can generate: all that crosses them has values
         for each position of the model's only text."""
         return self._inputs.are_texts == [True] and all(
@@ -265,7 +269,7 @@ class Watched(Adapter):
             if cut is not None
         )
 
-    def _gated(
+    def _gate_modules(
         self, model: nn.Module, outline: _Outline, section: Section
     ) -> dict[str, nn.Module | None]:
         """The modules of a stage that have weights in the whole model."""
@@ -283,12 +287,12 @@ class Watched(Adapter):
             module = model.get_submodule(name)
             if name in recomputing:
                 weights = {w.removeprefix(f"{name}.") for w in held if w.startswith(f"{name}.")}
-                modules[name] = gated(run, name, module, name in own, weights)
+                modules[name] = add_gate(run, name, module, name in own, weights)
             else:
                 ghost = outline.ghosts[name]
-                modules[name] = gated_by_ghost(run, name, module if name in own else None, ghost)
+                modules[name] = add_ghost_gate(run, name, module if name in own else None, ghost)
         for name in [*outline.uncalled, *(outline.towers if begin else ())]:
-            modules[name] = gated_by_ghost(run, name, None, outline.ghosts[name])
+            modules[name] = add_ghost_gate(run, name, None, outline.ghosts[name])
         return modules
 
     def towers(self, model: Any) -> list[str]:
@@ -311,7 +315,7 @@ class Watched(Adapter):
                 towers.append(name)
         return towers
 
-    def _other_names(self, model: nn.Module) -> list[str]:
+    def _find_aliases(self, model: nn.Module) -> list[str]:
         """Modules that are never called, since others have their weights too."""
         called = [model.get_submodule(name) for name in dict.fromkeys(self._blueprint.calls)]
         inner = {id(module) for outer in called for module in outer.modules()}
@@ -320,37 +324,37 @@ class Watched(Adapter):
             name
             for name, module in model.named_modules()
             if id(module) not in inner
-            and not children_of(module)
+            and not get_children(module)
             and own_parameters(module)
             and {id(p) for p in module.parameters()} <= learned
         ]
 
-    def _layouts(self, cut: Cut | None) -> list[TensorLayout]:
+    def _list_layouts(self, cut: Cut | None) -> list[TensorLayout]:
         """Return the layouts of the tensors that cross a cut or enter the model."""
         texts = [i if is_text else None for i, is_text in enumerate(self._inputs.are_texts)]
         inputs = texts if cut is None else [texts[i] for i in cut.inputs]
         hidden = [] if cut is None else [form.input for form in cut.crossings.values()]
         return [TensorLayout(i, True) for i in hidden] + [TensorLayout(i, False) for i in inputs]
 
-    def _shaped_briefly(self, stage: ModelStage, section: Section, inputs: Sequence[Tensor]) -> Any:
-        """Return the result of ``_shaped``, if possible without running a long text.
+    def _infer_briefly(self, stage: ModelStage, section: Section, inputs: Sequence[Tensor]) -> Any:
+        """Return the result of ``_infer_outputs``, if possible without running a long text.
 
         The masks of that pass are real, and take 17 GB for a context of 131,072 tokens.
         """
         positions = inputs[0].shape[1] if inputs[0].dim() > 1 else 0
-        if positions > _LONG and self._continues((section.begin, section.end)):
-            outputs = as_tuple(self._shaped(stage, section, [x[:, :_SHORT] for x in inputs]))
+        if positions > _LONG and self._can_generate((section.begin, section.end)):
+            outputs = to_tuple(self._infer_outputs(stage, section, [x[:, :_SHORT] for x in inputs]))
             if all(x.shape[1:2] == (_SHORT,) and _SHORT not in x.shape[2:] for x in outputs):
-                return _alone([_lengthened(x, positions) for x in outputs])
-        return self._shaped(stage, section, inputs)
+                return _unwrap_single([_lengthen(x, positions) for x in outputs])
+        return self._infer_outputs(stage, section, inputs)
 
-    def _shaped(self, stage: ModelStage, section: Section, inputs: Sequence[Tensor]) -> Any:
+    def _infer_outputs(self, stage: ModelStage, section: Section, inputs: Sequence[Tensor]) -> Any:
         """Return the outputs of a stage on the meta device."""
         begin, end = section.begin, section.end
         zeros = [zeros_without_memory(x) for x in inputs]
-        given = zeros if begin is None else self._inputs.stand_ins(begin, zeros)
+        given = zeros if begin is None else self._inputs.make_placeholders(begin, zeros)
         calls = self._blueprint.calls
-        received = _received(begin, zeros)
+        received = _get_received(begin, zeros)
         try:
             output = self._blueprint.run(ShapeRun(calls, section), given, received)
         except RuntimeError:  # The model needs real tensors.
@@ -358,7 +362,7 @@ class Watched(Adapter):
             output = self._blueprint.run(Run(calls, section, is_hollow=True), given, received)
         learns = any(x.requires_grad for x in (*inputs, *stage.parameters()))
         if end is None:
-            return _shape_of(output).requires_grad_(learns)
+            return _to_meta(output).requires_grad_(learns)
         pairs = zip(begin.crossings if begin else (), inputs, strict=False)
         has_gradient = {crossing: x.requires_grad for crossing, x in pairs}
         if begin is None and self._per_layer is not None:
@@ -366,28 +370,28 @@ class Watched(Adapter):
             parameters = stage.get_submodule(calls[embedding.call]).parameters()
             has_gradient[embedding] = any(p.requires_grad for p in parameters)
         leaving = [
-            _shape_of(x).requires_grad_(has_gradient.get(c, learns))
+            _to_meta(x).requires_grad_(has_gradient.get(c, learns))
             for c, x in zip(end.crossings, output, strict=True)
         ]
-        return _alone([*leaving, *(_shape_of(given[number]) for number in end.inputs)])
+        return _unwrap_single([*leaving, *(_to_meta(given[number]) for number in end.inputs)])
 
 
-def _shape_of(x: Tensor) -> Tensor:
+def _to_meta(x: Tensor) -> Tensor:
     """Return a dense tensor on the meta device that is like ``x``."""
     return torch.empty_like(x, device=_META)
 
 
-def _lengthened(x: Tensor, positions: int) -> Tensor:
+def _lengthen(x: Tensor, positions: int) -> Tensor:
     """Return a tensor on the meta device that is like ``x``, but has so many ``positions``."""
     return x.new_empty(len(x), positions, *x.shape[2:]).requires_grad_(x.requires_grad)
 
 
-def _received(begin: Cut | None, inputs: Sequence[Tensor]) -> Sequence[Tensor]:
+def _get_received(begin: Cut | None, inputs: Sequence[Tensor]) -> Sequence[Tensor]:
     """Return the inputs that are outputs of earlier modules."""
     return inputs[: len(begin.crossings)] if begin else ()
 
 
-def _separated(x: Tensor, begin: Cut | None) -> tuple[Tensor, ...]:
+def _split_inputs(x: Tensor, begin: Cut | None) -> tuple[Tensor, ...]:
     """Return the tensors that the stage before has joined in generation."""
     if begin is None:
         return (x,)
@@ -401,9 +405,9 @@ def _separated(x: Tensor, begin: Cut | None) -> tuple[Tensor, ...]:
     return (*tensors, *ids)
 
 
-def _alone(outputs: Sequence[Tensor]) -> Any:
+def _unwrap_single(outputs: Sequence[Tensor]) -> Any:
     """Return a stage's output: one tensor or a tuple."""
-    tensors = tuple(map(without_view, outputs))
+    tensors = tuple(map(drop_view, outputs))
     return tensors if len(tensors) > 1 else tensors[0]
 
 
@@ -413,17 +417,17 @@ _LAST: dict[Any, Watched] = {}
 _KEPT = 4
 
 
-def watched(model: Any, example: Tensor | tuple[Tensor, ...] | None = None) -> Watched:
+def trace_model(model: Any, example: Tensor | tuple[Tensor, ...] | None = None) -> Watched:
     """The adapter of a model, of the transformers library if no example of its inputs is given.
 
     Raises ValueError where it does not run without weights.
     """
     if model not in _FOUND:
-        built = _built(model) if example is None else None
+        built = _make_model_key(model) if example is None else None
         found = _LAST.get(built)
         if found is None:
             try:
-                found = _watched(model, example)
+                found = _run_trace(model, example)
             except Exception as error:  # whatever a model raises that is run in an unusual way
                 reason = str(error).partition("\n")[0]
                 raise ValueError(f"{type(model).__name__} can't be cut: {reason}") from error
@@ -435,18 +439,18 @@ def watched(model: Any, example: Tensor | tuple[Tensor, ...] | None = None) -> W
     return _FOUND[model]
 
 
-def _built(model: Any) -> Any:
+def _make_model_key(model: Any) -> Any:
     """Return a key that is equal for identically built models of the transformers library."""
     modules = tuple((name, type(module)) for name, module in model.named_modules())
     parameters = tuple((name, p.shape, p.dtype) for name, p in model.named_parameters())
     return model.config.to_json_string(use_diff=False), modules, parameters
 
 
-def _watched(model: Any, example: Tensor | tuple[Tensor, ...] | None) -> Watched:
-    names = input_names(model)
+def _run_trace(model: Any, example: Tensor | tuple[Tensor, ...] | None) -> Watched:
+    names = get_input_names(model)
     if example is None:
         names = names[:1] if has_towers(model) else names
-        example = tuple(example_input(name, model.config) for name in names)
+        example = tuple(make_example(name, model.config) for name in names)
     examples = (example,) if isinstance(example, Tensor) else example
     names = names[: len(examples)] if len(examples) <= len(names) else []
     if len(examples) > 1:  # by unlike lengths it shows which of them a tensor has

@@ -64,7 +64,7 @@ class Collectives:
             span = slice(start // own.itemsize, (start + _PIECE) // own.itemsize)
             if len(own[span]):
                 values = {rank: piece.view(own.dtype) for rank, piece in pieces.items()}
-                out[span] = self._combined(values | {self.rank: own[span]}, self.rank, combine)
+                out[span] = self._combine(values | {self.rank: own[span]}, self.rank, combine)
         if not self.others:
             out.copy_(own)
 
@@ -78,7 +78,7 @@ class Collectives:
         self.gather(x, copies := [torch.empty_like(x) for _ in everyone], everyone)
         of_ranks = [*map(self._parts, copies)]
         for owner, part in enumerate(parts):
-            part.copy_(self._combined({r: of_ranks[r][owner] for r in everyone}, owner, combine))
+            part.copy_(self._combine({r: of_ranks[r][owner] for r in everyone}, owner, combine))
 
     def broadcast(self, x: Tensor, root: int) -> None:
         """Copy the root's ``x`` to all ranks, except for the blocks that they have already.
@@ -91,7 +91,7 @@ class Collectives:
                 dict.fromkeys(self.others, x) if is_root else {}, {} if is_root else {root: x}
             )
             return
-        blocks = as_bytes(x).split(_BLOCK)
+        blocks = view_bytes(x).split(_BLOCK)
         digests = bytearray().join(xxhash.xxh3_128_digest(b.numpy().data) for b in blocks)
         own = torch.frombuffer(digests, dtype=torch.int64)
         theirs = {r: torch.empty_like(own) for r in (self.others if self.rank == root else [root])}
@@ -113,7 +113,7 @@ class Collectives:
         length = of_rank * -(-len(x) // (of_rank * self.size))
         return [x[rank * length : (rank + 1) * length] for rank in range(self.size)]
 
-    def _combined(self, values: Mapping[int, Tensor], owner: int, combine: Combine) -> Tensor:
+    def _combine(self, values: Mapping[int, Tensor], owner: int, combine: Combine) -> Tensor:
         ring = ((owner - k) % self.size for k in range(1, self.size + 1))
         return functools.reduce(combine, (values[rank] for rank in ring))
 
@@ -121,7 +121,7 @@ class Collectives:
         """Do the work of ``exchange``, and return the absent ranks among ``receives``."""
         if self.rank in receives:
             receives[self.rank].copy_(sends[self.rank])
-        targets = {rank: as_bytes(x) for rank, x in receives.items() if rank != self.rank}
+        targets = {rank: view_bytes(x) for rank, x in receives.items() if rank != self.rank}
         lacking = {*targets}
         sizes = {rank: len(x) for rank, x in targets.items()}
         for start, pieces in self._pieces({r: sends[r] for r in self.others if r in sends}, sizes):
@@ -137,7 +137,7 @@ class Collectives:
 
         The last piece of a tensor is short or empty, so that ranks notice if their sizes differ.
         """
-        outgoing = {rank: as_bytes(x) for rank, x in sends.items()}
+        outgoing = {rank: view_bytes(x) for rank, x in sends.items()}
         most = max([0, *sizes.values(), *map(len, outgoing.values())])
         lead = min(_AHEAD, most // _PIECE) * _PIECE
         for start in range(-lead, most + 1, _PIECE):
@@ -174,7 +174,7 @@ class Collectives:
         return from_bytes(data, nbytes, rank)
 
 
-def as_bytes(x: Tensor) -> Tensor:
+def view_bytes(x: Tensor) -> Tensor:
     """Return a view of a flat contiguous tensor as bytes."""
     return x.as_strided([len(x)], [1]).view(torch.uint8)
 

@@ -107,14 +107,14 @@ async def dial(
                 ticket = Ticket(Way.HUB, secrets.token_bytes(NAME_BYTES), wanted)
             if is_relay:
                 ticket, secret = ticket._replace(wanted=key.run), key.relay_secret
-            plain.send(ticket.signed(secret, challenge))
+            plain.send(ticket.sign(secret, challenge))
             await _expect(plain, Reply.YES)
         async with asyncio.timeout(2 * ANSWER_S):
             if ticket.way != Way.DIRECT:
                 may_punch = not (link and link.connections and link.is_relayed)
                 plain = unless_accepted.enter_context(await _met(plain, may_punch))
             if ticket.way == Way.HUB:
-                plain.send(Ticket(way, name, wanted).signed(key.secret, (await _greet(plain))[1]))
+                plain.send(Ticket(way, name, wanted).sign(key.secret, (await _greet(plain))[1]))
                 await _expect(plain, Reply.YES)
         unless_accepted.pop_all()
     return plain
@@ -235,8 +235,8 @@ async def register(relay: Address, token: str, key: Key, way: Way = Way.REGISTER
             is_relay, challenge = await _greet(plain)
             if not is_relay:
                 raise WrongKey("that is a run, not a relay")
-            secret = tickets.masked(key.relay_secret, os.fsencode(token), key.run)
-            plain.send(Ticket(way, secret, key.run).signed(os.fsencode(token), challenge))
+            secret = tickets.mask_secret(key.relay_secret, os.fsencode(token), key.run)
+            plain.send(Ticket(way, secret, key.run).sign(os.fsencode(token), challenge))
             if (reply := await exactly(plain, 1)) != Reply.YES:
                 is_busy = reply in (Reply.FULL, Reply.TAKEN)
                 raise _REFUSALS[reply]() if is_busy else WrongKey("wrong token")

@@ -23,7 +23,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from thinwire.network.gloo import GlooTransport
-from thinwire.network.tls.collectives import Collectives, Combine, as_bytes, from_bytes
+from thinwire.network.tls.collectives import Collectives, Combine, from_bytes, view_bytes
 from thinwire.network.tls.node import Node
 from thinwire.network.tls.transport import SealedTransport
 from thinwire.network.transport import Transport, TransportError
@@ -80,7 +80,7 @@ def init_process_group(node: Node, names: Sequence[str], deadline: float) -> Non
     dist.init_process_group(BACKEND, None, timeout, len(names), world.rank, world.store())
 
 
-def transport_of(ranks: list[int] | None = None, deadline: float = 300.0) -> Transport:
+def make_transport(ranks: list[int] | None = None, deadline: float = 300.0) -> Transport:
     """Return a new transport among ranks of the default group: encrypted if that is, else gloo."""
     if not isinstance(world := dist.group.WORLD, SealedGroup):
         return GlooTransport(None, ranks, deadline)
@@ -249,7 +249,7 @@ class SealedGroup(dist.ProcessGroup):
         self._queue.put(work)
         return work
 
-    def _reduced(self, opts: Any) -> tuple[Combine, Callable[[Tensor], object]]:
+    def _get_reduction(self, opts: Any) -> tuple[Combine, Callable[[Tensor], object]]:
         """Return the function that combines two ranks' values, and one that completes a result."""
         op: Any = (opts or dist.AllreduceOptions()).reduceOp
         name, size = op.op.name, len(self._all)
@@ -263,7 +263,7 @@ class SealedGroup(dist.ProcessGroup):
         return _COMBINE[name], complete
 
     def allreduce(self, tensors: Any, opts: Any = None) -> dist.Work:  # type: ignore[override]
-        combine, complete = self._reduced(opts)
+        combine, complete = self._get_reduction(opts)
 
         def run(_: Tensors, outputs: Tensors) -> None:
             for x in outputs:
@@ -327,7 +327,7 @@ class SealedGroup(dist.ProcessGroup):
         return self._start(run, inputs[0] if inputs else [], outputs)
 
     def reduce_scatter(self, outputs: Any, inputs: Any, opts: Any) -> dist.Work:  # type: ignore[override]
-        combine, complete = self._reduced(opts)
+        combine, complete = self._get_reduction(opts)
 
         def run(xs: Tensors, ys: Tensors) -> None:
             self._collectives.reduce_scatter(xs, ys[0], combine)
@@ -338,7 +338,7 @@ class SealedGroup(dist.ProcessGroup):
     def reduce_scatter_single_coalesced(
         self, outputs: Any, inputs: Any, opts: Any = None
     ) -> dist.Work:
-        combine, complete = self._reduced(opts)
+        combine, complete = self._get_reduction(opts)
 
         def run(xs: Tensors, ys: Tensors) -> None:
             for x, y in zip(xs, ys, strict=True):
@@ -407,7 +407,7 @@ class SealedGroup(dist.ProcessGroup):
             self.transport.send_bytes(rank, _BARRIER, b"")
 
     def send(self, tensors: list[Tensor], dstRank: int, tag: int) -> dist.Work:
-        self.transport.send_bytes(dstRank, tag, as_bytes(_on_host(tensors[0])).numpy().tobytes())
+        self.transport.send_bytes(dstRank, tag, view_bytes(_on_host(tensors[0])).numpy().tobytes())
         (work := _Work(lambda: None, [])).perform()
         return work
 

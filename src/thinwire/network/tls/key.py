@@ -11,7 +11,7 @@ import ssl
 import tempfile
 from pathlib import Path
 
-from thinwire.network.tls.tickets import derived
+from thinwire.network.tls.tickets import derive
 
 _LETTERS = 24  # of five bits each
 _DISTINCT = 10  # letters at least; a random key has fewer once in millions
@@ -45,7 +45,7 @@ class Key:
 
     def _derive(self) -> None:
         self.secret, self.run, self.relay_secret = (
-            derived(self.text.encode(), purpose) for purpose in (b"ticket", b"run", b"relay")
+            derive(self.text.encode(), purpose) for purpose in (b"ticket", b"run", b"relay")
         )
         with tempfile.TemporaryDirectory() as private:  # ssl reads keys from files only
             (file := Path(private, "key.pem")).write_bytes(self._certificate())

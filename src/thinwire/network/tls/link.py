@@ -349,7 +349,7 @@ class Connection(asyncio.Protocol):
                 content = buffer[HEAD.size : end]
                 del buffer[:end]
                 if self._link is None:
-                    self._greeted(kind, confirmed, content)
+                    self._on_greeting(kind, confirmed, content)
                 else:
                     self._take(self._link, kind, number, channel, content)
                     self._link.confirm(confirmed)
@@ -374,7 +374,7 @@ class Connection(asyncio.Protocol):
         else:
             raise ValueError(f"a record of the kind {kind}")
 
-    def _greeted(self, kind: int, confirmed: int, name: bytearray) -> None:
+    def _on_greeting(self, kind: int, confirmed: int, name: bytearray) -> None:
         if name != self._name:
             raise ValueError("the greeting of another link")
         link = self._find()

@@ -74,7 +74,7 @@ class Relay(Port):
         if ticket.way == Way.TRIAL:
             hub.send(Reply.TAKEN if name in self._runs else Reply.YES)
             return
-        self._runs[name] = run = _Run(tickets.masked(ticket.name, self._token, name), hub)
+        self._runs[name] = run = _Run(tickets.mask_secret(ticket.name, self._token, name), hub)
         self._ended = [other for other in self._ended[-_REMEMBERED:] if other != name]
         is_silent = False
         try:

@@ -63,10 +63,10 @@ class Ticket(NamedTuple):
     name: bytes
     wanted: bytes
 
-    def signed(self, secret: bytes, challenge: bytes) -> bytes:
+    def sign(self, secret: bytes, challenge: bytes) -> bytes:
         """Return the ticket's bytes, with the proof that the caller has ``secret``."""
         packed = _TICKET.pack(*self)
-        return packed + derived(secret, challenge + packed)
+        return packed + derive(secret, challenge + packed)
 
 
 class Claim(NamedTuple):
@@ -78,17 +78,17 @@ class Claim(NamedTuple):
 
     def is_proven(self, secret: bytes) -> bool:
         """Return whether the caller has ``secret``."""
-        return hmac.compare_digest(self.received, self.ticket.signed(secret, self.challenge))
+        return hmac.compare_digest(self.received, self.ticket.sign(secret, self.challenge))
 
 
-def derived(secret: bytes, purpose: bytes) -> bytes:
+def derive(secret: bytes, purpose: bytes) -> bytes:
     """Return 16 bytes that only a holder of ``secret`` can compute."""
     return hmac.digest(secret, purpose, "sha256")[:NAME_BYTES]
 
 
-def masked(secret: bytes, token: bytes, run: bytes) -> bytes:
+def mask_secret(secret: bytes, token: bytes, run: bytes) -> bytes:
     """Encrypt or decrypt the secret of a run, which only its relay may learn."""
-    return bytes(a ^ b for a, b in zip(secret, derived(token, b"mask" + run), strict=True))
+    return bytes(a ^ b for a, b in zip(secret, derive(token, b"mask" + run), strict=True))
 
 
 async def challenge(caller: Socket, kind: Reply) -> Claim | None:

@@ -197,15 +197,15 @@ class HALPClassifier(ClassifierMixin, _Linear):  # type: ignore[misc]
 
     def predict_proba(self, X: ArrayLike) -> Array:
         """Return the probability of each class, ``[samples, classes]``."""
-        probabilities: Array = softmax(log_expit(self._by_class(X)), axis=1)
+        probabilities: Array = softmax(log_expit(self._score_classes(X)), axis=1)
         return probabilities
 
     def predict(self, X: ArrayLike) -> Array:
         """Return the most probable label of each sample."""
-        best = self._by_class(X).argmax(1)
+        best = self._score_classes(X).argmax(1)
         labels: Array = self.classes_[best]
         return labels
 
-    def _by_class(self, x: ArrayLike) -> Array:
+    def _score_classes(self, x: ArrayLike) -> Array:
         margins = self._margins(x)
         return np.hstack([-margins, margins]) if len(self.classes_) == 2 else margins

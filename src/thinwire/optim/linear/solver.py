@@ -43,7 +43,7 @@ class Features:
         self.centre = torch.zeros(x.shape[1], dtype=torch.float64)
         self.scale = torch.ones_like(self.centre)
         self.is_rounded = x.dtype != torch.int8
-        self.codes = self._rounded(penalty) if self.is_rounded else x.contiguous()
+        self.codes = self._round(penalty) if self.is_rounded else x.contiguous()
         self.penalty = penalty / self.scale.square()
         norms = linear_kernels.products(self.codes, None)
         #: The mean square of a code; the intercept counts as one more feature of that size.
@@ -54,7 +54,7 @@ class Features:
         rows = max(1, chunk_rows(self.x.shape[1]) // 16)  # these stay in the cache
         return zip(*(x.split(rows) for x in (self.x, *tensors)), strict=True)
 
-    def _rounded(self, penalty: float) -> Tensor:
+    def _round(self, penalty: float) -> Tensor:
         low, high = self.x.amin(0).double(), self.x.amax(0).double()
         if self.intercept:
             self.centre += sum(chunk.double().sum(0) for (chunk,) in self._chunks()) / len(self.x)

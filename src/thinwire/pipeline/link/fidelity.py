@@ -29,7 +29,7 @@ class Fidelity:
     def add(self, x: Tensor, y: Tensor, lengths: Sequence[int] | None) -> None:
         """Add ``x`` [rows, …], which is received as ``y``; only ``lengths[i]`` values of row i, or
         all."""
-        sent, arrived = (devices.in_float64(t.detach().reshape(len(x), -1)) for t in (x, y))
+        sent, arrived = (devices.to_float64(t.detach().reshape(len(x), -1)) for t in (x, y))
         if lengths is not None:
             valid = within(lengths, sent.shape[1], sent.device)
             sent, arrived = sent[valid], arrived[valid]

@@ -82,7 +82,7 @@ class LinkEnd(ABC):
         schemes = {b.index: b.own_scheme(self.scheme) for b in self.boundaries}
         return {index: scheme for index, scheme in schemes.items() if scheme is not None}
 
-    def scheme_of(self, index: int) -> Scheme:
+    def get_scheme(self, index: int) -> Scheme:
         """Return the scheme with which a boundary tensor is sent in training."""
         return self._own_schemes.get(index, self.scheme)
 
@@ -113,7 +113,7 @@ class LinkEnd(ABC):
         for index in self.stores:
             self.states[index].repair(keys)
 
-    def place_of(self, microbatch: int) -> Place:
+    def get_place(self, microbatch: int) -> Place:
         p = self.place
         return Place(p.run, self.plan.step, microbatch, p.edge, p.direction)
 
@@ -167,7 +167,7 @@ class LinkEnd(ABC):
         for derived in ("_keeps_no_scale", "by_slot", "_evaluated", "_own_schemes"):
             self.__dict__.pop(derived, None)
         for index, state in self.states.items():
-            own = self.scheme_of(index)
+            own = self.get_scheme(index)
             fresh = own.sender() if self.role == "sender" else own.receiver()
             fresh.succeed(state)
             self.states = {**self.states, index: fresh}
@@ -195,7 +195,9 @@ class LinkEnd(ABC):
         for k, (visit, shape) in enumerate(zip(visits, shapes, strict=True)):
             fast_message = None if k in self.resting else state.foresee(k, visit, shape, dtype)
             if fast_message is not None:
-                head = frame.head(self.place_of(k), 1, fast_message.entry, fast_message.form.nbytes)
+                head = frame.head(
+                    self.get_place(k), 1, fast_message.entry, fast_message.form.nbytes
+                )
                 self.prepare_message(k, fast_message, head)
 
     @abstractmethod
@@ -239,15 +241,15 @@ class LinkEnd(ABC):
             lengths = tuple([min(n, shape[1]) * (width // shape[1]) for n in mb.lengths])
             padded = True
         seeds = _no_seeds(mb.rows)
-        if self.scheme_of(boundary.index).stochastic:
+        if self.get_scheme(boundary.index).stochastic:
             keys: Sequence[Any] = mb.keys or [f"{microbatch}.{row}" for row in range(mb.rows)]
             drawn = [_seed(self.plan, self.place, boundary.index, key) for key in keys]
             seeds = torch.tensor(drawn, dtype=torch.int64)
         return Visit(
-            self._keys(microbatch), lengths, seeds, padded, mb.context, self._scale_of(shape)
+            self._keys(microbatch), lengths, seeds, padded, mb.context, self._get_scale(shape)
         )
 
-    def _scale_of(self, shape: tuple[int, ...]) -> float:
+    def _get_scale(self, shape: tuple[int, ...]) -> float:
         """Return the factor that the step applies to values: gradients are those of a mean over
         positions."""
         plan = self.plan
@@ -286,7 +288,7 @@ class LinkEnd(ABC):
         if not (self.plan.train or self.plan.codec):
             return Value(RAW)
         if self.plan.train or boundary.index in self._own_schemes:
-            return self.scheme_of(boundary.index)
+            return self.get_scheme(boundary.index)
         return self._evaluated if self._informed else self.scheme.stateless()
 
     @functools.cached_property
@@ -328,7 +330,7 @@ class LinkEnd(ABC):
         payloads = sum(math.prod(b.shape) * max(8, b.dtype.itemsize) for b in tensors)
         return max(self.head_bytes(rows) + payloads + frame.CHECKSUM_BYTES, _MIN_RECEIVE)
 
-    def channel_of(self, microbatch: int) -> int:
+    def get_channel(self, microbatch: int) -> int:
         """Return the channel of a micro-batch's message in this step."""
         is_oversized = self.max_bytes(microbatch) > self.capacity
         channel = self.channel + microbatch

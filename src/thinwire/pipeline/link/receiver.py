@@ -43,7 +43,7 @@ class LinkReceiver(LinkEnd):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self.states: dict[int, Receiver] = {
-            b.index: self.scheme_of(b.index).receiver()
+            b.index: self.get_scheme(b.index).receiver()
             for b in self.boundaries
             if b.coded and self.travels(b)
         }
@@ -76,7 +76,7 @@ class LinkReceiver(LinkEnd):
             if self.silent or self._next in self.resting:
                 self._next += 1
                 continue
-            size, channel = self.max_bytes(self._next), self.channel_of(self._next)
+            size, channel = self.max_bytes(self._next), self.get_channel(self._next)
             try:
                 handle = self._standing.pop(channel, None)
                 handle = handle or self.transport.post_receive(self.peer, channel, size)
@@ -103,9 +103,9 @@ class LinkReceiver(LinkEnd):
         start = time.perf_counter()
         ahead = self._ahead.pop(microbatch, None)
         if ahead is None:
-            data = self._arrived(microbatch, handle, self.deadline)
+            data = self._wait_for(microbatch, handle, self.deadline)
             self.timers.wait_s += time.perf_counter() - start
-            tensors = self._decoded(microbatch, data)
+            tensors = self._decode_message(microbatch, data)
         elif futures.wait([ahead], self.deadline).done:
             self.timers.wait_s += time.perf_counter() - start
             tensors = ahead.result()
@@ -120,13 +120,13 @@ class LinkReceiver(LinkEnd):
             self._decode_ahead(microbatch + 1)
         return tensors
 
-    def _arrived(self, microbatch: int, handle: Handle, timeout: float) -> memoryview:
+    def _wait_for(self, microbatch: int, handle: Handle, timeout: float) -> memoryview:
         try:
             return self.transport.wait(handle, timeout)
         except TransportError as error:
             raise self.error(microbatch, "from", error) from error
 
-    def _decoded(self, microbatch: int, data: memoryview) -> list[Tensor | None]:
+    def _decode_message(self, microbatch: int, data: memoryview) -> list[Tensor | None]:
         start = time.thread_time()
         try:
             with self.coding:
@@ -147,9 +147,9 @@ class LinkReceiver(LinkEnd):
 
         def decode() -> None:
             try:
-                data = self._arrived(microbatch, handle, self.deadline + _LONGEST_PASS_S)
+                data = self._wait_for(microbatch, handle, self.deadline + _LONGEST_PASS_S)
                 with torch.inference_mode(is_inference), torch.no_grad():
-                    result.set_result(self._decoded(microbatch, data))
+                    result.set_result(self._decode_message(microbatch, data))
             except Exception as error:  # noqa: BLE001  raised again in the thread that trains
                 result.set_exception(error)
 
@@ -185,7 +185,7 @@ class LinkReceiver(LinkEnd):
         return [y] if fast_message.decode(native.address(data, len(head)), y.data_ptr()) else None
 
     def _decode_all(self, microbatch: int, data: memoryview) -> list[Tensor | None]:
-        _, sections = frame.parse(data, self.place_of(microbatch))
+        _, sections = frame.parse(data, self.get_place(microbatch))
         frame.raise_abort(sections)
         by_tensor: dict[int, list[Section]] = {}
         for section in sections:

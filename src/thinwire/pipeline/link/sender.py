@@ -28,7 +28,7 @@ from thinwire.pipeline.link.returned import fault_of_sections
 from thinwire.schemes import FastMessage, Sender, Value
 from thinwire.schemes.base import RAW, check_finite
 from thinwire.utils import devices
-from thinwire.utils.errors import NonFiniteError, reason_of
+from thinwire.utils.errors import NonFiniteError, get_reason
 
 #: The scheme whose codec does not check that values are finite.
 _EXACT = Value(RAW)
@@ -80,7 +80,7 @@ class _DeferredMessage:
             link.thread_error = error
         finally:
             self.encoded.set()
-        reason = reason_of(link.thread_error, link.transport.address)
+        reason = get_reason(link.thread_error, link.transport.address)
         return link.build_abort_frame(self._microbatch, *reason)
 
 
@@ -92,7 +92,7 @@ class LinkSender(LinkEnd):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self.states: dict[int, Sender] = {
-            b.index: self.scheme_of(b.index).sender()
+            b.index: self.get_scheme(b.index).sender()
             for b in self.boundaries
             if b.coded and self.travels(b)
         }
@@ -154,7 +154,7 @@ class LinkSender(LinkEnd):
             ready = self._pending = _DeferredMessage(self, microbatch, tensors)
             message = ready.encode
         try:
-            self.transport.send(self.peer, self.channel_of(microbatch), message, ready)
+            self.transport.send(self.peer, self.get_channel(microbatch), message, ready)
         except TransportError as error:
             raise self.error(microbatch, "to", error) from error
         self._unsent.discard(microbatch)
@@ -224,7 +224,7 @@ class LinkSender(LinkEnd):
                     if self.plan.train and boundary.layout and boundary.layout.scheme:
                         self.counters.side_values += values[-1]
                     out = None if out is None else out[section.payload.numel() :]
-        place = self.place_of(microbatch)
+        place = self.get_place(microbatch)
         ready: Any = None
         content: Any = message
         if message is not None and _is_packed_in_place(sections, message, offset):
@@ -327,12 +327,12 @@ class LinkSender(LinkEnd):
         """Send an abort frame in place of every message that the receiver still expects."""
         for microbatch in sorted(self._unsent):
             parts = self.build_abort_frame(microbatch, kind, reason)
-            self.transport.send(self.peer, self.channel_of(microbatch), parts)
+            self.transport.send(self.peer, self.get_channel(microbatch), parts)
         self._unsent.clear()
 
     def build_abort_frame(self, microbatch: int, kind: str, reason: str) -> Parts:
         """Return the frame that takes the place of a micro-batch's message after an error."""
-        return frame.build(self.place_of(microbatch), [frame.abort_section(kind, reason)])
+        return frame.build(self.get_place(microbatch), [frame.abort_section(kind, reason)])
 
 
 def _mean_value_bytes(boundaries: Sequence[Boundary]) -> float:

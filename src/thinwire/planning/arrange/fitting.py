@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 
 import thinwire as tw
 from thinwire.config.config import BY_EPOCHS, BY_FORWARD, Config, ConfigError
-from thinwire.models import adapter_of
-from thinwire.models.shells import edited
-from thinwire.models.tables import token_tables
+from thinwire.models import find_adapter
+from thinwire.models.shells import edit_copy
+from thinwire.models.tables import find_token_tables
 from thinwire.models.tracing.watched import Watched
 from thinwire.planning.arithmetic import choose_arithmetic
 from thinwire.planning.arrange.candidates import Candidate, Constraints
@@ -191,10 +191,10 @@ def _count_parameters(config: Config) -> tuple[int, int]:
     from thinwire.tasks.pretrained.model import build_meta_model
 
     model = build_meta_model(config)
-    adapter = adapter_of(model)
+    adapter = find_adapter(model)
     towers = adapter.towers(model) if isinstance(adapter, Watched) else []  # No stage has them.
-    held = edited(model, dict.fromkeys(towers))
-    tables = {table.weight for table in token_tables(model)}  # They may stay in RAM.
+    held = edit_copy(model, dict.fromkeys(towers))
+    tables = {table.weight for table in find_token_tables(model)}  # They may stay in RAM.
     count = sum(x.numel() for x in held.parameters() if x not in tables)
     return count, count_expert_lora_params(held, config.lora.rank or 0)
 

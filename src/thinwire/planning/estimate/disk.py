@@ -68,7 +68,7 @@ def measure_download(fit: SizedRun, model_files: ModelFiles, blocks: Iterable[in
             # Without a usable header, a machine downloads the whole file.
             with contextlib.suppress(OSError, ValueError, SafetensorError):
                 is_cached = hub_cache.is_cached(files.source, name, files.commit)
-                shard = open_ranged(files.need(name)) if is_cached else files.remote(name)
+                shard = open_ranged(files.need(name)) if is_cached else files.open_remote(name)
                 if shard is not None:
                     needed = count_bytes(find_spans(shard, tensors))
         total += size if is_worth_whole(needed, size - needed) else needed

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor, nn
 
-from thinwire.models.packing import as_tuple
+from thinwire.models.packing import to_tuple
 from thinwire.pipeline.chunked_head import ChunkedHead
 from thinwire.tasks.batches import IGNORED
 from thinwire.utils import devices
@@ -74,7 +74,7 @@ def time_one_pass(
     devices.synchronize(device)
     start = time.perf_counter()
     if head is None:
-        outputs = as_tuple(stage(*inputs))
+        outputs = to_tuple(stage(*inputs))
     else:
         hidden = stage(*inputs, hidden=True)
         target = torch.full((len(inputs[0]), hidden.shape[1]), IGNORED)

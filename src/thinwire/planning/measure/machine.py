@@ -33,7 +33,7 @@ def describe_machine(folder: Path) -> dict[str, Any]:
         "named": host_address,
         **_read_gloo_interface(host_address),
         "addresses": [
-            f"{address} ({name}), {interfaces.kind_of(name, address)}"
+            f"{address} ({name}), {interfaces.classify(name, address)}"
             for name, address in interfaces.addresses()
             if not address.startswith(("fe80", "::1"))
         ],
@@ -73,8 +73,8 @@ def _resolve_hostname() -> str | None:
 def _read_gloo_interface(host_address: str | None) -> dict[str, Any]:
     """Return the address and interface at which gloo listens, and its MTU."""
     name = os.environ.get(interfaces.GLOO)
-    address = interfaces.address_of(name) if name else host_address
-    name = name or (address and interfaces.interface_of(address))
+    address = interfaces.get_address(name) if name else host_address
+    name = name or (address and interfaces.find_interface(address))
     mtu = _read_system_file(f"/sys/class/net/{name}/mtu") if name else None
     return {"address": address, "interface": name, "mtu": None if mtu is None else int(mtu)}
 

@@ -16,7 +16,7 @@ import thinwire as tw
 from thinwire import ranks
 from thinwire.config.config import KINDS, PRETRAINED, Config
 from thinwire.config.quantities import parse_link_latency, parse_link_rate
-from thinwire.network.tls.group import transport_of
+from thinwire.network.tls.group import make_transport
 from thinwire.planning.arrange.candidates import Constraints
 from thinwire.planning.arrange.fitting import SizedRun
 from thinwire.planning.arrange.sites import Site, Sites
@@ -161,7 +161,7 @@ def measure_links(sites: Sites, config: Config, rank: int) -> Sites:
     pairs = [*itertools.combinations(range(len(machines)), 2)]
     if len(machines) > _ALL_PAIRS:
         pairs = pairs[: len(machines) - 1]
-    transport: tw.Transport = transport_of()
+    transport: tw.Transport = make_transport()
     if (rate := parse_link_rate(config.link)) is not None:
         transport = tw.EmulatedTransport(transport, rate, parse_link_latency(config.link))
     with expected("measuring the links", len(pairs) * 2 * SETTLING_S):

@@ -23,7 +23,7 @@ _ACCELERATORS = ("cuda", "mps", "xpu", "hpu", "mtia")
 _TRIAL = """
 import os, sys
 from thinwire.utils import devices
-fault = devices.fault_of(sys.argv[1]) or ""
+fault = devices.find_fault(sys.argv[1]) or ""
 print(fault, file=sys.stderr, flush=True)
 os._exit(bool(fault))
 """

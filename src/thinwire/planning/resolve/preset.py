@@ -14,7 +14,7 @@ import numpy as np
 from thinwire.config import by_name
 from thinwire.config.config import CAUSAL, KINDS, PRETRAINED, TEXTS, Config, ConfigError
 from thinwire.config.requests import Reason
-from thinwire.data.conversations import ASSISTANT, completion
+from thinwire.data.conversations import ASSISTANT, find_completion
 from thinwire.data.record import Record, RecordList
 from thinwire.data.stored import StoredRecords
 from thinwire.planning.resolve import device
@@ -337,7 +337,7 @@ def _choose_chat_loss(config: Config, tokenizer: Tokenizer, records: Sequence[Re
     # Earlier answers in a prompt are not to be learned, which only "completion" can do. But it
     # writes a row of two plain texts without the template, so it must not meet one.
     marked = _sample_records(texts.read_records(_replace_loss(config, "completion")).train)
-    has_plain_rows = any(completion(record.content)[1] for record in marked)
+    has_plain_rows = any(find_completion(record.content)[1] for record in marked)
     return "assistant" if has_plain_rows else "completion"
 
 

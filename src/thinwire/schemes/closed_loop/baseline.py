@@ -82,7 +82,7 @@ def gains(x: Tensor, baseline: Baseline, is_one: bool) -> Tensor | None:
     return optimal.round().clamp(0, 255).to(torch.uint8)
 
 
-def joined(steps: Tensor, payload: Tensor, out: Tensor | None) -> Tensor:
+def concat(steps: Tensor, payload: Tensor, out: Tensor | None) -> Tensor:
     """Concatenate gains and payload, within ``out`` if the payload was written there."""
     rows = len(steps)
     if out is None or payload.data_ptr() != out[rows:].data_ptr():

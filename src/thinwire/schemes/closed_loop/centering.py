@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from thinwire.codecs.base import saturated, unfit_value
-from thinwire.codecs.entropy import rounded
+from thinwire.codecs.entropy import round_to_step
 from thinwire.codecs.finite import all_finite
 from thinwire.frame import Kind, Section
 from thinwire.schemes.base import Visit, expect_sections
@@ -42,7 +42,7 @@ class _CenteringEnd(LoopEnd):
         ]
         count = min(_SAMPLE, len(places))
         chosen = [places[(2 * k + 1) * len(places) // (2 * count)] for k in range(count)]
-        sample = rounded(centered.view(-1, width)[chosen], payload)
+        sample = round_to_step(centered.view(-1, width)[chosen], payload)
         if (mean := self.mean(shape)) is not None:
             sample += mean
         largest = sample.abs().amax(1)

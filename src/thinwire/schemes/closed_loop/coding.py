@@ -59,7 +59,7 @@ class LoopCoding:
                 "in delta(entropy:2,first=entropy:4,by=token,weighted)"
             )
 
-    def codec_of(self, kind: Kind) -> Codec:
+    def get_codec(self, kind: Kind) -> Codec:
         """Return the codec for sections of ``kind``."""
         if kind in _IN_SECOND:
             return self.second

@@ -19,7 +19,7 @@ from thinwire.schemes.closed_loop.coding import CHANGES, KIND_OF, KINDS, LoopCod
 from thinwire.schemes.closed_loop.fast_change import FastChange, FastFirst, FastFormat, Rows
 from thinwire.schemes.closed_loop.fast_expected import ExpectedFormat, FastExpected
 from thinwire.schemes.prediction import RowGroup
-from thinwire.schemes.rows import keys_of, lengths_at, rows_at
+from thinwire.schemes.rows import get_keys, lengths_at, rows_at
 from thinwire.store import Reference, ReferenceStore
 
 _DENSE = (Kind.VALUE, Kind.DENSE)
@@ -49,11 +49,11 @@ class LoopEnd(End):
         self._spare_rows: Rows | None = None
         self._repaired: set[int] = set()
         self.is_dense = self.measuring = False
-        self._names = {kind: str(coding.codec_of(kind)) for kind in KINDS}
+        self._names = {kind: str(coding.get_codec(kind)) for kind in KINDS}
 
     def coder(self, kind: Kind) -> Codec:
         """Return the codec for sections of ``kind`` in this step."""
-        return RAW if kind in self._raw else self.coding.codec_of(kind)
+        return RAW if kind in self._raw else self.coding.get_codec(kind)
 
     def name(self, kind: Kind) -> str:
         """Return the name of ``coder``."""
@@ -65,10 +65,10 @@ class LoopEnd(End):
         assert self.store is not None
         return self.store
 
-    def keys_of(self, visit: Visit) -> tuple[int, ...]:
+    def get_keys(self, visit: Visit) -> tuple[int, ...]:
         """Return the identifiers of the rows of a visit: their keys, or their indices if nothing is
         stored."""
-        return keys_of(visit) if self.store is not None else tuple(range(len(visit.lengths)))
+        return get_keys(visit) if self.store is not None else tuple(range(len(visit.lengths)))
 
     @property
     def _raw(self) -> tuple[Kind, ...]:
@@ -99,7 +99,7 @@ class LoopEnd(End):
             self.learned = other.learned
 
     def _plan_visits(self, store: ReferenceStore, visits: Sequence[Visit], dense: bool) -> None:
-        microbatches = [(keys_of(v), v.lengths) for v in visits]
+        microbatches = [(get_keys(v), v.lengths) for v in visits]
         plan = store.plan(microbatches)
         store.begin(microbatches, plan)
         self._plan = [[KIND_OF[mode] for mode in modes] for modes in plan.visits]
@@ -124,13 +124,13 @@ class LoopEnd(End):
 
     def _mark_seconds(self, visits: Sequence[Visit]) -> None:
         for kinds, visit in zip(self._plan, visits, strict=True):
-            for row, version in enumerate(self.references.versions(keys_of(visit))):
+            for row, version in enumerate(self.references.versions(get_keys(visit))):
                 if kinds[row] == Kind.CHANGE and version == 1:
                     kinds[row] = Kind.SECOND
 
     def _mark_repairs(self, visits: Sequence[Visit]) -> None:
         for kinds, visit in zip(self._plan, visits, strict=True):
-            for row, key in enumerate(keys_of(visit)):
+            for row, key in enumerate(get_keys(visit)):
                 if kinds[row] == Kind.FIRST and key in self._repaired:
                     kinds[row] = Kind.REPAIR
                     self._repaired.discard(key)
@@ -153,7 +153,7 @@ class LoopEnd(End):
                 kinds[0], coder, self.ref_format, shape, dtype, least_share(dtype)
             )
         fast_format = self._fast_formats[key]
-        return None if fast_format is None else make(fast_format, self, keys_of(visit))
+        return None if fast_format is None else make(fast_format, self, get_keys(visit))
 
     def _foresee_expected(
         self, kind: Kind, microbatch: int, visit: Visit, shape: tuple[int, ...], dtype: torch.dtype
@@ -180,7 +180,7 @@ class LoopEnd(End):
         if visit is self._visits[microbatch]:
             return kinds
         lengths_of = self.references.lengths if self.store is not None else {}
-        for row, (key, n) in enumerate(zip(self.keys_of(visit), visit.lengths, strict=True)):
+        for row, (key, n) in enumerate(zip(self.get_keys(visit), visit.lengths, strict=True)):
             if kinds[row] in CHANGES and lengths_of.get(key) != n:
                 kinds[row] = Kind.FIRST
         return kinds
@@ -264,11 +264,11 @@ class LoopEnd(End):
         if change:
             width = math.prod(shape[1:])
             base = self.ref_format.read(self.references.rows(keys), lengths, width)
-        source = base if change else self.activations_of(microbatch, rows, shape)
+        source = base if change else self.get_activations(microbatch, rows, shape)
         prediction = self.learned.predict(group, source, change)
         return Baseline(group, prediction, base, self.learned.rows(prediction, group), change)
 
-    def activations_of(
+    def get_activations(
         self, microbatch: int, rows: Sequence[int], shape: Sequence[int]
     ) -> Tensor | None:
         """Return the activations that the gradients ``rows`` belong to, as both ends hold them."""
@@ -320,7 +320,7 @@ class LoopEnd(End):
         have one."""
         assert self.store is not None
         visit, kinds = self._visits[microbatch], self._plan[microbatch]
-        keys = keys_of(visit)
+        keys = get_keys(visit)
         if Kind.VALUE in kinds or any(key not in self.store.lengths for key in keys):
             return None
         if [self.store.lengths[key] for key in keys] != list(visit.lengths):

@@ -22,7 +22,7 @@ from thinwire.schemes.closed_loop import outliers
 from thinwire.schemes.closed_loop.coding import CHANGES
 from thinwire.schemes.closed_loop.fast_change import Rows
 from thinwire.schemes.prediction import Prediction, RowGroup, form_of
-from thinwire.schemes.prediction.outliers import ordinary_of
+from thinwire.schemes.prediction.outliers import count_ordinary
 
 if TYPE_CHECKING:
     from thinwire.schemes.closed_loop.end import LoopEnd
@@ -59,7 +59,7 @@ class ExpectedFormat:
         section = Section(kind, str(coder), dtype, shape, versions=[] if stateful else None)
         section.predicted = True
         rows, positions, _ = form_of(shape)
-        ordinary = ordinary_of(rows * positions) if outliers.most(shape) else 0
+        ordinary = count_ordinary(rows * positions) if outliers.most(shape) else 0
         return cls(Form(kind, shape, dtype, nbytes), entry(section, nbytes), coder, ordinary)
 
 
@@ -88,7 +88,7 @@ class FastExpected(FastMessage):
     """One micro-batch's message."""
 
     def __init__(self, fmt: ExpectedFormat, end: LoopEnd, microbatch: int, visit: Visit) -> None:
-        keys = end.keys_of(visit)
+        keys = end.get_keys(visit)
         versions = b""
         if end.store is not None:
             versions = state(keys_digest(keys), end.references.versions(keys))

@@ -72,7 +72,7 @@ class Outliers:
         return torch.cat([places, self.vectors.flatten().view(torch.uint8)])
 
     @classmethod
-    def parsed(cls, payload: Tensor, shape: Sequence[int]) -> Outliers:
+    def parse(cls, payload: Tensor, shape: Sequence[int]) -> Outliers:
         """Parse a ``payload``; raises ValueError if it does not fit a tensor of ``shape``."""
         rows, positions, width = form_of(shape)
         entry_nbytes = _INDEX.itemsize + 2 * width

@@ -16,7 +16,7 @@ from thinwire.schemes.closed_loop.baseline import Baseline, baseline_rows
 from thinwire.schemes.closed_loop.coding import CHANGES, KINDS
 from thinwire.schemes.closed_loop.end import LoopEnd
 from thinwire.schemes.closed_loop.outliers import Outliers
-from thinwire.schemes.rows import digest_of, keys_at, keys_of, lengths_at
+from thinwire.schemes.rows import get_keys, hash_keys, keys_at, lengths_at
 from thinwire.utils.errors import FrameError
 
 _EXTRA = (Kind.MAP, Kind.APART)
@@ -32,7 +32,7 @@ _PLANNED = {kind: (kind,) for kind in KINDS} | {
 
 class LoopReceiver(LoopEnd, Receiver):
     def decode(self, sections: list[Section], microbatch: int, visit: Visit) -> Tensor:
-        keys = self.keys_of(visit)
+        keys = self.get_keys(visit)
         extra = [section for section in sections if section.kind in _EXTRA]
         sections = [section for section in sections if section.kind not in _EXTRA]
         shape = expect_sections(sections, KINDS, len(keys), "a delta-coded tensor")
@@ -40,7 +40,7 @@ class LoopReceiver(LoopEnd, Receiver):
         head = sections[0]
         result = torch.empty(shape, dtype=head.dtype, device=head.payload.device)
         result = result.view(len(keys), result.numel() // max(len(keys), 1))
-        outliers = self._outliers_of(extra, shape)
+        outliers = self._read_outliers(extra, shape)
         updates = []
         for section in sections:
             rows = list(range(len(keys))) if section.rows is None else section.rows
@@ -60,7 +60,7 @@ class LoopReceiver(LoopEnd, Receiver):
             self.learn(baseline, decoded.y)
         return result.view(shape)
 
-    def _outliers_of(self, extra: Sequence[Section], shape: tuple[int, ...]) -> Outliers | None:
+    def _read_outliers(self, extra: Sequence[Section], shape: tuple[int, ...]) -> Outliers | None:
         """Return the outliers that were sent beside the rows of a tensor, if any."""
         outliers = [section for section in extra if section.kind == Kind.APART]
         if len(outliers) > 1 or any(section.rows != [] for section in extra):
@@ -68,7 +68,7 @@ class LoopReceiver(LoopEnd, Receiver):
         if extra and (self.learned is None or self.is_dense):
             raise FrameError("sections beside the rows, which this end does not expect")
         try:
-            return Outliers.parsed(outliers[0].payload, shape) if outliers else None
+            return Outliers.parse(outliers[0].payload, shape) if outliers else None
         except ValueError as error:
             raise FrameError(str(error)) from None
 
@@ -147,7 +147,7 @@ class LoopReceiver(LoopEnd, Receiver):
 
     def recall(self, visit: Visit, shape: tuple[int, ...], dtype: torch.dtype) -> Tensor:
         width = math.prod(shape[1:])
-        return self._held(keys_of(visit), visit.valid, width, dtype).to(dtype).view(shape)
+        return self._held(get_keys(visit), visit.valid, width, dtype).to(dtype).view(shape)
 
     def _held(
         self, keys: Sequence[int], lengths: Sequence[int] | None, width: int, dtype: torch.dtype
@@ -157,7 +157,7 @@ class LoopReceiver(LoopEnd, Receiver):
 
     def check_sections(self, sections: list[Section], planned: list[Kind], visit: Visit) -> None:
         """Refuse sections that were coded relative to another state, before any state changes."""
-        keys = self.keys_of(visit)
+        keys = self.get_keys(visit)
         for section in sections:
             rows = range(len(keys)) if section.rows is None else section.rows
             section_keys = keys_at(keys, rows)
@@ -173,7 +173,7 @@ class LoopReceiver(LoopEnd, Receiver):
                 if any(planned[r] != section.kind for r in rows):
                     raise FrameError(f"{section.kind.name} where a value is expected")
                 continue
-            if section.keys != digest_of(visit, section_keys):
+            if section.keys != hash_keys(visit, section_keys):
                 raise FrameError("the two ends hold different sample ids for this micro-batch")
             versions = self.references.versions(section_keys)
             if section.versions != versions or any(planned[r] not in allowed for r in rows):

@@ -15,21 +15,21 @@ from thinwire.schemes.closed_loop.baseline import (
     Baseline,
     BaselineRows,
     baseline_rows,
+    concat,
     energy,
     gains,
-    joined,
 )
 from thinwire.schemes.closed_loop.coding import CHANGES, least_share
 from thinwire.schemes.closed_loop.end import LoopEnd
 from thinwire.schemes.closed_loop.outliers import Outliers
 from thinwire.schemes.rows import (
     Space,
-    as_rows,
-    digest_of,
+    hash_keys,
     keys_at,
     lengths_at,
     rows_at,
     seeds_at,
+    to_rows,
     valid,
 )
 from thinwire.utils.errors import NonFiniteError
@@ -41,8 +41,8 @@ class LoopSender(LoopEnd, Sender):
     def encode(
         self, x: Tensor, microbatch: int, visit: Visit, out: Tensor | None = None
     ) -> list[Section]:
-        keys = self.keys_of(visit)
-        message = _Message(x, as_rows(x), microbatch, visit, keys, Space(out))
+        keys = self.get_keys(visit)
+        message = _Message(x, to_rows(x), microbatch, visit, keys, Space(out))
         if self.learned is not None and not self.is_dense and not self.coding.only_centers:
             message.outliers = Outliers.of(valid(message.values, visit.valid), message.shape)
         kinds = self.kinds(microbatch, visit)
@@ -96,7 +96,7 @@ class LoopSender(LoopEnd, Sender):
             coded.payload,
             rows=None if len(keys) == x.shape[0] else coded.rows,
             versions=self.references.versions(keys) if stateful else None,
-            keys=digest_of(message.visit, keys) if stateful else 0,
+            keys=hash_keys(message.visit, keys) if stateful else 0,
             predicted=coded.predicted,
         )
 
@@ -118,8 +118,8 @@ class LoopSender(LoopEnd, Sender):
         zero."""
         rows = [r for r, k in enumerate(kinds) if k == kind]
         if kind not in CHANGES:
-            return [self._coded(kind, rows, message)]
-        coded = self._coded(kind, rows, message)
+            return [self._code_rows(kind, rows, message)]
+        coded = self._code_rows(kind, rows, message)
         least = least_share(message.values.dtype)
         for row, (change, value) in zip(rows, coded.energies, strict=True):
             if change > value and self.coding.reseeds:
@@ -133,13 +133,13 @@ class LoopSender(LoopEnd, Sender):
         groups = self._code(kind, kinds, message) if kind in row_kinds else []
         if Kind.RESEED in row_kinds:
             reseeded = [r for r in rows if kinds[r] == Kind.RESEED]
-            groups.append(self._coded(Kind.RESEED, reseeded, message))
+            groups.append(self._code_rows(Kind.RESEED, reseeded, message))
         if Kind.SAME in row_kinds:
             unchanged = [r for r in rows if kinds[r] == Kind.SAME]
             groups.append(_Coded(Kind.SAME, unchanged, coded.payload[:0]))
         return groups
 
-    def _coded(self, kind: Kind, rows: list[int], message: _Message) -> _Coded:
+    def _code_rows(self, kind: Kind, rows: list[int], message: _Message) -> _Coded:
         """Code ``rows`` as ``kind``; the output space of changes is not reserved yet."""
         keys = keys_at(message.keys, rows)
         visit, shape, outliers = message.visit, message.shape, message.outliers
@@ -199,7 +199,7 @@ class LoopSender(LoopEnd, Sender):
             room if steps is None or room is None else room[len(rows) :],
         )
         if steps is not None:
-            payload = joined(steps, payload, room)
+            payload = concat(steps, payload, room)
         return _Coded(
             kind,
             rows,

@@ -33,10 +33,10 @@ from thinwire.schemes.closed_loop.end import LoopEnd
 from thinwire.schemes.closed_loop.receiver import LoopReceiver
 from thinwire.schemes.closed_loop.sender import LoopSender
 from thinwire.schemes.prediction import FrozenExpectations, sensitivities
-from thinwire.schemes.prediction.sensitivities import CHANNEL_UNIT, TOKEN_UNIT, weights_of
+from thinwire.schemes.prediction.sensitivities import CHANNEL_UNIT, TOKEN_UNIT, to_weights
 from thinwire.schemes.prediction.sources import Target, Token
 from thinwire.schemes.prediction.token_statistics import TokenStatistics, WeightedExpectations
-from thinwire.schemes.rows import Space, digest_of, keys_at
+from thinwire.schemes.rows import Space, hash_keys, keys_at
 from thinwire.utils.errors import FrameError, NonFiniteError
 
 _KINDS = (Kind.VALUE, Kind.FIRST, Kind.REPAIR, *CHANGES)
@@ -64,8 +64,8 @@ class _Message(NamedTuple):
 
     def factors(self, codes: NDArray[np.uint8], sign: int) -> Factors:
         """Return the weights for the ``codes`` of the tokens, or with -1 their inverses."""
-        channels = weights_of(self.statistics.channels, sign * CHANNEL_UNIT)
-        return Factors(weights_of(codes, sign * TOKEN_UNIT), channels)
+        channels = to_weights(self.statistics.channels, sign * CHANNEL_UNIT)
+        return Factors(to_weights(codes, sign * TOKEN_UNIT), channels)
 
 
 class _WeightedEnd(LoopEnd):
@@ -127,13 +127,13 @@ class _WeightedEnd(LoopEnd):
         is_change = np.array([kind in CHANGES for kind in kinds])
         is_handed_on = isinstance(self, LoopReceiver) or self.keeps or self.measuring
         size = rows, positions * width
-        y = torch.empty(size, dtype=torch.float32) if is_handed_on else self._reused("y", *size)
-        for row, (key, length) in enumerate(zip(self.keys_of(visit), visit.lengths, strict=True)):
+        y = torch.empty(size, dtype=torch.float32) if is_handed_on else self._reuse("y", *size)
+        for row, (key, length) in enumerate(zip(self.get_keys(visit), visit.lengths, strict=True)):
             y[row, length:] = 0
             if is_change[row]:
                 self.ref_format.read_row(self.references.rows([key])[0], y[row, :length])
         statistics = self._statistics(width)
-        slots = statistics.slots_of(ids)
+        slots = statistics.get_slots(ids)
         prediction = Prediction(
             places,
             np.where(is_change[places // positions], REFERENCE, slots),
@@ -142,7 +142,7 @@ class _WeightedEnd(LoopEnd):
         )
         return _Message(microbatch, visit, kinds, ids, slots, statistics, prediction, y)
 
-    def _reused(self, name: str, rows: int, width: int) -> Tensor:
+    def _reuse(self, name: str, rows: int, width: int) -> Tensor:
         """Return memory that the next message takes again, since new pages cost much time."""
         if name not in self._memory or len(self._memory[name]) < rows * width:
             self._memory[name] = torch.empty(rows * width, dtype=torch.float32)
@@ -181,7 +181,9 @@ class _WeightedEnd(LoopEnd):
         if rows:
             values = [message.y[row, : visit.lengths[row]] for row in rows]
             references = [self.ref_format.keep_row(row) for row in values]
-            self.references.put(keys_at(self.keys_of(visit), rows), references, [*map(len, values)])
+            self.references.put(
+                keys_at(self.get_keys(visit), rows), references, [*map(len, values)]
+            )
         if self.keeps:
             self.hold(message.number, message.y)
         new = np.flatnonzero(prediction.slots != REFERENCE)
@@ -225,10 +227,10 @@ class WeightedSender(_WeightedEnd, LoopSender):
         prediction = message.prediction
         sensitivity = message.statistics.sensitivity
         target = Target().ids(visit.context, rows, positions).numpy()
-        roles = sensitivities.roles_of(target).ravel()[prediction.places]
+        roles = sensitivities.find_roles(target).ravel()[prediction.places]
         codes = sensitivity.token_codes(roles, message.slots)
 
-        z = self._reused("z", len(codes), width)
+        z = self._reuse("z", len(codes), width)
         values = x.detach().to("cpu", x.dtype if x.dtype in DTYPES else torch.float32).contiguous()
         references = message.y.view(-1, width)
         factors = message.factors(codes, 1)
@@ -265,9 +267,9 @@ class WeightedSender(_WeightedEnd, LoopSender):
             if len(budgets) > 1:
                 section.rows = rows
             if kind != Kind.VALUE:
-                keys = keys_at(self.keys_of(message.visit), rows)
+                keys = keys_at(self.get_keys(message.visit), rows)
                 section.versions = self.references.versions(keys)
-                section.keys = digest_of(message.visit, keys)
+                section.keys = hash_keys(message.visit, keys)
             sections.append(section)
         return sections
 
@@ -286,7 +288,7 @@ class WeightedReceiver(_WeightedEnd, LoopReceiver):
         stream = torch.cat([section.payload.cpu() for section in sections])
         weights, coded = stream.tensor_split([(len(message.ids) + 1) // 2])
         codes = _codes_in(weights, len(message.ids))
-        z = self._reused("z", len(codes), shape[2])
+        z = self._reuse("z", len(codes), shape[2])
         try:
             self._coder(message).decode(coded, z[None].shape, z.dtype, out=z[None])
             self._complete(message, z, codes, coded)

@@ -49,7 +49,7 @@ class Map:
         return torch.cat([self.exponents, self.codes.flatten()]).view(torch.uint8)
 
     @classmethod
-    def parsed(cls, payload: Tensor, inputs: int, outputs: int) -> Map:
+    def parse(cls, payload: Tensor, inputs: int, outputs: int) -> Map:
         """Parse a ``payload``; raises ValueError if it is not a map of this size."""
         if payload.numel() != cls.nbytes(inputs, outputs):
             raise ValueError(f"{payload.numel()} bytes cannot hold a map of {inputs} to {outputs}")

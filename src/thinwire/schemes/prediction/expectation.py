@@ -206,11 +206,11 @@ class Expectation:
 
     def shared_state(self) -> dict[str, Tensor]:
         """Return the state that is the same at both ends."""
-        return self.tables.state_dict() | _as_state("map", self._map)
+        return self.tables.state_dict() | _to_state("map", self._map)
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the state between two steps."""
-        state = self.shared_state() | _as_state("found", self.fitted)
+        state = self.shared_state() | _to_state("found", self.fitted)
         if self.fit is not None:
             state |= {f"fit.{name}": tensor for name, tensor in self.fit.state_dict().items()}
         return state
@@ -220,12 +220,12 @@ class Expectation:
         fit."""
         self.forget()
         if self.fit is not None:
-            self.fit.load_state_dict(part_of(state, "fit"))
+            self.fit.load_state_dict(get_part(state, "fit"))
         prefixes = ("map.", "found.", "fit.")
         self.tables.load_state_dict(
             {name: tensor for name, tensor in state.items() if not name.startswith(prefixes)}
         )
-        self._map, self.fitted = _map_of(state, "map"), _map_of(state, "found")
+        self._map, self.fitted = _load_map(state, "map"), _load_map(state, "found")
         for part in (self._map, self.fitted):
             if part is not None and (self.centre is None or len(part.codes) != part.codes.shape[1]):
                 raise ValueError("an unexpected map")
@@ -254,21 +254,21 @@ def _near(largest: Tensor) -> Tensor | None:
     return None if far is None else (~far).nonzero()[:, 0]
 
 
-def part_of(state: Mapping[str, Tensor], name: str) -> dict[str, Tensor]:
+def get_part(state: Mapping[str, Tensor], name: str) -> dict[str, Tensor]:
     """Return the tensors whose names begin with ``name.``."""
     start = f"{name}."
     return {key.removeprefix(start): t for key, t in state.items() if key.startswith(start)}
 
 
-def _as_state(name: str, linear_map: Map | None) -> dict[str, Tensor]:
+def _to_state(name: str, linear_map: Map | None) -> dict[str, Tensor]:
     if linear_map is None:
         return {}
     return {f"{name}.codes": linear_map.codes, f"{name}.exponents": linear_map.exponents}
 
 
-def _map_of(state: Mapping[str, Tensor], name: str) -> Map | None:
-    part = part_of(state, name)
+def _load_map(state: Mapping[str, Tensor], name: str) -> Map | None:
+    part = get_part(state, name)
     if not part:
         return None
     codes, exponents = part["codes"], part["exponents"]
-    return Map.parsed(Map(codes, exponents).payload, *codes.shape)
+    return Map.parse(Map(codes, exponents).payload, *codes.shape)

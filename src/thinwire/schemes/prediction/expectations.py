@@ -12,10 +12,10 @@ from torch import Tensor
 
 from thinwire.codecs.base import within
 from thinwire.schemes.prediction.exact import Map
-from thinwire.schemes.prediction.expectation import CentredMap, Expectation, Prediction, part_of
+from thinwire.schemes.prediction.expectation import CentredMap, Expectation, Prediction, get_part
 from thinwire.schemes.prediction.sources import ACTIVATION, DRIFT, Context, Source, SourceSet
 from thinwire.schemes.prediction.table import MOST_IDS
-from thinwire.utils._torch_internals import version_of
+from thinwire.utils._torch_internals import get_version
 
 
 @dataclasses.dataclass(frozen=True)
@@ -76,7 +76,7 @@ class Expectations:
         if key not in self._checked_contexts:
             rows, positions, _ = form_of(shape)
             for source in self._by.ids:
-                ids = [_checked(source, context, rows, positions) for _ in range(2)]
+                ids = [_check_ids(source, context, rows, positions) for _ in range(2)]
                 if not torch.equal(*ids):
                     raise ValueError(
                         f"source {type(source).__name__} returns different ids for the same "
@@ -94,19 +94,19 @@ class Expectations:
         """Predict a group's values, or their changes; ``source``: the map's input, float32 [rows,
         n]."""
         vectors = None if source is None else as_vectors(source, group.shape)
-        ids = self._ids_of(group)
+        ids = self._get_ids(group)
         return self._of(change).predict(ids, vectors)
 
     def without(self, group: RowGroup) -> Prediction:
         """Return an empty prediction, for values that are recorded but not predicted."""
-        return Prediction(self._ids_of(group))
+        return Prediction(self._get_ids(group))
 
     def rows(self, prediction: Prediction, group: RowGroup) -> Tensor | None:
         """Return the predicted values, float32 [rows, n], zero beyond each row's length."""
         if prediction.values is None or prediction.values.shape[1] != form_of(group.shape)[2]:
             return None
         scaled = prediction.values if group.scale == 1.0 else prediction.values * group.scale
-        values = _as_rows(scaled, len(group.rows), group.shape)
+        values = _to_rows(scaled, len(group.rows), group.shape)
         if group.lengths is not None:
             values = values.masked_fill(~within(group.lengths, values.shape[1], values.device), 0.0)
         return values
@@ -200,7 +200,7 @@ class Expectations:
         for expectation in self._all.values():
             expectation.settle()
 
-    def _ids_of(self, group: RowGroup) -> list[Tensor]:
+    def _get_ids(self, group: RowGroup) -> list[Tensor]:
         """Return the ids from each source, [positions of the rows], from 0 on; 0 stands for
         none."""
         rows, positions, _ = form_of(group.shape)
@@ -208,7 +208,7 @@ class Expectations:
         all_ids = self._ids.get(key)
         if all_ids is None:
             ids_by_source = [
-                _checked(source, group.context, rows, positions) for source in self._by.ids
+                _check_ids(source, group.context, rows, positions) for source in self._by.ids
             ]
             all_ids = []
             if ids_by_source:
@@ -247,7 +247,7 @@ class Expectations:
             number = int(payload[0]) if len(payload) else len(expectations)
             if number >= len(expectations) or expectations[number].centre is None or number in maps:
                 raise ValueError("a map for values that are predicted without one")
-            maps[number] = Map.parsed(payload[1:], width, width)
+            maps[number] = Map.parse(payload[1:], width, width)
         for number, received in maps.items():
             expectations[number].passed = received
 
@@ -305,7 +305,7 @@ class Expectations:
 
     def load_tensors(self, state: Mapping[str, Tensor]) -> None:
         for name, expectation in self._all.items():
-            expectation.load_state_dict(part_of(state, name))
+            expectation.load_state_dict(get_part(state, name))
 
 
 class FrozenExpectations(Expectations):
@@ -338,7 +338,7 @@ class FrozenExpectations(Expectations):
         raise ValueError("a map where nothing is learned")
 
 
-def _checked(source: Source, context: Context, rows: int, positions: int) -> Tensor:
+def _check_ids(source: Source, context: Context, rows: int, positions: int) -> Tensor:
     """Return a source's ids, which may come from a plug-in. Raises ValueError if they are
     invalid."""
     before = _versions(context)
@@ -365,7 +365,7 @@ def _checked(source: Source, context: Context, rows: int, positions: int) -> Ten
 
 def _versions(context: Context) -> list[int]:
     """Return how often each tensor was written to, as far as torch counts it."""
-    return [0 if tensor.is_inference() else version_of(tensor) for tensor in context.values()]
+    return [0 if tensor.is_inference() else get_version(tensor) for tensor in context.values()]
 
 
 def _travelling(group: RowGroup) -> Tensor | None:
@@ -395,7 +395,7 @@ def as_vectors(y: Tensor, shape: Sequence[int]) -> Tensor:
     return y.reshape(len(y) * positions, width)
 
 
-def _as_rows(vectors: Tensor, rows: int, shape: Sequence[int]) -> Tensor:
+def _to_rows(vectors: Tensor, rows: int, shape: Sequence[int]) -> Tensor:
     """Reverse ``as_vectors``."""
     _, positions, width = form_of(shape)
     if len(shape) == 4:

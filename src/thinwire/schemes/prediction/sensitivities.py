@@ -18,7 +18,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from thinwire.codecs.budget import as_tokens
+from thinwire.codecs.budget import to_tokens
 from thinwire.native import token_kernels
 from thinwire.native.tokens import OCTAVE, logarithm, power
 
@@ -52,7 +52,7 @@ class Observation(NamedTuple):
     channels: NDArray[np.int64]
 
 
-def roles_of(target: NDArray[np.int64]) -> NDArray[np.int64]:
+def find_roles(target: NDArray[np.int64]) -> NDArray[np.int64]:
     """Return the role of each position from the targets [rows, positions]."""
     counts = target >= 0
     roles = np.where(counts, ANSWER, PROMPT).astype(np.int64)
@@ -67,7 +67,7 @@ def observe(
     """Measure the gradient of the tokens at ``places``; None if it is zero or not finite."""
     width = gradient.shape[-1]
     chosen = gradient.reshape(-1, width).index_select(0, torch.tensor(places))
-    tokens = as_tokens(chosen.view(-1), width)
+    tokens = to_tokens(chosen.view(-1), width)
     norms = token_kernels.norms(tokens)
     if norms is None:
         return None
@@ -124,7 +124,7 @@ class Sensitivity:
         self.by_channel += (shares - self.by_channel) / self.steps.clip(1, _CHANNEL_STEPS)
 
 
-def weights_of(codes: NDArray[np.uint8], unit: int) -> NDArray[np.float32]:
+def to_weights(codes: NDArray[np.uint8], unit: int) -> NDArray[np.float32]:
     """Return the weights of ``codes``, or their inverses if ``unit`` is negative."""
     weights: NDArray[np.float32] = power((np.arange(16) - NEUTRAL) * unit).astype(np.float32)
     return weights[codes]

@@ -78,7 +78,7 @@ class Table:
         units = peak * 2.0**-self._unit
         if not _MIN_UNITS <= units <= _MAX_UNITS and peak > 0:
             shift = unit - self._unit
-            self.sums = self.sums >> shift if shift > 0 else _widened(self.sums, -shift)
+            self.sums = self.sums >> shift if shift > 0 else _widen(self.sums, -shift)
             self._unit = unit
             self._refresh()
         return self._unit
@@ -113,7 +113,7 @@ class Table:
             raise ValueError("the saved table has values that are too large")
 
 
-def _widened(sums: Tensor, shift: int) -> Tensor:
+def _widen(sums: Tensor, shift: int) -> Tensor:
     """Convert ``sums`` to a unit that is 2^shift times smaller, within int32."""
     most = (1 << 30) >> min(shift, 30)
     return sums.clamp(-most, most) << min(shift, 30)

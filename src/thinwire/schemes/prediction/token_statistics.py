@@ -10,7 +10,7 @@ import xxhash
 from numpy.typing import NDArray
 from torch import Tensor
 
-from thinwire.schemes.prediction.expectation import part_of
+from thinwire.schemes.prediction.expectation import get_part
 from thinwire.schemes.prediction.expectations import Expectations, form_of
 from thinwire.schemes.prediction.ops import ops
 from thinwire.schemes.prediction.sensitivities import NEUTRAL, Sensitivity
@@ -61,7 +61,7 @@ class TokenStatistics:
         self.sensitivity = Sensitivity(SLOTS, width)
         self._slots: dict[int, int] = {}
 
-    def slots_of(self, ids: NDArray[np.int64]) -> NDArray[np.int64]:
+    def get_slots(self, ids: NDArray[np.int64]) -> NDArray[np.int64]:
         """Return the slot of each token id."""
         return np.array([self._slots.get(token, 0) for token in ids.tolist()], np.int64)
 
@@ -79,7 +79,7 @@ class TokenStatistics:
             if len(self._slots) < SLOTS - 1:
                 self._slots.setdefault(token, len(self._slots) + 1)
         self.table.grow(len(self._slots) + 1)
-        slots = torch.from_numpy(self.slots_of(ids))
+        slots = torch.from_numpy(self.get_slots(ids))
         self.table.learn(slots, values.sub_(self.mean.values), largest)
 
     def shared_state(self) -> dict[str, Tensor]:
@@ -96,7 +96,7 @@ class TokenStatistics:
         return self.shared_state() | own
 
     @classmethod
-    def restored(cls, state: Mapping[str, Tensor]) -> TokenStatistics:
+    def restore(cls, state: Mapping[str, Tensor]) -> TokenStatistics:
         """Return the statistics of a ``state_dict``, which is checked."""
         ids = state["ids"].tolist()
         channels = state["channels"]
@@ -107,9 +107,9 @@ class TokenStatistics:
         found = cls(len(channels))
         found._slots = {token: slot for slot, token in enumerate(ids, 1)}
         found.channels = channels.numpy().copy()
-        found.mean.load_state_dict(part_of(state, "mean"))
+        found.mean.load_state_dict(get_part(state, "mean"))
         found.table.grow(len(ids) + 1)
-        found.table.load_state_dict(part_of(state, "table"))
+        found.table.load_state_dict(get_part(state, "table"))
         for name, array in vars(found.sensitivity).items():
             if state[name].shape != array.shape or not state[name].isfinite().all():
                 raise ValueError("the saved sensitivities are invalid")
@@ -152,5 +152,5 @@ class WeightedExpectations(Expectations):
 
     def load_tensors(self, state: Mapping[str, Tensor]) -> None:
         super().load_tensors(state)
-        own = part_of(state, "tokens")
-        self.tokens = TokenStatistics.restored(own) if own else None
+        own = get_part(state, "tokens")
+        self.tokens = TokenStatistics.restore(own) if own else None

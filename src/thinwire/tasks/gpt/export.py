@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from thinwire.config.config import ModelConfig
-from thinwire.models.tensor_files import layout_of, write_tensors
+from thinwire.models.tensor_files import to_layout, write_tensors
 
 _VOCABULARY = 256  # bytes
 #: GPT-2's names for the layers of a block. Its matrices are transposed.
@@ -53,7 +53,7 @@ def save_as_gpt2(
         "dtype": str(dtype or torch.float32).removeprefix("torch."),
     }
     (out / "config.json").write_text(json.dumps(settings, indent=2) + "\n", encoding="utf-8")
-    layout = dict(_to_gpt2_tensor(*item) for item in layout_of(weights).items())
+    layout = dict(_to_gpt2_tensor(*item) for item in to_layout(weights).items())
     tensors = (_to_gpt2_tensor(*item) for item in weights.items())
     write_tensors(layout, tensors, out / "model.safetensors", dtype)
 

@@ -23,13 +23,13 @@ from torch import Tensor
 
 from thinwire.config.config import ConfigError, DataConfig
 from thinwire.data import files, large, records, tables
-from thinwire.data.places import below
+from thinwire.data.places import split_below
 from thinwire.data.record import Record
 from thinwire.data.records import Records
 from thinwire.data.rules import switches
 from thinwire.data.stored import StoredRecords
 from thinwire.data.stream import TextStream
-from thinwire.data.table import Contents, LeftOut, by_reason
+from thinwire.data.table import Contents, LeftOut, count_by_reason
 from thinwire.tasks import batches, reading
 from thinwire.tasks.base import Data
 from thinwire.tasks.batches import IGNORED, Batch
@@ -209,11 +209,13 @@ def _read_corpus(config: DataConfig, cache_dir: Path | None) -> _Corpus:
 
 
 def _read_legacy_corpus(config: DataConfig, path: str, cache_dir: Path | None) -> _Corpus:
-    if config.format == "text" and not any(e.suffix for e in files.entries(path, config.rules)):
+    if config.format == "text" and not any(
+        e.suffix for e in files.parse_entries(path, config.rules)
+    ):
         return _Corpus(*read_documents(path))
     contents = tables.read(path, config.format, rules=config.rules)
     if not contents.tables:
-        return _corpus_from_documents(contents, files.roots(path, config.rules))
+        return _corpus_from_documents(contents, files.strip_to_roots(path, config.rules))
     if contents.documents:
         all_texts, skipped = read_documents(path)
         texts = {name: text for name, text in all_texts.items() if not _TABLE.search(name)}
@@ -221,7 +223,9 @@ def _read_legacy_corpus(config: DataConfig, path: str, cache_dir: Path | None) -
             return _Corpus(texts, skipped | {"tables beside texts": len(all_texts) - len(texts)})
         return _Corpus(all_texts, skipped)
     request = reading.make_gpt_data_request(config)
-    rows = large.stored(request, cache_dir) or records.made_of(contents, path, request.wanted)
+    rows = large.store_if_large(request, cache_dir) or records.build_records(
+        contents, path, request.wanted
+    )
     return _corpus_from_records(rows, config)
 
 
@@ -230,7 +234,10 @@ def _corpus_from_records(dataset: Records, config: DataConfig) -> _Corpus:
     if dataset.test is not None:
         unused.append(LeftOut("the test split", "texts to test on", len(dataset.test)))
     left_out = *dataset.account(reading.why_field_unused), *unused
-    root, skipped = files.roots(str(config.path), config.rules), dataset.skipped | by_reason(unused)
+    root, skipped = (
+        files.strip_to_roots(str(config.path), config.rules),
+        dataset.skipped | count_by_reason(unused),
+    )
     validation = {} if dataset.validation is None else _texts_by_name(dataset.validation, root)
     if isinstance(dataset.train, StoredRecords):
         stream = TextStream(dataset.train, _SEPARATOR)
@@ -243,17 +250,21 @@ def _corpus_from_documents(contents: Contents, root: str) -> _Corpus:
     """Return the texts by name, split as a dataset card says; test texts are not used."""
     splits: dict[str, dict[str, bytes]] = {"train": {}, "validation": {}, "test": {}}
     for doc in contents.documents:
-        name = "/".join(below(doc.path, root)) + (f"#{doc.span.first}" if doc.span.first else "")
+        name = "/".join(split_below(doc.path, root)) + (
+            f"#{doc.span.first}" if doc.span.first else ""
+        )
         splits[doc.split or "train"][name] = doc.text.encode()
     unused = {"texts to test on": len(splits["test"])} if splits["test"] else {}
-    return _Corpus(splits["train"], by_reason(contents.left_out) | unused, splits["validation"])
+    return _Corpus(
+        splits["train"], count_by_reason(contents.left_out) | unused, splits["validation"]
+    )
 
 
 def _texts_by_name(rows: Iterable[Record], root: str) -> dict[str, bytes]:
     """Return the texts by row number or path below ``root``, wherever the data are stored."""
     texts: dict[str, bytes] = {}
     for number, record in enumerate(rows):
-        name = str(number) if record.place else "/".join(below(record.path, root))
+        name = str(number) if record.place else "/".join(split_below(record.path, root))
         texts[f"{name}#{number}" if name in texts else name] = record.content.encode()
     return texts
 

@@ -15,9 +15,9 @@ from thinwire.config import adapter_config
 from thinwire.config.config import Config, ConfigError, LoraConfig
 from thinwire.data.rules import switches
 from thinwire.models.files import Files
-from thinwire.models.loading import classifies, missing, parameters_on_meta
+from thinwire.models.loading import classifies, find_missing, parameters_on_meta
 from thinwire.models.shrinking.layers import LAYOUT
-from thinwire.models.stored_weights import tied_names
+from thinwire.models.stored_weights import list_tied_names
 from thinwire.utils.console.words import one_line
 from thinwire.utils.spec import nearest
 
@@ -115,7 +115,7 @@ def find_new_layers(model: Any, config: Config) -> list[str]:
     if not classifies(model):
         return []
     try:
-        absent = missing(model, Files(config.model.source))
+        absent = find_missing(model, Files(config.model.source))
     except (OSError, ValueError) as error:
         raise ConfigError(f"--model.path: {one_line(error)}") from None
     outputs = [
@@ -178,7 +178,7 @@ def _copy_distinct_blocks(model: Any) -> Any:
 
     Blocks that share weights all stay, since such a weight takes no adapter.
     """
-    tied = {id(model.get_parameter(names[0])) for names in tied_names(model)}
+    tied = {id(model.get_parameter(names[0])) for names in list_tied_names(model)}
     language_model = model.get_decoder() if hasattr(model.config, "text_config") else model
     trained = {*language_model.modules()}
     kinds = set()
@@ -332,7 +332,7 @@ def _lora_kwargs(model: Any, lora: LoraConfig, saved: list[str]) -> dict[str, An
         "modules_to_save": saved or None,
         "task_type": _peft_task_type(model),
     }
-    for shared in tied_names(model):
+    for shared in list_tied_names(model):
         if any(is_within_layers(name, saved) for name in shared):
             head = model.get_output_embeddings()
             # PEFT knows the embedding by this name, and rebuilds the head without a bias.
@@ -390,7 +390,7 @@ def _check_targets(peft_model: Any, names: Sequence[str], layers: Sequence[str])
     for name in peft_model.base_model.targeted_module_names:
         if _is_router(model.get_submodule(name).get_base_layer()):
             raise ConfigError(f"--lora.targets: PEFT can't adapt the router {name}; leave it out")
-    for shared in tied_names(model):
+    for shared in list_tied_names(model):
         if any(".base_layer." in name for name in shared):
             raise ConfigError(
                 f"--lora.targets: {' and '.join(n.replace('.base_layer', '') for n in shared)} are "

@@ -6,7 +6,7 @@ from typing import Any
 
 from thinwire.config.config import Config
 from thinwire.data.rules import switches
-from thinwire.models._transformers_internals import attention_of
+from thinwire.models._transformers_internals import get_attention
 from thinwire.models.flattening.trial import Flattening, try_flattening
 
 #: The only models that flatten texts in stored runs with earlier data rules. This list never grows.
@@ -32,7 +32,7 @@ def choose_flattening(stage: Any, config: Config, context: int, is_traced: bool)
         return Flattening(obstacle="its recurrent layers can't be compiled for flattened texts")
     if not is_tried:
         # These runs keep their micro-batches, and the order of their sums.
-        is_fused = attention_of(hf_config.get_text_config()) == "sdpa"
+        is_fused = get_attention(hf_config.get_text_config()) == "sdpa"
         flattening = flattening._replace(
             shares_prefixes=flattening.shares_prefixes and is_fused and stage.routers is None,
             splits_packed_rows=not is_traced and config.has_own_widths,

@@ -26,13 +26,13 @@ class ImageClassifier(TextClassifier):
     memory_options = "--train.batch"
 
     def load_data(self, config: Config, cache_dir: Path | None = None) -> Data:
-        from thinwire.models.model_inputs import example_input
+        from thinwire.models.model_inputs import make_example
         from thinwire.tasks.pretrained.image_model import preprocess_images, read_image_size
         from thinwire.tasks.pretrained.model import build_cuttable_model
         from thinwire.tasks.vision import images
 
         model = build_cuttable_model(config)
-        example = example_input(model.main_input_name, model.config)
+        example = make_example(model.main_input_name, model.config)
         size = config.data.size or read_image_size(config.model.source, example.shape[-1])
         dataset = images.load_images(dataclasses.replace(config.data, size=size))
         return preprocess_images(dataset, config.model.source)

@@ -71,7 +71,7 @@ def mix_datasets(data: DataConfig, read: Callable[[str], Records], packed: bool 
         for path, records in training.items():
             cleaned = RecordList(records)
             training[path] = cleaned
-            left_out += leaks.removed(cleaned, [validation, test], data.rules) or []
+            left_out += leaks.remove_held_out(cleaned, [validation, test], data.rules) or []
     unit, placed = sum(map(len, training.values())) / sum(data.weights.values()), []
     for path, records in training.items():
         count = max(1, round(unit * data.weights[path]))

@@ -28,22 +28,22 @@ from thinwire.config.config import (
 )
 from thinwire.config.stored_settings import is_kept
 from thinwire.data.rules import switches
-from thinwire.models import adapter_of, split, token_rows
+from thinwire.models import find_adapter, split, token_rows
 from thinwire.models.attention_kernels import prefer_fused_kernels
 from thinwire.models.attention_sinks import fuse_attention_with_sinks
 from thinwire.models.counting.blocks import BlockCounter, Correction
-from thinwire.models.cutting import Balance, base_of
+from thinwire.models.cutting import Balance, get_base
 from thinwire.models.files import Files
 from thinwire.models.flattening.trial import Flattening
 from thinwire.models.hub import HubError
 from thinwire.models.linear_attention import guard_kernels
-from thinwire.models.loading import allocate, configuration, improvise, materialise, skeleton
-from thinwire.models.shells import edited, kept
+from thinwire.models.loading import allocate, build_skeleton, improvise, load_config, materialise
+from thinwire.models.shells import edit_copy, keep_only
 from thinwire.models.stored_weights import StoredWeights, untie_as_stored
 from thinwire.models.tables import (
+    find_offloadable,
     input_embedding_names,
     keep_in_ram,
-    offloadable_tables,
     only_looks_up,
     table_weights,
 )
@@ -84,7 +84,7 @@ def load_hf_config(config: Config, classes: Sequence[str] = (), source: str | No
     if names:
         changes = {"id2label": names, "label2id": {n: i for i, n in names.items()}}
     with wrap_model_errors(source):
-        hf_config = configuration(source, **changes)
+        hf_config = load_config(source, **changes)
     text = hf_config.get_text_config()
     is_classifier = KINDS[config.model.kind] == CLASSIFIER
     needs_pad = is_classifier and switches(config.data.rules).pools_by_pad_token
@@ -119,9 +119,9 @@ def build_meta_model(
     with wrap_model_errors(source):
         _check_kind(config.model.kind, hf_config)
         dtype = torch.bfloat16 if config.model.dtype == "bfloat16" else torch.float32
-        model = skeleton(source, auto_class, hf_config, dtype)
+        model = build_skeleton(source, auto_class, hf_config, dtype)
         guard_kernels(model)
-        adapter_of(model, example)
+        find_adapter(model, example)
     prefer_fused_kernels()
     if switches(config.data.rules).fuses_attention_sinks:
         fuse_attention_with_sinks(model)
@@ -180,10 +180,10 @@ def build_cuttable_model(config: Config) -> Any:
     Raises ``Undivided`` if it has a single block, and otherwise ConfigError if it has too few.
     """
     model = build_meta_model(config)
-    blocks = adapter_of(model).pieces(model)
+    blocks = find_adapter(model).pieces(model)
     if blocks == 1 < config.num_stages:
         raise Undivided(
-            f"{config.model.path} can't be cut{adapter_of(model).limit}",
+            f"{config.model.path} can't be cut{find_adapter(model).limit}",
             f"--nproc 1, or replicas by --parallel.data {config.processes} "
             f"--nproc {config.processes}",
         )
@@ -289,7 +289,7 @@ class Pretrained(Model):
         self.config, self.context, self.classes = config, context, classes
         model = build_meta_model(config, classes, source, self.example_input())
         untie_head(model, config)
-        adapter = adapter_of(model)
+        adapter = find_adapter(model)
         #: The encoders for images or sound, which no stage has.
         self.towers = adapter.towers(model) if isinstance(adapter, Watched) else []
         for name in self.towers:
@@ -305,7 +305,7 @@ class Pretrained(Model):
         self.freeze_adapted(model)
         if isinstance(adapter, Watched) and _splits_per_layer_embeddings(config):
             adapter = adapter.split_per_layer_embeddings(model)
-        trained = edited(model, dict.fromkeys(self.towers)) if self.towers else model
+        trained = edit_copy(model, dict.fromkeys(self.towers)) if self.towers else model
         try:
             balance = self._blocks_per_stage(config)
             self.stages = split(trained, config.num_stages, balance, adapter=adapter)
@@ -363,8 +363,8 @@ class Pretrained(Model):
         """Return the number of blocks in each stage if cuts were named, or else ``"params"``."""
         if config.pipeline.cuts is None:
             return "params"
-        model = base_of(self.module)
-        ends = cuts.stage_ends(config, adapter_of(model).pieces(model))
+        model = get_base(self.module)
+        ends = cuts.stage_ends(config, find_adapter(model).pieces(model))
         return [stop - first for first, stop in itertools.pairwise((0, *ends))]
 
     def _add_router_loss(self) -> None:
@@ -385,7 +385,7 @@ class Pretrained(Model):
 
     def _freeze_blocks(self, model: Any) -> None:
         """Freeze the first blocks and the layers before them."""
-        frozen, adapter = self.config.train.frozen, adapter_of(model)
+        frozen, adapter = self.config.train.frozen, find_adapter(model)
         if not frozen:
             return
         blocks = adapter.pieces(model)
@@ -465,12 +465,12 @@ class Pretrained(Model):
 
     @property
     def vocab_size(self) -> int:
-        config: Any = base_of(self.module).config
+        config: Any = get_base(self.module).config
         return getattr(config.get_text_config(), "vocab_size", 1)
 
     @property
     def hidden_size(self) -> int:
-        config: Any = base_of(self.module).config
+        config: Any = get_base(self.module).config
         return getattr(config.get_text_config(), "hidden_size", 0)
 
     def build_stages(self, indices: Sequence[int]) -> list[Any]:
@@ -481,13 +481,13 @@ class Pretrained(Model):
         stages = [self.stages[index] for index in indices]
         source = self.config.model.source
         config = self.config
-        model = base_of(self.module)
+        model = get_base(self.module)
         offloads = config.train.offload_embeddings and devices.has_own_memory(device.type)
         with wrap_model_errors(source):
             files = Files(source)
             if is_kept(source) or (files.partial and not files.partial.names):
                 # The run's own weights are about to follow.
-                in_ram = offloadable_tables(stages, table_weights(model)) if offloads else set()
+                in_ram = find_offloadable(stages, table_weights(model)) if offloads else set()
                 for stage in self.allocate_stages(indices):
                     keep_in_ram(stage, in_ram)
                     stage.to(device)
@@ -502,7 +502,7 @@ class Pretrained(Model):
         stage: Any = self.stages[index]
         if device.type != "meta":
             forms = *quantization_args(self.config), narrows_tables(self.config)
-            stage = improvise(stage, base_of(self.module), device, *forms)
+            stage = improvise(stage, get_base(self.module), device, *forms)
         return stage.train()
 
     def copy_for_length(self, positions: int) -> Pretrained:
@@ -527,7 +527,7 @@ class Pretrained(Model):
 
     @functools.cached_property
     def _weight_sizes(self) -> WeightSizes:
-        return WeightSizes(base_of(self.module), self.config)
+        return WeightSizes(get_base(self.module), self.config)
 
     def estimate_activations(self, index: int, load: MicrobatchSpec) -> ActivationBytes:
         load = load._replace(positions=load.positions or self.context)
@@ -537,7 +537,7 @@ class Pretrained(Model):
         self, indices: Sequence[int], load: MicrobatchSpec, device: torch.device
     ) -> Mapping[str, tuple[float, float]]:
         # The models that have an adapter of their own compute with torch's kernels alone.
-        if not isinstance(adapter_of(base_of(self.module)), Watched):
+        if not isinstance(find_adapter(get_base(self.module)), Watched):
             return {}
         return self._activations.measure([self.stages[i] for i in indices], load, device)
 
@@ -546,7 +546,7 @@ class Pretrained(Model):
 
     @functools.cached_property
     def _activations(self) -> footprint.ActivationEstimator:
-        model = base_of(self.module)
+        model = get_base(self.module)
         blocks = footprint.block_names([*self._sizes])
         counter = BlockCounter(
             model, blocks, self._flattening.mixers, *quantization_args(self.config)
@@ -563,7 +563,7 @@ class Pretrained(Model):
         return self.stages[stage_index].model_part.pieces
 
     def math_attention_dtypes(self, device: torch.device) -> tuple[str, ...]:
-        return footprint.math_attention_dtypes(base_of(self.module).config, self.config, device)
+        return footprint.math_attention_dtypes(get_base(self.module).config, self.config, device)
 
     def reduce_memory(self, stages: Sequence[Any]) -> None:
         """Skip padding and compute the head in chunks, unless the run began otherwise."""
@@ -625,7 +625,7 @@ class Pretrained(Model):
 
     def assemble_model(self) -> Any:
         """Return the whole model with the weights that were loaded into its only stage."""
-        stage, base = self.only_stage, base_of(self.module)
+        stage, base = self.only_stage, get_base(self.module)
         # The stage shares its submodules with the model, but not the tensors of the root module.
         for tensors in ("_parameters", "_buffers"):
             getattr(base, tensors).update(getattr(stage, tensors))
@@ -647,18 +647,18 @@ class Pretrained(Model):
             value = dict(self.stored_weights.read([name])).get(name)
             if value is not None and value.shape == like.shape:
                 return value
-            shell: Any = kept(self.only_stage, {name})
+            shell: Any = keep_only(self.only_stage, {name})
             if name not in shell.state_dict():  # No stage has the towers.
                 raise ValueError(f"it has no {name} of shape {tuple(like.shape)}")
             # A new layer is drawn as it was for the run, and anything else is refused.
-            materialise([shell], base_of(self.module), Files(source), seed=self.config.train.seed)
+            materialise([shell], get_base(self.module), Files(source), seed=self.config.train.seed)
             drawn: Tensor = shell.state_dict()[name]
             return drawn
 
     @functools.cached_property
     def stored_weights(self) -> StoredWeights:
         """The tensors that the files of the base provide for this model."""
-        return StoredWeights(base_of(self.module), Files(self.config.model.source))
+        return StoredWeights(get_base(self.module), Files(self.config.model.source))
 
     @property
     def ties(self) -> Sequence[TiedParameter]:

@@ -15,7 +15,7 @@ from safetensors.torch import load, save
 from torch import Tensor
 
 from thinwire.data.table import LeftOut
-from thinwire.models.tensor_files import noted
+from thinwire.models.tensor_files import read_metadata
 from thinwire.tasks.pretrained.parts import TextSplit
 from thinwire.tasks.pretrained.texts import Texts
 from thinwire.tasks.pretrained.tokens import Tokens
@@ -48,7 +48,7 @@ def to_bytes(texts: Texts, with_tokens: bool = False) -> bytes:
 
 def from_bytes(data: bytes) -> Texts:
     """Deserialize the result of ``to_bytes``. Missing token ids are 0, and take no memory."""
-    metadata = noted(data, "texts")
+    metadata = read_metadata(data, "texts")
     tensors = load(data)
     splits: list[Any] = [_unpack_split(tensors, name) for name in _SPLITS]
     metadata["classes"] = tuple(metadata["classes"])

@@ -77,17 +77,17 @@ class CausalTask(Task):
                 f"in model.dtype {config.model.dtype} small changes of weights would be lost; "
                 f"{advice}"
             )
-        from thinwire.models.releases import outdated  # last: it imports torch
+        from thinwire.models.releases import describe_outdated  # last: it imports torch
 
-        if (old := outdated()) is not None:
+        if (old := describe_outdated()) is not None:
             raise ConfigError(old)
 
     def count_blocks(self, config: Config) -> int:
-        from thinwire.models import adapter_of
+        from thinwire.models import find_adapter
         from thinwire.tasks.pretrained.model import build_meta_model
 
         model = build_meta_model(config)
-        return adapter_of(model).pieces(model)
+        return find_adapter(model).pieces(model)
 
     def check_stages(self, config: Config) -> None:
         """Do nothing; ``load_data`` checks the stages once the model is known."""
@@ -210,7 +210,7 @@ class CausalTask(Task):
         return Pretrained(config, context, classes)
 
     def build_model(self, config: Config, data: Data) -> Model:
-        from thinwire.models.cutting import base_of
+        from thinwire.models.cutting import get_base
         from thinwire.models.linear_attention import avoid_whole_layer_kernels
         from thinwire.tasks.pretrained.segments import add_token_type_hooks
         from thinwire.tasks.pretrained.texts import Texts
@@ -218,20 +218,20 @@ class CausalTask(Task):
         assert isinstance(data, Texts)
         model = self.make_model(config, data.context, data.classes)
         if data.separator is not None:
-            add_token_type_hooks(base_of(model.module), data.separator)
+            add_token_type_hooks(get_base(model.module), data.separator)
         if config.lora.rank is not None:
             avoid_whole_layer_kernels(model.module)
         return model
 
     def describe_model(self, config: Config, model: Model, device: torch.device) -> list[str]:
-        from thinwire.models.cutting import base_of
+        from thinwire.models.cutting import get_base
         from thinwire.models.linear_attention import describe_kernels
         from thinwire.tasks.pretrained import adapters
         from thinwire.tasks.pretrained.model import Pretrained, build_meta_model
 
         assert isinstance(model, Pretrained)
         lines = []
-        if adapters.defaults_to_all_linear(base_of(model.module), config):
+        if adapters.defaults_to_all_linear(get_base(model.module), config):
             plain = build_meta_model(config, model.classes, example=model.example_input())
             lines += adapters.choose_default_targets(plain, config).notes
         if device.type == "cuda" and (kernels := describe_kernels(model.module)):

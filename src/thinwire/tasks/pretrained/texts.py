@@ -15,7 +15,7 @@ import torch
 
 from thinwire.config.config import CAUSAL, KINDS, SEQ2SEQ, Config, ConfigError
 from thinwire.data import labels, large, leaks
-from thinwire.data.conversations import ASSISTANT, completion, is_pair
+from thinwire.data.conversations import ASSISTANT, find_completion, is_pair
 from thinwire.data.record import Record, RecordList
 from thinwire.data.records import Records
 from thinwire.data.rules import switches
@@ -145,7 +145,7 @@ def load_texts(
     leaked: list[LeftOut] = []
     if dataset.validation is None and validation and switches(data.rules).finds_leaked_chats:
         train = RecordList(train)
-        leaked = leaks.removed(train, [RecordList(validation)], data.rules) or []
+        leaked = leaks.remove_held_out(train, [RecordList(validation)], data.rules) or []
     training: TextSplit | StoredSplit | None = None
     # In the other cases, the tokens of all texts decide which samples there are.
     if data.long_texts is None and not config.train.dpo:
@@ -323,7 +323,7 @@ def template_notes(config: Config, dataset: Records, tokenizer: Tokenizer) -> li
         return []
     elif not tokenizer.hf.chat_template:
         reason = "since the model has none; ask it the bare question, or set --data.chat-template"
-    elif config.data.loss == "completion" and completion(first.content)[1]:
+    elif config.data.loss == "completion" and find_completion(first.content)[1]:
         reason = "since --data.loss is completion; for chat programs, set --data.loss assistant"
     else:
         return []
@@ -390,7 +390,7 @@ def list_left_out(config: Config, dataset: Records, tokenizer: Tokenizer) -> tup
     """Return all that is left out of the files, also by the model's chat template."""
     if KINDS[config.model.kind] == SEQ2SEQ:
         return dataset.account(reading.why_field_unused)
-    left_out = dataset.account(lambda field: tokenizer.why_unused(field, config.data.loss))
+    left_out = dataset.account(lambda field: tokenizer.explain_unused(field, config.data.loss))
     calls = list_dropped_calls(dataset.train, tokenizer)
     if KINDS[config.model.kind] != CAUSAL:
         return (*left_out, *calls)
@@ -411,13 +411,13 @@ def _resolve_classes(
     """Return the classes in order: numbers by value, and names alphabetically."""
     train, splits = records.train, records.parts.values()
     in_memory = [split for split in splits if isinstance(split, RecordList)]
-    tags = {str(tag) for split in in_memory for tag in split.tag_counts()}
+    tags = {str(tag) for split in in_memory for tag in split.count_tags()}
     if tags:
         is_known = bool(config.data.classes) or tags <= {*(model_classes or ())}
         return tuple(model_classes if model_classes and is_known else sort_tags(tags))
     if model_classes is not None:
         return tuple(model_classes)
-    names = labels.ordered(map(str, train.label_counts()))
+    names = labels.sort_names(map(str, train.count_labels()))
     if len(names) < 2:
         raise ConfigError(f"{train[0].where}: all texts are of class '{names[0]}'")
     return tuple(names)

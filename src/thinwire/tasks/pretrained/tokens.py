@@ -22,7 +22,7 @@ from thinwire.data.conversations import (
     ASSISTANT,
     TEMPLATE_ARGUMENTS,
     Message,
-    completion,
+    find_completion,
     is_learned,
     is_pair,
 )
@@ -262,7 +262,7 @@ class Tokenizer:
         """Return whether the chat template writes a record in a run with this ``data.loss``."""
         if isinstance(record.content, str) or not self.hf.chat_template:
             return False
-        return not (loss == "completion" and record.exchange and completion(record.content)[1])
+        return not (loss == "completion" and record.exchange and find_completion(record.content)[1])
 
     def encode_prompt(self, record: Record, count: int) -> list[int]:
         """Return the prompt that a chat program sends after the first ``count`` messages."""
@@ -333,7 +333,7 @@ class Tokenizer:
         ids = [cache[key][0] for key in keys]
         return tokens_from_lists(ids, None if loss == "all" else [cache[key][1] for key in keys])
 
-    def why_unused(self, field: Field, loss: str) -> str | None:
+    def explain_unused(self, field: Field, loss: str) -> str | None:
         """Return why a field of messages has no effect on the tokens; None if it has one."""
         if field.key == TEMPLATE_ARGUMENTS and self.hf.chat_template:
             return None  # The run says which names the template lacks.
@@ -456,7 +456,7 @@ class Tokenizer:
     def _encode_completion(self, record: Record) -> tuple[list[int], list[bool]]:
         """Return the tokens of a prompt and its completion, and which are the completion's: as in
         TRL, those from the first that the prompt alone does not have."""
-        index, are_texts = completion(record.content)
+        index, are_texts = find_completion(record.content)
         if are_texts:
             question, answer = (message["content"] for message in record.content)
             prompt, ids = self.encode_texts([question, question + answer])
@@ -563,7 +563,7 @@ def _load_tokenizer(source: str) -> Any:
         if "trust_remote_code" in fault:
             fault = "it needs custom code, which is not run"
     try:  # without them it is made all the same, and knows no word
-        if files and origin.first(*files) is None:
+        if files and origin.find_first(*files) is None:
             fault = fault or f"there is no {' or '.join(files)}"
     except HubError as error:
         raise ConfigError(f"--model.path: {error}") from None

@@ -91,7 +91,7 @@ def _read_head_rows(model: Any, config: Config, ids: list[int]) -> _Head | None:
         stored = StoredWeights(model, files)
         sources = [*stored.sources([name], ())]
         # A quantized head has several tensors, and can only be read as a whole.
-        remote = files.remote(shards[sources[0]]) if len(sources) == 1 else None
+        remote = files.open_remote(shards[sources[0]]) if len(sources) == 1 else None
         if remote is not None:
             tensor = remote.get_slice(sources[0])
             with contextlib.suppress(NoRanges):  # Then the shard has to be downloaded after all.

@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from thinwire.native.noise import uniform
-from thinwire.store import signed
+from thinwire.store import to_signed
 
 _PAD = 4
 
@@ -23,7 +23,7 @@ def crop_flip(pixels: Tensor, seed: int, indices: Tensor, variants: Tensor) -> T
     """
     rows, _, height, width = pixels.shape
     pairs = zip(indices.tolist(), variants.tolist(), strict=True)
-    seeds = [signed(xxhash.xxh3_64_intdigest(struct.pack("<3q", seed, *pair))) for pair in pairs]
+    seeds = [to_signed(xxhash.xxh3_64_intdigest(struct.pack("<3q", seed, *pair))) for pair in pairs]
     drawn = uniform(torch.tensor(seeds, dtype=torch.int64), 3)
     top, left = (drawn[:, :2] * (2 * _PAD + 1)).long().unbind(1)
     y = top[:, None] + torch.arange(height)

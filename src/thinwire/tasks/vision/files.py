@@ -43,7 +43,7 @@ def read_images(
             )
         if listing := pictures.find(path, legacy, label, rules):
             if validation is not None:
-                listing = pictures.validated(listing, validation, label, rules)
+                listing = pictures.add_validation(listing, validation, label, rules)
             return folder.decode_images(root, listing, size, legacy)
     raise ConfigError(
         f"--data.path: no images in {path}: it has neither IDX files, as "
@@ -53,7 +53,7 @@ def read_images(
 
 def _read_idx_or_cifar(folder: Path, size: int | None) -> RawImages | None:
     """Read the IDX or CIFAR files in ``folder``, or return None if it has none."""
-    root = arrays.root_of(folder)
+    root = arrays.find_root(folder)
     if root is None:
         names = {path.name for path in folder.iterdir() if path.is_file()}
         if names & {"data_batch_1", "batches.meta"} or {"train", "meta"} <= names:

@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from thinwire.config.config import ConfigError
-from thinwire.data.images.image_files import Picture, PicturePart, Pictures, opened
-from thinwire.data.table import by_reason
+from thinwire.data.images.image_files import Picture, PicturePart, Pictures, open_image
+from thinwire.data.table import count_by_reason
 from thinwire.tasks.vision.parts import ImageSplit, RawImages, check_memory, unreadable_error
 from thinwire.utils.console.bar import tracked
 from thinwire.utils.console.words import one_line
@@ -59,7 +59,7 @@ def decode_images(
         read_splits(trained),
         read_splits([splits["test"]]) if "test" in splits else None,
         len(listing.classes),
-        by_reason(listing.left_out),
+        count_by_reason(listing.left_out),
         len(splits["validation"].labels) if "validation" in splits else 0,
         listing.notes,
         listing.classes,
@@ -78,7 +78,7 @@ class _ImageReader:
     def inspect_header(self, file: Picture) -> bool:
         """Check an image's header, record its size and range, and return whether it is gray."""
         try:
-            with file.open() as stream, opened(stream) as image:
+            with file.open() as stream, open_image(stream) as image:
                 width, height = image.size
                 mode = image.mode
                 fits = width * height <= _MAX_PIXELS  # getexif may decode all pixels
@@ -110,7 +110,7 @@ class _ImageReader:
         """Return the pixels of an image, uint8 ``[channels, height, width]``."""
         operations: Any = importlib.import_module("PIL.ImageOps")
         try:
-            with file.open() as stream, opened(stream) as image, warnings.catch_warnings():
+            with file.open() as stream, open_image(stream) as image, warnings.catch_warnings():
                 warnings.simplefilter("ignore")
                 image = self._to_8_bit(operations.exif_transpose(image))
                 image = image if self._legacy else _composite_on_white(image)

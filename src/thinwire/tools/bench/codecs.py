@@ -79,12 +79,12 @@ class BenchCase:
         return library.EAGER if plain else library.level()
 
 
-def group_of(coder: Codec) -> int | None:
+def get_group(coder: Codec) -> int | None:
     """Return how many values share a scale; None for codecs without groups."""
     return coder.format.group or ROW if isinstance(coder, Integer) else None
 
 
-def sparse_codec_of(coder: Codec) -> TopK | Sidco | None:
+def get_sparse_codec(coder: Codec) -> TopK | Sidco | None:
     """Return the codec if it keeps a fraction of the largest values, else None."""
     return coder if isinstance(coder, TopK | Sidco) else None
 
@@ -155,7 +155,7 @@ class Data:
         """Return a buffer for a payload, and the first input's payload in it."""
         key = (case.codec, case.dtype)
         if key not in self._payloads:
-            x = self._shaped(self.inputs[case.dtype][0], case.codec)
+            x = self._reshape(self.inputs[case.dtype][0], case.codec)
             buffer = torch.zeros(case.codec.max_nbytes(x.shape, x.dtype), dtype=torch.uint8)
             self._payloads[key] = buffer, case.codec.encode(x, out=buffer)
         return self._payloads[key]
@@ -173,8 +173,8 @@ class Data:
             self._changes[coder] = coder.encode(change), coder.encode(change.neg_())
         return self._changes[coder]
 
-    def _shaped(self, x: Tensor, coder: Codec) -> Tensor:
-        return x.view(1, -1) if sparse_codec_of(coder) else x
+    def _reshape(self, x: Tensor, coder: Codec) -> Tensor:
+        return x.view(1, -1) if get_sparse_codec(coder) else x
 
     def task(self, case: BenchCase) -> Callable[[], object]:
         """Return the operation of ``case`` as a function that can be run repeatedly."""
@@ -191,16 +191,16 @@ class Data:
         coder = case.codec
         if not isinstance(coder, TopK | Sidco | RandK) or case.reference is not None:
             return None
-        x = self._shaped(self.inputs[case.dtype][0], coder)
+        x = self._reshape(self.inputs[case.dtype][0], coder)
         nonzero = coder.decode(self.payload(case)[1], x.shape, x.dtype).count_nonzero()
         return int(nonzero) / (len(x) * coder.kept(x.shape[1]))
 
     def _encode(self, case: BenchCase) -> Callable[[], object]:
-        x = self._shaped(self.inputs[case.dtype][0], case.codec)
+        x = self._reshape(self.inputs[case.dtype][0], case.codec)
         return functools.partial(case.codec.encode, x, out=self.payload(case)[0])
 
     def _decode(self, case: BenchCase) -> Callable[[], object]:
-        y = self._shaped(self.outputs[case.dtype], case.codec)
+        y = self._reshape(self.outputs[case.dtype], case.codec)
         _, payload = self.payload(case)
         return functools.partial(case.codec.decode, payload, tuple(y.shape), y.dtype, out=y)
 
@@ -213,17 +213,17 @@ class Data:
         seeds = torch.zeros(self.rows, dtype=torch.int64)
         kept, how = reference.kept, reference.how
 
-        def by_kernel() -> None:
+        def run_kernel() -> None:
             x = reference.next_input()
             place = kernels.delta_encode(x, None, fmt, seeds, out, kept, kept, how)
             assert place < 0, "Gaussian changes can be coded"
 
-        def by_twin() -> None:
+        def run_twin() -> None:
             x = reference.next_input().to(torch.float32)
             before = delta_reference.read_rows(list(kept), ROW, how)
             _keep(delta_reference.delta_encode_rows(x, before, fmt, seeds, out), reference)
 
-        return by_twin if library.library() is None else by_kernel
+        return run_twin if library.library() is None else run_kernel
 
     def _delta_decode(self, case: BenchCase) -> Callable[[], object]:
         fmt, reference = _format_and_reference(case, self)
@@ -232,18 +232,18 @@ class Data:
         y = None if case.in_place else self.outputs[case.dtype]
         shape = (self.rows, ROW)
 
-        def by_kernel() -> None:
+        def run_kernel() -> None:
             good = kernels.delta_decode(next(payloads), shape, None, fmt, kept, kept, how, y)
             assert good, "payloads of our own can be decoded"
 
-        def by_twin() -> None:
+        def run_twin() -> None:
             before = delta_reference.read_rows(list(kept), ROW, how)
             payload = next(payloads).view(self.rows, -1)
             moved = _keep(delta_reference.delta_decode_rows(payload, before, fmt), reference)
             if y is not None:
                 y.copy_(moved)
 
-        return by_twin if library.library() is None else by_kernel
+        return run_twin if library.library() is None else run_kernel
 
 
 def _format_and_reference(case: BenchCase, data: Data) -> tuple[IntegerFormat, Reference]:

@@ -14,7 +14,7 @@ from rich import box
 from rich.table import Table
 
 from thinwire.tools.bench.hosts import Say
-from thinwire.tools.bench.option_values import listed, number, writable
+from thinwire.tools.bench.option_values import number, parse_lists, writable
 from thinwire.tools.bench.pipeline import shaped
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.parser import Parser
@@ -60,12 +60,12 @@ class LinkCommand:
             parser.add_argument(option, metavar="VALUE", help=text, action=action)
         parser.add_argument("--json", action="store_true", help="print one JSON document on stdout")
         self.options = options = parser.read(arguments[self._is_inside :])
-        self.rates = listed("--rate", options.rate or ["100mbit"], parse_rate)
+        self.rates = parse_lists("--rate", options.rate or ["100mbit"], parse_rate)
         if min(self.rates) < MIN_RATE:
             raise ConfigError(
                 "--rate: below 100 kbit/s a row takes minutes; write 100kbit, or more"
             )
-        self.latencies = listed("--latency", options.latency or ["0"], parse_latency)
+        self.latencies = parse_lists("--latency", options.latency or ["0"], parse_latency)
         self.busy = 0 if options.busy in (None, "0") else number("--busy", options.busy, _MAX_BUSY)
         self._out = None if options.out is None else writable(options.out)
 
@@ -100,7 +100,7 @@ class LinkCommand:
             "title": title,
         }
         document["workload"] = workload | {"busy": self.busy}
-        document["machine"] = machine.described() | {"load_average": machine.load()}
+        document["machine"] = machine.describe() | {"load_average": machine.load()}
         if lacking:
             print(f"thinwire: no link can be shaped here: {lacking}", file=sys.stderr)
         with LiveLine(console(to_stderr=True)) as line:
@@ -125,7 +125,7 @@ class LinkCommand:
         return text
 
 
-def with_speedups(rows: Rows) -> Rows:
+def add_speedups(rows: Rows) -> Rows:
     """Add to the rows of a link how many times as fast they are as the best of torch alone."""
     timed = [row for row in rows if row["step_ms"]]
     stock = [row["step_ms"] for row in timed if row["plan"].startswith("stock")]

@@ -17,7 +17,7 @@ if sys.platform != "win32":
     import resource
 
 
-def described() -> dict[str, Any]:
+def describe() -> dict[str, Any]:
     """Return the machine, the software versions and the current time, as JSON values."""
     return {
         "cpu": devices.product_name(devices.CPU),

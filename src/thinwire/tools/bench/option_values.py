@@ -37,12 +37,12 @@ def writable(text: str, option: str = "--out", example: str = "bench.json") -> P
     return path
 
 
-def listed(option: str, texts: Sequence[str], parse: Callable[[str], T | None]) -> list[T]:
+def parse_lists(option: str, texts: Sequence[str], parse: Callable[[str], T | None]) -> list[T]:
     """Parse comma-separated lists, without duplicates."""
-    return list(dict.fromkeys(value for text in texts for value in values_of(option, text, parse)))
+    return list(dict.fromkeys(value for text in texts for value in parse_list(option, text, parse)))
 
 
-def values_of(option: str, text: str, parse: Callable[[str], T | None]) -> list[T]:
+def parse_list(option: str, text: str, parse: Callable[[str], T | None]) -> list[T]:
     """Parse a comma-separated list. A comma after a number without a unit is a decimal comma, as in
     ``1,5gbit``."""
     values: list[T] = []

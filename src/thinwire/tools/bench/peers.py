@@ -19,7 +19,7 @@ from thinwire.codecs import Codec
 from thinwire.codecs.cast import Cast
 from thinwire.codecs.integer import Integer
 from thinwire.tools.bench import ROW
-from thinwire.tools.bench.codecs import BenchCase, Data, Reference, group_of, sparse_codec_of
+from thinwire.tools.bench.codecs import BenchCase, Data, Reference, get_group, get_sparse_codec
 
 
 class Peer:
@@ -97,10 +97,10 @@ class Fbgemm(Peer):
 
     @classmethod
     def fits(cls, coder: Codec) -> bool:
-        return _integer(coder, (2, 4, 8)) and ROW % (group_of(coder) or ROW) == 0
+        return _integer(coder, (2, 4, 8)) and ROW % (get_group(coder) or ROW) == 0
 
     def grouped(self, x: Tensor) -> Tensor:
-        return x.view(-1, group_of(self.codec) or -1)
+        return x.view(-1, get_group(self.codec) or -1)
 
     @functools.cached_property
     def packed(self) -> Tensor:
@@ -168,7 +168,7 @@ class TorchTopK(Peer):
 
     def __init__(self, coder: Codec, data: Data) -> None:
         super().__init__(coder, data)
-        selecting = sparse_codec_of(coder)
+        selecting = get_sparse_codec(coder)
         assert selecting is not None
         self.k = selecting.kept(data.numel)
         self.values = torch.zeros(self.k)
@@ -176,7 +176,7 @@ class TorchTopK(Peer):
 
     @classmethod
     def fits(cls, coder: Codec) -> bool:
-        return sparse_codec_of(coder) is not None
+        return get_sparse_codec(coder) is not None
 
     def encode(self) -> object:
         magnitudes = torch.abs(self.x, out=self.y).view(-1)
@@ -203,7 +203,7 @@ class Bitsandbytes(Peer):
 
     @classmethod
     def fits(cls, coder: Codec) -> bool:
-        codes = _integer(coder, (4, 8)) and group_of(coder) in (64, 128, 256, 512, 1024)
+        codes = _integer(coder, (4, 8)) and get_group(coder) in (64, 128, 256, 512, 1024)
         return codes and importlib.util.find_spec("bitsandbytes") is not None
 
     @functools.cached_property
@@ -214,7 +214,7 @@ class Bitsandbytes(Peer):
         from bitsandbytes import functional  # type: ignore[import-not-found, unused-ignore]
 
         assert isinstance(self.codec, Integer)
-        group = group_of(self.codec)
+        group = get_group(self.codec)
         if self.codec.bits == 4:
             return functional.quantize_4bit(self.x, blocksize=group, quant_type="nf4")
         return functional.quantize_blockwise(self.x, blocksize=group)

@@ -58,7 +58,7 @@ def _table(numel: int, rows: list[dict[str, Any]]) -> Table:
     for name in ("bits", "kept ÷ asked", "ms", "GB/s", "x copy"):
         table.add_column(name, justify="right", no_wrap=True)
     table.add_column("peers, x ours")
-    for row, beside in _with_peers(rows):
+    for row, beside in _pair_peers(rows):
         table.add_row(
             _operation(row),
             f"{row['codec']}{'' if row['dtype'] == 'fp32' else ' of ' + row['dtype']}",
@@ -74,7 +74,7 @@ def _table(numel: int, rows: list[dict[str, Any]]) -> Table:
     return table
 
 
-def _with_peers(
+def _pair_peers(
     rows: list[dict[str, Any]],
 ) -> Iterator[tuple[dict[str, Any], list[dict[str, Any]]]]:
     """Pair each thinwire row with those of its peers, which follow it."""

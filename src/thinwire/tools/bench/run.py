@@ -149,7 +149,7 @@ def _rows(
             "numel": numel,
             "reference": case.reference,
             "in_place": case.in_place,
-            "group": codecs.group_of(case.codec),
+            "group": codecs.get_group(case.codec),
             "level": case.level,
             "bits_per_value": 8 * payloads[case].nbytes / numel,
             "kept_of_asked": payloads[case].kept_of_asked,
@@ -181,7 +181,7 @@ def _machine_document(threads: int, rounds: int, heap_kept: bool) -> dict[str, A
     """Describe the machine and the method."""
     measured, _ = timing.clock(threads)
     return {
-        **machine.described(),
+        **machine.describe(),
         "level": library.level(),
         "why_eager": library.why_missing() or None,
         "threads": threads,

@@ -83,7 +83,7 @@ def measure(
     for done, (key, task) in enumerate(tasks.items()):
         progress(f"warming up {done + 1} of {len(tasks)}", done == 0)
         task.run()  # creates cached inputs
-        estimate = max(1, _timed(task.run, now)[0]) * task.often
+        estimate = max(1, _time_run(task.run, now)[0]) * task.often
         series[key] = _Series(task, min(rounds, max(_MIN_ROUNDS, _BUDGET_NS // estimate)))
     shuffle = random.Random(0).shuffle
     for round_index in range(rounds):
@@ -93,7 +93,7 @@ def measure(
         shuffle(order)
         for operation in order:
             empty_caches()
-            ns, faults = _timed(operation.task.run, now)
+            ns, faults = _time_run(operation.task.run, now)
             operation.ns.append(ns)
             operation.faults.append(faults)
     return {key: _timing(operation) for key, operation in series.items()}
@@ -103,7 +103,7 @@ def _runs_in_round(series: _Series, round_index: int, rounds: int) -> bool:
     return (round_index + 1) * series.rounds // rounds > round_index * series.rounds // rounds
 
 
-def _timed(run: Callable[[], object], now: Callable[[], int]) -> tuple[int, int]:
+def _time_run(run: Callable[[], object], now: Callable[[], int]) -> tuple[int, int]:
     """Return the nanoseconds and page faults of one run."""
     faults = machine.page_faults()
     start = now()

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from thinwire.codecs import Codec
-from thinwire.tools.check.data import FLOATS, describe, encoded, normal, round_trip, seeds
+from thinwire.tools.check.data import FLOATS, describe, encode, normal, round_trip, seeds
 from thinwire.tools.check.requirement import NotApplicable, need, on, requirement
 
 _LENGTHS = ([0, 1], [5, 2], [1, 40], [40, 17, 0])
@@ -23,7 +23,7 @@ def rows(codec: Codec) -> str | None:
     for count, n in ((2, 1), (2, 9), (3, 40), (5, 300), (20, 5)):
         x = normal(count, n) * torch.logspace(-3, 3, count)[:, None]
         with on(describe(x)):
-            payload = encoded(codec, x, seed=seeds(count))
+            payload = encode(codec, x, seed=seeds(count))
             _same(payload, _alone(codec, x, [n] * count))
             y = codec.decode(payload, x.shape, x.dtype)
             for row in range(count):
@@ -35,10 +35,10 @@ def rows(codec: Codec) -> str | None:
     for lengths in _LENGTHS:
         x = normal(len(lengths), max(lengths))
         with on(describe(x, lengths=lengths)):
-            payload = encoded(codec, x, lengths, seeds(len(lengths)))
+            payload = encode(codec, x, lengths, seeds(len(lengths)))
             _same(payload, _alone(codec, x, lengths))
     x = normal(2, _LONG)
-    if torch.equal(encoded(codec, x), torch.cat([encoded(codec, row[None]) for row in x])):
+    if torch.equal(encode(codec, x), torch.cat([encode(codec, row[None]) for row in x])):
         return None
     return f"of rows of {_LONG:,} values the last bits depend on the batch, as torch's sums do"
 
@@ -47,7 +47,7 @@ def _alone(codec: Codec, x: Tensor, lengths: list[int]) -> Tensor:
     """Return the payloads of the rows, each cut to its length and coded separately."""
     row_seeds = seeds(len(lengths))
     parts = [(x[i : i + 1, :size], row_seeds[i : i + 1]) for i, size in enumerate(lengths)]
-    return torch.cat([encoded(codec, row, seed=seed) for row, seed in parts])
+    return torch.cat([encode(codec, row, seed=seed) for row, seed in parts])
 
 
 def _same(actual: Tensor, expected: Tensor) -> None:
@@ -68,7 +68,7 @@ def lengths(codec: Codec) -> None:
         row_seeds = seeds(len(sizes))
         with on(describe(x, lengths=sizes)):
             plain, other_payload = (
-                encoded(codec, values, sizes, row_seeds) for values in (x, padded)
+                encode(codec, values, sizes, row_seeds) for values in (x, padded)
             )
             need(torch.equal(plain, other_payload), "the bytes depend on the padding")
             y = codec.decode(plain, x.shape, x.dtype, None, sizes)
@@ -88,12 +88,12 @@ def sizes(codec: Codec) -> None:
     for count, n in ((1, 0), (1, 1), (2, 9), (3, 300)):
         x = normal(count, n)
         with on(describe(x)):
-            most, nbytes = codec.max_nbytes(x.shape, x.dtype), encoded(codec, x).numel()
+            most, nbytes = codec.max_nbytes(x.shape, x.dtype), encode(codec, x).numel()
             fits = nbytes == most if codec.fixed_size else nbytes <= most
             need(fits, f"{nbytes} bytes, {most} by max_nbytes")
         for size in (0, n // 2, n):
             with on(describe(x, lengths=[size] * count)):
-                nbytes_of_part = encoded(codec, x, [size] * count).numel()
+                nbytes_of_part = encode(codec, x, [size] * count).numel()
                 bound = count * codec.most_row_nbytes(n, x.dtype)
                 need(nbytes_of_part <= bound, f"{nbytes_of_part} bytes, {bound} by most_row_nbytes")
     for dtype in FLOATS:
@@ -109,7 +109,7 @@ def sizes(codec: Codec) -> None:
 @requirement("strides", "the bytes do not depend on how the tensor lies in memory")
 def strides(codec: Codec) -> None:
     x = normal(2, 6, 5, 4)
-    expected = encoded(codec, x)
+    expected = encode(codec, x)
     every_other = torch.empty(2, 6, 5, 8)[..., ::2].copy_(x)
     views = {
         "transposed": x.transpose(1, 3).contiguous().transpose(1, 3),
@@ -123,7 +123,7 @@ def strides(codec: Codec) -> None:
             need(torch.equal(codec.encode(view), expected), "other bytes than of a contiguous copy")
     row = normal(1, 6).expand(3, 6)
     with on(f"{describe(row)}, one row expanded"):
-        need(torch.equal(codec.encode(row), encoded(codec, row)), "other bytes than of a copy")
+        need(torch.equal(codec.encode(row), encode(codec, row)), "other bytes than of a copy")
 
 
 @requirement("input", "encoding leaves its input as it is, and takes no part in the backward pass")
@@ -142,7 +142,7 @@ def unchanged(codec: Codec) -> None:
 @requirement("out", "payloads and values go into `out` where it is given, and nowhere else")
 def out(codec: Codec) -> None:
     x = normal(3, 50)
-    expected = encoded(codec, x)
+    expected = encode(codec, x)
     for offset in (0, 1, 3):
         buffer = torch.full((codec.max_nbytes(x.shape, x.dtype) + 20,), 171, dtype=torch.uint8)
         with on(f"{describe(x)}, encoded into bytes {offset} and on of a buffer"):
@@ -169,7 +169,7 @@ def out(codec: Codec) -> None:
 def address(codec: Codec) -> None:
     for shape in ((1, 8), (3, 50)):
         x = normal(*shape)
-        payload = encoded(codec, x)
+        payload = encode(codec, x)
         expected = codec.decode(payload, x.shape, x.dtype)
         for offset in (1, 2, 3):
             moved = torch.empty(payload.numel() + offset, dtype=torch.uint8)[offset:]
@@ -187,10 +187,10 @@ def repeatable(codec: Codec) -> None:
     for n in (10, 1500):
         x = normal(3, n)
         with on(describe(x)):
-            payload = encoded(codec, x, seed=seeds(3))
+            payload = encode(codec, x, seed=seeds(3))
             y = codec.decode(payload, x.shape, x.dtype)
             for _ in range(3):
-                again = encoded(codec, x, seed=seeds(3))
+                again = encode(codec, x, seed=seeds(3))
                 need(torch.equal(payload, again), "other bytes the next time")
                 need(
                     torch.equal(y, codec.decode(payload, x.shape, x.dtype)),
@@ -224,15 +224,15 @@ def generators_now() -> dict[str, object]:
 def seeded(codec: Codec) -> None:
     x = normal(2, 400)
     with on(describe(x, seed="1 and 2")):
-        differ = not torch.equal(encoded(codec, x, seed=1), encoded(codec, x, seed=2))
+        differ = not torch.equal(encode(codec, x, seed=1), encode(codec, x, seed=2))
         if codec.stochastic:
             need(differ, "the same bytes for other seeds, though it is stochastic")
         else:
             need(not differ, "other bytes for other seeds, though it is not stochastic")
     with on(describe(x, seed="9, and 9 for each row")):
         row_seeds = torch.full((2,), 9, dtype=torch.int64)
-        payload = encoded(codec, x, seed=9)
+        payload = encode(codec, x, seed=9)
         need(
-            torch.equal(payload, encoded(codec, x, seed=row_seeds)),
+            torch.equal(payload, encode(codec, x, seed=row_seeds)),
             "one seed is not that of all rows",
         )

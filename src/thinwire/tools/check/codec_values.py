@@ -15,7 +15,7 @@ from thinwire.tools.check.data import (
     FLOATS,
     SHAPES,
     describe,
-    encoded,
+    encode,
     normal,
     relative_error,
     round_trip,
@@ -38,7 +38,7 @@ def shapes(codec: Codec) -> None:
     for shape in SHAPES:
         x = normal(*shape)
         with on(describe(x)):
-            payload = encoded(codec, x)
+            payload = encode(codec, x)
             need(
                 payload.dtype == torch.uint8 and payload.dim() == 1,
                 f"a payload of {payload.dtype} {tuple(payload.shape)}",
@@ -51,7 +51,7 @@ def shapes(codec: Codec) -> None:
             payload_of_rows, reshaped = codec.encode(x.clone(), rows=rows), x.reshape(rows, -1)
             shaped = codec.for_shape(x.shape)
             need(
-                torch.equal(payload_of_rows, encoded(shaped, reshaped)),
+                torch.equal(payload_of_rows, encode(shaped, reshaped)),
                 f"other bytes than of {describe(reshaped)}",
             )
             y = codec.decode(payload_of_rows, x.shape, x.dtype, rows=rows)
@@ -114,7 +114,7 @@ def _check_refused(
     codec: Codec, x: Tensor, index: tuple[int, ...], lengths: list[int] | None = None
 ) -> None:
     try:
-        encoded(codec, x, lengths)
+        encode(codec, x, lengths)
     except tw.NonFiniteError as error:
         need(str(index) in str(error), f"NonFiniteError: {error}", f"the index {index} in its text")
     else:
@@ -125,8 +125,8 @@ def _check_refused(
 def payloads(codec: Codec) -> None:
     for shape, lengths in (((1, 1), None), ((1, 8), None), ((3, 50), None), ((3, 50), [50, 7, 0])):
         x = normal(*shape)
-        payload = encoded(codec, x, lengths, seeds(shape[0]))
-        for what, bad in _damaged(payload):
+        payload = encode(codec, x, lengths, seeds(shape[0]))
+        for what, bad in _damage(payload):
             with on(f"{describe(x, lengths=lengths)}, its payload {what}"):
                 try:
                     y = codec.decode(bad, x.shape, x.dtype, None, lengths)
@@ -135,7 +135,7 @@ def payloads(codec: Codec) -> None:
                 need(y.shape == x.shape, f"a tensor of {tuple(y.shape)}")
 
 
-def _damaged(payload: Tensor) -> Iterator[tuple[str, Tensor]]:
+def _damage(payload: Tensor) -> Iterator[tuple[str, Tensor]]:
     size = payload.numel()
     for cut in sorted({0, 1, size // 2, size - 1} & set(range(size))):
         yield f"cut to {cut} bytes", payload[:cut]
@@ -161,7 +161,7 @@ def scales(codec: Codec) -> str | None:
         scaled = x * 2.0**power
         with on(f"{describe(x)} times 2^{power}"):
             try:
-                payload = encoded(codec, scaled)
+                payload = encode(codec, scaled)
             except tw.NonFiniteError:
                 need(power != 0, "standard normal values are refused")
                 continue
@@ -223,7 +223,7 @@ def alias(codec: Codec) -> None:
     for shape in ((1, 8), (3, 48)):
         x = normal(*shape)
         with on(describe(x)):
-            payload = encoded(codec, x).clone()
+            payload = encode(codec, x).clone()
             y = codec.decode(payload, x.shape, x.dtype)
             before, kept = y.clone(), payload.clone()
             payload.fill_(0)
@@ -241,12 +241,12 @@ def device(codec: Codec) -> str | None:
     for shape in ((1, 1), (3, 5, 7), (4, 500)):
         x = normal(*shape)
         with on(f"{describe(x)} on CUDA"):
-            payload = encoded(codec, x, seed=seeds(shape[0]))
+            payload = encode(codec, x, seed=seeds(shape[0]))
             y = codec.decode(payload.cuda(), x.shape, x.dtype)
             need(y.is_cuda, f"values on {y.device}")
             same = torch.equal(y.cpu(), codec.decode(payload, x.shape, x.dtype))
             need(same, "other values than on the CPU")
-            payload_on_gpu = encoded(codec, x.cuda(), seed=seeds(shape[0]))
+            payload_on_gpu = encode(codec, x.cuda(), seed=seeds(shape[0]))
             need(payload_on_gpu.is_cuda, f"a payload on {payload_on_gpu.device}")
             if not torch.equal(payload_on_gpu.cpu(), payload):
                 note = f"{describe(x)} has other bytes than on the CPU"

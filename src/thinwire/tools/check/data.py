@@ -52,7 +52,7 @@ def seeds(count: int) -> Tensor:
     return torch.arange(count, dtype=torch.int64) * 11 + 3
 
 
-def encoded(
+def encode(
     codec: Codec, x: Tensor, lengths: Sequence[int] | None = None, seed: int | Tensor = 0
 ) -> Tensor:
     """Return the payload of a copy of ``x``; another requirement checks that the input is
@@ -62,7 +62,7 @@ def encoded(
 
 def round_trip(codec: Codec, x: Tensor, seed: int | Tensor = 0) -> Tensor:
     """Encode ``x`` and return the decoded values."""
-    return codec.decode(encoded(codec, x, seed=seed), x.shape, x.dtype)
+    return codec.decode(encode(codec, x, seed=seed), x.shape, x.dtype)
 
 
 def relative_error(x: Tensor, y: Tensor) -> float:

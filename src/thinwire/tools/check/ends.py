@@ -28,7 +28,7 @@ class Ends:
         self.sender: Sender = scheme.sender()
         self.receiver: Receiver = scheme.receiver()
 
-    def announced(self, step: Step) -> Step:
+    def announce(self, step: Step) -> Step:
         """Return ``step`` as the link announces it, with slots of the batch as keys if the scheme
         uses these."""
         if self.scheme.keyed is None or self.scheme.keyed.by != "slot":
@@ -64,7 +64,7 @@ class Ends:
 
         ``shuffled``: a seed for the order in which each end processes the micro-batches.
         """
-        step = self.announced(step)
+        step = self.announce(step)
         self.begin(step, dense)
         orders = [list(range(len(step))) for _ in range(2)]
         if shuffled is not None:

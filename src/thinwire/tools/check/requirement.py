@@ -70,7 +70,7 @@ def requirement(name: str, says: str) -> Callable[[Callable[[T], str | None]], R
 def evaluate(requirement_: Requirement[T], subject: T) -> Result:
     """Check a requirement on a codec or scheme; any exception is a failure."""
     try:
-        with _limited(LIMIT_S), on("its first input"):
+        with _limit_time(LIMIT_S), on("its first input"):
             note = requirement_.check(subject)
     except NotApplicable as reason:
         return Result(requirement_.name, requirement_.says, "not applicable", note=str(reason))
@@ -118,7 +118,7 @@ def need_spec(value: object, kind: str, read: Callable[[str], object]) -> None:
 
 
 @contextlib.contextmanager
-def _limited(seconds: float) -> Iterator[None]:
+def _limit_time(seconds: float) -> Iterator[None]:
     """Raise ``_Overtime`` after ``seconds``; only on the main thread, where signals are handled."""
 
     def over(number: int, frame: FrameType | None) -> NoReturn:

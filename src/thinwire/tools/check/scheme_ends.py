@@ -90,7 +90,7 @@ def padding(scheme: Scheme) -> None:
 @requirement("sizes", "at most row_nbytes are sent of a row, and longer rows never need fewer")
 def sizes(scheme: Scheme) -> None:
     ends = Ends(scheme)
-    for step in map(ends.announced, steps(_SOME)):
+    for step in map(ends.announce, steps(_SOME)):
         ends.begin(step)
         for k, (visit, x) in enumerate(step):
             with on(describe_microbatch(visit, x)):
@@ -114,7 +114,7 @@ def sizes(scheme: Scheme) -> None:
 @requirement("out", "the bytes are the same where `out` has room for them")
 def out(scheme: Scheme) -> None:
     ends, other = Ends(scheme), Ends(scheme)
-    for step in map(ends.announced, steps(_SOME)):
+    for step in map(ends.announce, steps(_SOME)):
         ends.begin(step)
         other.begin(step)
         for k, (visit, x) in enumerate(step):
@@ -171,7 +171,7 @@ def generators(scheme: Scheme) -> None:
 @requirement("input", "a sender neither changes nor keeps the tensor that it is given")
 def unchanged(scheme: Scheme) -> None:
     ends, other = Ends(scheme), Ends(scheme)
-    for step in map(ends.announced, steps(_SOME)):
+    for step in map(ends.announce, steps(_SOME)):
         ends.begin(step)
         other.begin(step)
         for k, (visit, x) in enumerate(step):

@@ -47,13 +47,13 @@ def _describe_step(number: int, step: Step) -> str:
 @requirement("evaluation", "stateless() codes without begin_step and samples, and moves no state")
 def evaluation(scheme: Scheme) -> None:
     ends, reference = Ends(scheme), Ends(scheme)
-    for number, step in enumerate(map(ends.announced, steps(_SOME))):
+    for number, step in enumerate(map(ends.announce, steps(_SOME))):
         ends.begin(step)
         reference.begin(step)
         before = ends.states
         evaluated = make_visit(None, [WIDTH] * 2), normal(2, POSITIONS, FEATURES)
         with on(f"{describe_microbatch(*evaluated)}, evaluated"):
-            need(_evaluated(scheme) == _evaluated(scheme), "other bytes the next time")
+            need(_encode_eval(scheme) == _encode_eval(scheme), "other bytes the next time")
             need(equal(ends.states, before), "the state of the training ends has moved")
         with on(_describe_step(number, step)):
             need(
@@ -71,7 +71,7 @@ def _exchange(ends: Ends, step: Step) -> list[bytes]:
     return sent
 
 
-def _evaluated(scheme: Scheme) -> bytes:
+def _encode_eval(scheme: Scheme) -> bytes:
     """Return the message for an evaluation."""
     x, visit = normal(2, POSITIONS, FEATURES), make_visit(None, [WIDTH] * 2)
     plain = scheme.stateless()
@@ -87,7 +87,7 @@ def nonfinite(scheme: Scheme) -> None:
     if scheme == scheme.stateless() and codec is not None and takes_bytes(codec):
         raise NotApplicable("the link itself looks for what is not finite before raw")
     ends = Ends(scheme)
-    for step in map(ends.announced, steps(_SOME)):
+    for step in map(ends.announce, steps(_SOME)):
         ends.begin(step)
         for k, (visit, x) in enumerate(step):
             for value in (torch.nan, torch.inf):
@@ -113,11 +113,11 @@ def _check_refused(ends: Ends, x: Tensor, k: int, visit: tw.Visit) -> None:
 @requirement("damage", "sections that do not fit raise ValueError and leave the state as it is")
 def damage(scheme: Scheme) -> None:
     ends = Ends(scheme)
-    for step in map(ends.announced, steps(_SOME)):
+    for step in map(ends.announce, steps(_SOME)):
         ends.begin(step)
         for k, (visit, x) in enumerate(step):
             sent = ends.send(x, k, visit)
-            for what, bad in _damaged(off_the_wire(sent)):
+            for what, bad in _damage(off_the_wire(sent)):
                 before = ends.states
                 with on(f"{describe_microbatch(visit, x)}, {what}"):
                     try:
@@ -132,7 +132,7 @@ def damage(scheme: Scheme) -> None:
         ends.end()
 
 
-def _damaged(sections: list[Section]) -> Iterator[tuple[str, list[Section]]]:
+def _damage(sections: list[Section]) -> Iterator[tuple[str, list[Section]]]:
     *others, last = sections
     size = last.payload.numel()
     if size:
@@ -149,14 +149,14 @@ def state(scheme: Scheme) -> None:
     for number, step in enumerate(steps(_SOME)):
         if number:
             with on(f"the state after {counted(number, 'step')}"):
-                loaded = _loaded(ends)
+                loaded = _reload(ends)
         actual, expected = loaded.step(step), ends.step(step)
         with on(f"{_describe_step(number, step)}, after loading"):
             need(equal(actual, expected), "other bytes or values than of ends that never stopped")
             need(loaded.digests == ends.digests, "other digests than of ends that never stopped")
 
 
-def _loaded(ends: Ends) -> Ends:
+def _reload(ends: Ends) -> Ends:
     """Return new ends with the state of ``ends``."""
     fresh = Ends(ends.scheme)
     for old, new in ((ends.sender, fresh.sender), (ends.receiver, fresh.receiver)):

@@ -70,7 +70,7 @@ def read(text: str) -> Subject:
     return value
 
 
-def requirements_of(value: Subject) -> tuple[Requirement[Any], ...]:
+def get_requirements(value: Subject) -> tuple[Requirement[Any], ...]:
     """Return the requirements that apply to ``value``."""
     if isinstance(value, OptimizerSpec):
         return _defined_in(optimizers)
@@ -104,7 +104,7 @@ def examine(text: str, progress: Callable[[str], None] = lambda requirement: Non
     """
     value = read(text)
     results = []
-    for current in requirements_of(value):
+    for current in get_requirements(value):
         progress(current.name)
         results.append(evaluate(current, value))
     kind = next(name for base, name in _KINDS.items() if isinstance(value, base))

@@ -12,7 +12,7 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from thinwire.config import by_name
-from thinwire.models.attention_kernels import heads_of, kernel_of
+from thinwire.models.attention_kernels import find_kernel, get_heads
 from thinwire.planning import precision
 from thinwire.planning.arithmetic import resolve_arithmetic
 from thinwire.planning.arrange.fitting import DTYPES
@@ -92,7 +92,7 @@ def _finding(folder: Path, dtype: str, device: torch.device) -> Finding:
         return Finding("block", True, f"{dtype}: skipped, since the device lacks this dtype")
     devices.release_memory(device)
     try:
-        return _measured(_model(folder, dtype), device)
+        return _measure(_model(folder, dtype), device)
     except Exception as error:  # noqa: BLE001  the other dtypes may work all the same
         if _is_out_of_memory(error):
             return Finding("block", True, f"{dtype}: skipped, since the device ran out of memory")
@@ -115,7 +115,7 @@ def _model(folder: Path, dtype: str) -> Pretrained:
     return Pretrained(consistency.complete_config(by_name.build(values)), _TIMED_TOKENS[-1], ())
 
 
-def _measured(model: Pretrained, device: torch.device) -> Finding:
+def _measure(model: Pretrained, device: torch.device) -> Finding:
     """Compare the block with the CPU, and time it on as many tokens as suit the device."""
     config = model.config
     dtype = config.model.dtype
@@ -125,7 +125,7 @@ def _measured(model: Pretrained, device: torch.device) -> Finding:
     if not fitting:
         needed = bytes_text(estimates[_TIMED_TOKENS[0]])
         return Finding("block", True, f"{dtype}: skipped, since it needs {needed} on the device")
-    stage, error = _compared(model, device)
+    stage, error = _compare(model, device)
     for tokens in fitting:
         devices.release_memory(device)
         inputs = example_inputs(model.copy_for_length(tokens), _STAGE, _STAGES, 1, device)
@@ -167,7 +167,7 @@ def _estimate(model: Pretrained, tokens: int, device: torch.device) -> int:
     ).total
 
 
-def _compared(model: Pretrained, device: torch.device) -> tuple[Any, float]:
+def _compare(model: Pretrained, device: torch.device) -> tuple[Any, float]:
     """Load the block; returns it on ``device``, and how far its results are from the CPU's."""
     (stage,) = model.build_stages([_STAGE])
     model.reduce_memory([stage])
@@ -196,9 +196,9 @@ def _results(stage: Any, x: Tensor, outer: Tensor) -> list[Tensor]:
 
 def _kernel(model: Pretrained, device: torch.device, dtype: str, is_masked: bool) -> str:
     """Name the attention kernel of the block."""
-    heads = heads_of(load_hf_config(model.config))
+    heads = get_heads(load_hf_config(model.config))
     assert heads is not None
-    kernel = kernel_of(device, getattr(torch, dtype), heads, is_masked)
+    kernel = find_kernel(device, getattr(torch, dtype), heads, is_masked)
     if kernel is None:
         return "unknown"
     return f"{kernel.name} (repeated keys)" if kernel.repeats else kernel.name

@@ -51,8 +51,8 @@ def findings(name: str) -> Iterator[Finding]:
     releases = f"thinwire {tw.__version__}, torch {torch.__version__}"
     system = f"Python {platform.python_version()}, {platform.platform(terse=True)}"
     yield Finding("system", True, f"{releases}, {system}")
-    fault = devices.fault_of(name)
-    yield Finding("device", not fault, fault or _described(device))
+    fault = devices.find_fault(name)
+    yield Finding("device", not fault, fault or _describe(device))
     if fault:
         return
     checks = {"kernels": _kernels, "run": _runs, "memory": _memory, "codecs": _codec_times}
@@ -65,7 +65,7 @@ def findings(name: str) -> Iterator[Finding]:
             yield Finding(subject, False, f"{type(error).__name__}: {one_line(error)}")
 
 
-def _described(device: torch.device) -> str:
+def _describe(device: torch.device) -> str:
     memory = devices.memory(device)
     size = f", {bytes_text(memory.free)} of {bytes_text(memory.total)} free" if memory else ""
     return devices.describe(device) + size + ("" if devices.has_float64(device) else ", no float64")
@@ -88,7 +88,7 @@ def _runs(device: torch.device) -> Iterator[Finding]:
 
         def begun(folder: str, where: object, steps: int) -> dict[str, Any]:
             out = f"--out={Path(name, folder)}"
-            return _trained(*_TRAIN, out, f"--device={where}", f"--train.steps={steps}")
+            return _run_train(*_TRAIN, out, f"--device={where}", f"--train.steps={steps}")
 
         on_cpu, whole = begun("cpu", "cpu", _STEPS), begun("whole", device, _STEPS)
         yield Finding(
@@ -98,7 +98,7 @@ def _runs(device: torch.device) -> Iterator[Finding]:
             f"ms a step; on the CPU {on_cpu['val_loss']:.5f} at {on_cpu['step_ms_median']:.0f} ms",
         )
         begun("parts", device, _STEPS // 2)
-        resumed = _trained(f"--resume={Path(name, 'parts')}", f"--train.steps={_STEPS}")
+        resumed = _run_train(f"--resume={Path(name, 'parts')}", f"--train.steps={_STEPS}")
         yield Finding(
             "resume",
             abs(resumed["val_loss"] - whole["val_loss"]) <= _AFTER_A_RESUME,
@@ -106,7 +106,7 @@ def _runs(device: torch.device) -> Iterator[Finding]:
         )
 
 
-def _trained(*options: str) -> dict[str, Any]:
+def _run_train(*options: str) -> dict[str, Any]:
     """Return the summary of ``thinwire train``; raises RuntimeError with its last line."""
     command = [sys.executable, "-P", "-m", "thinwire", "train", "--json", *options]
     done = subprocess.run(command, capture_output=True, timeout=_RUN_TIMEOUT_S, check=False)
@@ -145,7 +145,7 @@ def _codec_times(device: torch.device) -> Iterator[Finding]:
     x = torch.randn(_TIMED_SHAPE, generator=torch.Generator().manual_seed(0))
     there = x.to(device)
 
-    def timed(work: Callable[[], object]) -> str:
+    def time_work(work: Callable[[], object]) -> str:
         seconds = []
         for _ in range(3):
             began = time.perf_counter()
@@ -154,22 +154,25 @@ def _codec_times(device: torch.device) -> Iterator[Finding]:
             seconds.append(time.perf_counter() - began)
         return f"{1e3 * min(seconds):.1f} ms"
 
-    def coded(spec: str, values: torch.Tensor) -> str:
+    def time_codec(spec: str, values: torch.Tensor) -> str:
         codec = tw.codec(spec)
         payload = codec.encode(values)
-        encoding = timed(lambda: codec.encode(values))
-        decoding = timed(lambda: codec.decode(payload, x.shape, x.dtype))
+        encoding = time_work(lambda: codec.encode(values))
+        decoding = time_work(lambda: codec.decode(payload, x.shape, x.dtype))
         where = "the host" if values.is_cpu else values.device
         return f"{spec} on {where}: {encoding} to encode, {decoding} to decode"
 
-    down, up = timed(lambda: devices.download([there])), timed(lambda: devices.upload(x, device))
+    down, up = (
+        time_work(lambda: devices.download([there])),
+        time_work(lambda: devices.upload(x, device)),
+    )
     yield Finding("copies", True, f"{bytes_text(x.nbytes)} take {down} to the host, {up} back")
     cases = [("tile", x), ("int8", x)]
     has_kernels = device.type == "cuda" and not triton_use.why_not(device)
     if has_kernels:
         cases.append(("int8", there))
     for spec, values in cases:
-        yield Finding("codecs", True, coded(spec, values))
+        yield Finding("codecs", True, time_codec(spec, values))
 
 
 def _default_link(device: torch.device) -> Iterator[Finding]:

@@ -138,7 +138,7 @@ def read(
     ``data.path=images``. Raises ConfigError if something is unknown, mistyped, or occurs twice.
     """
     document = _document(path)
-    shared = convert_values(_table(document, path), path) | _replaced(instead)
+    shared = convert_values(_table(document, path), path) | _parse_settings(instead)
     file_plugins = [path.parent / file for file in _texts(document, "plugins", path)]
     if plugin_files := [*file_plugins, *map(Path, files)]:
         shared["plugin"] = tuple(str(file.absolute()) for file in plugin_files)
@@ -146,7 +146,7 @@ def read(
     if not (isinstance(entries, list) and entries and all(isinstance(e, dict) for e in entries)):
         raise ConfigError(f"{path}: a study needs plans, each under [[plan]]")
     plans = [plan for entry in entries for plan in _plans(entry, seeds, path)]
-    plans += [_added(text) for text in added]
+    plans += [_parse_plan(text) for text in added]
     names = [plan.name for plan in plans]
     if (duplicate := next((name for name in names if names.count(name) > 1), None)) is not None:
         raise ConfigError(
@@ -209,7 +209,7 @@ def _table(table: Mapping[str, Any], path: Path) -> dict[str, Any]:
     return _flat(settings)
 
 
-def _replaced(texts: Sequence[str]) -> dict[str, Any]:
+def _parse_settings(texts: Sequence[str]) -> dict[str, Any]:
     """Parse settings from ``name=value``."""
     setting_of = {entry.name: entry for entry in by_name.iter_settings()}
     values: dict[str, Any] = {}
@@ -266,7 +266,7 @@ def _plans(entry: Mapping[str, Any], seeds: int | None, path: Path) -> Iterator[
         yield StudyPlan(name, values, _seeds(entry, seeds, path))
 
 
-def _added(text: str) -> StudyPlan:
+def _parse_plan(text: str) -> StudyPlan:
     forward, slash, backward = (part.strip() for part in text.partition(" / "))
     values = {"plan.forward": forward, "plan.backward": backward if slash else forward}
     return StudyPlan(_name(values), values)

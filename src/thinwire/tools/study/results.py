@@ -85,13 +85,13 @@ def append(folder: Path, result: Result) -> None:
         out.write("\n" + line if begun else line)
 
 
-def of_run(
+def from_run(
     case: StudyCase, run: Path, summary: Mapping[str, Any], more: Iterable[Mapping[str, Any]]
 ) -> dict[str, Any]:
     """Return the result of a complete run; ``more``: scores beyond those in its summary."""
     config = summary["config"]
     return {
-        **_named(case),
+        **_identify(case),
         "scores": [*scores(summary), *map(dict, more)],
         "train_loss": summary["train_loss"],
         "links": [{name: link[name] for name in _LINK} for link in _first_replica(summary)],
@@ -109,7 +109,7 @@ def of_run(
 
 def scores(summary: Mapping[str, Any]) -> list[dict[str, Any]]:
     """Return a run's scores with the codec off and on, on the test split if there is one."""
-    split = split_of(summary)
+    split = get_split(summary)
     scores = []
     for codec, ending in (("off", ""), ("as-trained", "_codec")):
         score = {"split": split, "codec": codec, "loss": summary[f"{split}_loss{ending}"]}
@@ -119,17 +119,17 @@ def scores(summary: Mapping[str, Any]) -> list[dict[str, Any]]:
     return scores
 
 
-def split_of(summary: Mapping[str, Any]) -> str:
+def get_split(summary: Mapping[str, Any]) -> str:
     """Return the split on which final scores were computed."""
     return "test" if "test_loss" in summary else "val"
 
 
-def of_failure(case: StudyCase, reason: str) -> dict[str, Any]:
+def from_failure(case: StudyCase, reason: str) -> dict[str, Any]:
     """Return the result of a run that failed, for example with a non-finite loss."""
-    return {**_named(case), "failed": reason}
+    return {**_identify(case), "failed": reason}
 
 
-def _named(case: StudyCase) -> dict[str, Any]:
+def _identify(case: StudyCase) -> dict[str, Any]:
     return {
         "key": case.key,
         "plan": case.plan.name,

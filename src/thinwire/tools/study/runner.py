@@ -20,7 +20,15 @@ from thinwire.config.config import KINDS, VISION
 from thinwire.config.run_info import RUN_FILE
 from thinwire.config.spelling import to_toml
 from thinwire.tools.study.grid import StudyCase
-from thinwire.tools.study.results import Result, append, load, of_failure, of_run, scores, split_of
+from thinwire.tools.study.results import (
+    Result,
+    append,
+    from_failure,
+    from_run,
+    get_split,
+    load,
+    scores,
+)
 from thinwire.train.checkpoint.metrics import SUMMARY
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.errors import ConfigError
@@ -102,7 +110,7 @@ class Runner:
                     self._clear(running)
                     done[running.case.key] = result
                     remaining = len(waiting) + len(self._running)
-                    self._say(f"{total - remaining}/{total}  {_described(running.case, result)}")
+                    self._say(f"{total - remaining}/{total}  {_describe(running.case, result)}")
                     bar.advance()
                 if self._signal is not None:
                     raise StudyStopped(self._signal)
@@ -163,13 +171,13 @@ class Runner:
         line = _last(_read_and_close(run.stderr))
         if not run.done:
             if _is_not_finite(document):  # The plan itself causes that, so the study continues.
-                return of_failure(run.case, line)
+                return from_failure(run.case, line)
             advice = f"; remove {run.folder} to run it from scratch" if run.resumed else ""
             raise ConfigError(f"{_name(run.case)}: {line}{advice}")
         summary = json.loads((run.folder / SUMMARY).read_text(encoding="utf-8"))
         if any(score["loss"] is None for score in scores(summary)):
-            return of_failure(run.case, "the final loss is not finite")
-        return of_run(run.case, run.folder, summary, self._recalibrated(run, summary))
+            return from_failure(run.case, "the final loss is not finite")
+        return from_run(run.case, run.folder, summary, self._recalibrate(run, summary))
 
     def _clear(self, run: _Running) -> None:
         """Delete a run's checkpoints once its result is stored."""
@@ -177,13 +185,13 @@ class Runner:
             for checkpoints in run.folder.glob("rank-*"):
                 shutil.rmtree(checkpoints)
 
-    def _recalibrated(self, run: _Running, summary: Mapping[str, Any]) -> list[dict[str, Any]]:
+    def _recalibrate(self, run: _Running, summary: Mapping[str, Any]) -> list[dict[str, Any]]:
         """Return the score with the codec off and recomputed batch-normalization statistics, if
         there are any."""
         if KINDS[summary["config"]["model"]["kind"]] != VISION:
             return []
         words = ["eval", str(run.folder), "--json", "--codec", "off", "--recalibrate"]
-        command = [sys.executable, "-m", "thinwire", *words, "--split", split_of(summary)]
+        command = [sys.executable, "-m", "thinwire", *words, "--split", get_split(summary)]
         process = subprocess.run(
             command,
             capture_output=True,
@@ -226,7 +234,7 @@ def _name(case: StudyCase) -> str:
     return f"{case.plan.name}, seed {case.seed}{rate}"
 
 
-def _described(case: StudyCase, result: Result) -> str:
+def _describe(case: StudyCase, result: Result) -> str:
     if "failed" in result:
         return f"{_name(case)}: {result['failed']}"
     measure = "accuracy" if "accuracy" in result["scores"][0] else "loss"

@@ -89,7 +89,7 @@ def _score(runs: Sequence[Result], base: Sequence[Result], codec: str) -> dict[s
     """
     score: dict[str, Any] = {}
     for metric in ("loss", "accuracy"):
-        by_seed, baseline = _by_seed(runs, codec, metric), _by_seed(base, "off", metric)
+        by_seed, baseline = _get_scores(runs, codec, metric), _get_scores(base, "off", metric)
         if not by_seed:
             continue
         mean, difference = Difference(tuple(by_seed.values())), paired(by_seed, baseline)
@@ -103,7 +103,7 @@ def _score(runs: Sequence[Result], base: Sequence[Result], codec: str) -> dict[s
     return score
 
 
-def _by_seed(runs: Sequence[Result], codec: str, metric: str) -> dict[int, float]:
+def _get_scores(runs: Sequence[Result], codec: str, metric: str) -> dict[int, float]:
     return {
         result["seed"]: score[metric]
         for result in runs
@@ -248,12 +248,12 @@ def markdown(findings: Mapping[str, Any]) -> str:
     """Return the document as Markdown."""
     heading, *rows = cells(findings)
     lines = [f"# {findings['title']}", "", *[f"* {note}" for note in notes(findings)], ""]
-    lines += [_row([_escaped(c) for c in heading]), "|" + "---|" * len(heading)]
-    lines += [_row([f"`{_escaped(row[0])}`", *map(_escaped, row[1:])]) for row in rows]
+    lines += [_row([_escape(c) for c in heading]), "|" + "---|" * len(heading)]
+    lines += [_row([f"`{_escape(row[0])}`", *map(_escape, row[1:])]) for row in rows]
     return "\n".join(lines) + "\n"
 
 
-def _escaped(text: str) -> str:
+def _escape(text: str) -> str:
     return printable(text).replace("|", "\\|").replace("`", "'")
 
 

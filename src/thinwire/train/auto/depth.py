@@ -13,7 +13,7 @@ from typing import Any
 
 from thinwire import ranks
 from thinwire.config.quantities import parse_link_latency, parse_link_rate
-from thinwire.pipeline.ahead_schedule import AHEAD, in_flight
+from thinwire.pipeline.ahead_schedule import AHEAD, count_in_flight
 from thinwire.planning.estimate.step_time import build_step_spec
 from thinwire.planning.measure.link import probe_link
 from thinwire.planning.simulation import (
@@ -135,7 +135,9 @@ class PipelineDepthTuner:
         """
         pipeline = self._run.pipeline
         stages = self._run.config.num_stages
-        held = in_flight(pipeline.schedule.depth, pipeline.rank, stages, pipeline.n_microbatches)
+        held = count_in_flight(
+            pipeline.schedule.depth, pipeline.rank, stages, pipeline.n_microbatches
+        )
         now, peak, free = self._read_memory_use()
         if self._run.need is not None and self._run.microbatching.has_own_widths:
             # The longest samples may be still to come.

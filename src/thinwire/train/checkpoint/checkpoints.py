@@ -26,7 +26,7 @@ import thinwire as tw
 from thinwire import ranks
 from thinwire.config.config import KINDS, PRETRAINED
 from thinwire.config.spelling import to_toml
-from thinwire.pipeline.references import rows_of
+from thinwire.pipeline.references import name_rows
 from thinwire.planning.estimate import storage
 from thinwire.store import FolderInUseError, FolderLock
 from thinwire.train.checkpoint import checkpoint_part, weights
@@ -302,7 +302,7 @@ class Checkpoints:
         another plan."""
         local = [shard for shard in kept_shards if shard.folder.parent == self._rank_folder]
         manifests = [shard.manifest["pipeline"] for shard in local]
-        used_rows = {rows_of(store) for pipeline in manifests for store in pipeline["references"]}
+        used_rows = {name_rows(store) for pipeline in manifests for store in pipeline["references"]}
         for file in storage.list_reference_files(self._rank_folder / checkpoint_part.REFERENCES):
             if file.stem.rpartition("-")[0] not in used_rows:
                 file.unlink()

@@ -64,13 +64,15 @@ def write_config(folder: Path, config: Config) -> None:
     from any directory."""
     data = config.data
     rules = config.data.rules
-    mix = tuple(f"{files.absolute(path, rules)}:{weight}" for path, weight in data.weights.items())
+    mix = tuple(
+        f"{files.to_absolute(path, rules)}:{weight}" for path, weight in data.weights.items()
+    )
     held_out = data.validation_path
     data = dataclasses.replace(
         data,
-        path=data.path and files.absolute(data.path, rules),
+        path=data.path and files.to_absolute(data.path, rules),
         mix=mix if data.mix else (),
-        validation=files.absolute(held_out, rules) if held_out else data.validation,
+        validation=files.to_absolute(held_out, rules) if held_out else data.validation,
     )
     model = dataclasses.replace(config.model, path=_absolute_if_exists(config.model.path))
     lora = dataclasses.replace(config.lora, adapter=_absolute_if_exists(config.lora.adapter))

@@ -17,7 +17,7 @@ from safetensors.torch import load, save, save_file
 from torch import Tensor
 
 from thinwire.models.files import open_any_size
-from thinwire.models.tensor_files import noted
+from thinwire.models.tensor_files import read_metadata
 
 MODEL_FILE = "model.safetensors"
 OPTIMIZER_FILE = "optimizer.safetensors"
@@ -129,7 +129,7 @@ def serialize_entry(entry: Entry) -> bytes:
 def deserialize_entry(data: bytes) -> Entry:
     """Deserialize the result of ``serialize_entry``."""
     tensors = load(data)
-    numbers = noted(data, _NUMBERS)
+    numbers = read_metadata(data, _NUMBERS)
     optimizer_tensors = {k.removeprefix("kept/"): t for k, t in tensors.items() if k != "value"}
     return Entry(tensors["value"], optimizer_tensors | numbers)
 

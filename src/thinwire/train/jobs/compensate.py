@@ -28,7 +28,7 @@ from thinwire.config.config import (
 from thinwire.config.plans import build_plan, forward_text
 from thinwire.config.requests import AS_TRAINED, OFF
 from thinwire.config.run_info import RunInfo
-from thinwire.models.compensator import Compensator, correctable
+from thinwire.models.compensator import Compensator, find_correctable
 from thinwire.pipeline.request import row_lengths
 from thinwire.pipeline.single_process import process_group
 from thinwire.planning.resolve import device, spec_checks
@@ -143,7 +143,7 @@ def _train_corrections(run: Run, trained: PlanConfig, options: Namespace, screen
     saved = set(tensors.values())
     layers = [
         name
-        for name, layer in correctable(stages).items()
+        for name, layer in find_correctable(stages).items()
         if layer.weight in saved and not name.startswith("0.")  # Stage 0 is before every link.
     ]
     if not layers:

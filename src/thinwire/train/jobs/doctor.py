@@ -19,8 +19,8 @@ import thinwire as tw
 from thinwire import ranks
 from thinwire.config.config import Config
 from thinwire.config.quantities import parse_link_latency, parse_link_rate
-from thinwire.models.quantized import parameters_of
-from thinwire.network.tls.group import SealedGroup, transport_of
+from thinwire.models.quantized import count_parameters
+from thinwire.network.tls.group import SealedGroup, make_transport
 from thinwire.pipeline.single_process import own_group
 from thinwire.planning import measure
 from thinwire.planning.resolve.budgets import abbreviate_budget_spec
@@ -51,7 +51,7 @@ def run_doctor(config: Config, data: Data, place: RankPlace, screen: Console) ->
     ranks.barrier()
     facts |= {"time": time.time(), "thinwire": tw.__version__}
     pairs = _select_rank_pairs(config, place.world_size)
-    transport = transport_of()
+    transport = make_transport()
     peers = [sum(pair) - place.rank for pair in pairs if place.rank in pair]
     facts["tcp"]["loss"] = measure.measure_packet_loss(transport, peers)
     transport.close()
@@ -100,7 +100,7 @@ def _measure_links(config: Config, place: RankPlace, screen: Console) -> list[di
     rate = parse_link_rate(config.link)
     latency = parse_link_latency(config.link)
     transports: list[tw.Transport] = [
-        transport_of() for _ in range(1 if rate is not None else _LANES)
+        make_transport() for _ in range(1 if rate is not None else _LANES)
     ]
     if rate is not None:
         transports = [tw.EmulatedTransport(transports[0], rate, latency)]
@@ -130,7 +130,7 @@ def _measure_stages(
             "stage": stage.stage_index,
             "forward_s": forward,
             "backward_s": backward,
-            "parameters": parameters_of(stage),
+            "parameters": count_parameters(stage),
             "rows": config.microbatch_rows,
         }
         for stage, (forward, backward) in time_stages(config, model, place, target_share)

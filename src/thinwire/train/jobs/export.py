@@ -21,7 +21,7 @@ from thinwire.config.config import KINDS, VISION, Config, ConfigError
 from thinwire.config.plans import OFF, forward_text
 from thinwire.config.run_info import RunInfo
 from thinwire.models.files import Files
-from thinwire.models.tensor_files import TensorFiles, check_space, layout_of, write_tensors
+from thinwire.models.tensor_files import TensorFiles, check_space, to_layout, write_tensors
 from thinwire.tasks.base import INITIAL_PREFIX
 from thinwire.tasks.pretrained import gguf
 from thinwire.tasks.pretrained.exports import exporting, provenance
@@ -251,7 +251,7 @@ def _write_export(
         scratch = temporary / ".received"
         scratch.mkdir()
         weights = fetch(scratch)
-        layout = layout_of(weights)
+        layout = to_layout(weights)
         if form == "safetensors":
             write_tensors(layout, weights.items(), temporary / MODEL_FILE)
         elif form in gguf.FORMS:

@@ -17,7 +17,7 @@ from thinwire.config import by_name, resumed_settings, spelling
 from thinwire.config.config import KINDS, LANGUAGE, VISION, Config, ConfigError
 from thinwire.config.model_kind import BUILT_IN
 from thinwire.config.stored_settings import KEPT
-from thinwire.data.files import absolute
+from thinwire.data.files import to_absolute
 from thinwire.models.files import SHRUNK
 from thinwire.models.shrinking.compress import Shrunk, check, collaborative_compress
 from thinwire.models.shrinking.layers import LAYOUT
@@ -159,7 +159,7 @@ def _format_finetune_toml(values: Mapping[str, Any], config: Config, out: Path) 
     if KINDS[config.model.kind] == VISION:
         defaults["train.lr"] = 0.02
     paths = {"data.path": config.data.path, "data.validation": config.data.validation_path}
-    resolved = {name: absolute(path) for name, path in paths.items() if path}
+    resolved = {name: to_absolute(path) for name, path in paths.items() if path}
     dotted = {name: value for name, value in values.items() if "." in name}
     return spelling.format_toml(defaults | dotted | resolved | {"model.path": str(out.absolute())})
 

@@ -16,7 +16,7 @@ import thinwire as tw
 from thinwire import ranks
 from thinwire.config.config import Config
 from thinwire.config.run_info import RunInfo
-from thinwire.network.tls.group import SealedGroup, transport_of
+from thinwire.network.tls.group import SealedGroup, make_transport
 from thinwire.planning.arithmetic import resolve_arithmetic
 from thinwire.planning.estimate import memory
 from thinwire.planning.measure.link import measure_latency
@@ -119,7 +119,7 @@ def _measure_latency(config: Config, place: RankPlace) -> dict[str, Any]:
     peers = [rank for rank in firsts if rank < place.world_size]
     if not peers:
         return {}
-    with contextlib.closing(transport_of()) as transport:
+    with contextlib.closing(make_transport()) as transport:
         ranks.barrier()
         if place.rank in peers:
             measure_latency(transport, 0)

@@ -43,7 +43,7 @@ def print_labelled(screen: Console, label: str, text: str) -> None:
     """Print a user's ``text`` as it is, in a column beside its ``label``."""
     rows = [label + printable(text)]
     if screen.is_terminal:
-        rows = wrapping.wrapped(rows[0], screen.width, " " * len(label))
+        rows = wrapping.wrap_line(rows[0], screen.width, " " * len(label))
     screen.out("\n".join(rows))
 
 

@@ -120,12 +120,12 @@ class Parser(argparse.ArgumentParser):
 
     def _page(self, sections: dict[str, list[_Row]], footer: str = "") -> str:
         examples, _, remarks = (self.epilog or "").strip().partition("\n\n")
-        blocks = [_examples(examples), _wrapped(self._usage(), "", " " * 7)]
+        blocks = [_examples(examples), _wrap(self._usage(), "", " " * 7)]
         blocks += map(_paragraph, f"{self.description}\n\n{remarks}".split("\n\n"))
         blocks += [
             [f"{title}:", *_table(rows, _COLUMN)] for title, rows in sections.items() if rows
         ]
-        blocks += [_wrapped(footer)]
+        blocks += [_wrap(footer)]
         return "\n\n".join("\n".join(block) for block in blocks if block) + "\n"
 
     def add_json(self) -> None:
@@ -142,7 +142,7 @@ class _HelpAll(argparse.Action):
         parser.exit()
 
 
-def _wrapped(text: str, first: str = "", later: str = "", width: int = _WIDTH) -> list[str]:
+def _wrap(text: str, first: str = "", later: str = "", width: int = _WIDTH) -> list[str]:
     return textwrap.wrap(
         text,
         width,
@@ -158,11 +158,11 @@ def _table(rows: Iterable[_Row], column: int) -> list[str]:
     lines, indent = [], " " * column
     for label, text in rows:
         if text and len(label) + 4 <= column:
-            lines += _wrapped(text, f"  {label}".ljust(column), indent)
+            lines += _wrap(text, f"  {label}".ljust(column), indent)
         else:  # A long command is continued as in a shell, and only before an option.
-            parts = _wrapped(re.sub(" (?!--)", "\0", label), "  ", " " * 6, _WIDTH - 2)
+            parts = _wrap(re.sub(" (?!--)", "\0", label), "  ", " " * 6, _WIDTH - 2)
             lines += " \\\n".join(parts).replace("\0", " ").splitlines()
-            lines += _wrapped(text, indent, indent)
+            lines += _wrap(text, indent, indent)
     return lines
 
 
@@ -183,7 +183,7 @@ def _paragraph(text: str) -> list[str]:
     """Fill a paragraph. A heading with indented lines below it is a table instead."""
     heading, *lines = text.split("\n")
     if not (lines and lines[0].startswith("  ")):
-        return _wrapped(text)
+        return _wrap(text)
     rows = _split(lines)
     return [heading, *_table(rows, min(_COLUMN, 4 + max(len(label) for label, _ in rows)))]
 

@@ -64,14 +64,14 @@ STATE = _State()
 _WORKING = threading.Lock()
 
 
-def _forked() -> None:
+def _reset_after_fork() -> None:
     STATE.thread = None
     _WORKING.release()
 
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(
-        before=_WORKING.acquire, after_in_parent=_WORKING.release, after_in_child=_forked
+        before=_WORKING.acquire, after_in_parent=_WORKING.release, after_in_child=_reset_after_fork
     )
 
 
@@ -149,9 +149,9 @@ def draw(screen: Console, is_over: bool = False) -> None:
     urgent = STATE.alert or _read_published(".alert")
     line = STATE.bar
     if urgent:
-        line = Text(_timed(urgent), style="yellow")
+        line = Text(_add_time(urgent), style="yellow")
     elif line is None:
-        line = Text(_timed(_activity()), style="dim")
+        line = Text(_add_time(_activity()), style="dim")
     words = read_remark()
     suffix = ""
     if words and line is STATE.bar and options.max_width - len(words) - 2 >= _BAR_COLUMNS:
@@ -173,7 +173,7 @@ def _activity() -> str:
     return "; ".join(filter(None, (STATE.text, STATE.others)))
 
 
-def _timed(text: str) -> str:
+def _add_time(text: str) -> str:
     """Put the time since the command began before ``text``, if a thread keeps it current."""
     if not text or STATE.thread is None:
         return text
@@ -225,7 +225,7 @@ def _pulse(ended: threading.Event, screen: Console, still_s: float) -> None:
                     draw(screen)
                 else:
                     note_output()
-                    line = "; ".join(filter(None, (_timed(_activity()), read_remark()))) + "\n"
+                    line = "; ".join(filter(None, (_add_time(_activity()), read_remark()))) + "\n"
                     os.write(stream.fileno(), line.encode(stream.encoding, "replace"))
         draw(screen, is_over=True)
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from thinwire.utils.console import status_line
-from thinwire.utils.console.wrapping import columns_of
+from thinwire.utils.console.wrapping import get_columns
 
 _ESCAPE = re.compile(r"\x1b\[[\d;?]*[a-zA-Z]")
 
@@ -60,7 +60,7 @@ class _ErasingStream:
             return 0
         erase = "\r\x1b[K"
         if sys.platform == "win32":  # Its older consoles know no escape codes.
-            erase = f"\r{' ' * ((columns_of(self._stream) or 1) - 1)}\r"
+            erase = f"\r{' ' * ((get_columns(self._stream) or 1) - 1)}\r"
         is_plain = status_line.STATE.is_in_line or text.startswith("\r")
         visible = _ESCAPE.sub("", text)
         if visible:
@@ -76,13 +76,13 @@ class _ErasingStream:
 def erase_on_output() -> Iterator[None]:
     """Let output on a terminal replace the transient line, inside this context."""
 
-    def wrapped(stream: TextIO) -> Any:
+    def wrap(stream: TextIO) -> Any:
         is_dumb = os.environ.get("TERM") in ("dumb", "unknown")
         return _ErasingStream(stream) if stream and stream.isatty() and not is_dumb else stream
 
     with (
-        contextlib.redirect_stdout(wrapped(sys.stdout)),
-        contextlib.redirect_stderr(wrapped(sys.stderr)),
+        contextlib.redirect_stdout(wrap(sys.stdout)),
+        contextlib.redirect_stderr(wrap(sys.stderr)),
     ):
         yield
 

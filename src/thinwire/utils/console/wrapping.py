@@ -21,7 +21,7 @@ _SHELL_WORD = re.compile(r"""(?:'[^']*'|"[^"]*"|\S)+""")
 _INDENT = "  "
 
 
-def columns_of(stream: TextIO) -> int | None:
+def get_columns(stream: TextIO) -> int | None:
     """Return the width of the terminal behind ``stream``, or None if it is no terminal."""
     try:
         return os.get_terminal_size(stream.fileno()).columns or 80
@@ -31,7 +31,7 @@ def columns_of(stream: TextIO) -> int | None:
 
 def to_stderr(line: str) -> None:
     """Print a message on stderr: in rows on a terminal, and elsewhere as one line."""
-    columns = columns_of(sys.stderr)
+    columns = get_columns(sys.stderr)
     print(line if columns is None else laid_out(line, columns), file=sys.stderr, flush=True)
 
 
@@ -44,11 +44,11 @@ def laid_out(text: str, columns: int) -> str:
             if number % 2:
                 rows.append(_command(piece, columns))
             elif piece or not number:
-                rows += wrapped(piece, columns)
+                rows += wrap_line(piece, columns)
     return "\n".join(rows)
 
 
-def wrapped(line: str, columns: int, indent: str = _INDENT) -> list[str]:
+def wrap_line(line: str, columns: int, indent: str = _INDENT) -> list[str]:
     """Return the rows of a line. A word that is wider than a row, such as a path, stays whole."""
     rows = [""]
     for word in re.findall(r" *[^ ]+", line):
@@ -68,7 +68,7 @@ class Stream:
     def __init__(self, file: TextIO, is_dim: bool = False) -> None:
         self._file = file
         self._is_dim = is_dim
-        self._columns = columns_of(file)
+        self._columns = get_columns(file)
         self._column = 0
         self._word = ""  # It is held back, with the blanks before it, until it is complete.
 

@@ -65,7 +65,7 @@ def _read_stop_tokens(source: str) -> list[int]:
     """Return the tokens at which transformers' ``generate`` stops with the model in ``source``."""
     # Whoever loads the model reports a damaged file.
     with contextlib.suppress(HubError, OSError, ValueError, AttributeError):
-        file = Files(source).first("generation_config.json", "config.json")
+        file = Files(source).find_first("generation_config.json", "config.json")
         if file is not None:
             settings = json.loads(file.read_bytes())
             # A model with a vision tower has the token in the section of its language model.

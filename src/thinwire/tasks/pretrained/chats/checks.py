@@ -174,7 +174,7 @@ def list_dropped_thoughts(
             for at in range(last_question)
             if key in moved[at] and moved[at]["content"] != record.content[at]["content"]
         ]
-    why = tokenizer.why_unused(fields[0], loss) if fields else None
+    why = tokenizer.explain_unused(fields[0], loss) if fields else None
     what = f"thoughts of earlier answers{_describe_sample(inspected, records)}"
     return [LeftOut(what, why, len(fields))] if why else []
 

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from thinwire.config.config import CAUSAL, KINDS, MICROBATCH_TOKENS, QUANTIZED, SEQ2SEQ, Config
 from thinwire.data.rules import switches
-from thinwire.models.attention_kernels import MATH, heads_of, kernel_of
+from thinwire.models.attention_kernels import MATH, find_kernel, get_heads
 from thinwire.models.counting.blocks import BlockCounter, Computation, Correction
 from thinwire.models.counting.training import BlockBytes
 from thinwire.models.flattening.mixers import MAX_KEPT_FACTOR, MAX_MIXER_FACTOR
@@ -49,12 +49,12 @@ def math_attention_dtypes(hf_config: Any, config: Config, device: torch.device) 
 
     This computes on ``device``. Where that fails, the kernel is taken to be fused.
     """
-    heads = heads_of(hf_config.get_text_config())
+    heads = get_heads(hf_config.get_text_config())
     if heads is None or device.type == "cpu":
         return ()
 
     def uses_math(dtype: str, is_masked: bool) -> bool:
-        kernel = kernel_of(device, getattr(torch, dtype), heads, is_masked)
+        kernel = find_kernel(device, getattr(torch, dtype), heads, is_masked)
         if kernel is None:
             return False
         # A compiled stage does not repeat keys and values.

@@ -9,12 +9,12 @@ from torch import nn
 from thinwire.config.config import QUANTIZED, Config
 from thinwire.data.rules import switches
 from thinwire.models.columns import take_part, whole_name
-from thinwire.models.experts import quantizable_experts
-from thinwire.models.loading import configuration
+from thinwire.models.experts import find_quantizable_experts
+from thinwire.models.loading import load_config
 from thinwire.models.narrow import is_stored_in_bf16, vocabulary_matrices
-from thinwire.models.quantized import empty_parts, quantizable
+from thinwire.models.quantized import empty_parts, find_quantizable
 from thinwire.models.stage import ModelStage
-from thinwire.models.tables import offloadable_tables, table_weights
+from thinwire.models.tables import find_offloadable, table_weights
 from thinwire.utils import devices
 
 
@@ -22,7 +22,7 @@ def narrows_tables(config: Config) -> bool:
     """Return whether a run holds all frozen tables of tokens in bfloat16, as they are stored."""
     if not (config.has_bf16_vocab and switches(config.data.rules).keeps_table_dtype):
         return False
-    return is_stored_in_bf16(configuration(config.model.source))
+    return is_stored_in_bf16(load_config(config.model.source))
 
 
 def offloads_tables(config: Config) -> bool:
@@ -39,8 +39,8 @@ class WeightSizes:
         self._sizes = {name: float(x.nbytes) for name, x in tensors.items()}
         if form in QUANTIZED:
             with_experts = switches(config.data.rules).quantizes_experts
-            experts = quantizable_experts(model) if with_experts else set()
-            for name in quantizable(model) | experts:
+            experts = find_quantizable_experts(model) if with_experts else set()
+            for name in find_quantizable(model) | experts:
                 parts = empty_parts(tensors[name].shape, form)
                 self._sizes[name] = sum(x.nbytes for x in parts.values())
         if config.has_bf16_vocab:
@@ -55,7 +55,7 @@ class WeightSizes:
 
     def count_tables(self, stages: Sequence[ModelStage]) -> int:
         """Return the bytes of their tables that may stay in RAM."""
-        return self._count(offloadable_tables(stages, self._tables))
+        return self._count(find_offloadable(stages, self._tables))
 
     def _count(self, names: set[str]) -> int:
         size = 0.0

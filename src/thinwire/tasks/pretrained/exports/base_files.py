@@ -18,10 +18,10 @@ import torch
 
 from thinwire.config.config import ConfigError
 from thinwire.models.dequantizing import KEY, Dequantized
-from thinwire.models.files import INDEX, WHOLE, Files, opened
+from thinwire.models.files import INDEX, WHOLE, Files, open_tensors
 from thinwire.models.hub import HubError
-from thinwire.models.loading import configuration
-from thinwire.models.tensor_files import TensorFiles, check_space, layout_of, write_tensors
+from thinwire.models.loading import load_config
+from thinwire.models.tensor_files import TensorFiles, check_space, to_layout, write_tensors
 from thinwire.utils import hub_cache
 from thinwire.utils.console.words import one_line
 
@@ -104,7 +104,7 @@ def copy_config(source: str, trained: Any, out: Path, dtype: torch.dtype | None 
         dtype: The type of the weights beside it, unless they are the base's own.
     """
     settings = json.loads(Files(source).need("config.json").read_bytes())
-    _apply_config_diff(settings, configuration(source).to_dict(), trained.to_dict(), dtype)
+    _apply_config_diff(settings, load_config(source).to_dict(), trained.to_dict(), dtype)
     _write_json(out / "config.json", settings)
 
 
@@ -182,12 +182,12 @@ def copy_weights(files: Files, model: Any, out: Path) -> None:
         raise ConfigError(f"--model.path: {one_line(error)}") from None
     check_space(out, sum(path.stat().st_size for path in paths))
     for path in paths:
-        with opened(path) as file:
+        with open_tensors(path) as file:
             common = (shapes.keys() & file.keys()) - quantized.keys()  # whose shapes are packed
             unfit = {name for name in common if file.get_slice(name).get_shape() != shapes[name]}
         if unfit:
             stored = TensorFiles([path])
-            layout = {name: x for name, x in layout_of(stored).items() if name not in unfit}
+            layout = {name: x for name, x in to_layout(stored).items() if name not in unfit}
             write_tensors(layout, ((name, stored[name]) for name in layout), out / path.name)
             weights = {name: shard for name, shard in weights.items() if name not in unfit}
         else:

@@ -20,7 +20,7 @@ from thinwire.config.requests import Reason
 from thinwire.config.spelling import BACKUP, BASE_ROWS
 from thinwire.config.stored_settings import KEPT
 from thinwire.data.rules import switches
-from thinwire.models.dequantizing import quantization_of
+from thinwire.models.dequantizing import read_quantization
 from thinwire.models.files import SHRUNK, WHOLE, Files
 from thinwire.models.loading import classifies
 from thinwire.models.shrinking.layers import LAYOUT
@@ -257,7 +257,7 @@ def _write_adapter(config: Config, weights: Mapping[str, Tensor], folder: Path, 
     revision = base.revision
     if classifies(model) and not is_base_readable(base):
         _print_note(f"{base.source} can't be read; load the base with the adapter's config.json")
-        dtype = torch.float32 if quantization_of(Files(source)) is None else None
+        dtype = torch.float32 if read_quantization(Files(source)) is None else None
         base_files.copy_config(source, model.config, out, dtype)
     elif classifies(model):
         new_layers = find_new_layers(model, config)

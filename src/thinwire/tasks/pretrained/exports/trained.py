@@ -14,8 +14,8 @@ from torch.nn import functional
 from thinwire.config.config import ConfigError
 from thinwire.models import token_rows
 from thinwire.models._peft_internals import has_swapped_features
-from thinwire.models._transformers_internals import as_saved, saved_layout
-from thinwire.models.cutting import base_of
+from thinwire.models._transformers_internals import get_saved_layout, to_saved
+from thinwire.models.cutting import get_base
 from thinwire.models.dequantizing import Dequantized
 from thinwire.models.files import Files
 from thinwire.models.stored_weights import plain_name
@@ -40,13 +40,13 @@ class TrainedModel:
     """
 
     def __init__(self, run: Pretrained, weights: Mapping[str, Tensor]) -> None:
-        self._run, self._weights, self._adapted = run, weights, base_of(run.module)
+        self._run, self._weights, self._adapted = run, weights, get_base(run.module)
         self._tensors: dict[str, Tensor] = self._adapted.state_dict(keep_vars=True)
         self.base = run.config.model.source
         self._saved_as = {id(x): name for name, x in run.named_tensors([run.only_stage]).items()}
         #: The layers with trainable rows, by the name of their matrix.
         self._token_layers = {
-            f"{path}.weight": layer for path, layer in token_rows.layers_of(self._adapted)
+            f"{path}.weight": layer for path, layer in token_rows.iter_layers(self._adapted)
         }
 
     @functools.cached_property
@@ -58,7 +58,7 @@ class TrainedModel:
         if self._run.config.lora.rank is None:
             return self._adapted
         model = copy.deepcopy(self._run.module).float().merge_and_unload()
-        for _, layer in [*token_rows.layers_of(model)]:
+        for _, layer in [*token_rows.iter_layers(model)]:
             delattr(layer, token_rows.CHANGES)
         head = model.get_output_embeddings()
         is_tied = getattr(model.config, "tie_word_embeddings", False) and head is not None
@@ -69,7 +69,7 @@ class TrainedModel:
     @functools.cached_property
     def layout(self) -> dict[str, Tensor]:
         """The tensors of ``skeleton`` that transformers saves; a tied one has one name."""
-        return saved_layout(self.skeleton)
+        return get_saved_layout(self.skeleton)
 
     def fetch_base(self, names: Iterable[str]) -> None:
         """Download what this machine lacks for tensors of ``skeleton``, and say so."""
@@ -133,9 +133,9 @@ class TrainedModel:
 
         def iter_saved_tensors() -> Iterator[tuple[str, Tensor]]:
             for names in blocks.values():
-                yield from as_saved(self.skeleton, dict(self.iter_tensors(names))).items()
+                yield from to_saved(self.skeleton, dict(self.iter_tensors(names))).items()
 
-        return as_saved(self.skeleton, self.layout), iter_saved_tensors()
+        return to_saved(self.skeleton, self.layout), iter_saved_tensors()
 
     def adapter_state_dict(self) -> dict[str, Tensor]:
         """Return the state dict of PEFT's model, in which only the adapter has values."""

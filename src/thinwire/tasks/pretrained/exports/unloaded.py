@@ -19,7 +19,7 @@ from thinwire.config import stored_settings
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.run_info import RunInfo
 from thinwire.config.stored_settings import is_kept
-from thinwire.models._transformers_internals import loaded_names
+from thinwire.models._transformers_internals import match_names
 from thinwire.models.dequantizing import Dequantized
 from thinwire.models.files import Files
 from thinwire.tasks.pretrained.exports import provenance
@@ -54,7 +54,7 @@ class UnloadedTensors:
         with wrap_model_errors(self._source):
             self._stored = Dequantized(Files(self._source))
         # A tied head counts as loaded. A stale copy of it would untie the trained one.
-        loaded = loaded_names(model, self._stored.names, model.state_dict())
+        loaded = match_names(model, self._stored.names, model.state_dict())
         names = self._stored.names - {stored for stored, *_ in loaded}
         if self._stored.method is not None:  # These scales quantize activations.
             names = {name for name in names if not name.endswith("_scale")}

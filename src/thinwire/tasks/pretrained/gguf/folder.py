@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from thinwire.models.tensor_files import layout_of
+from thinwire.models.tensor_files import to_layout
 from thinwire.tasks.pretrained.chats.chat_setup import ChatSetup
 from thinwire.tasks.pretrained.exports import base_files
 from thinwire.tasks.pretrained.exports.trained import TrainedModel
@@ -58,7 +58,7 @@ def write_gguf_folder(
     else:
         path = out / f"adapter-{dtype}.gguf"
         metadata = {"general.type": "adapter", "adapter.type": "lora", "adapter.lora.alpha": alpha}
-        layout = layout_of(factors := dict(iter_lora_factors(trained, model, alpha)))
+        layout = to_layout(factors := dict(iter_lora_factors(trained, model, alpha)))
         tensors, mxfp4 = iter(factors.items()), []
         if default := templates.get("tokenizer.chat_template"):  # llama.cpp takes the base's.
             (out / "chat_template.jinja").write_bytes(default.encode())

@@ -72,7 +72,7 @@ class PreferenceModel(Pretrained):
 
     def freeze_adapted(self, model: nn.Module) -> None:
         """Keep the token rows of a continued adapter, which a few answers would only distort."""
-        for _, layer in token_rows.layers_of(model):
+        for _, layer in token_rows.iter_layers(model):
             layer.token_changes.requires_grad_(False)
 
     def wrap_stage(self, stage: Any) -> None:

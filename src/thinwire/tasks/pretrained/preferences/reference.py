@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 import thinwire as tw
 from thinwire.models import _peft_internals
-from thinwire.models.packing import as_tuple
+from thinwire.models.packing import to_tuple
 from thinwire.pipeline.link.boundary import TensorLayout
 from thinwire.pipeline.plan import exact_or
 from thinwire.utils._torch_internals import own_parameters
@@ -118,8 +118,8 @@ class ReferencePass:
             shifted = list(inputs)
             for index, difference in zip(self._received, tensors[len(inputs) :], strict=True):
                 shifted[index] = (inputs[index].float() + difference).to(inputs[index].dtype)
-            reference = as_tuple(run(*shifted))
-        policy = as_tuple(run(*inputs))
+            reference = to_tuple(run(*shifted))
+        policy = to_tuple(run(*inputs))
         if self._is_last:
             return torch.cat([policy[0], reference[0]])
         differences = [reference[k].float() - policy[k].detach().float() for k in self._sent]

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from thinwire.tools.bench.hosts import Say, limit, start_hosts
-from thinwire.tools.bench.link_command import LinkCommand, Rows, cell, with_speedups
+from thinwire.tools.bench.link_command import LinkCommand, Rows, add_speedups, cell
 from thinwire.tools.bench.option_values import number
 from thinwire.tools.bench.pipeline import shaped
 from thinwire.utils.console.errors import ConfigError
@@ -60,7 +60,7 @@ def run(arguments: Sequence[str]) -> int:
     options = command.options
     layers = number("--layers", options.layers or "16", _MAX_LAYERS)
     rounds = number("--rounds", options.rounds or "5", _MAX_ROUNDS)
-    plans = [_checked(plan) for plan in dict.fromkeys(options.plan or _PLANS)]
+    plans = [_check_plan(plan) for plan in dict.fromkeys(options.plan or _PLANS)]
     if any(command.latencies) and (reason := shaped.why_no_latency()):
         raise ConfigError(f"--latency: packets can't be delayed here: {reason}")
     links = [_link(rate, latency) for latency in command.latencies for rate in command.rates]
@@ -74,7 +74,7 @@ def run(arguments: Sequence[str]) -> int:
     )
 
 
-def _checked(plan: str) -> str:
+def _check_plan(plan: str) -> str:
     from thinwire.data_parallel.exchanges import exchange  # torch takes seconds
 
     try:
@@ -106,7 +106,7 @@ def _measure(
                         turns[plan].append(max(both, key=lambda host: host["exchange_ms"]))
                 link = _link(rate, latency)
                 rows = [{**link, "plan": plan, **_EMPTY, **_medians(turns[plan])} for plan in plans]
-                yield with_speedups(rows), link
+                yield add_speedups(rows), link
 
 
 def _medians(turns: Rows) -> dict[str, float]:

@@ -20,7 +20,7 @@ _ROWS, _POSITIONS = 4, 256
 _STEPS = 20  # for which the built-in GPT is trained first
 
 
-def sizes_of(folder: str) -> dict[str, int]:
+def read_sizes(folder: str) -> dict[str, int]:
     """Return the fields of ``Workload`` that a pretrained model decides. Raises ConfigError."""
     if not (Path(folder) / "config.json").is_file():
         raise ConfigError(f"--model: {folder} is not a folder with a config.json")
@@ -48,12 +48,12 @@ def record(folder: str | None, file: Path) -> None:
     They come from the pretrained model in ``folder``, or else from the built-in GPT.
     """
     text = b"".join(read_documents(None)[0].values())
-    hidden, loss = _of_gpt(text) if folder is None else _of_pretrained(text, folder)
+    hidden, loss = _run_gpt(text) if folder is None else _run_pretrained(text, folder)
     (gradients,) = torch.autograd.grad(loss, hidden)
     save_file({"activations": hidden.detach(), "gradients": gradients.contiguous()}, file)
 
 
-def _of_gpt(text: bytes) -> tuple[Tensor, Tensor]:
+def _run_gpt(text: bytes) -> tuple[Tensor, Tensor]:
     config = ModelConfig(layers=2, context=_POSITIONS)
     first, last = (build_stage(config, index, 2, seed=0) for index in range(2))
     optimizer = torch.optim.AdamW([*first.parameters(), *last.parameters()], lr=3e-3)
@@ -68,7 +68,7 @@ def _of_gpt(text: bytes) -> tuple[Tensor, Tensor]:
     return hidden, loss
 
 
-def _of_pretrained(text: bytes, folder: str) -> tuple[Tensor, Tensor]:
+def _run_pretrained(text: bytes, folder: str) -> tuple[Tensor, Tensor]:
     import transformers
 
     try:

@@ -20,8 +20,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from thinwire.tools.bench.hosts import Ranks, Say, burst_of, start_hosts
-from thinwire.tools.bench.link_command import Rows, with_speedups
+from thinwire.tools.bench.hosts import Ranks, Say, choose_burst, start_hosts
+from thinwire.tools.bench.link_command import Rows, add_speedups
 from thinwire.tools.bench.pipeline import runs, shaped
 from thinwire.tools.bench.pipeline.plans import (
     AUTO,
@@ -193,7 +193,7 @@ class _Session:
         for case in course.cases:
             row = _build_row(rate, self._latency, case) | {"emulated": self._is_emulated}
             rows.append(row | _summarize(trials[case], course.workload) if case in trials else row)
-        return runs.compare_runs(_with_gains(with_speedups(rows)), course.epochs), parts
+        return runs.compare_runs(_add_gains(add_speedups(rows)), course.epochs), parts
 
     def _set_link(self, rate: float, latency: float) -> None:
         """Give every host this bandwidth and latency."""
@@ -203,7 +203,7 @@ class _Session:
         if self._is_emulated:
             self._ranks.tell(do="emulate", rate=rate, latency=latency)
         else:
-            self._network.reshape(rate, burst_of(rate), latency)
+            self._network.reshape(rate, choose_burst(rate), latency)
 
     def _predict(self, parts: dict[str, Any]) -> dict[Case, _Trial]:
         """Measure the link, the stages and the codecs into ``parts``, and simulate every row."""
@@ -337,7 +337,7 @@ def _summarize_epoch(steps: list[_Step], slowdown: float, work: Workload) -> dic
     }
 
 
-def _with_gains(rows: Rows) -> Rows:
+def _add_gains(rows: Rows) -> Rows:
     """Split each row's speed-up over FSDP2 in two factors: what its schedule gains in bfloat16, and
     what its plan gains over that."""
     times = {(row["plan"], row["schedule"]): row["step_ms"] for row in rows}

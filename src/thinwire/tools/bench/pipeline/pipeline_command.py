@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from thinwire.tools.bench.link_command import MIN_RATE, LinkCommand, Rows
-from thinwire.tools.bench.option_values import number, values_of, writable
+from thinwire.tools.bench.option_values import number, parse_list, writable
 from thinwire.tools.bench.pipeline import driver, runs, tables
 from thinwire.tools.bench.pipeline.driver import PipelineBenchmark
 from thinwire.tools.bench.pipeline.plans import (
@@ -198,7 +198,7 @@ def _parse_workload(options: argparse.Namespace) -> Workload:
     from thinwire.tools.bench.pipeline.workload import Workload
 
     if options.model is not None:
-        sizes_of_model = activations.sizes_of(options.model)
+        sizes_of_model = activations.read_sizes(options.model)
         if settings.get("features", sizes_of_model["features"]) != sizes_of_model["features"]:
             raise ConfigError(f"--shape: the model has {sizes_of_model['features']} features")
         settings |= {**sizes_of_model, "model": options.model}
@@ -224,7 +224,7 @@ def _parse_stage(options: argparse.Namespace) -> dict[str, Any]:
     """Return the fields of ``Workload`` that ``--compute`` and ``--shape`` give."""
     settings: dict[str, Any] = {}
     if options.compute is not None:
-        times = values_of("--compute", options.compute, parse_latency)
+        times = parse_list("--compute", options.compute, parse_latency)
         if len(times) != 2 or min(times) <= 0:
             raise ConfigError(f"--compute: '{options.compute}' is not two times; write 6ms,12ms")
         settings |= {"forward": times[0], "backward": times[1]}

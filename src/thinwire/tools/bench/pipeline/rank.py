@@ -24,7 +24,7 @@ from thinwire.tools.bench.hosts import TIMEOUT_S, serve
 from thinwire.tools.bench.pipeline.plans import FSDP, STOCK, Traffic
 from thinwire.tools.bench.pipeline.sharded import sent_by_host, sharded_model
 from thinwire.tools.bench.pipeline.stages import EMBEDDING, StageModule, create_block_weights
-from thinwire.tools.bench.pipeline.workload import Workload, measured
+from thinwire.tools.bench.pipeline.workload import Workload, time_stage
 
 #: Visits of a sample take turns among so many versions of its activations.
 _VERSIONS = 3
@@ -86,7 +86,7 @@ class Host:
     def do_compute(self) -> list[float]:
         """Time a stage while the other hosts do the same."""
         dist.barrier()
-        return list(measured(self.workload))
+        return list(time_stage(self.workload))
 
     def do_coding(self, forward: str, backward: str) -> dict[str, Any] | None:
         """Measure the coding cost of a plan at both ends of a link."""

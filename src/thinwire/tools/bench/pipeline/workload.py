@@ -149,7 +149,7 @@ class Computing(BiasStage):
         return y
 
 
-def measured(workload: Workload) -> tuple[float, float]:
+def time_stage(workload: Workload) -> tuple[float, float]:
     """Measure the seconds that a stage really takes, forward and backward."""
     stage, x = Computing(workload), torch.zeros(workload.shape)
     seconds = []
