@@ -163,7 +163,8 @@ def find_lora_targets(folder: Path) -> str | list[str]:
     from thinwire.tasks.pretrained.adapters import choose_default_targets
 
     config = by_name.build({"model.kind": "causal-lm", "lora.rank": 16, "lora.alpha": 32.0})
-    targets = choose_default_targets(load_model(folder), config).targets
+    accepted = choose_default_targets(load_model(folder), config)
+    targets = accepted.targets if accepted else "all-linear"
     return targets if targets == "all-linear" else targets.split(",")
 
 

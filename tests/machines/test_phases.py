@@ -17,6 +17,9 @@ SPY = """
 import os
 from pathlib import Path
 
+import peft
+import transformers
+
 import thinwire as tw
 from thinwire.launch.local import worker
 from thinwire.planning.measure import survey
@@ -39,6 +42,8 @@ def spy(owner, name, described):
 spy(ChatTemplate, "tokenize_with_mask", lambda template, messages: messages)
 spy(worker, "_set_up_rank", lambda *_: os.getpid())
 spy(survey, "time_blocks", lambda *_: "time_blocks")
+spy(transformers.PreTrainedModel, "post_init", lambda model: type(model).__name__)
+spy(peft, "get_peft_model", lambda *_: "adapters")
 """
 FINETUNE = ["finetune", "base", "chats.jsonl", "--out=run", "--steps=2", "--device=cpu"]
 MEETING = ["--nodes=2", "--parallel.data=2", "--address=127.0.0.1"]
@@ -46,8 +51,8 @@ CHATS = 48
 CHECKED = 32  # So many are tokenized once more, to compare them with their prompts.
 
 
-def prepare(home):
-    saved.save(home / "base", num_hidden_layers=1)
+def prepare(home, blocks=1):
+    saved.save(home / "base", num_hidden_layers=blocks)
     saved.chats(home / "chats.jsonl", CHATS)
     (home / "spy.py").write_text(SPY)
     return len({*(home / "chats.jsonl").read_text().splitlines()})
@@ -81,6 +86,28 @@ def test_a_single_device_is_not_timed_and_shows_examples_without_tokenizing_agai
     assert noted(tmp_path, "tokenize_with_mask").total() == distinct
     assert [*noted(tmp_path, "_set_up_rank").values()] == [2]
     assert json.loads((tmp_path / "run/summary.json").read_text())["examples"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["--arrange=all", "--parallel.pipeline=2"],
+        ["--arrange=none"],
+        ["--arrange=all", "--parallel.pipeline=2", "--lora.targets=q_proj", "--model.dtype=nf4"],
+    ],
+    ids=["arranged", "not arranged", "given targets"],
+)
+def test_the_starter_builds_the_model_only_a_few_times(tmp_path, words):
+    home = tmp_path / "first"
+    prepare(home, blocks=2)
+    options = "--nodes=2", MEETING[-1], "--plugin=spy.py", "--train.examples=0"
+    with Cluster(tmp_path) as cluster:
+        first = cluster.typed("first", *FINETUNE, *options, *words)
+        cluster.completes(first, cluster.typed("second", "join", f"127.0.0.1:{cluster.port}"))
+    assert max(noted(home, "post_init").values()) <= 10
+    # It gets adapters to check them, to plan, to train and to export.
+    assert noted(home, "get_peft_model").total() == 4
 
 
 @pytest.mark.long

@@ -23,12 +23,12 @@ from thinwire.launch.messages import notify
 from thinwire.planning.resolve import consistency, device, spec_checks
 from thinwire.planning.resolve.machine import check_machine
 from thinwire.planning.resolve.resolve import Launcher, resolve
+from thinwire.tasks.base import Data, Undivided, share_models
 from thinwire.utils import broken_packages
 from thinwire.utils.console.screen import console, waiting
 from thinwire.utils.errors import DataError, is_caused_by
 
 if TYPE_CHECKING:
-    from thinwire.tasks.base import Data
     from thinwire.train.jobs.arrange import Arrangement
 
 
@@ -91,11 +91,12 @@ def check_inputs(config: Config, scratch: Path) -> Config:
     from thinwire.tasks.registry import task_of
 
     config, data = _load_data(config.draft(), scratch, False, lambda line: None)
-    task_of(config).build_model(config, data)
+    task_of(config).check_model(config, data)
     # A machine in another time zone would write another date into the chats.
     return pin_chat_settings(config, data)
 
 
+@share_models()
 def resolve_plan(
     config: ResolvedConfig,
     scratch: Path,
@@ -188,7 +189,6 @@ def _load_data(
 ) -> tuple[Config, Data]:
     """Load the data. A model that can't be cut becomes a replica in each process of a new run."""
     from thinwire.planning.resolve.placement import to_data_parallel
-    from thinwire.tasks.base import Undivided
     from thinwire.tasks.registry import task_of
 
     try:

@@ -7,8 +7,10 @@ here imports torch before data are read.
 
 from __future__ import annotations
 
+import contextlib
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextvars import ContextVar
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
@@ -176,6 +178,23 @@ class ShardedLayer(NamedTuple):
     layer: nn.Linear
     dim: int
     fused: int = 1
+
+
+#: The models that have been built within ``share_models``, by the settings in which they differ.
+SHARED_MODELS: ContextVar[dict[Any, Any]] = ContextVar("shared models")
+
+
+@contextlib.contextmanager
+def share_models() -> Iterator[None]:
+    """Let the plans for one run cut the same pretrained model, instead of building one for each.
+
+    These models have their layers in common, so none of them may be loaded or trained.
+    """
+    token = SHARED_MODELS.set(SHARED_MODELS.get({}))
+    try:
+        yield
+    finally:
+        SHARED_MODELS.reset(token)
 
 
 def filter_cross_rank_ties(config: Config, ties: Sequence[TiedParameter]) -> list[TiedParameter]:
@@ -518,6 +537,10 @@ class Task(ABC):
     def explain_scores(self, scores: Mapping[str, float], samples: int) -> str | None:
         """Return a sentence on what the scores of so many samples mean, if they need one."""
         return None
+
+    def check_model(self, config: Config, data: Data) -> None:
+        """Refuse settings with which the model can't be built."""
+        self.build_model(config, data)
 
     def build_model_before_data(self, config: Config) -> Model | None:
         """Return the run's model if its weights are known without the data."""

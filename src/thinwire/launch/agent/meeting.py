@@ -46,6 +46,7 @@ from thinwire.network.tls.tickets import Way
 from thinwire.planning.arrange.layout import GivenLayout, Rearranging, read_layout
 from thinwire.planning.resolve import consistency, device
 from thinwire.planning.resolve.resolve import Launcher, resolve
+from thinwire.tasks.base import share_models
 from thinwire.utils.console.screen import console, waiting
 from thinwire.utils.console.streams import lasting
 from thinwire.utils.console.words import counted, shell_line
@@ -508,6 +509,7 @@ def _build_offer(
     ), stages
 
 
+@share_models()
 def _collect_inputs(config: Config, request: StartRequest) -> dict[str, Any]:
     """Read the data and list the files; returns fields of ``RunOffer``, the ``stages`` that are
     sent, and the ``download`` that can begin at once."""

@@ -24,6 +24,7 @@ from thinwire.launch.script import rank as script
 from thinwire.models.files import Files
 from thinwire.models.stored_weights import HAS_OWN_HEAD
 from thinwire.planning.measure import survey
+from thinwire.tasks.base import share_models
 from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint.stop import Stop, Stopped
 from thinwire.utils.console import status_line
@@ -151,10 +152,11 @@ def _dispatch_job(
     scratch = Path(job.scratch or worker_dir)
     request = from_json(job.request)
     if isinstance(request, ArrangeRequest):
-        chosen = worker.arrange_machines(resolved, context, request, scratch)
-        if chosen is not None:
-            arrangement = preparing.finalize_arrangement(chosen, request, scratch)
-            write_json(worker_dir / workers.ARRANGED, arrangement)
+        with share_models():
+            chosen = worker.arrange_machines(resolved, context, request, scratch)
+            if chosen is not None:
+                arrangement = preparing.finalize_arrangement(chosen, request, scratch)
+                write_json(worker_dir / workers.ARRANGED, arrangement)
         return
     folder = None if job.folder is None else Path(job.folder)
     # Under thinwire start, each machine has made its run folder beforehand.

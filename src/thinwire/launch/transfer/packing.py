@@ -37,6 +37,7 @@ from thinwire.models.files import Files, NoWeights, Partial, open_tensors, read,
 from thinwire.models.holding import Holding
 from thinwire.models.quantized import GROUPS, empty_parts, encode
 from thinwire.models.stored_weights import StoredWeights, plain_name, untie_as_stored
+from thinwire.tasks.pretrained.facts import load_facts
 from thinwire.tasks.pretrained.model import Pretrained, build_meta_model, quantization_args
 from thinwire.tasks.registry import task_of
 from thinwire.train.place import RankPlace
@@ -60,7 +61,7 @@ class TensorEntry(NamedTuple):
 def has_untied_head(config: Config) -> bool:
     """Return whether a run unties the head of its model, which only all shards together tell."""
     may_untie = switches(config.data.rules).unties_stored_head
-    if not may_untie or is_kept(config.model.source):
+    if not may_untie or is_kept(config.model.source) or not load_facts(config).has_ties:
         return False
     try:
         return untie_as_stored(build_meta_model(config), Files(config.model.source))

@@ -10,10 +10,6 @@ from typing import Any, NamedTuple
 
 import thinwire as tw
 from thinwire.config.config import BY_EPOCHS, BY_FORWARD, Config, ConfigError
-from thinwire.models import find_adapter
-from thinwire.models.shells import edit_copy
-from thinwire.models.tables import find_token_tables
-from thinwire.models.tracing.watched import Watched
 from thinwire.planning.arithmetic import choose_arithmetic
 from thinwire.planning.arrange.candidates import Candidate, Constraints
 from thinwire.planning.arrange.search import EXACT, Search
@@ -24,6 +20,7 @@ from thinwire.planning.estimate.work import ModelWorkload, estimate_work, make_p
 from thinwire.planning.resolve import budgets
 from thinwire.planning.resolve.choosing import choose_defaults, should_cache
 from thinwire.tasks.base import Data, Model
+from thinwire.tasks.pretrained.facts import load_facts
 from thinwire.tasks.registry import task_of
 from thinwire.utils.console.errors import DoesNotFitError
 from thinwire.utils.console.words import counted, format_microbatches, listed
@@ -84,7 +81,8 @@ def fit_to_memory(
     *trials, last = itertools.product(variants, dtypes)
     if trials:
         # Describing a large model takes seconds, which a hopeless trial is not worth.
-        frozen, on_experts = _count_parameters(config)
+        facts = load_facts(config)
+        on_experts = facts.expert_lora_parameters * (config.lora.rank or 0)
         capacity = sum(site.memory for site in sites.sites)
         adapters = {}
         if fewer_targets:
@@ -92,7 +90,8 @@ def fit_to_memory(
         trials = [
             (variant, dtype)
             for variant, dtype in trials
-            if frozen * _WEIGHT_BYTES[dtype] + adapters.get(variant.lora, 0) <= capacity
+            if facts.device_parameters * _WEIGHT_BYTES[dtype] + adapters.get(variant.lora, 0)
+            <= capacity
         ]
     tried = []
     for variant, dtype in (*trials, last):
@@ -182,21 +181,6 @@ def replace_lora_targets(config: Config, targets: str) -> Config:
     """Return the settings with adapters on other layers."""
     lora = dataclasses.replace(config.lora, targets=targets)
     return dataclasses.replace(config.draft(), lora=lora)
-
-
-def _count_parameters(config: Config) -> tuple[int, int]:
-    """Return a lower bound of the parameters on a LoRA run's devices, and those of the adapters on
-    experts."""
-    from thinwire.tasks.pretrained.adapters import count_expert_lora_params
-    from thinwire.tasks.pretrained.model import build_meta_model
-
-    model = build_meta_model(config)
-    adapter = find_adapter(model)
-    towers = adapter.towers(model) if isinstance(adapter, Watched) else []  # No stage has them.
-    held = edit_copy(model, dict.fromkeys(towers))
-    tables = {table.weight for table in find_token_tables(model)}  # They may stay in RAM.
-    count = sum(x.numel() for x in held.parameters() if x not in tables)
-    return count, count_expert_lora_params(held, config.lora.rank or 0)
 
 
 def _find_closest_candidate(fit: SizedRun, sites: Sites, fixed: Constraints) -> Candidate | None:

@@ -22,12 +22,8 @@ from thinwire.planning.resolve.batch_size import MIN_STEPS, OpenBatch, choose_ev
 from thinwire.planning.resolve.resolve import Launcher, resolve
 from thinwire.tasks.batches import spaced_indices
 from thinwire.tasks.pretrained import continued_adapter, texts
-from thinwire.tasks.pretrained.adapters import (
-    attention_targets,
-    choose_default_targets,
-    count_expert_lora_params,
-)
-from thinwire.tasks.pretrained.model import build_meta_model, load_hf_config
+from thinwire.tasks.pretrained.facts import load_facts
+from thinwire.tasks.pretrained.model import load_hf_config
 from thinwire.tasks.pretrained.preferences.tokens import encode_pair
 from thinwire.tasks.pretrained.samples import round_to_bucket
 from thinwire.tasks.pretrained.task import CausalTask
@@ -89,7 +85,7 @@ def choose_preset(
         defaults |= _choose_dtypes(config)
     target_lines = []
     if rank and not explicit.keys() & {"lora.targets", "lora.adapter", "lora.layout"}:
-        target_lines = _set_default_targets(config, is_arranged, defaults)
+        target_lines = _set_default_targets(config, is_arranged, defaults, scratch)
     token_lines = []
     classes: Sequence[str] = ()
     if config.train.dpo:
@@ -166,22 +162,26 @@ def _describe_tuning_method(config: Config, settings: Mapping[str, Any]) -> str:
     )
 
 
-def _set_default_targets(config: Config, is_arranged: bool, defaults: Values) -> list[str]:
+def _set_default_targets(
+    config: Config, is_arranged: bool, defaults: Values, scratch: Path | None
+) -> list[str]:
     """Choose the layers to adapt, and return lines on those that are left out.
 
     Adapters on experts may be too large. If the run is arranged, the layers to adapt instead are
     stored under ``FEWER_TARGETS``, and the arrangement decides by the machines and their links.
     """
-    model = build_meta_model(config)
-    accepted = choose_default_targets(model, config)
+    facts = load_facts(config, scratch, try_lora=True)
+    accepted = facts.default_targets
+    if accepted is None:
+        return []
     defaults["lora.targets"] = accepted.targets
-    targets = attention_targets(model)
+    targets = facts.attention_targets
     if not accepted.adapts_experts or not targets:
         return accepted.notes
     if is_arranged:
         defaults[FEWER_TARGETS] = targets
         return accepted.notes
-    count = count_expert_lora_params(model, config.lora.rank or 0)
+    count = facts.expert_lora_parameters * (config.lora.rank or 0)
     if count <= _MAX_EXPERT_VALUES:
         return accepted.notes
     defaults["lora.targets"] = targets

@@ -58,7 +58,8 @@ def add_adapters(model: Any, config: Config, adds_new_layers: bool = True) -> An
     trains_new = adds_new_layers and switches(config.data.rules).trains_new_layers
     new = find_new_layers(model, config) if trains_new else ()
     if defaults_to_all_linear(model, config):
-        lora = dataclasses.replace(lora, targets=choose_default_targets(model, config).targets)
+        accepted = choose_default_targets(model, config)
+        lora = dataclasses.replace(lora, targets=accepted.targets if accepted else _ALL_LINEAR)
     return _add_lora(model, lora, config.data.rules, new)
 
 
@@ -135,8 +136,11 @@ def defaults_to_all_linear(model: Any, config: Config) -> bool:
     return _resolve_targets(model, None, config.data.rules) == [_ALL_LINEAR]
 
 
-def choose_default_targets(model: Any, config: Config) -> DefaultTargets:
-    """Find out on a shallow copy of ``model`` which of its linear layers PEFT can adapt."""
+def choose_default_targets(model: Any, config: Config) -> DefaultTargets | None:
+    """Find out on a shallow copy of ``model`` which of its linear layers PEFT can adapt.
+
+    Returns None if it refuses all of them for another reason, which the run will report.
+    """
     shallow = _copy_distinct_blocks(model)
 
     def try_targets(targets: str) -> Any:
@@ -154,8 +158,8 @@ def choose_default_targets(model: Any, config: Config) -> DefaultTargets:
         refused = [name for name in names if try_targets(name) is None]
         targets = ",".join(name for name in names if name not in refused)
         adapted = try_targets(targets) if targets else None
-        if adapted is None:  # The targets are not the cause, which the run will report.
-            return DefaultTargets(_ALL_LINEAR, adapts_experts=False, notes=[])
+        if adapted is None:
+            return None
         if refused:
             notes.append(
                 f"adapters: none on {', '.join(refused)}, which PEFT refuses in this model"
@@ -230,12 +234,6 @@ def attention_targets(model: nn.Module) -> str:
         else:
             outside.add(last)
     return ",".join(name for name in inside if name not in outside and not name.isdecimal())
-
-
-def count_expert_lora_params(model: nn.Module, rank: int) -> int:
-    """Return a lower bound on the number of LoRA parameters on a model's fused experts."""
-    stacks = (x for name, x in model.named_parameters() if is_expert_stack(name, x))
-    return rank * sum(len(x) * sum(x.shape[1:]) for x in stacks)
 
 
 def is_within_layers(name: str, layers: Iterable[str]) -> bool:

@@ -21,11 +21,14 @@ _FLATTENED_BY_NAME = frozenset(
 
 def choose_flattening(stage: Any, config: Config, context: int, is_traced: bool) -> Flattening:
     """Return how the stages of a run's causal model flatten texts of up to ``context`` tokens."""
+    from thinwire.tasks.pretrained.facts import load_facts  # which builds a model
+
     hf_config = stage.model_config
     is_tried = switches(config.data.rules).flattens_by_trial
-    if not is_tried and hf_config.model_type not in _FLATTENED_BY_NAME:
+    is_allowed = is_tried or hf_config.model_type in _FLATTENED_BY_NAME
+    if not (is_allowed and stage.model_part.can_flatten):
         return Flattening()
-    flattening: Flattening = stage.flattening
+    flattening = load_facts(config).flattening
     if is_tried and flattening.packs and not switches(config.data.rules).flattens_despite_routers:
         flattening = try_flattening(stage.whole_class, hf_config, with_router_loss=True)
     if flattening.mixers and config.train.compile is not None:

@@ -28,11 +28,12 @@ class ImageClassifier(TextClassifier):
     def load_data(self, config: Config, cache_dir: Path | None = None) -> Data:
         from thinwire.models.model_inputs import make_example
         from thinwire.tasks.pretrained.image_model import preprocess_images, read_image_size
-        from thinwire.tasks.pretrained.model import build_cuttable_model
+        from thinwire.tasks.pretrained.model import load_hf_config
         from thinwire.tasks.vision import images
 
-        model = build_cuttable_model(config)
-        example = make_example(model.main_input_name, model.config)
+        facts = self.load_facts(config, cache_dir)
+        facts.check_stages(config)
+        example = make_example(facts.input_name, load_hf_config(config))
         size = config.data.size or read_image_size(config.model.source, example.shape[-1])
         dataset = images.load_images(dataclasses.replace(config.data, size=size))
         return preprocess_images(dataset, config.model.source)

@@ -51,11 +51,11 @@ from thinwire.models.tracing.watched import Watched
 from thinwire.pipeline import stages_of_rank
 from thinwire.tasks import cuts
 from thinwire.tasks.base import (
+    SHARED_MODELS,
     ActivationBytes,
     MicrobatchSpec,
     Model,
     TiedParameter,
-    Undivided,
     filter_cross_rank_ties,
     is_averaging_weights,
 )
@@ -174,25 +174,11 @@ def _check_kind(kind: str, hf_config: Any) -> None:
         raise ValueError(f"it is a {name}; set --model.kind {' or '.join(fitting)}")
 
 
-def build_cuttable_model(config: Config) -> Any:
-    """Return the model of ``build_meta_model`` if it has a block for each stage.
-
-    Raises ``Undivided`` if it has a single block, and otherwise ConfigError if it has too few.
-    """
-    model = build_meta_model(config)
-    blocks = find_adapter(model).pieces(model)
-    if blocks == 1 < config.num_stages:
-        raise Undivided(
-            f"{config.model.path} can't be cut{find_adapter(model).limit}",
-            f"--nproc 1, or replicas by --parallel.data {config.processes} "
-            f"--nproc {config.processes}",
-        )
-    if config.num_stages > blocks:
-        raise ConfigError(
-            f"{counted(config.num_stages, 'stage')} but {config.model.path} has {blocks} blocks: a "
-            "stage needs a block; lower --nproc or --pipeline.stages"
-        )
-    return model
+def drop_towers(model: Any) -> tuple[Any, list[str]]:
+    """Return a view of a model without its encoders for images or sound, and their names."""
+    adapter = find_adapter(model)
+    towers = adapter.towers(model) if isinstance(adapter, Watched) else []
+    return edit_copy(model, dict.fromkeys(towers)) if towers else model, towers
 
 
 def untie_head(model: Any, config: Config) -> None:
@@ -230,6 +216,10 @@ def wrap_model_errors(source: str) -> Iterator[None]:
         raise ConfigError(f"--model.path {source}: {one_line(error)}") from None
 
 
+def _has_checkpointing(config: Config) -> bool:
+    return bool(config.train.recompute or config.train.offload or config.train.recompute_above)
+
+
 def _checkpoint_activations(model: Any, config: Config) -> None:
     """Keep only the inputs of blocks for the backward pass, in RAM if the run asks for that."""
     enable = getattr(model, "activation_checkpointing_enable", model.gradient_checkpointing_enable)
@@ -251,11 +241,8 @@ def _prepare_lora(model: Any, config: Config, adds_new_layers: bool) -> Any:
         keep_masters(model)
     if lora.tokens is None:
         return peft_model
-    if lora.rank is None:
-        raise ConfigError("--lora.tokens needs --lora.rank; without it, all weights are trained")
-    ids = lora.token_ids
     try:
-        token_rows.add(model, ids, with_embedding=not config.train.frozen)
+        token_rows.add(model, lora.token_ids, with_embedding=not config.train.frozen)
     except ValueError as error:
         raise ConfigError(f"--lora.tokens {lora.tokens}: {error}") from None
     return peft_model
@@ -287,21 +274,15 @@ class Pretrained(Model):
         self, config: Config, context: int, classes: Sequence[str], source: str | None = None
     ) -> None:
         self.config, self.context, self.classes = config, context, classes
-        model = build_meta_model(config, classes, source, self.example_input())
-        untie_head(model, config)
+        shared = SHARED_MODELS.get({})
+        # Activation checkpointing changes a plan only by giving gradients to frozen first blocks.
+        may_freeze = bool(config.train.frozen) or config.lora.targets != "all-linear"
+        key = config.model, config.lora, may_freeze and _has_checkpointing(config)
+        if key not in shared:
+            shared[key] = self._build_module(source)
+        self.module, self.towers = shared[key]
+        model = get_base(self.module)
         adapter = find_adapter(model)
-        #: The encoders for images or sound, which no stage has.
-        self.towers = adapter.towers(model) if isinstance(adapter, Watched) else []
-        for name in self.towers:
-            model.get_submodule(name).requires_grad_(False)
-        self._freeze_blocks(model)
-        if config.train.recompute or config.train.offload or config.train.recompute_above:
-            _checkpoint_activations(model, config)
-        if alpha := config.train.neftune_noise_alpha:
-            reader = model.get_encoder() if model.config.is_encoder_decoder else model
-            add_noise = functools.partial(_add_neftune_noise, alpha)
-            reader.get_input_embeddings().register_forward_hook(add_noise)
-        self.module = _prepare_lora(model, config, adds_new_layers=source is None)
         self.freeze_adapted(model)
         if isinstance(adapter, Watched) and _splits_per_layer_embeddings(config):
             adapter = adapter.split_per_layer_embeddings(model)
@@ -318,14 +299,16 @@ class Pretrained(Model):
         is_causal = KINDS[config.model.kind] == CAUSAL
         self.is_by_position = is_causal and all(layout.input == 0 for layout in layouts)
         self._flattening = Flattening()
-        if self.is_by_position:
+        # A model with another source is exported or generates, and neither flattens texts.
+        if self.is_by_position and source is None:
             is_traced = isinstance(adapter, Watched)
             self._flattening = choose_flattening(self.stages[0], config, context, is_traced)
         for stage in self.stages:
             stage.flattening = self._flattening
         self.can_pack = self.is_by_position and all(stage.packs for stage in self.stages)
         self._shorter: dict[int, Pretrained] = {}
-        self.is_stochastic = config.model.dropout > 0 or config.lora.dropout > 0 or bool(alpha)
+        noises = config.model.dropout, config.lora.dropout, config.train.neftune_noise_alpha
+        self.is_stochastic = any(noises)
         # Each copy of a prefix would draw its own noise.
         is_exact = self._flattening.shares_prefixes and not self.is_stochastic
         self.shares_prefixes = config.may_share_prefixes and is_exact
@@ -336,6 +319,23 @@ class Pretrained(Model):
             for name, t in stage.named_tensors().items()
             if isinstance(t, nn.Parameter)
         }
+
+    def _build_module(self, source: str | None) -> tuple[Any, list[str]]:
+        """Return the whole model with its adapters, and its towers, which no stage has."""
+        config = self.config
+        model = build_meta_model(config, self.classes, source, self.example_input())
+        untie_head(model, config)
+        _, towers = drop_towers(model)
+        for name in towers:
+            model.get_submodule(name).requires_grad_(False)
+        self._freeze_blocks(model)
+        if _has_checkpointing(config):
+            _checkpoint_activations(model, config)
+        if alpha := config.train.neftune_noise_alpha:
+            reader = model.get_encoder() if model.config.is_encoder_decoder else model
+            add_noise = functools.partial(_add_neftune_noise, alpha)
+            reader.get_input_embeddings().register_forward_hook(add_noise)
+        return _prepare_lora(model, config, adds_new_layers=source is None), towers
 
     def _check_ties(self) -> None:
         """Refuse local steps if a weight that is trained has copies on several ranks."""
@@ -492,7 +492,7 @@ class Pretrained(Model):
                     keep_in_ram(stage, in_ram)
                     stage.to(device)
                 return stages
-            forms = *quantization_args(config), narrows_tables(config), offloads
+            forms = *quantization_args(config), self._narrows_tables, offloads
             materialise(stages, model, files, device, config.train.seed, *forms)
         for stage in stages:
             stage.train()
@@ -501,7 +501,7 @@ class Pretrained(Model):
     def build_dummy_stage(self, index: int, device: torch.device) -> Any:
         stage: Any = self.stages[index]
         if device.type != "meta":
-            forms = *quantization_args(self.config), narrows_tables(self.config)
+            forms = *quantization_args(self.config), self._narrows_tables
             stage = improvise(stage, get_base(self.module), device, *forms)
         return stage.train()
 
@@ -527,7 +527,11 @@ class Pretrained(Model):
 
     @functools.cached_property
     def _weight_sizes(self) -> WeightSizes:
-        return WeightSizes(get_base(self.module), self.config)
+        return WeightSizes(get_base(self.module), self.config, self._narrows_tables)
+
+    @functools.cached_property
+    def _narrows_tables(self) -> bool:
+        return narrows_tables(self.config)
 
     def estimate_activations(self, index: int, load: MicrobatchSpec) -> ActivationBytes:
         load = load._replace(positions=load.positions or self.context)

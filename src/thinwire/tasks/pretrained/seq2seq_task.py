@@ -21,10 +21,11 @@ class Seq2Seq(CausalTask):
 
     def load_data(self, config: Config, cache_dir: Path | None = None) -> Data:
         from thinwire.tasks.pretrained import pairs
-        from thinwire.tasks.pretrained.model import build_cuttable_model
+        from thinwire.tasks.pretrained.model import build_meta_model
 
-        model = build_cuttable_model(config)
-        return pairs.load_pairs(config, model, self.max_positions(model.config))
+        facts = self.load_facts(config, cache_dir)
+        facts.check_stages(config)
+        return pairs.load_pairs(config, build_meta_model(config), facts.positions)
 
     def build_splits(self, config: Config, data: Data) -> Splits:
         from thinwire.tasks.batches import Splits
@@ -44,8 +45,6 @@ class Seq2Seq(CausalTask):
         return PretrainedSeq2Seq(config, data.widths)
 
     def build_generation(self, config: Config, folder: Path) -> GenerationSetup:
-        from thinwire.tasks.pretrained.model import build_meta_model
         from thinwire.tasks.pretrained.seq2seq_model import Seq2SeqGeneration
 
-        limit = self.max_positions(build_meta_model(config).config)
-        return Seq2SeqGeneration(config, folder, limit)
+        return Seq2SeqGeneration(config, folder, self.load_facts(config).positions)

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
     import thinwire as tw
     from thinwire.tasks.batches import Splits
+    from thinwire.tasks.pretrained.facts import ModelFacts
     from thinwire.tasks.pretrained.model import Pretrained
     from thinwire.tasks.pretrained.tokens import Tokenizer
 
@@ -69,6 +70,10 @@ class CausalTask(Task):
             raise ConfigError(
                 f"model.kind {config.model.kind} needs texts; name them with --data.path"
             )
+        if config.lora.rank is None and config.lora.tokens is not None:
+            raise ConfigError(
+                "--lora.tokens needs --lora.rank; without it, all weights are trained"
+            )
         if config.lora.rank is None and config.model.dtype != "float32":
             advice = "train adapters beside them with --lora.rank 8, or leave --model.dtype out"
             if config.train.precision in ("auto", "fp32"):
@@ -82,12 +87,14 @@ class CausalTask(Task):
         if (old := describe_outdated()) is not None:
             raise ConfigError(old)
 
-    def count_blocks(self, config: Config) -> int:
-        from thinwire.models import find_adapter
-        from thinwire.tasks.pretrained.model import build_meta_model
+    def load_facts(self, config: Config, cache_dir: Path | None = None) -> ModelFacts:
+        """Return the facts of the run's model. Unlike this file, they need torch."""
+        from thinwire.tasks.pretrained.facts import load_facts
 
-        model = build_meta_model(config)
-        return find_adapter(model).pieces(model)
+        return load_facts(config, cache_dir)
+
+    def count_blocks(self, config: Config) -> int:
+        return self.load_facts(config).blocks
 
     def check_stages(self, config: Config) -> None:
         """Do nothing; ``load_data`` checks the stages once the model is known."""
@@ -102,25 +109,23 @@ class CausalTask(Task):
         self, config: Config, cache_dir: Path | None, tokenizer: Tokenizer | None
     ) -> Data:
         """Tokenize the data, unless another process has cached the tokens in ``cache_dir``."""
-        from thinwire.models.model_inputs import pools_last_token
         from thinwire.tasks.pretrained import outline, texts
         from thinwire.tasks.pretrained.large import StoredSplit
-        from thinwire.tasks.pretrained.model import build_cuttable_model
+        from thinwire.tasks.pretrained.model import load_hf_config
 
+        facts = self.load_facts(config, cache_dir)
+        facts.check_stages(config)
         cache = None if cache_dir is None else cache_dir / f"tokens-{_token_cache_key(config)}"
         if cache is not None and cache.exists():
-            if config.num_stages > 1:  # They may have been made for another number.
-                build_cuttable_model(config)
             return outline.from_bytes(cache.read_bytes())
-        model = build_cuttable_model(config)
-        text_config = model.config.get_text_config()
-        classes = self.model_classes(config, model.config)
-        vocab_size = getattr(text_config, "vocab_size", None)
+        hf_config = load_hf_config(config)
+        classes = self.model_classes(config, hf_config)
         pad_id = None
-        if pools_last_token(model) and switches(config.data.rules).pools_by_pad_token:
-            pad_id = text_config.pad_token_id
-        limit = self.max_positions(model.config)
-        data = texts.load_texts(config, limit, classes, vocab_size, cache_dir, pad_id, tokenizer)
+        if facts.pools_last_token and switches(config.data.rules).pools_by_pad_token:
+            pad_id = hf_config.get_text_config().pad_token_id
+        data = texts.load_texts(
+            config, facts.positions, classes, facts.vocab_size, cache_dir, pad_id, tokenizer
+        )
         if cache is not None and not isinstance(data.train, StoredSplit):
             # The rename is atomic, so no other process reads half a file.
             temporary = cache.with_name(f"{cache.name}-{os.getpid()}")
@@ -142,6 +147,14 @@ class CausalTask(Task):
             return NO_LIMIT
         shifted = config.model_type in ("roberta", "xlm-roberta")
         return limit - (config.pad_token_id + 1 if shifted else 0)
+
+    def check_model(self, config: Config, data: Data) -> None:
+        tried = self.load_facts(config).default_targets
+        lora = config.lora
+        # PEFT takes seconds for a large model, and need not accept the same adapters twice.
+        if tried and tried.targets == lora.targets and not lora.modules_to_save:
+            config = dataclasses.replace(config, lora=dataclasses.replace(lora, rank=None))
+        self.build_model(config, data)
 
     def model_classes(self, config: Config, hf_config: Any) -> list[str] | None:
         """Return the classes that the model has already."""
@@ -233,27 +246,26 @@ class CausalTask(Task):
         lines = []
         if adapters.defaults_to_all_linear(get_base(model.module), config):
             plain = build_meta_model(config, model.classes, example=model.example_input())
-            lines += adapters.choose_default_targets(plain, config).notes
+            accepted = adapters.choose_default_targets(plain, config)
+            assert accepted is not None  # The model has these adapters.
+            lines += accepted.notes
         if device.type == "cuda" and (kernels := describe_kernels(model.module)):
             lines.append(kernels)
         return lines
 
     def build_model_before_data(self, config: Config) -> Model | None:
-        from thinwire.tasks.pretrained.model import load_hf_config
         from thinwire.tasks.pretrained.texts import resolve_context
 
         with contextlib.suppress(ConfigError):  # which loading the data reports
             if KINDS[config.model.kind] == CAUSAL:
-                limit = self.max_positions(load_hf_config(config))
+                limit = self.load_facts(config).positions
                 return self.make_model(config, resolve_context(config, limit, config.data.pack), ())
         return None
 
     def build_generation(self, config: Config, folder: Path) -> GenerationSetup:
         from thinwire.tasks.pretrained.generation import PretrainedGeneration
-        from thinwire.tasks.pretrained.model import build_meta_model
 
-        limit = self.max_positions(build_meta_model(config).config)
-        return PretrainedGeneration(config, folder, limit)
+        return PretrainedGeneration(config, folder, self.load_facts(config).positions)
 
     def save_base_files(self, config: Config, data: Data, folder: Path) -> None:
         from thinwire.tasks.pretrained.exports.kept_files import save_base_files

@@ -62,12 +62,8 @@ def find_untrained_tokens(config: Config, tokenizer: Tokenizer, tokens: Tokens) 
     added = tokenizer.hf.added_tokens_decoder
     model = build_meta_model(config)
     untie_head(model, config)
-    lora = config.lora
-    # PEFT takes seconds for a large model, and its "all-linear" leaves the head out.
-    if lora.targets != "all-linear" or lora.modules_to_save or lora.layout:
-        add_adapters(model, config)
     head = model.get_output_embeddings()
-    if not isinstance(head, nn.Linear):  # PEFT has wrapped it.
+    if not isinstance(head, nn.Linear):
         return {}
     ids = [token for token in counted.unique().tolist() if token in added]
     ids = [token for token in ids if token < head.out_features]  # Others are refused later.
@@ -75,6 +71,14 @@ def find_untrained_tokens(config: Config, tokenizer: Tokenizer, tokens: Tokens) 
     if stored is None:
         return {}
     are_untrained = _untrained_mask(stored, ids)
+    lora = config.lora
+    # PEFT takes seconds for a large model, and its "all-linear" leaves the head out.
+    if are_untrained.any() and (
+        lora.targets != "all-linear" or lora.modules_to_save or lora.layout
+    ):
+        add_adapters(model, config)
+    if model.get_output_embeddings() is not head:  # PEFT has wrapped it.
+        return {}
     return {token: added[token].content for token in torch.tensor(ids)[are_untrained].tolist()}
 
 

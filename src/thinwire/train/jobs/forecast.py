@@ -20,13 +20,14 @@ from thinwire.planning.estimate.card_times import estimate_block_times
 from thinwire.planning.measure.absent import Copies, DataSheets
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.planning.threads import count_idle_threads
-from thinwire.tasks.base import Data
+from thinwire.tasks.base import Data, share_models
 from thinwire.tasks.cuts import stage_blocks
 from thinwire.tasks.registry import task_of
 from thinwire.train.jobs.arrange import Choice, search_arrangement
 from thinwire.utils.console.screen import console
 
 
+@share_models()
 def forecast_run(request: ArrangeRequest, surveyor: Copies, scratch: Path) -> dict[str, Any]:
     """Return the plan of a run as JSON values; see docs/reference/planning.md.
 

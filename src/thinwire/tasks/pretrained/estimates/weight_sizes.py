@@ -33,7 +33,7 @@ def offloads_tables(config: Config) -> bool:
 class WeightSizes:
     """The bytes that the weights of ``model`` take in a run, for the stages of one process."""
 
-    def __init__(self, model: nn.Module, config: Config) -> None:
+    def __init__(self, model: nn.Module, config: Config, narrows: bool) -> None:
         tensors = {name: x.to("meta") for name, x in model.state_dict().items()}
         form = config.model.dtype
         self._sizes = {name: float(x.nbytes) for name, x in tensors.items()}
@@ -44,7 +44,7 @@ class WeightSizes:
                 parts = empty_parts(tensors[name].shape, form)
                 self._sizes[name] = sum(x.nbytes for x in parts.values())
         if config.has_bf16_vocab:
-            for name in vocabulary_matrices(model, narrows_tables(config)):
+            for name in vocabulary_matrices(model, narrows):
                 self._sizes[name] = 2 * tensors[name].numel()
         self._tensors = tensors
         self._tables = table_weights(model)

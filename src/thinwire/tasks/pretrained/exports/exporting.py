@@ -15,7 +15,7 @@ import torch
 from safetensors.torch import load, save, save_file
 from torch import Tensor
 
-from thinwire.config.config import CAUSAL, KINDS, QUANTIZED, Config, ConfigError
+from thinwire.config.config import CAUSAL, KINDS, QUANTIZED, SEQ2SEQ, Config, ConfigError
 from thinwire.config.requests import Reason
 from thinwire.config.spelling import BACKUP, BASE_ROWS
 from thinwire.config.stored_settings import KEPT
@@ -252,9 +252,11 @@ def _write_model(
 
 def _write_adapter(config: Config, weights: Mapping[str, Tensor], folder: Path, out: Path) -> None:
     source, base = _export_config_source(config, folder), Files(config.model.source)
-    model = build_meta_model(config, source=config_source(config, folder))
     name = str(Path(base.source).absolute()) if Path(base.source).is_dir() else base.source
     revision = base.revision
+    model: Any = None
+    if KINDS[config.model.kind] not in (CAUSAL, SEQ2SEQ):  # Only a classifier changes its base.
+        model = build_meta_model(config, source=config_source(config, folder))
     if classifies(model) and not is_base_readable(base):
         _print_note(f"{base.source} can't be read; load the base with the adapter's config.json")
         dtype = torch.float32 if read_quantization(Files(source)) is None else None
@@ -287,14 +289,12 @@ def _write_adapter(config: Config, weights: Mapping[str, Tensor], folder: Path, 
         tensors |= {f"{PEFT_PREFIX}{layer}{ROWS_SUFFIX}": x for layer, x in rows.items()}
         save_file(tensors, out / ADAPTER_FILE, metadata={"format": "pt"})
     base_files.copy_processor_files(source, out)
-    obstacles = _list_vllm_obstacles(peft_model.active_peft_config, weights)
-    if obstacles and KINDS[config.model.kind] == CAUSAL:
-        command = shell_line("thinwire", "export", str(folder), "--to", "hf")
-        _print_note(f"the adapter has {listed(obstacles)}, so merge it for vLLM: {command}")
+    if KINDS[config.model.kind] == CAUSAL:
+        _note_vllm_obstacles(peft_model.active_peft_config, weights, folder)
 
 
-def _list_vllm_obstacles(settings: Any, weights: Mapping[str, Tensor]) -> list[str]:
-    """Return the features of an adapter that vLLM refuses, or applies only to some families."""
+def _note_vllm_obstacles(settings: Any, weights: Mapping[str, Tensor], folder: Path) -> None:
+    """Name the features of an adapter that vLLM refuses, or applies only to some families."""
     features = {
         "trained token rows": settings.trainable_token_indices,
         "layers that were trained whole": _modules_to_save_names(weights),
@@ -305,7 +305,10 @@ def _list_vllm_obstacles(settings: Any, weights: Mapping[str, Tensor]) -> list[s
         # vLLM computes one scale from the rank and alpha of the whole adapter.
         "several ranks or scales": settings.rank_pattern or settings.alpha_pattern,
     }
-    return [name for name, is_present in features.items() if is_present]
+    obstacles = [name for name, is_present in features.items() if is_present]
+    if obstacles:
+        command = shell_line("thinwire", "export", str(folder), "--to", "hf")
+        _print_note(f"the adapter has {listed(obstacles)}, so merge it for vLLM: {command}")
 
 
 def _needs_own_base(trained: Any, base: Any) -> bool:

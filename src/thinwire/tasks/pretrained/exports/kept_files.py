@@ -33,7 +33,9 @@ def save_base_files(
         base_files.copy_processor_files(source, staging)
         trained = load_hf_config(config, classes, source)
         if KINDS[config.model.kind] == CAUSAL:
-            untie_head(model := build_meta_model(config), config)
+            # Some constructors draw random numbers, on which the dropout of stored runs depends.
+            model = build_meta_model(config)
+            untie_head(model, config)
             trained = model.config
         base_files.copy_config(source, trained, staging)
         if KINDS[config.model.kind] == CLASSIFIER:
