@@ -259,7 +259,7 @@ def _whole_entry(section: Section) -> bytes:
 def entry(section: Section, payload_nbytes: int) -> bytes:
     """A section's part of the table, up to its state; the payload need not be there yet."""
     stateful = section.versions is not None
-    fixed, described = _encode_description(section.codec, section.dtype, section.shape)
+    fixed, described = _describe(section.codec, section.dtype, section.shape)
     header = _SECTION.pack(
         section.tensor,
         section.kind | (_STATEFUL if stateful else 0) | (_PREDICTED if section.predicted else 0),
@@ -282,9 +282,7 @@ def state(keys: int, versions: Sequence[int]) -> bytes:
 
 
 @functools.lru_cache(maxsize=1024)
-def _encode_description(
-    codec: str, dtype: torch.dtype, shape: tuple[int, ...]
-) -> tuple[int, bytes]:
+def _describe(codec: str, dtype: torch.dtype, shape: tuple[int, ...]) -> tuple[int, bytes]:
     """Return the dtype's code, and the codec's name and the shape as bytes. They are cached because
     every step needs the same ones."""
     if dtype not in _DTYPE_CODES or len(shape) > _MAX_DIMS:

@@ -11,7 +11,7 @@ import pytest
 from thinwire.cli.train import read_arguments
 from thinwire.config import by_name, config, quantities, spelling
 from thinwire.config.config import Config, ConfigError
-from thinwire.config.quantities import parse_link_latency, parse_link_rate
+from thinwire.config.quantities import get_latency, get_rate
 from thinwire.planning.resolve import consistency, replication, spec_checks
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.tasks.gpt import memory
@@ -177,8 +177,8 @@ def test_a_file_says_what_the_same_words_say_on_the_command_line(
     config = read_arguments([str(file)])
     assert (config.out, config.train.steps, config.train.compile) == (None, None, None)
     assert config.train.epochs == 7
-    assert parse_link_rate(config.link) == 2e8
-    assert parse_link_latency(config.link) == pytest.approx(200e-6)
+    assert get_rate(config.link) == 2e8
+    assert get_latency(config.link) == pytest.approx(200e-6)
     assert (config.ref.budget, config.pipeline.deadline) == ("2G", 90.0)
 
 
@@ -358,17 +358,17 @@ def test_rates_and_latencies_are_read_in_their_usual_spellings() -> None:
     def link(rate: str, latency: str = "5ms") -> config.LinkConfig:
         return config.LinkConfig(rate=rate, latency=latency)
 
-    assert quantities.parse_link_rate(link("100mbit")) == 100e6
-    assert quantities.parse_link_rate(link("30m")) == 30e6
-    assert quantities.parse_link_rate(link("1gbit")) == 1e9
-    assert quantities.parse_link_rate(link("300 Mbit/s")) == 300e6
-    assert quantities.parse_link_rate(link("none")) is None
-    assert quantities.parse_link_latency(link("1gbit", "0.03s")) == 0.03
-    assert quantities.parse_link_latency(link("1gbit", "none")) == 0.0
+    assert quantities.get_rate(link("100mbit")) == 100e6
+    assert quantities.get_rate(link("30m")) == 30e6
+    assert quantities.get_rate(link("1gbit")) == 1e9
+    assert quantities.get_rate(link("300 Mbit/s")) == 300e6
+    assert quantities.get_rate(link("none")) is None
+    assert quantities.get_latency(link("1gbit", "0.03s")) == 0.03
+    assert quantities.get_latency(link("1gbit", "none")) == 0.0
 
 
 def test_a_bare_link_has_no_emulated_latency() -> None:
-    assert quantities.parse_link_latency(config.LinkConfig(rate="none", latency="5ms")) == 0.0
+    assert quantities.get_latency(config.LinkConfig(rate="none", latency="5ms")) == 0.0
 
 
 def test_a_run_folder_with_content_is_refused(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from thinwire.config import adapter_config, by_name, foreign, spelling
 from thinwire.config.by_name import Setting
 from thinwire.config.config import ConfigError, Typed
 from thinwire.config.model_kind import pin_commit
-from thinwire.config.traffic import normalize_codecs
+from thinwire.config.traffic import unify_names
 from thinwire.utils.console.errors import UnknownOptionError
 from thinwire.utils.console.parser import Parser
 from thinwire.utils.console.screen import console, say, waiting
@@ -116,7 +116,7 @@ def parse_settings(
         )
     if "link.rate" in values:
         values["link.rate"] = Typed(values["link.rate"])
-    return path, normalize_codecs(values), extra_values
+    return path, unify_names(values), extra_values
 
 
 def split_operands(

@@ -24,7 +24,7 @@ from thinwire.config.config import (
 )
 from thinwire.config.field import Bounds
 from thinwire.config.model_kind import detect_kind, get_model_source
-from thinwire.config.traffic import TRAFFIC, normalize_codecs
+from thinwire.config.traffic import TRAFFIC, unify_names
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.spec import nearest
 
@@ -133,7 +133,7 @@ def list_shared(config: Config) -> list[tuple[Setting, Any]]:
 
 def build(values: Mapping[str, Any]) -> Config:
     """The configuration with the given dotted settings, and the others as they suit these."""
-    given = normalize_codecs(values)
+    given = unify_names(values)
     if given.get("train.optimizer", "").lower() in (BY_TASK, "adamw", "sgd"):  # AdamW, as well
         given["train.optimizer"] = given["train.optimizer"].lower()
     if given.get("train.optimizer") == BY_TASK:

@@ -36,9 +36,7 @@ def inline_template(config: Config) -> Config:
 def read(value: str) -> str:
     """Return the template that a value of the setting stands for. Raises ConfigError."""
     return (
-        value
-        if _is_jinja(value)
-        else read_template(Path(value).expanduser(), "--data.chat-template")
+        value if _is_jinja(value) else read_file(Path(value).expanduser(), "--data.chat-template")
     )
 
 
@@ -76,7 +74,7 @@ def _parse_value(text: str) -> Any:
         return text
 
 
-def read_template(path: Path, option: str) -> str:
+def read_file(path: Path, option: str) -> str:
     """Return the template in a Jinja file, or in the ``chat_template`` of a JSON file.
 
     Raises:

@@ -10,7 +10,7 @@ from thinwire.utils.console.words import one_line
 from thinwire.utils.units import parse_bytes, parse_latency, parse_rate
 
 
-def parse_link_rate(link: LinkConfig) -> float | None:
+def get_rate(link: LinkConfig) -> float | None:
     """The emulated rate in bit/s, None for the bare link; raises ConfigError."""
     try:
         return parse_rate(link.rate)
@@ -18,13 +18,13 @@ def parse_link_rate(link: LinkConfig) -> float | None:
         raise ConfigError(f"link.rate: {one_line(error)}") from None
 
 
-def parse_link_latency(link: LinkConfig) -> float:
+def get_latency(link: LinkConfig) -> float:
     """The emulated one-way latency in seconds, 0 on the bare link; raises ConfigError."""
     try:
         latency = parse_latency(link.latency)
     except ValueError as error:
         raise ConfigError(f"link.latency: {one_line(error)}") from None
-    return 0.0 if parse_link_rate(link) is None else latency
+    return 0.0 if get_rate(link) is None else latency
 
 
 def parse_size(text: str, name: str) -> int:
@@ -38,13 +38,13 @@ def parse_size(text: str, name: str) -> int:
     return int(size)
 
 
-def parse_min_bytes(config: Config) -> int:
+def get_min_bytes(config: Config) -> int:
     """The size below which messages are not compressed; raises ConfigError."""
     text = config.traffic.min_bytes
     return parse_size(f"{text}b" if text.isdecimal() else text, "--plan.traffic.min_bytes")
 
 
-def parse_link_ports(link: LinkConfig) -> range | None:
+def get_ports(link: LinkConfig) -> range | None:
     """The ports that may be listened at; None: any."""
     if link.ports is None:
         return None

@@ -18,7 +18,7 @@ from typing import Any
 
 from thinwire.config.by_name import Setting, iter_settings, list_stored_settings
 from thinwire.config.config import Config, ConfigError
-from thinwire.config.traffic import TRAFFIC, normalize_codecs
+from thinwire.config.traffic import TRAFFIC, unify_names
 from thinwire.utils.console.words import one_line, typed
 from thinwire.utils.spec import nearest
 from thinwire.utils.units import parse_duration
@@ -116,9 +116,7 @@ def convert_values(values: Mapping[str, Any], path: Path) -> dict[str, Any]:
     for name in values:
         if name not in setting_of:
             raise ConfigError(f"{path}: unknown setting '{name}'{nearest(name, setting_of)}")
-    return normalize_codecs(
-        {name: _from_toml(setting_of[name], v, path) for name, v in values.items()}
-    )
+    return unify_names({name: _from_toml(setting_of[name], v, path) for name, v in values.items()})
 
 
 def _from_toml(setting: Setting, value: Any, path: Path) -> Any:

@@ -52,7 +52,7 @@ class TrafficConfig:
     min_bytes: str = setting("0", "Messages below this size, such as 64kb, are not compressed")
 
 
-def normalize_codecs(given: Mapping[str, Any]) -> dict[str, Any]:
+def unify_names(given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings of one file or command line with each codec under a single name, so that
     later ones replace it whichever name they use."""
     values, codecs = dict(given), {}

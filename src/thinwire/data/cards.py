@@ -29,7 +29,7 @@ def _read_header(folder: Path) -> str:
     return ""
 
 
-def declares_splits(folder: Path) -> bool:
+def has_splits(folder: Path) -> bool:
     """Return whether ``folder`` says which files its splits have."""
     return bool(find_split_cards(folder))
 
@@ -122,7 +122,7 @@ def _show(names: Collection[str]) -> str:
     return ", ".join(list(names)[:8]) + (", …" if len(names) > 8 else "")
 
 
-def choose_splits(
+def pick_splits(
     name: str, found: Mapping[str, Collection[object]], spec: str | None, validating: bool
 ) -> dict[str, Part]:
     """Return the splits of ``found`` that are read, each with what it is used for.

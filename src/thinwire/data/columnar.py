@@ -68,7 +68,7 @@ def read(file: File, head: bytes, restores_values: bool = False) -> Table:
                     number += 1
                     yield f"row {number}", row
 
-    classes, item_classes = _read_classes(known), _read_classes(known, in_lists=True)
+    classes, item_classes = _get_labels(known), _get_labels(known, in_lists=True)
     return Table(file.name, form, columns, rows, classes=classes, item_classes=item_classes)
 
 
@@ -100,9 +100,7 @@ def _decode_texts(batch: Any) -> Any:
     return batch
 
 
-def _read_classes(
-    metadata: dict[bytes, bytes], in_lists: bool = False
-) -> dict[str, tuple[str, ...]]:
+def _get_labels(metadata: dict[bytes, bytes], in_lists: bool = False) -> dict[str, tuple[str, ...]]:
     """The names of numbered classes, which the datasets library stores beside the columns."""
     try:
         features = json.loads(metadata.get(b"huggingface", b"{}"))["info"]["features"]

@@ -242,9 +242,7 @@ def match_shape(names: Sequence[str], row: Mapping[str, Any], wanted: Wanted) ->
     return None
 
 
-def find_class_column(
-    names: Sequence[str], rows: Rows, label: str | None, where: str
-) -> str | None:
+def find_label(names: Sequence[str], rows: Rows, label: str | None, where: str) -> str | None:
     """Return the column with the class, or None if no column has classes.
 
     It is ``label`` if that is given, else a column with a usual name, else the only one with few
@@ -254,7 +252,7 @@ def find_class_column(
     return finder.find_label() or finder.guess_label(())
 
 
-def find_split_column(names: Sequence[str], rows: Rows) -> str | None:
+def find_split(names: Sequence[str], rows: Rows) -> str | None:
     """Return the column that names the split of each row, or None."""
     return _Finder(names, rows, Wanted(), "").find_split(())
 
@@ -343,14 +341,14 @@ class _Finder:
             if (ones := self._select({chosen})) and (others := self._select({rejected})):
                 return ones[0], others[0]
         for name in self._select({"output"}):  # LLaMA-Factory used to list both answers there.
-            values = self._get_values(name)
+            values = self._collect(name)
             if values and all(_are_texts(value) and len(value) == 2 for value in values):
                 return name, name
         return None
 
     def _find_pair_prompts(self) -> list[str]:
         """The column of a pair's prompt and those of its context; none if the answers have it."""
-        usual = [name for name in self._select(column_names.PROMPTS) if self._get_values(name)]
+        usual = [name for name in self._select(column_names.PROMPTS) if self._collect(name)]
         prompts = [name for name in usual if fold_name(name) == "prompt"]
         # A conversation that ends with an answer is a copy of the chosen one.
         prompts = prompts or [
@@ -369,7 +367,7 @@ class _Finder:
     def _explain_no_pairs(self) -> DataError:
         has_answers = self._select(column_names.ANSWERS | column_names.CHATS)
         for name in self._select(column_names.GOOD) if has_answers else ():
-            ratings = [parse_flag(value) for value in self._get_values(name)]
+            ratings = [parse_flag(value) for value in self._collect(name)]
             if ratings and None not in ratings:
                 return DataError(
                     f"{self.where}: '{name}' rates single answers, as for KTO, which is not built; "
@@ -411,16 +409,12 @@ class _Finder:
         """Add the columns that say more about answers, and refuse data that can't be learned."""
         if found.label is not None and not self.wanted.has_classes:
             if self.wanted.labelled:
-                labels.check_classes(
-                    self._get_values(found.label), f"{self.where}: '{found.label}'"
-                )
-            elif labels.are_scores(self._get_values(found.label)):
+                labels.check_classes(self._collect(found.label), f"{self.where}: '{found.label}'")
+            elif labels.are_scores(self._collect(found.label)):
                 return dataclasses.replace(found, label=None, scores=found.label)
         if found.kind in ("text", "pair") or self.wanted.labelled:
             return found
-        others = {
-            n: fold_name(n) for n in self.names if n not in found.used and self._get_values(n)
-        }
+        others = {n: fold_name(n) for n in self.names if n not in found.used and self._collect(n)}
         self._check_media(found)
         answers = [name for name, called in others.items() if called in column_names.ANSWERS]
         if found.kind == "messages" and len(answers) == 1:
@@ -435,7 +429,7 @@ class _Finder:
     def _check_media(self, found: Columns) -> None:
         """Refuse conversations with images or sound, unless the user has named the columns."""
         for name in self._select(column_names.MEDIA):
-            has_media = name not in found.used and any(map(_is_medium, self._get_values(name)))
+            has_media = name not in found.used and any(map(_is_medium, self._collect(name)))
             if has_media and not self.wanted.text:
                 columns = ",".join([*found.text, *filter(None, [found.answer])])
                 raise DataError(
@@ -445,7 +439,7 @@ class _Finder:
 
     def _is_flag(self, name: str, found: Columns) -> bool:
         """Whether a column is mostly true or false; 0 and 1 count in the columns of TRL's KTO."""
-        values = self._get_values(name)
+        values = self._collect(name)
         is_kto = found.answer == "completion" or fold_name(name) != "label"
         if is_kto and all(parse_flag(value) is not None for value in values):
             return True
@@ -503,7 +497,7 @@ class _Finder:
     def find_sure_label(self, used: Collection[str | None]) -> str | None:
         """The only column with few different values, some of which come again, and no gap."""
         found = [name for name in self.names if name not in used and self._has_classes(name)]
-        values = self._get_values(found[0]) if len(found) == 1 else []
+        values = self._collect(found[0]) if len(found) == 1 else []
         return found[0] if len({*values}) < len(values) == len(self.rows) else None
 
     def find_split(self, used: Collection[str | None]) -> str | None:
@@ -633,10 +627,10 @@ class _Finder:
         """Whether a column is written into the question."""
         if not switches(self.wanted.rules).reads_structured_cells:
             return self._has_texts(name)
-        values = map(conversations.parse_cell, self._get_values(prompt))
+        values = map(conversations.parse_cell, self._collect(prompt))
         decoded = (conversations.decode_messages(x, self.wanted.rules) for x in values)
         is_chat = any(map(conversations.are_messages, decoded))
-        return bool(self._get_values(name)) and not is_chat
+        return bool(self._collect(name)) and not is_chat
 
     def _find_pair(self) -> tuple[str, str] | None:
         """Columns for question and answer whose names mean that only together."""
@@ -660,7 +654,7 @@ class _Finder:
         """Whether some conversation in a column ends with a message of the assistant."""
         rules = rules_for_finding_chats(self.wanted.rules)
         # A malformed conversation is reported with its line when its row is read.
-        chats = [x for x in self._get_values(chat) if conversations.is_conversation(x, rules)]
+        chats = [x for x in self._collect(chat) if conversations.is_conversation(x, rules)]
         last = [conversations.read(value, rules)[-1]["role"] for value in chats]
         return conversations.ASSISTANT in last
 
@@ -687,11 +681,11 @@ class _Finder:
     def _check_nested(self, candidates: Sequence[str], are_sentences: bool) -> None:
         """Refuse a table that has more text in lists and objects than in its plain columns."""
         nested = [
-            n for n in self.names if any(isinstance(x, list | dict) for x in self._get_values(n))
+            n for n in self.names if any(isinstance(x, list | dict) for x in self._collect(n))
         ]
         if are_sentences:  # Beside them, a list of texts is keywords or the like.
-            nested = [n for n in nested if not all(map(_are_texts, self._get_values(n)))]
-        sizes = {name: _count_chars(self._get_values(name)) for name in (*candidates, *nested)}
+            nested = [n for n in nested if not all(map(_are_texts, self._collect(n)))]
+        sizes = {name: _count_chars(self._collect(name)) for name in (*candidates, *nested)}
         if nested and sizes[most := max(sizes, key=sizes.__getitem__)] and most in nested:
             raise NestedError(
                 f"{self.where}: the texts are nested in '{most}', in an unknown form; save "
@@ -705,32 +699,32 @@ class _Finder:
     def _plain(self) -> dict[str, str]:
         return {name: fold_name(name) for name in self.names}
 
-    def _get_values(self, name: str) -> list[Any]:
+    def _collect(self, name: str) -> list[Any]:
         """Return the non-empty values of a column."""
         return [row[name] for row in self.rows if row.get(name) not in (None, "")]
 
     def _has_texts(self, name: str) -> bool:
-        values = self._get_values(name)
+        values = self._collect(name)
         texts = [value for value in values if isinstance(value, str)]
         worded = sum(any(map(str.isalpha, text)) for text in texts)  # in a .csv numbers are texts
         return len(texts) == len(values) < 2 * worded
 
     def _has_sentences(self, name: str) -> bool:
         """Whether most of its texts have several words, and are not always the same."""
-        values = self._get_values(name)
+        values = self._collect(name)
         long = sum(map(_is_sentence, values))
         return 2 * long > len(values) and 5 * len(set(values)) > len(values)
 
     def _are_all_sentences(self, name: str) -> bool:
         """Whether there is hardly a value twice, and most have several words: no classes. Of the
         answers in a pair of columns some may have one."""
-        values = self._get_values(name)
+        values = self._collect(name)
         long = sum(isinstance(value, str) and _is_sentence(value) for value in values)
         least = 0 if name in (self._find_pair() or ()) else len(values) // 2
         return long > least and 4 * len(set(map(str, values))) > 3 * len(values)
 
     def _has_classes(self, name: str) -> bool:
-        values = self._get_values(name)
+        values = self._collect(name)
         if not values or not all(isinstance(value, str | int) for value in values):
             return False
         distinct = len(set(values))
@@ -738,7 +732,7 @@ class _Finder:
 
     def _is_chat(self, name: str) -> bool:
         """Return whether a column is meant to hold conversations, even if they are malformed."""
-        values = self._get_values(name)
+        values = self._collect(name)
         texts = [value for value in values if isinstance(value, str)]
         others = [value for value in values if not isinstance(value, str)]
         return (
@@ -752,7 +746,7 @@ class _Finder:
 
     def _holds_conversations(self, name: str) -> bool:
         rules = self.wanted.rules
-        values = self._get_values(name)
+        values = self._collect(name)
         if switches(rules).reads_structured_cells:
             values = [value for value in values if value]
         return bool(values) and all(conversations.is_conversation(x, rules) for x in values)

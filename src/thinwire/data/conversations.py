@@ -465,15 +465,13 @@ def _read_calls(calls: Any, rules: int) -> list[Any]:
         if switches(rules).converts_tool_forms and key is not None:
             function["arguments"] = function.pop(key)
         if isinstance(function.get("arguments"), str):
-            function["arguments"] = _decode_arguments(
-                function["arguments"], function["name"], rules
-            )
+            function["arguments"] = _parse_arguments(function["arguments"], function["name"], rules)
         outer = {k: v for k, v in call.items() if k == "id" and v is not None}
         found.append({**outer, "type": "function", "function": function})
     return found
 
 
-def _decode_arguments(text: str, name: str, rules: int) -> Any:
+def _parse_arguments(text: str, name: str, rules: int) -> Any:
     """Decode the arguments of a call, which some files have encoded as JSON more than once."""
     try:
         value = _parse_literal(text) if text.strip() else {}
@@ -481,5 +479,5 @@ def _decode_arguments(text: str, name: str, rules: int) -> Any:
         raise ValueError(f"has a call of {name} whose arguments are not JSON") from None
     decodes_again = switches(rules).converts_tool_forms
     if decodes_again and isinstance(value, str) and value.lstrip()[:1] in ("", "{", "[", '"'):
-        return _decode_arguments(value, name, rules)
+        return _parse_arguments(value, name, rules)
     return value

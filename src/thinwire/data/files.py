@@ -167,11 +167,11 @@ def find(
     ``path``: a file, a folder with all below it, a pattern, the id of a data set on the hub, or
     several of these with commas between them; where the whole text is the name of something,
     that is meant. ``packed``: look into archives and compressed files that are in a folder too.
-    Of a data set that has splits, only those are found that ``cards.choose_splits`` takes.
+    Of a data set that has splits, only those are found that ``cards.pick_splits`` takes.
     """
     seen: set[object] = set()
-    for entry in parse_entries(path, rules):
-        for file in _find_matches(entry, left_out, rules, validating):
+    for entry in parse_path(path, rules):
+        for file in _expand(entry, left_out, rules, validating):
             for inner in _unpack(file, left_out, 0) if packed or file.named else [file]:
                 name = inner.name
                 if switches(rules).reads_files_once:
@@ -191,11 +191,7 @@ def find(
 
 def estimate_size(path: str, rules: int = RULES, validating: bool = False) -> int:
     """About how many bytes the files that ``path`` stands for have when they are unpacked."""
-    found = (
-        f
-        for e in parse_entries(path, rules)
-        for f in _find_matches(e, LeftOver(), rules, validating)
-    )
+    found = (f for e in parse_path(path, rules) for f in _expand(e, LeftOver(), rules, validating))
     paths = [one.path for one in found if one.path is not None]
     if switches(rules).measures_unpacked_size:
         return sum(map(_estimate_unpacked, paths))
@@ -221,7 +217,7 @@ def _estimate_unpacked(path: Path) -> int:
     return path.stat().st_size
 
 
-def parse_entries(path: str, rules: int = RULES) -> list[Entry]:
+def parse_path(path: str, rules: int = RULES) -> list[Entry]:
     """Return the entries of a data path; a name that exists is never taken apart at , or #."""
     if _is_there((whole := _parse_entry(path, rules)).place) and "," not in whole.suffix:
         return [whole]
@@ -263,17 +259,17 @@ def _parse_entry(text: str, rules: int) -> Entry:
     return Entry(place, None, spec)
 
 
-def strip_to_roots(path: str, rules: int = RULES) -> str:
+def get_roots(path: str, rules: int = RULES) -> str:
     """Return ``path`` as the names of its files begin, for ``places.split_below``."""
     if not switches(rules).reads_cards:
         return path
-    places = (entry.place.removeprefix("hf://datasets/") for entry in parse_entries(path))
+    places = (entry.place.removeprefix("hf://datasets/") for entry in parse_path(path))
     return ",".join(Path(place).expanduser().as_posix() for place in places)
 
 
 def to_absolute(path: str, rules: int = RULES) -> str:
     """Return ``path`` with its files and folders named so that any working folder finds them."""
-    found = parse_entries(path, rules)
+    found = parse_path(path, rules)
     # In a list, a name with commas is recognized only without a split behind it.
     is_ambiguous = "," in str(Path.cwd()) and any(entry.suffix for entry in found)
     if len(found) > 1 and (not switches(rules).reads_cards or is_ambiguous):
@@ -286,7 +282,7 @@ def to_absolute(path: str, rules: int = RULES) -> str:
 
 def check(path: str) -> None:
     """Raises DataError where ``path`` names something that is not there; the hub is not asked."""
-    for place, _, _ in parse_entries(path):
+    for place, _, _ in parse_path(path):
         if not glob.has_magic(place) and not hub.is_id(place) and not _is_there(place):
             raise DataError(f"there is no {place}")
 
@@ -296,14 +292,10 @@ def _is_there(part: str) -> bool:
     return os.path.exists(os.path.expanduser(Path(part)))  # noqa: PTH110, PTH111
 
 
-def _find_matches(entry: Entry, left_out: LeftOver, rules: int, validating: bool) -> Iterator[File]:
+def _expand(entry: Entry, left_out: LeftOver, rules: int, validating: bool) -> Iterator[File]:
     """The files on disk that an entry stands for, archives among them."""
     part, path = entry.place, Path(entry.place).expanduser()
-    if (
-        switches(rules).reads_cards
-        and path.is_dir()
-        and (entry.suffix or cards.declares_splits(path))
-    ):
+    if switches(rules).reads_cards and path.is_dir() and (entry.suffix or cards.has_splits(path)):
         found = cards.find_splits(part, path, entry.config)
         yield from _iter_splits(path.as_posix(), path, found, entry, left_out, validating)
         return
@@ -327,7 +319,7 @@ def _find_matches(entry: Entry, left_out: LeftOver, rules: int, validating: bool
         raise DataError(f"no file matches {part}")
     for root in roots:
         if root.is_dir():
-            yield from _walk_folder(root, left_out)
+            yield from _walk(root, left_out)
         else:
             yield _make_file(root, root.as_posix(), named=root == path)
 
@@ -342,7 +334,7 @@ def _iter_splits(
 ) -> Iterator[File]:
     """Yield the files of the splits that are read, and name the splits that nobody asked for."""
     shown = entry.place + entry._replace(spec=None).suffix
-    chosen = cards.choose_splits(shown, splits, entry.spec, validating)
+    chosen = cards.pick_splits(shown, splits, entry.spec, validating)
     for split in () if entry.spec or validating else splits:
         if split not in chosen:
             why = "is not train, validation or test" if splits[split] else "has no files"
@@ -365,7 +357,7 @@ def _make_file(path: Path, name: str, named: bool = False) -> File:
     return File(name, lambda: path.open("rb"), path, named, origin=origin, sources=sources)
 
 
-def _walk_folder(root: Path, left_out: LeftOver) -> Iterator[File]:
+def _walk(root: Path, left_out: LeftOver) -> Iterator[File]:
     """The files in a folder and in those in it; of the hub's cache, those with their names."""
     if (root / "blobs").is_dir() and (root / "snapshots").is_dir():
         root /= "snapshots"
@@ -388,11 +380,7 @@ def _walk_folder(root: Path, left_out: LeftOver) -> Iterator[File]:
 
 def list_data_files(root: Path) -> list[Path]:
     """Return the data files of a file or folder, without the files that systems leave there."""
-    return (
-        [file.path for file in _walk_folder(root, LeftOver()) if file.path]
-        if root.is_dir()
-        else [root]
-    )
+    return [file.path for file in _walk(root, LeftOver()) if file.path] if root.is_dir() else [root]
 
 
 def _explain_litter(parts: tuple[str, ...]) -> str | None:

@@ -60,7 +60,7 @@ def is_id(path: str) -> bool:
 def fetch(
     path: str, spec: str | None = None, validating: bool = False, rules: int = RULES
 ) -> Fetched:
-    """Fetch the files of the splits that ``cards.choose_splits`` takes for these arguments.
+    """Fetch the files of the splits that ``cards.pick_splits`` takes for these arguments.
 
     Raises DataError where they can't be had, or ``path`` names several data sets, as one for each
     language.
@@ -195,14 +195,12 @@ def _fetch_files(
                 (outline / file).touch()
             name, files = f"{name}/{below}".rstrip("/"), [f.removeprefix(below) for f in files]
             found = cards.find_splits(name, outline / below, config)
-            if not cards.declares_splits(outline / below):
+            if not cards.has_splits(outline / below):
                 found = _infer_splits(name, found, spec, validating)
                 used = {file for some in (found or {"": files}).values() for file in some}
                 unused = [file for file in files if file not in used]
     if found is not None:
-        wanted = cards.choose_splits(
-            f"{name}/{config}" if config else name, found, spec, validating
-        )
+        wanted = cards.pick_splits(f"{name}/{config}" if config else name, found, spec, validating)
         files = [file for split in wanted for file in found[split]]
     folder = repository.download([below + file for file in files]) / below
     return Fetched(name, folder, files, config, found, tuple(unused), card is None)

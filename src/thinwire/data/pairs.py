@@ -18,7 +18,7 @@ _USUAL = (
 )
 
 
-def spread_translations(table: Table, text: str | None) -> Table:
+def spread_languages(table: Table, text: str | None) -> Table:
     """``table``; the texts in a column of translations, which are an object by languages, have
     columns of their own: ``source`` and ``target``, or by their languages where ``text`` names
     these."""

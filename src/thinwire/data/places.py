@@ -47,12 +47,12 @@ def _mark_splits(places: Sequence[tuple[str, ...]], rules: int) -> list[list[Par
     return [[parts[place[:depth]][name] for depth, name in enumerate(place)] for place in places]
 
 
-def find_table_splits(places: Sequence[tuple[str, ...]], rules: int = RULES) -> list[Part | None]:
+def assign_tables(places: Sequence[tuple[str, ...]], rules: int = RULES) -> list[Part | None]:
     """Return the split that each table's name gives, or else the nearest folder that names one."""
     return [next(filter(None, reversed(marks)), None) for marks in _mark_splits(places, rules)]
 
 
-def find_text_splits(places: Sequence[tuple[str, ...]], rules: int = RULES) -> list[Part | None]:
+def assign_texts(places: Sequence[tuple[str, ...]], rules: int = RULES) -> list[Part | None]:
     """Return the split of each text.
 
     Folders decide if one of them is the training split. File names decide if each names a split, or
@@ -83,7 +83,7 @@ def find_text_classes(
     """
     if exact:
         return [place[0] if len(place) > 1 else None for place in places]
-    parts = find_text_splits(places, rules)
+    parts = assign_texts(places, rules)
     has_parts = any(part is not None for part in parts)
     folders = [
         [name for name in place[:-1] if not (has_parts and find_split(name))] for place in places

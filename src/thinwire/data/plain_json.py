@@ -13,15 +13,7 @@ from thinwire.data import conversations, plain_csv
 from thinwire.data.conversations import ASSISTANT, USER
 from thinwire.data.record import Record
 from thinwire.data.rows import BETWEEN, Field, RowReader, Sample
-from thinwire.data.stored import (
-    APART,
-    LONG,
-    PLAIN_EXCHANGE,
-    PLAIN_MESSAGES,
-    TEXT,
-    Writer,
-    unpack_chat,
-)
+from thinwire.data.stored import APART, LONG, PLAIN_EXCHANGE, PLAIN_MESSAGES, TEXT, Writer, unpack
 
 
 class _Unusual(Exception):
@@ -94,7 +86,7 @@ def _copy(rows: Any, first: int, reader: RowReader, writer: Writer) -> None:
             rows[name]
         )
     for role, (count, row, place) in (roles or {}).items():
-        example = unpack_chat(contents[row].as_py())
+        example = unpack(contents[row].as_py())
         field = Field("content", example, place, f"{path} line {first + row}", False)
         reader.account.fields.setdefault((role, "content", True), field).count += count
 

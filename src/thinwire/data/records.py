@@ -33,15 +33,7 @@ from thinwire.data.rows import Field, RowReader, Sample, is_filled
 from thinwire.data.rules import switches
 from thinwire.data.splits import PARTS, Part, find_plain_split, find_split
 from thinwire.data.stored import StoredRecords, Writer
-from thinwire.data.table import (
-    Contents,
-    Document,
-    LeftOut,
-    Span,
-    Table,
-    count_by_reason,
-    unite_sets,
-)
+from thinwire.data.table import Contents, Document, LeftOut, Span, Table, count_causes, unite_sets
 from thinwire.utils.console.words import Detail
 from thinwire.utils.errors import DataError
 
@@ -108,7 +100,7 @@ class Records:
     @property
     def skipped(self) -> dict[str, int]:
         """How many things were left out, by the reason."""
-        return count_by_reason(self.left_out)
+        return count_causes(self.left_out)
 
 
 def load(
@@ -194,7 +186,7 @@ class _Reader:
             return contents
         every: Sequence[Table | Document] = contents.tables or contents.documents
         parts = self._find_splits(path, contents)
-        if len(files.parse_entries(path)) == 1 and {*parts} > {"train"}:
+        if len(files.parse_path(path)) == 1 and {*parts} > {"train"}:
             taken = "validation" if "validation" in parts else "test"
             every = [
                 dataclasses.replace(one, split="train")
@@ -217,12 +209,10 @@ class _Reader:
     def _find_splits(self, path: str, contents: Contents) -> list[Part]:
         """Return the split of each table, or of each text if there are no tables. A file that was
         named itself is trained on, whatever its name."""
-        rules, root = self._wanted.rules, files.strip_to_roots(path, self._wanted.rules)
+        rules, root = self._wanted.rules, files.get_roots(path, self._wanted.rules)
         every: Sequence[Table | Document] = contents.tables or contents.documents
         below = [places.split_below(one.path, root) for one in every]
-        named = (places.find_table_splits if contents.tables else places.find_text_splits)(
-            below, rules
-        )
+        named = (places.assign_tables if contents.tables else places.assign_texts)(below, rules)
         if len(every) == 1 and every[0].path == places.use_slashes(root):
             named = [None]
         if not contents.tables and self._wanted.exact:
@@ -266,9 +256,7 @@ class _Reader:
             contents = row_chats.gather_chats(contents)
         contents = self._choose_contents(contents)
         if wanted.pairs:
-            opened = tuple(
-                pairs.spread_translations(table, wanted.text) for table in contents.tables
-            )
+            opened = tuple(pairs.spread_languages(table, wanted.text) for table in contents.tables)
             contents = dataclasses.replace(contents, tables=opened)
         return contents
 
@@ -486,7 +474,7 @@ class _Reader:
                 f"{documents[0].path} is a plain text, whose words have no tags; give a CoNLL "
                 "file, or a table with 'tokens' and 'ner_tags'"
             )
-        rules, root = self._wanted.rules, files.strip_to_roots(path, self._wanted.rules)
+        rules, root = self._wanted.rules, files.get_roots(path, self._wanted.rules)
         below = [places.split_below(document.path, root) for document in documents]
         classes = places.find_text_classes(below, exact, rules)
         if all(document.split for document in documents):  # whatever their splits' folders are

@@ -51,10 +51,7 @@ def _is_export(table: Table) -> bool:
 def _gather_table(table: Table) -> Table:
     if _is_export(table):
         return _gather_trees(table)
-    role, said = (
-        _find_column(table, conversations.SPEAKERS),
-        _find_column(table, conversations.SAID),
-    )
+    role, said = (_look_up(table, conversations.SPEAKERS), _look_up(table, conversations.SAID))
     if role is None or said is None:
         return table
     head = [row for _, row in itertools.islice(table.rows(), _LOOKED_AT)]
@@ -63,7 +60,7 @@ def _gather_table(table: Table) -> Table:
     are_usual = conversations.ASSISTANT in roles and 2 * roles.count(None) <= len(roles)
     if not are_usual and (key is None or fold_name(role) != "role"):
         return table
-    parent = _find_column(table, ("parent id", "parent"))
+    parent = _look_up(table, ("parent id", "parent"))
     if key is None and parent is None and fold_name(role) in ("author", "sender"):
         return table  # as of texts by people and by models
     if key is None or parent is not None:
@@ -72,7 +69,7 @@ def _gather_table(table: Table) -> Table:
             f"{table.path} has one message in each row, with its role in '{role}', but {cause}; "
             f"save one conversation in each row, or take them as texts with --data.text {said}"
         )
-    good = _find_column(table, sorted(column_names.GOOD))
+    good = _look_up(table, sorted(column_names.GOOD))
     is_flag = good and any(str(row.get(good)).lower() in ("true", "false") for row in head)
     return _gather_messages(table, key, role, said, good if is_flag else None)
 
@@ -84,13 +81,13 @@ def _get_role(speaker: Any) -> Any:
     return conversations.USER if fold_name(str(speaker)) in column_names.CLIENTS else speaker
 
 
-def _find_column(table: Table, names: Collection[str]) -> str | None:
+def _look_up(table: Table, names: Collection[str]) -> str | None:
     of_plain = {fold_name(name): name for name in table.columns}
     return next((of_plain[name] for name in names if name in of_plain), None)
 
 
 def _gather_messages(table: Table, key: str, role: str, said: str, good: str | None) -> Table:
-    turn = _find_column(table, column_names.TURNS)
+    turn = _look_up(table, column_names.TURNS)
     fields = [name for name in table.columns if name in conversations.FIELDS]
     others = [n for n in table.columns if n not in (key, role, said, turn, good, *fields)]
 
@@ -128,9 +125,7 @@ def _gather_messages(table: Table, key: str, role: str, said: str, good: str | N
         yield from map(conversation, chats.values())
 
     note = f"one message a row: roles in '{role}', texts in '{said}', conversations by '{key}'"
-    return _replace_rows(
-        table, others, rows, note + (f", in the order of '{turn}'" if turn else "")
-    )
+    return _replace(table, others, rows, note + (f", in the order of '{turn}'" if turn else ""))
 
 
 def _get_sort_key(value: Any) -> float | None:
@@ -158,7 +153,7 @@ def _gather_trees(table: Table) -> Table:
             if messages is not None:
                 yield place, {name: row.get(name) for name in others} | {_MESSAGES: messages}
 
-    return _replace_rows(table, others, rows, "an export of ChatGPT, with the chats in 'mapping'")
+    return _replace(table, others, rows, "an export of ChatGPT, with the chats in 'mapping'")
 
 
 def _follow_branch(
@@ -187,7 +182,7 @@ def _follow_branch(
     return messages[::-1], omitted | dict.fromkeys(replaced, "a message that another has replaced")
 
 
-def _replace_rows(table: Table, others: list[str], rows: Any, note: str) -> Table:
+def _replace(table: Table, others: list[str], rows: Any, note: str) -> Table:
     columns, notes = (_MESSAGES, *others), (*table.notes, note)
     return dataclasses.replace(
         table, columns=columns, rows=rows, notes=notes, plain=None, blocks=None

@@ -154,7 +154,7 @@ class StoredRecords(Sequence[Record]):
 
     def _record(self, row: Any) -> Record:
         kind, stored = int(row["kind"]), self._read(row)
-        content: Any = unpack_chat(stored) if kind >= PLAIN_MESSAGES else stored.decode()
+        content: Any = unpack(stored) if kind >= PLAIN_MESSAGES else stored.decode()
         if kind in (_MESSAGES, _EXCHANGE):
             content = json.loads(content)
         label = None if row["label"] == _NO_LABEL else self._labels[row["label"]]
@@ -289,9 +289,7 @@ class Writer:
         records, self._pending, self._waiting = self._pending, [], 0
         if not records:
             return
-        contents, kinds = zip(
-            *(_encode_record(record, self._packs) for record in records), strict=True
-        )
+        contents, kinds = zip(*(_encode(record, self._packs) for record in records), strict=True)
         places = [record.place.partition(" ") for record in records]
         sources = [
             self.source(record.path, word)
@@ -312,7 +310,7 @@ def _describe(folder: Path, labels: Sequence[str], sources: Sequence[tuple[str, 
     (folder / "about.json").write_text(json.dumps(about), encoding="utf-8")
 
 
-def _encode_record(record: Record, packs: bool) -> tuple[bytes, int]:
+def _encode(record: Record, packs: bool) -> tuple[bytes, int]:
     """Return the bytes and the kind of a record."""
     if isinstance(content := record.content, str):
         return content.encode(), _UNFINISHED if record.unfinished else TEXT
@@ -323,7 +321,7 @@ def _encode_record(record: Record, packs: bool) -> tuple[bytes, int]:
     return written.encode(errors="backslashreplace"), _EXCHANGE if record.exchange else _MESSAGES
 
 
-def unpack_chat(content: bytes) -> list[dict[str, str]]:
+def unpack(content: bytes) -> list[dict[str, str]]:
     """Return plain messages from their stored form."""
     texts = [text.decode() for text in content.split(APART)]
     return [{"role": r, "content": c} for r, c in zip(texts[::2], texts[1::2], strict=True)]
@@ -334,5 +332,5 @@ def hash_records(records: RecordList | StoredRecords) -> np.ndarray:
     if isinstance(records, StoredRecords):
         keys: np.ndarray = records.rows["key"]
         return keys
-    contents = (_encode_record(record, True)[0] for record in records)
+    contents = (_encode(record, True)[0] for record in records)
     return np.fromiter(map(xxhash.xxh3_64_intdigest, contents), np.uint64, len(records))

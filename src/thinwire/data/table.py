@@ -114,7 +114,7 @@ class LeftOut:
         return f"{self.what}{f' ({self.count:,})' if self.count > 1 else ''}: {self.why}"
 
 
-def count_by_reason(left_out: Iterable[LeftOut]) -> dict[str, int]:
+def count_causes(left_out: Iterable[LeftOut]) -> dict[str, int]:
     """How many things were left out, by the reason."""
     counts = Counter[str]()
     for thing in left_out:

@@ -151,7 +151,7 @@ def _select_rows(entry: Entry, found: Sequence[_Found]) -> list[Table | Document
             [file.split or own] if file.split or own else ["train", by_name]
         ):
             splits.setdefault(str(split), []).append(content)
-    cards.choose_splits(entry.place, splits, entry.spec, False)
+    cards.pick_splits(entry.place, splits, entry.spec, False)
 
     counted: set[str] = set()  # the files whose lengths decide where a slice lies
 

@@ -58,7 +58,7 @@ def detect_columns(names: Sequence[str], rows: Rows, wanted: Wanted, where: str)
             f"{where}: there are neither words in 'tokens' with their 'ner_tags' nor a 'text' with "
             f"its 'entities'; there is {', '.join(names)}: choose with --data.text and --data.label"
         )
-    return Columns("tags", (text,), label=label, part=columns.find_split_column(names, rows))
+    return Columns("tags", (text,), label=label, part=columns.find_split(names, rows))
 
 
 def record(table: Table, place: str, row: Mapping[str, Any], found: Columns) -> Record | str:

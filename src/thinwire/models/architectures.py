@@ -90,7 +90,7 @@ register_adapter(
 )
 
 
-def _embed_torchvision(model: Any, x: Tensor) -> Tensor:
+def _embed_vit(model: Any, x: Tensor) -> Tensor:
     """Run the layers of torchvision's vision transformer that precede its first block."""
     x = model._process_input(x)  # noqa: SLF001
     x = torch.cat([model.class_token.expand(len(x), -1, -1), x], dim=1)
@@ -102,7 +102,7 @@ register_adapter(
     "torchvision.VisionTransformer",
     Chain(
         Step(
-            _embed_torchvision,
+            _embed_vit,
             ("conv_proj", "class_token", "encoder.pos_embedding", "encoder.dropout"),
         ),
         "encoder.layers.*",

@@ -196,9 +196,7 @@ def encode(weight: Tensor, form: str) -> dict[str, Tensor]:
         values = functional.pad(
             weight[rows].float().index_fill(1, columns, 0), (0, -inputs % group)
         )
-        codes[rows], scales[rows] = _encode_groups(
-            values.contiguous().unflatten(1, (-1, group)), form
-        )
+        codes[rows], scales[rows] = _encode(values.contiguous().unflatten(1, (-1, group)), form)
     return parts
 
 
@@ -220,7 +218,7 @@ def check_parts(parts: Mapping[str, Tensor], shape: Sequence[int], form: str) ->
         raise ValueError(f"its columns are not distinct indices below {shape[-1]}")
 
 
-def _encode_groups(groups: Tensor, form: str) -> tuple[Tensor, Tensor]:
+def _encode(groups: Tensor, form: str) -> tuple[Tensor, Tensor]:
     largest = groups.abs().amax(-1, keepdim=True).clamp(min=1e-30)
     if form == "int8":
         scales = (largest / 127).bfloat16()

@@ -107,7 +107,7 @@ class ModelStage(nn.Module):
         Returns:
             The tensor or tuple of tensors that the next stage takes, or the logits.
         """
-        run = self._run_until_head if hidden else functools.partial(self.model_part.run, self)
+        run = self._run_trunk if hidden else functools.partial(self.model_part.run, self)
         if (prefix_rows or branches) and not self.flattening.shares_prefixes:
             raise ValueError(
                 f"stage {self.stage_index} got a shared prefix, but can't compute one; install the "
@@ -224,9 +224,7 @@ class ModelStage(nn.Module):
             return None
         return max(self.tokens_per_pass, x.shape[1]) if self.packs else 0
 
-    def _run_until_head(
-        self, inputs: tuple[Tensor, ...], lengths: Tensor | None, cache: Any
-    ) -> Tensor:
+    def _run_trunk(self, inputs: tuple[Tensor, ...], lengths: Tensor | None, cache: Any) -> Tensor:
         assert self.chunked_head is not None
         with self.chunked_head.bypass() as taken:
             self.model_part.run(self, inputs, lengths, cache)

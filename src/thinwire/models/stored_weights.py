@@ -95,12 +95,9 @@ class StoredWeights:
         for group, wanted in self._group_names(names):
             tensors = self._convert_group(group, all(name in narrow for name in wanted))
             for name in wanted:
-                yield (
-                    name,
-                    self._take_part(name, tensors.get(plain_name(name), tensors[group.first])),
-                )
+                yield (name, self._slice(name, tensors.get(plain_name(name), tensors[group.first])))
 
-    def _take_part(self, name: str, stored: Tensor) -> Tensor:
+    def _slice(self, name: str, stored: Tensor) -> Tensor:
         """Return a stage's part of a tensor; one of a wrong shape stays whole, to be refused."""
         whole = whole_name(name)
         if whole == name or stored.shape != self._model.get_parameter(whole).shape:

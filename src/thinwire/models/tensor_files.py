@@ -137,11 +137,7 @@ def _write_header(layout: Mapping[str, Tensor], path: Path) -> dict[str, int]:
     ):  # for alignment
         starts[name], end = end, end + x.nbytes
         offsets = [starts[name], end]
-        entries[name] = {
-            "dtype": _name_dtype(x.dtype),
-            "shape": [*x.shape],
-            "data_offsets": offsets,
-        }
+        entries[name] = {"dtype": _get_code(x.dtype), "shape": [*x.shape], "data_offsets": offsets}
     header = json.dumps({"__metadata__": {"format": "pt"}} | entries).encode()
     header += b" " * (-len(header) % _LENGTH)
     path.write_bytes(len(header).to_bytes(_LENGTH, "little") + header)
@@ -149,7 +145,7 @@ def _write_header(layout: Mapping[str, Tensor], path: Path) -> dict[str, int]:
 
 
 @functools.cache
-def _name_dtype(dtype: torch.dtype) -> str:
+def _get_code(dtype: torch.dtype) -> str:
     """Return the name that safetensors has for a dtype, such as ``BF16``."""
     return str(json.loads(save({"x": torch.empty(0, dtype=dtype)})[_LENGTH:])["x"]["dtype"])
 

@@ -74,7 +74,7 @@ def _list_mantissas() -> Tensor:
     return 1 + torch.arange(_MANTISSA + 1, dtype=torch.float32).view(-1, 1, 1) / (_MANTISSA + 1)
 
 
-def _compute_products() -> Tensor:
+def _get_products() -> Tensor:
     """Return the two levels of each byte times each mantissa, float32 [128, 256, 2]."""
     return _list_mantissas() * torch.cartesian_prod(nf4_levels(), nf4_levels())
 
@@ -83,7 +83,7 @@ def _compute_products() -> Tensor:
 def _make_table(device: torch.device, dtype: torch.dtype) -> Tensor:
     """Return the products with each pair as one integer, which one lookup fetches."""
     pair = torch.int64 if dtype == torch.float32 else torch.int32
-    return devices.upload(_compute_products().to(dtype).view(pair).flatten(), device)
+    return devices.upload(_get_products().to(dtype).view(pair).flatten(), device)
 
 
 def _widen_by_table(codes: Tensor, scales: Tensor, dtype: torch.dtype) -> Tensor:
@@ -135,9 +135,7 @@ def _check_bitsandbytes(device: torch.device, dtype: torch.dtype) -> None:
     codes = torch.arange(256).to(torch.uint8).view(16, 16).repeat(_MANTISSA + 1, 1, 1)
     scales = _list_mantissas().expand(-1, 16, 1).bfloat16()
     found = _widen_by_bnb(codes.to(device), scales.to(device), dtype).cpu().view(-1)
-    ends = [
-        (_compute_products().view(-1) * (1 + e)).to(dtype) for e in (-_LEVEL_ERROR, _LEVEL_ERROR)
-    ]
+    ends = [(_get_products().view(-1) * (1 + e)).to(dtype) for e in (-_LEVEL_ERROR, _LEVEL_ERROR)]
     is_within = (torch.minimum(*ends) <= found) & (found <= torch.maximum(*ends))
     if found.dtype != dtype or not is_within.all():
         raise ValueError("its dequantize_4bit gives other values than thinwire")

@@ -12,7 +12,7 @@ AHEAD = "Ahead1F1B"
 USUAL_DEPTH = 2
 
 
-def count_in_flight(depth: int, stage: int, stages: int, microbatches: int) -> int:
+def count_held(depth: int, stage: int, stages: int, microbatches: int) -> int:
     """Return the most micro-batches whose activations a stage holds at once."""
     return min(1 + depth * (stages - 1 - stage), microbatches)
 
@@ -23,9 +23,7 @@ def forwards_ahead(
     """Return a bound for the forward passes of the first stage before its first backward pass."""
     if stages > ranks or schedule not in ("1F1B", AHEAD):
         return microbatches
-    return count_in_flight(
-        1 if schedule == "1F1B" else depth or USUAL_DEPTH, 0, stages, microbatches
-    )
+    return count_held(1 if schedule == "1F1B" else depth or USUAL_DEPTH, 0, stages, microbatches)
 
 
 class ScheduleAhead1F1B(ReorderedSchedule):
@@ -43,7 +41,7 @@ class ScheduleAhead1F1B(ReorderedSchedule):
             self.reorder()
 
     def order(self, rank: int, ranks: int, microbatches: int) -> list[str]:
-        held = count_in_flight(self.depth, rank, ranks, microbatches)
+        held = count_held(self.depth, rank, ranks, microbatches)
         actions = [f"{rank}F{number}" for number in range(held)]
         for number in range(microbatches):
             actions.append(f"{rank}B{number}")

@@ -101,9 +101,7 @@ def save_references(references: LinkReferences, folder: Path) -> list[dict[str, 
     written = []
     for where, link, store in references.placed:
         tensors = checkpoint.save(store)
-        save_file(
-            {key: tensor.cpu() for key, tensor in tensors.items()}, folder / _name_file(where)
-        )
+        save_file({key: tensor.cpu() for key, tensor in tensors.items()}, folder / _get_file(where))
         references.pin(_token(folder), store, tensors)
         written.append(
             {
@@ -135,7 +133,7 @@ def load_references(
         else:
             try:
                 tensors = checkpoint.restore(
-                    store, load_file(folder / _name_file(where)), link.device
+                    store, load_file(folder / _get_file(where)), link.device
                 )
             except (ValueError, OSError, SafetensorError) as error:
                 reasons[name] = str(error)
@@ -155,7 +153,7 @@ def hold_references(
     for where, _, store in references.placed:
         if name_rows(where) in places:
             with contextlib.suppress(ValueError, OSError, SafetensorError):  # nothing can be read
-                tensors = checkpoint.hold(store, load_file(folder / _name_file(where)))
+                tensors = checkpoint.hold(store, load_file(folder / _get_file(where)))
                 references.pin(_token(folder), store, tensors)
 
 
@@ -241,7 +239,7 @@ def restore_counters(counters: Sequence[LinkCounters], saved: Sequence[Mapping[s
             counter.add(before.pop(0))
 
 
-def _name_file(where: Mapping[str, Any]) -> str:
+def _get_file(where: Mapping[str, Any]) -> str:
     return f"link-{name_rows(where)}.safetensors"
 
 

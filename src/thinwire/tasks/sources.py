@@ -66,7 +66,7 @@ def _list_legacy_files(data: DataConfig) -> frozenset[str]:
 
     assert data.path is not None
     paths: frozenset[str] = frozenset()
-    has_splits = any(entry.suffix for entry in files.parse_entries(data.path, data.rules))
+    has_splits = any(entry.suffix for entry in files.parse_path(data.path, data.rules))
     if switches(data.rules).gpt_reads_tables and (data.format != "text" or has_splits):
         contents = tables.read(data.path, data.format, rules=data.rules)
         sources: list[Table | Document] = [*contents.tables, *contents.documents]

@@ -19,7 +19,7 @@ import thinwire as tw
 from thinwire import optim, ranks
 from thinwire.config.config import Config, ConfigError, ResolvedConfig, TrainConfig
 from thinwire.config.plans import build_plan
-from thinwire.config.quantities import parse_link_latency, parse_link_rate
+from thinwire.config.quantities import get_latency, get_rate
 from thinwire.models.activation_checkpointing import Checkpointing
 from thinwire.models.linear_attention import compile_kernels
 from thinwire.network.tls.group import make_transport
@@ -431,8 +431,8 @@ def build_transports(
         inner = tw.MemoryTransport()
     else:
         inner = make_transport(place.pipeline_ranks, config.pipeline.first_deadline)
-    rate = parse_link_rate(config.link)
-    latency = parse_link_latency(config.link)
+    rate = get_rate(config.link)
+    latency = get_latency(config.link)
     emulated = None if rate is None else tw.EmulatedTransport(inner, rate, latency)
     between: tw.Transport | None = None if place.coordinator is None else tw.MemoryTransport(1)
     if place.replicas > 1:

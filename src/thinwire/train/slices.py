@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 import thinwire as tw
 from thinwire.config.config import Config
-from thinwire.config.quantities import parse_min_bytes
+from thinwire.config.quantities import get_min_bytes
 from thinwire.data_parallel.averager import sum_squares
 from thinwire.data_parallel.synchronize import broadcast
 from thinwire.model_parallel.collective import RAW, Collective
@@ -35,7 +35,7 @@ class TensorParallelShards:
         self, config: Config, layers: Sequence[ShardedLayer], transport: tw.Transport
     ) -> None:
         self.collective = Collective(
-            min_bytes=parse_min_bytes(config),
+            min_bytes=get_min_bytes(config),
             deadline=config.pipeline.first_deadline,
             transport=transport,
         )

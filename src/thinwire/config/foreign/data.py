@@ -79,7 +79,7 @@ def _take_type(entry: Section, default: str) -> str:
     instead = "prompts are written by the tokenizer's chat template"
     if isinstance(entry.rest.get("type"), dict):
         custom = entry.take_section("type")
-        entry.note_change("type", custom.rest, instead)
+        entry.warn("type", custom.rest, instead)
         prompt = [
             custom.take_text("field_instruction", "instruction"),
             custom.take_text("field_input"),
@@ -92,9 +92,9 @@ def _take_type(entry: Section, default: str) -> str:
     if any(word in kind for word in ("bradley_terry", "stepwise_supervised", "kd.")):
         entry.refuse("type", kind, "is not for supervised fine-tuning, which thinwire converts")
     if not kind:
-        entry.note_change("type", "none", "the rows are read as texts, not as ready token ids")
+        entry.warn("type", "none", "the rows are read as texts, not as ready token ids")
     elif kind not in (*_PLAIN, "chat_template"):
-        entry.note_change("type", kind, instead)
+        entry.warn("type", kind, instead)
     return kind
 
 
@@ -107,11 +107,11 @@ def _convert_long_rows(file: Section, are_plain: list[bool]) -> None:
     name = "excess_length_strategy"
     strategy = file.take_text(name, "drop")
     if strategy not in ("drop", "truncate"):
-        file.note_change(name, strategy, "long rows are dropped")
+        file.warn(name, strategy, "long rows are dropped")
         strategy = "drop"
     file.values["data.long_texts"] = "split" if any(are_plain) else strategy
     if any(are_plain) and not all(are_plain):
-        file.note_change(name, strategy, "long conversations are split, as the plain texts are")
+        file.warn(name, strategy, "long conversations are split, as the plain texts are")
 
 
 def _convert_trl(file: Section) -> None:
@@ -137,9 +137,7 @@ def _convert_trl(file: Section) -> None:
         strategy = file.take_text("packing_strategy", "bfd")
         values["data.long_texts"] = _PACKING.get(strategy, "split")
         if strategy not in _PACKING:
-            file.note_change(
-                "packing_strategy", strategy, "packed texts do not attend to each other"
-            )
+            file.warn("packing_strategy", strategy, "packed texts do not attend to each other")
     file.drop("packing_strategy")
     _convert_template(file, [])
 
@@ -192,9 +190,7 @@ def _convert_mixture(file: Section) -> None:
     if shares:
         file.values["data.mix"] = tuple(shares)
         file.values.pop("data.path")
-        file.note_change(
-            "fraction", "…", "the shares hold, but rows are repeated instead of left out"
-        )
+        file.warn("fraction", "…", "the shares hold, but rows are repeated instead of left out")
     if mixture is not file:
         file.values["data.seed"] = mixture.take_int("seed")
         mixture.close()
@@ -228,10 +224,10 @@ def _take_fraction(entry: Section, name: str, paths: list[str]) -> list[str]:
     if weight == 1:
         return paths
     if weight > 1 or any(path.endswith("]") for path in paths):
-        entry.note_change(name, weight, "the data set is trained on once")
+        entry.warn(name, weight, "the data set is trained on once")
         return paths
     percent = max(1, round(100 * weight))
-    entry.note_change(name, weight, f"the first {percent}% of the rows are taken, not random ones")
+    entry.warn(name, weight, f"the first {percent}% of the rows are taken, not random ones")
     return [f"{path}[:{percent}%]" for path in paths]
 
 
@@ -240,7 +236,7 @@ def _train_on(file: Section, paths: list[str]) -> None:
         file.values["data.path"] = ",".join(paths)
     if len(set(paths)) < len(paths):
         twice = next(path for path in paths if paths.count(path) > 1)
-        file.note_change("datasets", twice, "a data set that is listed twice needs --data.mix")
+        file.warn("datasets", twice, "a data set that is listed twice needs --data.mix")
 
 
 def _hold_out(file: Section, name: str) -> None:
@@ -251,12 +247,10 @@ def _hold_out(file: Section, name: str) -> None:
     elif path.count("#") == 1 and not path.endswith("]"):
         rows = int(size)
         file.values |= {"data.path": f"{path}[:-{rows}]", "data.validation": f"{path}[-{rows}:]"}
-        file.note_change(name, size, "the last rows are held out, not random ones")
+        file.warn(name, size, "the last rows are held out, not random ones")
     else:
         file.values["data.validation"] = share = DataConfig.validation
-        file.note_change(
-            name, size, f"{share:.0%} of the rows are held out (see --data.validation)"
-        )
+        file.warn(name, size, f"{share:.0%} of the rows are held out (see --data.validation)")
 
 
 def _set_column(file: Section, columns: list[str]) -> None:
@@ -264,9 +258,7 @@ def _set_column(file: Section, columns: list[str]) -> None:
     if len(set(columns)) == 1 and columns[0]:
         file.values["data.text"] = columns[0]
     elif unusual := sorted({*columns} - {"", "text", "messages", "conversations"}):
-        file.note_change(
-            "columns", unusual, "each data set's column is found by its name or content"
-        )
+        file.warn("columns", unusual, "each data set's column is found by its name or content")
 
 
 def _convert_template(file: Section, entries: list[Section]) -> None:
@@ -282,11 +274,9 @@ def _convert_template(file: Section, entries: list[Section]) -> None:
         if template == "tokenizer_default":
             continue
         if template.startswith("tokenizer_default_fallback_"):
-            file.note_change(
-                name, template, "if the tokenizer has no chat template, that is not used"
-            )
+            file.warn(name, template, "if the tokenizer has no chat template, that is not used")
         elif len({*chosen}) > 1 or not is_jinja:
-            file.note_change(name, template, _OWN_TEMPLATE)
+            file.warn(name, template, _OWN_TEMPLATE)
         else:
             file.values["data.chat_template"] = template
 

@@ -23,9 +23,9 @@ def convert(file: Section) -> None:
         file.rest.setdefault("learning_rate", 1e-6)
     if not (file.rest.get("use_peft") or file.rest.get("adapter")):
         name = "adapter" if file.is_axolotl else "use_peft"
-        file.note_change(name, "none", "DPO trains only adapters, so the run needs --lora.rank")
+        file.warn(name, "none", "DPO trains only adapters, so the run needs --lora.rank")
     if not file.take_flag("disable_dropout", True):
-        file.note_change("disable_dropout", False, "dropout is off")
+        file.warn("disable_dropout", False, "dropout is off")
     file.drop("lora_dropout")  # DPOTrainer switches it off as well.
     if file.rest.get("use_peft"):
         file.rest["lora_dropout"] = 0
@@ -59,10 +59,10 @@ def convert_entry(entry: Section) -> None:
     instead = "chats get the tokenizer's chat template, and plain texts get none"
     if isinstance(entry.rest.get("type"), dict):
         fields = entry.take_section("type")
-        entry.note_change("type", fields.rest, instead)
+        entry.warn("type", fields.rest, instead)
     elif (kind := entry.take_text("type")) and kind.partition(".")[0] != "chat_template":
-        entry.note_change("type", kind, instead)
+        entry.warn("type", kind, instead)
     for name, usual in _COLUMNS.items():
         column = fields.take_text(name, usual[0])
         if column not in usual:
-            fields.note_change(name, column, f"rename that column to {usual[0]}")
+            fields.warn(name, column, f"rename that column to {usual[0]}")

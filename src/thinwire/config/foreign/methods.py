@@ -61,7 +61,7 @@ def identify_dpo(file: Section) -> bool:
         is_dpo = is_certain or bool(file.rest.get("beta") and not named)
         if is_dpo and not is_certain:
             instead = "the file is taken for one of DPOTrainer, although others have a beta too"
-            file.note_change("beta", file.rest["beta"], instead)
+            file.warn("beta", file.rest["beta"], instead)
     for name, method in found:
         if not (is_dpo and _OF_DPO.match(notes.format_line(name, file.rest[name]))):
             file.refuse(name, file.rest[name], f"is for {method}; {_ONLY}")

@@ -66,18 +66,14 @@ def format_line(name: str, value: Any) -> str:
     if _SECRET.search(name):
         shown = "…"
     elif isinstance(value, dict):
-        shown = f"{{{', '.join(map(_format_scalar, itertools.islice(value, 8)))}}}"
+        shown = f"{{{', '.join(map(_to_text, itertools.islice(value, 8)))}}}"
     else:
-        shown = (
-            ",".join(map(_format_scalar, value[:8]))
-            if isinstance(value, list)
-            else _format_scalar(value)
-        )
+        shown = ",".join(map(_to_text, value[:8])) if isinstance(value, list) else _to_text(value)
     line = f"{name[:80]}: {shown[:80]}".replace(INSTEAD, " ").replace(UNUSED, "")
     return "".join(filter(str.isprintable, line))
 
 
-def _format_scalar(value: Any) -> str:
+def _to_text(value: Any) -> str:
     """Return a scalar as text; YAML's aliases can make nested values endless."""
     if isinstance(value, int) and abs(value) > 1 << 64:
         return "…"

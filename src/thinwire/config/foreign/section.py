@@ -119,7 +119,7 @@ class Section:
             self.refuse(name, content, "is not a mapping of names to values")
         return dataclasses.replace(self, rest=_drop_empty(content), prefix=f"{self.prefix}{name}.")
 
-    def note_change(self, name: str, value: Any, instead: str) -> None:
+    def warn(self, name: str, value: Any, instead: str) -> None:
         """Name a setting that changes the result, and say what happens instead."""
         self.left.append(notes.format_line(self.prefix + name, value) + notes.INSTEAD + instead)
 
@@ -134,7 +134,7 @@ class Section:
             if (value := self.rest.pop(name, False)) is False:
                 continue
             if instead:
-                self.note_change(name, value, instead)
+                self.warn(name, value, instead)
             else:
                 self.note_unused(name, value)
 

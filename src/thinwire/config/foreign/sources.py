@@ -23,9 +23,7 @@ def take_paths(entry: Section, default_split: str) -> list[str]:
         entry.refuse("path", "…", "is missing; each data set needs one")
     source, split = entry.take_text("path"), entry.take_text("split", default_split)
     if "://" in source and not source.startswith("hf://"):
-        entry.note_change(
-            "path", source.partition("?")[0], "download it, and name it with --data.path"
-        )
+        entry.warn("path", source.partition("?")[0], "download it, and name it with --data.path")
     files = (
         entry.take_section("data_files") if isinstance(entry.rest.get("data_files"), dict) else None
     )
@@ -43,10 +41,10 @@ def take_paths(entry: Section, default_split: str) -> list[str]:
         if listed or _FILE.fullmatch(source):  # datasets has a file as the split train
             name = "train"
         if rows and len(listed) > 1:
-            entry.note_change("split", split, "these rows are taken from each of the files")
+            entry.warn("split", split, "these rows are taken from each of the files")
         paths += [f"{path}#{name}{rows.replace(' ', '')}" for path in names]
     if source == "text" or any(".txt#" in path for path in paths):
-        entry.note_change("path", source, "a text file is not read as one sample a line")
+        entry.warn("path", source, "a text file is not read as one sample a line")
     return paths
 
 

@@ -37,7 +37,7 @@ def _convert_length(file: Section) -> None:
     else:
         values["train.epochs"] = math.ceil(epochs)
         if epochs % 1:
-            file.note_change(name, epochs, f"it is rounded up to {math.ceil(epochs)} (see --steps)")
+            file.warn(name, epochs, f"it is rounded up to {math.ceil(epochs)} (see --steps)")
     name, times = file.find_name("micro_batch_size", "per_device_train_batch_size"), 1
     total = file.take_int("batch_size") if file.is_axolotl else 0
     if "gradient_accumulation_steps" in file.rest:
@@ -74,7 +74,7 @@ def _convert_schedule(file: Section) -> None:
     theirs = file.take_text(name, "cosine" if file.is_axolotl else "linear")
     file.values["train.schedule"] = ours = _SCHEDULES.get(theirs, "cosine")
     if theirs not in _SCHEDULES:
-        file.note_change(name, theirs, f"the schedule is {ours}")
+        file.warn(name, theirs, f"the schedule is {ours}")
     if theirs == "constant":
         file.drop("warmup_steps", "warmup_ratio")
         file.rest["warmup_steps"] = 0

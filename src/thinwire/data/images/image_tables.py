@@ -29,11 +29,9 @@ def find(
     """
     contents, root = (
         tables.read(path, None, False, rules, validating),
-        files.strip_to_roots(path, rules),
+        files.get_roots(path, rules),
     )
-    named = places.find_table_splits(
-        [places.split_below(t.path, root) for t in contents.tables], rules
-    )
+    named = places.assign_tables([places.split_below(t.path, root) for t in contents.tables], rules)
     rows_of: dict[Part, list[_Rows]] = {}
     for table, by_name in zip(contents.tables, named, strict=True):
         if rows := _find_rows(table, label):

@@ -54,10 +54,8 @@ def find(
     kept: dict[Part, dict[str, tuple[str, File]]] = defaultdict(dict)
     used: dict[str, None] = {}
     sources: set[str] = set()
-    lists, root = [*_iter_tables(beside, left)], files.strip_to_roots(path, rules)
-    by_name = places.find_table_splits(
-        [places.split_below(table.path, root) for table in lists], rules
-    )
+    lists, root = [*_iter_tables(beside, left)], files.get_roots(path, rules)
+    by_name = places.assign_tables([places.split_below(table.path, root) for table in lists], rules)
     for table, named in zip(lists, by_name, strict=True):
         rows = [row for _, row in itertools.islice(table.rows(), _HEAD)]
         column = _find_file_column(table, rows, index)
@@ -65,12 +63,12 @@ def find(
             continue
         others = [name for name in table.columns if name != column]
         has_label = label is None or columns.fold_name(label) in map(columns.fold_name, others)
-        classes = columns.find_class_column(others, rows, label, table.path) if has_label else None
+        classes = columns.find_label(others, rows, label, table.path) if has_label else None
         if classes is None:
             left.add(table.path, "no column with classes")
             continue
         used |= dict.fromkeys(table.columns)
-        parts = columns.find_split_column(others, rows)
+        parts = columns.find_split(others, rows)
         sources.update(table.sources)
         names = table.classes.get(classes)
         labelled = [row for row in rows if labels.to_text(row[classes], names) is not None]
@@ -96,7 +94,7 @@ def find(
     return dataclasses.replace(pictures, parts={**pictures.parts, "train": train})
 
 
-def label_by_names(found: Sequence[Placed], left: LeftOver, rules: int) -> Pictures | None:
+def from_names(found: Sequence[Placed], left: LeftOver, rules: int) -> Pictures | None:
     """Images whose names are that of their class and a number; None where they are not."""
     kept: dict[Part, dict[str, tuple[str, File]]] = defaultdict(dict)
     folders = _find_splits(found, rules)
@@ -153,7 +151,7 @@ def _get_stem(file: File) -> str:
 
 def _find_splits(found: Sequence[Placed], rules: int) -> dict[str, Part | None]:
     """Return the split that the folders of each image name."""
-    named = places.find_table_splits([place[:-1] for place, _ in found], rules)
+    named = places.assign_tables([place[:-1] for place, _ in found], rules)
     return {file.name: file.part or part for (_, file), part in zip(found, named, strict=True)}
 
 

@@ -51,7 +51,7 @@ def find(
     ``files.find``. Raises a one-line DataError if the classes can't be determined.
     """
     rules = 1 if first else rules
-    root = files.strip_to_roots(path, rules)
+    root = files.get_roots(path, rules)
     if Path(path).is_dir() and (images := arrays.find(Path(path))):
         return images
     for packed in (False, True):  # an archive beside images is where they come from
@@ -87,20 +87,18 @@ def _label_images(
     in_folders = copy.deepcopy(left_out)
     first = not switches(rules).finds_image_layouts
 
-    def label_by_table() -> Pictures | None:
+    def from_table() -> Pictures | None:
         return lists.find(path, found, beside, label, copy.deepcopy(left_out), rules)
 
     has_list = not first and (label is not None or lists.has_metadata(beside))
-    if has_list and (pictures := label_by_table()):
+    if has_list and (pictures := from_table()):
         return pictures
     for file in beside:
         in_folders.add(file.name, "no picture")
     try:
         return _label_by_folders(path, found, in_folders, rules)
     except _NoClassesError:
-        if not first and (
-            pictures := label_by_table() or lists.label_by_names(found, in_folders, rules)
-        ):
+        if not first and (pictures := from_table() or lists.from_names(found, in_folders, rules)):
             return pictures
         raise
 

@@ -13,7 +13,7 @@ from typing import Any
 from thinwire.config import by_name
 from thinwire.config.address import parse
 from thinwire.config.config import ConfigError
-from thinwire.config.quantities import parse_link_ports
+from thinwire.config.quantities import get_ports
 from thinwire.launch.agent.joiner import Absence, Joiner
 from thinwire.launch.agent.leftovers import ReceivedInputs
 from thinwire.launch.local.scratch import scratch_folder
@@ -33,7 +33,7 @@ def join_run(
 ) -> int:
     """Take part in the run at ``address``; returns the exit code. Raises ConfigError."""
     point = parse(address, "join", may_be_here=True)
-    parse_link_ports(by_name.build({"link.ports": overrides.get("link.ports")}).link)
+    get_ports(by_name.build({"link.ports": overrides.get("link.ports")}).link)
     limit = {name: value for name, value in overrides.items() if name == "pipeline.pause_limit"}
     consistency.check_bounds(by_name.build(limit))  # It applies before the run's settings come.
     point.look_up("join")  # which refuses a name that is not known

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from thinwire.config import by_name
 from thinwire.config.address import PORT, MeetingPoint, find_address, is_here, parse, parse_listen
 from thinwire.config.config import KINDS, PRETRAINED, Config, ConfigError, ResolvedConfig
-from thinwire.config.quantities import parse_link_ports
+from thinwire.config.quantities import get_ports
 from thinwire.config.requests import (
     ArrangeRequest,
     DoctorRequest,
@@ -475,9 +475,7 @@ def _open_listener(config: Config, request: StartRequest) -> tuple[socket.socket
         host = "127.0.0.1"  # Only this machine's own processes dial it.
     else:
         point = parse(request.address or host or interfaces.outward(), may_be_here=True)
-        ports = (
-            [point.port] if point.port != PORT else list(parse_link_ports(config.link) or [PORT])
-        )
+        ports = [point.port] if point.port != PORT else list(get_ports(config.link) or [PORT])
     if request.listen:
         listen_host, port = parse_listen(request.listen)
         host = listen_host or host

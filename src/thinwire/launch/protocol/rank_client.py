@@ -15,7 +15,7 @@ from typing import Any
 import torch.distributed as dist
 
 from thinwire.config.config import Config
-from thinwire.config.quantities import parse_link_ports
+from thinwire.config.quantities import get_ports
 from thinwire.launch.protocol.conversation import TICK_S, RpcEndpoint
 from thinwire.network import interfaces
 from thinwire.network.tls import dialling, group, sockets
@@ -78,7 +78,7 @@ class RankClient:
                 os.environ[interfaces.GLOO] = name
             if rank == 0:
                 self._store = self._connect_store(host, 0)
-        ports = parse_link_ports(config.link) or [0]
+        ports = get_ports(config.link) or [0]
         self.node = Node(self._key, (relay[0], relay[1]), host, ports, source)
 
         async def dial_coordinator() -> _CoordinatorLink:

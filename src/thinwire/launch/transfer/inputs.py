@@ -16,7 +16,7 @@ from rich.console import Console
 from thinwire.config import by_name, plugins
 from thinwire.config.config import Config, ConfigError
 from thinwire.data import cards, hub
-from thinwire.data.files import Entry, expand_glob, list_data_files, parse_entries, split_list
+from thinwire.data.files import Entry, expand_glob, list_data_files, parse_path, split_list
 from thinwire.data.places import use_slashes
 from thinwire.data.rules import switches
 from thinwire.launch.local import processes
@@ -139,7 +139,7 @@ def list_sources(
 def _numbered_entries(setting: str, path: str, config: Config) -> list[tuple[int | None, Entry]]:
     """Return the entries of a data path with splits or ids, or else the path without a number."""
     if setting.startswith("data."):
-        parsed = parse_entries(path, config.data.rules)
+        parsed = parse_path(path, config.data.rules)
         if any(entry.suffix or hub.is_id(entry.place) for entry in parsed):
             return [*enumerate(parsed)]
     return [(None, Entry(path))]
@@ -214,7 +214,7 @@ def _list_entry_files(
             if switches(rules).reads_cards and (fetched.splits is not None or len(roots) > 1):
                 roots = [fetched.folder]
                 config = fetched.config or None
-                if config is None and not cards.declares_splits(fetched.folder):
+                if config is None and not cards.has_splits(fetched.folder):
                     config = cards.DEFAULT
                 if fetched.splits is None:
                     config = "**/*" if entry.spec else None
@@ -429,7 +429,7 @@ async def _localize_source(
     if not (source.roots or source.is_id):
         return "", ""  # The run reads nothing of this entry.
     if source.setting in overrides and source.entry is not None:
-        parsed = parse_entries(text)
+        parsed = parse_path(text)
         if len(parsed) <= source.entry:
             raise ConfigError(f"--{source.setting} {text} lacks an entry for {source.text}")
         text = parsed[source.entry].place

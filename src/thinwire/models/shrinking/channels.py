@@ -57,8 +57,8 @@ def find_refusals(model: nn.Module, run: Trial, keep: Sequence[str]) -> dict[str
             reasons[name] = (
                 f"{type(module).__name__} is not a plain linear layer or dense convolution"
             )
-    if _try_modules(model, plain, run) is None:
-        read = (name for name in plain if _try_modules(model, {name: plain[name]}, run) is None)
+    if _try_run(model, plain, run) is None:
+        read = (name for name in plain if _try_run(model, {name: plain[name]}, run) is None)
         reasons |= dict.fromkeys(read, "the model reads its attributes")
     return reasons
 
@@ -126,8 +126,8 @@ def _is_sound(model: nn.Module, run: Trial, name: str, channels: Channels) -> bo
     masked.weight.data[:, channels.columns(gone, get_sizes(reader)[0])] = 0
     pruned = {one: narrow_layer(module, outputs=kept) for one, module in producers.items()}
     pruned[name] = narrow_layer(reader, channels.columns(kept, get_sizes(reader)[0]))
-    found = _try_modules(model, pruned, run, pruned[name])
-    expected = found and _try_modules(model, {name: masked}, run, masked)
+    found = _try_run(model, pruned, run, pruned[name])
+    expected = found and _try_run(model, {name: masked}, run, masked)
     tolerance = max(1e-3, 4 * torch.finfo(masked.weight.dtype).eps)
     if not (found and expected) or not all(
         x.shape == y.shape and (x - y).norm() <= tolerance * y.norm()
@@ -135,15 +135,13 @@ def _is_sound(model: nn.Module, run: Trial, name: str, channels: Channels) -> bo
     ):
         return False
     # another head may read them in training alone
-    trains = (
-        _try_modules(model.train(), pruned, run) is not None or _try_modules(model, {}, run) is None
-    )
+    trains = _try_run(model.train(), pruned, run) is not None or _try_run(model, {}, run) is None
     model.eval()
     return trains
 
 
 @torch.no_grad()
-def _try_modules(
+def _try_run(
     model: nn.Module, modules: Mapping[str, nn.Module], run: Trial, watched: nn.Module | None = None
 ) -> list[Tensor] | None:
     """Return the outputs of ``watched`` and the loss with replaced modules, or None on failure."""

@@ -55,7 +55,7 @@ def narrow_layer(layer: Any, inputs: Any = slice(None), outputs: Any = slice(Non
     """Return a copy of a layer with the channels that two indices select."""
     if is_matrix(layer):
         bias = None if layer.bias is None else layer.bias[outputs]
-        return _build_like(layer, get_weight(layer)[outputs][:, inputs], bias)
+        return _build(layer, get_weight(layer)[outputs][:, inputs], bias)
     new = make_shell(layer)
     for name, tensor in layer.state_dict(keep_vars=True).items():
         if tensor.dim():
@@ -70,14 +70,12 @@ def factor_layer(layer: Any, first: Tensor, second: Tensor) -> nn.Sequential:
     """Return two layers that multiply by ``second @ first`` where ``layer`` has its weight."""
     _, inputs, *kernel = get_weight(layer).shape
     return nn.Sequential(
-        _build_like(layer, first.reshape(-1, inputs, *kernel), None),
-        _build_like(
-            layer, second.reshape(*second.shape, *[1] * len(kernel)), layer.bias, slides=False
-        ),
+        _build(layer, first.reshape(-1, inputs, *kernel), None),
+        _build(layer, second.reshape(*second.shape, *[1] * len(kernel)), layer.bias, slides=False),
     )
 
 
-def _build_like(layer: Any, weight: Tensor, bias: Tensor | None, slides: bool = True) -> nn.Module:
+def _build(layer: Any, weight: Tensor, bias: Tensor | None, slides: bool = True) -> nn.Module:
     outputs, inputs, *kernel = weight.shape
     if kernel:
         names = ("stride", "padding", "dilation", "padding_mode") if slides else ()

@@ -24,7 +24,7 @@ from thinwire.models.tracing.hollow import (
     copy_hollow,
     iter_gates,
 )
-from thinwire.models.tracing.shape_rules import make_signature
+from thinwire.models.tracing.shape_rules import to_signature
 from thinwire.utils._torch_internals import tree_flatten, tree_leaves, tree_unflatten
 
 _READS = frozenset(("__bool__", "__float__", "__int__", "allclose", "equal", "item"))
@@ -191,14 +191,12 @@ class Probe(Run):
         self.opposite.is_active = False
         if self._cut is None:
             classes = tuple(map(type, gate.ghost.modules()))
-            self._kinds.append(
-                (classes, make_signature(args, named), tuple(self.opposite.functions))
-            )
+            self._kinds.append((classes, to_signature(args, named), tuple(self.opposite.functions)))
         self.opposite.functions.clear()
         leaves, tree = tree_flatten(super().on_return(gate, call, args, named))
         for place, x in enumerate(leaves):
             if isinstance(x, Tensor) and x.is_floating_point():
-                seed, is_other = self._choose_seed(gate, Crossing(call, place), args, named)
+                seed, is_other = self._pick_seed(gate, Crossing(call, place), args, named)
                 if (seed, x.shape) not in self._drawn:
                     draw = torch.Generator().manual_seed(seed)
                     self._drawn[seed, x.shape] = torch.randn(x.shape, generator=draw)
@@ -208,9 +206,7 @@ class Probe(Run):
         self.opposite.is_active = True
         return tree_unflatten(leaves, tree)
 
-    def _choose_seed(
-        self, gate: Gate, crossing: Crossing, args: Any, named: Any
-    ) -> tuple[int, bool]:
+    def _pick_seed(self, gate: Gate, crossing: Crossing, args: Any, named: Any) -> tuple[int, bool]:
         """Return the seed of a tensor's values, and whether it differs from the usual seed."""
         cut = self._cut
         if crossing in self._derived:

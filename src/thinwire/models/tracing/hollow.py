@@ -21,7 +21,7 @@ from thinwire.models import _peft_internals
 from thinwire.models._transformers_internals import mute_once_only_warnings
 from thinwire.models.shells import edit_copy, make_shell
 from thinwire.models.tracing.replay import Recording, Replay
-from thinwire.models.tracing.shape_rules import ShapeRule, list_sizes, make_signature
+from thinwire.models.tracing.shape_rules import ShapeRule, list_sizes, to_signature
 from thinwire.utils._torch_internals import (
     forget_forward_hooks,
     get_children,
@@ -140,7 +140,7 @@ class Gate:
 
     def infer_shapes(self, args: Any, named: Any) -> Any:
         """Return the output of the module without values."""
-        kind, sizes = make_signature(args, named), list_sizes(args, named)
+        kind, sizes = to_signature(args, named), list_sizes(args, named)
         may_share_state = False
         if not self._was_called:
             self._was_called = True
@@ -150,7 +150,7 @@ class Gate:
         rule = self._rules.get(kind)
         if rule is None or may_share_state or self.shares_state:
             output = self._run_ghost(args, named)
-            if make_signature(args, named) == kind:
+            if to_signature(args, named) == kind:
                 self._rules.setdefault(kind, ShapeRule(sizes, output))
             else:  # it has to run each time, to leave the same behind
                 self.shares_state = True
@@ -182,7 +182,7 @@ class Gate:
         """Recompute one output of the module from the few weights that it depends on."""
         taken, replay = self._replay(leaf, args, named)
         real = dict(zip(map(id, taken), tree_leaves((args, named)), strict=True))
-        for key, name in self._name_weights(replay).items():
+        for key, name in self._map_weights(replay).items():
             path, _, last = name.rpartition(".")
             real[key] = getattr(self._module.get_submodule(path), last)
         return replay({k: x for k, x in real.items() if k in replay.needs}, self.run.device)
@@ -191,13 +191,11 @@ class Gate:
         """Return the names of the weights and the arguments that one output depends on."""
         taken, replay = self._replay(leaf, args, named)
         pairs = zip(taken, tree_leaves((args, named)), strict=True)
-        return [*self._name_weights(replay).values()], [
-            x for t, x in pairs if id(t) in replay.needs
-        ]
+        return [*self._map_weights(replay).values()], [x for t, x in pairs if id(t) in replay.needs]
 
     def _replay(self, leaf: int, args: Any, named: Any) -> tuple[list[Any], Replay]:
         """Return the arguments of a traced run, and the operations that compute one output."""
-        kind = make_signature(args, named)
+        kind = to_signature(args, named)
         if (leaf, kind) in self._general:
             return self._general[leaf, kind]
         key = kind, *list_sizes(args, named)
@@ -215,7 +213,7 @@ class Gate:
                 self._general[leaf, kind] = trace.taken, replay
         return trace.taken, trace.replays[leaf]
 
-    def _name_weights(self, replay: Replay) -> dict[int, str]:
+    def _map_weights(self, replay: Replay) -> dict[int, str]:
         """The names of the module's tensors that ``replay`` needs, by the ids of those without
         memory."""
         return {

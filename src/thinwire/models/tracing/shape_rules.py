@@ -18,7 +18,7 @@ _META = torch.device("meta")
 _CONSTANT = -1
 
 
-def make_signature(args: Any, named: Any) -> Any:
+def to_signature(args: Any, named: Any) -> Any:
     """Return the signature of a call, which leaves out sizes and integers."""
     return tuple(
         (x.dim(), x.dtype) if isinstance(x, Tensor) else int if _is_size(x) else repr(x)

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.config.config import Config
-from thinwire.config.quantities import parse_link_latency, parse_link_rate, parse_size
+from thinwire.config.quantities import get_latency, get_rate, parse_size
 from thinwire.config.spelling import read_text
 from thinwire.planning.arithmetic import Arithmetic
 from thinwire.planning.estimate.work import BlockTiming
@@ -115,8 +115,8 @@ class Sites:
 
 def from_config(config: Config) -> Sites:
     """Return one machine per process, joined by the emulated link of the settings."""
-    rate = parse_link_rate(config.link)
-    latency = parse_link_latency(config.link)
+    rate = get_rate(config.link)
+    latency = get_latency(config.link)
     bits = math.inf if rate is None else rate * _PAYLOAD_SHARE
     count = max(config.processes, 2)
     return _connect_uniformly([Site(f"machine {k}", bits, bits) for k in range(count)], latency)

@@ -18,7 +18,7 @@ from thinwire import optim
 from thinwire.config.config import Config
 from thinwire.models.flattening.mixers import MAX_MIXER_FACTOR
 from thinwire.models.packing import MAX_PADDING
-from thinwire.pipeline.ahead_schedule import AHEAD, USUAL_DEPTH, count_in_flight
+from thinwire.pipeline.ahead_schedule import AHEAD, USUAL_DEPTH, count_held
 from thinwire.planning.arithmetic import Arithmetic, resolve_arithmetic
 from thinwire.planning.waiting import wait_for_all_ranks
 from thinwire.ranks import gather_json
@@ -304,7 +304,7 @@ def max_in_flight(
     if stages > ranks:
         return min(microbatches, 1 if ranks == 1 else 2 * ranks)
     depth = 1 if schedule == "1F1B" else USUAL_DEPTH
-    return count_in_flight(ahead or depth, stage, stages, microbatches)
+    return count_held(ahead or depth, stage, stages, microbatches)
 
 
 def optimizer_bytes(config: Config) -> float:

@@ -13,7 +13,7 @@ from torch import nn
 import thinwire as tw
 from thinwire.config.config import Config
 from thinwire.config.plans import build_plan
-from thinwire.config.quantities import parse_link_latency, parse_link_rate
+from thinwire.config.quantities import get_latency, get_rate
 from thinwire.planning.measure.compute import time_one_pass
 from thinwire.planning.simulation import (
     EdgeCost,
@@ -77,9 +77,7 @@ def min_step_seconds(
         _estimate_edge_cost(config, model, number, cached)
         for number in range(config.num_stages - 1)
     ]
-    network = _build_network(
-        config, parse_link_rate(config.link) or math.inf, parse_link_latency(config.link)
-    )
+    network = _build_network(config, get_rate(config.link) or math.inf, get_latency(config.link))
     return simulate(build_step_spec(config, compute, edges, network)).seconds
 
 

@@ -15,7 +15,7 @@ import torch
 import thinwire as tw
 from thinwire import ranks
 from thinwire.config.config import KINDS, PRETRAINED, Config
-from thinwire.config.quantities import parse_link_latency, parse_link_rate
+from thinwire.config.quantities import get_latency, get_rate
 from thinwire.network.tls.group import make_transport
 from thinwire.planning.arrange.candidates import Constraints
 from thinwire.planning.arrange.fitting import SizedRun
@@ -162,8 +162,8 @@ def measure_links(sites: Sites, config: Config, rank: int) -> Sites:
     if len(machines) > _ALL_PAIRS:
         pairs = pairs[: len(machines) - 1]
     transport: tw.Transport = make_transport()
-    if (rate := parse_link_rate(config.link)) is not None:
-        transport = tw.EmulatedTransport(transport, rate, parse_link_latency(config.link))
+    if (rate := get_rate(config.link)) is not None:
+        transport = tw.EmulatedTransport(transport, rate, get_latency(config.link))
     with expected("measuring the links", len(pairs) * 2 * SETTLING_S):
         for first, second in pairs:
             ranks.barrier()

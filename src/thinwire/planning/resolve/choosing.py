@@ -17,7 +17,7 @@ from thinwire.config.config import (
     PlanConfig,
     ResolvedConfig,
 )
-from thinwire.config.quantities import parse_min_bytes
+from thinwire.config.quantities import get_min_bytes
 from thinwire.data.rules import switches
 from thinwire.data_parallel.reducer import DEFAULT, FEEDBACK
 from thinwire.planning.estimate import step_time, storage
@@ -54,7 +54,7 @@ def choose_defaults(
         spec = DEFAULT if config.parallel.sync_every is None else FEEDBACK
         config = dataclasses.replace(config, plan=dataclasses.replace(config.plan, gradients=spec))
     config = place_tied_stages(pin_chat_settings(config, data), data, log)
-    if parse_min_bytes(config):
+    if get_min_bytes(config):
         config = skip_small_link_codecs(config, task_of(config).build_model(config, data), log)
     return ResolvedConfig.freeze(_choose_backward_scheme(_choose_forward_scheme(config, data, log)))
 

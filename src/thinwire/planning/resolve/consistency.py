@@ -26,9 +26,9 @@ from thinwire.config.config import (
     shorten,
 )
 from thinwire.config.quantities import (
-    parse_link_latency,
-    parse_link_rate,
-    parse_min_bytes,
+    get_latency,
+    get_min_bytes,
+    get_rate,
     parse_size,
 )
 from thinwire.planning.resolve import device, replication
@@ -69,12 +69,12 @@ def complete_config(config: Config, world_size: int | None = None) -> Config:
     replication.check_replicas(config)
     _check_pipeline(config, task)
     _check_push(config)
-    parse_link_rate(config.link)
-    parse_link_latency(config.link)
+    get_rate(config.link)
+    get_latency(config.link)
     for name, size in (("--ref.budget", config.ref.budget), ("--ref.disk", config.ref.disk)):
         if size is not None:
             parse_size(size, name)
-    parse_min_bytes(config)
+    get_min_bytes(config)
     device.check_device_name(config.device)
     if world_size is None:
         local_ranks = len(config.get_ranks(0))

@@ -21,7 +21,7 @@ from thinwire.config.config import (
     parse_counts,
 )
 from thinwire.config.field import PROCESSES
-from thinwire.config.quantities import parse_link_rate
+from thinwire.config.quantities import get_rate
 from thinwire.planning.resolve import consistency, replication, spec_checks
 from thinwire.utils.console.words import Detail
 
@@ -83,7 +83,7 @@ def set_network_defaults(config: Config, log: Callable[[str], None]) -> Config:
     """Fill in the defaults of a real network: no emulated link, and regular checkpoints."""
     link = config.link
     checkpoint = config.checkpoint
-    is_emulated = parse_link_rate(link) is not None
+    is_emulated = get_rate(link) is not None
     if is_emulated and link.rate == LinkConfig.rate and not isinstance(link.rate, Typed):
         line = f"link.rate {link.rate} is left out on a real network"
         log(Detail(f"{line}, unless --link.rate asks for it"))

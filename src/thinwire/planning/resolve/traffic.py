@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import thinwire as tw
 from thinwire.config.config import BY_REPLICAS, Config, ConfigError
 from thinwire.config.plans import OFF, read_edges, write_edges
-from thinwire.config.quantities import parse_min_bytes
+from thinwire.config.quantities import get_min_bytes
 from thinwire.utils.console.words import listed, one_line
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ def keeps_shards_in_sync(config: Config) -> bool:
 
 def skip_small_link_codecs(config: Config, model: Model, log: Callable[[str], None]) -> Config:
     """Return the settings with ``raw`` for the links whose messages are below ``min_bytes``."""
-    values = parse_min_bytes(config) / 4
+    values = get_min_bytes(config) / 4
     plan = config.plan
     small = []
     edges = read_edges(plan.edges or "")

@@ -29,7 +29,7 @@ from thinwire.data.records import Records
 from thinwire.data.rules import switches
 from thinwire.data.stored import StoredRecords
 from thinwire.data.stream import TextStream
-from thinwire.data.table import Contents, LeftOut, count_by_reason
+from thinwire.data.table import Contents, LeftOut, count_causes
 from thinwire.tasks import batches, reading
 from thinwire.tasks.base import Data
 from thinwire.tasks.batches import IGNORED, Batch
@@ -209,13 +209,11 @@ def _read_corpus(config: DataConfig, cache_dir: Path | None) -> _Corpus:
 
 
 def _read_legacy_corpus(config: DataConfig, path: str, cache_dir: Path | None) -> _Corpus:
-    if config.format == "text" and not any(
-        e.suffix for e in files.parse_entries(path, config.rules)
-    ):
+    if config.format == "text" and not any(e.suffix for e in files.parse_path(path, config.rules)):
         return _Corpus(*read_documents(path))
     contents = tables.read(path, config.format, rules=config.rules)
     if not contents.tables:
-        return _corpus_from_documents(contents, files.strip_to_roots(path, config.rules))
+        return _corpus_from_documents(contents, files.get_roots(path, config.rules))
     if contents.documents:
         all_texts, skipped = read_documents(path)
         texts = {name: text for name, text in all_texts.items() if not _TABLE.search(name)}
@@ -235,8 +233,8 @@ def _corpus_from_records(dataset: Records, config: DataConfig) -> _Corpus:
         unused.append(LeftOut("the test split", "texts to test on", len(dataset.test)))
     left_out = *dataset.account(reading.why_field_unused), *unused
     root, skipped = (
-        files.strip_to_roots(str(config.path), config.rules),
-        dataset.skipped | count_by_reason(unused),
+        files.get_roots(str(config.path), config.rules),
+        dataset.skipped | count_causes(unused),
     )
     validation = {} if dataset.validation is None else _texts_by_name(dataset.validation, root)
     if isinstance(dataset.train, StoredRecords):
@@ -255,9 +253,7 @@ def _corpus_from_documents(contents: Contents, root: str) -> _Corpus:
         )
         splits[doc.split or "train"][name] = doc.text.encode()
     unused = {"texts to test on": len(splits["test"])} if splits["test"] else {}
-    return _Corpus(
-        splits["train"], count_by_reason(contents.left_out) | unused, splits["validation"]
-    )
+    return _Corpus(splits["train"], count_causes(contents.left_out) | unused, splits["validation"])
 
 
 def _texts_by_name(rows: Iterable[Record], root: str) -> dict[str, bytes]:

@@ -157,7 +157,7 @@ class Tokenizer:
         elif not self.hf.chat_template and not self._is_legacy:
             with contextlib.suppress(HubError):  # most models have none, and need no hub for that
                 if (file := Files(source).find(_PROCESSOR_TEMPLATE)) is not None:
-                    self.hf.chat_template = chat_template.read_template(file, "--model.path")
+                    self.hf.chat_template = chat_template.read_file(file, "--model.path")
 
     @classmethod
     def from_config(cls, config: Config) -> Tokenizer:

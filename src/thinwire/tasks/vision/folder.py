@@ -12,7 +12,7 @@ from torch import Tensor
 
 from thinwire.config.config import ConfigError
 from thinwire.data.images.image_files import Picture, PicturePart, Pictures, open_image
-from thinwire.data.table import count_by_reason
+from thinwire.data.table import count_causes
 from thinwire.tasks.vision.parts import ImageSplit, RawImages, check_memory, unreadable_error
 from thinwire.utils.console.bar import tracked
 from thinwire.utils.console.words import one_line
@@ -59,7 +59,7 @@ def decode_images(
         read_splits(trained),
         read_splits([splits["test"]]) if "test" in splits else None,
         len(listing.classes),
-        count_by_reason(listing.left_out),
+        count_causes(listing.left_out),
         len(splits["validation"].labels) if "validation" in splits else 0,
         listing.notes,
         listing.classes,

@@ -67,9 +67,7 @@ def start_hosts(
     """Start ``module``, which calls ``serve``, on ``count`` hosts, and ``busy`` processes that
     spin."""
     with contextlib.ExitStack() as stack:
-        network = stack.enter_context(
-            shaped.shaped_network(count, rate, choose_burst(rate), latency)
-        )
+        network = stack.enter_context(shaped.shaped_network(count, rate, pick_burst(rate), latency))
         channels, far_ends = zip(*(socket.socketpair() for _ in range(count)), strict=True)
         ranks = stack.enter_context(contextlib.closing(Ranks(channels)))
         options: dict[str, Any] = {
@@ -92,10 +90,10 @@ def start_hosts(
 def limit(ports: Sequence[Port], rate: float) -> None:
     """Shape what these ports send to ``rate`` bit/s."""
     for port in ports:
-        shaped.shape(port, rate, choose_burst(rate))
+        shaped.shape(port, rate, pick_burst(rate))
 
 
-def choose_burst(rate: float) -> str:
+def pick_burst(rate: float) -> str:
     """Return the size of the token bucket for ``rate`` bit/s."""
     return f"{max(_MIN_BURST, rate * _BURST_S / 8):.0f}"
 

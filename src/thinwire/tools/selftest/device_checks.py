@@ -145,7 +145,7 @@ def _codec_times(device: torch.device) -> Iterator[Finding]:
     x = torch.randn(_TIMED_SHAPE, generator=torch.Generator().manual_seed(0))
     there = x.to(device)
 
-    def time_work(work: Callable[[], object]) -> str:
+    def clock(work: Callable[[], object]) -> str:
         seconds = []
         for _ in range(3):
             began = time.perf_counter()
@@ -157,15 +157,12 @@ def _codec_times(device: torch.device) -> Iterator[Finding]:
     def time_codec(spec: str, values: torch.Tensor) -> str:
         codec = tw.codec(spec)
         payload = codec.encode(values)
-        encoding = time_work(lambda: codec.encode(values))
-        decoding = time_work(lambda: codec.decode(payload, x.shape, x.dtype))
+        encoding = clock(lambda: codec.encode(values))
+        decoding = clock(lambda: codec.decode(payload, x.shape, x.dtype))
         where = "the host" if values.is_cpu else values.device
         return f"{spec} on {where}: {encoding} to encode, {decoding} to decode"
 
-    down, up = (
-        time_work(lambda: devices.download([there])),
-        time_work(lambda: devices.upload(x, device)),
-    )
+    down, up = (clock(lambda: devices.download([there])), clock(lambda: devices.upload(x, device)))
     yield Finding("copies", True, f"{bytes_text(x.nbytes)} take {down} to the host, {up} back")
     cases = [("tile", x), ("int8", x)]
     has_kernels = device.type == "cuda" and not triton_use.why_not(device)

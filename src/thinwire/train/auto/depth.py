@@ -12,8 +12,8 @@ import math
 from typing import Any
 
 from thinwire import ranks
-from thinwire.config.quantities import parse_link_latency, parse_link_rate
-from thinwire.pipeline.ahead_schedule import AHEAD, count_in_flight
+from thinwire.config.quantities import get_latency, get_rate
+from thinwire.pipeline.ahead_schedule import AHEAD, count_held
 from thinwire.planning.estimate.step_time import build_step_spec
 from thinwire.planning.measure.link import probe_link
 from thinwire.planning.simulation import (
@@ -44,9 +44,7 @@ class PipelineDepthTuner:
         self._journal = journal
         config = run.config
         place = run.place
-        is_slow = (
-            parse_link_rate(config.link) is not None or place.local_world_size < place.world_size
-        )
+        is_slow = get_rate(config.link) is not None or place.local_world_size < place.world_size
         is_open = config.pipeline.schedule == AHEAD and config.pipeline.ahead is None
         # The pipelines of tensor-parallel shards wait for each other within a pass.
         is_open = is_open and run.tensor_shards is None
@@ -113,9 +111,9 @@ class PipelineDepthTuner:
         """Return the latency and both rates of the link to the next stage."""
         config = self._run.config
         pipeline = self._run.pipeline
-        rate = parse_link_rate(config.link)
+        rate = get_rate(config.link)
         if rate is not None:
-            return [parse_link_latency(config.link), rate, rate]
+            return [get_latency(config.link), rate, rate]
         rank = pipeline.rank
         control = pipeline.link_counters()[-1].training
         # Even ranks begin with the next stage and odd ones with the previous, so that both ends of
@@ -135,9 +133,7 @@ class PipelineDepthTuner:
         """
         pipeline = self._run.pipeline
         stages = self._run.config.num_stages
-        held = count_in_flight(
-            pipeline.schedule.depth, pipeline.rank, stages, pipeline.n_microbatches
-        )
+        held = count_held(pipeline.schedule.depth, pipeline.rank, stages, pipeline.n_microbatches)
         now, peak, free = self._read_memory_use()
         if self._run.need is not None and self._run.microbatching.has_own_widths:
             # The longest samples may be still to come.

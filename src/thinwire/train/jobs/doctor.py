@@ -18,7 +18,7 @@ from rich.table import Table
 import thinwire as tw
 from thinwire import ranks
 from thinwire.config.config import Config
-from thinwire.config.quantities import parse_link_latency, parse_link_rate
+from thinwire.config.quantities import get_latency, get_rate
 from thinwire.models.quantized import count_parameters
 from thinwire.network.tls.group import SealedGroup, make_transport
 from thinwire.pipeline.single_process import own_group
@@ -97,8 +97,8 @@ def _select_rank_pairs(config: Config, world_size: int) -> Iterator[tuple[int, i
 
 def _measure_links(config: Config, place: RankPlace, screen: Console) -> list[dict[str, Any]]:
     """Measure the links one after the other; each is reported by its first rank."""
-    rate = parse_link_rate(config.link)
-    latency = parse_link_latency(config.link)
+    rate = get_rate(config.link)
+    latency = get_latency(config.link)
     transports: list[tw.Transport] = [
         make_transport() for _ in range(1 if rate is not None else _LANES)
     ]

@@ -11,7 +11,7 @@ import torch.distributed as dist
 from rich.console import Console
 
 from thinwire.config.plans import forward_text
-from thinwire.config.quantities import parse_link_rate
+from thinwire.config.quantities import get_rate
 from thinwire.config.requests import Reason
 from thinwire.network.tls.group import SealedGroup
 from thinwire.planning.resolve.budgets import abbreviate_budget_spec
@@ -123,6 +123,6 @@ def _describe_link(run: Run) -> str:
         parts.append("encrypted" if isinstance(dist.group.WORLD, SealedGroup) else "not encrypted")
     if machines.is_relayed:
         parts.append("through the relay")
-    if parse_link_rate(link) is not None and run.config.num_stages * run.config.pipelines > 1:
+    if get_rate(link) is not None and run.config.num_stages * run.config.pipelines > 1:
         parts.append(f"emulated at {link.rate} with {link.latency} of latency")
     return ", ".join(parts)

@@ -14,7 +14,7 @@ from rich.table import Table
 import thinwire as tw
 from thinwire.config.config import BY_REPLICAS, CAUSAL, KINDS, Config, ConfigError
 from thinwire.config.plans import forward_text
-from thinwire.config.quantities import parse_link_rate, parse_min_bytes
+from thinwire.config.quantities import get_min_bytes, get_rate
 from thinwire.data_parallel.exchanges import SparseLoCo, exchange
 from thinwire.network.tls.group import SealedGroup
 from thinwire.planning.estimate.step_time import estimate_busy_share
@@ -93,7 +93,7 @@ def format_overview(
     if samples.test is not None:
         counts.append(f"{len(samples.test):,} to test")
     emulated = f"{link.rate}, {link.latency}, emulated"
-    if parse_link_rate(link) is None:
+    if get_rate(link) is None:
         emulated = "not emulated"
     carrier = "encrypted" if isinstance(dist.group.WORLD, SealedGroup) else link.transport
     layout = describe_layout(config)
@@ -157,8 +157,8 @@ def _describe_tensor_parallel(config: Config) -> str:
         f"tensor: {config.parallel.tensor} processes share the matrices of a stage; sums "
         f"forward {forward}, backward {backward}"
     )
-    if parse_min_bytes(config):
-        text += f", but raw below {parse_min_bytes(config):,} bytes"
+    if get_min_bytes(config):
+        text += f", but raw below {get_min_bytes(config):,} bytes"
     return text
 
 

@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from thinwire.config.config import BY_REPLICAS, Config
-from thinwire.config.quantities import parse_link_latency, parse_link_rate
+from thinwire.config.quantities import get_latency, get_rate
 from thinwire.planning.estimate.step_time import count_critical_latencies
 from thinwire.planning.resolve import budgets
 from thinwire.planning.resolve.choosing import list_run_budgets
@@ -79,11 +79,9 @@ def compute_step_costs(
     several = config.pipelines > 1
     latency_ms = 0.0
     if hops or several:
-        latency_ms = (
-            1e3 * count_critical_latencies(config) * (parse_link_latency(config.link) + latency_s)
-        )
+        latency_ms = 1e3 * count_critical_latencies(config) * (get_latency(config.link) + latency_s)
     link_ms = 0.0
-    if parse_link_rate(config.link) is not None:
+    if get_rate(config.link) is not None:
         link_ms = max(ms_per_step("link_s"))
     elif hops or several:
         waited_ms = 1e3 * estimate_link_wait(per_rank, config, microbatches) / steps
@@ -147,7 +145,7 @@ def summarize_bottleneck(
 ) -> str:
     """Name the bottleneck and the option to try next, in words for a new user. ``steps`` is the
     number of steps that ``links`` have counted."""
-    rate = parse_link_rate(config.link)
+    rate = get_rate(config.link)
     by = costs.bottleneck
     if by != "compute" or rate is None or not links or config.parallel.tensor > 1:
         name = {"link": "The link", "codec": "Coding"}.get(by, by.capitalize())
@@ -253,7 +251,7 @@ def _suggest_compute_flag(costs: StepCosts, links: list[dict[str, Any]], config:
         return f"--nproc {twice}"
     if not links and nproc > 1 and not config.plan.auto:  # torch's own operations on all edges
         return "--forward 'delta(int4)' --backward int8"
-    rate = parse_link_rate(config.link)
+    rate = get_rate(config.link)
     if rate is None or not links:  # more micro-batches: less of the step filling and draining
         if config.pipeline.microbatch_tokens is not None:
             return f"--train.batch {2 * config.train.batch}"

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from thinwire.tools.bench.hosts import Ranks, Say, choose_burst, start_hosts
+from thinwire.tools.bench.hosts import Ranks, Say, pick_burst, start_hosts
 from thinwire.tools.bench.link_command import Rows, add_speedups
 from thinwire.tools.bench.pipeline import runs, shaped
 from thinwire.tools.bench.pipeline.plans import (
@@ -203,7 +203,7 @@ class _Session:
         if self._is_emulated:
             self._ranks.tell(do="emulate", rate=rate, latency=latency)
         else:
-            self._network.reshape(rate, choose_burst(rate), latency)
+            self._network.reshape(rate, pick_burst(rate), latency)
 
     def _predict(self, parts: dict[str, Any]) -> dict[Case, _Trial]:
         """Measure the link, the stages and the codecs into ``parts``, and simulate every row."""
