@@ -5,7 +5,8 @@ import dataclasses
 import pytest
 
 from thinwire.pipeline.engine import SCHEDULES
-from thinwire.planning.simulation import (
+from thinwire.planning.simulation import run
+from thinwire.planning.simulation.costs import (
     EdgeCost,
     ExchangeCost,
     Host,
@@ -15,11 +16,10 @@ from thinwire.planning.simulation import (
     RowCost,
     StageTimes,
     StepSpec,
-    choose_depth,
-    run,
-    simulate,
 )
+from thinwire.planning.simulation.depth import choose_depth
 from thinwire.planning.simulation.order import ActionKind, order, peak_in_flight
+from thinwire.planning.simulation.run import simulate
 
 MEGABYTE = 1 << 20
 MBIT = 1e6 * 1448 / 1514  # what Ethernet and TCP leave of it

@@ -7,7 +7,7 @@ import random
 from collections.abc import Sequence
 
 from thinwire.planning.resolve import budgets
-from thinwire.planning.simulation import Host, MessageCost, Network, StageTimes, StepSpec
+from thinwire.planning.simulation.costs import Host, MessageCost, Network, StageTimes, StepSpec
 from thinwire.planning.simulation.widths import (
     CHANGES,
     GRADIENTS,

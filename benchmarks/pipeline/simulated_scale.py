@@ -23,7 +23,7 @@ from typing import Any
 import torch
 
 import thinwire as tw
-from thinwire.planning.simulation import (
+from thinwire.planning.simulation.costs import (
     EdgeCost,
     ExchangeCost,
     Host,
@@ -31,8 +31,8 @@ from thinwire.planning.simulation import (
     Network,
     StageTimes,
     StepSpec,
-    simulate,
 )
+from thinwire.planning.simulation.run import simulate
 from thinwire.schemes import Delta
 
 STAGES, EPOCHS, LATENCY = 8, 10, 0.001

@@ -12,7 +12,7 @@ import random
 from collections import OrderedDict
 from collections.abc import Iterator
 
-from thinwire.store import Members, Visit, plan_step
+from thinwire.store.plan import Members, Visit, plan_step
 
 SAMPLES, EPOCHS, BATCH = 2000, 10, 16
 SHARES = (0.1, 0.25, 0.5, 0.75, 0.9)

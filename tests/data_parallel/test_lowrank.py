@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from thinwire.data_parallel.exchanges.lowrank import orthonormal, product, revive, total
+from thinwire.data_parallel.exchanges.power_iteration import orthonormal, product, revive, total
 
 
 @pytest.mark.parametrize("n", [1, 2, 3, 100, 1001])

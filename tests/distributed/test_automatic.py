@@ -20,7 +20,7 @@ from tests.distributed.runs import TEXT, TINY, Outcome, records, results, run, t
 from tests.distributed.setup import Case, batch, build
 from thinwire.cli.train import parse_train_args
 from thinwire.config.resumed_settings import evaluated
-from thinwire.planning.simulation import MessageCost, Route, StageTimes
+from thinwire.planning.simulation.costs import MessageCost, Route, StageTimes
 from thinwire.planning.simulation.widths import OFF_PAIR, CodecChooser, nominal_bits
 from thinwire.train import loop
 from thinwire.train.auto import automatic

@@ -11,7 +11,7 @@ from rich.console import Console
 from tests.distributed.pool import Pool
 from tests.distributed.runs import TINY, place_of
 from thinwire.cli.doctor import parse_doctor_args
-from thinwire.planning import measure
+from thinwire.planning.measure.findings import list_problems
 from thinwire.planning.resolve import consistency
 from thinwire.planning.resolve.choosing import choose_defaults
 from thinwire.tasks.registry import task_of
@@ -97,5 +97,5 @@ LINK = {
 def test_each_fault_is_one_line_with_its_cure(
     rank: dict[str, Any], link: dict[str, Any], says: str | None
 ) -> None:
-    found = measure.list_problems([RANK, {**RANK, "host": "b", **rank}], [{**LINK, **link}])
+    found = list_problems([RANK, {**RANK, "host": "b", **rank}], [{**LINK, **link}])
     assert [says in line for line in found] == [True] if says else found == []

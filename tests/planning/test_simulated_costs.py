@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import pytest
 
-from thinwire.planning import measure
 from thinwire.planning.arrange.candidates import OFF, Candidate, Constraints
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.arrange.sites import Site, Sites
@@ -17,7 +16,8 @@ from thinwire.planning.estimate.work import (
     ModelWorkload,
     PlanCosts,
 )
-from thinwire.planning.simulation import EdgeCost, Host, MessageCost, Network, Route
+from thinwire.planning.measure.coding import CodingCost
+from thinwire.planning.simulation.costs import EdgeCost, Host, MessageCost, Network, Route
 from thinwire.tasks.base import ActivationBytes
 from thinwire.tasks.batches import SampleLengths
 
@@ -39,7 +39,7 @@ PIPELINE_S = 4 * (3 + 9 * 30) + 2 * 5
 @pytest.fixture(autouse=True)
 def known_coding_costs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Replace the measurement of codecs, whose times differ from run to run."""
-    cost = measure.CodingCost(
+    cost = CodingCost(
         EdgeCost(MessageCost(CHANGE, 0.5, 0.25), MessageCost(CHANGE, 2, 1)), overhead=7
     )
     monkeypatch.setattr("thinwire.planning.estimate.work.measure_coding", lambda *_: cost)

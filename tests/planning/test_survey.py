@@ -12,12 +12,12 @@ from tests.network import endpoints
 from tests.planning.test_simulated_costs import DELTA, WORK
 from thinwire.network import TransportError
 from thinwire.pipeline.single_process import own_group
-from thinwire.planning import measure
 from thinwire.planning.arrange.candidates import OFF, Constraints
 from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.estimate.work import CodingTimes
 from thinwire.planning.measure import link, survey
-from thinwire.planning.simulation import EdgeCost, MessageCost
+from thinwire.planning.measure.coding import CodingCost
+from thinwire.planning.simulation.costs import EdgeCost, MessageCost
 from thinwire.utils.errors import LinkError
 
 PAYLOAD = 1448 / 1514  # of an Ethernet frame
@@ -82,7 +82,7 @@ def timed_codecs(rank, world_size):
     """Rank 1 knows no plans, and takes 40 times as long for each."""
     slower = 40.0 if rank else 1.0
     edge = EdgeCost(MessageCost(100, slower, 2 * slower), MessageCost(100, 3 * slower, 4 * slower))
-    cost = measure.CodingCost(edge, 5 * slower)
+    cost = CodingCost(edge, 5 * slower)
     with mock.patch("thinwire.planning.estimate.work.measure_coding", return_value=cost):
         return survey.measure_codecs(
             WORK, SITES, [] if rank else [OFF, DELTA], Constraints(), None
@@ -128,7 +128,7 @@ def test_a_single_machine_times_no_codec_in_advance():
 )
 def test_invalid_plans_and_times_of_another_rank_are_refused(plans, times):
     gathered = json.loads(json.dumps([[plans, []], [[1.0] * 5, times]]))
-    cost = measure.CodingCost(EdgeCost(MessageCost(1), MessageCost(1)), 0.0)
+    cost = CodingCost(EdgeCost(MessageCost(1), MessageCost(1)), 0.0)
     with (
         mock.patch.object(survey.ranks, "gather_json", side_effect=gathered),
         mock.patch("thinwire.planning.estimate.work.measure_coding", return_value=cost),

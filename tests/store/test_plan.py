@@ -5,7 +5,7 @@ from copy import deepcopy
 from hypothesis import given
 from hypothesis import strategies as st
 
-from thinwire.store import Members, Visit, plan_step
+from thinwire.store.plan import Members, Visit, plan_step
 
 FIRST, AGAIN, REPEAT = Visit.FIRST, Visit.AGAIN, Visit.REPEAT
 

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from thinwire.codecs.reference_format import REFERENCE_FORMATS
-from thinwire.store import ReferenceStore
+from thinwire.store.references import ReferenceStore
 
 
 def put(store: ReferenceStore, keys: list[int], rows: list[list[float]]) -> list[Tensor]:

@@ -8,7 +8,11 @@ import torch
 from torch import Tensor
 
 from thinwire.codecs.reference_format import REFERENCE_FORMATS
-from thinwire.store import Background, ReferenceStore, SlotFiles, Tier, checkpoint
+from thinwire.store import checkpoint
+from thinwire.store.background import Background
+from thinwire.store.references import ReferenceStore
+from thinwire.store.slots import SlotFiles
+from thinwire.store.tier import Tier
 
 N = 64
 KEEPING = REFERENCE_FORMATS["int8"]

@@ -9,8 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from thinwire.store import SlotFiles
-from thinwire.store.slots import Slot, slot_size
+from thinwire.store.slots import Slot, SlotFiles, slot_size
 
 SIZES = (40, 100, 260, 900)
 LIMIT = 20_000

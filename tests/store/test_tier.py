@@ -10,8 +10,10 @@ import pytest
 import torch
 
 from tests.schemes.links import WIDTH, Link, mixed_step, visits_of
-from thinwire.store import Background, SlotFiles, Tier, checkpoint
-from thinwire.store.slots import Slot, slot_size
+from thinwire.store import checkpoint
+from thinwire.store.background import Background
+from thinwire.store.slots import Slot, SlotFiles, slot_size
+from thinwire.store.tier import Tier
 
 
 class SlowFiles(SlotFiles):

@@ -12,7 +12,7 @@ from thinwire.config.plans import build_plan, read_edges, write_edges
 from thinwire.data_parallel.reducer import DEFAULT
 from thinwire.planning.resolve import consistency, spec_checks
 from thinwire.planning.resolve.resolve import resolve
-from thinwire.planning.simulation import MessageCost, Route, StageTimes, StepSpec
+from thinwire.planning.simulation.costs import MessageCost, Route, StageTimes, StepSpec
 from thinwire.planning.simulation.widths import OFF_PAIR, CodecChooser, nominal_bits
 from thinwire.train.auto.automatic import (
     _ADAPTIVE_BITS,

@@ -5,8 +5,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from thinwire.planning import measure
-from thinwire.planning.simulation import Route
+from thinwire.planning.measure.link import PROBES
+from thinwire.planning.simulation.costs import Route
 from thinwire.train.auto import measurements
 
 
@@ -22,9 +22,7 @@ def test_the_route_of_several_replicas_has_the_worst_of_each_measurement():
 def test_a_probe_fills_the_slower_direction_for_50_ms_within_limits_of_size(rate, nbytes):
     route = Route(latency=0.03, out=3 * rate, back=rate)
     one_probe = 8 * nbytes / (3 * rate) + 8 * nbytes / rate + 2 * 4 * 0.03
-    assert measurements.estimate_probe_time({(0, 1): route}) == pytest.approx(
-        measure.PROBES * one_probe
-    )
+    assert measurements.estimate_probe_time({(0, 1): route}) == pytest.approx(PROBES * one_probe)
 
 
 def test_a_probe_scales_the_bandwidth_under_load_with_that_of_its_direction(monkeypatch):

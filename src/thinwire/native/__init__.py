@@ -6,14 +6,13 @@
 tensors of one shape on the CPU. All give the same bytes.
 """
 
-from thinwire.native.dispatch import Kernels, kernels_for
+from thinwire.native.dispatch import kernels_for
 from thinwire.native.kernels import Bound, address, addresses, bound
 from thinwire.native.reference import IntegerFormat, decode_rows, encode_rows, row_nbytes
 
 __all__ = [
     "Bound",
     "IntegerFormat",
-    "Kernels",
     "address",
     "addresses",
     "bound",

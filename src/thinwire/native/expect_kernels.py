@@ -16,18 +16,7 @@ from torch import Tensor
 import thinwire.native.expect
 from thinwire.native import library
 from thinwire.native.expect import LinearMap
-from thinwire.native.tensors import usable
-
-__all__ = [
-    "add_scaled",
-    "dot_products",
-    "expect",
-    "find_outliers",
-    "largest",
-    "learn",
-    "predict",
-    "usable",
-]
+from thinwire.native.tensors import usable as usable
 
 _INT, _LONG, _POINTER = ctypes.c_int, ctypes.c_int64, ctypes.c_void_p
 _TABLES = (_INT, _POINTER, _POINTER, _POINTER)

@@ -19,20 +19,9 @@ from torch import Tensor
 from thinwire.native import library
 from thinwire.native.delta_reference import StorageFormat
 from thinwire.native.reference import IntegerFormat
-from thinwire.native.tensors import DTYPES, arguments, row_lengths, usable, with_rows
+from thinwire.native.tensors import DTYPES, arguments, row_lengths, with_rows
+from thinwire.native.tensors import usable as usable
 from thinwire.native.tile import TileFormat
-
-__all__ = [
-    "Bound",
-    "address",
-    "addresses",
-    "bound",
-    "decode",
-    "delta_decode",
-    "delta_encode",
-    "encode",
-    "usable",
-]
 
 _SYMMETRIC, _STOCHASTIC, _STD, _HADAMARD, _TILE = 1, 2, 4, 8, 16
 _FP16_MAX = torch.finfo(torch.float16).max

@@ -27,20 +27,7 @@ from fractions import Fraction
 import torch
 from torch import Tensor
 
-from thinwire.native.tensors import DTYPES
-
-__all__ = [
-    "DTYPES",
-    "Rows",
-    "decode",
-    "encode",
-    "golomb_used",
-    "modulus",
-    "positions_max_nbytes",
-    "positions_min_nbytes",
-    "put_values",
-    "take_values",
-]
+from thinwire.native.tensors import DTYPES as DTYPES
 
 _INFINITY = 0x7F800000
 #: (smallest share kept, in 1/1024; modulus): from where each is the best for geometric gaps.

@@ -22,7 +22,7 @@ from torch.optim import Optimizer
 
 from thinwire.data_parallel.averager import Averager, read_count, work_dtype
 from thinwire.data_parallel.exchanges import Exchange, exchange_of_gradients
-from thinwire.data_parallel.exchanges.lowrank import total
+from thinwire.data_parallel.exchanges.power_iteration import total
 from thinwire.data_parallel.exchanges.requantized import EXACT
 from thinwire.data_parallel.reducer import FEEDBACK, check_seed, flat, make_peers
 from thinwire.data_parallel.synchronize import begin_alike, find_module

@@ -22,7 +22,7 @@ from torch.optim import Optimizer
 
 from thinwire.data_parallel.averager import make_seed, read_count
 from thinwire.data_parallel.exchanges import Exchange, Peers
-from thinwire.data_parallel.exchanges.lowrank import total
+from thinwire.data_parallel.exchanges.power_iteration import total
 from thinwire.data_parallel.reducer import DEFAULT, check_seed
 from thinwire.data_parallel.synchronize import find_module
 from thinwire.network import Transport

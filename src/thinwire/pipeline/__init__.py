@@ -1,6 +1,6 @@
 """Pipelines: torch's schedules over stages that are connected by compressed links."""
 
-from thinwire.pipeline.engine import SCHEDULES, build_schedule, check_microbatches, stages_of_rank
+from thinwire.pipeline.engine import SCHEDULES, build_schedule, stages_of_rank
 from thinwire.pipeline.loss import ClassLoss, TokenLoss
 from thinwire.pipeline.objective import Objective
 from thinwire.pipeline.pipeline import Pipeline
@@ -22,7 +22,6 @@ __all__ = [
     "Storage",
     "TokenLoss",
     "build_schedule",
-    "check_microbatches",
     "default_forward",
     "stages_of_rank",
 ]

@@ -9,7 +9,7 @@ import xxhash
 from torch import Tensor
 
 from thinwire.pipeline.link.boundary import Boundary
-from thinwire.store import to_signed, to_unsigned
+from thinwire.store.reference import to_signed, to_unsigned
 
 
 class Inputs:

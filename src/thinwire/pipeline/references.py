@@ -24,8 +24,11 @@ from torch import Tensor
 from thinwire.counters import Timers
 from thinwire.pipeline.link import EdgeEnd, LinkReceiver, LinkSender
 from thinwire.pipeline.link.boundary import StepPlan
-from thinwire.store import Background, FolderInUseError, FolderLock, ReferenceStore, SlotFiles, Tier
-from thinwire.store.tier import STEPS_IN_RAM, DiskTraffic
+from thinwire.store.background import Background
+from thinwire.store.references import ReferenceStore
+from thinwire.store.slots import SlotFiles
+from thinwire.store.tier import STEPS_IN_RAM, DiskTraffic, Tier
+from thinwire.utils.lock import FolderInUseError, FolderLock
 
 _LOG = logging.getLogger(__name__)
 #: Training steps between two comparisons of all references.

@@ -13,7 +13,7 @@ import xxhash
 from torch import Tensor
 
 from thinwire.pipeline.link.boundary import Boundary
-from thinwire.store import to_signed
+from thinwire.store.reference import to_signed
 
 MAX_PREFIX_ROWS = 8  # of a micro-batch
 

@@ -30,7 +30,6 @@ __all__ = [
     "SharedMask",
     "Value",
     "Visit",
-    "parse",
     "register_scheme",
     "scheme",
 ]

@@ -28,7 +28,7 @@ from thinwire.codecs.topk import TopK
 from thinwire.frame import Kind, Section
 from thinwire.native.delta_reference import StorageFormat
 from thinwire.schemes.prediction import Expectations
-from thinwire.store import ReferenceStore
+from thinwire.store.references import ReferenceStore
 from thinwire.utils.compatibility import internal
 from thinwire.utils.errors import FrameError, SpecError
 from thinwire.utils.spec import Named

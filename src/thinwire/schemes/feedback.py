@@ -41,8 +41,8 @@ from thinwire.schemes.base import (
 )
 from thinwire.schemes.rows import Space, get_keys, lengths_at, rows_at, seeds_at, to_rows
 from thinwire.schemes.value import Value, ValueReceiver
-from thinwire.store import ReferenceStore
-from thinwire.store import Visit as Mode
+from thinwire.store.plan import Visit as Mode
+from thinwire.store.references import ReferenceStore
 from thinwire.utils.errors import FrameError, SpecError
 from thinwire.utils.spec import register
 

@@ -9,7 +9,6 @@ from rich.console import Console
 
 from thinwire import ranks
 from thinwire.config.run_info import RunInfo
-from thinwire.store import is_held
 from thinwire.train.bad_steps import BadSteps
 from thinwire.train.build import Run
 from thinwire.train.checkpoint import checkpoint_part
@@ -26,6 +25,7 @@ from thinwire.train.report.overview import write_report
 from thinwire.train.report.summary import build_summary
 from thinwire.utils.console.screen import say, waiting
 from thinwire.utils.disk import write_json
+from thinwire.utils.lock import is_held
 
 
 def finish_run(

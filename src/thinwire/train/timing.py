@@ -10,8 +10,10 @@ import torch.distributed as dist
 import thinwire as tw
 from thinwire import ranks
 from thinwire.config.config import Config
-from thinwire.planning import measure
-from thinwire.planning.simulation import MessageCost
+from thinwire.planning.measure.coding import CodingCost, measure_coding
+from thinwire.planning.measure.compute import time_stage
+from thinwire.planning.measure.link import MeasuredLink, measure_link
+from thinwire.planning.simulation.costs import MessageCost
 from thinwire.tasks.base import Model
 from thinwire.tasks.stage import BuiltInStage
 from thinwire.train.build import build_stages
@@ -22,7 +24,7 @@ def measure_links_in_turn(
     transports: Sequence[tw.Transport],
     pairs: Iterable[tuple[int, int]],
     announce: Callable[[int, int, int], None] = lambda number, first, second: None,
-) -> dict[tuple[int, int], measure.MeasuredLink]:
+) -> dict[tuple[int, int], MeasuredLink]:
     """Measure the links between pairs of ranks one after the other (collective).
 
     Return the measurements of the pairs whose first rank is this one.
@@ -33,7 +35,7 @@ def measure_links_in_turn(
         announce(number, first, second)
         ranks.barrier()
         if rank in (first, second):
-            link = measure.measure_link(transports, first + second - rank)
+            link = measure_link(transports, first + second - rank)
             if rank == first:
                 measured[first, second] = link
     ranks.barrier()
@@ -56,7 +58,7 @@ def time_stages(
         modes = [(module, module.training) for module in stage.modules()]
         stage.train()
         # There is no window, so that the number of passes does not depend on the machine's speed.
-        seconds = measure.time_stage(stage, zeros, target_share)
+        seconds = time_stage(stage, zeros, target_share)
         stage.zero_grad(set_to_none=True)
         for module, mode in modes:
             module.training = mode
@@ -65,19 +67,17 @@ def time_stages(
 
 def measure_edge_costs(
     config: Config, model: Model, plan: tuple[str, str], group: dist.ProcessGroup | None
-) -> list[measure.CodingCost]:
+) -> list[CodingCost]:
     """Return the cost of a forward and a backward scheme on each edge.
 
     Edges of the same shape are measured once. ``group`` is a process group of this rank alone.
     """
-    by_shape: dict[tuple[int, ...], measure.CodingCost] = {}
+    by_shape: dict[tuple[int, ...], CodingCost] = {}
     costs = []
     for edge in range(config.num_stages - 1):
         shape = tuple(model.meta_boundary(edge, config.microbatch_rows).shape)
         if shape not in by_shape:
-            by_shape[shape] = measure.measure_coding(
-                *plan, shape, config.pipeline.microbatches, group
-            )
+            by_shape[shape] = measure_coding(*plan, shape, config.pipeline.microbatches, group)
         costs.append(by_shape[shape])
     return costs
 

@@ -22,14 +22,7 @@ import torch
 from torch import Tensor
 
 from thinwire.codecs import Codec
-from thinwire.data_parallel.exchanges.coding import (
-    coded,
-    decoded,
-    parse_first_message,
-    summed,
-    take_out,
-    with_presence,
-)
+from thinwire.data_parallel.exchanges.coding import coded, decoded, summed, with_presence
 from thinwire.data_parallel.exchanges.peers import Peers
 from thinwire.utils.compatibility import internal
 from thinwire.utils.errors import SpecError
@@ -47,9 +40,7 @@ __all__ = [
     "Steps",
     "coded",
     "decoded",
-    "parse_first_message",
     "summed",
-    "take_out",
     "with_presence",
 ]
 

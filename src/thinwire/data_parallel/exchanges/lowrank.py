@@ -25,25 +25,12 @@ from thinwire.data_parallel.exchanges.base import Averaging, Call, Exchange, Mem
 from thinwire.data_parallel.exchanges.peers import Peers
 from thinwire.data_parallel.exchanges.power_iteration import (
     PowerIteration,
-    orthonormal,
     product,
     random_factor,
-    revive,
-    total,
 )
 from thinwire.data_parallel.exchanges.requantized import EXACT, RequantizedAveraging
 from thinwire.utils.errors import SpecError
 from thinwire.utils.spec import register
-
-__all__ = [
-    "LowRankAveraging",
-    "PowerSGD",
-    "orthonormal",
-    "product",
-    "random_factor",
-    "revive",
-    "total",
-]
 
 #: A matrix is compressed if what is sent of P and Q has at most this share of its values.
 _WORTH = 0.5

@@ -34,7 +34,7 @@ from thinwire.utils.console.screen import console
 from thinwire.utils.units import bytes_text
 
 if TYPE_CHECKING:
-    from thinwire.store import FolderLock
+    from thinwire.utils.lock import FolderLock
 
 _CLAIM = ".joined"
 _MAX_NAMED = 3  # files of code
@@ -247,7 +247,7 @@ class Guest(Agent):
 
     def _claim_run_folder(self, name: str, run_id: str) -> Path:
         """Lock and return the run's existing or new folder. Machines on one disk get one each."""
-        from thinwire.store import FolderInUseError, FolderLock
+        from thinwire.utils.lock import FolderInUseError, FolderLock
 
         defaults = (safe_join(Path("runs"), f"{name}-joined{-k or ''}") for k in itertools.count())
         for folder in [Path(self.overrides["out"])] if self.overrides.get("out") else defaults:

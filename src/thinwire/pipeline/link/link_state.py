@@ -23,8 +23,7 @@ from thinwire.pipeline.link.boundary import Boundary, StepPlan
 from thinwire.schemes import FastMessage, Receiver, Scheme, Sender, Value, Visit
 from thinwire.schemes.base import RAW, limit_cache
 from thinwire.schemes.prediction import FrozenExpectations
-from thinwire.store import ReferenceStore
-from thinwire.store.references import PARTS
+from thinwire.store.references import PARTS, ReferenceStore
 from thinwire.utils.errors import LinkError
 
 #: Every posted receive must have room for a frame that says why the sender aborts.

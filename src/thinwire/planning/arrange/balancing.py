@@ -19,7 +19,7 @@ from thinwire.planning.estimate import memory
 from thinwire.planning.estimate.work import ModelWorkload
 from thinwire.planning.resolve.placement import V_SCHEDULE
 from thinwire.planning.resolve.replication import V_SHAPED
-from thinwire.planning.simulation import StageTimes
+from thinwire.planning.simulation.costs import StageTimes
 from thinwire.tasks.base import ActivationBytes, MicrobatchSpec
 from thinwire.tasks.cuts import even_stage_ends, stage_blocks
 from thinwire.tasks.microbatches import Microbatching, round_up_microbatches

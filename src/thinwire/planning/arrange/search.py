@@ -24,7 +24,8 @@ from thinwire.planning.estimate.step_time import build_row_cost
 from thinwire.planning.estimate.work import ModelWorkload, PlanCosts
 from thinwire.planning.resolve import budgets
 from thinwire.planning.resolve.replication import V_SHAPED
-from thinwire.planning.simulation import RowCost, StepSpec, simulate
+from thinwire.planning.simulation.costs import RowCost, StepSpec
+from thinwire.planning.simulation.run import simulate
 from thinwire.tasks.cuts import stage_blocks
 
 #: The schemes without a loss worth mentioning. torch's own operations need batches of one shape.

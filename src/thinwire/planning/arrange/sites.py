@@ -17,7 +17,7 @@ from thinwire.config.quantities import get_latency, get_rate, parse_size
 from thinwire.config.spelling import read_text
 from thinwire.planning.arithmetic import Arithmetic
 from thinwire.planning.estimate.work import BlockTiming
-from thinwire.planning.simulation import Host, Network, Route
+from thinwire.planning.simulation.costs import Host, Network, Route
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.words import one_line
 from thinwire.utils.spec import nearest

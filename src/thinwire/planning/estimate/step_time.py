@@ -15,7 +15,7 @@ from thinwire.config.config import Config
 from thinwire.config.plans import build_plan
 from thinwire.config.quantities import get_latency, get_rate
 from thinwire.planning.measure.compute import time_one_pass
-from thinwire.planning.simulation import (
+from thinwire.planning.simulation.costs import (
     EdgeCost,
     ExchangeCost,
     Host,
@@ -24,9 +24,9 @@ from thinwire.planning.simulation import (
     RowCost,
     StageTimes,
     StepSpec,
-    choose_depth,
-    simulate,
 )
+from thinwire.planning.simulation.depth import choose_depth
+from thinwire.planning.simulation.run import simulate
 from thinwire.schemes import Scheme
 from thinwire.schemes.base import LATER
 from thinwire.tasks.base import Model, filter_cross_rank_ties, find_row_tie

@@ -208,7 +208,7 @@ def choose_storage(
             "cache nothing, as with --forward tile"
         )
     if ram is None:
-        _check_ram(config, need, ram_needed, local_ranks)
+        _check_ram(need, ram_needed, local_ranks)
     if disk == 0:
         return tw.Storage(ram)
     spills = ram is not None and ram < ram_needed + STEPS_IN_RAM * need.step_bytes
@@ -236,7 +236,7 @@ def _default_ram_budget(config: Config, need: StorageNeed, local_ranks: int) -> 
     return None if need.total <= share else max(share, STEPS_IN_RAM * need.step_bytes)
 
 
-def _check_ram(config: Config, need: StorageNeed, needed: int, local_ranks: int) -> None:
+def _check_ram(need: StorageNeed, needed: int, local_ranks: int) -> None:
     available = available_memory()
     if available is None or needed * local_ranks <= available // 2:
         return

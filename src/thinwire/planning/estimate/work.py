@@ -20,7 +20,7 @@ from thinwire.planning.estimate import memory
 from thinwire.planning.measure.coding import CodingCost, measure_coding
 from thinwire.planning.resolve import budgets
 from thinwire.planning.resolve.choosing import build_sampler
-from thinwire.planning.simulation import EdgeCost, MessageCost
+from thinwire.planning.simulation.costs import EdgeCost, MessageCost
 from thinwire.schemes.base import LATER
 from thinwire.tasks.base import (
     ActivationBytes,

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from thinwire.network import MemoryTransport
 from thinwire.pipeline import Pipeline, PipelineStage, Plan, build_schedule
 from thinwire.pipeline.single_process import process_group
-from thinwire.planning.simulation import EdgeCost, MessageCost
+from thinwire.planning.simulation.costs import EdgeCost, MessageCost
 
 #: The visits of each sample before the timed steps, since first visits are coded differently.
 _WARMUP_VISITS = 2

@@ -15,7 +15,7 @@ from thinwire.schemes.closed_loop import outliers
 from thinwire.schemes.prediction import Expectations, sources
 from thinwire.schemes.prediction.sources import ACTIVATION, OFF
 from thinwire.schemes.prediction.token_statistics import TAKES, WeightedExpectations
-from thinwire.store import Visit as Mode
+from thinwire.store.plan import Visit as Mode
 from thinwire.utils.errors import SpecError
 
 CHANGES = (Kind.CHANGE, Kind.SECOND)

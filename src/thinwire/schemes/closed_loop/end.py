@@ -20,7 +20,8 @@ from thinwire.schemes.closed_loop.fast_change import FastChange, FastFirst, Fast
 from thinwire.schemes.closed_loop.fast_expected import ExpectedFormat, FastExpected
 from thinwire.schemes.prediction import RowGroup
 from thinwire.schemes.rows import get_keys, lengths_at, rows_at
-from thinwire.store import Reference, ReferenceStore
+from thinwire.store.reference import Reference
+from thinwire.store.references import ReferenceStore
 
 _DENSE = (Kind.VALUE, Kind.DENSE)
 _LEARNED = "learned."

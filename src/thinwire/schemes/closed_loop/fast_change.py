@@ -19,7 +19,8 @@ from thinwire.codecs.reference_format import ReferenceFormat
 from thinwire.frame import Kind, Section, entry, state
 from thinwire.native import Bound, addresses
 from thinwire.schemes.base import FastMessage, Form, keys_digest
-from thinwire.store import Reference, ReferenceStore
+from thinwire.store.reference import Reference
+from thinwire.store.references import ReferenceStore
 from thinwire.utils.errors import NonFiniteError
 
 

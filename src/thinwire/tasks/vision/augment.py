@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from thinwire.native.noise import uniform
-from thinwire.store import to_signed
+from thinwire.store.reference import to_signed
 
 _PAD = 4
 

@@ -29,7 +29,6 @@ from thinwire.reference_hashes import scheme_digest as scheme_digest
 from thinwire.utils import devices
 from thinwire.utils.console.errors import ConfigError
 
-SPECS = list(CODECS)
 _WHAT_TO_DO = "report this, and do not train this machine together with others"
 
 

@@ -16,14 +16,8 @@ from thinwire.config.quantities import get_latency, get_rate
 from thinwire.pipeline.ahead_schedule import AHEAD, count_held
 from thinwire.planning.estimate.step_time import build_step_spec
 from thinwire.planning.measure.link import probe_link
-from thinwire.planning.simulation import (
-    EdgeCost,
-    MessageCost,
-    Network,
-    Route,
-    StageTimes,
-    choose_depth,
-)
+from thinwire.planning.simulation.costs import EdgeCost, MessageCost, Network, Route, StageTimes
+from thinwire.planning.simulation.depth import choose_depth
 from thinwire.tasks.microbatches import Microbatching, estimate_run_lengths
 from thinwire.train.build import Run
 from thinwire.train.report.journal import Journal

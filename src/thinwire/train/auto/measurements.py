@@ -15,7 +15,7 @@ from thinwire.config.plans import OFF
 from thinwire.pipeline.single_process import own_group
 from thinwire.planning.estimate.step_time import LinkRanks, build_step_spec, estimate_tied_traffic
 from thinwire.planning.measure.link import PROBES, measure_link, probe_link
-from thinwire.planning.simulation import MessageCost, Network, Route, StageTimes
+from thinwire.planning.simulation.costs import MessageCost, Network, Route, StageTimes
 from thinwire.planning.simulation.widths import CodecChooser, pairs_to_measure
 from thinwire.tasks.base import Model
 from thinwire.train.build import Run, build_transports

@@ -28,7 +28,6 @@ from thinwire.config.config import KINDS, PRETRAINED
 from thinwire.config.spelling import to_toml
 from thinwire.pipeline.references import name_rows
 from thinwire.planning.estimate import storage
-from thinwire.store import FolderInUseError, FolderLock
 from thinwire.train.checkpoint import checkpoint_part, weights
 from thinwire.train.checkpoint.interval import SaveTimer
 from thinwire.train.checkpoint.manifest import software_versions
@@ -36,6 +35,7 @@ from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.utils.background import Background
 from thinwire.utils.console.bar import expected
 from thinwire.utils.devices import generator_states
+from thinwire.utils.lock import FolderInUseError, FolderLock
 from thinwire.utils.ram import resident_memory
 
 if TYPE_CHECKING:

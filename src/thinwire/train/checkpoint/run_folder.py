@@ -21,8 +21,8 @@ from thinwire.config.run_info import RUN_FILE, RunInfo
 from thinwire.config.spelling import CONFIG_FILE
 from thinwire.config.stored_settings import KEPT
 from thinwire.planning.resolve import consistency
-from thinwire.store import FolderInUseError, FolderLock
 from thinwire.train.checkpoint import checkpoint_part, metrics
+from thinwire.utils.lock import FolderInUseError, FolderLock
 
 LOG_FILE = "coordinator.log"
 TOKEN_FILE = "relay-token"

@@ -22,7 +22,10 @@ from thinwire.config.quantities import get_latency, get_rate
 from thinwire.models.quantized import count_parameters
 from thinwire.network.tls.group import SealedGroup, make_transport
 from thinwire.pipeline.single_process import own_group
-from thinwire.planning import measure
+from thinwire.planning.measure.compute import measure_flops
+from thinwire.planning.measure.findings import list_problems
+from thinwire.planning.measure.link import measure_packet_loss
+from thinwire.planning.measure.machine import describe_machine
 from thinwire.planning.resolve.budgets import abbreviate_budget_spec
 from thinwire.tasks.base import Data, Model
 from thinwire.tasks.microbatches import estimate_run_lengths, make_timing_setup
@@ -41,7 +44,7 @@ _LANES = 4
 
 def run_doctor(config: Config, data: Data, place: RankPlace, screen: Console) -> dict[str, Any]:
     """Measure and print the results (collective); returns them as JSON values on all ranks."""
-    facts = measure.describe_machine(Path(config.checkpoint.dir or "."))
+    facts = describe_machine(Path(config.checkpoint.dir or "."))
     world = dist.group.WORLD
     if isinstance(world, SealedGroup):  # Its address counts, and not where gloo would listen.
         facts |= dict.fromkeys(("address", "named"), world.transport.node.card.host)
@@ -53,7 +56,7 @@ def run_doctor(config: Config, data: Data, place: RankPlace, screen: Console) ->
     pairs = _select_rank_pairs(config, place.world_size)
     transport = make_transport()
     peers = [sum(pair) - place.rank for pair in pairs if place.rank in pair]
-    facts["tcp"]["loss"] = measure.measure_packet_loss(transport, peers)
+    facts["tcp"]["loss"] = measure_packet_loss(transport, peers)
     transport.close()
     links = _measure_links(config, place, screen)
     ranks.barrier()  # all compute at the same time, as in training
@@ -63,7 +66,7 @@ def run_doctor(config: Config, data: Data, place: RankPlace, screen: Console) ->
     extent = estimate_run_lengths(config, samples.training)
     config, model = make_timing_setup(config, model, extent)
     stages = _measure_stages(config, model, place, extent.trained)
-    facts |= {"speed": measure.measure_flops(place.device), "stages": stages}
+    facts |= {"speed": measure_flops(place.device), "stages": stages}
     facts_of_ranks = ranks.gather_json(facts)
     first = facts_of_ranks[0]["time"]
     for rank_facts in facts_of_ranks:
@@ -76,7 +79,7 @@ def run_doctor(config: Config, data: Data, place: RankPlace, screen: Console) ->
         "ranks": facts_of_ranks,
         "links": links,
         "coding": coding,
-        "findings": measure.list_problems(facts_of_ranks, links),
+        "findings": list_problems(facts_of_ranks, links),
     }
     _print_report(screen, document)
     return document

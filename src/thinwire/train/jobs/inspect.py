@@ -21,7 +21,6 @@ from thinwire.config.config import ConfigError
 from thinwire.config.run_info import RunInfo
 from thinwire.counters import LinkCounters, link_name
 from thinwire.planning.estimate import storage
-from thinwire.store import is_held
 from thinwire.train.checkpoint import checkpoint_part, metrics
 from thinwire.train.checkpoint.checkpoints import Key, checkpoint_key
 from thinwire.train.checkpoint.states import list_rank_folders, verify_local_shards
@@ -29,6 +28,7 @@ from thinwire.train.report import details, overview
 from thinwire.train.report.traffic import sum_traffic
 from thinwire.utils.console.screen import console, new_table, say
 from thinwire.utils.console.words import counted, format_microbatches
+from thinwire.utils.lock import is_held
 from thinwire.utils.units import bytes_text
 
 #: The keys of a stored reference's description that are shown.

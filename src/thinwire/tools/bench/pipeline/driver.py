@@ -35,7 +35,7 @@ from thinwire.tools.bench.pipeline.plans import (
 )
 
 if TYPE_CHECKING:
-    from thinwire.planning.simulation import StepSpec
+    from thinwire.planning.simulation.costs import StepSpec
     from thinwire.tools.bench.pipeline.workload import Workload
 
 _RANK = "thinwire.tools.bench.pipeline.rank"
@@ -207,7 +207,7 @@ class _Session:
 
     def _predict(self, parts: dict[str, Any]) -> dict[Case, _Trial]:
         """Measure the link, the stages and the codecs into ``parts``, and simulate every row."""
-        from thinwire.planning.simulation import simulate
+        from thinwire.planning.simulation.run import simulate
         from thinwire.planning.simulation.widths import pairs_to_measure
         from thinwire.tools.bench.pipeline.predicted_time import LADDERS, PartTimes
 

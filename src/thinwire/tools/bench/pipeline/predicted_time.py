@@ -10,7 +10,7 @@ from typing import Any
 from thinwire.data_parallel.exchanges import exchange
 from thinwire.pipeline import Plan
 from thinwire.planning.estimate.step_time import build_row_cost
-from thinwire.planning.simulation import (
+from thinwire.planning.simulation.costs import (
     EdgeCost,
     ExchangeCost,
     Host,
@@ -19,8 +19,8 @@ from thinwire.planning.simulation import (
     RowCost,
     StageTimes,
     StepSpec,
-    choose_depth,
 )
+from thinwire.planning.simulation.depth import choose_depth
 from thinwire.planning.simulation.widths import (
     CHANGES,
     GRADIENTS,
