@@ -11,9 +11,11 @@ import json
 import torch
 
 from thinwire.tools.selftest import codec_bytes as selftest
-from thinwire.tools.selftest.codec_bytes import SPECS, cases, integers
+from thinwire.tools.selftest.codec_bytes import CODECS, cases, integers
 
 __all__ = ["GOLDEN", "SPECS", "cases", "digest", "integers"]
+
+SPECS = list(CODECS)
 
 GOLDEN = selftest.CODECS | selftest.SCHEMES
 
