@@ -44,7 +44,7 @@ def fetch(model: str, name: str, revision: str | None = None) -> Path | None:
 
     None if the model has no such file. Raises HubError where that can't be found out.
     """
-    with _explain_errors(model, name, revision):
+    with explain_errors(model, name, revision):
         return hub_cache.fetch_file(model, name, revision)
 
 
@@ -58,7 +58,7 @@ def fetch_weights(model: str, wanted: Wanted, revision: str | None, is_export: b
             f"note: the export downloads {amount} of {model} that this machine lacks"
         )
     try:
-        with _explain_errors(model, files[0].name if len(files) == 1 else "a shard", revision):
+        with explain_errors(model, files[0].name if len(files) == 1 else "a shard", revision):
             download_files(files)
     except NoRanges as error:
         wrapping.to_stderr(f"note: {error}, so whole files are downloaded")
@@ -76,7 +76,7 @@ def plan_download(
     """
     files = []
     for name, tensors in sorted(wanted.items()):
-        with _explain_errors(model, name, revision):
+        with explain_errors(model, name, revision):
             file = hub_cache.find_lacking(model, name, revision, is_patient)
         if file is None:
             continue
@@ -100,7 +100,7 @@ def _has_spans(file: HubFile) -> bool:
 
 
 @contextlib.contextmanager
-def _explain_errors(model: str, name: str, revision: str | None) -> Iterator[None]:
+def explain_errors(model: str, name: str, revision: str | None) -> Iterator[None]:
     """Turn the errors of the hub's client into a HubError."""
     from huggingface_hub.errors import LocalEntryNotFoundError
 
@@ -121,7 +121,7 @@ def open_remote(model: str, name: str, revision: str | None = None) -> RangedFil
     Reading downloads the ranges that the cache lacks. It raises HubError, SafetensorError, or
     NoRanges if the hub sends only whole files.
     """
-    with _explain_errors(model, name, revision):
+    with explain_errors(model, name, revision):
         file = hub_cache.find_lacking(model, name, revision)
     try:
         return None if file is None or file.is_cached else _open_ranged(file)
@@ -132,10 +132,10 @@ def open_remote(model: str, name: str, revision: str | None = None) -> RangedFil
 @functools.lru_cache(maxsize=256)  # A shard is opened again for each of its tensors.
 def _open_ranged(file: HubFile) -> RangedFile:
     def read(start: int, size: int) -> memoryview:
-        with _explain_errors(file.model, file.name, file.commit):
+        with explain_errors(file.model, file.name, file.commit):
             return file.read(start, size)
 
-    with _explain_errors(file.model, file.name, file.commit):
+    with explain_errors(file.model, file.name, file.commit):
         header = hub_cache.recall_header(file) or read_header(file.peek)
     shard = RangedFile(read, header)  # A damaged header raises before it is kept.
     hub_cache.remember_header(file, header)
@@ -144,7 +144,7 @@ def _open_ranged(file: HubFile) -> RangedFile:
 
 def check_access(model: str, name: str, revision: str | None = None) -> None:
     """Raise HubError if the hub refuses a file to this machine, or offline mode is set."""
-    with _explain_errors(model, name, revision):
+    with explain_errors(model, name, revision):
         try:
             # The cache may know the file from a time when this machine had access.
             ask_briefly(lambda: HubFile.ask(model, name, revision), is_needed=False)

@@ -137,6 +137,7 @@ class MicrobatchSpec(NamedTuple):
         prefix: The tokens that these texts may share.
         has_statistics: Whether the head computes the statistics of ``ChunkedHead.score``.
         max_tokens: The value of ``pipeline.microbatch_tokens``, which the planner varies.
+        repeats_embeddings: Whether a later stage computes its per-layer embeddings, if it has any.
     """
 
     rows: float
@@ -153,6 +154,7 @@ class MicrobatchSpec(NamedTuple):
     prefix: int = 0
     has_statistics: bool = False
     max_tokens: int | None = None
+    repeats_embeddings: bool = True
 
 
 class SideTensor(NamedTuple):

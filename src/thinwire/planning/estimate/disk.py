@@ -9,7 +9,7 @@ from typing import NamedTuple
 from safetensors import SafetensorError
 
 from thinwire.models.files import Files, open_ranged
-from thinwire.models.hub import find_spans
+from thinwire.models.hub import explain_errors, find_spans
 from thinwire.planning.arrange.candidates import Candidate
 from thinwire.planning.arrange.fitting import SizedRun
 from thinwire.planning.estimate import storage
@@ -35,12 +35,13 @@ def measure_model_files(source: str) -> ModelFiles | None:
     files = Files(source)
     sizes = {}
     lacking = 0
-    # The hub's client raises errors of its own HTTP library too. A plan does without the sizes.
-    with contextlib.suppress(Exception):
+    # A plan does without the sizes if the weights are missing or damaged, or the hub is down.
+    with contextlib.suppress(OSError, ValueError):
         for name in {*files.weights().values()}:
             remote = None
             if files.commit is not None:
-                remote = hub_cache.find_lacking(files.source, name, files.commit)
+                with explain_errors(files.source, name, files.commit):
+                    remote = hub_cache.find_lacking(files.source, name, files.commit)
             if remote is None:
                 sizes[name] = files.need(name).stat().st_size
             elif remote.size is None:

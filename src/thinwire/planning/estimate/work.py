@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import functools
 import math
 import statistics
 from collections.abc import Callable, Sequence
@@ -217,7 +216,11 @@ def _estimate_block(config: Config, model: Model, index: int, extent: SampleLeng
     has_gradients = is_last or usual.has_gradients(index)
     sizes = model.estimate_weight_size([index])
     if sizes is not None:
-        estimate = functools.partial(model.estimate_activations, index)
+
+        def estimate(load: MicrobatchSpec) -> ActivationBytes:
+            # The blocks of a stage are added up, and compute its per-layer embeddings only once.
+            return model.estimate_activations(index, load._replace(repeats_embeddings=is_last))
+
         tables = model.estimate_table_size([index])
         return BlockWork(sizes[1], sizes[0], shape, estimate, has_gradients, tables)
     # This kind of model has no estimate of its memory, so the block is run and measured.

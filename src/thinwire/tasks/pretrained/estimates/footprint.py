@@ -173,9 +173,9 @@ class ActivationEstimator:
 
     def _repeated_bytes(self, stage: Any, load: MicrobatchSpec) -> float:
         """Return the bytes that a later stage keeps of computing its per-layer embeddings."""
-        # The planner adds up stages of one block, of which only the last may count them.
-        counts = stage.stage_index == stage.num_stages - 1 or len(stage.model_part.pieces) > 1
-        if not (counts and stage.stage_index and getattr(stage, "sent_vocab_size", 0)):
+        if not (
+            load.repeats_embeddings and stage.stage_index and getattr(stage, "sent_vocab_size", 0)
+        ):
             return 0
         names = self._blocks_of(stage.meta_stages[0])
         return sum(block.embedding for name in names for block in self._add_texts(name, load))
