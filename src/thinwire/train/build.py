@@ -99,21 +99,16 @@ class Run:
         """
         tensors = self.named_tensors()
         entries = weights.collect_entries(tensors, self.optimizer)
-        return (
-            entries
-            if self.tensor_shards is None
-            else self.tensor_shards.gather_entries(entries, tensors)
-        )
+        if self.tensor_shards is None:
+            return entries
+        return self.tensor_shards.gather_entries(entries, tensors)
 
     def load_state(self, entries: dict[str, weights.Entry]) -> None:
         """Load saved weights and optimizer state. Raises ValueError if they don't fit."""
         tensors = self.named_tensors()
-        local = (
-            entries
-            if self.tensor_shards is None
-            else self.tensor_shards.shard_entries(entries, tensors)
-        )
-        weights.load_entries(local, tensors, self.optimizer)
+        if self.tensor_shards is not None:
+            entries = self.tensor_shards.shard_entries(entries, tensors)
+        weights.load_entries(entries, tensors, self.optimizer)
 
     def annotate_oom(self) -> contextlib.AbstractContextManager[None]:
         """Return a context that adds a breakdown of the memory to an out-of-memory error."""
@@ -151,9 +146,8 @@ class Run:
     @functools.cached_property
     def _divides_by_tokens(self) -> bool:
         """Whether the replicas divide each step anew, so that none waits long for another."""
-        config = self.config
         parallel = self.config.parallel
-        if parallel.data == 1 or parallel.sync_every or config.data.own:
+        if parallel.data == 1 or parallel.sync_every or self.config.data.own:
             return False
         # A link that caches samples needs to see the same ones again.
         stays = parallel.shards == "fixed" and self.pipeline.link_schemes.needs_keys
@@ -350,19 +344,23 @@ def build_run(
     )
     tensors = embedding.drop_borrowed(model.named_tensors(stages))
     replicas = Replicas(config, tensors, between, optimizer, groups, place.data_shard)
-    pipeline = build_pipeline(
-        config,
-        place,
-        task,
-        model,
-        microbatching,
-        stages,
-        transport,
-        references,
-        replicas,
-        groups,
-        slices,
-        embedding.name,
+    schedule, wrapped = _build_schedule(config, place, model, microbatching, stages, groups)
+    pipeline = tw.Pipeline(
+        schedule,
+        wrapped,
+        build_plan(config.plan),
+        transport=transport,
+        max_grad_norm=config.train.clip or None,
+        deadline=config.pipeline.deadline,
+        first_deadline=config.pipeline.first_deadline,
+        window=config.pipeline.window,
+        tied=model.tied_parameters(stages),
+        references=references,
+        skip_frozen=config.pipeline.skip_frozen,
+        reducer=replicas.reducer,
+        slices=slices,
+        coding=config.pipeline.coding,
+        tied_rows=embedding.name,
     )
     if not optim.optimizer(config.train.optimizer).takes_closures:  # They can't skip a pass.
         pipeline.tolerate_nonfinite()
@@ -475,21 +473,15 @@ def build_stages(config: Config, model: Model, place: RankPlace) -> list[BuiltIn
     return stages
 
 
-def build_pipeline(
+def _build_schedule(
     config: Config,
     place: RankPlace,
-    task: Task,
     model: Model,
     microbatching: Microbatching,
     stages: list[BuiltInStage],
-    transport: tw.Transport,
-    references: tw.Storage,
-    replicas: Replicas,
     groups: Groups,
-    slices: TensorParallelShards | None = None,
-    tied_rows: str | None = None,
-) -> tw.Pipeline:
-    """Build torch's schedule over ``stages``, with the codecs of the plan on every link."""
+) -> tuple[Any, list[tw.PipelineStage]]:
+    """Return torch's schedule over ``stages``, and the stages as it runs them."""
     rows = microbatching.declared_rows
     wrapped = []
     edge_groups = fast_edges.create_nccl_groups(config, place.pipeline_ranks, place.device)
@@ -511,26 +503,10 @@ def build_pipeline(
         config.pipeline.schedule,
         wrapped,
         microbatching.count_schedule_slots(),
-        task.build_loss(model),
+        task_of(config).build_loss(model),
         config.pipeline.ahead,
     )
-    return tw.Pipeline(
-        schedule,
-        wrapped,
-        build_plan(config.plan),
-        transport=transport,
-        max_grad_norm=config.train.clip or None,
-        deadline=config.pipeline.deadline,
-        first_deadline=config.pipeline.first_deadline,
-        window=config.pipeline.window,
-        tied=model.tied_parameters(stages),
-        references=references,
-        skip_frozen=config.pipeline.skip_frozen,
-        reducer=replicas.reducer,
-        slices=slices,
-        coding=config.pipeline.coding,
-        tied_rows=tied_rows,
-    )
+    return schedule, wrapped
 
 
 def build_optimizer(

@@ -6,6 +6,7 @@ in bfloat16 if it is held so. The receiver reads these like any checkpoint.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import hashlib
 import json
@@ -32,7 +33,6 @@ from thinwire.config.stored_settings import is_kept
 from thinwire.data.rules import switches
 from thinwire.launch.local import processes
 from thinwire.launch.transfer.receiving import DIGEST
-from thinwire.models.cutting import get_base
 from thinwire.models.files import Files, NoWeights, Partial, open_tensors, read, tensor_file
 from thinwire.models.holding import Holding
 from thinwire.models.quantized import GROUPS, empty_parts, encode
@@ -84,12 +84,13 @@ def plan_stage_files(
     """
     files = Files(folder)
     slots: list[dict[str, TensorEntry]] = [{} for _ in range(config.machines or 1)]
-    # All weights of a kept model are in the run's checkpoint.
-    if is_kept(folder) or not _has_weights(files):
-        return {"folder": folder, "partial": Partial([], False), "slots": slots}
-    sizes = _read_tensor_sizes(files)
-    plan = {"folder": folder, "partial": Partial([*files.weights()], is_untied), "slots": slots}
-    if not is_cut:
+    names = []
+    if not is_kept(folder):  # All weights of a kept model are in the run's checkpoint.
+        with contextlib.suppress(NoWeights):  # That is reported after the memory verdict.
+            names = [*files.weights()]
+    sizes = _read_tensor_sizes(files) if names else {}
+    plan = {"folder": folder, "partial": Partial(names, is_untied), "slots": slots}
+    if not (names and is_cut):
         return plan
     task = task_of(config)
     if trained is None:
@@ -97,8 +98,7 @@ def plan_stage_files(
     else:
         model = task.build_generation(config, trained).model
     assert isinstance(model, Pretrained)
-    base = get_base(model.module)
-    stored = StoredWeights(base, files)
+    stored = StoredWeights(model.base, files)
     parallel = config.parallel
     cpu = torch.device("cpu")
     # The ranks of the starting machine read the model's own files.
@@ -107,18 +107,12 @@ def plan_stage_files(
         indices = tw.stages_of_rank(
             config.pipeline.schedule, place.pipeline_rank, config.ranks, config.num_stages
         )
-        holding = Holding([model.stages[i] for i in indices], base, *quantization_args(config))
+        holding = Holding(
+            [model.stages[i] for i in indices], model.base, *quantization_args(config)
+        )
         for item in _iter_held_tensors(holding, stored, sizes, config.model.dtype):
             slots[config.get_machine(rank)][tensor_file(item.name, item.form)] = item
     return plan
-
-
-def _has_weights(files: Files) -> bool:
-    try:
-        files.weights()
-    except NoWeights:  # That is reported after the memory verdict.
-        return False
-    return True
 
 
 def _read_tensor_sizes(files: Files) -> dict[str, tuple[int, int]]:

@@ -43,7 +43,6 @@ def plan_prefetch(config: Config, is_arranged: bool, scratch: Path) -> list[Any]
 
 def _find_certain_shards(config: Config, is_arranged: bool, scratch: Path) -> set[str]:
     import thinwire as tw
-    from thinwire.models.cutting import get_base
     from thinwire.models.files import Files
     from thinwire.models.stored_weights import StoredWeights
     from thinwire.tasks.pretrained.model import Pretrained, build_meta_model
@@ -58,7 +57,7 @@ def _find_certain_shards(config: Config, is_arranged: bool, scratch: Path) -> se
         task = task_of(config)
         model = task.build_model(config, task.load_data(config, scratch))
         assert isinstance(model, Pretrained)
-        base = get_base(model.module)
+        base = model.base
         for rank in config.get_ranks(0):
             pipeline_rank = rank // config.parallel.tensor % config.ranks
             schedule = config.pipeline.schedule

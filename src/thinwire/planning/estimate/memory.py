@@ -340,7 +340,7 @@ def _check_memory(
     for local_rank, rank in enumerate(ranks):
         device = devices.choose(config.device, local_rank)
         position = _pipeline_position(config, rank)
-        replica = _replica_index(config, rank)
+        replica = rank // config.parallel.tensor // config.ranks
         need = estimate_need(config, model, position, device, extent, replica, device == own_device)
         if need is not None:
             needs[rank] = need
@@ -384,10 +384,6 @@ def _check_tables_fit_ram(config: Config, model: Model, ranks: Sequence[int]) ->
 
 def _pipeline_position(config: Config, rank: int) -> int:
     return rank // config.parallel.tensor % config.ranks
-
-
-def _replica_index(config: Config, rank: int) -> int:
-    return rank // config.parallel.tensor // config.ranks
 
 
 def device_capacity(device: torch.device) -> int | None:

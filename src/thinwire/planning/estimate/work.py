@@ -283,11 +283,9 @@ class PlanCosts:
 
     def _times_at_site(self, plan: tuple[str, str], site: int) -> CodingTimes:
         plan = budgets.pair_to_time(plan)
-        return (
-            self.site_times[plan][site]
-            if plan in self.site_times
-            else self.local_coding_times(plan)
-        )
+        if plan in self.site_times:
+            return self.site_times[plan][site]
+        return self.local_coding_times(plan)
 
     def build_edge_cost(
         self,

@@ -14,7 +14,6 @@ from thinwire.config.adapter_config import MERGE
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.model_kind import read_model_json
 from thinwire.models import token_rows
-from thinwire.models.cutting import get_base
 from thinwire.models.files import Files, open_tensors
 from thinwire.models.stored_weights import plain_name
 from thinwire.tasks.pretrained.exports import provenance
@@ -59,7 +58,7 @@ def _pop_token_deltas(
     indices: Any = read_model_json(source, "adapter_config.json").get("trainable_token_indices")
     changes: dict[str, Tensor] = {}
     seen = set()
-    for path, layer in token_rows.iter_layers(get_base(model.module)):
+    for path, layer in token_rows.iter_layers(model.base):
         if layer.token_changes in seen:  # PEFT stores the rows of tied layers with the embedding.
             continue
         seen.add(layer.token_changes)
@@ -102,7 +101,7 @@ def _convert_peft_names(peft_model: Any, stored: dict[str, Tensor]) -> dict[str,
 
 def _select_trained(model: Pretrained, loaded: dict[str, Tensor]) -> dict[str, Tensor]:
     """Return the tensors that the run trains, after checking that the others change nothing."""
-    tensors = get_base(model.module).state_dict(keep_vars=True)
+    tensors = model.base.state_dict(keep_vars=True)
     trained = model.named_tensors([model.only_stage])
     names = {id(tensor): name for name, tensor in trained.items()}
     values = {}

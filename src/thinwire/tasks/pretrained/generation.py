@@ -14,7 +14,6 @@ from torch import Tensor
 
 from thinwire.config.config import Config, ConfigError
 from thinwire.data.conversations import USER
-from thinwire.models.cutting import get_base
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
 from thinwire.tasks.base import GenerationSetup, Reply
@@ -47,7 +46,7 @@ class PretrainedGeneration(GenerationSetup):
         self._hf_tokenizer = self._tokenizer.hf
         model = rebuild_model(config, folder, config.num_stages)
         self.model, self.eos_token, self.max_length = model, self._tokenizer.eos_id, limit
-        self._hf_model: Any = get_base(model.module)
+        self._hf_model: Any = model.base
         settings = _load_generation_config(source, self._hf_model.config)
         self._hf_model.generation_config = settings
         self.notes = [

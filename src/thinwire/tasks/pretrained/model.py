@@ -17,12 +17,9 @@ from torch import Tensor, nn
 from thinwire.config.config import (
     CAUSAL,
     CLASSIFIER,
-    IMAGE_CLASSIFIER,
     KINDS,
     MICROBATCH_TOKENS,
     QUANTIZED,
-    SEQ2SEQ,
-    TOKEN_CLASSIFIER,
     Config,
     ConfigError,
 )
@@ -38,6 +35,7 @@ from thinwire.models.flattening.trial import Flattening
 from thinwire.models.hub import HubError
 from thinwire.models.linear_attention import guard_kernels
 from thinwire.models.loading import allocate, build_skeleton, improvise, load_config, materialise
+from thinwire.models.narrow import is_stored_in_bf16
 from thinwire.models.shells import edit_copy, keep_only
 from thinwire.models.stored_weights import StoredWeights, untie_as_stored
 from thinwire.models.tables import (
@@ -61,16 +59,21 @@ from thinwire.tasks.base import (
 )
 from thinwire.tasks.pretrained.adapters import add_adapters
 from thinwire.tasks.pretrained.estimates import footprint
-from thinwire.tasks.pretrained.estimates.weight_sizes import (
-    WeightSizes,
-    narrows_tables,
-    offloads_tables,
-)
+from thinwire.tasks.pretrained.estimates.weight_sizes import WeightSizes
 from thinwire.tasks.pretrained.flattening import choose_flattening, describe_obstacle
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils import devices
 from thinwire.utils.console.words import Detail, counted, one_line
 from thinwire.utils.units import bytes_text
+
+#: For each ``model.kind``, the auto class of transformers and its table of architectures.
+_AUTO_CLASSES = {
+    "causal-lm": ("AutoModelForCausalLM", "CAUSAL_LM"),
+    "classifier": ("AutoModelForSequenceClassification", "SEQUENCE_CLASSIFICATION"),
+    "seq2seq": ("AutoModelForSeq2SeqLM", "SEQ_TO_SEQ_CAUSAL_LM"),
+    "token-classifier": ("AutoModelForTokenClassification", "TOKEN_CLASSIFICATION"),
+    "image-classifier": ("AutoModelForImageClassification", "IMAGE_CLASSIFICATION"),
+}
 
 
 def load_hf_config(config: Config, classes: Sequence[str] = (), source: str | None = None) -> Any:
@@ -135,13 +138,7 @@ def choose_auto_class(config: Config, hf_config: Any) -> Any:
     is_multimodal = KINDS[config.model.kind] == CAUSAL and _has_vision_tower(hf_config)
     if is_multimodal and switches(config.data.rules).handles_multimodal_models:
         return transformers.AutoModelForImageTextToText  # the checkpoint's own class
-    return {
-        CAUSAL: transformers.AutoModelForCausalLM,
-        CLASSIFIER: transformers.AutoModelForSequenceClassification,
-        SEQ2SEQ: transformers.AutoModelForSeq2SeqLM,
-        TOKEN_CLASSIFIER: transformers.AutoModelForTokenClassification,
-        IMAGE_CLASSIFIER: transformers.AutoModelForImageClassification,
-    }[KINDS[config.model.kind]]
+    return getattr(transformers, _AUTO_CLASSES[config.model.kind][0])
 
 
 def _has_vision_tower(hf_config: Any) -> bool:
@@ -158,14 +155,10 @@ def _check_kind(kind: str, hf_config: Any) -> None:
     from transformers.models.auto import modeling_auto as auto
 
     name = hf_config.model_type
-    kinds: dict[str, Any] = {
-        "causal-lm": auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES,
-        "classifier": auto.MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING_NAMES,
-        "seq2seq": auto.MODEL_FOR_SEQ_TO_SEQ_CAUSAL_LM_MAPPING_NAMES,
-        "token-classifier": auto.MODEL_FOR_TOKEN_CLASSIFICATION_MAPPING_NAMES,
-        "image-classifier": auto.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING_NAMES,
-    }
-    fitting = [other for other, names in kinds.items() if name in names]
+    fitting = []
+    for other, (_, table) in _AUTO_CLASSES.items():
+        if name in getattr(auto, f"MODEL_FOR_{table}_MAPPING_NAMES"):
+            fitting.append(other)
     is_decoder = getattr(hf_config, "is_decoder", False)
     if name in auto.MODEL_FOR_MASKED_LM_MAPPING_NAMES and not is_decoder:
         fitting = [other for other in fitting if other != "causal-lm"]  # it reads both ways
@@ -189,14 +182,6 @@ def untie_head(model: Any, config: Config) -> None:
     if switches(config.data.rules).unties_stored_head:
         with contextlib.suppress(OSError, ValueError):  # which loading the weights reports
             untie_as_stored(model, Files(config.model.source))
-
-
-def check_weights(config: Config) -> None:
-    """Refuse a model whose weights are not there, or can't be fetched. Raises ConfigError."""
-    source = config.model.source
-    if not is_kept(source):
-        with wrap_model_errors(source):
-            Files(source).weights()
 
 
 def quantization_args(config: Config) -> tuple[str | None, bool, bool]:
@@ -281,18 +266,19 @@ class Pretrained(Model):
         if key not in shared:
             shared[key] = self._build_module(source)
         self.module, self.towers = shared[key]
-        model = get_base(self.module)
-        adapter = find_adapter(model)
-        self.freeze_adapted(model)
+        #: The model of transformers, which PEFT's ``module`` wraps.
+        self.base: Any = get_base(self.module)
+        adapter = find_adapter(self.base)
+        self.freeze_adapted(self.base)
         if isinstance(adapter, Watched) and _splits_per_layer_embeddings(config):
-            adapter = adapter.split_per_layer_embeddings(model)
-        trained = edit_copy(model, dict.fromkeys(self.towers)) if self.towers else model
+            adapter = adapter.split_per_layer_embeddings(self.base)
+        trained = edit_copy(self.base, dict.fromkeys(self.towers)) if self.towers else self.base
         try:
             balance = self._blocks_per_stage(config)
             self.stages = split(trained, config.num_stages, balance, adapter=adapter)
         except ValueError as error:
             raise ConfigError(f"--pipeline.stages: {one_line(error)}") from None
-        self._embedding_names = input_embedding_names(model)
+        self._embedding_names = input_embedding_names(self.base)
         self._add_router_loss()
         # A model whose stages hand over anything else than values for each position is left alone.
         layouts = [x for stage in self.stages for side in stage.layouts or () for x in side or ()]
@@ -363,8 +349,7 @@ class Pretrained(Model):
         """Return the number of blocks in each stage if cuts were named, or else ``"params"``."""
         if config.pipeline.cuts is None:
             return "params"
-        model = get_base(self.module)
-        ends = cuts.stage_ends(config, find_adapter(model).pieces(model))
+        ends = cuts.stage_ends(config, find_adapter(self.base).pieces(self.base))
         return [stop - first for first, stop in itertools.pairwise((0, *ends))]
 
     def _add_router_loss(self) -> None:
@@ -465,13 +450,11 @@ class Pretrained(Model):
 
     @property
     def vocab_size(self) -> int:
-        config: Any = get_base(self.module).config
-        return getattr(config.get_text_config(), "vocab_size", 1)
+        return getattr(self.base.config.get_text_config(), "vocab_size", 1)
 
     @property
     def hidden_size(self) -> int:
-        config: Any = get_base(self.module).config
-        return getattr(config.get_text_config(), "hidden_size", 0)
+        return getattr(self.base.config.get_text_config(), "hidden_size", 0)
 
     def build_stages(self, indices: Sequence[int]) -> list[Any]:
         return self.build_stages_on(indices, torch.device("cpu"))
@@ -481,7 +464,7 @@ class Pretrained(Model):
         stages = [self.stages[index] for index in indices]
         source = self.config.model.source
         config = self.config
-        model = get_base(self.module)
+        model = self.base
         offloads = config.train.offload_embeddings and devices.has_own_memory(device.type)
         with wrap_model_errors(source):
             files = Files(source)
@@ -502,7 +485,7 @@ class Pretrained(Model):
         stage: Any = self.stages[index]
         if device.type != "meta":
             forms = *quantization_args(self.config), self._narrows_tables
-            stage = improvise(stage, get_base(self.module), device, *forms)
+            stage = improvise(stage, self.base, device, *forms)
         return stage.train()
 
     def copy_for_length(self, positions: int) -> Pretrained:
@@ -518,7 +501,7 @@ class Pretrained(Model):
         tensors = {n: t for stage in stages for n, t in stage.named_tensors().items()}
         trained = sum(tensor.numel() for tensor in tensors.values() if tensor.requires_grad)
         size = self._weight_sizes.count_all(stages)
-        if offloads_tables(self.config):
+        if self.config.train.offload_embeddings and devices.has_own_memory(self.config.device):
             size -= self._weight_sizes.count_tables(stages)
         return size, trained
 
@@ -527,11 +510,15 @@ class Pretrained(Model):
 
     @functools.cached_property
     def _weight_sizes(self) -> WeightSizes:
-        return WeightSizes(get_base(self.module), self.config, self._narrows_tables)
+        return WeightSizes(self.base, self.config, self._narrows_tables)
 
     @functools.cached_property
     def _narrows_tables(self) -> bool:
-        return narrows_tables(self.config)
+        """Whether all frozen tables of tokens are held in bfloat16, as they are stored."""
+        may_narrow = (
+            self.config.has_bf16_vocab and switches(self.config.data.rules).keeps_table_dtype
+        )
+        return may_narrow and is_stored_in_bf16(load_config(self.config.model.source))
 
     def estimate_activations(self, index: int, load: MicrobatchSpec) -> ActivationBytes:
         load = load._replace(positions=load.positions or self.context)
@@ -541,7 +528,7 @@ class Pretrained(Model):
         self, indices: Sequence[int], load: MicrobatchSpec, device: torch.device
     ) -> Mapping[str, tuple[float, float]]:
         # The models that have an adapter of their own compute with torch's kernels alone.
-        if not isinstance(find_adapter(get_base(self.module)), Watched):
+        if not isinstance(find_adapter(self.base), Watched):
             return {}
         return self._activations.measure([self.stages[i] for i in indices], load, device)
 
@@ -550,7 +537,7 @@ class Pretrained(Model):
 
     @functools.cached_property
     def _activations(self) -> footprint.ActivationEstimator:
-        model = get_base(self.module)
+        model = self.base
         blocks = footprint.block_names([*self._sizes])
         counter = BlockCounter(
             model, blocks, self._flattening.mixers, *quantization_args(self.config)
@@ -567,7 +554,7 @@ class Pretrained(Model):
         return self.stages[stage_index].model_part.pieces
 
     def math_attention_dtypes(self, device: torch.device) -> tuple[str, ...]:
-        return footprint.math_attention_dtypes(get_base(self.module).config, self.config, device)
+        return footprint.math_attention_dtypes(self.base.config, self.config, device)
 
     def reduce_memory(self, stages: Sequence[Any]) -> None:
         """Skip padding and compute the head in chunks, unless the run began otherwise."""
@@ -629,10 +616,9 @@ class Pretrained(Model):
 
     def assemble_model(self) -> Any:
         """Return the whole model with the weights that were loaded into its only stage."""
-        stage, base = self.only_stage, get_base(self.module)
         # The stage shares its submodules with the model, but not the tensors of the root module.
         for tensors in ("_parameters", "_buffers"):
-            getattr(base, tensors).update(getattr(stage, tensors))
+            getattr(self.base, tensors).update(getattr(self.only_stage, tensors))
         return self.module
 
     @property
@@ -655,14 +641,14 @@ class Pretrained(Model):
             if name not in shell.state_dict():  # No stage has the towers.
                 raise ValueError(f"it has no {name} of shape {tuple(like.shape)}")
             # A new layer is drawn as it was for the run, and anything else is refused.
-            materialise([shell], get_base(self.module), Files(source), seed=self.config.train.seed)
+            materialise([shell], self.base, Files(source), seed=self.config.train.seed)
             drawn: Tensor = shell.state_dict()[name]
             return drawn
 
     @functools.cached_property
     def stored_weights(self) -> StoredWeights:
         """The tensors that the files of the base provide for this model."""
-        return StoredWeights(get_base(self.module), Files(self.config.model.source))
+        return StoredWeights(self.base, Files(self.config.model.source))
 
     @property
     def ties(self) -> Sequence[TiedParameter]:

@@ -22,11 +22,7 @@ from thinwire.tasks.pretrained.tokens import Tokens
 from thinwire.utils.console.words import find_details, mark_details
 
 _SPLITS = ("train", "validation", "test")
-_METADATA = (
-    *("context", "pad", "classes", "cut"),
-    *("sha256", "source", "skipped", "whole", "notes", "left_out", "separator", "date"),
-    *("prompts", "expected", "system", "thinking", "arguments", "has_pairs"),
-)
+_METADATA = [field.name for field in dataclasses.fields(Texts) if field.name not in _SPLITS]
 
 
 def to_bytes(texts: Texts, with_tokens: bool = False) -> bytes:
@@ -66,6 +62,3 @@ def _unpack_split(tensors: dict[str, Tensor], name: str) -> TextSplit | None:
     if ids is None:
         ids = torch.zeros(1, dtype=torch.int32).expand(int(starts[-1]))
     return TextSplit(Tokens(ids, starts, loss_mask, targets), labels, tensors.get(f"{name}.places"))
-
-
-assert set(_SPLITS + _METADATA) == {field.name for field in dataclasses.fields(Texts)}

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from thinwire.config.config import Config
-from thinwire.tasks.base import Data, GenerationSetup, Model, sample_limits
+from thinwire.tasks.base import Data, GenerationSetup, Model
 from thinwire.tasks.pretrained.task import CausalTask
 
 if TYPE_CHECKING:
@@ -28,14 +28,10 @@ class Seq2Seq(CausalTask):
         return pairs.load_pairs(config, build_meta_model(config), facts.positions)
 
     def build_splits(self, config: Config, data: Data) -> Splits:
-        from thinwire.tasks.batches import Splits
         from thinwire.tasks.pretrained.pairs import Pairs, PairSamples
 
         assert isinstance(data, Pairs)
-        max_train, max_eval = sample_limits(config)
-        test = None if data.test is None else PairSamples(data.test, data, max_eval)
-        training = PairSamples(data.train, data, max_train)
-        return Splits(training, PairSamples(data.validation, data, max_eval), test)
+        return self.map_splits(config, data, lambda split, limit: PairSamples(split, data, limit))
 
     def build_model(self, config: Config, data: Data) -> Model:
         from thinwire.tasks.pretrained.pairs import Pairs

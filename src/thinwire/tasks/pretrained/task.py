@@ -10,11 +10,12 @@ import importlib.util
 import json
 import logging
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from thinwire.config.config import CAUSAL, KINDS, Config, ConfigError
+from thinwire.config.stored_settings import is_kept
 from thinwire.data.rules import switches
 from thinwire.tasks.base import NO_LIMIT, Data, GenerationSetup, Model, Task, sample_limits
 from thinwire.utils.console.words import counted
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     import thinwire as tw
-    from thinwire.tasks.batches import Splits
+    from thinwire.tasks.batches import Samples, Splits
     from thinwire.tasks.pretrained.facts import ModelFacts
     from thinwire.tasks.pretrained.model import Pretrained
     from thinwire.tasks.pretrained.tokens import Tokenizer
@@ -134,9 +135,12 @@ class CausalTask(Task):
         return data
 
     def check_weights(self, config: Config) -> None:
-        from thinwire.tasks.pretrained.model import check_weights
+        from thinwire.models.files import Files
+        from thinwire.tasks.pretrained.model import wrap_model_errors
 
-        check_weights(config)
+        if not is_kept(config.model.source):
+            with wrap_model_errors(config.model.source):
+                Files(config.model.source).weights()
 
     def max_positions(self, hf_config: Any) -> int:
         """Return the longest sequence that a model takes. RoBERTa's positions start after the
@@ -187,7 +191,6 @@ class CausalTask(Task):
             )
 
     def build_splits(self, config: Config, data: Data) -> Splits:
-        from thinwire.tasks.batches import Samples, Splits
         from thinwire.tasks.gpt.text import ChunkSamples
         from thinwire.tasks.pretrained.large import StoredSplit
         from thinwire.tasks.pretrained.parts import TextSplit
@@ -195,7 +198,6 @@ class CausalTask(Task):
         from thinwire.tasks.pretrained.texts import Texts
 
         assert isinstance(data, Texts)
-        max_train, max_eval = sample_limits(config)
         packs = not data.classes and config.data.pack
         separate = switches(config.data.rules).keeps_texts_apart
 
@@ -212,9 +214,15 @@ class CausalTask(Task):
                 tokens, data.context, data.pad, split.labels, limit, separate=separate
             )
 
-        test = None if data.test is None else build_samples(data.test, max_eval)
-        training = build_samples(data.train, max_train)
-        return Splits(training, build_samples(data.validation, max_eval), test)
+        return self.map_splits(config, data, build_samples)
+
+    def map_splits(self, config: Config, data: Any, build: Callable[..., Samples]) -> Splits:
+        """Return the samples that ``build(split, limit)`` makes of each split of ``data``."""
+        from thinwire.tasks.batches import Splits
+
+        max_train, max_eval = sample_limits(config)
+        test = None if data.test is None else build(data.test, max_eval)
+        return Splits(build(data.train, max_train), build(data.validation, max_eval), test)
 
     def make_model(self, config: Config, context: int, classes: Sequence[str]) -> Pretrained:
         """Return the model for texts of up to ``context`` tokens, without its weights."""
@@ -223,7 +231,6 @@ class CausalTask(Task):
         return Pretrained(config, context, classes)
 
     def build_model(self, config: Config, data: Data) -> Model:
-        from thinwire.models.cutting import get_base
         from thinwire.models.linear_attention import avoid_whole_layer_kernels
         from thinwire.tasks.pretrained.segments import add_token_type_hooks
         from thinwire.tasks.pretrained.texts import Texts
@@ -231,20 +238,19 @@ class CausalTask(Task):
         assert isinstance(data, Texts)
         model = self.make_model(config, data.context, data.classes)
         if data.separator is not None:
-            add_token_type_hooks(get_base(model.module), data.separator)
+            add_token_type_hooks(model.base, data.separator)
         if config.lora.rank is not None:
             avoid_whole_layer_kernels(model.module)
         return model
 
     def describe_model(self, config: Config, model: Model, device: torch.device) -> list[str]:
-        from thinwire.models.cutting import get_base
         from thinwire.models.linear_attention import describe_kernels
         from thinwire.tasks.pretrained import adapters
         from thinwire.tasks.pretrained.model import Pretrained, build_meta_model
 
         assert isinstance(model, Pretrained)
         lines = []
-        if adapters.defaults_to_all_linear(get_base(model.module), config):
+        if adapters.defaults_to_all_linear(model.base, config):
             plain = build_meta_model(config, model.classes, example=model.example_input())
             accepted = adapters.choose_default_targets(plain, config)
             assert accepted is not None  # The model has these adapters.

@@ -10,24 +10,10 @@ from thinwire.config.config import QUANTIZED, Config
 from thinwire.data.rules import switches
 from thinwire.models.columns import take_part, whole_name
 from thinwire.models.experts import find_quantizable_experts
-from thinwire.models.loading import load_config
-from thinwire.models.narrow import is_stored_in_bf16, vocabulary_matrices
+from thinwire.models.narrow import vocabulary_matrices
 from thinwire.models.quantized import empty_parts, find_quantizable
 from thinwire.models.stage import ModelStage
 from thinwire.models.tables import find_offloadable, table_weights
-from thinwire.utils import devices
-
-
-def narrows_tables(config: Config) -> bool:
-    """Return whether a run holds all frozen tables of tokens in bfloat16, as they are stored."""
-    if not (config.has_bf16_vocab and switches(config.data.rules).keeps_table_dtype):
-        return False
-    return is_stored_in_bf16(load_config(config.model.source))
-
-
-def offloads_tables(config: Config) -> bool:
-    """Return whether this machine keeps frozen tables in RAM, beside the memory of its devices."""
-    return config.train.offload_embeddings and devices.has_own_memory(config.device)
 
 
 class WeightSizes:

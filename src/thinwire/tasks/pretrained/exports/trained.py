@@ -15,7 +15,6 @@ from thinwire.config.config import ConfigError
 from thinwire.models import token_rows
 from thinwire.models._peft_internals import has_swapped_features
 from thinwire.models._transformers_internals import get_saved_layout, to_saved
-from thinwire.models.cutting import get_base
 from thinwire.models.dequantizing import Dequantized
 from thinwire.models.files import Files
 from thinwire.models.stored_weights import plain_name
@@ -40,7 +39,7 @@ class TrainedModel:
     """
 
     def __init__(self, run: Pretrained, weights: Mapping[str, Tensor]) -> None:
-        self._run, self._weights, self._adapted = run, weights, get_base(run.module)
+        self._run, self._weights, self._adapted = run, weights, run.base
         self._tensors: dict[str, Tensor] = self._adapted.state_dict(keep_vars=True)
         self.base = run.config.model.source
         self._saved_as = {id(x): name for name, x in run.named_tensors([run.only_stage]).items()}

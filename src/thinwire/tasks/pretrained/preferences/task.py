@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from thinwire.config.config import Config
-from thinwire.tasks.base import Data, Model, sample_limits
+from thinwire.tasks.base import Data, Model
 from thinwire.tasks.pretrained.task import CausalTask
 from thinwire.utils.console.words import counted
 
@@ -28,23 +28,17 @@ class PreferenceTask(CausalTask):
     path_help = "a table with chosen and rejected answers, as .jsonl, .csv or .parquet"
 
     def build_splits(self, config: Config, data: Data) -> Splits:
-        from thinwire.tasks.batches import Splits
         from thinwire.tasks.pretrained.parts import TextSplit
         from thinwire.tasks.pretrained.preferences.samples import PreferenceSamples
         from thinwire.tasks.pretrained.texts import Texts
 
         assert isinstance(data, Texts)
         assert isinstance(data.train, TextSplit)
-        max_train, max_eval = sample_limits(config)
 
         def build_samples(split: TextSplit, limit: int | None) -> PreferenceSamples:
             return PreferenceSamples(split.tokens, data.context, data.pad, limit)
 
-        return Splits(
-            build_samples(data.train, max_train),
-            build_samples(data.validation, max_eval),
-            None if data.test is None else build_samples(data.test, max_eval),
-        )
+        return self.map_splits(config, data, build_samples)
 
     def make_model(self, config: Config, context: int, classes: Sequence[str]) -> Pretrained:
         from thinwire.tasks.pretrained.preferences.model import PreferenceModel
