@@ -80,7 +80,7 @@ def test_boundary_tensors_have_the_shapes_of_the_real_ones(index: int) -> None:
     parts = stages(3)
     for stage in parts[:index]:
         x = stage(x)
-    declared_in, declared_out = gpt(3).first_meta_stage_io(index, 3, 2)
+    (declared_in,), (declared_out,) = gpt(3).meta_stage_io(index, 3, 2)
     out = parts[index](x)
     assert (declared_in.shape, declared_in.dtype) == (x.shape, x.dtype)
     assert (declared_out.shape, declared_out.dtype) == (out.shape, out.dtype)
@@ -100,8 +100,8 @@ def test_stages_of_frozen_blocks_alone_need_no_gradient(frozen: int) -> None:
         assert ("embedding.token.weight" in trained) == (frozen == 0)
         for index, part in enumerate(parts[:-1]):
             whole = gpt(number, frozen)
-            is_needed = whole.first_meta_stage_io(index, number, 2)[1].requires_grad
-            assert is_needed == whole.first_meta_stage_io(index + 1, number, 2)[0].requires_grad
+            is_needed = whole.meta_stage_io(index, number, 2)[1][0].requires_grad
+            assert is_needed == whole.meta_stage_io(index + 1, number, 2)[0][0].requires_grad
             learns = any(p.requires_grad for part in parts[: index + 1] for p in part.parameters())
             assert is_needed == learns
 

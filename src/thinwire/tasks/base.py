@@ -394,21 +394,14 @@ class Model(ABC):
         """Return the layers of some stages that tensor parallelism shards."""
         return []
 
-    def first_meta_stage_io(
-        self, stage_index: int, num_stages: int, rows: int
-    ) -> tuple[Tensor, Tensor]:
-        """Return the input and the output of a stage for a micro-batch of ``rows`` samples."""
-        x = self.meta_input(rows) if stage_index == 0 else self.meta_boundary(stage_index - 1, rows)
-        if stage_index == num_stages - 1:
-            return x, self.meta_output(rows)
-        return x, self.meta_boundary(stage_index, rows)
-
     def meta_stage_io(
         self, stage_index: int, num_stages: int, rows: int
     ) -> tuple[tuple[Tensor, ...], tuple[Tensor, ...]]:
         """Return all inputs and all outputs of a stage, which may have several of each."""
-        x, y = self.first_meta_stage_io(stage_index, num_stages, rows)
-        return (x,), (y,)
+        x = self.meta_input(rows) if stage_index == 0 else self.meta_boundary(stage_index - 1, rows)
+        if stage_index == num_stages - 1:
+            return (x,), (self.meta_output(rows),)
+        return (x,), (self.meta_boundary(stage_index, rows),)
 
     def boundary_numel(self, edge: int) -> int:
         """Return the number of values of one sample that cross an edge."""

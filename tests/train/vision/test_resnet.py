@@ -80,7 +80,7 @@ def test_boundaries_are_declared_as_they_are_and_leave_a_relu(size: int) -> None
     made = network("resnet8", 3, channels=2, size=size)
     x = torch.randn(2, 2, size, size)
     for index, stage in enumerate(parts(made)):
-        declared_in, declared_out = made.first_meta_stage_io(index, 3, 2)
+        (declared_in,), (declared_out,) = made.meta_stage_io(index, 3, 2)
         assert declared_in.shape == x.shape
         x = stage(x)
         assert declared_out.shape == x.shape

@@ -224,10 +224,9 @@ def _prepare_lora(model: Any, config: Config, adds_new_layers: bool) -> Any:
 
         cast_small_matrices(model, switches(config.data.rules).rounds_lora_once)
         keep_masters(model)
-    if lora.tokens is None:
-        return peft_model
     try:
-        token_rows.add(model, lora.token_ids, with_embedding=not config.train.frozen)
+        if lora.tokens is not None:
+            token_rows.add(model, lora.token_ids, with_embedding=not config.train.frozen)
     except ValueError as error:
         raise ConfigError(f"--lora.tokens {lora.tokens}: {error}") from None
     return peft_model
@@ -471,7 +470,8 @@ class Pretrained(Model):
             if is_kept(source) or (files.partial and not files.partial.names):
                 # The run's own weights are about to follow.
                 in_ram = find_offloadable(stages, table_weights(model)) if offloads else set()
-                for stage in self.allocate_stages(indices):
+                allocate(stages)
+                for stage in stages:
                     keep_in_ram(stage, in_ram)
                     stage.to(device)
                 return stages
@@ -537,17 +537,16 @@ class Pretrained(Model):
 
     @functools.cached_property
     def _activations(self) -> footprint.ActivationEstimator:
-        model = self.base
         blocks = footprint.block_names([*self._sizes])
         counter = BlockCounter(
-            model, blocks, self._flattening.mixers, *quantization_args(self.config)
+            self.base, blocks, self._flattening.mixers, *quantization_args(self.config)
         )
 
         def make_inputs(rows: int, positions: int) -> Sequence[Tensor]:
             return self.copy_for_length(positions).all_meta_inputs(rows)
 
         return footprint.ActivationEstimator(
-            model, self.config, counter, make_inputs, self.can_pack, self.texts_per_sample
+            self.base, self.config, counter, make_inputs, self.can_pack, self.texts_per_sample
         )
 
     def block_range(self, stage_index: int) -> range:
@@ -569,12 +568,6 @@ class Pretrained(Model):
                 last.chunk_head()
             except ValueError as error:
                 print(f"note: {error}, so all logits are held in memory", file=sys.stderr)
-
-    def allocate_stages(self, indices: Sequence[int]) -> list[Any]:
-        """Return the stages at ``indices`` with uninitialized memory for their weights."""
-        stages = [self.stages[index] for index in indices]
-        allocate(stages)
-        return stages
 
     def meta_input(self, rows: int) -> Tensor:
         return torch.empty(rows, self.context, dtype=torch.int64, device="meta")

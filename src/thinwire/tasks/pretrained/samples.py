@@ -7,6 +7,7 @@ import itertools
 
 import torch
 from torch import Tensor
+from torch.nn import functional
 
 from thinwire.tasks import batches
 from thinwire.tasks.batches import IGNORED, Batch
@@ -152,14 +153,10 @@ class TextSamples(batches.Samples):
     def pad_batch(self, batch: Batch, rows: int) -> Batch:
         """Pad all rows to the full length, and add rows without targets."""
         added = rows - len(batch.inputs)
-        inputs = batch.inputs.new_full((rows, self.context), self.pad)
-        inputs[: len(batch.inputs), : batch.inputs.shape[1]] = batch.inputs
-        shape = (rows,) if self.labels is not None else (rows, self.context)
-        target = batch.target.new_full(shape, IGNORED)
-        if self.labels is not None:
-            target[: len(batch.target)] = batch.target
-        else:
-            target[: len(batch.target), : batch.target.shape[1]] = batch.target
+        padding = 0, self.context - batch.inputs.shape[1], 0, added
+        inputs = functional.pad(batch.inputs, padding, value=self.pad)
+        # A label is one value for a row, and other targets are as wide as the inputs.
+        target = functional.pad(batch.target, padding[-2 * batch.target.dim() :], value=IGNORED)
         assert batch.lengths is not None
         ids = torch.cat([batch.sample_ids, torch.arange(len(self), len(self) + added)])
         lengths = batch.lengths.new_zeros(added, *batch.lengths.shape[1:])

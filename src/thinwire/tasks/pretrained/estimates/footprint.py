@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import logging
 import math
@@ -82,13 +83,14 @@ class _Shape(NamedTuple):
     positions: int
 
 
+@dataclasses.dataclass
 class ActivationEstimator:
     """Estimates the activation memory of a model's stages.
 
     The blocks are counted for micro-batches of 1/4, 1/2, 1, 2, … times the longest sample, each
     when it is first needed. Other sizes are interpolated.
 
-    Args:
+    Attributes:
         model: The whole model, with its adapters.
         config: The run's settings.
         counter: The counter of its blocks.
@@ -97,23 +99,16 @@ class ActivationEstimator:
         texts_per_sample: The texts in the row of a sample.
     """
 
-    def __init__(
-        self,
-        model: Any,
-        config: Config,
-        counter: BlockCounter,
-        make_inputs: Callable[[int, int], Sequence[Tensor]],
-        packs: bool,
-        texts_per_sample: int = 1,
-    ) -> None:
-        self._model = model
-        self._text_config = model.config.get_text_config()
+    model: Any
+    config: Config
+    counter: BlockCounter
+    make_inputs: Callable[[int, int], Sequence[Tensor]]
+    packs: bool
+    texts_per_sample: int = 1
+
+    def __post_init__(self) -> None:
+        self._text_config = self.model.config.get_text_config()
         self._width: int = getattr(self._text_config, "hidden_size", 0)
-        self._config = config
-        self._counter = counter
-        self._make_inputs = make_inputs
-        self._packs = packs
-        self._texts_per_sample = texts_per_sample
         self._counts: dict[tuple[_Shape, Computation], dict[str, list[BlockBytes]]] = {}
         self._blocks: dict[int, dict[str, bool]] = {}
         self._can_count = True
@@ -144,11 +139,11 @@ class ActivationEstimator:
         hidden = 4 * load.rows * load.positions * self._width
         if stage.stage_index == stage.num_stages - 1:
             # The last input is the decoder's, if the model has one.
-            positions = self._make_inputs(1, load.positions)[-1].shape[1]
+            positions = self.make_inputs(1, load.positions)[-1].shape[1]
             logits = load.rows * positions * getattr(self._text_config, "vocab_size", 0)
-            head = _logits_memory_bytes(stage, logits, load, self._config)
+            head = _logits_memory_bytes(stage, logits, load, self.config)
             transient = max(transient, head + _COPIES_AT_THE_HEAD * hidden)
-        if load.is_on_cpu and self._config.model.dtype in QUANTIZED:
+        if load.is_on_cpu and self.config.model.dtype in QUANTIZED:
             transient += _SCRATCH
         transient += _COPIES_IN_A_PASS * hidden
         return ActivationBytes(held, hidden + shared, transient)
@@ -159,16 +154,16 @@ class ActivationEstimator:
         """Return the corrections for the blocks of some stages, from a trial on an accelerator."""
         names = [name for stage in stages for name in self._blocks_of(stage)]
         load = load._replace(rows=1, positions=min(load.positions, _MEASURED_POSITIONS))
-        inputs = self._make_inputs(1, load.positions)
+        inputs = self.make_inputs(1, load.positions)
         try:
-            return self._counter.measure(names, inputs, self._computation_of(load), device)
+            return self.counter.measure(names, inputs, self._computation_of(load), device)
         except Exception:  # noqa: BLE001  The estimate says why the model can't be counted.
             return {}
 
     @functools.cached_property
     def _widened_bytes(self) -> int:
         """The bytes of the largest slice of a matrix that is widened to float32."""
-        sizes = [p.numel() for p in self._model.parameters() if p.dim() == 2]
+        sizes = [p.numel() for p in self.model.parameters() if p.dim() == 2]
         return 4 * min(max(sizes, default=0), VALUES_PER_SLICE)
 
     def _repeated_bytes(self, stage: Any, load: MicrobatchSpec) -> float:
@@ -186,7 +181,7 @@ class ActivationEstimator:
             parameters = [*stage.named_parameters()]
             learning = block_names([name for name, p in parameters if p.requires_grad])
             self._blocks[stage.stage_index] = {
-                name: name in learning or not self._config.train.frozen
+                name: name in learning or not self.config.train.frozen
                 for name in block_names([name for name, _ in parameters])
             }
         return self._blocks[stage.stage_index]
@@ -224,8 +219,8 @@ class ActivationEstimator:
         tokens = load.rows * load.positions
         limit = load.max_tokens
         planned = load.prefix + limit if limit else max(tokens, load.prefix + MICROBATCH_TOKENS)
-        if self._texts_per_sample > 1:  # The texts of a sample stay together beyond any limit.
-            planned = max(tokens, planned + load.positions // self._texts_per_sample)
+        if self.texts_per_sample > 1:  # The texts of a sample stay together beyond any limit.
+            planned = max(tokens, planned + load.positions // self.texts_per_sample)
         kept = min(load.spread, MAX_KEPT_FACTOR * planned / tokens)
         return kept, min(load.spread, MAX_MIXER_FACTOR * planned / tokens)
 
@@ -256,20 +251,20 @@ class ActivationEstimator:
                 _LOG.warning(
                     "note: the memory of activations is only guessed, since %s can't be trained "
                     "without weights (%s)",
-                    type(self._model).__name__,
+                    type(self.model).__name__,
                     one_line(error),
                 )
         if key in self._counts:
             return self._counts[key].get(name, [])
-        block = self._model.get_submodule(name)
+        block = self.model.get_submodule(name)
         return [_guess_block(block, self._text_config, shape.rows * shape.positions)]
 
     def _count_all(self, shape: _Shape, how: Computation) -> dict[str, list[BlockBytes]]:
         if shape.positions <= 4 * _SHORT_ROW or not self._loops_over_positions:
-            return self._counter.count(self._make_inputs(*shape), how)
+            return self.counter.count(self.make_inputs(*shape), how)
         # The same tokens in short rows need as much, and take far fewer rounds of the loop.
         folds = math.ceil(shape.positions / _SHORT_ROW)
-        counts = self._counter.count(self._make_inputs(folds * shape.rows, _SHORT_ROW), how)
+        counts = self.counter.count(self.make_inputs(folds * shape.rows, _SHORT_ROW), how)
         # Only the masks grow with the length of a row.
         return {
             name: [call._replace(shared=folds * call.shared) for call in calls]
@@ -281,14 +276,14 @@ class ActivationEstimator:
         """Whether a recurrent layer takes its positions one by one, and not in chunks."""
         # Both shapes have the same tokens, since more of them would reach more experts, and these
         # take more operators too.
-        few = self._counter.count_operations(self._make_inputs(2, 8))
-        more = self._counter.count_operations(self._make_inputs(1, 16))
+        few = self.counter.count_operations(self.make_inputs(2, 8))
+        more = self.counter.count_operations(self.make_inputs(1, 16))
         return more - few >= 8 * _LOOP_OPERATIONS
 
     def _shape_of(self, load: MicrobatchSpec) -> _Shape:
         tokens = math.ceil(load.rows * load.positions)
-        if self._texts_per_sample > 1 and not self._packs:  # Each text has a pass of its own.
-            longest = math.ceil(load.positions / self._texts_per_sample)
+        if self.texts_per_sample > 1 and not self.packs:  # Each text has a pass of its own.
+            longest = math.ceil(load.positions / self.texts_per_sample)
             return _Shape(math.ceil(tokens / longest), min(tokens, longest))
         if load.rows <= 1:
             return _Shape(1, tokens)
@@ -301,17 +296,17 @@ class ActivationEstimator:
 
     def _is_flat(self, load: MicrobatchSpec) -> bool:
         """Return whether samples of unlike lengths share rows, instead of being padded."""
-        return self._packs and self._config.has_own_widths and load.is_uneven
+        return self.packs and self.config.has_own_widths and load.is_uneven
 
     def _computation_of(self, load: MicrobatchSpec) -> Computation:
-        config = self._config
+        config = self.config
         dtype = _counted_dtype(config, load)
         return Computation(
             autocast=getattr(torch, dtype) if load.is_mixed else None,
             is_on_cpu=load.is_on_cpu,
             fuses_attention=(load.converted_to or dtype) not in load.math_attention,
             is_padded=load.is_uneven and not self._is_flat(load),
-            is_flat=self._is_flat(load) or (self._packs and config.data.pack),
+            is_flat=self._is_flat(load) or (self.packs and config.data.pack),
         )
 
 
