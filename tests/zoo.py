@@ -15,7 +15,7 @@ from torch.nn.functional import cross_entropy
 
 import thinwire as tw
 from tests.models.families import VOCAB
-from thinwire.models.model_inputs import get_input_names, get_logits, make_example
+from thinwire.models.tracing.inputs import get_input_names, get_logits, make_example
 from thinwire.pipeline.single_process import process_group
 
 SIZES = {

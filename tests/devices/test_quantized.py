@@ -14,7 +14,7 @@ from torch.utils._pytree import tree_leaves
 import thinwire as tw
 from tests.devices.common import KIND, on_an_accelerator, on_cuda, simulated
 from tests.models.test_bitsandbytes_kernel import fake_bitsandbytes
-from thinwire.models import loading, narrow, quantized, widening
+from thinwire.models import initial_weights, loading, narrow, quantized, widening
 from thinwire.models.counting.blocks import BlockCounter, Computation
 
 pytestmark = on_an_accelerator
@@ -67,7 +67,7 @@ def one_block(family, **sizes):
 def with_weights(model, form, **lora):
     """Return the model as a quantized stage with LoRA on the device."""
     config = peft.LoraConfig(**{"r": 16, "target_modules": "all-linear"} | lora)
-    with loading.parameters_on_meta():
+    with initial_weights.parameters_on_meta():
         adapted = peft.get_peft_model(model, config)
     (stage,) = tw.split(adapted, 1)
     return loading.improvise(stage, model, torch.device(KIND), form, True, False).train()

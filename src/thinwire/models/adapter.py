@@ -11,41 +11,15 @@ import dataclasses
 import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from thinwire.models.packing import to_tuple
 from thinwire.models.shells import HandOn, edit_copy, keep_only
+from thinwire.models.stage import ModelStage, Part
 from thinwire.utils._torch_internals import get_children, get_view_base
-from thinwire.utils.compatibility import Internal
-
-if TYPE_CHECKING:
-    from thinwire.models.stage import ModelStage
-
-
-class Part(NamedTuple):
-    """A part of a model, and the function that runs it.
-
-    Attributes:
-        module: The modules of the part.
-        run: Called as ``run(stage, inputs, lengths, cache)``. ``inputs`` are the outputs of the
-            previous part, ``lengths`` are the valid positions of each row or None for all, and
-            ``cache`` is the result of ``new_cache`` if the inputs continue earlier ones.
-        new_cache: Called as ``new_cache(stage)``. It is None if the part has no cache.
-        packs: Whether ``run`` takes the lengths [rows, texts] of packed rows. Otherwise it is
-            called once for each text.
-        pieces: The numbers of its pieces, which ``split`` fills in.
-    """
-
-    module: nn.Module
-    run: Callable[[ModelStage, tuple[Any, ...], Tensor | None, Any], Any]
-    new_cache: Callable[[ModelStage], Any] | None = None
-    packs: bool = False
-    pieces: range = range(0)
-    #: Whether ``run`` calls the model's own forward on one text, so that the stage can pack for it.
-    can_flatten: Internal[bool] = False
 
 
 class Adapter(ABC):

@@ -9,10 +9,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from thinwire.models.adapter import Adapter, Part
-from thinwire.models.metering import Cost, measure
+from thinwire.models.adapter import Adapter
 from thinwire.models.packing import to_tuple
-from thinwire.models.stage import ModelStage, build_stages
+from thinwire.models.stage import ModelStage, Part, build_stages
+from thinwire.models.tracing.metering import Cost, measure
 from thinwire.models.tracing.watched import Watched
 
 _LENGTH = 128  # tokens of an example where none was given

@@ -10,9 +10,9 @@ from torch import Tensor, nn
 
 from thinwire.models.adapter import Adapter
 from thinwire.models.balance import build_parts, compute_costs, cut_for_traffic
-from thinwire.models.model_inputs import to_inputs
 from thinwire.models.registry import find_adapter
 from thinwire.models.stage import ModelStage, build_stages
+from thinwire.models.tracing.inputs import to_inputs
 from thinwire.models.tracing.watched import Watched
 
 Balance = Literal["params", "time", "memory"] | Sequence[int]

@@ -8,8 +8,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from thinwire.models.tracing.cut_search import use_eval_mode
 from thinwire.pipeline.chunked_head import ChunkedHead
+from thinwire.utils.training_modes import use_eval_mode
 
 _POSITIONS = 3
 _LOUD = 1000.0  # hidden states this large show any soft-capping

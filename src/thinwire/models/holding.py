@@ -8,12 +8,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from thinwire.models._transformers_internals import is_transposed
 from thinwire.models.columns import whole_name
 from thinwire.models.experts import are_transposed, find_quantizable_experts, quantize_experts
 from thinwire.models.files import Files, open_tensors, tensor_file
 from thinwire.models.narrow import vocabulary_matrices
 from thinwire.models.quantized import check_parts, find_quantizable, quantize
-from thinwire.models.shrinking.layers import is_transposed
 from thinwire.models.stage import ModelStage
 from thinwire.models.stored_weights import plain_name
 from thinwire.models.tables import find_offloadable, table_weights

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import logging
 import math
@@ -12,7 +11,6 @@ from typing import Any, overload
 
 import torch
 from torch import Tensor, nn
-from torch.overrides import TorchFunctionMode
 
 from thinwire.models._transformers_internals import (
     get_constructor,
@@ -25,7 +23,7 @@ from thinwire.models.dequantizing import KEY, get_method
 from thinwire.models.experts import list_wide_experts
 from thinwire.models.files import Files
 from thinwire.models.holding import Holding, read_received
-from thinwire.models.initial_weights import draw
+from thinwire.models.initial_weights import draw, parameters_on_meta
 from thinwire.models.narrow import is_stored_in_bf16, narrow
 from thinwire.models.quantized import GROUPS, empty_parts
 from thinwire.models.registry import find_adapter
@@ -203,37 +201,6 @@ def build_skeleton(
         # T5 1.1 and Flan have a head of their own, though transformers ties it until it sees that
         head.weight = nn.Parameter(torch.empty_like(head.weight, device="meta"))
     return model
-
-
-@contextlib.contextmanager
-def parameters_on_meta() -> Iterator[None]:
-    """Parameters of modules that are made meanwhile take no memory; buffers have their values."""
-    register: Any = nn.Module.register_parameter
-
-    def register_on_meta(module: nn.Module, name: str, parameter: nn.Parameter | None) -> None:
-        if parameter is not None and not parameter.is_meta:
-            parameter = nn.Parameter(parameter.detach().to("meta"), parameter.requires_grad)
-        register(module, name, parameter)
-
-    kind: Any = nn.Module
-    kind.register_parameter = register_on_meta
-    try:
-        with _WithoutDraws():
-            yield
-    finally:
-        kind.register_parameter = register
-
-
-class _WithoutDraws(TorchFunctionMode):
-    """Skips the initialization of tensors without memory, which takes milliseconds for each."""
-
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs = kwargs or {}
-        if getattr(func, "__name__", "").endswith(("normal_", "uniform_")):
-            x = args[0] if args else kwargs["tensor"]
-            if x.is_meta:
-                return x
-        return func(*args, **kwargs)
 
 
 def check_adapters(model: Any) -> None:

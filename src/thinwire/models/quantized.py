@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from thinwire.models.shrinking.layers import is_transposed
+from thinwire.models._transformers_internals import is_transposed
 from thinwire.models.widening import autocast_input, nf4_levels, widen
 from thinwire.native import nibbles
 

@@ -10,7 +10,7 @@ import itertools
 import json
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from safetensors.torch import save_file
@@ -20,7 +20,6 @@ from torch.utils.checkpoint import checkpoint
 from thinwire.models import _peft_internals
 from thinwire.models._transformers_internals import CHECKPOINT_FUNCTION, route_without_values
 from thinwire.models.activation_checkpointing import Checkpointing
-from thinwire.models.adapter import Part
 from thinwire.models.files import INDEX
 from thinwire.models.flattening.texts import FlatTexts
 from thinwire.models.flattening.trial import Flattening, try_flattening
@@ -36,6 +35,29 @@ from thinwire.pipeline.request import row_lengths
 from thinwire.pipeline.router_loss import Routers
 from thinwire.utils import devices
 from thinwire.utils.compatibility import Internal, internal, renamed
+
+
+class Part(NamedTuple):
+    """A part of a model, and the function that runs it.
+
+    Attributes:
+        module: The modules of the part.
+        run: Called as ``run(stage, inputs, lengths, cache)``. ``inputs`` are the outputs of the
+            previous part, ``lengths`` are the valid positions of each row or None for all, and
+            ``cache`` is the result of ``new_cache`` if the inputs continue earlier ones.
+        new_cache: Called as ``new_cache(stage)``. It is None if the part has no cache.
+        packs: Whether ``run`` takes the lengths [rows, texts] of packed rows. Otherwise it is
+            called once for each text.
+        pieces: The numbers of its pieces, which ``split`` fills in.
+    """
+
+    module: nn.Module
+    run: Callable[[ModelStage, tuple[Any, ...], Tensor | None, Any], Any]
+    new_cache: Callable[[ModelStage], Any] | None = None
+    packs: bool = False
+    pieces: range = range(0)
+    #: Whether ``run`` calls the model's own forward on one text, so that the stage can pack for it.
+    can_flatten: Internal[bool] = False
 
 
 class ModelStage(nn.Module):

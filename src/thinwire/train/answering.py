@@ -13,11 +13,11 @@ import thinwire as tw
 from thinwire import ranks
 from thinwire.models import TextGenerator
 from thinwire.models.tracing.caches import describe_missing_cache
-from thinwire.models.tracing.cut_search import use_eval_mode
 from thinwire.network.tls.group import make_transport
 from thinwire.train.build import Run
 from thinwire.utils.console.screen import say
 from thinwire.utils.console.words import printable
+from thinwire.utils.training_modes import use_eval_mode
 
 
 class _ChainedStages(nn.Module):

@@ -16,16 +16,15 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from thinwire.models._transformers_internals import mute_once_only_warnings
+from thinwire.models._transformers_internals import is_transposed, mute_once_only_warnings
 from thinwire.models.counting.emulation import EmulatedDevice, autocast_on_meta
 from thinwire.models.counting.storages import StorageCounter
 from thinwire.models.counting.training import Allocator, BlockBytes, list_tensors, train_block
 from thinwire.models.experts import are_transposed, find_quantizable_experts, quantize_experts
-from thinwire.models.model_inputs import ModelInputs, get_input_names
 from thinwire.models.narrow import vocabulary_matrices
 from thinwire.models.quantized import empty_parts, find_quantizable, quantize
 from thinwire.models.shells import make_shell
-from thinwire.models.shrinking.layers import is_transposed
+from thinwire.models.tracing.inputs import ModelInputs, get_input_names
 from thinwire.models.widening import widen
 from thinwire.utils._torch_internals import (
     forget_forward_hooks,

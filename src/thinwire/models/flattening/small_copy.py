@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.models._transformers_internals import find_blocks, get_constructor, use_eager_experts
+from thinwire.models.initial_weights import parameters_on_meta
 from thinwire.utils._torch_internals import own_parameters
 
 #: A text for the copy has at most so many tokens.
@@ -32,8 +33,6 @@ _LIMITS = {
 
 def build_small_copy(model_class: type, config: Any) -> Any:
     """Return a small model of the transformers library in float32, whose head does nothing."""
-    from thinwire.models.loading import parameters_on_meta  # which imports the stages
-
     config = copy.deepcopy(config)
     _limit_settings(config.get_text_config())
     with parameters_on_meta():

@@ -18,9 +18,10 @@ import torch
 from torch import Tensor, nn
 from torch.utils.flop_counter import FlopCounterMode
 
-from thinwire.models.model_inputs import get_logits
+from thinwire.models._transformers_internals import is_transposed
 from thinwire.models.shrinking import channels, layers
 from thinwire.models.shrinking.rates import TOLERANCE, Allocation, Scored
+from thinwire.models.tracing.inputs import get_logits
 from thinwire.utils._torch_internals import BatchNorm
 
 METHODS = ("both", "prune", "decompose")
@@ -186,7 +187,7 @@ def _score_layers(
 ) -> tuple[dict[str, Scored], dict[str, int]]:
     """Return the layers that may change, and the FLOPs of all; ``model`` is used up."""
     for name, module in list(model.named_modules()):
-        if layers.is_transposed(module) and name not in left:
+        if is_transposed(module) and name not in left:
             model.set_submodule(name, layers.narrow_layer(module))
     run = functools.partial(loss, model, sample[0])
     flops, modules = _count_flops(model, run), dict[str, Any](model.named_modules())

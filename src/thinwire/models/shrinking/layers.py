@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from thinwire.models._transformers_internals import is_transposed
 from thinwire.models.shells import make_shell
 from thinwire.utils._torch_internals import BatchNorm
 
@@ -15,11 +16,6 @@ LAYOUT = "thinwire_layout"  # its name in a config.json
 #: The inputs, outputs and rank of each changed module. The rank is 0 if it is not decomposed.
 LayerSizes = Mapping[str, Sequence[int]]
 CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
-
-
-def is_transposed(layer: Any) -> bool:
-    """Whether it is the linear layer of GPT-2, whose weight is [inputs, outputs]."""
-    return type(layer).__name__ == "Conv1D" and hasattr(layer, "nf")
 
 
 def is_matrix(layer: Any) -> bool:

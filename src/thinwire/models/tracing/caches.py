@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from thinwire.models.tracing.cut_search import use_eval_mode
+from thinwire.utils.training_modes import use_eval_mode
 
 #: Runs a stage on [rows, positions, …], with a cache of the transformers library or with None.
 Step = Callable[[Tensor, Any], Tensor]

@@ -12,7 +12,6 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from thinwire.models._transformers_internals import mute_once_only_warnings
-from thinwire.models.model_inputs import ModelInputs
 from thinwire.models.tracing.hollow import (
     Crossing,
     Cut,
@@ -24,8 +23,10 @@ from thinwire.models.tracing.hollow import (
     copy_hollow,
     iter_gates,
 )
+from thinwire.models.tracing.inputs import ModelInputs
 from thinwire.models.tracing.shape_rules import to_signature
 from thinwire.utils._torch_internals import tree_flatten, tree_leaves, tree_unflatten
+from thinwire.utils.training_modes import use_eval_mode
 
 _READS = frozenset(("__bool__", "__float__", "__int__", "allclose", "equal", "item"))
 _WORDS = 2  # of the vocabulary, for which the search lets a head return logits
@@ -137,19 +138,6 @@ def _find_head_name(model: Any) -> str:
     """Return the name of a language model's output layer, or an empty string."""
     head = model.get_output_embeddings() if hasattr(model, "get_output_embeddings") else None
     return next((name for name, module in model.named_modules() if module is head), "")
-
-
-@contextlib.contextmanager
-def use_eval_mode(model: nn.Module) -> Iterator[None]:
-    """Turn off dropout temporarily, since it would look like an unknown dependency."""
-    modes = [(module, module.training) for module in model.modules()]
-    for module, _ in modes:  # one by one: those without weights are the whole model's own
-        module.training = False
-    try:
-        yield
-    finally:
-        for module, mode in modes:
-            module.training = mode
 
 
 class _Returned(torch.autograd.Function):

@@ -18,7 +18,6 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.models.columns import keep_columns, output_width
-from thinwire.models.model_inputs import ModelInputs
 from thinwire.models.shells import make_shell
 from thinwire.models.tracing.cut_search import Blueprint
 from thinwire.models.tracing.hollow import (
@@ -31,6 +30,7 @@ from thinwire.models.tracing.hollow import (
     Section,
     alter_ghost,
 )
+from thinwire.models.tracing.inputs import ModelInputs
 from thinwire.utils._torch_internals import (
     forget_forward_hooks,
     forward_hooks,

@@ -14,19 +14,18 @@ import itertools
 import math
 import weakref
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
-from thinwire.models.adapter import Adapter, Part, drop_view
+from thinwire.models.adapter import Adapter, drop_view
 from thinwire.models.carried_ids import DIGITS, from_digits, to_digits
-from thinwire.models.metering import Cost, Meter
-from thinwire.models.model_inputs import ModelInputs, get_input_names, has_towers, make_example
 from thinwire.models.packing import to_tuple
 from thinwire.models.shells import edit_copy
+from thinwire.models.stage import ModelStage, Part
 from thinwire.models.tracing.caches import StageCache, choose_cache
-from thinwire.models.tracing.cut_search import Blueprint, use_eval_mode
+from thinwire.models.tracing.cut_search import Blueprint
 from thinwire.models.tracing.hollow import (
     Cut,
     Run,
@@ -39,12 +38,12 @@ from thinwire.models.tracing.hollow import (
     share_ghost,
     zeros_without_memory,
 )
+from thinwire.models.tracing.inputs import ModelInputs, get_input_names, has_towers, make_example
+from thinwire.models.tracing.metering import Cost, Meter
 from thinwire.models.tracing.per_layer import PerLayerEmbeddings, find_per_layer_embeddings
 from thinwire.pipeline.link.boundary import TensorLayout
 from thinwire.utils._torch_internals import get_children, own_parameters
-
-if TYPE_CHECKING:
-    from thinwire.models.stage import ModelStage
+from thinwire.utils.training_modes import use_eval_mode
 
 _META = torch.device("meta")
 _LONG = 4096  # Beyond so many positions, shapes are taken from a text of _SHORT ones.

@@ -14,7 +14,7 @@ from torch import Tensor
 
 import thinwire as tw
 from thinwire.config.config import KINDS, SEQ2SEQ, Config, ParallelConfig
-from thinwire.models.metering import measure
+from thinwire.models.tracing.metering import measure
 from thinwire.planning.estimate import memory
 from thinwire.planning.measure.coding import CodingCost, measure_coding
 from thinwire.planning.resolve import budgets

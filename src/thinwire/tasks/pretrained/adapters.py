@@ -15,7 +15,8 @@ from thinwire.config import adapter_config
 from thinwire.config.config import Config, ConfigError, LoraConfig
 from thinwire.data.rules import switches
 from thinwire.models.files import Files
-from thinwire.models.loading import classifies, find_missing, parameters_on_meta
+from thinwire.models.initial_weights import parameters_on_meta
+from thinwire.models.loading import classifies, find_missing
 from thinwire.models.shrinking.layers import LAYOUT
 from thinwire.models.stored_weights import list_tied_names
 from thinwire.utils.console.words import one_line

@@ -14,9 +14,9 @@ from thinwire.models import find_adapter, split
 from thinwire.models.files import Files
 from thinwire.models.flattening.masks import MaskForm
 from thinwire.models.flattening.trial import Flattening
-from thinwire.models.model_inputs import pools_last_token
 from thinwire.models.stored_weights import list_tied_names
 from thinwire.models.tables import find_token_tables
+from thinwire.models.tracing.inputs import pools_last_token
 from thinwire.tasks.base import Undivided
 from thinwire.tasks.pretrained import adapters
 from thinwire.tasks.pretrained.model import build_meta_model, drop_towers, wrap_model_errors

@@ -26,7 +26,7 @@ class ImageClassifier(TextClassifier):
     memory_options = "--train.batch"
 
     def load_data(self, config: Config, cache_dir: Path | None = None) -> Data:
-        from thinwire.models.model_inputs import make_example
+        from thinwire.models.tracing.inputs import make_example
         from thinwire.tasks.pretrained.image_model import preprocess_images, read_image_size
         from thinwire.tasks.pretrained.model import load_hf_config
         from thinwire.tasks.vision import images
