@@ -17,7 +17,7 @@ _INDEX = "__index_level_"  # how pandas names the numbers of rows
 
 
 def is_columnar(head: bytes) -> bool:
-    """Whether these first bytes are those of such a file."""
+    """Return whether these first bytes are those of such a file."""
     return head.startswith((b"PAR1", b"ARROW1", b"FEA1", b"\xff\xff\xff\xff"))
 
 
@@ -89,7 +89,7 @@ def _read_batches(source: Any, head: bytes) -> tuple[Any, Iterator[Any]]:
 
 
 def _decode_texts(batch: Any) -> Any:
-    """The batch with texts that were stored as bytes, as older programs do, as texts."""
+    """Return the batch with texts that were stored as bytes, as older programs do, as texts."""
     import pyarrow
 
     for place, field in enumerate(batch.schema):

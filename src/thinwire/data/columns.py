@@ -259,13 +259,13 @@ def find_split(names: Sequence[str], rows: Rows) -> str | None:
 
 @functools.lru_cache(maxsize=1 << 16)
 def fold_name(name: str) -> str:
-    """A column's name without case, blanks and signs: ``reviewText`` is ``Review_text``."""
+    """Return a column's name without case, blanks and signs: ``reviewText`` is ``Review_text``."""
     parted = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", str(name))
     return " ".join(re.split(r"[\W_]+", parted)).strip().casefold()
 
 
 def _is_sentence(text: str) -> bool:
-    """Whether it has several words; dates and times have fewer letters than other signs."""
+    """Return whether it has several words; dates and times have fewer letters than other signs."""
     letters = sum(map(str.isalpha, text))
     return len(text.split()) > 2 and 2 * letters > len("".join(text.split()))
 
@@ -291,7 +291,7 @@ def _count_chars(value: Any) -> int:
 
 @functools.lru_cache(maxsize=1 << 16)
 def _strip_number(name: str) -> str:
-    """The plain name of a column that is one of several, as ``sentence1``."""
+    """Return the plain name of a column that is one of several, as ``sentence1``."""
     return re.sub(r" ?([0-9]+| [ab])$", "", fold_name(name))
 
 
@@ -336,7 +336,7 @@ class _Finder:
         return dataclasses.replace(found, part=self.find_split(found.used))
 
     def find_ranked_answers(self) -> tuple[str, str] | None:
-        """The columns of the chosen and the rejected answers, if they have usual names."""
+        """Return the columns of the chosen and the rejected answers, if they have usual names."""
         for chosen, rejected in column_names.PREFERENCES:
             if (ones := self._select({chosen})) and (others := self._select({rejected})):
                 return ones[0], others[0]
@@ -380,7 +380,7 @@ class _Finder:
         )
 
     def find_text_pair(self, label: str | None) -> Columns | None:
-        """The two texts that a classifier reads together, if there are two."""
+        """Return the two texts that a classifier reads together, if there are two."""
         given, labelled = self.wanted.text, self.wanted.labelled
         classifies = labelled or (labelled is None and label)
         if not (switches(self.wanted.rules).reads_text_pairs and classifies):
@@ -446,7 +446,7 @@ class _Finder:
         return 2 * sum(str(x).strip().lower() in ("true", "false") for x in values) > len(values)
 
     def look_up(self, name: str, option: str) -> str:
-        """The column that a setting names: exactly, else in another spelling."""
+        """Return the column that a setting names: exactly, else in another spelling."""
         if name in self.names:
             return name
         same = [] if self.wanted.exact else self._select({fold_name(name)})
@@ -516,7 +516,7 @@ class _Finder:
         return None
 
     def find_content(self, label: str | None) -> Columns:
-        """The column of the text, or those of conversations."""
+        """Return the column of the text, or those of conversations."""
         given = self.wanted.text
         if given is not None:
             return self._resolve_text(given, label)
@@ -624,7 +624,7 @@ class _Finder:
         return self._add_system(Columns("exchange", (*prompts, *further), answers[0]))
 
     def _is_further(self, name: str, prompt: str) -> bool:
-        """Whether a column is written into the question."""
+        """Return whether a column is written into the question."""
         if not switches(self.wanted.rules).reads_structured_cells:
             return self._has_texts(name)
         values = map(conversations.parse_cell, self._collect(prompt))
@@ -651,7 +651,7 @@ class _Finder:
         return self._add_system(Columns("exchange", (chat,), chosen[0]))
 
     def _ends_with_answers(self, chat: str) -> bool:
-        """Whether some conversation in a column ends with a message of the assistant."""
+        """Return whether some conversation in a column ends with a message of the assistant."""
         rules = rules_for_finding_chats(self.wanted.rules)
         # A malformed conversation is reported with its line when its row is read.
         chats = [x for x in self._collect(chat) if conversations.is_conversation(x, rules)]
@@ -665,7 +665,7 @@ class _Finder:
         return self._use_column(chosen[0], None) if is_rated else None
 
     def _guess_text(self, label: str | None) -> str:
-        """The only column with texts in it, or the only one that could have some."""
+        """Return the only column with texts in it, or the only one that could have some."""
         others = [name for name in self.names if name != label and self._has_texts(name)]
         found = [name for name in others if self._has_sentences(name)]
         chats = [name for name in self.names if self._holds_conversations(name)]
@@ -710,7 +710,7 @@ class _Finder:
         return len(texts) == len(values) < 2 * worded
 
     def _has_sentences(self, name: str) -> bool:
-        """Whether most of its texts have several words, and are not always the same."""
+        """Return whether most of its texts have several words, and are not always the same."""
         values = self._collect(name)
         long = sum(map(_is_sentence, values))
         return 2 * long > len(values) and 5 * len(set(values)) > len(values)

@@ -18,7 +18,7 @@ _DOCUMENT = "-DOCSTART-"
 
 
 def read(file: File, encoding: str) -> Table | None:
-    """The sentences in a file as rows of lists; None where it is no such file.
+    """Return the sentences in a file as rows of lists; None where it is no such file.
 
     The tags are the last column, the words the first that has no numbers; columns between them are
     called ``column 2``, ….
@@ -49,7 +49,7 @@ def read(file: File, encoding: str) -> Table | None:
 
 
 def _iter_lines(text: io.TextIOWrapper) -> Iterator[tuple[int, list[str]]]:
-    """The fields of each line with its number; none where a sentence ends."""
+    """Yield the fields of each line with its number; none where a sentence ends."""
     for number, line in enumerate(text, 1):
         fields = line.rstrip("\r\n").split("\t") if "\t" in line else line.split()
         is_comment = line.startswith("# ") or fields[:1] == [_DOCUMENT]
@@ -57,7 +57,7 @@ def _iter_lines(text: io.TextIOWrapper) -> Iterator[tuple[int, list[str]]]:
 
 
 def _iter_sentences(text: io.TextIOWrapper) -> Iterator[tuple[int, Sequence[list[str]]]]:
-    """The fields of all words of each sentence, with the number of its first line."""
+    """Yield the fields of all words of each sentence, with the number of its first line."""
     for has_words, lines in itertools.groupby(_iter_lines(text), key=lambda line: bool(line[1])):
         if has_words:
             found = list(lines)

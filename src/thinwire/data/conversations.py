@@ -62,7 +62,7 @@ class EmptyError(ValueError):
 
 
 def read(value: Any, rules: int = RULES) -> list[Message]:
-    """The messages of a conversation in any of its usual forms; JSON of one, too.
+    """Return the messages of a conversation in any of its usual forms; JSON of one, too.
 
     ``role`` or ``from`` says who speaks, in any usual spelling; other roles stay as they are.
     """
@@ -216,7 +216,7 @@ def are_messages(value: Any) -> bool:
 
 
 def is_conversation(value: Any, rules: int = RULES) -> bool:
-    """Whether ``read`` takes it."""
+    """Return whether ``read`` takes it."""
     if isinstance(value, str) and value.lstrip()[:1] not in ("[", "{"):
         return False
     value = decode_messages(value, rules)
@@ -229,7 +229,7 @@ def is_conversation(value: Any, rules: int = RULES) -> bool:
 
 
 def is_message(value: Any) -> bool:
-    """Whether it is one message of a conversation, with a usual role."""
+    """Return whether it is one message of a conversation, with a usual role."""
     if not isinstance(value, Mapping):
         return False
     speaker = next((value[key] for key in SPEAKERS if isinstance(value.get(key), str)), "")
@@ -356,7 +356,7 @@ def _parse_numpy(text: str) -> Any:
 
 
 def looks_like_chat(text: str) -> bool:
-    """Whether a text is meant as a conversation, even if it is damaged."""
+    """Return whether a text is meant as a conversation, even if it is damaged."""
     return re.match(r"""\s*\[\s*\{\s*["'](role|from|content|value)["']\s*:""", text) is not None
 
 

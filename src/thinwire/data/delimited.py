@@ -233,7 +233,7 @@ def _unescape(lines: list[str]) -> list[str]:
 
 
 def _is_intact(lines: list[str], separator: str) -> bool:
-    """Whether all quotes are where they belong."""
+    """Return whether all quotes are where they belong."""
     try:
         return bool(list(csv.reader(lines, delimiter=separator, strict=True)))
     except csv.Error:
@@ -245,7 +245,7 @@ def _split_line(line: str, separator: str) -> list[str]:
 
 
 def _detect_form(lines: list[str], ending: str, is_named_so: bool) -> Form | None:
-    """The form in which the first lines are a table."""
+    """Return the form in which the first lines are a table."""
     skipped, candidates, escaped = 0, _SEPARATORS, False
     if any('\\"' in line for line in lines):
         plain = _unescape(lines)
@@ -288,13 +288,13 @@ def _detect_form(lines: list[str], ending: str, is_named_so: bool) -> Form | Non
 
 
 def _may_separate(separator: str, lines: Sequence[str]) -> bool:
-    """Whether a text may be a table, at first sight: prose has blanks after its commas."""
+    """Return whether a text may be a table, at first sight: prose has blanks after its commas."""
     start = [line.split(separator)[1:] for line in lines[:_SIGHT] if line.strip()]
     return len(start) > 1 and all(any(not f.startswith(" ") for f in fields) for fields in start)
 
 
 def _is_spaced(rows: Sequence[Sequence[str]]) -> bool:
-    """Whether a blank follows each separator."""
+    """Return whether a blank follows each separator."""
     fields = [field for row in rows for field in row[1:] if field]
     return bool(fields) and all(field.startswith(" ") for field in fields)
 

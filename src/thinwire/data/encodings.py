@@ -34,7 +34,7 @@ _OTHERS = (
 
 
 def detect(file: File, is_table: bool = False) -> str | None:
-    """The name that Python has for a file's encoding; None where the file is no text.
+    """Return the name that Python has for a file's encoding; None where the file is no text.
 
     ``is_table``: its name says so; then its cells may have any control characters.
     """
@@ -85,7 +85,7 @@ def _explain_fault(file: File, encoding: str) -> DataError:
 
 
 def _is_utf8(content: bytes, is_cut: bool = False) -> bool:
-    """Whether bytes are UTF-8; ``is_cut``: their last character may go on beyond them."""
+    """Return whether bytes are UTF-8; ``is_cut``: their last character may go on beyond them."""
     try:
         codecs.getincrementaldecoder("utf-8")().decode(content, final=not is_cut)
     except UnicodeDecodeError:
@@ -104,13 +104,13 @@ def _detect_utf16(chunk: bytes) -> str | None:
 
 
 def _is_binary(chunk: bytes) -> bool:
-    """Whether there are more control characters than a text gets by accident."""
+    """Return whether there are more control characters than a text gets by accident."""
     controls = len(chunk) - len(chunk.translate(None, bytes(range(9)) + bytes(range(14, 27))))
     return controls > len(chunk) // 50 + 1
 
 
 def _guess(file: File, evidence: bytes) -> str:
-    """The encoding of a text that is not UTF-8, from its lines with letters beyond ASCII."""
+    """Return the encoding of a text that is not UTF-8, from its lines with letters beyond ASCII."""
     for name in _WESTERN_ENCODINGS:
         if _is_western(evidence.decode(name, "replace")):
             return name

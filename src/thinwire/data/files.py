@@ -162,7 +162,7 @@ class LeftOver:
 def find(
     path: str, left_out: LeftOver, packed: bool = True, rules: int = RULES, validating: bool = False
 ) -> Iterator[File]:
-    """The files that ``path`` stands for, in the order of their names.
+    """Yield the files that ``path`` stands for, in the order of their names.
 
     ``path``: a file, a folder with all below it, a pattern, the id of a data set on the hub, or
     several of these with commas between them; where the whole text is the name of something,
@@ -293,7 +293,7 @@ def _is_there(part: str) -> bool:
 
 
 def _expand(entry: Entry, left_out: LeftOver, rules: int, validating: bool) -> Iterator[File]:
-    """The files on disk that an entry stands for, archives among them."""
+    """Yield the files on disk that an entry stands for, archives among them."""
     part, path = entry.place, Path(entry.place).expanduser()
     if switches(rules).reads_cards and path.is_dir() and (entry.suffix or cards.has_splits(path)):
         found = cards.find_splits(part, path, entry.config)
@@ -347,7 +347,7 @@ def _iter_splits(
 
 
 def expand_glob(pattern: str) -> list[Path]:
-    """The files and folders that match a pattern, in the same order on every system."""
+    """Return the files and folders that match a pattern, in the same order on every system."""
     return sorted(map(Path, glob.glob(pattern, recursive=True)), key=disk.by_name)  # noqa: PTH207
 
 
@@ -399,7 +399,7 @@ def _explain_litter(parts: tuple[str, ...]) -> str | None:
 
 
 def _unpack(file: File, left_out: LeftOver, depth: int) -> Iterator[File]:
-    """The files in an archive, the content of a compressed file, or the file itself."""
+    """Yield the files in an archive, the content of a compressed file, or the file itself."""
     head = file.head()
     members: list[File] | None = None
     for magic, decompressor in _DECOMPRESSORS.items():
@@ -452,7 +452,7 @@ def _list_zip(file: File) -> list[File] | None:
 
 
 def _list_tar(file: File) -> list[File]:
-    """The files in a ``.tar``, each read from its place in it."""
+    """Return the files in a ``.tar``, each read from its place in it."""
     stream = cast(io.BufferedReader, file.unpack().start())
     try:
         members = [member for member in tarfile.TarFile(fileobj=stream) if member.isfile()]

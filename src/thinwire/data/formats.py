@@ -68,7 +68,7 @@ def has_plugins() -> bool:
 
 
 def read_table(file: File, head: bytes) -> Table | None:
-    """The table in a file with these first bytes; None where no plugin knows its format."""
+    """Return the table in a file with these first bytes; None where no plugin knows its format."""
     for name, form in _FORMATS.items():
         if (form.begins and head.startswith(form.begins)) or file.ending in form.endings:
             return _make_table(file, name, form.read)

@@ -89,15 +89,15 @@ class Header:
         return len(self.places) == self.width
 
     def fits(self, cells: Sequence[Any]) -> bool:
-        """Whether a row has a cell for each column, and nothing beyond."""
+        """Return whether a row has a cell for each column, and nothing beyond."""
         return len(cells) >= self.width and not any(map(has_value, cells[self.width :]))
 
     def repeats(self, cells: Sequence[Any]) -> bool:
-        """Whether a row is this header."""
+        """Return whether a row is this header."""
         return [str(cell).strip() for cell in cells if has_value(cell)] == list(self.names)
 
     def values(self, cells: Sequence[Any], where: str) -> dict[str, Any] | None:
-        """A row's values by column; ``where`` names it in a DataError.
+        """Return a row's values by column; ``where`` names it in a DataError.
 
         None where it is empty, or the header once more, as in files that were joined.
         """
@@ -122,7 +122,7 @@ class Header:
 
 
 def find_header(rows: Sequence[Sequence[Any]]) -> Header | None:
-    """The header, given the first rows of a table; None where no row has a value."""
+    """Return the header, given the first rows of a table; None where no row has a value."""
     filled = [sum(map(has_value, row)) for row in rows]
     at = _find_header_row(rows, filled)
     if at is None:
@@ -165,12 +165,12 @@ def find_header(rows: Sequence[Sequence[Any]]) -> Header | None:
 
 
 def has_value(cell: Any) -> bool:
-    """Whether there is more than blanks in a cell."""
+    """Return whether there is more than blanks in a cell."""
     return cell is not None and (not isinstance(cell, str) or (cell != "" and not cell.isspace()))
 
 
 def _are_names(values: Sequence[str]) -> bool:
-    """Whether values are words or come again, so that nobody has put line breaks in them."""
+    """Return whether values are words or come again, so that nobody has put line breaks in them."""
     return not any(" " in value.strip() for value in values) or 2 * len({*values}) <= len(values)
 
 
@@ -219,14 +219,14 @@ def _is_title(count: int, usual: int) -> bool:
 
 
 def _are_numbered(rows: Sequence[Sequence[Any]], width: int) -> bool:
-    """Whether each row has its number before the ``width`` columns, as R writes them."""
+    """Return whether each row has its number before the ``width`` columns, as R writes them."""
     return all(
         len(row) == width + 1 and str(row[0]) == str(number) for number, row in enumerate(rows, 1)
     )
 
 
 def _names_all_but_first(row: Sequence[Any], usual: int) -> bool:
-    """Whether a row is the header of a table whose first column has only numbers of rows."""
+    """Return whether a row is the header of a table whose first column has only numbers of rows."""
     return usual > 1 and not has_value(row[0]) and all(map(has_value, row[1:usual]))
 
 

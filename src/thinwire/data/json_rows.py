@@ -34,7 +34,7 @@ class EmptyError(DataError):
 
 
 def looks_like_json(file: File, encoding: str) -> bool:
-    """Whether a text begins with JSON objects, rather than with prose in brackets."""
+    """Return whether a text begins with JSON objects, rather than with prose in brackets."""
     try:
         first = [value for _, value in itertools.islice(_iter_values(file, encoding), 1, _FIRST)]
     except DataError:
@@ -43,7 +43,7 @@ def looks_like_json(file: File, encoding: str) -> bool:
 
 
 def read(file: File, encoding: str, rules: int = RULES) -> list[Table]:
-    """The tables in a file; several where it has a list of rows for each split."""
+    """Return the tables in a file; several where it has a list of rows for each split."""
     values = _iter_values(file, encoding)
     with_list = next(values)[1]
     first = next(values, None)
@@ -112,7 +112,7 @@ def _read_lists(
 def _make_table(
     name: str, form: str, rows: Any, part: str | None = None, notes: tuple[str, ...] = ()
 ) -> Table:
-    """A table whose columns are the keys of its first rows; gaps are None."""
+    """Return a table whose columns are the keys of its first rows; gaps are None."""
     empty = dict.fromkeys(key for _, row in itertools.islice(rows(), _SAMPLE) for key in row)
     limits.check_columns(name, len(empty))
 
@@ -160,7 +160,7 @@ class _Text:
         self.at, self.line = 0, 1
 
     def next(self) -> str:
-        """The first character of the next value, or what ends the list; empty at the end."""
+        """Return the first character of the next value, or what ends the list; empty at the end."""
         while True:
             match = _BETWEEN.match(self._buffer, self.at)
             assert match is not None
@@ -171,7 +171,7 @@ class _Text:
                 return ""
 
     def value(self) -> Any:
-        """The value that begins here."""
+        """Return the value that begins here."""
         while True:
             try:
                 value, end = self._decode(self._buffer, self.at)
@@ -249,19 +249,19 @@ def _read_object(file: File, value: dict[str, Any], part: str | None = None) -> 
 
 
 def _are_rows(value: Any) -> bool:
-    """Whether it is a list of records; the messages of one conversation are none."""
+    """Return whether it is a list of records; the messages of one conversation are none."""
     are_objects = isinstance(value, list) and all(isinstance(record, dict) for record in value)
     return are_objects and bool(value) and not _are_messages(value)
 
 
 def _find_wrapper(value: dict[str, Any]) -> dict[str, Any] | None:
-    """The only object in ``value``, if it has a list of records."""
+    """Return the only object in ``value``, if it has a list of records."""
     inside = [inner for inner in value.values() if isinstance(inner, dict)]
     return inside[0] if len(inside) == 1 and any(map(_are_rows, inside[0].values())) else None
 
 
 def _are_cells(value: Any) -> bool:
-    """Whether it is a list of rows of cells, or of conversations."""
+    """Return whether it is a list of rows of cells, or of conversations."""
     return (
         isinstance(value, list)
         and bool(value)
@@ -274,7 +274,7 @@ def _are_messages(value: list[Any]) -> bool:
 
 
 def _transpose(value: Mapping[str, Any]) -> list[dict[str, Any]] | None:
-    """The records of an object with a list, or an object by row numbers, for each column.
+    """Return the records of an object with a list, or an object by row numbers, for each column.
 
     pandas writes these two, and one with ``columns`` and ``data``, and one by row numbers.
     """

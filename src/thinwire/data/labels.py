@@ -46,7 +46,7 @@ def normalize(label: str) -> str:
 
 
 def assign_classes(counts: Mapping[str, int], known: Collection[str] = ()) -> dict[str, str]:
-    """The class of each label: equal ones are one, named as it is written most often.
+    """Return the class of each label: equal ones are one, named as it is written most often.
 
     ``known``: names that have to stay apart, as they are.
     """
@@ -110,5 +110,5 @@ def list_doubts(counts: Mapping[str, int]) -> list[str]:
 
 
 def sort_counts(counts: Mapping[str | None, int]) -> dict[str, int]:
-    """How often each class is there, in their order; records without one don't count."""
+    """Return how often each class is there, in their order; records without one don't count."""
     return {name: counts[name] for name in sort_names(name for name in counts if name is not None)}

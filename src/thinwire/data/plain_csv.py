@@ -109,7 +109,7 @@ def has_value(texts: pyarrow.StringArray) -> np.ndarray:
 
 
 def get_contents(texts: pyarrow.StringArray) -> tuple[np.ndarray, memoryview]:
-    """The bytes of each text, and all of them."""
+    """Return the bytes of each text, and all of them."""
     _, offsets, content = texts.buffers()
     places = np.frombuffer(offsets, np.int32)[texts.offset : texts.offset + len(texts) + 1]
     whole = memoryview(b"" if content is None else content)
@@ -117,7 +117,7 @@ def get_contents(texts: pyarrow.StringArray) -> tuple[np.ndarray, memoryview]:
 
 
 def encode_labels(column: pyarrow.StringArray, writer: Writer) -> np.ndarray:
-    """The number that the writer has for the label of each row."""
+    """Return the number that the writer has for the label of each row."""
     encoded = column.dictionary_encode()
     numbers = [writer.label(labels.to_text(name)) for name in encoded.dictionary.to_pylist()]
     found: np.ndarray = np.array(numbers)[encoded.indices.to_numpy()]

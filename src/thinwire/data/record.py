@@ -72,11 +72,11 @@ class RecordList(list[Record]):
         return all(isinstance(record.content, str) for record in self)
 
     def count_labels(self) -> Counter[str | None]:
-        """How many records have each label, None where they have none."""
+        """Return how many records have each label, None where they have none."""
         return Counter(record.label for record in self)
 
     def count_tags(self) -> Counter[str | None]:
-        """How many words have each tag."""
+        """Return how many words have each tag."""
         return Counter(tag for record in self for _, _, tag in record.tags)
 
     def rename(self, names: Mapping[str, str]) -> None:
@@ -103,5 +103,5 @@ class RecordList(list[Record]):
         del self[position:]
 
     def close(self) -> RecordList:
-        """The records, once there are all."""
+        """Return the records, once there are all."""
         return self

@@ -417,7 +417,7 @@ class _Reader:
     def _find_columns(
         self, table: Table, names: tuple[str, ...], rows: Rows, place: str, part: Part
     ) -> Columns:
-        """The columns of a table; tables with the same ones are read alike."""
+        """Return the columns of a table; tables with the same ones are read alike."""
         earlier = self._recognised.get(names)
         if earlier and not self._switches.revises_columns:
             return earlier

@@ -89,7 +89,7 @@ class StoredRecords(Sequence[Record]):
         return digest.hexdigest()
 
     def text(self, at: int) -> bytes:
-        """The content of a record that is a text, in UTF-8."""
+        """Return the content of a record that is a text, in UTF-8."""
         return self._read(self.rows[at])
 
     @property
@@ -99,7 +99,7 @@ class StoredRecords(Sequence[Record]):
         return unfinished
 
     def count_labels(self) -> Counter[str | None]:
-        """How many records have each label, None where they have none."""
+        """Return how many records have each label, None where they have none."""
         counts = np.bincount(self.rows["label"] + 1, minlength=len(self._labels) + 1).tolist()
         found = Counter[str | None]()
         for label, count in zip([None, *self._labels], counts, strict=True):
@@ -113,7 +113,7 @@ class StoredRecords(Sequence[Record]):
         _describe(self.folder, self._labels, self._sources)
 
     def classes(self, names: Sequence[str]) -> np.ndarray:
-        """The place of each record's label in ``names``, -1 where it is none of them."""
+        """Return the place of each record's label in ``names``, -1 where it is none of them."""
         places = {name: place for place, name in enumerate(names)}
         by_number = np.array([*(places.get(label, -1) for label in self._labels), -1])
         found: np.ndarray = by_number[self.rows["label"]]
@@ -234,7 +234,7 @@ class Writer:
         self._at = Position(self._at.count + len(rows), self._at.size + len(texts))
 
     def label(self, name: str | None) -> int:
-        """The number that stands for a label."""
+        """Return the number that stands for a label."""
         return _NO_LABEL if name is None else self._labels.setdefault(name, len(self._labels))
 
     def source(self, path: str, word: str) -> int:
@@ -263,7 +263,7 @@ class Writer:
         self._at = position
 
     def close(self) -> StoredRecords:
-        """The records that were written."""
+        """Return the records that were written."""
         self._flush()
         self._wait()
         self._aside.shutdown()

@@ -115,7 +115,7 @@ class LeftOut:
 
 
 def count_causes(left_out: Iterable[LeftOut]) -> dict[str, int]:
-    """How many things were left out, by the reason."""
+    """Return how many things were left out, by the reason."""
     counts = Counter[str]()
     for thing in left_out:
         counts[thing.why] += thing.count

@@ -207,7 +207,7 @@ def _slice_rows(content: Table | Document, first: int, end: int) -> Table | Docu
 
 
 def read_file(file: File, left_out: LeftOver) -> list[Table]:
-    """The tables in one file; none where it is something else."""
+    """Return the tables in one file; none where it is something else."""
     try:
         content = _read_content(file, None, left_out)
     except _Unreadable:
@@ -253,7 +253,7 @@ def _start(table: Table) -> list[list[str]]:
 def _read_content(
     file: File, form: str | None, left_out: LeftOver, tagged: bool = False, rules: int = 3
 ) -> list[Table] | Document:
-    """The tables or the text in a file."""
+    """Return the tables or the text in a file."""
     head = file.head()
     if not head:
         raise _Unreadable("empty")
@@ -290,7 +290,7 @@ def _read_content(
 
 
 def _is_json(file: File, encoding: str, head: bytes) -> bool:
-    """Whether it has JSON in it, by its name, or else by its first value."""
+    """Return whether it has JSON in it, by its name, or else by its first value."""
     start = head[:_START].decode(encoding, "ignore").lstrip()
     return file.ending in _JSON or (
         start.startswith(("{", "[")) and json_rows.looks_like_json(file, encoding)
@@ -298,7 +298,7 @@ def _is_json(file: File, encoding: str, head: bytes) -> bool:
 
 
 def _note_encoding(content: _Content, encoding: str) -> _Content:
-    """A table or a text with a note on an encoding that is not the usual one."""
+    """Return a table or a text with a note on an encoding that is not the usual one."""
     if encoding.startswith("utf-8"):
         return content
     return dataclasses.replace(content, notes=(f"encoding {encoding}", *content.notes))

@@ -28,10 +28,10 @@ _PIECE = re.compile(
 
 
 def detect_columns(names: Sequence[str], rows: Rows, wanted: Wanted, where: str) -> Columns:
-    """The columns of words or texts, and of their tags or entities. Raises NoColumnError."""
+    """Return the columns of words or texts, and of their tags or entities. Raises NoColumnError."""
 
     def find_named(known: Sequence[str], kind: type) -> str | None:
-        """The first column of such a name whose values are lists or texts."""
+        """Return the first column of such a name whose values are lists or texts."""
         for plain_name in known:
             for name in names:
                 values = [row[name] for row in rows if row.get(name) is not None]
@@ -40,7 +40,7 @@ def detect_columns(names: Sequence[str], rows: Rows, wanted: Wanted, where: str)
         return None
 
     def look_up(given: str, option: str) -> str:
-        """The column that a setting names, in any spelling."""
+        """Return the column that a setting names, in any spelling."""
         found = find_named((columns.fold_name(given),), object)
         if found is None:
             raise DataError(
@@ -82,7 +82,7 @@ def record(table: Table, place: str, row: Mapping[str, Any], found: Columns) -> 
 
 
 def _make_record(words: Sequence[Any], tags: Sequence[str], path: str, place: str) -> Record:
-    """A record of words with blanks between them."""
+    """Return a record of words with blanks between them."""
     if len(words) != len(tags):
         raise ValueError(f"has {len(tags)} tags for {len(words)} words")
     found, at = [], 0

@@ -207,5 +207,5 @@ def to_saved(model: Any, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
 
 
 def is_transposed(layer: Any) -> bool:
-    """Whether it is the linear layer of GPT-2, whose weight is [inputs, outputs]."""
+    """Return whether it is the linear layer of GPT-2, whose weight is [inputs, outputs]."""
     return type(layer).__name__ == "Conv1D" and hasattr(layer, "nf")

@@ -144,7 +144,7 @@ class Chain(Adapter):
 
 
 def _expand_name(model: nn.Module, piece: str) -> list[str]:
-    """The modules that a piece's name stands for."""
+    """Return the modules that a piece's name stands for."""
     path, star, rest = piece.partition(".*")
     try:
         module = model.get_submodule(path)

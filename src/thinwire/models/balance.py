@@ -34,7 +34,7 @@ def build_parts(
 def compute_costs(
     model: nn.Module, adapter: Adapter, kind: str, example: Tensor | tuple[Tensor, ...] | None
 ) -> list[float]:
-    """The cost of each piece: ``params``, ``time`` (operations of its forward) or ``memory``
+    """Return the cost of each piece: ``params``, ``time`` (operations of its forward) or ``memory``
     (bytes). Raises ValueError for another kind, or without an example where one is needed."""
     if kind not in ("params", "time", "memory"):
         raise ValueError(

@@ -114,7 +114,7 @@ class Files:
         return path
 
     def find_first(self, *names: str) -> Path | None:
-        """The first of these files that there is; None if the model has none of them.
+        """Return the first of these files that there is; None if the model has none of them.
 
         Without the hub one that the cache has will do, though the model may have one before it.
         Raises HubError where there is none in the cache either.
@@ -236,14 +236,14 @@ class Files:
         return NoWeights(f"{self.source} has no weights: there is neither {WHOLE} nor {INDEX}")
 
     def _has(self, name: str) -> bool:
-        """Whether there is such a file, which is not fetched for that."""
+        """Return whether there is such a file, which is not fetched for that."""
         if self._is_folder:
             return self.find(name) is not None
         return has(self.source, name, self.commit)
 
 
 def open_tensors(path: Path) -> Any:
-    """A safetensors file; raises ValueError where it is none."""
+    """Return a safetensors file; raises ValueError where it is none."""
     try:
         return open_any_size(path)
     except (SafetensorError, OSError) as error:

@@ -528,7 +528,7 @@ def _find_rope_switches(stage: TextStage) -> set[int]:
 
 
 def _parse_message(data: bytes, source: int) -> _Message:
-    """A message that is intact; raises FrameError."""
+    """Return a message that is intact; raises FrameError."""
     if len(data) < _HEADER.size:
         raise FrameError(f"stage {source} has sent {len(data)} bytes, less than a header")
     version, kind, dtype, position, busy, check = _HEADER.unpack_from(data)

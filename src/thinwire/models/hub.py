@@ -171,7 +171,7 @@ def _check_space(model: str, size: int) -> None:
 
 
 def has(model: str, name: str, revision: str | None = None) -> bool:
-    """Whether the hub says that a model has such a file, which is not fetched."""
+    """Return whether the hub says that a model has such a file, which is not fetched."""
     try:
         is_cached = hub_cache.is_cached(model, name, revision)
         return is_cached or hub_cache.find_lacking(model, name, revision) is not None

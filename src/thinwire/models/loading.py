@@ -181,7 +181,7 @@ def load_config(source: str | Path, revision: str | None = None, **changes: Any)
 def build_skeleton(
     source: str | Path, auto_class: Any, config: Any, dtype: torch.dtype | str | None = None
 ) -> Any:
-    """A model of the transformers library whose parameters have no memory; see ``load``."""
+    """Return a model of the transformers library whose parameters have no memory; see ``load``."""
     import transformers
 
     for part in (config, config.get_text_config()):  # the model gets dequantized weights

@@ -31,7 +31,7 @@ _COLUMNS_AN_OUTLIER = 320
 
 @functools.cache
 def _make_pairs(device: torch.device) -> Tensor:
-    """The two levels of each byte as one int64, which is looked up twice as fast."""
+    """Return the two levels of each byte as one int64, which is looked up twice as fast."""
     return torch.cartesian_prod(nf4_levels(), nf4_levels()).view(torch.int64).flatten().to(device)
 
 

@@ -451,7 +451,7 @@ def _make_class(kind: type) -> type[ModelStage]:
 
 
 def build_stages(model: nn.Module, parts: Sequence[Part], takes_lengths: bool) -> list[ModelStage]:
-    """The stages of ``model`` that ``parts`` make, in order; they share its modules."""
+    """Return the stages of ``model`` that ``parts`` make, in order; they share its modules."""
     names = {id(p): name for name, p in model.named_parameters()}  # the first of several names
     owners = collections.Counter[str]()
     stages = []

@@ -45,9 +45,8 @@ class TensorFiles(Mapping[str, Tensor]):
 
     def __getitem__(self, name: str) -> Tensor:
         try:
-            with open_tensors(
-                self._paths[name]
-            ) as file:  # A file that stays open keeps what was read.
+            # A file that stays open keeps what was read.
+            with open_tensors(self._paths[name]) as file:
                 tensor: Tensor = file.get_tensor(name)
         except ValueError as error:
             raise ConfigError(f"{one_line(error)}; export when the run has stopped") from None

@@ -61,9 +61,8 @@ def iter_layers(model: nn.Module) -> Iterator[tuple[str, Any]]:
 def _add_to_logits(layer: Any, inputs: tuple[Tensor, ...], logits: Tensor) -> Tensor:
     hidden = inputs[0]
     more = functional.linear(hidden, layer.token_changes.to(hidden.dtype)).to(logits.dtype)
-    if (
-        get_view_base(logits) is not None
-    ):  # Autograd would copy the gradient of a view several times.
+    # Autograd would copy the gradient of a view several times.
+    if get_view_base(logits) is not None:
         return logits.index_add(-1, layer.token_ids, more)
     # A linear layer does not keep its result for the backward pass, so it can be overwritten.
     return logits.index_add_(-1, layer.token_ids, more)

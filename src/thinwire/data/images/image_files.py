@@ -115,7 +115,7 @@ def _list_formats() -> tuple[tuple[str, ...], tuple[str, ...], frozenset[str]]:
 
 
 def open_image(stream: BinaryIO, formats: Sequence[str] | None = None) -> Any:
-    """An image of Pillow, whose format its content tells."""
+    """Return an image of Pillow, whose format its content tells."""
     file = stream if stream.seekable() else io.BytesIO(stream.read())
     every = formats or _list_formats()[0]
     if "HEIF" not in every and _HEIF.match(file.read(12)):

@@ -23,7 +23,7 @@ _LABELS = ("label", "labels", "fine label", "class")
 def find(
     path: str, label: str | None = None, rules: int = RULES, validating: bool = False
 ) -> Pictures | None:
-    """The images in the tables that ``path`` stands for; None where no column has any.
+    """Return the images in the tables that ``path`` stands for; None where no column has any.
 
     ``label``: the column with their classes, None to find it.
     """
@@ -74,7 +74,7 @@ class _Rows:
     names: Sequence[str] | None
 
     def labels(self) -> Iterator[str | None]:
-        """The class of each row, None where it has none."""
+        """Yield the class of each row, None where it has none."""
         for place, row in self.table.rows():
             try:
                 yield labels.to_text(row[self.label], self.names)
@@ -94,13 +94,13 @@ def _iter_images(found: Iterable[_Rows]) -> Iterator[Picture]:
 
 
 def _get_bytes(value: Any) -> bytes | None:
-    """The file of an image, as the datasets library stores it, or as bytes alone."""
+    """Return the file of an image, as the datasets library stores it, or as bytes alone."""
     value = value.get("bytes") if isinstance(value, dict) else value
     return value if isinstance(value, bytes) else None
 
 
 def find_image_column(table: Table) -> str | None:
-    """The column with images, None where a table has none."""
+    """Return the column with images, None where a table has none."""
     _, first = next(table.rows(), ("", {}))
     for name, value in first.items():
         if content := _get_bytes(value):
@@ -115,7 +115,7 @@ def find_image_column(table: Table) -> str | None:
 
 
 def _find_rows(table: Table, given: str | None) -> _Rows | None:
-    """The columns of a table that has images."""
+    """Return the columns of a table that has images."""
     image = find_image_column(table)
     if image is None:
         return None

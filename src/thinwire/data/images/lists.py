@@ -156,7 +156,7 @@ def _find_splits(found: Sequence[Placed], rules: int) -> dict[str, Part | None]:
 
 
 def _find_file_column(table: Table, rows: columns.Rows, index: _Index) -> str | None:
-    """The column that names the most images, in most of its rows."""
+    """Return the column that names the most images, in most of its rows."""
     named = {name: len(_list_images(rows, name, index)) for name in table.columns}
     best = max(named, key=lambda name: (named[name], name == _FILE), default=None)
     return best if best is not None and 2 * named[best] > len(rows) else None

@@ -111,7 +111,7 @@ def _iter_coupled(graph: Any, layer: nn.Module) -> Iterator[tuple[Any, bool]]:
 
 
 def _is_sound(model: nn.Module, run: Trial, name: str, channels: Channels) -> bool:
-    """Whether taking some channels out does what zeros in the weight that reads them do."""
+    """Return whether taking some channels out does what zeros in the weight that reads them do."""
     reader, number = model.get_submodule(name), channels.number
     producers = {one: model.get_submodule(one) for one in channels.producers}
     if (

@@ -19,13 +19,13 @@ CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
 
 
 def is_matrix(layer: Any) -> bool:
-    """Whether a module is a plain layer that multiplies by one matrix."""
+    """Return whether a module is a plain layer that multiplies by one matrix."""
     is_dense = type(layer) in CONVOLUTIONS and layer.groups == 1
     return is_dense or type(layer) is nn.Linear or is_transposed(layer)
 
 
 def is_channelwise(layer: Any) -> bool:
-    """Whether a module with weights treats each channel by itself."""
+    """Return whether a module with weights treats each channel by itself."""
     if type(layer) in CONVOLUTIONS:
         return bool(1 < layer.groups == layer.in_channels == layer.out_channels)
     return isinstance(layer, BatchNorm)

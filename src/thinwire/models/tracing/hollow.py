@@ -288,7 +288,7 @@ class Run:
         return _unpermute(x, order).contiguous()
 
     def _to_sent(self, x: Tensor, order: Sequence[int]) -> Tensor:
-        """A copy, which others can't change, with rows first and positions second."""
+        """Return a copy, which others can't change, with rows first and positions second."""
         return x.permute(*order).clone()
 
     def run_cached(
@@ -435,7 +435,7 @@ class Zeros:
         return output
 
     def _get_tensor(self, x: Tensor, device: torch.device) -> Tensor:
-        """The same one for all that have its shape."""
+        """Return the same one for all that have its shape."""
         key = x.shape, x.dtype, device
         if key not in self._tensors or not _is_unchanged(self._tensors[key]):
             self._tensors[key] = self._create(x, device)
@@ -477,9 +477,8 @@ def copy_hollow(
         copied, {n: add_ghost_gate(run, n, None, ghost) for n, ghost in ghosts.items()}
     )
     rules: dict[Hashable, dict[Any, Any]] = {}
-    for gate in iter_gates(
-        copied
-    ):  # A pass without values takes up to a tenth of a second for a block.
+    # A pass without values takes up to a tenth of a second for a block.
+    for gate in iter_gates(copied):
         gate.rules_by_first_call = rules.setdefault(_describe(gate.ghost), {})
     for module in copied.modules():  # those around blocks may have parameters of their own
         for name, p in own_parameters(module).items():
@@ -534,7 +533,7 @@ def iter_gates(module: nn.Module) -> Iterator[Gate]:
 
 
 def _make_ghost(module: nn.Module) -> nn.Module:
-    """A copy whose tensors have shapes alone, and are no parameters any more."""
+    """Return a copy whose tensors have shapes alone, and are no parameters any more."""
     new = make_shell(module)
     for tensors in (own_parameters(new), own_buffers(new)):
         new.__dict__ |= {n: None if x is None else _to_meta(x) for n, x in tensors.items()}
@@ -548,7 +547,7 @@ def _make_ghost(module: nn.Module) -> nn.Module:
 
 
 def _fill_ghost(ghost: nn.Module, module: nn.Module, names: Collection[str]) -> nn.Module:
-    """A ghost of ``module`` that has some of its tensors."""
+    """Return a ghost of ``module`` that has some of its tensors."""
     new = make_shell(ghost)
     for name in names:
         child, dot, _ = name.partition(".")
@@ -608,7 +607,7 @@ def _iter_blocks(
 
 
 def _iter_steps(module: nn.Module, prefix: str = "") -> Iterator[tuple[str, nn.Module]]:
-    """The modules with weights that ``module`` itself calls, and those in its lists."""
+    """Yield the modules with weights that ``module`` itself calls, and those in its lists."""
     for name, child in module.named_children():
         if isinstance(child, nn.ModuleList | nn.ModuleDict | nn.Sequential):
             yield from _iter_steps(child, f"{prefix}{name}.")
@@ -617,7 +616,7 @@ def _iter_steps(module: nn.Module, prefix: str = "") -> Iterator[tuple[str, nn.M
 
 
 def has_nested_blocks(model: nn.Module) -> bool:
-    """Whether there are lists of blocks within blocks, so that the inner ones are others."""
+    """Return whether there are lists of blocks within blocks, so that the inner ones are others."""
     inner, outer = (dict(_iter_blocks(model, is_inner)) for is_inner in (True, False))
     return inner.keys() != outer.keys()
 
@@ -625,7 +624,7 @@ def has_nested_blocks(model: nn.Module) -> bool:
 def _iter_others(
     module: nn.Module, blocks: Mapping[str, nn.Module], prefix: str = ""
 ) -> Iterator[tuple[str, nn.Module]]:
-    """The largest modules that have weights, and neither are blocks nor have some."""
+    """Yield the largest modules that have weights, and neither are blocks nor have some."""
     for name, child in module.named_children():
         path = prefix + name
         if path in blocks:

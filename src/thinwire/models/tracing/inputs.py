@@ -53,7 +53,7 @@ class ModelInputs:
         lengths: Tensor | None = None,
         cache: Any = None,
     ) -> Tensor:
-        """The logits of a forward of the class ``kind``, which may continue a ``cache``."""
+        """Return the logits of a forward of the class ``kind``, which may continue a ``cache``."""
         settings = _make_kwargs(kind, inputs[0], lengths) | self._overrides
         if cache is not None:
             settings |= {_find_cache_name(kind): cache, "use_cache": True}
@@ -163,7 +163,7 @@ def to_inputs(model: Any, batch: Mapping[str, Any]) -> tuple[Tensor, ...]:
 
 
 def get_input_names(model: Any) -> list[str]:
-    """The inputs of a model of the transformers library; none of others."""
+    """Return the inputs of a model of the transformers library; none of others."""
     if not hasattr(model, "main_input_name"):
         return []
     first, takes = model.main_input_name, inspect.signature(type(model).forward).parameters
@@ -173,7 +173,7 @@ def get_input_names(model: Any) -> list[str]:
 
 
 def make_example(name: str, config: Any) -> Tensor:
-    """An example of an input of the transformers library's models."""
+    """Return an example of an input of the transformers library's models."""
     if name.endswith("input_ids"):
         return torch.zeros(_ROWS, _POSITIONS, dtype=torch.int64)
     if name == "pixel_values":

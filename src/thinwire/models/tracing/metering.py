@@ -58,7 +58,7 @@ class Meter(Run):
 
 
 def _try_measure(gate: Gate, args: Any, named: Any) -> Cost:
-    """The cost of a call; none where the module can't run without values."""
+    """Return the cost of a call; none where the module can't run without values."""
     for kind, place in WAYS:
         with contextlib.suppress(RuntimeError, NotImplementedError), place, torch.enable_grad():
             return _measure_call(gate, args, named, kind)

@@ -39,7 +39,7 @@ class Recording(TorchFunctionMode):
         return output
 
     def trace_back(self, tensor: Tensor) -> Replay:
-        """The operations that ``tensor`` is computed by."""
+        """Return the operations that ``tensor`` is computed by."""
         needed, operations = {id(tensor)}, list[_Operation]()
         for operation in reversed(self._operations):
             changed = {id(x) for x in _list_tensors(operation.output)}
@@ -67,7 +67,7 @@ class Replay:
         )
 
     def __call__(self, given: Mapping[int, Tensor], device: torch.device) -> Tensor:
-        """The tensor; ``given``: the real ones, by the ids of those in the run."""
+        """Return the tensor; ``given``: the real ones, by the ids of those in the run."""
         values = dict(given)
 
         def real(x: Any) -> Any:

@@ -27,7 +27,7 @@ def to_signature(args: Any, named: Any) -> Any:
 
 
 def list_sizes(args: Any, named: Any) -> list[int]:
-    """The sizes of all tensors that a call is given, and the whole numbers."""
+    """Return the sizes of all tensors that a call is given, and the whole numbers."""
     sizes: list[int] = []
     for x in tree_leaves((args, named)):
         sizes += x.shape if isinstance(x, Tensor) else [x] if _is_size(x) else []

@@ -88,7 +88,7 @@ class Watched(Adapter):
             self.limit = f", since it branches on values after '{place}'; let it run as a whole"
 
     def _is_plain(self, cut: Cut) -> bool:
-        """Whether hidden states alone cross, of texts one for each position."""
+        """Return whether hidden states alone cross, of texts one for each position."""
         (order, number, _), *others = cut.crossings.values()
         is_whole = [*order] == sorted(order) and (not self._is_text or number == 0)
         return is_whole and not (others or cut.inputs or cut.recomputed)
@@ -125,13 +125,13 @@ class Watched(Adapter):
         return len(self._cuts) + 1
 
     def costs(self, example: Sequence[Tensor] | None) -> list[Cost]:
-        """The cost of each piece, where ``example`` enters the model."""
+        """Return the cost of each piece, where ``example`` enters the model."""
         calls = Meter(self._blueprint.calls)
         self._blueprint.run(calls, self._inputs.make_placeholders() if example is None else example)
         return [Cost(*map(sum, zip(*calls.costs[own], strict=True))) for own in self._list_calls()]
 
     def sizes(self, model: nn.Module) -> list[int]:
-        """The parameters of each piece."""
+        """Return the parameters of each piece."""
         sizes = []
         for own in self._list_calls():
             modules = map(model.get_submodule, {*self._blueprint.calls[own]})
@@ -271,7 +271,7 @@ class Watched(Adapter):
     def _gate_modules(
         self, model: nn.Module, outline: _Outline, section: Section
     ) -> dict[str, nn.Module | None]:
-        """The modules of a stage that have weights in the whole model."""
+        """Return the modules of a stage that have weights in the whole model."""
         calls, begin, end = self._blueprint.calls, section.begin, section.end
         run = Run(calls, section)
         own = {*calls[section.first : None if end is None else end.call]}
