@@ -19,16 +19,9 @@ from thinwire.config import by_name
 from thinwire.config.config import KINDS, VISION
 from thinwire.config.run_info import RUN_FILE
 from thinwire.config.spelling import to_toml
+from thinwire.tools.study import results
 from thinwire.tools.study.grid import StudyCase
-from thinwire.tools.study.results import (
-    Result,
-    append,
-    from_failure,
-    from_run,
-    get_split,
-    load,
-    scores,
-)
+from thinwire.tools.study.results import Result, from_failure, from_run, get_split, scores
 from thinwire.train.checkpoint.metrics import SUMMARY
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.errors import ConfigError
@@ -92,7 +85,7 @@ class Runner:
         Raises ConfigError with the run's own message if one is refused or fails, and
         ``StudyStopped`` once runs that were asked to stop have saved their state.
         """
-        done = load(self._folder)
+        done = results.load(self._folder)
         waiting = [case for key, case in {c.key: c for c in cases}.items() if key not in done]
         with handle_signals(self._on_signal), Bar("study", len(waiting)) as bar:
             return self._run(waiting, done, bar)
@@ -106,7 +99,7 @@ class Runner:
                 for running in [r for r in self._running if r.ended]:
                     self._running.remove(running)
                     result = self._result(running)
-                    append(self._folder, result)
+                    results.append(self._folder, result)
                     self._clear(running)
                     done[running.case.key] = result
                     remaining = len(waiting) + len(self._running)
