@@ -207,24 +207,7 @@ def _run_coordinator(
     ``download`` is the result of ``plan_prefetch``.
     """
     from thinwire.launch.coordinator.log import log_to_folder
-    from thinwire.launch.coordinator.rearranging import ResumingPolicy
-    from thinwire.launch.coordinator.recovery import RecoveryPolicy
-    from thinwire.launch.coordinator.scripts import ScriptPolicy
-    from thinwire.launch.coordinator.stored_run import GenerationPolicy, StoredRunPolicy
 
-    def make_policy(run: Coordinator) -> Policy:
-        stored = policy(run, setup)
-        if not request.rearranging.measures:
-            return stored
-        return ResumingPolicy(stored, request.typed, request.rearranging is not Rearranging.FASTEST)
-
-    policy = RecoveryPolicy
-    if request.script:
-        policy = ScriptPolicy
-    elif isinstance(request.stored_job, GenerateRequest):
-        policy = GenerationPolicy
-    elif request.stored_job:
-        policy = StoredRunPolicy
     host, port, *_ = listener.getsockname()
     address = "127.0.0.1" if host in ("::", "0.0.0.0") else host, port
     coordinators = []  # It has to be made inside the event loop.
@@ -232,7 +215,7 @@ def _run_coordinator(
     async def serve() -> int:
         assert request.scratch is not None
         agent = Joiner(address, key, {}, request.scratch, setup.folder or request.resume or Path())
-        coordinator = Coordinator(config, agent, make_policy)
+        coordinator = Coordinator(config, agent, lambda run: _make_policy(run, setup, request))
         coordinators.append(coordinator)
         door = coordinator.listen(listener, key)
         if request.via:
@@ -248,6 +231,24 @@ def _run_coordinator(
 
     with contextlib.nullcontext() if setup.folder is None else log_to_folder(setup.folder):
         return sockets.run(serve()), coordinators[0]
+
+
+def _make_policy(run: Coordinator, setup: Setup, request: StartRequest) -> Policy:
+    from thinwire.launch.coordinator.rearranging import ResumingPolicy
+    from thinwire.launch.coordinator.recovery import RecoveryPolicy
+    from thinwire.launch.coordinator.scripts import ScriptPolicy
+    from thinwire.launch.coordinator.stored_run import GenerationPolicy, StoredRunPolicy
+
+    if request.script:
+        return ScriptPolicy(run, setup)
+    if isinstance(request.stored_job, GenerateRequest):
+        return GenerationPolicy(run, setup)
+    if request.stored_job:
+        return StoredRunPolicy(run, setup)
+    stored = RecoveryPolicy(run, setup)
+    if not request.rearranging.measures:
+        return stored
+    return ResumingPolicy(stored, request.typed, request.rearranging is not Rearranging.FASTEST)
 
 
 def _report_traffic_and_result(
