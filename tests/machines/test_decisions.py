@@ -45,6 +45,9 @@ TIMEOUT = 60
 HERE = "127.0.0.1"
 NO_PAUSE = {"pipeline.pause_limit": 0}
 ELASTIC = {"machines": 3, "parallel.data": 3, "parallel.elastic": True}
+#: These modules read the clock.
+TIMED = (arrivals, records, coordinator, joiner, quorum, recovery, no_recovery, scripts, shortage)
+TIMED += (pause, torchrun)
 
 
 class Clock:
@@ -180,19 +183,7 @@ class Run:
 @pytest.fixture
 def clock(monkeypatch):
     clock = Clock()
-    for module in (
-        arrivals,
-        records,
-        coordinator,
-        joiner,
-        quorum,
-        recovery,
-        no_recovery,
-        scripts,
-        shortage,
-        pause,
-        torchrun,
-    ):
+    for module in TIMED:
         monkeypatch.setattr(module, "time", clock)
     return clock
 
