@@ -199,16 +199,27 @@ def share_models() -> Iterator[None]:
         SHARED_MODELS.reset(token)
 
 
-def filter_cross_rank_ties(config: Config, ties: Sequence[TiedParameter]) -> list[TiedParameter]:
-    """Return the ``ties`` whose stages are in several processes."""
+def find_pipeline_rank(config: Config, rank: int) -> int:
+    """Return the position in its pipeline of the process that has this rank in the whole run."""
+    return rank // config.parallel.tensor % config.ranks
+
+
+def list_stages(config: Config, pipeline_rank: int) -> list[int]:
+    """Return the indices of the stages that the process at a position in the pipeline holds."""
     import thinwire as tw  # torch takes seconds
 
-    ranks, schedule = config.ranks, config.pipeline.schedule
-    owner = {
-        stage: rank
-        for rank in range(ranks)
-        for stage in tw.stages_of_rank(schedule, rank, ranks, config.num_stages)
-    }
+    schedule = config.pipeline.schedule
+    return tw.stages_of_rank(schedule, pipeline_rank, config.ranks, config.num_stages)
+
+
+def map_stage_owners(config: Config) -> dict[int, int]:
+    """Return for each stage the position in the pipeline of the process that holds it."""
+    return {stage: rank for rank in range(config.ranks) for stage in list_stages(config, rank)}
+
+
+def filter_cross_rank_ties(config: Config, ties: Sequence[TiedParameter]) -> list[TiedParameter]:
+    """Return the ``ties`` whose stages are in several processes."""
+    owner = map_stage_owners(config)
     return [tie for tie in ties if len({owner[stage] for stage in tie.stages}) > 1]
 
 

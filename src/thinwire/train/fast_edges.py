@@ -9,11 +9,11 @@ import socket
 import torch
 import torch.distributed as dist
 
-import thinwire as tw
 from thinwire import ranks
 from thinwire.config.config import Config
 from thinwire.config.plans import build_plan
 from thinwire.network.tls.group import SealedGroup
+from thinwire.tasks.base import map_stage_owners
 
 _BACKEND = "nccl"
 _LOG = logging.getLogger(__name__)
@@ -33,15 +33,10 @@ def create_nccl_groups(
         The groups of this rank by edge. The pipeline sends the other edges ``raw``.
     """
     plan = build_plan(config.plan)
-    stages = config.num_stages
-    edges = [edge for edge in range(stages - 1) if plan.schemes(edge) is None]
+    edges = [edge for edge in range(config.num_stages - 1) if plan.schemes(edge) is None]
     if not edges or dist.get_world_size() == 1 or isinstance(dist.group.WORLD, SealedGroup):
         return {}
-    rank_of = {
-        stage: rank
-        for position, rank in enumerate(members)
-        for stage in tw.stages_of_rank(config.pipeline.schedule, position, len(members), stages)
-    }
+    rank_of = {stage: members[owner] for stage, owner in map_stage_owners(config).items()}
     pairs = {edge: sorted((rank_of[edge], rank_of[edge + 1])) for edge in edges}
     gathered = ranks.gather_json([_unique_gpu_name(device), [*pairs.values()]])
     gpus, all_pairs = zip(*gathered, strict=True)

@@ -11,6 +11,7 @@ from typing import Any
 from thinwire.config.config import Config
 from thinwire.launch.messages import notify
 from thinwire.launch.protocol.conversation import TICK_S
+from thinwire.tasks.base import find_pipeline_rank, list_stages
 from thinwire.utils import hub_cache
 from thinwire.utils.hub_prefetch import prefetching
 from thinwire.utils.units import bytes_text
@@ -42,7 +43,6 @@ def plan_prefetch(config: Config, is_arranged: bool, scratch: Path) -> list[Any]
 
 
 def _find_certain_shards(config: Config, is_arranged: bool, scratch: Path) -> set[str]:
-    import thinwire as tw
     from thinwire.models.files import Files
     from thinwire.models.stored_weights import StoredWeights
     from thinwire.tasks.pretrained.model import Pretrained, build_meta_model
@@ -59,11 +59,7 @@ def _find_certain_shards(config: Config, is_arranged: bool, scratch: Path) -> se
         assert isinstance(model, Pretrained)
         base = model.base
         for rank in config.get_ranks(0):
-            pipeline_rank = rank // config.parallel.tensor % config.ranks
-            schedule = config.pipeline.schedule
-            for index in tw.stages_of_rank(
-                schedule, pipeline_rank, config.ranks, config.num_stages
-            ):
+            for index in list_stages(config, find_pipeline_rank(config, rank)):
                 names += model.stages[index].named_tensors()
     return StoredWeights(base, Files(config.model.source)).shards(names)
 

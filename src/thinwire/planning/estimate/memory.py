@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-import thinwire as tw
 from thinwire import optim
 from thinwire.config.config import Config
 from thinwire.models.flattening.mixers import MAX_MIXER_FACTOR
@@ -22,7 +21,14 @@ from thinwire.pipeline.ahead_schedule import AHEAD, USUAL_DEPTH, count_held
 from thinwire.planning.arithmetic import Arithmetic, resolve_arithmetic
 from thinwire.planning.waiting import wait_for_all_ranks
 from thinwire.ranks import gather_json
-from thinwire.tasks.base import ActivationBytes, MicrobatchSpec, Model, find_row_tie
+from thinwire.tasks.base import (
+    ActivationBytes,
+    MicrobatchSpec,
+    Model,
+    find_pipeline_rank,
+    find_row_tie,
+    list_stages,
+)
 from thinwire.tasks.batches import SampleLengths, Samples
 from thinwire.tasks.microbatches import Microbatching, estimate_run_lengths
 from thinwire.tasks.registry import task_of
@@ -199,7 +205,7 @@ def estimate_need(
     A process tries only its own device, since a context on another would take memory there. Other
     devices are taken to have fused attention, and the dtype that their generation suggests.
     """
-    stages = _stages_at(config, position)
+    stages = list_stages(config, position)
     sizes = model.estimate_weight_size(stages)
     if sizes is None:
         return None
@@ -288,10 +294,6 @@ def sum_memory(
     )
 
 
-def _stages_at(config: Config, position: int) -> list[int]:
-    return tw.stages_of_rank(config.pipeline.schedule, position, config.ranks, config.num_stages)
-
-
 def max_in_flight(
     schedule: str, ahead: int | None, stage: int, microbatching: Microbatching
 ) -> int:
@@ -339,7 +341,7 @@ def _check_memory(
     sharing: dict[torch.device, list[int]] = collections.defaultdict(list)
     for local_rank, rank in enumerate(ranks):
         device = devices.choose(config.device, local_rank)
-        position = _pipeline_position(config, rank)
+        position = find_pipeline_rank(config, rank)
         replica = rank // config.parallel.tensor // config.ranks
         need = estimate_need(config, model, position, device, extent, replica, device == own_device)
         if need is not None:
@@ -351,8 +353,8 @@ def _check_memory(
         capacity = device_capacity(device)
         surely_needed = need.total - need.runtime - (1 - _CERTAIN_SHARE) * need.activations
         if config.train.check_memory and capacity and surely_needed > capacity:
-            positions = (_pipeline_position(config, rank) for rank in members)
-            stages = sorted(s for position in positions for s in _stages_at(config, position))
+            positions = (find_pipeline_rank(config, rank) for rank in members)
+            stages = sorted(s for position in positions for s in list_stages(config, position))
             advice = _suggest_memory_savings(config, need, capacity)
             raise DoesNotFitError(
                 f"the run does not fit: {_format_stages(stages)} of {config.model.path} would take "
@@ -368,7 +370,7 @@ def _count_tables_in_ram(config: Config, model: Model, rank: int) -> int:
     """Return the bytes of the embedding tables that a rank keeps in RAM, beside its device."""
     if not (config.train.offload_embeddings and devices.has_own_memory(config.device)):
         return 0
-    return model.estimate_table_size(_stages_at(config, _pipeline_position(config, rank)))
+    return model.estimate_table_size(list_stages(config, find_pipeline_rank(config, rank)))
 
 
 def _check_tables_fit_ram(config: Config, model: Model, ranks: Sequence[int]) -> None:
@@ -380,10 +382,6 @@ def _check_tables_fit_ram(config: Config, model: Model, ranks: Sequence[int]) ->
             f"{bytes_text(tables)} in this machine's RAM, which has {bytes_text(capacity)}",
             "set --train.offload-embeddings false, or spread the model over more machines",
         )
-
-
-def _pipeline_position(config: Config, rank: int) -> int:
-    return rank // config.parallel.tensor % config.ranks
 
 
 def device_capacity(device: torch.device) -> int | None:
@@ -444,7 +442,7 @@ def _describe_memory(
     config: Config, rank: int, local_rank: int, need: MemoryNeed, libraries: int = 0
 ) -> str:
     device = devices.choose(config.device, local_rank)
-    stages = _format_stages(_stages_at(config, _pipeline_position(config, rank)))
+    stages = _format_stages(list_stages(config, find_pipeline_rank(config, rank)))
     capacity = device_capacity(device)
     line = f"memory of {stages}: about {need}"
     if libraries:
@@ -482,7 +480,7 @@ def check_and_log_memory(
         return None
     current = devices.indexed(torch.device(devices.kind_of(config.device)))
     extent = estimate_run_lengths(config, samples, model)
-    stages = [s for other in ranks for s in _stages_at(config, _pipeline_position(config, other))]
+    stages = [s for other in ranks for s in list_stages(config, find_pipeline_rank(config, other))]
     with wait_for_all_ranks(config.pipeline.first_deadline):  # Kernels may be compiled.
         model.correct_activations(measure_ratios(config, model, stages, extent.longest, current))
     need = _check_memory(config, model, ranks, extent, current)[rank]

@@ -29,7 +29,7 @@ from thinwire.planning.simulation.depth import choose_depth
 from thinwire.planning.simulation.run import simulate
 from thinwire.schemes import Scheme
 from thinwire.schemes.base import LATER
-from thinwire.tasks.base import Model, filter_cross_rank_ties, find_row_tie
+from thinwire.tasks.base import Model, filter_cross_rank_ties, find_row_tie, map_stage_owners
 from thinwire.tasks.microbatches import Microbatching
 from thinwire.tasks.stage import BuiltInStage
 
@@ -48,12 +48,7 @@ class LinkRanks(NamedTuple):
 
 def list_links(config: Config) -> list[LinkRanks]:
     """List the edges that cross a link; with the memory transport all do."""
-    ranks = config.ranks
-    owner = {
-        stage: rank
-        for rank in range(ranks)
-        for stage in tw.stages_of_rank(config.pipeline.schedule, rank, ranks, config.num_stages)
-    }
+    owner = map_stage_owners(config)
     edges = [LinkRanks(edge, owner[edge], owner[edge + 1]) for edge in range(config.num_stages - 1)]
     return [e for e in edges if config.link.transport == "memory" or e.upper != e.lower]
 

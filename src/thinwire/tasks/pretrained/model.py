@@ -46,7 +46,6 @@ from thinwire.models.tables import (
     table_weights,
 )
 from thinwire.models.tracing.watched import Watched
-from thinwire.pipeline import stages_of_rank
 from thinwire.tasks import cuts
 from thinwire.tasks.base import (
     SHARED_MODELS,
@@ -56,6 +55,7 @@ from thinwire.tasks.base import (
     TiedParameter,
     filter_cross_rank_ties,
     is_averaging_weights,
+    list_stages,
 )
 from thinwire.tasks.pretrained.adapters import add_adapters
 from thinwire.tasks.pretrained.estimates import footprint
@@ -436,10 +436,7 @@ class Pretrained(Model):
             return "--train.offload-embeddings has no effect on a CPU, which has all weights in RAM"
         size = 0
         for rank in range(config.ranks):
-            indices = stages_of_rank(
-                config.pipeline.schedule, rank, config.ranks, config.num_stages
-            )
-            size += self.estimate_table_size(indices)
+            size += self.estimate_table_size(list_stages(config, rank))
         if size:
             return f"frozen embeddings of {bytes_text(size)} stay in RAM, to save GPU memory"
         return (
