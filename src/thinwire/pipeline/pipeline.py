@@ -62,6 +62,7 @@ from thinwire.schemes import Scheme
 from thinwire.utils import devices
 from thinwire.utils.compatibility import Internal, internal
 from thinwire.utils.errors import LinkError, NonFiniteError
+from thinwire.utils.training_modes import keep_training_modes
 
 _DRAIN_SECONDS = 1.0
 
@@ -723,16 +724,12 @@ class Pipeline:
             extras=extras,
         )
         plan = self._agreement.plan(request)
-        modes = [(m, m.training) for s in self.stages for m in s.submod.modules()]
+        modules = [stage.submod for stage in self.stages]
         with self._failures.shared():
-            try:
-                for stage in self.stages:
-                    stage.submod.eval()
-                with torch.no_grad():
-                    losses, metrics = self._run_schedule(plan, request)
-            finally:
-                for module, mode in modes:  # one by one, as users may set parts of a stage to eval
-                    module.training = mode
+            with torch.no_grad(), keep_training_modes(*modules):
+                for module in modules:
+                    module.eval()
+                losses, metrics = self._run_schedule(plan, request)
             counts = self._loss.counts if isinstance(self._loss, ClassLoss) else []
             sums = [self._reduce_losses(losses, plan), self._count_target_tokens(target)]
             by_rank = self._control.gather_result([*sums, counts, metrics])

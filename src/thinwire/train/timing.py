@@ -18,6 +18,7 @@ from thinwire.tasks.base import Model
 from thinwire.tasks.stage import BuiltInStage
 from thinwire.train.build import build_stages
 from thinwire.train.place import RankPlace
+from thinwire.utils.training_modes import keep_training_modes
 
 
 def measure_links_in_turn(
@@ -55,13 +56,11 @@ def time_stages(
         zeros = [
             torch.zeros_like(x, device=place.device, requires_grad=x.requires_grad) for x in inputs
         ]
-        modes = [(module, module.training) for module in stage.modules()]
-        stage.train()
-        # There is no window, so that the number of passes does not depend on the machine's speed.
-        seconds = time_stage(stage, zeros, target_share)
+        with keep_training_modes(stage):
+            stage.train()
+            # Without a window, the number of passes does not depend on the machine's speed.
+            seconds = time_stage(stage, zeros, target_share)
         stage.zero_grad(set_to_none=True)
-        for module, mode in modes:
-            module.training = mode
         yield stage, seconds
 
 

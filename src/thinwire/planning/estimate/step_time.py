@@ -32,6 +32,7 @@ from thinwire.schemes.base import LATER
 from thinwire.tasks.base import Model, filter_cross_rank_ties, find_row_tie, map_stage_owners
 from thinwire.tasks.microbatches import Microbatching
 from thinwire.tasks.stage import BuiltInStage
+from thinwire.utils.training_modes import keep_training_modes
 
 _REPEATS = 3  # of the forward that is timed; the fastest counts
 _TIMED_TOKENS = 128  # of a longer context, which might not fit into memory
@@ -177,11 +178,10 @@ def time_stages(
     These are the stages that will train, so they must not get gradients or draw random numbers, as
     they would in ``time_stage``. The fastest pass counts, since the result is a lower bound.
     """
-    modes = [(module, module.training) for stage in stages for module in stage.modules()]
     costs = []
     short = model.copy_for_length(min(_TIMED_TOKENS, model.meta_input(1).shape[1]))
     factor = model.meta_input(1).numel() / short.meta_input(1).numel()
-    with torch.no_grad():
+    with torch.no_grad(), keep_training_modes(*stages):
         for stage in stages:
             stage.eval()
             rows = config.microbatch_rows
@@ -191,8 +191,6 @@ def time_stages(
             # a backward takes twice one forward pass, where there is something to learn
             backward = 2 * _trainable_share(stage) * forward / model.forward_passes
             costs.append(StageTimes(forward, backward))
-    for module, training in modes:  # one by one: those of frozen blocks may differ
-        module.training = training
     return costs
 
 
