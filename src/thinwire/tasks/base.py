@@ -267,7 +267,7 @@ class Model(ABC):
     can_pack = False
     #: Whether the texts of a micro-batch can attend to one copy of their prefix.
     shares_prefixes = False
-    #: Whether the stages take the rows of ``Samples.share_prompts``.
+    #: Whether the stages take rows that hold the prompt of a preference pair only once.
     shares_prompts = False
     #: The texts in the row of a sample, each of which may be as long as ``--model.context``.
     texts_per_sample = 1

@@ -110,8 +110,8 @@ class Samples(ABC):
     def pad_batch(self, batch: Batch, rows: int) -> Batch:
         """Pad ``batch`` to ``rows`` rows of one shape; the added rows have no valid target."""
 
-    def share_prompts(self) -> Samples:
-        """Return the same samples, in rows that hold a prompt only once if they have it twice."""
+    def suit_model(self, model: Model) -> Samples:
+        """Return the same samples, in the rows that the stages of ``model`` take."""
         return self
 
     def max_width(self) -> int:
@@ -161,10 +161,8 @@ class Splits:
 
     def suit_model(self, model: Model) -> Splits:
         """Return the splits with the rows that the stages of ``model`` take."""
-        if not model.shares_prompts:
-            return self
-        test = None if self.test is None else self.test.share_prompts()
-        return Splits(self.training.share_prompts(), self.validation.share_prompts(), test)
+        test = None if self.test is None else self.test.suit_model(model)
+        return Splits(self.training.suit_model(model), self.validation.suit_model(model), test)
 
     @property
     def eval_splits(self) -> dict[str, Samples]:

@@ -373,8 +373,8 @@ def estimate_run_lengths(
 
     Their prefixes are looked for only if a ``model`` is given that can share them.
     """
-    if model is not None and model.shares_prompts:
-        samples = samples.share_prompts()
+    if model is not None:
+        samples = samples.suit_model(model)
     extent = samples.estimate_sample_lengths(config.replica_batch)
     if not config.has_own_widths or not extent.longest:
         return extent

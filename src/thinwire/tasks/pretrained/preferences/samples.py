@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from thinwire.tasks.base import Model
 from thinwire.tasks.batches import IGNORED, Batch, Samples, spaced_indices
 from thinwire.tasks.pretrained.samples import round_to_bucket
 from thinwire.tasks.pretrained.tokens import Tokens
@@ -64,8 +65,10 @@ class PreferenceSamples(Samples):
     def __len__(self) -> int:
         return len(self._starts)
 
-    def share_prompts(self) -> PreferenceSamples:
-        return self if self.shares_prompts else dataclasses.replace(self, shares_prompts=True)
+    def suit_model(self, model: Model) -> PreferenceSamples:
+        if model.shares_prompts and not self.shares_prompts:
+            return dataclasses.replace(self, shares_prompts=True)
+        return self  # A copy would have to compute its lengths again.
 
     def max_width(self) -> int:
         return self._pad_width(self._lengths)
