@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import enum
 import itertools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -26,6 +26,8 @@ from thinwire.utils._torch_internals import as_plain_tensors
 _MOST_COPIES = 4
 #: The setting that limits how far back a position sees, for each of transformers' layer types.
 _WINDOWS = {"sliding_attention": "sliding_window", "chunked_attention": "attention_chunk_size"}
+#: The queries, keys and values of a prefix or of a text.
+_Piece = Sequence[Tensor]
 
 
 class MaskForm(enum.Enum):
@@ -157,36 +159,44 @@ def _attends_by_text(tensors: Sequence[Tensor], mask: _TextsMask) -> bool:
 
 def _attend_by_text(tensors: Sequence[Tensor], mask: _TextsMask, options: dict[str, Any]) -> Tensor:
     """Attend with queries, keys and values of the shape [1, heads, positions, features]."""
+    sizes = [size for group in mask.groups for size in group]
+    pieces = zip(*(x.split(sizes, dim=2) for x in tensors), strict=True)
+    start = 0
+    outputs: list[Tensor] = []
+    for group in mask.groups:
+        prefix, *texts = itertools.islice(pieces, len(group))
+        outputs += _attend_to_group(prefix, texts, start, mask, options)
+        start += sum(group)
+    return torch.cat(outputs, dim=1).transpose(1, 2)
+
+
+def _attend_to_group(
+    prefix: _Piece, texts: Sequence[_Piece], start: int, mask: _TextsMask, options: dict[str, Any]
+) -> Iterator[Tensor]:
+    """Yield the outputs of a prefix that begins at ``start``, and of the texts that continue it."""
 
     def attend(query: Tensor, key: Tensor, value: Tensor, visible: Tensor | None = None) -> Tensor:
         masking: dict[str, Any] = {"attn_mask": visible, "is_causal": visible is None}
         output = functional.scaled_dot_product_attention(query, key, value, **options | masking)
         return output.transpose(1, 2)  # The model wants this layout, and gets it without a copy.
 
-    sizes = [size for group in mask.groups for size in group]
-    pieces = zip(*(x.split(sizes, dim=2) for x in tensors), strict=True)
-    start = 0
-    outputs = []
-    for group in mask.groups:
-        prefix, *texts = itertools.islice(pieces, len(group))
-        shared = group[0]
-        before = slice(start, start + shared)
-        start = before.stop
+    shared = prefix[0].shape[2]
+    before = slice(start, start + shared)
+    start = before.stop
+    if shared:
+        window = mask[0, 0, before, before] if mask.has_window else None
+        yield attend(prefix[0], prefix[1], prefix[2], window)
+    for query, key, value in texts:
+        span = slice(start, start + query.shape[2])
+        start = span.stop
         if shared:
-            window = mask[0, 0, before, before] if mask.has_window else None
-            outputs.append(attend(prefix[0], prefix[1], prefix[2], window))
-        for query, key, value in texts:
-            span = slice(start, start + query.shape[2])
-            start = span.stop
-            if shared:
-                key = torch.cat([prefix[1], key], dim=2)
-                value = torch.cat([prefix[2], value], dim=2)
-            if not (shared or mask.has_window):
-                outputs.append(attend(query, key, value))
-            elif query.is_cpu:
-                visible = torch.cat([mask[0, 0, span, before], mask[0, 0, span, span]], dim=1)
-                outputs.append(attend(query, key, value, visible))
-            else:  # Without a mask, there must be a query for each key.
-                queries = torch.cat([prefix[0], query], dim=2)
-                outputs.append(attend(queries, key, value)[:, shared:])
-    return torch.cat(outputs, dim=1).transpose(1, 2)
+            key = torch.cat([prefix[1], key], dim=2)
+            value = torch.cat([prefix[2], value], dim=2)
+        if not (shared or mask.has_window):
+            yield attend(query, key, value)
+        elif query.is_cpu:
+            visible = torch.cat([mask[0, 0, span, before], mask[0, 0, span, span]], dim=1)
+            yield attend(query, key, value, visible)
+        else:  # Without a mask, there must be a query for each key.
+            queries = torch.cat([prefix[0], query], dim=2)
+            yield attend(queries, key, value)[:, shared:]
