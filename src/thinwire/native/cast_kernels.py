@@ -35,10 +35,10 @@ def decode(payload: Tensor, y: Tensor) -> bool:
 
 
 def _cast(x: Tensor, of: torch.dtype, y: Tensor, to: torch.dtype, n: int) -> bool:
-    cast, threads = _declare(library.library()), torch.get_num_threads()
-    return cast(DTYPES[of], x.data_ptr(), DTYPES[to], y.data_ptr(), n, threads) < 0
+    threads = torch.get_num_threads()
+    return _function()(DTYPES[of], x.data_ptr(), DTYPES[to], y.data_ptr(), n, threads) < 0
 
 
 @functools.cache
-def _declare(handle: ctypes.CDLL) -> Callable[..., int]:
-    return library.function(handle, "tw_cast", _LONG, _INT, _POINTER, _INT, _POINTER, _LONG, _INT)
+def _function() -> Callable[..., int]:
+    return library.declare("tw_cast", _LONG, _INT, _POINTER, _INT, _POINTER, _LONG, _INT)

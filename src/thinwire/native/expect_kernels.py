@@ -153,13 +153,7 @@ def _tables(
     return (count, id_pointers, values, sizes), ids
 
 
-def _function(name: str) -> Callable[..., Any]:
-    handle = library.library()
-    assert handle is not None
-    return _declare(handle, name)
-
-
 @functools.cache
-def _declare(handle: ctypes.CDLL, name: str) -> Callable[..., Any]:
+def _function(name: str) -> Callable[..., Any]:
     result = _INT if name == "_far" else None
-    return library.function(handle, f"tw_expect{name}", result, *_SIGNATURES[name])
+    return library.declare(f"tw_expect{name}", result, *_SIGNATURES[name])

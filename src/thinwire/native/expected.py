@@ -183,19 +183,12 @@ def _becomes(y: Tensor, after: Any, observed: Tensor | None) -> _Becomes:
     return _Becomes(y.data_ptr(), to, None if observed is None else observed.data_ptr())
 
 
-def _functions() -> tuple[Any, Any]:
-    handle = library.library()
-    assert handle is not None
-    return _declare(handle)
-
-
 @functools.cache
-def _declare(handle: ctypes.CDLL) -> tuple[Any, Any]:
-    declare = functools.partial(library.function, handle)
+def _functions() -> tuple[Any, Any]:
     both = _LONG, _POINTER, _POINTER
     encode = _INT, _POINTER, _POINTER, _LONG, _POINTER, _POINTER, _INT
     decode = _POINTER, _POINTER, _INT, _POINTER, _INT
     return (
-        declare("tw_expected_encode", *both, *encode),
-        declare("tw_expected_decode", *both, *decode),
+        library.declare("tw_expected_encode", *both, *encode),
+        library.declare("tw_expected_decode", *both, *decode),
     )

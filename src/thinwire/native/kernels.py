@@ -64,23 +64,22 @@ def _make_format(fmt: IntegerFormat) -> Any:
 class _Functions:
     """The library's functions with their types declared."""
 
-    def __init__(self, handle: ctypes.CDLL) -> None:
+    def __init__(self) -> None:
         pointer, integer, number = ctypes.c_void_p, ctypes.c_int, ctypes.c_int64
-        declared = functools.partial(library.function, handle)
         tensor = (integer, pointer, number, number, number, pointer)
-        self.encode: Callable[..., int] = declared(
+        self.encode: Callable[..., int] = library.declare(
             "tw_encode", number, pointer, *tensor, pointer, pointer, integer
         )
-        self.decode: Callable[..., int] = declared(
+        self.decode: Callable[..., int] = library.declare(
             "tw_decode", number, pointer, pointer, *tensor, integer
         )
         references = (integer, pointer, pointer, pointer)
-        self.delta_encode: Callable[..., int] = declared(
+        self.delta_encode: Callable[..., int] = library.declare(
             "tw_delta_encode",
             number,
             *(pointer, *tensor, *references, pointer, pointer, pointer, integer),
         )
-        self.delta_decode: Callable[..., int] = declared(
+        self.delta_decode: Callable[..., int] = library.declare(
             "tw_delta_decode",
             number,
             *(pointer, pointer, number, number, pointer, *references),
@@ -89,14 +88,8 @@ class _Functions:
 
 
 @functools.cache
-def _declare(handle: ctypes.CDLL) -> _Functions:
-    return _Functions(handle)
-
-
 def _functions() -> _Functions:
-    handle = library.library()
-    assert handle is not None
-    return _declare(handle)
+    return _Functions()
 
 
 def addresses(rows: Sequence[Tensor] | Tensor) -> Any:

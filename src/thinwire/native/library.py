@@ -24,11 +24,18 @@ TRITON = "triton"
 _logger = logging.getLogger(__name__)
 
 
-def function(handle: ctypes.CDLL, name: str, result: Any, *arguments: Any) -> Callable[..., Any]:
-    """Return a library's function with its ctypes declared; ``result`` None for void.
+def declare(name: str, result: Any, *arguments: Any) -> Callable[..., Any]:
+    """Return a kernel with its ctypes declared; a ``result`` of None stands for void.
 
-    Raises AttributeError if the library has no such function.
+    The library must be available. A process loads it only once, so callers may cache the kernel.
     """
+    handle = library()
+    assert handle is not None
+    return _declare_in(handle, name, result, *arguments)
+
+
+def _declare_in(handle: ctypes.CDLL, name: str, result: Any, *arguments: Any) -> Callable[..., Any]:
+    """Return a function of ``handle`` with its types. Raises AttributeError if it has none."""
     symbol = getattr(handle, name)
     symbol.restype = result
     symbol.argtypes = arguments
@@ -156,16 +163,16 @@ def _open(path: Path) -> tuple[ctypes.CDLL, list[str]]:
     except OSError as error:
         raise _MissingError(f"not loadable: {' '.join(str(error).split())}") from error
     try:
-        version = function(handle, "tw_abi_version", ctypes.c_int)()
+        version = _declare_in(handle, "tw_abi_version", ctypes.c_int)()
         if version != ABI_VERSION:
             raise _MissingError(
                 f"of another version: {path} has ABI {version}, expected {ABI_VERSION}; "
                 "run pip install again"
             )
-        count = function(handle, "tw_level_count", ctypes.c_int)()
-        name = function(handle, "tw_level_name", ctypes.c_char_p, ctypes.c_int)
-        function(handle, "tw_level", ctypes.c_char_p)
-        function(handle, "tw_set_level", ctypes.c_int, ctypes.c_char_p)
+        count = _declare_in(handle, "tw_level_count", ctypes.c_int)()
+        name = _declare_in(handle, "tw_level_name", ctypes.c_char_p, ctypes.c_int)
+        _declare_in(handle, "tw_level", ctypes.c_char_p)
+        _declare_in(handle, "tw_set_level", ctypes.c_int, ctypes.c_char_p)
     except AttributeError as error:
         raise _MissingError(f"of another version: {error}; run pip install again") from error
     return handle, [name(index).decode() for index in range(count)]

@@ -18,11 +18,9 @@ from thinwire.native import library, linear
 
 def _call(name: str, result: Any, x: Tensor, *arguments: Tensor | bytes | None) -> Any:
     """Call a kernel; the structures of ``csrc/linear_types.h`` are passed as bytes."""
-    handle = library.library()
-    assert handle is not None
     assert x.dtype == torch.int8
     pointers = [a if isinstance(a, bytes) else _address(a) for a in arguments]
-    kernel = library.function(handle, f"tw_linear_{name}", result, *[ctypes.c_void_p] * 3)
+    kernel = library.declare(f"tw_linear_{name}", result, *[ctypes.c_void_p] * 3)
     return kernel(struct.pack("3q", _address(x), *x.shape), *pointers)
 
 

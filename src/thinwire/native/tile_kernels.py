@@ -46,12 +46,6 @@ def decode(payload: Tensor, sizes: Sequence[int] | None, fmt: TileFormat, y: Ten
     return _function("decode")(fmt.bits, payload.data_ptr(), *arguments(y, sizes), threads) < 0
 
 
-def _function(name: str) -> Callable[..., int]:
-    handle = library.library()
-    assert handle is not None
-    return _declare(handle, name)
-
-
 @functools.cache
-def _declare(handle: ctypes.CDLL, name: str) -> Callable[..., int]:
-    return library.function(handle, f"tw_tile_{name}", _LONG, *_SIGNATURES[name])
+def _function(name: str) -> Callable[..., int]:
+    return library.declare(f"tw_tile_{name}", _LONG, *_SIGNATURES[name])

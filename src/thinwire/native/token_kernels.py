@@ -39,9 +39,7 @@ def call_kernel(name: str, *arguments: Any) -> int:
 
 @functools.cache
 def _declare(name: str, count: int) -> Callable[..., int]:
-    handle = library.library()
-    assert handle is not None
-    return library.function(handle, f"tw_{name}", _LONG, *[_LONG] * count)
+    return library.declare(f"tw_{name}", _LONG, *[_LONG] * count)
 
 
 def array_address(array: NDArray[Any]) -> int:

@@ -102,13 +102,12 @@ def _matrix(values: Tensor | None) -> tuple[int | None, int]:
 
 
 def _function(name: str, x: Tensor) -> Callable[..., int] | None:
-    handle = library.library() if x.device.type == "cpu" else None
-    if handle is None:
+    if x.device.type != "cpu" or library.library() is None:
         return None
-    return _declare(handle, name)
+    return _declare(name)
 
 
 @functools.cache
-def _declare(handle: ctypes.CDLL, name: str) -> Callable[..., Any]:
+def _declare(name: str) -> Callable[..., Any]:
     result, arguments = _SIGNATURES[name]
-    return library.function(handle, f"tw_topk_{name}", result, *_ROWS, *arguments)
+    return library.declare(f"tw_topk_{name}", result, *_ROWS, *arguments)
