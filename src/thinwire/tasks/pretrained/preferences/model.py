@@ -96,27 +96,25 @@ class PreferenceModel(Pretrained):
 
     def constant_tensors(self, stages: Sequence[Any]) -> dict[str, Tensor]:
         """Return the frozen token rows, and the reference's copies of the trained tensors."""
-        constants = {}
-        for stage in stages:
-            for name, tensor in stage.named_tensors().items():
-                if name.endswith(token_rows.CHANGES):
-                    constants[name] = tensor
-                elif tensor.requires_grad and self.has_copies:
-                    constants[INITIAL_PREFIX + name] = reference.frozen_copy(tensor)
+        constants = _select_token_rows(stages)
+        for name, tensor in self._select_copied(stages).items():
+            constants[INITIAL_PREFIX + name] = reference.frozen_copy(tensor)
         return constants
 
     @property
     def constant_bytes(self) -> int:
-        tensors = {n: t for stage in self.stages for n, t in stage.named_tensors().items()}
-        rows = sum(t.nbytes for name, t in tensors.items() if name.endswith(token_rows.CHANGES))
-        return rows + self._count_copied_bytes(self.stages)
+        # Copies that were made now would keep the values from before the weights are loaded.
+        tensors = _select_token_rows(self.stages) | self._select_copied(self.stages)
+        return sum(tensor.nbytes for tensor in tensors.values())
 
-    def _count_copied_bytes(self, stages: Sequence[Any]) -> int:
-        return sum(t.nbytes for t in self.named_tensors(stages).values()) if self.has_copies else 0
+    def _select_copied(self, stages: Sequence[Any]) -> dict[str, Tensor]:
+        """Return the trained tensors of which the reference keeps a copy."""
+        return self.named_tensors(stages) if self.has_copies else {}
 
     def estimate_weight_size(self, indices: Sequence[int]) -> tuple[int, int]:
         size, trained = super().estimate_weight_size(indices)
-        return size + self._count_copied_bytes([self.stages[index] for index in indices]), trained
+        copied = self._select_copied([self.stages[index] for index in indices])
+        return size + sum(tensor.nbytes for tensor in copied.values()), trained
 
     def estimate_activations(self, index: int, load: MicrobatchSpec) -> ActivationBytes:
         positions = load.positions or self.context
@@ -159,3 +157,8 @@ class PreferenceModel(Pretrained):
             return x.new_empty(rows, self.context, *x.shape[2:]).requires_grad_(x.requires_grad)
 
         return [tuple(map(widen, tensors)) for tensors in outputs]
+
+
+def _select_token_rows(stages: Sequence[Any]) -> dict[str, Tensor]:
+    tensors = {name: x for stage in stages for name, x in stage.named_tensors().items()}
+    return {name: x for name, x in tensors.items() if name.endswith(token_rows.CHANGES)}

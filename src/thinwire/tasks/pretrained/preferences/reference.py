@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 import thinwire as tw
 from thinwire.models import _peft_internals
@@ -40,7 +40,7 @@ def find_differing(tensors: Sequence[Tensor]) -> list[int]:
     return [index for index, x in enumerate(tensors) if x.requires_grad]
 
 
-def frozen_copy(parameter: nn.Parameter) -> Tensor:
+def frozen_copy(parameter: Tensor) -> Tensor:
     """Return the reference's copy of a trained parameter. Tied stages get the same one."""
     if "frozen_copy" not in vars(parameter):
         vars(parameter)["frozen_copy"] = parameter.detach().clone()
