@@ -140,8 +140,9 @@ class Tokenizer:
         self.eos_id: int | None = self.hf.eos_token_id
         self._cache: dict[tuple[str, bool, str], tuple[list[int], list[bool]]] | None = None
         self._is_legacy = not switches(rules).fits_chat_template
-        adds_begin = self.hf("")["input_ids"][:1] == [self.hf.bos_token_id]
-        may_repeat = adds_begin and switches(rules).begins_once
+        #: Whether the tokenizer itself puts a BOS token before each text.
+        self.adds_bos: bool = self.hf("")["input_ids"][:1] == [self.hf.bos_token_id]
+        may_repeat = self.adds_bos and switches(rules).begins_once
         self._double_bos = [self.hf.bos_token_id] * 2 if may_repeat else None
         try:
             self._day = datetime.date.fromisoformat(date) if date else datetime.date.today()

@@ -186,7 +186,7 @@ def convert_to_gguf(config: Config, folder: Path, merged: Path, out: Path, dtype
         base_files.write_chat_template(pinned, merged)
     path = out / f"model-{dtype}.gguf"
     notes = hf_converter.convert(merged, path, dtype)
-    has_bos = tokenizer.hf("")["input_ids"][:1] == [tokenizer.hf.bos_token_id]
+    has_bos = tokenizer.adds_bos
     bos = tokenizer.hf.bos_token if has_bos else ""
     family = load_hf_config(config, source=str(merged)).model_type
     notes += write_modelfile(path, tokenizer, setup, family, bos)
