@@ -21,9 +21,8 @@ from torch import Tensor, nn
 
 from thinwire.models._transformers_internals import OptionalKernel, find_optional_kernel
 from thinwire.models.activation_checkpointing import hide_from_checkpointing
-from thinwire.models.counting.training import list_tensors
 from thinwire.utils import devices
-from thinwire.utils._torch_internals import tree_map_only
+from thinwire.utils._torch_internals import list_tensors, tree_map_only
 from thinwire.utils.console import status_line
 from thinwire.utils.console.streams import dropping_stderr
 from thinwire.utils.console.words import describe_error

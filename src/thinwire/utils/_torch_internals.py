@@ -42,6 +42,11 @@ NEW_GROUP = "_new_process_group_helper"
 REGISTRIES = ("_modules", "_parameters", "_buffers", "_non_persistent_buffers_set")
 
 
+def list_tensors(values: Any) -> list[Tensor]:
+    """Return the tensors in nested tuples, lists and dictionaries."""
+    return [x for x in tree_leaves(values) if isinstance(x, Tensor)]
+
+
 def get_children(module: nn.Module) -> dict[str, nn.Module | None]:
     """Return the module's own registry of children, with empty places and repeated modules."""
     return module._modules

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from thinwire.models._transformers_internals import is_transposed, mute_once_only_warnings
 from thinwire.models.counting.emulation import EmulatedDevice, autocast_on_meta
 from thinwire.models.counting.storages import StorageCounter
-from thinwire.models.counting.training import Allocator, BlockBytes, list_tensors, train_block
+from thinwire.models.counting.training import Allocator, BlockBytes, train_block
 from thinwire.models.experts import are_transposed, find_quantizable_experts, quantize_experts
 from thinwire.models.narrow import vocabulary_matrices
 from thinwire.models.quantized import empty_parts, find_quantizable, quantize
@@ -29,6 +29,7 @@ from thinwire.models.widening import widen
 from thinwire.utils._torch_internals import (
     forget_forward_hooks,
     get_children,
+    list_tensors,
     own_buffers,
     own_parameters,
     tree_map_only,

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.models.counting.storages import StorageCounter
-from thinwire.utils._torch_internals import tree_leaves, tree_map_only
+from thinwire.utils._torch_internals import list_tensors, tree_map_only
 
 
 class BlockBytes(NamedTuple):
@@ -105,8 +105,3 @@ def _train_module(
 def _drop_storage(x: Tensor) -> Tensor:
     """Return zeros like ``x`` that all lie in one place; integers are returned as they are."""
     return x.new_zeros(()).expand(x.shape) if x.is_floating_point() else x
-
-
-def list_tensors(values: Any) -> list[Tensor]:
-    """Return the tensors in nested tuples, lists and dictionaries."""
-    return [x for x in tree_leaves(values) if isinstance(x, Tensor)]

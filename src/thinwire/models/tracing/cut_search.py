@@ -25,7 +25,7 @@ from thinwire.models.tracing.hollow import (
 )
 from thinwire.models.tracing.inputs import ModelInputs
 from thinwire.models.tracing.shape_rules import to_signature
-from thinwire.utils._torch_internals import tree_flatten, tree_leaves, tree_unflatten
+from thinwire.utils._torch_internals import list_tensors, tree_flatten, tree_leaves, tree_unflatten
 from thinwire.utils.training_modes import use_eval_mode
 
 _READS = frozenset(("__bool__", "__float__", "__int__", "allclose", "equal", "item"))
@@ -175,7 +175,7 @@ class Probe(Run):
         self._kinds: list[Hashable] = []
 
     def on_return(self, gate: Gate, call: int, args: Any, named: Any) -> Any:
-        self.given.append([x for x in tree_leaves((args, named)) if isinstance(x, Tensor)])
+        self.given.append(list_tensors((args, named)))
         self.opposite.is_active = False
         if self._cut is None:
             classes = tuple(map(type, gate.ghost.modules()))
@@ -247,7 +247,7 @@ class Opposite(TorchFunctionMode):
         self.functions.append(name)
         if not any(id(x) in self._unknown for x in tree_leaves((args, kwargs))):
             return output
-        self.add(x for x in tree_leaves(output) if isinstance(x, Tensor))
+        self.add(list_tensors(output))
         if name not in _READS:
             return output
         self._note()
@@ -281,7 +281,7 @@ class Recorder:
         """Return the output of a module, marked in the autograd graph."""
         call = len(self.calls)
         self.calls.append(gate.name)
-        given = [x for x in tree_leaves((args, named)) if isinstance(x, Tensor) and x.requires_grad]
+        given = [x for x in list_tensors((args, named)) if x.requires_grad]
         leaves, tree = tree_flatten(
             self._zeros.make_output(call, lambda: gate.infer_shapes(args, named), self.device)
         )

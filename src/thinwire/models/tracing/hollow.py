@@ -26,6 +26,7 @@ from thinwire.utils._torch_internals import (
     forget_forward_hooks,
     get_children,
     get_version,
+    list_tensors,
     own_buffers,
     own_parameters,
     tree_flatten,
@@ -430,8 +431,7 @@ class Zeros:
                 return output
         output = tree_map_only(Tensor, lambda x: self._get_tensor(x, device), shapes())
         if isinstance(output, Tensor | tuple):  # others may be changed themselves
-            tensors = [x for x in tree_leaves(output) if isinstance(x, Tensor)]
-            self._current[call] = output, tensors
+            self._current[call] = output, list_tensors(output)
         return output
 
     def _get_tensor(self, x: Tensor, device: torch.device) -> Tensor:

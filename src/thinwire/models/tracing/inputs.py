@@ -12,7 +12,7 @@ from torch import Tensor
 
 from thinwire.models.adapter import mask_padding
 from thinwire.models.tracing.hollow import Cut
-from thinwire.utils._torch_internals import tree_leaves
+from thinwire.utils._torch_internals import list_tensors
 
 _ROWS, _POSITIONS = 5, 11  # of an example; rows are found again by their number
 _SAMPLES = 16000  # of speech: a second
@@ -106,9 +106,8 @@ class ModelInputs:
 
 def get_logits(output: Any) -> Tensor:
     """Return the logits in a model's output, or else its first tensor."""
-    tensors = (x for x in tree_leaves(output) if isinstance(x, Tensor))
     found: Tensor | None = getattr(output, "logits", None)
-    return next(tensors) if found is None else found
+    return list_tensors(output)[0] if found is None else found
 
 
 def _make_kwargs(kind: Any, x: Tensor, lengths: Tensor | None) -> dict[str, Any]:

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from thinwire.utils._torch_internals import tree_leaves, tree_map
+from thinwire.utils._torch_internals import list_tensors, tree_leaves, tree_map
 
 _META = torch.device("meta")
 
@@ -42,12 +42,12 @@ class Recording(TorchFunctionMode):
         """Return the operations that ``tensor`` is computed by."""
         needed, operations = {id(tensor)}, list[_Operation]()
         for operation in reversed(self._operations):
-            changed = {id(x) for x in _list_tensors(operation.output)}
+            changed = {id(x) for x in list_tensors(operation.output)}
             if _works_in_place(operation.run):
-                changed |= {id(x) for x in _list_tensors(operation.args[:1])}
+                changed |= {id(x) for x in list_tensors(operation.args[:1])}
             if not needed.isdisjoint(changed):
                 operations.append(operation)
-                needed |= {id(x) for x in _list_tensors((operation.args, operation.named))}
+                needed |= {id(x) for x in list_tensors((operation.args, operation.named))}
         return Replay(tensor, operations[::-1], needed)
 
 
@@ -77,14 +77,8 @@ class Replay:
             for run, args, named, output in self._operations:
                 args, named = tree_map(real, (args, named))
                 made = run(*args, **named)
-                values |= dict(
-                    zip(map(id, _list_tensors(output)), _list_tensors(made), strict=True)
-                )
+                values |= dict(zip(map(id, list_tensors(output)), list_tensors(made), strict=True))
         return values[id(self._result)]
-
-
-def _list_tensors(values: Any) -> list[Tensor]:
-    return [x for x in tree_leaves(values) if isinstance(x, Tensor)]
 
 
 def _works_in_place(run: Any) -> bool:
