@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import copy
 import functools
-from collections.abc import Mapping, Set
+from collections.abc import Hashable, Mapping, Set
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
 from thinwire.utils._torch_internals import REGISTRIES, get_children, own_buffers, own_parameters
 
@@ -31,6 +31,22 @@ def make_shell(module: nn.Module) -> nn.Module:
     for name in REGISTRIES:
         new.__dict__[name] = copy.copy(module.__dict__[name])
     return new
+
+
+def describe_layers(module: nn.Module, setting_types: tuple[type, ...]) -> Hashable:
+    """Return a key that modules share if they have the same layers, shapes and settings.
+
+    A setting is an attribute of one of ``setting_types``, other than the block's number.
+    """
+    facts: list[Any] = []
+    for layer in module.modules():
+        facts.append(type(layer))
+        for name, value in (vars(layer) | own_parameters(layer)).items():
+            if isinstance(value, Tensor):
+                facts.append((name, value.shape, value.dtype, value.requires_grad))
+            elif isinstance(value, setting_types) and name != "layer_idx":
+                facts.append((name, repr(value)))
+    return tuple(facts)
 
 
 def extend_class(layer: object, mixin: type) -> None:

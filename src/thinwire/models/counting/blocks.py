@@ -11,6 +11,7 @@ import collections
 import contextlib
 import functools
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
+from types import NoneType
 from typing import Any, NamedTuple
 
 import torch
@@ -23,7 +24,7 @@ from thinwire.models.counting.training import Allocator, BlockBytes, train_block
 from thinwire.models.experts import are_transposed, find_quantizable_experts, quantize_experts
 from thinwire.models.narrow import vocabulary_matrices
 from thinwire.models.quantized import empty_parts, find_quantizable, quantize
-from thinwire.models.shells import make_shell
+from thinwire.models.shells import describe_layers, make_shell
 from thinwire.models.tracing.inputs import ModelInputs, get_input_names
 from thinwire.models.widening import widen
 from thinwire.utils._torch_internals import (
@@ -104,7 +105,9 @@ class BlockCounter:
         self._linear = find_quantizable(model) if form else set()
         self._experts = find_quantizable_experts(model) if form and with_experts else set()
         self._narrow = vocabulary_matrices(model) if narrows else set()
-        self._kinds = {name: _make_block_key(model.get_submodule(name)) for name in blocks}
+        # Integers are left out, since some blocks know their index by a name of their own.
+        types = bool, str, NoneType
+        self._kinds = {name: describe_layers(model.get_submodule(name), types) for name in blocks}
         self._copies: dict[Hashable, nn.Module] = {}
         for name, kind in self._kinds.items():
             if kind not in self._copies:
@@ -262,18 +265,6 @@ class BlockCounter:
     ) -> dict[str, Tensor]:
         shape = weight.mT.shape if has_inputs_first else weight.shape
         return {name: x.zero_() for name, x in empty_parts(shape, self._form, str(device)).items()}
-
-
-def _make_block_key(block: nn.Module) -> tuple[Any, ...]:
-    """Return a key that blocks share if they have the same layers, weights and options.
-
-    Integers are left out, since each block knows its index.
-    """
-    layers = tuple(
-        (type(module), *(x for x in vars(module).values() if isinstance(x, bool | str | None)))
-        for module in block.modules()
-    )
-    return layers, tuple((p.shape, p.dtype, p.requires_grad) for p in block.parameters())
 
 
 def _copy_to_meta(

@@ -12,6 +12,7 @@ import copy
 import functools
 import re
 from collections.abc import Callable, Hashable
+from types import NoneType
 from typing import Any
 
 import torch
@@ -19,6 +20,7 @@ from torch import Tensor, nn
 
 from thinwire.models._transformers_internals import find_blocks, get_constructor, use_eager_experts
 from thinwire.models.initial_weights import parameters_on_meta
+from thinwire.models.shells import describe_layers
 from thinwire.utils._torch_internals import own_parameters
 
 #: A text for the copy has at most so many tokens.
@@ -86,7 +88,8 @@ def _skip_repeated_blocks(model: Any) -> list[nn.Module]:
     outputs: dict[Hashable, Any] = {}  # the latest output of each kind's first block
     repeated = []
     for number, block in enumerate(blocks):
-        kind = _describe_block(block), str([values[number] for values in by_layer])
+        layers = describe_layers(block, (int, float, str, NoneType))
+        kind = layers, str([values[number] for values in by_layer])
         if kind in outputs:
             repeated.append(block)
             vars(block)["forward"] = functools.partial(
@@ -96,16 +99,6 @@ def _skip_repeated_blocks(model: Any) -> list[nn.Module]:
             outputs[kind] = None
             block.register_forward_hook(functools.partial(_note_output, outputs, kind))
     return repeated
-
-
-def _describe_block(block: nn.Module) -> tuple[Any, ...]:
-    """Return the classes and the plain attributes of a block's modules, without its number."""
-    return tuple(
-        (type(module), name, value)
-        for module in block.modules()
-        for name, value in vars(module).items()
-        if isinstance(value, int | float | str | None) and name != "layer_idx"
-    )
 
 
 def _note_output(

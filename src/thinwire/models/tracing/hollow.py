@@ -19,7 +19,7 @@ from torch import Tensor, nn
 
 from thinwire.models import _peft_internals
 from thinwire.models._transformers_internals import mute_once_only_warnings
-from thinwire.models.shells import edit_copy, make_shell
+from thinwire.models.shells import describe_layers, edit_copy, make_shell
 from thinwire.models.tracing.replay import Recording, Replay
 from thinwire.models.tracing.shape_rules import ShapeRule, list_sizes, to_signature
 from thinwire.utils._torch_internals import (
@@ -227,19 +227,6 @@ class Gate:
 
 def _is_value(x: Any) -> bool:
     return x is None or isinstance(x, Tensor | int | float | str)
-
-
-def _describe(ghost: nn.Module) -> Hashable:
-    """Return the classes, shapes and settings in a module, except for its number in the model."""
-    found: list[Any] = []
-    for module in ghost.modules():
-        found.append(type(module))
-        for name, value in vars(module).items():
-            if isinstance(value, Tensor):
-                found.append((name, value.shape, value.dtype))
-            elif isinstance(value, int | str | tuple | list) and name != "layer_idx":
-                found.append((name, repr(value)))
-    return tuple(found)
 
 
 class Run:
@@ -479,7 +466,8 @@ def copy_hollow(
     rules: dict[Hashable, dict[Any, Any]] = {}
     # A pass without values takes up to a tenth of a second for a block.
     for gate in iter_gates(copied):
-        gate.rules_by_first_call = rules.setdefault(_describe(gate.ghost), {})
+        kind = describe_layers(gate.ghost, (int, str, tuple, list))
+        gate.rules_by_first_call = rules.setdefault(kind, {})
     for module in copied.modules():  # those around blocks may have parameters of their own
         for name, p in own_parameters(module).items():
             if p is not None:
