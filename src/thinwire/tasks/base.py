@@ -578,8 +578,8 @@ class Task(ABC):
         raise NotImplementedError
 
     @abstractmethod
-    def check_sample_count(self, config: Config, data: Data, count: int) -> None:
-        """Refuse a run whose ``count`` training samples are too few."""
+    def check_sample_count(self, config: Config, data: Data, count: int, microbatches: int) -> None:
+        """Refuse a replica whose ``count`` training samples are too few for its micro-batches."""
 
     @abstractmethod
     def build_splits(self, config: Config, data: Data) -> Splits:

@@ -252,10 +252,8 @@ def _check_samples(config: Config, data: Data, samples: Splits) -> None:
     counts = build_sampler(config, task_of(config), samples.training).counts.tolist()
     for replica in reversed(range(replicas)):
         microbatches = config.num_microbatches(replica)
-        pipeline = dataclasses.replace(config.pipeline, microbatches=microbatches)
         try:
-            draft = dataclasses.replace(config.draft(), pipeline=pipeline)
-            task_of(config).check_sample_count(draft, data, counts[replica])
+            task_of(config).check_sample_count(config, data, counts[replica], microbatches)
         except ConfigError as error:
             if replicas > 1:
                 raise ConfigError(f"replica {replica}: {error}") from None

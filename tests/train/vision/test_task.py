@@ -97,8 +97,10 @@ def test_too_few_images_for_the_micro_batches_are_one_line(tmp_path: Path) -> No
     config, data, samples, _ = made(tmp_path)
     write_idx(tmp_path / "few", "train-", *labelled(12))
     with pytest.raises(ConfigError, match="11 images to train on, fewer than the 16 of a step of"):
-        task_of(config).check_sample_count(config, data, 11)
-    task_of(config).check_sample_count(config, data, len(samples.training))
+        task_of(config).check_sample_count(config, data, 11, config.pipeline.microbatches)
+    task_of(config).check_sample_count(
+        config, data, len(samples.training), config.pipeline.microbatches
+    )
 
 
 def test_fewer_images_are_spread_over_all_and_more_than_there_are_is_one_line(

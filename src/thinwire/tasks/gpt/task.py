@@ -99,11 +99,11 @@ class GptTask(Task):
 
         return text.load_text(config.data, config.model.context, cache_dir)
 
-    def check_sample_count(self, config: Config, data: Data, count: int) -> None:
-        if count < config.pipeline.microbatches:
+    def check_sample_count(self, config: Config, data: Data, count: int, microbatches: int) -> None:
+        if count < microbatches:
             raise ConfigError(
                 f"{data.source}: {counted(count, 'sample')} of training text, fewer than the "
-                f"{config.pipeline.microbatches} micro-batches of a step; give more text or lower "
+                f"{microbatches} micro-batches of a step; give more text or lower "
                 "--model.context"
             )
 

@@ -38,8 +38,8 @@ class ImageClassifier(TextClassifier):
         dataset = images.load_images(dataclasses.replace(config.data, size=size))
         return preprocess_images(dataset, config.model.source)
 
-    def check_sample_count(self, config: Config, data: Data, count: int) -> None:
-        VisionTask().check_sample_count(config, data, count)
+    def check_sample_count(self, config: Config, data: Data, count: int, microbatches: int) -> None:
+        VisionTask().check_sample_count(config, data, count, microbatches)
 
     def build_splits(self, config: Config, data: Data) -> Splits:
         return VisionTask().build_splits(config, data)

@@ -176,17 +176,17 @@ class CausalTask(Task):
 
         return outline.from_bytes(message)
 
-    def check_sample_count(self, config: Config, data: Data, count: int) -> None:
+    def check_sample_count(self, config: Config, data: Data, count: int, microbatches: int) -> None:
         keeps_last = switches(config.data.rules).keeps_last_samples
         if keeps_last and not count:
             raise ConfigError(
                 f"{data.source} has no sample left to train on; give more text, or lower "
                 "--data.validation or --parallel.data"
             )
-        if not keeps_last and count < config.pipeline.microbatches:
+        if not keeps_last and count < microbatches:
             raise ConfigError(
                 f"{data.source}: {counted(count, 'sample')} to train on, fewer than the "
-                f"{config.pipeline.microbatches} micro-batches of a step; give more text, or lower "
+                f"{microbatches} micro-batches of a step; give more text, or lower "
                 "--model.context or --pipeline.microbatches"
             )
 

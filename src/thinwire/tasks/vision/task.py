@@ -110,8 +110,7 @@ class VisionTask(Task):
                 "--pipeline.microbatches"
             )
 
-    def check_sample_count(self, config: Config, data: Data, count: int) -> None:
-        microbatches = config.pipeline.microbatches
+    def check_sample_count(self, config: Config, data: Data, count: int, microbatches: int) -> None:
         minimum = self.min_rows * microbatches
         if count < minimum and not config.data.is_whole:
             raise ConfigError(
