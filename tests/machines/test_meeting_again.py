@@ -101,11 +101,11 @@ def test_only_an_unfinished_run_in_the_way_is_offered_for_resuming(folder):
     config = Config(out=str(folder))
     RunInfo.update(folder, command="finetune")
     with pytest.raises(ConfigError) as refusal:
-        consistency.check_out_folder(config)
+        consistency.check_out_folder(config.out)
     assert str(refusal.value).endswith(f"go on with: thinwire finetune --resume {folder}")
     write_json(folder / metrics.SUMMARY, {})
     with pytest.raises(ConfigError, match="not empty; name a new folder"):
-        consistency.check_out_folder(config)
+        consistency.check_out_folder(config.out)
 
 
 @pytest.mark.long

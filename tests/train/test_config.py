@@ -374,17 +374,15 @@ def test_a_bare_link_has_no_emulated_latency() -> None:
 def test_a_run_folder_with_content_is_refused(tmp_path: Path) -> None:
     (tmp_path / "summary.json").write_text("{}")
     with pytest.raises(ConfigError, match="not empty"):
-        consistency.check_out_folder(dataclasses.replace(Config(), out=str(tmp_path)))
+        consistency.check_out_folder(str(tmp_path))
     with pytest.raises(ConfigError, match="is a file"):
-        consistency.check_out_folder(
-            dataclasses.replace(Config(), out=str(tmp_path / "summary.json"))
-        )
-    consistency.check_out_folder(dataclasses.replace(Config(), out=str(tmp_path / "new")))
+        consistency.check_out_folder(str(tmp_path / "summary.json"))
+    consistency.check_out_folder(str(tmp_path / "new"))
 
 
 def test_a_run_folder_that_no_system_can_make_is_refused_in_a_line_of_bearable_length() -> None:
     with pytest.raises(ConfigError, match="too long") as caught:
-        consistency.check_out_folder(dataclasses.replace(Config(), out="x" * 5000))
+        consistency.check_out_folder("x" * 5000)
     assert len(str(caught.value)) < 700
 
 

@@ -118,7 +118,7 @@ def apply_preset(
     processes.preload_modules(["numpy"])  # without its threads, so that this process can fork
     with waiting(screen, "loading torch …"), processes.limit_import_overhead():
         config = by_name.build({"lora.rank": 16} | overrides)
-        consistency.check_out_folder(config)
+        consistency.check_out_folder(config.out)
         preparing.check_installation(config.device)
         processes.preload_modules(preparing.modules_to_preload(config))
         from thinwire.planning.resolve.preset import FEWER_TARGETS, OPEN_BATCH, choose_preset

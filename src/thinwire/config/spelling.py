@@ -184,18 +184,18 @@ def _describe_type(setting: Setting) -> str:
     return " or ".join([*shown, "none"] if setting.optional else shown)
 
 
-def to_toml(config: Config) -> str:
+def to_toml(config: Config, overrides: Mapping[str, Any] | None = None) -> str:
     """The settings as TOML that ``thinwire train`` reads back; those that are none left out.
 
     Those that the model's kind has not are left out too, and ``out``, since the folder it names is
-    full once the run is over.
+    full once the run is over. ``overrides`` has values to write instead, by their dotted names.
     """
     lines, section = [], ""
     for entry in list_stored_settings(config):
         if entry.name == "out" or not entry.applies_to(config.model.kind):
             continue
         prefix, _, field = entry.name.rpartition(".")
-        value = entry.get_value(config)
+        value = (overrides or {}).get(entry.name, entry.get_value(config))
         if prefix != section:
             section = prefix
             lines.append(f"\n[{section}]")

@@ -63,7 +63,7 @@ def warn_broken_packages() -> None:
 def check_setup(config: Config, request: Request) -> None:
     """Raise ConfigError if this machine can't run its part of the job."""
     if request is None:
-        consistency.check_out_folder(config)
+        consistency.check_out_folder(config.out)
     with waiting(console(config.json), "loading torch …"), processes.limit_import_overhead():
         if isinstance(request, GenerateRequest):
             device.select_device(config.device)

@@ -114,7 +114,7 @@ def _prepare_and_run(
         config = choose_defaults(config, data, print_line)
     folder = resume_dir
     if folder is None and context.rank == 0 and request is None:
-        consistency.check_out_folder(config)
+        consistency.check_out_folder(config.out)
         folder = run_folder.create_new_run_folder(config)
     worker.run_request(config, folder, resume_dir is not None, context, request)
 

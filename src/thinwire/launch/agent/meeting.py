@@ -114,7 +114,7 @@ def start_run(config: Config, request: StartRequest, check: Callable[[Config], N
     has_no_key = request.stored_job and request.resume and not (request.resume / _KEY_FILE).exists()
     key = _load_or_create_key(None if has_no_key else request.resume)
     listener, point = _open_listener(config, request)
-    consistency.check_out_folder(config)
+    consistency.check_out_folder(config.out)
     if request.via:
         sockets.run(_check_relay(point, request.token, key))
     with waiting(console(config.json), "loading torch …"):

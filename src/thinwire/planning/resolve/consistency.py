@@ -348,11 +348,11 @@ def _has_equal_rounds(microbatches: int, ranks: int) -> bool:
     return microbatches % max(1, microbatches // ranks) == 0
 
 
-def check_out_folder(config: Config) -> None:
+def check_out_folder(out: str | Path | None) -> None:
     """Raise ConfigError if the run's output folder is not empty or can't be used."""
-    if config.out is None:
+    if out is None:
         return
-    out = Path(config.out)
+    out = Path(out)
     try:
         if stored_settings.is_unfinished(out):
             raise ConfigError(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import datetime
 import json
 import math
@@ -28,10 +27,7 @@ def create_run_folder(config: Config, label: str = "") -> Path:
     plan. Raises ConfigError where another run has claimed it.
     """
     if config.out is not None:
-        folder = Path(config.out)
-        if not _try_claim_folder(folder, config):
-            raise ConfigError(f"--out {folder} is in use by another run; name a new folder")
-        return folder
+        return claim_folder(Path(config.out), config)
     chosen = "auto" if config.plan.auto else f"{config.plan.forward} {config.plan.backward}"
     plan = re.sub(r"[^a-z0-9]+", "-", label.lower() or chosen).strip("-")
     now = datetime.datetime.now().strftime("%Y%m%d-%H%M%S")
@@ -41,6 +37,13 @@ def create_run_folder(config: Config, label: str = "") -> Path:
     while folder.exists() or not _try_claim_folder(folder, config):
         attempt += 1
         folder = Path("runs") / f"{name}-{attempt}"
+    return folder
+
+
+def claim_folder(folder: Path, config: Config) -> Path:
+    """Claim ``folder`` for this run and return it. Raises ConfigError if another run was first."""
+    if not _try_claim_folder(folder, config):
+        raise ConfigError(f"--out {folder} is in use by another run; name a new folder")
     return folder
 
 
@@ -63,21 +66,20 @@ def write_config(folder: Path, config: Config) -> None:
     """Write the resolved settings, so that ``thinwire train folder/config.toml`` repeats the run
     from any directory."""
     data = config.data
-    rules = config.data.rules
-    mix = tuple(
-        f"{files.to_absolute(path, rules)}:{weight}" for path, weight in data.weights.items()
-    )
-    held_out = data.validation_path
-    data = dataclasses.replace(
-        data,
-        path=data.path and files.to_absolute(data.path, rules),
-        mix=mix if data.mix else (),
-        validation=files.to_absolute(held_out, rules) if held_out else data.validation,
-    )
-    model = dataclasses.replace(config.model, path=_absolute_if_exists(config.model.path))
-    lora = dataclasses.replace(config.lora, adapter=_absolute_if_exists(config.lora.adapter))
-    stored = dataclasses.replace(config.draft(), data=data, model=model, lora=lora, verbose=False)
-    write_atomically(folder / CONFIG_FILE, to_toml(stored))
+    overrides: dict[str, Any] = {
+        "data.path": data.path and files.to_absolute(data.path, data.rules),
+        "model.path": _absolute_if_exists(config.model.path),
+        "lora.adapter": _absolute_if_exists(config.lora.adapter),
+        "verbose": False,
+    }
+    if data.mix:
+        overrides["data.mix"] = tuple(
+            f"{files.to_absolute(path, data.rules)}:{weight}"
+            for path, weight in data.weights.items()
+        )
+    if data.validation_path:
+        overrides["data.validation"] = files.to_absolute(data.validation_path, data.rules)
+    write_atomically(folder / CONFIG_FILE, to_toml(config, overrides))
 
 
 def _absolute_if_exists(path: str | None) -> str | None:

@@ -216,9 +216,8 @@ def _create_local_folder(config: Config, run_folder: RunFolder) -> None:
             return
     except ConfigError:
         pass
-    config = dataclasses.replace(config.draft(), out=str(run_folder.folder))
-    consistency.check_out_folder(config)
-    metrics.create_run_folder(config)
+    consistency.check_out_folder(run_folder.folder)
+    metrics.claim_folder(run_folder.folder, config)
     RunInfo.create(run_folder.folder, run_folder.run_id)
 
 
