@@ -82,5 +82,6 @@ def test_replicas_in_one_process_each_wait_for_each_other():
     replicas = ("--parallel.data=2", "--train.batch=16")
     several = config("--link.transport=memory", "--pipeline.schedule=LoopedBFS", *replicas)
     assert (
-        step_time.count_critical_latencies(several) == step_time.count_critical_latencies(alone) + 2
+        step_time.count_critical_latencies(several, several.pipeline.schedule)
+        == step_time.count_critical_latencies(alone, alone.pipeline.schedule) + 2
     )

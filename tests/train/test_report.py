@@ -61,6 +61,10 @@ LINKS = [link("forward", 1000), link("backward", 2000)]
 CONFIG = consistency.complete_config(Config())
 
 
+def describe(costs: StepCosts, links: list[dict[str, Any]], config: Config) -> str:
+    return describe_bottleneck(costs, links, config, suggest_flag(costs, links, config))
+
+
 def costs(**milliseconds: float) -> StepCosts:
     parts = {"step_ms": 100, "compute_ms": 1, "link_ms": 1, "latency_ms": 1, "codec_ms": 1}
     return StepCosts(**{**parts, "wait_ms": 0, **milliseconds})
@@ -68,7 +72,7 @@ def costs(**milliseconds: float) -> StepCosts:
 
 @pytest.mark.parametrize("part", ["compute", "link", "latency", "codec"])
 def test_the_sentence_names_the_largest_part_and_all_milliseconds(part: str) -> None:
-    sentence = describe_bottleneck(costs(**{f"{part}_ms": 77}), LINKS, CONFIG)
+    sentence = describe(costs(**{f"{part}_ms": 77}), LINKS, CONFIG)
     assert sentence.lower().removeprefix("the ").startswith(f"{part} bounds this run")
     assert "77 ms" in sentence
     assert "next try --" in sentence
@@ -182,7 +186,7 @@ def test_a_run_bound_by_compute_is_told_what_a_slower_link_would_show(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("os.cpu_count", lambda: 2)
-    sentence = describe_bottleneck(costs(compute_ms=50, link_ms=10), LINKS, CONFIG)
+    sentence = describe(costs(compute_ms=50, link_ms=10), LINKS, CONFIG)
     assert "next try --link.rate 20mbit, to see where the link begins to bound." in sentence
 
 
@@ -190,7 +194,7 @@ def test_a_run_bound_by_compute_is_told_what_a_slower_link_would_show(
     "spec", ["predicted(entropy:3,by=token)", "predicted(entropy:3,by=token,weighted)"]
 )
 def test_prediction_is_advised_against_only_where_it_can_be_switched_off(spec: str) -> None:
-    sentence = describe_bottleneck(costs(compute_ms=50), [{**LINKS[0], "codec": spec}], CONFIG)
+    sentence = describe(costs(compute_ms=50), [{**LINKS[0], "codec": spec}], CONFIG)
     assert ("by=off" in sentence) == ("weighted" not in spec)
 
 
@@ -241,7 +245,7 @@ def test_waiting_for_another_stage_is_not_the_time_of_the_link(
     rank = {"step_s": step_s, "compute_s": 12.0, "codec_s": 0.0, "wait_s": step_s - 12}
     found = compute_step_costs([rank, rank], 1, 1, bare, 0.0, sizes, sending_s)
     assert found.link_ms == pytest.approx(link_ms)
-    sentence = describe_bottleneck(found, LINKS, bare)
+    sentence = describe(found, LINKS, bare)
     assert sentence.startswith("Compute bounds") == (link_ms < 12_000)
     assert ("for the work of other stages" in sentence) == (link_ms < 12_000)
 
@@ -249,9 +253,7 @@ def test_waiting_for_another_stage_is_not_the_time_of_the_link(
 def test_a_run_without_links_is_bound_by_compute() -> None:
     bare = dataclasses.replace(CONFIG, link=LinkConfig(rate="none"))
     rank = {"step_s": 1.0, "compute_s": 0.5, "codec_s": 0.0, "wait_s": 0.9, "link_s": 0.0}
-    assert "Compute bounds" in describe_bottleneck(
-        compute_step_costs([rank], 10, 0, bare), [], bare
-    )
+    assert "Compute bounds" in describe(compute_step_costs([rank], 10, 0, bare), [], bare)
 
 
 PROGRESS = Progress(1, 3, 162, 648, 2.5, 12345.6, "tokens", 23_456_789, 75.2)

@@ -77,11 +77,15 @@ def min_step_seconds(
     return simulate(build_step_spec(config, compute, edges, network)).seconds
 
 
-def count_critical_latencies(config: Config) -> float:
-    """Return how many one-way latencies are on the critical path of a step."""
+def count_critical_latencies(config: Config, schedule: str, depth: int | None = None) -> float:
+    """Return how many one-way latencies are on the critical path of a step under ``schedule``.
+
+    ``depth`` is that of Ahead1F1B, if it has been chosen.
+    """
     idle = [StageTimes(0.0, 0.0)] * config.num_stages
     edges = [EdgeCost(_EMPTY, _EMPTY)] * (config.num_stages - 1)
     job = build_step_spec(config, idle, edges, _build_network(config, math.inf, 1.0))
+    job = dataclasses.replace(job, schedule=schedule, ahead=depth)
     if config.parallel.data > 1 and config.parallel.sync_every is None:
         job = dataclasses.replace(job, replicas=2, exchange=ExchangeCost(0.0))
     # a block sums twice in each pass, in one round between two ranks and in two between more

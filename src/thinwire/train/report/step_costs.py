@@ -64,13 +64,15 @@ def compute_step_costs(
     latency_s: float = 0.0,
     microbatches: Sequence[int] = (),
     sending_s: float = math.inf,
+    depth: int | None = None,
 ) -> StepCosts:
     """Compute the costs from each rank's ``step_s``, ``compute_s``, ``codec_s``, ``wait_s``,
     ``link_s`` and ``exchange_s``.
 
     The time of an emulated link is measured. That of a real link is estimated from the waits and
     the sizes of the ``microbatches``, and is at most the ``sending_s`` that all bytes of the run
-    need. Latency is the emulated one plus the ``latency_s`` one-way seconds.
+    need. Latency is the emulated one plus the ``latency_s`` one-way seconds. ``depth`` is the one
+    with which Ahead1F1B has ended.
     """
 
     def ms_per_step(name: str) -> list[float]:
@@ -79,7 +81,8 @@ def compute_step_costs(
     several = config.pipelines > 1
     latency_ms = 0.0
     if hops or several:
-        latency_ms = 1e3 * count_critical_latencies(config) * (get_latency(config.link) + latency_s)
+        latencies = count_critical_latencies(config, config.pipeline.schedule, depth)
+        latency_ms = 1e3 * latencies * (get_latency(config.link) + latency_s)
     link_ms = 0.0
     if get_rate(config.link) is not None:
         link_ms = max(ms_per_step("link_s"))
@@ -114,11 +117,12 @@ def estimate_link_wait(
     return max(0.0, min(unexplained, *(rank["wait_s"] for rank in per_rank)))
 
 
-def describe_bottleneck(costs: StepCosts, links: list[dict[str, Any]], config: Config) -> str:
-    """Return a sentence with the bottleneck, each cost per step, and the flag to try next."""
+def describe_bottleneck(
+    costs: StepCosts, links: list[dict[str, Any]], config: Config, flag: str
+) -> str:
+    """Return a sentence with the bottleneck, each cost per step, and the ``flag`` to try next."""
     by = costs.bottleneck
     name = by.capitalize() if by in ("compute", "latency") else f"The {by}"
-    flag = suggest_flag(costs, links, config)
     reason = ", to see where the link begins to bound" if flag.startswith("--link.rate") else ""
     averaging = ""
     if config.parallel.data > 1:
@@ -141,15 +145,15 @@ def describe_bottleneck(costs: StepCosts, links: list[dict[str, Any]], config: C
 
 
 def summarize_bottleneck(
-    costs: StepCosts, links: list[dict[str, Any]], steps: int, config: Config
+    costs: StepCosts, links: list[dict[str, Any]], steps: int, config: Config, flag: str
 ) -> str:
-    """Name the bottleneck and the option to try next, in words for a new user. ``steps`` is the
+    """Name the bottleneck and the ``flag`` to try next, in words for a new user. ``steps`` is the
     number of steps that ``links`` have counted."""
     rate = get_rate(config.link)
     by = costs.bottleneck
     if by != "compute" or rate is None or not links or config.parallel.tensor > 1:
         name = {"link": "The link", "codec": "Coding"}.get(by, by.capitalize())
-        return f"{name} bounds this run; next try {suggest_flag(costs, links, config)}"
+        return f"{name} bounds this run; next try {flag}"
     # The time per step of the busiest link if its values were uncompressed.
     plain_ms = 8e3 * max(int(link["uncompressed_bytes"]) for link in links) / steps / rate
     if plain_ms > 1.1 * costs.step_ms:  # less is within the noise of a step
@@ -172,7 +176,9 @@ def summarize_bottleneck(
     )
 
 
-def suggest_flag(costs: StepCosts, links: list[dict[str, Any]], config: Config) -> str:
+def suggest_flag(
+    costs: StepCosts, links: list[dict[str, Any]], config: Config, depth: int | None = None
+) -> str:
     """Return the command-line option whose change would reveal or gain the most."""
     by = costs.bottleneck
     if config.parallel.tensor > 1 and by != "compute":
@@ -181,9 +187,9 @@ def suggest_flag(costs: StepCosts, links: list[dict[str, Any]], config: Config) 
         return _suggest_link_flag(links, config)
     if by == "latency":
         ahead = "GPipe" if config.ranks == config.num_stages else "LoopedBFS"
-        pipeline = dataclasses.replace(config.pipeline, schedule=ahead, ahead=None)
-        fewest = count_critical_latencies(dataclasses.replace(config.draft(), pipeline=pipeline))
-        if config.pipeline.schedule != "V1F1B" and fewest < count_critical_latencies(config):
+        schedule = config.pipeline.schedule
+        fewest = count_critical_latencies(config, ahead)
+        if schedule != "V1F1B" and fewest < count_critical_latencies(config, schedule, depth):
             return f"--pipeline.schedule {ahead}"
         return f"--train.batch {2 * config.train.batch}"
     if by == "codec":

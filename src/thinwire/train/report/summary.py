@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 def build_summary(run: Run, journal: Journal, scores: dict[str, float]) -> dict[str, Any]:
     """Return the summary of a finished run (collective)."""
+    config = run.config
     data = run.data
     unit = run.task.unit
     per_rank = ranks.gather_json(journal.clock.seconds_by_activity())
@@ -31,21 +32,21 @@ def build_summary(run: Run, journal: Journal, scores: dict[str, float]) -> dict[
     links = sent.links
     hops = len({link["edge"] for link in links})
     timed = journal.clock.steps  # a run resumed on other processes is timed from there on
-    pipeline = dataclasses.replace(run.config.pipeline, ahead=journal.depth)
-    config = dataclasses.replace(run.config.draft(), pipeline=pipeline)
     latency_s = run.machines.latency or 0.0
     bandwidth = run.machines.bandwidth
     sending_s = 8 * sent.total["sent_bytes"] / bandwidth if bandwidth else math.inf
+    sizes = estimate_microbatch_sizes(run)
     costs = step_costs.compute_step_costs(
-        per_rank, timed, hops, config, latency_s, estimate_microbatch_sizes(run), sending_s
+        per_rank, timed, hops, config, latency_s, sizes, sending_s, journal.depth
     )
     train_s = per_rank[0]["step_s"]
     coded = links + sent.exchanges + sent.tensor_parallel
+    flag = step_costs.suggest_flag(costs, coded, config, journal.depth)
     replicas = _summarize_replicas(run, journal)
     best: dict[str, Any] = {}
     if journal.best.step:
         best = {"best_step": journal.best.step, "planned_steps": run.steps}
-        if not run.config.train.keeps_best:  # ``best_step`` always names the run's model.
+        if not config.train.keeps_best:  # ``best_step`` always names the run's model.
             lowest = {"step": journal.best.step, "samples": len(run.samples.validation)}
             best |= {"best_step": journal.step, "lowest_validation": lowest}
     return {
@@ -73,9 +74,9 @@ def build_summary(run: Run, journal: Journal, scores: dict[str, float]) -> dict[
         "bound": {
             **dataclasses.asdict(costs),
             "by": costs.bottleneck,
-            "next": step_costs.suggest_flag(costs, coded, config),
-            "sentence": step_costs.describe_bottleneck(costs, coded, config),
-            "brief": step_costs.summarize_bottleneck(costs, coded, run.steps, config),
+            "next": flag,
+            "sentence": step_costs.describe_bottleneck(costs, coded, config, flag),
+            "brief": step_costs.summarize_bottleneck(costs, coded, run.steps, config, flag),
         },
         "memory": held,
         "busy": [min(1.0, rank["compute_s"] / rank["step_s"]) for rank in per_rank],
@@ -93,7 +94,7 @@ def build_summary(run: Run, journal: Journal, scores: dict[str, float]) -> dict[
         "seed": config.train.seed,
         "threads": torch.get_num_threads(),
         "versions": software_versions(),
-        "config": dataclasses.asdict(run.config),
+        "config": dataclasses.asdict(config),
     }
 
 
