@@ -110,10 +110,9 @@ def make_stored_split(
     if not windows:
         if config.processes // config.parallel.data > 2:
             return None
-        model = dataclasses.replace(config.model, context=builder.context)  # longer texts end there
-        config = dataclasses.replace(config.draft(), model=model)
         packed = builder.packed and switches(config.data.rules).packs_stored_chats
-        builder = dataclasses.replace(builder, config=config, packed=packed)
+        # A long text is only found during training, when it is too late to refuse it.
+        builder = dataclasses.replace(builder, packed=packed, may_truncate=True)
     return StoredSplit(records, builder, windows)
 
 

@@ -63,6 +63,7 @@ class SplitBuilder:
         keeps_all: Whether every record stays a sample.
         pad_id: The padding token of a decoder that classifies by the last other token. Texts end
             there, so that every stage knows that position.
+        may_truncate: Whether long texts are truncated without being counted or refused.
     """
 
     config: Config
@@ -77,6 +78,7 @@ class SplitBuilder:
     unlearned: int = 0
     keeps_all: bool = False
     pad_id: int | None = None
+    may_truncate: bool = False
 
     def build_split(self, records: Sequence[Record]) -> TextSplit:
         """Tokenize records as one split.
@@ -86,17 +88,22 @@ class SplitBuilder:
         """
         if KINDS[self.config.model.kind] == TOKEN_CLASSIFIER:
             tokens, sizes = tokenize_tagged(self.tokenizer, records, self.classes, self.context)
-            self.num_truncated += count_truncated(self.config, records, sizes, self.context)
+            self._record_truncated(records, sizes)
             return TextSplit(tokens, places=compress_locations(records))
         if not self.classes:
             tokens = self.tokenizer.encode_for_lm(records, self.config.data.loss)
             return self._fit_to_context(records, tokens)
         tokens, sizes = self.tokenizer.encode_for_classifier(records, self.context)
-        self.num_truncated += count_truncated(self.config, records, sizes, self.context)
+        self._record_truncated(records, sizes)
         if self.pad_id is not None:
             tokens = _strip_padding(tokens, self.pad_id)
         labels = torch.tensor(list(map(self.class_index, records)))
         return TextSplit(tokens, labels, compress_locations(records))
+
+    def _record_truncated(self, records: Sequence[Record], sizes: Sequence[int]) -> None:
+        """Count or refuse the texts that are too long, unless ``may_truncate`` is set."""
+        if not self.may_truncate:
+            self.num_truncated += count_truncated(self.config, records, sizes, self.context)
 
     def list_notes(self) -> list[str]:
         """Return a note on the texts that were split or left out, if there are any."""
@@ -127,7 +134,7 @@ class SplitBuilder:
             self.num_chunked += int((sizes > context + 1).sum())
             return TextSplit(tokens, places=compress_locations(records))
         if policy is None:
-            self.num_truncated += count_truncated(self.config, records, sizes.tolist(), context)
+            self._record_truncated(records, sizes.tolist())
             if not switches(self.config.data.rules).cuts_to_context:
                 # The samples of these runs keep one more token, as a target.
                 return TextSplit(tokens, places=compress_locations(records))
