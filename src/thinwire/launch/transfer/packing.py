@@ -7,7 +7,6 @@ in bfloat16 if it is held so. The receiver reads these like any checkpoint.
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import hashlib
 import json
 import math
@@ -163,9 +162,7 @@ def read_tensors_by_file(
             yield file, {name: x.bfloat16() if form else x}
             continue
         if stored is None:
-            local = dataclasses.replace(config.model, path=folder)
-            model = build_meta_model(dataclasses.replace(config.draft(), model=local))
-            stored = StoredWeights(model, files)
+            stored = StoredWeights(build_meta_model(config, source=folder), files)
         ((_, x),) = stored.read([name])
         if is_transposed:
             x = x.mT

@@ -92,7 +92,7 @@ def build_data_preview(config: Config) -> dict[str, Any]:
         weights = config.data.weights
         for source, weight in weights.items():
             data = dataclasses.replace(config.data, path=source, mix=())
-            described = build_data_preview(dataclasses.replace(config.draft(), data=data))
+            described = build_data_preview(dataclasses.replace(config, data=data))
             data_sets.append(described | {"share": weight / sum(weights.values())})
         return data_sets[0] | {"mix": data_sets}
     is_vision = KINDS[config.model.kind] in (VISION, IMAGE_CLASSIFIER)
