@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import warnings
 from collections.abc import Sequence
 from typing import Any
@@ -18,7 +17,7 @@ from thinwire.models.files import Files, open_tensors
 from thinwire.models.stored_weights import plain_name
 from thinwire.tasks.pretrained.exports import provenance
 from thinwire.tasks.pretrained.exports.trained import ADAPTER_FILE, PEFT_PREFIX, ROWS_SUFFIX
-from thinwire.tasks.pretrained.model import Pretrained
+from thinwire.tasks.pretrained.model import Pretrained, build_unsplit_model
 from thinwire.utils.console.words import one_line
 
 
@@ -31,8 +30,7 @@ def load_adapter_weights(config: Config, classes: Sequence[str]) -> dict[str, Te
     source = config.lora.adapter
     assert source is not None
     provenance.check_adapter(source, config.model.source)
-    pipeline = dataclasses.replace(config.pipeline, stages=1, cuts=None)
-    model = Pretrained(dataclasses.replace(config.draft(), pipeline=pipeline), 1, classes)
+    model = build_unsplit_model(config, config.lora, classes)
     try:
         stored = _read_adapter_file(source)
         changes = _pop_token_deltas(model, stored, source)

@@ -20,7 +20,8 @@ from thinwire.tasks.base import GenerationSetup, Reply
 from thinwire.tasks.pretrained.chats import chat_setup
 from thinwire.tasks.pretrained.chats.rendering import TemplateError
 from thinwire.tasks.pretrained.chats.replies import ReplyParser
-from thinwire.tasks.pretrained.exports.exporting import config_source, rebuild_model
+from thinwire.tasks.pretrained.exports.exporting import config_source, wrap_folder_errors
+from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils.console.words import one_line
 
@@ -44,7 +45,8 @@ class PretrainedGeneration(GenerationSetup):
         self._folder = folder
         self._tokenizer = Tokenizer.of_run(config, folder)
         self._hf_tokenizer = self._tokenizer.hf
-        model = rebuild_model(config, folder, config.num_stages)
+        with wrap_folder_errors(folder):
+            model = Pretrained(config, 1, (), source)
         self.model, self.eos_token, self.max_length = model, self._tokenizer.eos_id, limit
         self._hf_model: Any = model.base
         settings = _load_generation_config(source, self._hf_model.config)

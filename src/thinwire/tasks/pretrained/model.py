@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import dataclasses
 import functools
 import inspect
 import itertools
@@ -22,6 +23,7 @@ from thinwire.config.config import (
     QUANTIZED,
     Config,
     ConfigError,
+    LoraConfig,
 )
 from thinwire.config.stored_settings import is_kept
 from thinwire.data.rules import switches
@@ -661,3 +663,12 @@ class Pretrained(Model):
 
     def tied_parameters(self, stages: Sequence[Any]) -> dict[str, nn.Parameter]:
         return {name: p for stage in stages for name, p in stage.tied.items()}
+
+
+def build_unsplit_model(
+    config: Config, lora: LoraConfig, classes: Sequence[str] = (), source: str | None = None
+) -> Pretrained:
+    """Return the model of a run in one stage, with the adapters of ``lora`` and without weights."""
+    pipeline = dataclasses.replace(config.pipeline, stages=1, cuts=None)
+    unsplit = dataclasses.replace(config.draft(), pipeline=pipeline, lora=lora)
+    return Pretrained(unsplit, 1, classes, source)

@@ -7,7 +7,7 @@ import dataclasses
 import importlib.util
 import itertools
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -43,6 +43,7 @@ from thinwire.tasks.pretrained.gguf.server_defaults import pin_templates
 from thinwire.tasks.pretrained.model import (
     Pretrained,
     build_meta_model,
+    build_unsplit_model,
     dropout_rates,
     load_hf_config,
     wrap_model_errors,
@@ -328,7 +329,7 @@ def save_base_rows(config: Config, folder: Path) -> None:
     if (folder / BASE_ROWS).exists() or not Path(source).is_dir() or Files(source).partial:
         return
     with torch.random.fork_rng(devices=[]):  # Training has been seeded.
-        model = rebuild_model(_drop_quantization(config.draft()), folder, 1)
+        model = _rebuild_for_export(config, {}, folder)
         rows = TrainedModel(model, {}).read_base_rows()
     temporary = folder / f".{BASE_ROWS}"
     temporary.write_bytes(save(rows))
@@ -369,7 +370,8 @@ def _rebuild_for_export(config: Config, weights: Mapping[str, Tensor], folder: P
     """Return the run's model in one stage, with the layers that ``weights`` has trained whole."""
     saved = ",".join([config.lora.modules_to_save or "", *_modules_to_save_names(weights)])
     lora = dataclasses.replace(config.lora, modules_to_save=saved)
-    return rebuild_model(dataclasses.replace(config.draft(), lora=lora), folder, 1)
+    with wrap_folder_errors(folder):
+        return build_unsplit_model(config, lora, source=config_source(config, folder))
 
 
 def _print_note(message: str) -> None:
@@ -398,12 +400,10 @@ def config_source(config: Config, folder: Path) -> str:
     return str(saved) if saved.is_dir() else config.model.source
 
 
-def rebuild_model(config: Config, folder: Path, stages: int) -> Pretrained:
-    """Return the model of the run in ``folder`` in ``stages`` stages, without its weights."""
-    cuts = config.pipeline.cuts if stages == config.num_stages else None
-    pipeline = dataclasses.replace(config.pipeline, stages=stages, cuts=cuts)
+@contextlib.contextmanager
+def wrap_folder_errors(folder: Path) -> Iterator[None]:
+    """Turn an OSError into a ConfigError that names the run's ``folder``."""
     try:
-        recut = dataclasses.replace(config.draft(), pipeline=pipeline)
-        return Pretrained(recut, 1, (), config_source(config, folder))
+        yield
     except OSError as error:
         raise ConfigError(f"{folder}: {one_line(error)}") from None
