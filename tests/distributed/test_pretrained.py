@@ -11,11 +11,11 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from tests.command_lines import parse_generate_args
 from tests.distributed.pool import Pool
 from tests.distributed.runs import TINY, Ending, assert_equal_runs, place_of, run, text_in
 from tests.models import saved
 from thinwire.cli.export import parse_export_args
-from thinwire.cli.generate import parse_generate_args
 from thinwire.cli.train import parse_train_args, read_arguments
 from thinwire.config.config import ConfigError
 from thinwire.planning.resolve import consistency

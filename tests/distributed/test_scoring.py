@@ -13,10 +13,10 @@ from rich.console import Console
 from safetensors.torch import load_file, save_file
 from torch import nn
 
+from tests.command_lines import parse_eval_args
 from tests.distributed.pool import Pool
 from tests.distributed.runs import TINY, run, text_in
 from tests.images import idx_in
-from thinwire.cli.eval import parse_eval_args
 from thinwire.cli.recalibrate import parse_recalibrate_args
 from thinwire.config.config import ConfigError, PlanConfig
 from thinwire.config.requests import EvalRequest

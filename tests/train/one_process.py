@@ -7,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 import torch
 from rich.console import Console
 
+from tests.command_lines import parse_eval_args
 from tests.distributed import runs
-from thinwire.cli.eval import parse_eval_args
 from thinwire.pipeline.single_process import process_group
 from thinwire.planning.resolve import consistency
 from thinwire.tasks.registry import task_of

@@ -6,10 +6,10 @@ import math
 import pytest
 import torch
 
+from tests.command_lines import parse_generate_args
 from tests.models import saved
 from tests.train.one_process import IN_MEMORY, ONLY_RANK, RAW, evaluate, summary_of, train
 from tests.train.pretrained.test_generation_settings import model_in
-from thinwire.cli.generate import parse_generate_args
 from thinwire.config.config import ConfigError
 from thinwire.pipeline.single_process import process_group
 from thinwire.planning.resolve import consistency

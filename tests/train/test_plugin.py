@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 import torch
 
+from tests.command_lines import parse_eval_args
 from tests.distributed.runs import TEXT, TINY
 from tests.forks import as_ranks, command
 from tests.test_plugins import SIGN, written
 from tests.train.test_launch import run, summary_of
 from thinwire.cli import main
-from thinwire.cli.eval import parse_eval_args
 from thinwire.cli.recalibrate import parse_recalibrate_args
 from thinwire.cli.train import parse_train_args, read_arguments
 from thinwire.config import by_name, plugins, spelling

@@ -5,9 +5,9 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import nn
 
+from tests.command_lines import parse_eval_args
 from tests.images import idx_in
 from tests.train.one_process import IN_MEMORY, evaluate, summary_of, train
-from thinwire.cli.eval import parse_eval_args
 from thinwire.cli.recalibrate import parse_recalibrate_args
 from thinwire.config.config import ConfigError
 from thinwire.planning.resolve import consistency

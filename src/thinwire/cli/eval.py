@@ -49,12 +49,6 @@ def run(arguments: Sequence[str]) -> int:
         )
 
 
-def parse_eval_args(arguments: Sequence[str]) -> tuple[Config, Path, EvalRequest]:
-    """Parse the arguments of ``thinwire eval``: settings, the run's folder, and the request."""
-    values, folder, request = _build_request(_parse_options(arguments))
-    return resumed_settings.evaluated(folder, values), folder, request
-
-
 def _parse_options(arguments: Sequence[str]) -> dict[str, Any]:
     summary = "Score a trained run on its held-out data or on another file, and beside its base."
     parser = build_run_parser("eval", summary, _EXAMPLES)

@@ -36,12 +36,6 @@ def run(arguments: Sequence[str]) -> int:
         return launch_generation(_parse_options(arguments), _DEFAULTS, words)
 
 
-def parse_generate_args(arguments: Sequence[str]) -> tuple[Config, Path, GenerateRequest]:
-    """Parse the arguments into the settings, the run's folder, and the request."""
-    values, folder, request = _build_request(_parse_options(arguments), _DEFAULTS)
-    return _load_config(folder, values, request), folder, request
-
-
 def _parse_options(arguments: Sequence[str]) -> dict[str, Any]:
     parser = build_parser("generate", _DESCRIPTION, _EXAMPLES, _DEFAULTS)
     parser.add_argument("prompt", metavar="PROMPT", help="the text to continue")

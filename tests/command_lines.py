@@ -1,0 +1,18 @@
+"""Parse the commands that use a stored run, without launching them."""
+
+from thinwire.cli import eval as eval_command
+from thinwire.cli import generate
+from thinwire.config import resumed_settings
+
+
+def parse_eval_args(arguments):
+    """Return the settings, the run's folder and the request of ``thinwire eval``."""
+    values, folder, request = eval_command._build_request(eval_command._parse_options(arguments))
+    return resumed_settings.evaluated(folder, values), folder, request
+
+
+def parse_generate_args(arguments):
+    """Return the settings, the run's folder and the request of ``thinwire generate``."""
+    options = generate._parse_options(arguments)
+    values, folder, request = generate._build_request(options, generate._DEFAULTS)
+    return generate._load_config(folder, values, request), folder, request
