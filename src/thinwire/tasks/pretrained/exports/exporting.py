@@ -15,7 +15,7 @@ import torch
 from safetensors.torch import load, save, save_file
 from torch import Tensor
 
-from thinwire.config.config import CAUSAL, KINDS, QUANTIZED, SEQ2SEQ, Config, ConfigError
+from thinwire.config.config import CAUSAL, KINDS, SEQ2SEQ, Config, ConfigError
 from thinwire.config.requests import Reason
 from thinwire.config.spelling import BACKUP, BASE_ROWS
 from thinwire.config.stored_settings import KEPT
@@ -72,7 +72,6 @@ def export_run(
     """
     if form == "adapter" and config.lora.rank is None:
         raise ConfigError(f"{folder} has trained all weights, no adapter; use --to hf")
-    config = _drop_quantization(config)
     out.mkdir(parents=True, exist_ok=True)
     if config.lora.rank is not None:  # A run that goes on may delete its checkpoint during a merge.
         weights = dict(weights)
@@ -159,7 +158,6 @@ def export_gguf(
     """
     from thinwire.tasks.pretrained.gguf.folder import write_gguf_folder
 
-    config = _drop_quantization(config)
     source = _export_config_source(config, folder)
     if config.lora.rank is not None:  # A run that goes on may delete its checkpoint during a merge.
         weights = dict(weights)
@@ -194,13 +192,6 @@ def convert_to_gguf(config: Config, folder: Path, merged: Path, out: Path, dtype
     base_files.copy_licences(str(merged), out)
     for note in notes:
         _print_note(note)
-
-
-def _drop_quantization(config: Config) -> Config:
-    """Return the settings with which adapters are merged into the weights of the source."""
-    if config.model.dtype not in QUANTIZED:
-        return config
-    return dataclasses.replace(config, model=dataclasses.replace(config.model, dtype="float32"))
 
 
 def _write_model(
@@ -367,7 +358,10 @@ def _modules_to_save_names(weights: Mapping[str, Tensor]) -> list[str]:
 
 
 def _rebuild_for_export(config: Config, weights: Mapping[str, Tensor], folder: Path) -> Pretrained:
-    """Return the run's model in one stage, with the layers that ``weights`` has trained whole."""
+    """Return the run's model in one stage, with the layers that ``weights`` has trained whole.
+
+    Its stage is never loaded, so a quantized run is merged into the weights of the base's files.
+    """
     saved = ",".join([config.lora.modules_to_save or "", *_modules_to_save_names(weights)])
     lora = dataclasses.replace(config.lora, modules_to_save=saved)
     with wrap_folder_errors(folder):
