@@ -47,9 +47,9 @@ def test_the_best_level_is_in_use_in_a_new_process() -> None:
 def test_every_level_can_be_set() -> None:
     before = library.level()
     for level in library.levels():
-        library.set_level(level)
+        library._loader.set_level(level)
         assert library.level() == level
-    library.set_level(before)
+    library._loader.set_level(before)
 
 
 @needs_library
@@ -57,7 +57,7 @@ def test_every_level_can_be_set() -> None:
 def test_an_unknown_level_is_refused_with_the_known_ones(level: str) -> None:
     before = library.level()
     with pytest.raises(ValueError, match=r"there is: .*baseline"):
-        library.set_level(level)
+        library._loader.set_level(level)
     assert library.level() == before
 
 

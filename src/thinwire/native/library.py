@@ -186,5 +186,4 @@ why_missing = _loader.why_missing
 levels = _loader.levels
 level = _loader.level
 instead = _loader.instead
-set_level = _loader.set_level
 forced = _loader.forced
