@@ -8,7 +8,7 @@ from thinwire.config import resumed_settings
 def parse_eval_args(arguments):
     """Return the settings, the run's folder and the request of ``thinwire eval``."""
     values, folder, request = eval_command._build_request(eval_command._parse_options(arguments))
-    return resumed_settings.evaluated(folder, values), folder, request
+    return resumed_settings.load_to_evaluate(folder, values), folder, request
 
 
 def parse_generate_args(arguments):

@@ -93,7 +93,7 @@ def ollama(tmp_path_factory):
 
 def check_prompts(ollama: Ollama, run: Path, system: str) -> None:
     ollama.run("ollama", "create", "tuned", "-f", export(run, "gguf") / "Modelfile")
-    tokenizer = Tokenizer.of_run(resumed_settings.evaluated(run, {}), run)
+    tokenizer = Tokenizer.of_run(resumed_settings.load_to_evaluate(run, {}), run)
     opening = [{"role": "system", "content": system}] if system else []
     other = [{"role": "system", "content": "Be brief."}]
     roles = ("user", "assistant", "user")

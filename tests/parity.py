@@ -22,7 +22,7 @@ import thinwire as tw
 from tests.distributed import runs
 from tests.models import saved
 from tests.train.pretrained import test_prefixes
-from thinwire.config.resumed_settings import evaluated
+from thinwire.config.resumed_settings import load_to_evaluate
 from thinwire.pipeline.single_process import process_group
 from thinwire.train.jobs.export import export_run
 
@@ -135,7 +135,7 @@ def train_on_chats(base, run, stages, *options):
 
 
 def exported(run, form):
-    assert export_run(evaluated(run, {}), run, form, run.parent / form) == 0
+    assert export_run(load_to_evaluate(run, {}), run, form, run.parent / form) == 0
     return run.parent / form
 
 

@@ -19,7 +19,7 @@ from tests.distributed.pool import Pool
 from tests.distributed.runs import TEXT, TINY, Outcome, records, results, run, text_in
 from tests.distributed.setup import Case, batch, build
 from thinwire.cli.train import parse_train_args
-from thinwire.config.resumed_settings import evaluated
+from thinwire.config.resumed_settings import load_to_evaluate
 from thinwire.planning.simulation.costs import MessageCost, Route, StageTimes
 from thinwire.planning.simulation.widths import OFF_PAIR, CodecChooser, nominal_bits
 from thinwire.train import loop
@@ -239,5 +239,5 @@ def test_a_run_whose_link_was_left_to_torch_goes_on_and_is_evaluated(
     assert config.plan.auto == "forward backward"
     assert config.plan.edges is None
     assert config.plan.forward != "off"
-    assert evaluated(Path(folder), {}).plan.forward == "off"
+    assert load_to_evaluate(Path(folder), {}).plan.forward == "off"
     assert build_run_document(Path(folder))["plan"] == {"forward": "off", "backward": "off"}

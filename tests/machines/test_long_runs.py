@@ -170,4 +170,4 @@ def test_a_run_goes_on_when_another_program_takes_memory(tmp_path, nodes):
 
 def test_a_run_without_checkpoints_by_time_resumes_without_them(tmp_path):
     write_config(tmp_path, by_name.build({"checkpoint.minutes": None}))
-    assert resumed_settings.resumed(tmp_path, {}, None).checkpoint.minutes is None
+    assert resumed_settings.load_to_resume(tmp_path, {}, None).checkpoint.minutes is None

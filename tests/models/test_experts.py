@@ -10,7 +10,7 @@ import thinwire as tw
 from tests.distributed import runs
 from tests.models import saved
 from thinwire.cli.train import read_arguments
-from thinwire.config.resumed_settings import evaluated
+from thinwire.config.resumed_settings import load_to_evaluate
 from thinwire.models.experts import QuantizedExperts
 from thinwire.models.quantized import QuantizedLinear, count_parameters
 from thinwire.models.stored_weights import plain_name
@@ -169,7 +169,7 @@ def trained(base, *options):
     with process_group():
         words += ["--pipeline.microbatches=1", *options]
         assert runs.run(0, 1, words, str(run)).how == "complete"
-    assert export_run(evaluated(run, {}), run, "adapter", out) == 0
+    assert export_run(load_to_evaluate(run, {}), run, "adapter", out) == 0
     losses = [[r["loss"], r["aux_loss"]] for r in read_metrics(run) if "loss" in r]
     return losses, load_file(out / "adapter_model.safetensors")
 

@@ -39,7 +39,7 @@ def run(arguments: Sequence[str]) -> int:
         values, folder, request = _build_request(options)
         nodes = several_machines.count_nodes(folder, network)
         if nodes == 1:
-            config = resumed_settings.evaluated(folder, values)
+            config = resumed_settings.load_to_evaluate(folder, values)
             return launcher.launch(config, folder, request, words)
         # This machine does that before the others join, since it decides which files they get.
         request = dataclasses.replace(request, finds_own_data=False)
@@ -98,7 +98,7 @@ def _build_request(options: dict[str, Any]) -> tuple[dict[str, Any], Path, EvalR
         prompts = _PROMPT_COUNT
     folder = Path(options["run"])
     values = extract_settings(options)
-    config = resumed_settings.evaluated(folder, values)
+    config = resumed_settings.load_to_evaluate(folder, values)
     # Without links, no codec changes anything.
     has_links = config.pipeline.stages != 1 or bool(config.plan.merge)
     request = EvalRequest(
@@ -159,7 +159,7 @@ def _load_joined_config(folder: Path, request: EvalRequest, values: dict[str, An
             "file that the others may see"
         )
     values = values | {"data.own": False}
-    config = resumed_settings.evaluated(folder, values, generates=bool(request.generate))
+    config = resumed_settings.load_to_evaluate(folder, values, generates=bool(request.generate))
     if 1 < trained.num_stages != config.num_stages:
         notify(
             f"note: the model has {config.num_stages} stages here and had {trained.num_stages} in "

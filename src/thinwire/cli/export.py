@@ -70,5 +70,5 @@ def parse_export_args(
     folder = Path(options.run)
     out = require_new_path(options.out, folder / f"export-{options.to}")
     overrides = {} if options.model is None else {"model.path": options.model}
-    config = resumed_settings.evaluated(folder, overrides | {"push": options.push})
+    config = resumed_settings.load_to_evaluate(folder, overrides | {"push": options.push})
     return config, folder, options.to, out, options.dtype, options.step

@@ -132,7 +132,7 @@ def _default_send_option(values: Mapping[str, Any]) -> str:
 
 
 def _resume_run(folder: Path, values: dict[str, Any], options: dict[str, str]) -> int:
-    resumed_settings.evaluated(folder, {})  # which refuses what is no run folder
+    resumed_settings.load_to_evaluate(folder, {})  # which refuses what is no run folder
     stored = spelling.read_toml(folder / spelling.CONFIG_FILE)
     settings = stored | values
     outcome.expect(bool(settings.get("json")))
@@ -159,7 +159,7 @@ def _resume_alone(
     """Resume a run on this machine, where one that had others is arranged again."""
     measures = start_join.choose_rearranging(stored, values, options).measures
     changes = {name: x for name, x in values.items() if not (measures and name in FOR_NEXT)}
-    config = resumed_settings.resumed(folder, changes, None)
+    config = resumed_settings.load_to_resume(folder, changes, None)
     if finish_export(config, folder, "finetune"):
         return 0
     request = None

@@ -85,7 +85,7 @@ def _build_request(
 
 
 def _load_config(folder: Path, values: dict[str, Any], request: GenerateRequest) -> Config:
-    config = resumed_settings.continued(folder, values)
+    config = resumed_settings.load_to_generate(folder, values)
     if request.base and config.lora.rank is None:
         raise ConfigError(f"--base is for adapters, but {folder} has trained all weights")
     if request.converses and KINDS[config.model.kind] != CAUSAL:

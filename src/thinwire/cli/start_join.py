@@ -449,7 +449,7 @@ def _load_resume_config(values: dict[str, Any], saved: dict[str, Any], resume: P
     if values.setdefault("parallel.elastic", _was_elastic(stored)) and stored.machines:
         replicas = (saved | values)["parallel.data"]  # of whose slots some may stay free
         values["machines"] = replicas * max(1, stored.machines // stored.parallel.data)
-    return resumed_settings.resumed(resume, values, None)
+    return resumed_settings.load_to_resume(resume, values, None)
 
 
 def _was_elastic(stored: Config) -> bool:

@@ -52,7 +52,7 @@ def get_setting_help(name: str) -> str:
 def load_run_config(options: dict[str, Any]) -> tuple[Config, Path]:
     """Return the settings with which a run is evaluated, and its folder; changes ``options``."""
     folder = Path(options.pop("run"))
-    return resumed_settings.evaluated(folder, extract_settings(options)), folder
+    return resumed_settings.load_to_evaluate(folder, extract_settings(options)), folder
 
 
 def extract_settings(options: dict[str, Any]) -> dict[str, Any]:

@@ -83,4 +83,4 @@ def parse_train_args(arguments: Sequence[str]) -> tuple[Config, Path | None]:
         raise ConfigError(f"--resume {resume} has its own settings; leave {path} out")
     world_size = os.environ.get("WORLD_SIZE") if launcher.is_torchrun() else None
     processes = None if world_size is None else int(world_size)
-    return resumed_settings.resumed(Path(resume), values, processes), Path(resume)
+    return resumed_settings.load_to_resume(Path(resume), values, processes), Path(resume)

@@ -42,7 +42,7 @@ _SIDE_BY_SIDE = {"parallel.data", "parallel.tensor"}
 _OF_DATA = ("train.samples", "train.quick", "data.rules", "data.mix")  # do not hold for others
 
 
-def resumed(folder: Path, given: dict[str, Any], world_size: int | None) -> Config:
+def load_to_resume(folder: Path, given: dict[str, Any], world_size: int | None) -> Config:
     """The settings of the run in ``folder`` with ``given`` ones, under their dotted names, instead.
 
     ``world_size`` is what torchrun set, None outside it. Raises ConfigError where a given one
@@ -79,7 +79,7 @@ def resumed(folder: Path, given: dict[str, Any], world_size: int | None) -> Conf
     return by_name.build(values | given)
 
 
-def evaluated(folder: Path, given: dict[str, Any], generates: bool = False) -> Config:
+def load_to_evaluate(folder: Path, given: dict[str, Any], generates: bool = False) -> Config:
     """The settings with which the run in ``folder`` is evaluated: all its stages in one process,
     unless more are asked for. Plugins that are given go beside those of the run that are still
     there, or instead of one of the same file name. Raises ConfigError where it is no run's folder.
@@ -136,7 +136,7 @@ def _lay_out_evaluation(
     return layout
 
 
-def continued(folder: Path, given: dict[str, Any]) -> Config:
+def load_to_generate(folder: Path, given: dict[str, Any]) -> Config:
     """Return the settings for generating text with the run in ``folder``. Raises ConfigError.
 
     There is one replica with one stage in each process. By default, it has as many stages as in

@@ -256,7 +256,7 @@ def test_a_run_keeps_its_template_without_the_file(tmp_path: Path) -> None:
     metrics.write_config(tmp_path, chat_template.inline_template(config))
     file.unlink()
     assert (
-        Tokenizer.from_config(resumed_settings.resumed(tmp_path, {}, None)).hf.chat_template
+        Tokenizer.from_config(resumed_settings.load_to_resume(tmp_path, {}, None)).hf.chat_template
         == LINES
     )
 

@@ -95,7 +95,7 @@ def test_a_line_says_before_training_that_an_option_rules_gguf_out(tmp_path):
 
 
 def test_a_line_says_before_training_whether_the_converter_is_there(run):
-    config = resumed_settings.evaluated(run, {})
+    config = resumed_settings.load_to_evaluate(run, {})
     assert exporting.describe_gguf_export(config).endswith("which is not on PATH")
     install(run)
     assert "will call" in exporting.describe_gguf_export(config)

@@ -205,7 +205,9 @@ def test_stored_settings_keep_the_kind_of_micro_batches(given, tokens, tmp_path)
 def test_a_resumed_run_can_change_the_kind_of_micro_batches(stored, given, tokens, tmp_path):
     config = by_name.build(TEXTS | stored | {"nproc": 1})
     (tmp_path / "config.toml").write_text(spelling.to_toml(config))
-    assert resumed_settings.resumed(tmp_path, given, None).pipeline.microbatch_tokens == tokens
+    assert (
+        resumed_settings.load_to_resume(tmp_path, given, None).pipeline.microbatch_tokens == tokens
+    )
 
 
 def test_the_number_and_the_size_of_micro_batches_exclude_each_other():

@@ -66,7 +66,7 @@ def test_a_run_and_its_adapter_outlast_a_new_commit(hub, tmp_path, monkeypatch):
     hub.main = "d" * 40
     hub.paths.clear()
     assert load_settings(None, {"lora.adapter": "run/adapter"})["model.commit"] == FIRST
-    assert resumed_settings.continued(Path("run"), {}).model.source == f"{MODEL}@{FIRST}"
+    assert resumed_settings.load_to_generate(Path("run"), {}).model.source == f"{MODEL}@{FIRST}"
     typed = [f"--model.path={MODEL}", "--model.revision=v1"]
     forks.done("finetune", "--resume=run", "--steps=2", *typed, cwd=tmp_path)
     forks.done("export", "run", cwd=tmp_path)

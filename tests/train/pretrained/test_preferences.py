@@ -13,7 +13,7 @@ import torch
 import thinwire as tw
 from tests.distributed import runs
 from tests.models import saved
-from thinwire.config.resumed_settings import evaluated
+from thinwire.config.resumed_settings import load_to_evaluate
 from thinwire.pipeline.single_process import process_group
 from thinwire.planning.resolve.budgets import default_schemes
 from thinwire.tasks.batches import IGNORED
@@ -125,7 +125,8 @@ def test_a_continued_adapter_resumes_to_the_bit_without_its_files(layout, tmp_pa
     train_in_process(supervised, tmp_path / "first")
     adapter = tmp_path / "adapter"
     assert (
-        export_run(evaluated(tmp_path / "first", {}), tmp_path / "first", "adapter", adapter) == 0
+        export_run(load_to_evaluate(tmp_path / "first", {}), tmp_path / "first", "adapter", adapter)
+        == 0
     )
     options += [f"--lora.adapter={adapter}", "--train.epochs=2", "--checkpoint.every=3", *layout]
 

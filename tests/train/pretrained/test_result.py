@@ -176,7 +176,7 @@ def test_a_run_of_an_earlier_release_takes_its_adapter_along(is_exported, run):
         shutil.rmtree(run / "adapter")
         settings = run / spelling.CONFIG_FILE
         settings.write_text('export_to = "run/adapter"\n' + settings.read_text())
-    assert resumed_settings.resumed(run, {}, None).export_to == str(run / "adapter")
+    assert resumed_settings.load_to_resume(run, {}, None).export_to == str(run / "adapter")
 
 
 @pytest.mark.parametrize("is_complete", [True, False])

@@ -284,7 +284,7 @@ def test_a_run_keeps_how_it_was_asked(tmp_path: Path) -> None:
     options += ["--train.steps=1", "--train.batch=2", *one_process.IN_MEMORY, *one_process.RAW]
     one_process.train(run, options)
 
-    stored = resumed_settings.resumed(run, {}, None)
+    stored = resumed_settings.load_to_resume(run, {}, None)
     setup = load_chat_setup(stored, run)
     kept = transformers.AutoTokenizer.from_pretrained(run / "model")
     arguments = {"enable_thinking": True, "reasoning_effort": "low"}

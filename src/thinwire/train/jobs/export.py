@@ -188,7 +188,9 @@ def _write_final_export(
     form = "adapter" if config.lora.rank else full_form
     out = Path(str(config.export_to))
     recover_replacement(out)
-    local_config = resumed_settings.evaluated(folder, {"push": config.push, "json": config.json})
+    local_config = resumed_settings.load_to_evaluate(
+        folder, {"push": config.push, "json": config.json}
+    )
     if os.path.lexists(out) and not _is_export_of_run(out, folder):  # It was made during the run.
         raise ConfigError(f"--export-to {out} is taken; move that folder away")
     try:

@@ -81,7 +81,7 @@ def _load_source_model(
                 "with --data.path"
             )
         return {**overrides, "model.path": source}, {}
-    run = resumed_settings.evaluated(folder, {})
+    run = resumed_settings.load_to_evaluate(folder, {})
     if KINDS[run.model.kind] == LANGUAGE:
         raise ConfigError(f"for the built-in GPT, shrink the output of thinwire export {folder}")
     values = {}
