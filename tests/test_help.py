@@ -14,8 +14,9 @@ from tests.models import saved
 from thinwire import cli
 from thinwire.cli.arguments import parse_settings
 from thinwire.cli.settings_help import FINETUNE_HELP, START_HELP
-from thinwire.cli.start_join import _add_multinode_defaults
 from thinwire.config import by_name, foreign, spelling
+from thinwire.config.choices import Arrangement, compose
+from thinwire.config.given import Given
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.parser import Parser
 from thinwire.utils.console.suggestions import FOREIGN, meant
@@ -98,8 +99,9 @@ def test_the_settings_that_finetune_cannot_use_come_last(capsys) -> None:
 
 
 def test_the_help_of_start_has_its_timeouts() -> None:
-    for name, value in _add_multinode_defaults({}, 2).items():
-        assert float(START_HELP.defaults[name]) == value
+    used = by_name.to_values(compose(Given(), None, Arrangement.for_machines(Given(), 2)))
+    for name in "pipeline.deadline", "pipeline.first_deadline":
+        assert float(START_HELP.defaults[name]) == used[name]
 
 
 @pytest.mark.long

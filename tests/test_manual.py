@@ -26,6 +26,7 @@ from thinwire.cli import main
 from thinwire.cli.arguments import load_settings, parse_settings, split_operands
 from thinwire.cli.train import read_arguments
 from thinwire.config import by_name
+from thinwire.config.choices import compose
 from thinwire.planning.arrange import sites
 from thinwire.planning.resolve.resolve import Launcher, resolve
 from thinwire.tools.study import grid
@@ -157,7 +158,7 @@ def test_the_settings_of_every_run_resolve(page: Path, tmp_path: Path, monkeypat
             )
             getattr(transformers, kind).config_class(architectures=[kind]).save_pretrained(model)
         nodes = None if verb == "train" else int(own.get("nodes", 2 if verb == "start" else 1))
-        assert resolve(by_name.build(load_settings(path, values)), Launcher(nodes=nodes)), command
+        assert resolve(compose(load_settings(path, values)), Launcher(nodes=nodes)), command
 
 
 @pytest.mark.long

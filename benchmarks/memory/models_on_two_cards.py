@@ -23,14 +23,16 @@ import transformers
 import thinwire as tw
 from benchmarks.memory import stages_on_gpu
 from tests.models import todays
-from thinwire.config import by_name
+from thinwire.config.choices import RANK, Arrangement, Recipe, compose
+from thinwire.config.given import Given
 from thinwire.models.tracing.caches import keeps_cache
 from thinwire.planning.arrange import fitting
 from thinwire.planning.arrange.candidates import Constraints
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.measure.survey import USABLE_SHARE
-from thinwire.planning.resolve.preset import FEWER_TARGETS, OPEN_BATCH, RANK, choose_preset
+from thinwire.planning.resolve.dtypes import DTYPES
+from thinwire.planning.resolve.preset import choose_recipe
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.tasks.pretrained.gguf.architecture import GgufConverter
 from thinwire.tasks.pretrained.gguf.writing import estimate_file_size
@@ -123,16 +125,16 @@ def describe_model(name: str, dtypes: list[str], tokens: int, folder: Path) -> l
     given = {"model.path": str(folder), "data.path": chats, "out": str(folder / "run")}
     given |= {"model.kind": "causal-lm", "model.context": tokens}
     given["lora.tokens"] = None  # Looking for untrained tokens would need the weights.
-    defaults, _ = choose_preset(given, is_arranged=True)
-    defaults.pop(OPEN_BATCH, None)  # Two cards keep the usual batch.
+    measured = Given(given, arrange="auto")
+    recipe = choose_recipe(measured, {})  # Two cards keep its batch.
     label = name
-    if FEWER_TARGETS in defaults:  # finetune gives up the adapters of experts before it refuses.
-        defaults["lora.targets"] = defaults.pop(FEWER_TARGETS)
+    if recipe.fewer_targets:  # finetune gives up the adapters of experts before it refuses.
+        recipe = recipe.reduce_targets()
         label += ", attention only"
-    config = resolve(by_name.build(defaults | given | {"nproc": 1}))
+    config = resolve(compose(measured, recipe, Arrangement(nproc=1)))
     data = task_of(config).load_data(config)
-    runs = [fitting.size_run_at_dtype(config, data, dtype) for dtype in dtypes]
-    fixed = Constraints.from_settings(defaults, starter=True)
+    runs = [fitting.size_run(config, data, Recipe(dtype=dtype)) for dtype in dtypes]
+    fixed = Constraints(starter=True)
     cards = [find_smallest_cards(run, fixed) for run in runs]
     abilities = runs[0].model.can_pack, runs[0].model.shares_prefixes, try_cache(name)
     return [label, *cards, *("yes" if is_able else "no" for is_able in abilities)]
@@ -166,7 +168,7 @@ def print_header(*cells: str) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", nargs="+", choices=[*FAMILIES, *OLDER], default=USUAL)
-    parser.add_argument("--dtypes", nargs="+", choices=fitting.DTYPES, default=["nf4"])
+    parser.add_argument("--dtypes", nargs="+", choices=DTYPES, default=["nf4"])
     parser.add_argument("--tokens", type=int, default=2000, help="of the longest chat")
     parser.add_argument("--files", action="store_true", help="print the second table instead")
     options = parser.parse_args()

@@ -39,11 +39,12 @@ from thinwire.pipeline.single_process import process_group
 from thinwire.planning.arrange import sites
 from thinwire.planning.estimate import work
 from thinwire.planning.measure import absent, coding, timing
-from thinwire.planning.resolve import preset
+from thinwire.planning.resolve import dtypes
 from thinwire.planning.simulation.costs import EdgeCost, MessageCost
 from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint import metrics, reachable
 from thinwire.train.jobs import arrange, preview
+from thinwire.utils import devices
 from thinwire.utils.console.screen import console
 
 RECORDED = Path(__file__).with_name("recorded.txt")
@@ -189,7 +190,7 @@ class Recorder:
     def arrange(self, job):
         """Do the job of the first rank that measures machines."""
         scratch = Path(tempfile.mkdtemp(dir=self.scratch))
-        rank._dispatch_job(by_name.build(job.settings), job, None, scratch)
+        rank._dispatch_job(job.config, job, None, scratch)
         return json.loads((scratch / workers.ARRANGED).read_bytes())
 
     def arrange_machines(self, config, context, request, scratch):
@@ -294,10 +295,8 @@ class Recorder:
         if self.kinds[0] != "cpu":
             card = SimpleNamespace(major=CARDS[self.kinds[0]][0])
             patch.setattr(torch.cuda, "get_device_properties", lambda device: card)
-            patch.setattr(preset, "device", SimpleNamespace(select_device=lambda _: CUDA))
-
-
-CUDA = torch.device("cuda")
+            offered = {"has_bf16": devices.has_bf16, "choose_all": lambda _: [torch.device("cuda")]}
+            patch.setattr(dtypes, "devices", SimpleNamespace(**offered))
 
 
 def open_listener(config, request):

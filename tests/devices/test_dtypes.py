@@ -14,7 +14,7 @@ from tests.devices.common import losses, on_an_accelerator, on_cuda, simulated, 
 from tests.distributed.test_pretrained import options as llama_on_chats
 from tests.models import saved
 from thinwire.cli.train import read_arguments
-from thinwire.config.requests import ArrangeRequest
+from thinwire.config.choices import Recipe
 from thinwire.models import lora
 from thinwire.planning import precision
 from thinwire.planning.arithmetic import resolve_arithmetic
@@ -25,7 +25,6 @@ from thinwire.planning.resolve.consistency import complete_config
 from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint.metrics import read_metrics
-from thinwire.train.jobs.arrange import _choose_initial_dtype
 from thinwire.utils import devices
 from thinwire.utils.products import find_fastest_dtype
 
@@ -72,7 +71,7 @@ def test_the_planner_gives_each_card_of_a_pair_its_fastest_dtype(dtype, use_card
     words = ["--lora.rank=2", "--nproc=1", *([f"--model.dtype={dtype}"] if dtype else [])]
     config = complete_config(read_arguments(llama_on_chats(tmp_path, *words)))
     data = task_of(config).load_data(config)
-    request = ArrangeRequest({"model.dtype": dtype} if dtype else {}, prefers_bf16=True)
+    recipe = Recipe(dtype=dtype, prefers_bf16=True)
     for pair in PAIRS:
         cards = []
         for name in pair:
@@ -80,8 +79,7 @@ def test_the_planner_gives_each_card_of_a_pair_its_fastest_dtype(dtype, use_card
             facts = {"has_bf16": devices.has_bf16(DEVICE), "fastest": find_fastest_dtype(DEVICE)}
             cards.append(Site(name, memory=8e9, device="cuda:0", **facts))
         sites = Sites(cards, [[0.0] * 2] * 2)
-        first, _ = _choose_initial_dtype(config, request, sites)
-        fit = fitting.fit_to_memory(first, data, sites, Constraints(), dtype is None)
+        fit = fitting.fit_to_memory(config, data, sites, Constraints(), recipe)
         found = [site.arithmetic.dtype for site in fitting.set_arithmetic(sites, fit.config).sites]
         assert found == [CARDS[name][1] for name in pair], pair
 

@@ -16,7 +16,9 @@ import pytest
 import torch.distributed as dist
 
 from thinwire.config import by_name
+from thinwire.config.choices import Arrangement, Recipe
 from thinwire.config.config import ConfigError
+from thinwire.config.given import Given
 from thinwire.config.requests import ArrangeRequest, as_json
 from thinwire.config.run_info import RunInfo
 from thinwire.launch import pause, torchrun
@@ -121,15 +123,13 @@ class Run:
         )
         RunInfo.create(folder)
 
-    def start(
-        self, settings=None, kind=recovery.RecoveryPolicy, nodes=2, request=None, layout=None
-    ):
+    def start(self, settings=None, kind=recovery.RecoveryPolicy, nodes=2, request=None, **choices):
         defaults = {"machines": 2, "nproc": 1, "checkpoint.copy": False}
         config = by_name.build(defaults | {"pipeline.deadline": TIMEOUT} | (settings or {}))
         self.totals = TrafficTotals(RunInfo.read(self.folder).sockets)
         offer = RunOffer(by_name.to_values(config), run="id", again="AGAIN", request=request)
         setup = recovery.Setup(offer, nodes, self.folder, self.totals, "AGAIN ON {}".format)
-        setup = dataclasses.replace(setup, layout=layout)
+        setup = dataclasses.replace(setup, **choices)
         given = ({}, "LINE") if kind is no_recovery.NoRestartPolicy else (setup,)
         self.coordinator = coordinator.Coordinator(config, self.own, lambda run: kind(run, *given))
         self._leading = self.loop.create_task(self.coordinator.serve())
@@ -381,7 +381,9 @@ def test_a_run_with_a_relay_says_once_how_two_machines_are_connected(run, is_rel
 
 
 def test_machines_train_in_the_order_that_arranging_has_chosen(run):
-    run.start({"machines": 3}, nodes=3, request=as_json(ArrangeRequest({})))
+    run.start(
+        {"machines": 3}, nodes=3, request=as_json(ArrangeRequest(Given(), Recipe(), Arrangement()))
+    )
     desk, laptop, cloud = machines = run.machines("desk", "laptop", "cloud")
     assert run.coordinator.state is coordinator.RunState.ARRANGING
     settings = {"machines": 2, "nproc": 1, "checkpoint.copy": False}

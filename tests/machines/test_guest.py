@@ -1,6 +1,7 @@
 """What a joining machine is told of code, what it refuses, and what stays on its disk."""
 
 # ruff: noqa: F811  Fixtures are imported.
+import dataclasses
 import json
 import os
 import shlex
@@ -19,7 +20,7 @@ from thinwire.config import by_name, plugins
 from thinwire.config.config import Config, ConfigError
 from thinwire.launch.agent import leftovers, versions
 from thinwire.launch.agent.joiner import Joiner
-from thinwire.launch.job import RunOffer
+from thinwire.launch.job import RunOffer, Source
 from thinwire.models.loading import load_config
 from thinwire.utils import foreign_code
 from thinwire.utils.installation import Installation
@@ -121,7 +122,7 @@ def no_code():
 
 
 def source(setting, name):
-    return [setting, name, "", {name: {".": [1, "digest"]}}, False, True, name, []]
+    return Source(setting, name, "", {name: {".": [1, "digest"]}}, False, True, name, [])
 
 
 @pytest.mark.parametrize(
@@ -139,7 +140,7 @@ def test_code_is_refused_by_the_greeting_alone(no_code, run, fields, plugin, nam
     with mock.patch("thinwire.launch.agent.agent.Caller"):
         machine = Joiner(("127.0.0.1", 1), None, {}, None)
     with pytest.raises(ConfigError, match=rf"has code \({name}\), which --no-code refuses"):
-        machine.check_greeting(vars(offer) | {"host": "desk", "is_held": False})
+        machine.check_greeting(dataclasses.asdict(offer) | {"host": "desk", "is_held": False})
 
 
 def test_a_plugin_that_a_later_message_names_is_not_run(no_code, tmp_path):

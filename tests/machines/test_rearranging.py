@@ -2,6 +2,7 @@
 
 # ruff: noqa: F811  The fixtures are imported.
 
+import dataclasses
 import errno
 import itertools
 import json
@@ -23,18 +24,20 @@ from tests.machines.test_finetune import layout, prepare
 from tests.released.store import losses_of
 from tests.released.test_runs import ARCHIVES, LOSSES
 from thinwire.config import by_name, run_info, spelling
+from thinwire.config.choices import Arrangement, compose
 from thinwire.config.config import ConfigError
-from thinwire.config.requests import Rearrangement, from_json
+from thinwire.config.given import Given
+from thinwire.config.requests import from_json
 from thinwire.config.run_info import RunInfo
 from thinwire.launch.agent import meeting
 from thinwire.launch.coordinator import rearranging
-from thinwire.planning.arrange.layout import GivenLayout, make_request, read_layout
+from thinwire.planning.arrange.rearranging import make_home, make_request, read_given
 from thinwire.planning.resolve.choosing import build_sampler
 from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint import metrics, reachable
 
 PIPELINE = {"machines": 3, "pipeline.stages": 3, "pipeline.cuts": "2,3", "plan.forward": "raw"}
-MEASURED = GivenLayout({})
+MEASURED = Given(arrange="auto")
 
 
 # The samples.
@@ -49,7 +52,8 @@ def draw_steps(settings, count=40):
 @pytest.mark.parametrize(("before", "after"), [(2, 1), (1, 3), (3, 2)])
 def test_other_replicas_share_the_same_samples_in_each_step(before, after):
     config, expected = draw_steps({"parallel.data": before, "pipeline.microbatches": 2})
-    sampling = make_request(config, MEASURED, after, {}).values["parallel.sampling"]
+    request = make_request(config, MEASURED, Arrangement(), after, {})
+    sampling = request.recipe.others["parallel.sampling"]
     config, steps = draw_steps({"parallel.data": after, "parallel.sampling": sampling})
 
     def list_samples(steps):
@@ -65,10 +69,18 @@ def test_a_wrong_sampling_is_refused(text):
         draw_steps({"parallel.sampling": text})
 
 
-@pytest.mark.parametrize("stored", [None, 3, {"settings": 1}, {"settings": {}, "homes": "ab"}])
+@pytest.mark.parametrize(
+    "stored",
+    [
+        *({"layout": x} for x in (None, 3, {"settings": 1}, {"processes": [1], "homes": "ab"})),
+        *({"given": x} for x in (3, {"settings": 1}, {"settings": {"parallel.data": "two"}})),
+        *({"given": {}, "home": x} for x in (3, {"nprocs": "a"}, {"order": "ab"})),
+    ],
+)
 def test_a_damaged_layout_is_that_of_the_settings(stored, tmp_path):
-    (tmp_path / "run.json").write_text(json.dumps({"layout": stored}))
-    assert read_layout(tmp_path, by_name.build(PIPELINE)).processes == [1, 1, 1]
+    (tmp_path / "run.json").write_text(json.dumps(stored))
+    _, home = read_given(tmp_path, by_name.build(PIPELINE))
+    assert home.processes == (1, 1, 1)
 
 
 # The coordinator's decisions.
@@ -82,8 +94,11 @@ def trio(run, clock, monkeypatch):
 
     def start(given=None, **settings):
         settings = PIPELINE | settings
-        given = given or GivenLayout.from_config(by_name.build(settings))
-        run.start(settings, nodes=3, layout=given)
+        home = Arrangement()
+        if given is None:
+            given = Given(settings)
+            home = make_home(by_name.build(settings))
+        run.start(settings, nodes=3, given=given, home=home)
         RunInfo.update(run.folder, steps=100)
         return run.machines("desk", "laptop", "cloud")
 
@@ -111,8 +126,12 @@ def requests_of(machine):
 def arrange(run, *machines, order=None):
     """Let the machines end their measuring, with a pipeline over those in ``order``."""
     order = [*range(len(machines))] if order is None else order
-    values = requests_of(machines[0])[-1].values | {"nproc": 1, "pipeline.stages": len(order)}
-    settings = by_name.to_values(by_name.build(values | {"machines": len(order)}))
+    request = requests_of(machines[0])[-1]
+    count = len(order)
+    chosen = dataclasses.replace(
+        request.arrangement, machines=count, nprocs=None, nproc=1, stages=count
+    )
+    settings = by_name.to_values(compose(request.given, request.recipe, chosen))
     run.own.arrangement = {"order": order, "settings": settings, "stages": None}
     for machine in machines:
         machine.says("ended", code=0)
@@ -137,15 +156,15 @@ def test_a_given_layout_shrinks_after_the_timeout_and_grows_back(run, trio):
     assert not requests_of(desk)
     run.wait(6)
     (request,) = requests_of(cloud)
-    assert (request.values["machines"], request.values["plan.forward"]) == (2, "raw")
-    assert "pipeline.cuts" not in request.values
-    assert Rearrangement(*request.again).replicas == 1
+    fixed = request.arrangement
+    assert (fixed.machines, fixed.forward, fixed.cuts) == (2, "raw", None)
+    assert request.again.replicas == 1
     arrange(run, desk, cloud)
     assert last_slots(desk, cloud) == [0, 1]
 
     laptop = run.machine("laptop again")
     save_and_stop(run, desk, cloud)
-    assert requests_of(laptop)[-1].values["pipeline.cuts"] == "2,3"
+    assert requests_of(laptop)[-1].arrangement.cuts == "2,3"
     arrange(run, desk, laptop, cloud)
     assert last_slots(desk, laptop, cloud) == [0, 1, 2]
     assert desk.ending is None
@@ -171,7 +190,7 @@ def test_a_machine_that_returns_during_the_measuring_gets_its_place(run, trio):
     laptop = run.machine("laptop again")
     get_ready(run, desk, cloud)
     assert last_slots(desk, laptop, cloud) == [0, 1, 2]
-    assert RunInfo.read(run.folder).layout is None
+    assert RunInfo.read(run.folder).home is None
 
 
 def test_a_run_waits_as_long_as_the_steps_take_that_it_would_lose(run, trio):
@@ -246,7 +265,7 @@ def test_a_late_machine_that_is_no_gain_leaves_the_run_as_it_was(run, trio):
     machines = trio(MEASURED)
     late = run.machine("late")
     save_and_stop(run, *machines)
-    assert Rearrangement(*requests_of(late)[-1].again).steps_left == 100
+    assert requests_of(late)[-1].again.steps_left == 100
     arrange(run, *machines, late, order=[])
     get_ready(run, *machines)
     code, line = late.ending
@@ -264,10 +283,10 @@ def test_a_late_machine_that_is_no_gain_leaves_the_run_as_it_was(run, trio):
 
 
 def test_a_run_that_uses_all_machines_puts_no_newcomer_on_trial(run, trio):
-    machines = trio(GivenLayout({}, uses_all=True))
+    machines = trio(Given(arrange="all"))
     late = run.machine("late")
     save_and_stop(run, *machines)
-    wishes = Rearrangement(*requests_of(late)[-1].again)
+    wishes = requests_of(late)[-1].again
     assert (wishes.uses_all, wishes.steps_left) == (True, 0)
 
 

@@ -1,6 +1,5 @@
 """``--arrange all`` uses every machine, also when the run is arranged again."""
 
-import json
 from dataclasses import replace
 
 import pytest
@@ -8,17 +7,26 @@ import pytest
 from tests.planning.test_arrangements import FAST, SLOW, WORK, network
 from thinwire.cli.start_join import choose_rearranging
 from thinwire.config import by_name
-from thinwire.config.requests import ArrangeRequest, Rearrangement, as_json
+from thinwire.config.choices import Arrangement
+from thinwire.config.config import Config
+from thinwire.config.given import Given
+from thinwire.config.requests import Rearrangement
+from thinwire.config.run_info import RunInfo
 from thinwire.planning.arrange import fitting
 from thinwire.planning.arrange.candidates import Constraints
-from thinwire.planning.arrange.layout import Rearranging, make_request, read_layout
+from thinwire.planning.arrange.rearranging import Rearranging, add_resume, make_request, read_given
 from thinwire.planning.arrange.search import Search
 
 SNAIL = replace(SLOW, speed=0.01)
 
 
+def constrain(settings, uses_all):
+    fixed = Arrangement.from_settings(settings)
+    return Constraints.from_arrangement(fixed, Config(), starter=True, uses_all=uses_all)
+
+
 def choose_layout(machines, settings, uses_all):
-    fixed = Constraints.from_settings(settings, starter=True, uses_all=uses_all)
+    fixed = constrain(settings, uses_all)
     search = Search(WORK, network(*machines), [("raw", "raw")], "raw", fixed)
     return search.choose_simplest(search.find_candidates()).layout
 
@@ -45,19 +53,20 @@ def test_the_given_stages_are_kept_and_the_other_machines_are_replicas(stages, r
 )
 def test_settings_that_can_not_use_all_machines_are_explained(settings, says):
     sites = network(*[SLOW] * 5)
-    fixed = Constraints.from_settings(settings, starter=True, uses_all=True)
+    fixed = constrain(settings, uses_all=True)
     assert Search(WORK, sites, (), fixed=fixed).find_closest_fit() is None
     assert says in fitting._explain_no_layout(WORK, sites, fixed)
 
 
 def test_the_option_outlasts_the_first_arrangement_until_auto_is_given(tmp_path):
-    request = ArrangeRequest({"parallel.pipeline": 2}, uses_all=True)
-    (tmp_path / "run.json").write_text(json.dumps({"arrange": as_json(request)}))
+    RunInfo.create(
+        tmp_path, given=Given({"parallel.pipeline": 2}, arrange="all"), home=Arrangement()
+    )
     config = by_name.build({"machines": 2, "parallel.pipeline": 2, "pipeline.stages": 2})
-    layout = read_layout(tmp_path, config)
-    assert layout.uses_all
-    again = make_request(config, layout, 4, {})
-    assert Rearrangement(*again.again) == Rearrangement(uses_all=True, stages=2)
-    assert "parallel.pipeline" not in again.values
-    assert layout.leave_to_measuring() == ({}, (), (), False)
+    given, home = read_given(tmp_path, config)
+    assert given.arrange == "all"
+    request = make_request(config, given, home, 4, {})
+    assert request.again == Rearrangement(uses_all=True, stages=2)
+    assert request.arrangement.pipeline is None
+    assert add_resume(tmp_path, config, {}, Rearranging.FASTEST) == (Given({}, [], "auto"), home)
     assert choose_rearranging({"machines": 2}, {}, {"arrange": "all"}) is Rearranging.ALWAYS_ALL

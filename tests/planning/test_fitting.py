@@ -11,6 +11,7 @@ from tests.models import saved
 from tests.test_plan import TIMES
 from thinwire.cli.train import read_arguments
 from thinwire.config import by_name
+from thinwire.config.choices import Recipe
 from thinwire.config.config import ConfigError
 from thinwire.planning.arrange.candidates import Constraints
 from thinwire.planning.arrange.fitting import fit_to_memory, set_arithmetic
@@ -20,6 +21,9 @@ from thinwire.planning.resolve.consistency import complete_config
 from thinwire.tasks.pretrained.adapters import attention_targets
 from thinwire.tasks.pretrained.model import build_meta_model
 from thinwire.tasks.registry import task_of
+
+OPEN = Recipe()
+GIVEN = Recipe(dtype="float32")
 
 
 @pytest.fixture(scope="module")
@@ -41,21 +45,18 @@ def machine(memory: float) -> Sites:
 
 
 def test_an_open_dtype_becomes_the_widest_that_fits(run) -> None:
-    assert (
-        fit_to_memory(*run, machine(700e6), Constraints(), can_narrow=True).config.model.dtype
-        == "bfloat16"
-    )
+    assert fit_to_memory(*run, machine(700e6), Constraints(), OPEN).config.model.dtype == "bfloat16"
 
 
 def test_a_given_dtype_that_does_not_fit_is_refused_with_one_that_would(run) -> None:
     advice = r"float32 weights.* 700 MB on desk\. It would fit with --model.dtype bfloat16, or with"
     with pytest.raises(ConfigError, match=advice + r" 2\d\d MB more memory"):
-        fit_to_memory(*run, machine(700e6), Constraints(), can_narrow=False)
+        fit_to_memory(*run, machine(700e6), Constraints(), GIVEN)
 
 
 def test_a_refusal_names_more_machines_and_fewer_targets(run) -> None:
     with pytest.raises(ConfigError, match=r"more machines \(--nodes 2\) or fewer --lora.targets"):
-        fit_to_memory(*run, machine(1e6), Constraints(), can_narrow=True)
+        fit_to_memory(*run, machine(1e6), Constraints(), OPEN)
 
 
 @pytest.mark.long
@@ -74,12 +75,14 @@ def test_adapters_leave_the_experts_alone_only_if_they_would_not_fit(tmp_path) -
     fewer = attention_targets(build_meta_model(settings))
     assert fewer == "q_proj,k_proj,v_proj,o_proj"
     for memory, targets in ((400e6, fewer), (4e9, "all-linear")):
-        found = fit_to_memory(settings, data, machine(memory), Constraints(), True, fewer)
+        found = fit_to_memory(
+            settings, data, machine(memory), Constraints(), Recipe(fewer_targets=fewer)
+        )
         assert found.config.lora.targets == targets
 
 
 def test_the_arrangement_counts_the_kernel_and_the_allocator_of_a_site(run) -> None:
-    work = fit_to_memory(*run, machine(2e9), Constraints(), can_narrow=False).work
+    work = fit_to_memory(*run, machine(2e9), Constraints(), GIVEN).work
     # The scores of short texts take less than the output that a fused kernel keeps.
     work = dataclasses.replace(work, extent=work.extent._replace(longest=256, largest=()))
     candidate = Search(work, machine(2e9), ()).find_closest_fit()
@@ -111,7 +114,7 @@ def test_an_embedding_stays_in_ram_only_where_that_saves_recomputing_or_a_narrow
     options += ["--lora.rank=2", "--model.context=32", "--train.batch=1", "--nproc=1"]
     settings = complete_config(read_arguments(options))
     data = task_of(settings).load_data(settings)
-    work = fit_to_memory(settings, data, machine(2e9), Constraints(), False).work
+    work = fit_to_memory(settings, data, machine(2e9), Constraints(), GIVEN).work
 
     def closest(memory, fixed=Constraints(), **facts):  # noqa: B008  a tuple
         sites = machine(memory).replace_all(**{"device": "cuda:0"} | facts)
@@ -128,4 +131,4 @@ def test_an_embedding_stays_in_ram_only_where_that_saves_recomputing_or_a_narrow
     assert closest(less, ram=200e6)[0].missing
     assert closest(less, device="mps")[0].missing
     card = machine(less).replace_all(device="cuda:0")
-    assert fit_to_memory(settings, data, card, Constraints(), True).config.model.dtype == "float32"
+    assert fit_to_memory(settings, data, card, Constraints(), OPEN).config.model.dtype == "float32"

@@ -11,12 +11,16 @@ from typing import Any
 import pytest
 
 from tests.models import saved
-from tests.planning import test_arrangements
+from tests.planning import recipes, test_arrangements
+from thinwire.cli.finetune_line import make_recipe
+from thinwire.config import by_name
+from thinwire.config.choices import Arrangement, Recipe
+from thinwire.config.given import Given
 from thinwire.config.requests import ArrangeRequest
 from thinwire.planning.arrange.candidates import Constraints
+from thinwire.planning.arrange.fitting import SizedRun
 from thinwire.planning.arrange.search import Search
-from thinwire.planning.resolve.batch_size import OpenBatch
-from thinwire.planning.resolve.preset import _set_result_defaults, _set_step_defaults, choose_preset
+from thinwire.planning.resolve.preset import _choose_result, _choose_steps
 from thinwire.train.jobs.arrange import _find_best
 
 
@@ -27,14 +31,14 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 def defaults(model: str, data: str | Path, given: dict[str, Any] | None = None) -> dict[str, Any]:
     paths = {"model.path": model, "data.path": str(data), "out": "run", "device": "cpu"}
-    return choose_preset(paths | (given or {}), is_arranged=True)[0]
+    recipe = make_recipe(Given(paths | (given or {}), arrange="auto"), None, 1)
+    return {**recipe.others, **recipe.settings}
 
 
 def of_steps(samples: int, given: dict[str, Any]) -> dict[str, Any]:
     """Return the defaults that follow from the number of samples, without writing so many."""
-    values: dict[str, Any] = {}
-    _set_step_defaults(samples, given, values)
-    return values
+    recipe = Recipe(samples=samples).defer_to(given)
+    return _choose_steps(by_name.build(given), Given(given), recipe, 1)[0].settings
 
 
 @pytest.fixture(scope="module")
@@ -140,18 +144,20 @@ def deep_run(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     ],
 )
 def test_a_deep_pipeline_takes_eight_samples_a_stage(given, nodes, batch, lr, deep_run) -> None:
-    values, lines = choose_preset(deep_run | given, is_arranged=False, nodes=nodes)
-    assert (values["train.batch"], values.get("train.lr")) == (batch, lr)
-    assert any(line.startswith("batch:") for line in lines) == (batch > 16)
+    recipe = recipes.choose(deep_run | given, "none", nodes)
+    assert (recipe.batch, recipe.lr) == (batch, lr or given.get("train.lr", 2e-4))
+    assert any(line.startswith("batch:") for line in recipe.reasons) == (batch > 16)
 
 
 @pytest.mark.parametrize(("replicas", "batch"), [(1, 32), (4, 16)])
 def test_an_arrangement_has_the_batch_of_the_stages_that_it_chooses(replicas, batch) -> None:
     sites = test_arrangements.network(*[test_arrangements.FAST] * 4)
     work = dataclasses.replace(test_arrangements.WORK, batch=32)
-    build_search = functools.partial(Search, sites=sites, plans=[("raw", "raw")])
-    request = ArrangeRequest({}, open_batch=OpenBatch(16, 1000, 3, None, 2e-4, False))
-    *_, best = _find_best(build_search, work, Constraints(replicas=replicas), request)
+    fixed = Constraints(replicas=replicas)
+    build_search = functools.partial(Search, sites=sites, plans=[("raw", "raw")], fixed=fixed)
+    recipe = Recipe(batch=32, lr=2e-4, samples=1000)
+    request = ArrangeRequest(Given(), recipe, Arrangement())
+    _, _, best, _ = _find_best(build_search, SizedRun(None, work, None, recipe), request)
     assert (len(best.layout.order), sum(best.shares)) == (4, batch)
 
 
@@ -170,9 +176,7 @@ def test_gradient_accumulation_needs_more_epochs_for_60_steps() -> None:
     ],
 )
 def test_validation_chooses_the_result_only_with_enough_samples(held_out, given, chosen) -> None:
-    values: dict[str, Any] = {}
-    _set_result_defaults(held_out, given, values)
-    assert values == dict.fromkeys(chosen, True)
+    assert _choose_result(held_out, Given(given), Recipe()).settings == dict.fromkeys(chosen, True)
 
 
 def test_a_validation_file_counts_for_the_context_and_the_result(model, tmp_path) -> None:

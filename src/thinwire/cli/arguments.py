@@ -11,7 +11,8 @@ from typing import Any
 from thinwire.cli.settings_help import TRAIN_HELP, SettingsHelp
 from thinwire.config import adapter_config, by_name, foreign, spelling
 from thinwire.config.by_name import Setting
-from thinwire.config.config import ConfigError, Typed
+from thinwire.config.config import ConfigError
+from thinwire.config.given import Given
 from thinwire.config.model_kind import pin_commit
 from thinwire.config.traffic import unify_names
 from thinwire.utils.console.errors import UnknownOptionError
@@ -114,8 +115,6 @@ def parse_settings(
             "--pipeline.microbatches sets the number of micro-batches, and "
             "--pipeline.microbatch-tokens their size; give one of them"
         )
-    if "link.rate" in values:
-        values["link.rate"] = Typed(values["link.rate"])
     return path, unify_names(values), extra_values
 
 
@@ -144,12 +143,23 @@ def remove_options(arguments: Sequence[str], *names: str) -> list[str]:
     return words
 
 
-def load_settings(path: str | None, overrides: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings in the file ``path``, if there is one, overridden by ``overrides``."""
+def read_settings_file(path: str | None) -> dict[str, Any]:
+    """Return the settings in a TOML or YAML file, or none without a ``path``."""
     if path and path.lower().endswith(foreign.SUFFIXES):
-        settings = convert_yaml(Path(path))[0]
-    else:
-        settings = spelling.read_toml(Path(path)) if path else {}
+        return convert_yaml(Path(path))[0]
+    return spelling.read_toml(Path(path)) if path else {}
+
+
+def load_settings(path: str | None, overrides: Mapping[str, Any]) -> Given:
+    """Return the settings in the file ``path``, if there is one, overridden by ``overrides``."""
+    return merge_settings(read_settings_file(path), overrides)
+
+
+def merge_settings(settings: dict[str, Any], overrides: Mapping[str, Any]) -> Given:
+    """Return what the user gives by the ``settings`` of a file, and the options that override them.
+
+    A model on the hub stands for its present commit, and an adapter for its own settings.
+    """
     # Some settings say the same in another way. The file's way must not win over an option.
     if "train.epochs" in overrides:
         settings.pop("train.steps", None)
@@ -160,7 +170,8 @@ def load_settings(path: str | None, overrides: Mapping[str, Any]) -> dict[str, A
         settings.pop("train.warmup_limit", None)
     if overrides.keys() & {"model.path", "model.revision", "lora.adapter"}:
         settings.pop("model.commit", None)
-    return pin_commit(adapter_config.complete_settings({**settings, **overrides}))
+    values = adapter_config.complete_settings({**settings, **overrides})
+    return Given(pin_commit(values), typed=[*overrides])
 
 
 def settings_by_name() -> dict[str, Setting]:

@@ -8,9 +8,16 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.cli.arguments import load_settings, parse_settings, split_operands
+from thinwire.cli.arguments import (
+    load_settings,
+    merge_settings,
+    parse_settings,
+    read_settings_file,
+    split_operands,
+)
 from thinwire.cli.settings_help import FINETUNE_HELP
-from thinwire.config import by_name, foreign
+from thinwire.config import foreign
+from thinwire.config.choices import compose
 from thinwire.config.config import Config
 from thinwire.config.requests import Reason
 
@@ -48,21 +55,23 @@ def _parse_several_operands(arguments: Sequence[str]) -> tuple[Config, list[str]
     # With one operand, the command has to be quick.
     from thinwire.cli.finetune_line import (
         add_model_and_data,
-        apply_preset,
         join_data_paths,
+        make_recipe,
         split_model_and_data,
     )
 
     positional, rest = split_model_and_data(arguments, ())
     path, values, _ = _parse(rest)
-    values = load_settings(path, values)
+    settings = read_settings_file(path)
     if positional and all(map(os.path.isfile, positional)):  # A model is never a file.
-        return by_name.build(values | {"data.path": join_data_paths(positional)}), None
-    values = add_model_and_data(values, positional)
+        values["data.path"] = join_data_paths(positional)
+        return compose(merge_settings(settings, values)), None
+    given = add_model_and_data(settings, values, positional)
     # No sample depends on these, and the search for untrained tokens would read weights.
-    unneeded = {"device": "cpu", "out": None, "lora.tokens": values.get("lora.tokens")}
-    values, lines, _ = apply_preset(values | unneeded, True, None, 1)
-    return by_name.build(values), [line for line in lines if line.startswith(Reason.DATA)]
+    unneeded = {"device": "cpu", "out": None, "lora.tokens": given.get("lora.tokens")}
+    given = dataclasses.replace(given.add(unneeded), arrange="auto")
+    recipe = make_recipe(given, None, 1)
+    return compose(given, recipe), [line for line in recipe.reasons if line.startswith(Reason.DATA)]
 
 
 def _parse(arguments: Sequence[str]) -> tuple[str | None, dict[str, Any], dict[str, str]]:
@@ -83,4 +92,4 @@ def parse_data_args(arguments: Sequence[str]) -> Config:
     if path is not None and Path(path).suffix not in (".toml", *foreign.SUFFIXES):
         values = {"data.path": path, **values}
         path = None
-    return by_name.build(load_settings(path, values))
+    return compose(load_settings(path, values))

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from thinwire.cli.arguments import load_settings, parse_settings
 from thinwire.cli.settings_help import TRAIN_HELP, SettingsHelp
-from thinwire.config import by_name
+from thinwire.config.choices import compose
 from thinwire.config.config import Config
 from thinwire.config.requests import DoctorRequest
 from thinwire.launch.agent.mistakes import share_config_errors
@@ -37,5 +37,4 @@ def parse_doctor_args(arguments: Sequence[str]) -> Config:
     path, values, _ = parse_settings(
         arguments, "doctor", summary, _EXAMPLES, common=_COMMON, settings_help=_HELP
     )
-    settings = load_settings(path, values)
-    return by_name.build(settings | {"link.rate": values.get("link.rate", "none")})
+    return compose(load_settings(path, {"link.rate": "none"} | values))

@@ -3,25 +3,28 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from thinwire.cli import start_join
-from thinwire.cli.arguments import load_settings, parse_settings
-from thinwire.cli.finetune_line import add_model_and_data, apply_preset, split_model_and_data
+from thinwire.cli.arguments import parse_settings, read_settings_file
+from thinwire.cli.finetune_line import add_model_and_data, make_recipe, split_model_and_data
 from thinwire.cli.finishing import finish_export
 from thinwire.cli.settings_help import FINETUNE_HELP
 from thinwire.config import by_name, resumed_settings, spelling, stored_settings
+from thinwire.config.choices import Arrangement, compose
 from thinwire.config.config import CAUSAL, KINDS, ConfigError
+from thinwire.config.given import Given
 from thinwire.config.requests import ArrangeRequest, Reason
 from thinwire.config.run_info import RunInfo
 from thinwire.config.stored_settings import KEPT
 from thinwire.launch.local import launcher
 from thinwire.launch.local.scratch import scratch_folder
 from thinwire.launch.messages import show_activity
-from thinwire.planning.arrange.layout import FOR_NEXT, make_request, read_layout
+from thinwire.planning.arrange.rearranging import FOR_NEXT, Rearranging, add_resume, make_request
 from thinwire.utils.console import outcome
 from thinwire.utils.console.screen import console, say
 from thinwire.utils.console.words import shell_line
@@ -71,54 +74,45 @@ def finetune(arguments: Sequence[str]) -> int:
         if positional or path:
             source = (*positional, path)[0]
             raise ConfigError(f"--resume has the run's own settings; leave {source} out")
-        start_join.should_arrange(options, values)
-        return _resume_run(Path(options["resume"]), values, options)
-    values = load_settings(path, values)
-    outcome.expect(bool(values.get("json")))  # A file of settings may ask for it too.
-    values = add_model_and_data(values, positional)
-    options.setdefault("nodes", str(values.pop("machines", None) or 1))
-    nodes = start_join.parse_nodes(options["nodes"])
-    names = [name for name in (*_NETWORK_OPTIONS, "address") if name in options or name in values]
+        given = start_join.add_arrange_option(Given().add(values), options.get("arrange", "none"))
+        return _resume_run(Path(options["resume"]), given, options)
+    settings = read_settings_file(path)
+    outcome.expect(bool((settings | values).get("json")))  # A file of settings may ask for it too.
+    given = add_model_and_data(settings, values, positional)
+    nodes = start_join.parse_nodes(options.setdefault("nodes", str(given.get("machines") or 1)))
+    names = [name for name in (*_NETWORK_OPTIONS, "address") if name in options or name in given]
     if nodes == 1 and names:
         raise ConfigError(f"--{names[0]} is for several machines; set --nodes to their number")
     if launcher.is_torchrun():
         raise ConfigError("thinwire finetune starts its own processes; run it without torchrun")
-    watching = show_activity(bool(values.get("json")), "starting", bool(values.get("verbose")))
+    watching = show_activity(bool(given.get("json")), "starting", bool(given.get("verbose")))
     with scratch_folder() as scratch, watching:
-        return _start_new_run(values, options, nodes, scratch)
+        return _start_new_run(given, options, nodes, scratch)
 
 
-def _start_new_run(
-    overrides: dict[str, Any], options: dict[str, str], nodes: int, scratch: Path
-) -> int:
-    """Read the data into ``scratch``, choose the defaults that suit them, and start the run."""
-    layout = start_join.find_layout_setting(overrides)
-    options.setdefault("arrange", "none" if layout else "auto")
-    is_arranged = start_join.should_arrange(options, overrides)
-    values, lines, open_choices = apply_preset(overrides, is_arranged, scratch, nodes)
-    if layout and not is_arranged:
-        lines.append(f"{Reason.ARRANGEMENT} none, since --{layout} is given")
-    if nodes == 1:
-        values.setdefault("link.rate", "none")
-    request = None
-    if is_arranged:  # The lines are shown together with those on the arrangement.
-        uses_all = options["arrange"] == "all"
-        request = ArrangeRequest(
-            values, prefers_bf16=True, lines=lines, uses_all=uses_all, **open_choices
-        )
-    else:
+def _start_new_run(given: Given, options: dict[str, str], nodes: int, scratch: Path) -> int:
+    """Read the data into ``scratch``, choose the recipe that suits them, and start the run."""
+    layout = start_join.find_layout_setting(given)
+    mode = options.get("arrange", "none" if layout else "auto")
+    given = start_join.add_arrange_option(given, mode)
+    recipe = make_recipe(given, scratch, nodes, trains=True)
+    if mode == "none":  # Otherwise the reasons are shown together with those for the arrangement.
         from thinwire.train.report.opening import show_preset
 
-        show_preset(console(bool(values.get("json"))), lines)
+        if layout:
+            recipe = recipe.add_reason(f"{Reason.ARRANGEMENT} none, since --{layout} is given")
+        show_preset(console(bool(given.get("json"))), recipe.reasons)
     if nodes > 1:
-        options.setdefault("send", _default_send_option(values))
+        options.setdefault("send", _default_send_option(given))
         code = start_join.coordinate_run(
-            values, options, request, scratch=scratch, command="finetune"
+            given, options, recipe, scratch=scratch, command="finetune"
         )
     else:
-        config = by_name.build(request.of_survey if request else values)
+        arrangement = Arrangement.for_machines(given, None)
+        request = None if mode == "none" else ArrangeRequest(given, recipe, arrangement)
+        config = request.compose_survey() if request else compose(given, recipe, arrangement)
         code = launcher.launch(config, request=request, scratch=scratch, command="finetune")
-    return _print_next_commands(code, Path(values["out"]), values)
+    return _print_next_commands(code, Path(recipe.others["out"]), given)
 
 
 def _default_send_option(values: Mapping[str, Any]) -> str:
@@ -131,10 +125,10 @@ def _default_send_option(values: Mapping[str, Any]) -> str:
     return ",".join(sent)
 
 
-def _resume_run(folder: Path, values: dict[str, Any], options: dict[str, str]) -> int:
+def _resume_run(folder: Path, given: Given, options: dict[str, str]) -> int:
     resumed_settings.load_to_evaluate(folder, {})  # which refuses what is no run folder
     stored = spelling.read_toml(folder / spelling.CONFIG_FILE)
-    settings = stored | values
+    settings = {**stored, **given}
     outcome.expect(bool(settings.get("json")))
     nodes = start_join.parse_nodes(options.get("nodes") or str(stored.get("machines") or 1))
     # A run that others could join may begin with one machine: in elastic training, or if its
@@ -145,28 +139,28 @@ def _resume_run(folder: Path, values: dict[str, Any], options: dict[str, str]) -
     has_shrunk = stored.get("machines") == 1 and "parallel.sampling" in stored
     is_open = has_address or has_shrunk or settings.get("parallel.elastic")
     if nodes > 1 or (was_joinable and is_open):
-        values, options = start_join.restore_network_options(folder, values, options)
+        values, options = start_join.restore_network_options(folder, given, options)
         options.setdefault("send", _default_send_option(stored))
-        code = start_join.coordinate_run(values, options, command="finetune")
+        code = start_join.coordinate_run(given.add(values), options, command="finetune")
     else:
-        code = _resume_alone(folder, stored, values, options)
+        code = _resume_alone(folder, stored, given, options)
     return _print_next_commands(code, folder, settings)
 
 
 def _resume_alone(
-    folder: Path, stored: dict[str, Any], values: dict[str, Any], options: dict[str, str]
+    folder: Path, stored: dict[str, Any], typed: Given, options: dict[str, str]
 ) -> int:
     """Resume a run on this machine, where one that had others is arranged again."""
-    measures = start_join.choose_rearranging(stored, values, options).measures
-    changes = {name: x for name, x in values.items() if not (measures and name in FOR_NEXT)}
+    measures = start_join.choose_rearranging(stored, typed, options).measures
+    changes = by_name.select(typed, ~FOR_NEXT) if measures else dict(typed)
     config = resumed_settings.load_to_resume(folder, changes, None)
     if finish_export(config, folder, "finetune"):
         return 0
     request = None
     if measures:
-        layout = read_layout(folder, config).leave_to_measuring().add_settings(values)
-        request = make_request(config, layout, None, values)
-        config = by_name.build(request.of_survey)
+        given, home = add_resume(folder, config, typed, Rearranging.FASTEST)
+        request = make_request(config, given, home, None, typed)
+        config = dataclasses.replace(request.compose_survey(), given=typed)
     return launcher.launch(config, folder, request, command="finetune")
 
 

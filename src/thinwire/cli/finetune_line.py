@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import datetime
 import os
 import re
@@ -11,16 +12,18 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.cli.arguments import settings_by_name, split_operands
-from thinwire.config import adapter_config, by_name, foreign
+from thinwire.cli.arguments import merge_settings, settings_by_name, split_operands
+from thinwire.config import adapter_config, foreign
+from thinwire.config.choices import RANK, Recipe, compose
 from thinwire.config.config import CAUSAL, KINDS, ConfigError
-from thinwire.config.model_kind import pin_commit
+from thinwire.config.given import Given
 from thinwire.data import files
 from thinwire.launch import preparing
 from thinwire.launch.local import processes
 from thinwire.planning.resolve import consistency
 from thinwire.utils.console.screen import console, waiting
 from thinwire.utils.errors import DataError
+from thinwire.utils.json_records import parse_record
 
 _MAX_SETTINGS_BYTES = 100_000
 
@@ -67,8 +70,11 @@ def join_data_paths(paths: Sequence[str]) -> str:
     return joined
 
 
-def add_model_and_data(values: dict[str, Any], positional: Sequence[str]) -> dict[str, Any]:
-    """Return the settings with MODEL and DATA, which options may have given instead."""
+def add_model_and_data(
+    settings: dict[str, Any], typed: dict[str, Any], positional: Sequence[str]
+) -> Given:
+    """Return the ``settings`` of a file, with the ``typed`` ones and with MODEL and DATA."""
+    values = settings | typed
     names = ["model.path", "data.path"]
     has_model = values.get("model.path") or values.get("lora.adapter")
     if len(positional) < len(names):
@@ -87,57 +93,48 @@ def add_model_and_data(values: dict[str, Any], positional: Sequence[str]) -> dic
             "HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl"
         )
     paths = dict(zip(names, positional, strict=True))
-    if "model.path" in paths and values.get("model.path"):  # It was pinned for that other model.
-        values = {name: value for name, value in values.items() if name != "model.commit"}
     if "model.path" in paths and adapter_config.is_adapter(paths["model.path"]):
         paths["lora.adapter"] = paths.pop("model.path")  # --model.path may name its base.
-    values = adapter_config.complete_settings(values | paths)
-    if Path(values["model.path"]).is_file():
+    given = merge_settings(settings, typed | paths)
+    if Path(given["model.path"]).is_file():
         raise ConfigError(
-            f"{values['model.path']} is a file, but MODEL is a folder or an id on the hub; write "
+            f"{given['model.path']} is a file, but MODEL is a folder or an id on the hub; write "
             "the model first, and then the data"
         )
-    adapter_config.check_no_parent(values["model.path"])
+    adapter_config.check_no_parent(given["model.path"])
     try:
-        if values.get("data.path"):
-            files.check(values["data.path"])  # before the slow import of torch
+        if given.get("data.path"):
+            files.check(given["data.path"])  # before the slow import of torch
     except DataError as error:
         raise ConfigError(str(error)) from None
-    return pin_commit(values)
+    return given
 
 
-def apply_preset(
-    overrides: dict[str, Any], is_arranged: bool, scratch: Path | None, nodes: int
-) -> tuple[dict[str, Any], list[str], dict[str, Any]]:
-    """Return the settings with the preset's defaults, their reasons, and the fields of an
-    ``ArrangeRequest`` for the choices that it leaves open."""
-    name = re.sub(r"[^\w.]+", "-", Path(overrides["model.path"]).absolute().name)[:40]
-    out = Path("runs", f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{name}")
-    overrides = {"device": "auto"} | overrides | {"out": overrides.get("out") or str(out)}
-    screen = console(bool(overrides.get("json")))
+def make_recipe(given: Given, scratch: Path | None, nodes: int, trains: bool = False) -> Recipe:
+    """Return the recipe of ``finetune``. If the command ``trains``, it also names the exports."""
+    name = re.sub(r"[^\w.]+", "-", Path(given["model.path"]).absolute().name)[:40]
+    out = given.get("out") or str(Path("runs", f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{name}"))
+    rank = given.get("lora.rank", RANK)
+    defaults = {"device": "auto", "export_to": str(Path(out, "adapter" if rank else "export"))}
+    if nodes == 1:
+        defaults["link.rate"] = "none"
+    others = {name: given.get(name, value) for name, value in defaults.items()} | {"out": out}
+    screen = console(bool(given.get("json")))
     processes.preload_modules(["numpy"])  # without its threads, so that this process can fork
     with waiting(screen, "loading torch …"), processes.limit_import_overhead():
-        config = by_name.build({"lora.rank": 16} | overrides)
+        config = compose(given, Recipe(rank=rank, others=others))
         consistency.check_out_folder(config.out)
         preparing.check_installation(config.device)
         processes.preload_modules(preparing.modules_to_preload(config))
-        from thinwire.planning.resolve.preset import FEWER_TARGETS, OPEN_BATCH, choose_preset
+        from thinwire.planning.resolve.preset import choose_recipe
 
-    def choose_and_describe() -> tuple[dict[str, Any], list[str]]:
+    def choose_and_describe() -> dict[str, Any]:
         from thinwire.tasks.pretrained.exports.exporting import describe_gguf_export
 
-        defaults, lines = choose_preset(overrides, is_arranged, scratch, nodes)
-        if KINDS[config.model.kind] == CAUSAL:
-            lines.append(describe_gguf_export(config))
-        return defaults, lines
+        recipe = choose_recipe(given, others, scratch, nodes)
+        if trains and KINDS[config.model.kind] == CAUSAL:
+            recipe = recipe.add_reason(describe_gguf_export(config))
+        return dataclasses.asdict(recipe)
 
     with waiting(screen, "reading the data …"):
-        defaults, lines = processes.run_in_fork(choose_and_describe)
-    open_choices = {
-        "fewer_targets": defaults.pop(FEWER_TARGETS, None),
-        "open_batch": defaults.pop(OPEN_BATCH, ()),
-    }
-    values = defaults | overrides
-    if "lora.tokens" in defaults:  # They include those that were given.
-        values["lora.tokens"] = defaults["lora.tokens"]
-    return values, lines, open_choices
+        return parse_record(Recipe, processes.run_in_fork(choose_and_describe))

@@ -12,12 +12,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.cli.arguments import load_settings, parse_settings, remove_options
+from thinwire.cli.arguments import load_settings, parse_settings, read_settings_file, remove_options
 from thinwire.cli.finetune_line import add_model_and_data, is_settings_file, split_model_and_data
 from thinwire.cli.plan_finetune import plan_finetune
 from thinwire.cli.settings_help import FINETUNE_HELP
-from thinwire.config.by_name import build
+from thinwire.config import by_name
+from thinwire.config.choices import compose
 from thinwire.config.config import KINDS, PRETRAINED, Config
+from thinwire.config.field import Role
 from thinwire.launch.agent.mistakes import share_config_errors
 from thinwire.planning.resolve.machine import check_machine
 from thinwire.planning.resolve.resolve import resolve
@@ -53,19 +55,8 @@ _OPTIONS = _FINETUNE_OPTIONS | {
     "Without MODEL DATA, measured runs the doctor first"
 }
 _MEASURED = "measured"
-#: The settings that a plan may choose, and the values that switch them off.
-_DEFAULTS = {
-    "parallel.data": 1,
-    "parallel.tensor": 1,
-    "parallel.pipeline": None,
-    "parallel.sync_every": None,
-    "pipeline.stages": None,
-    "pipeline.stages_per_rank": None,
-    "pipeline.cuts": None,
-    "plan.edges": None,
-    "parallel.shares": None,
-    "pipeline.ahead": None,
-}
+#: Beside the stages and the replicas, a plan switches these off if it has no use for them.
+_ALSO_REPLACED = ("parallel.sync_every", "pipeline.ahead")
 _COMMON = (
     *("model.dtype", "lora.rank", "train.epochs", "train.batch", "model.context", "train.dpo"),
     "json",
@@ -99,8 +90,8 @@ def run(arguments: Sequence[str]) -> int:
             "--links measured is not for MODEL DATA; leave it out, or name a file that "
             "thinwire doctor --json has written"
         )
-    values = add_model_and_data(load_settings(path, values), positional)
-    return plan_finetune(values, options, arguments, _is_busy())
+    given = add_model_and_data(read_settings_file(path), values, positional)
+    return plan_finetune(given, options, arguments, _is_busy())
 
 
 def _parse(arguments: Sequence[str]) -> tuple[str | None, dict[str, Any], dict[str, str]]:
@@ -123,16 +114,16 @@ def _plan_train(arguments: Sequence[str]) -> int:
         links = options.get("links")
         if links not in (None, _MEASURED) and not Path(links).exists():  # torch takes seconds
             raise ConfigError(f"--links: can't read {links}: No such file or directory")
-        settings = load_settings(path, values)
+        given = load_settings(path, values)
         with waiting(console(to_stderr=True), "loading torch …"):
-            config = resolve(build(settings))
+            config = resolve(compose(given))
             check_machine(config)
     if not links:
         links = None if config.address is None else _MEASURED
     measured = _run_doctor(arguments) if links == _MEASURED else None
     if measured == {}:  # the first machine has the measurements, and prints the plan
         return 0
-    return _search_and_print_plan(config, settings, links, measured, arguments)
+    return _search_and_print_plan(config, links, measured, arguments)
 
 
 def _read_load() -> float:
@@ -157,11 +148,7 @@ def _busy_machine_warning(config: Config) -> str | None:
 
 
 def _search_and_print_plan(
-    config: Config,
-    settings: Mapping[str, Any],
-    links: str | None,
-    measured: dict[str, Any] | None,
-    arguments: Sequence[str],
+    config: Config, links: str | None, measured: dict[str, Any] | None, arguments: Sequence[str]
 ) -> int:
     """Search for the best arrangement and print it, with the command that trains with it."""
     from thinwire.planning.arrange import report, sites
@@ -185,7 +172,7 @@ def _search_and_print_plan(
         machines, measured = sites.read_links_file(Path(links))
     busy_note = _busy_machine_warning(config) if measured is None else None
     with waiting(console(to_stderr=True), "reading the data, and timing the model …"):
-        search, changes = prepare_search(config, settings, machines, measured)
+        search, changes = prepare_search(config, machines, measured)
         candidates = search.find_candidates()
         best = search.choose_simplest(candidates)
     if config.json:
@@ -193,7 +180,7 @@ def _search_and_print_plan(
         return 0
     replaced = ["links", "json", "machines", "address", "nproc", *best.settings, *changes]
     repeated = remove_options(arguments, *replaced)
-    repeated += _build_reset_options(settings, best.settings)
+    repeated += _build_reset_options(config.given, best.settings)
     for name, value in changes.items():
         repeated += [f"--{name}", str(value)]
     report.print_results(screen, machines, candidates, best, shell_line(*repeated), search.work)
@@ -225,6 +212,8 @@ def _build_reset_options(
     requested: Mapping[str, Any], settings: Mapping[str, Any]
 ) -> Iterator[str]:
     """Return options that reset requested settings which the plan does not use."""
-    for name, default in _DEFAULTS.items():
-        if requested.get(name) not in (None, default) and name not in settings:
-            yield from (f"--{name}", str(default or "none"))
+    for entry in by_name.iter_settings():
+        is_replaced = entry.role in Role.STAGES | Role.REPLICAS or entry.name in _ALSO_REPLACED
+        is_set = requested.get(entry.name) not in (None, entry.default)
+        if is_replaced and is_set and entry.name not in settings:
+            yield from (f"--{entry.name}", str(entry.default or "none"))

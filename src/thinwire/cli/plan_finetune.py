@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 from thinwire.cli import start_join
 from thinwire.cli.arguments import remove_options
-from thinwire.cli.finetune_line import apply_preset
+from thinwire.cli.finetune_line import make_recipe
+from thinwire.config.choices import Arrangement, Recipe
 from thinwire.config.config import ConfigError, LinkConfig
+from thinwire.config.given import Given
 from thinwire.config.requests import ArrangeRequest, Reason
 from thinwire.launch.local.scratch import scratch_folder
 from thinwire.planning.arrange.cards import Card, parse_cards
@@ -33,7 +35,7 @@ Document = dict[str, Any]
 
 
 def plan_finetune(
-    values: dict[str, Any], options: dict[str, str], arguments: Sequence[str], is_busy: bool
+    values: Given, options: dict[str, str], arguments: Sequence[str], is_busy: bool
 ) -> int:
     """Print the plan for the settings and options of ``arguments``, and return the exit code.
 
@@ -44,7 +46,7 @@ def plan_finetune(
         # Without this option, the run would measure nothing, and differ from its plan.
         options = options | {"arrange": "all"}
         arguments = [*arguments, "--arrange", "all"]
-    _check_is_arranged(values, options)
+    given = _require_arranging(values, options)
     cards = parse_cards(options["cards"]) if "cards" in options else []
     if "links" in options and options.keys() & {"cards", "upload"}:
         raise ConfigError("--links describes the machines; leave it out, or --cards and --upload")
@@ -52,19 +54,20 @@ def plan_finetune(
     nodes = _count_machines(options.get("nodes") or values.get("machines"), cards, uploads)
     latency = values.get("link.latency", LinkConfig.latency if "link.rate" in values else _LATENCY)
     cards = cards * nodes if len(cards) == 1 else cards
-    settings = {name: x for name, x in values.items() if name not in ("machines", "address")}
-    settings["link.rate"] = "none"
-    if cards:  # This computer need not have a GPU.
-        settings["device"] = "cpu"
-    if not Path(values["model.path"]).is_dir():
-        settings.setdefault("lora.tokens", None)  # The search for them would fetch weights.
+    # The machines are described, so the plan emulates no link, and this computer needs no GPU.
+    given = given.add({"link.rate": "none"})
+    if cards:
+        given = given.add({"device": "cpu"})
+    if not Path(
+        values["model.path"]
+    ).is_dir():  # The search for untrained ones would fetch weights.
+        given = given.add({"lora.tokens": given.get("lora.tokens")})
     with scratch_folder() as scratch:
-        settings, lines, open_choices = apply_preset(settings, True, scratch, nodes)
+        recipe = make_recipe(given, scratch, nodes)
         from thinwire.train.jobs.forecast import forecast_run
 
         surveyor = _build_surveyor(options.get("links"), nodes, cards, uploads, latency)
-        uses_all = options.get("arrange") == "all"
-        request = ArrangeRequest(settings, prefers_bf16=True, uses_all=uses_all, **open_choices)
+        request = ArrangeRequest(given, recipe, Arrangement.for_machines(given, None))
         try:
             with waiting(console(to_stderr=True), "planning the run …"):
                 plan = forecast_run(request, surveyor, scratch)
@@ -80,25 +83,23 @@ def plan_finetune(
     if values.get("json"):
         print(json.dumps(plan, indent=1))
     else:
-        _print_plan(plan, lines, settings, surveyor)
+        _print_plan(plan, given, recipe, surveyor)
     return 0
 
 
-def _print_plan(
-    plan: Document, lines: Sequence[str], settings: Mapping[str, Any], surveyor: Copies
-) -> None:
-    """Print a plan after the ``lines`` of the preset, which has chosen the ``settings``."""
+def _print_plan(plan: Document, given: Given, recipe: Recipe, surveyor: Copies) -> None:
+    """Print a plan after the reasons for its recipe."""
     screen = console(to_stderr=False)
-    for line in lines:
-        if not line.startswith((Reason.STEPS, Reason.RESULT, Reason.EXPORT)):
+    for line in recipe.reasons:
+        if not line.startswith((Reason.STEPS, Reason.RESULT)):
             say(screen, line)
-    if plan["lora_targets"] not in (None, settings.get("lora.targets")):
+    if plan["lora_targets"] not in (None, recipe.targets):
         say(screen, f"adapters: only on {plan['lora_targets']}, since more would be too large")
     steps = f"steps: {plan['steps']:,}, each of {counted(plan['batch'], plan['batch_counts'])}"
-    if settings.get("train.epochs") and not settings.get("train.steps"):
-        steps += f", in {counted(settings['train.epochs'], 'epoch')}"
+    if recipe.epochs and not given.get("train.steps"):
+        steps += f", in {counted(recipe.epochs, 'epoch')}"
     say(screen, steps)
-    files = _describe_files(plan, settings["model.path"], surveyor)
+    files = _describe_files(plan, given["model.path"], surveyor)
     for paragraph in _describe_result(plan), files, plan["notes"]:
         screen.print()
         for line in paragraph:
@@ -109,15 +110,16 @@ def _print_plan(
         say(screen, f"It shows the line to type on {listed(others)}.")
 
 
-def _check_is_arranged(values: Mapping[str, Any], options: Mapping[str, str]) -> None:
-    others = {name: value for name, value in values.items() if name != "parallel.pipeline"}
-    if layout := start_join.find_layout_setting(others):
+def _require_arranging(given: Given, options: Mapping[str, str]) -> Given:
+    """Return what is given, with ``--arrange``. Raises ConfigError if that leaves nothing open."""
+    if layout := start_join.find_layout_setting(given.drop(["parallel.pipeline"])):
         raise ConfigError(
             f"a plan chooses the layout itself; leave --{layout} out. --arrange all uses every "
             "machine"
         )
-    if not start_join.should_arrange({"arrange": "auto", **options}, values):
+    if options.get("arrange") == "none":
         raise ConfigError("a plan chooses the layout itself; leave --arrange none out")
+    return start_join.add_arrange_option(given, options.get("arrange", "auto"))
 
 
 def _parse_uploads(text: str | None) -> list[float]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from thinwire.config.by_name import Setting
+from thinwire.config.by_name import Setting, list_names
 from thinwire.config.config import (
     CAUSAL,
     CLASSIFIER,
@@ -16,6 +16,7 @@ from thinwire.config.config import (
     TOKEN_CLASSIFIER,
     VISION,
 )
+from thinwire.config.field import Role
 from thinwire.utils.console.words import typed
 
 _TASK_NAMES = {  # as options call tasks
@@ -128,6 +129,7 @@ _IF_NEEDED = "only if the run does not fit otherwise"
 FINETUNE_HELP = SettingsHelp(
     {
         **START_HELP.defaults,
+        **dict.fromkeys(list_names(Role.CODECS | Role.EXCHANGE | Role.REPLICAS), _MEASURED),
         "nproc": _MEASURED,
         "machines": "that of --nodes",
         "device": "auto",
@@ -156,11 +158,7 @@ FINETUNE_HELP = SettingsHelp(
         "train.recompute": _IF_NEEDED,
         "train.offload": _IF_NEEDED,
         "train.offload_embeddings": _IF_NEEDED,
-        "plan.forward": _MEASURED,
-        "plan.backward": _MEASURED,
-        "plan.gradients": _MEASURED,
         "link.transport": _MEASURED,
-        "parallel.data": _MEASURED,
         "parallel.pipeline": _MEASURED,
         "parallel.shares": _MEASURED,
         "pipeline.cuts": _MEASURED,

@@ -17,13 +17,22 @@ from thinwire.cli.finishing import finish_export, hint_resume_on_abort
 from thinwire.cli.settings_help import START_HELP
 from thinwire.config import by_name, resumed_settings, spelling, stored_settings
 from thinwire.config.address import MeetingPoint, parse, parse_listen
-from thinwire.config.config import Config, ConfigError, Typed
-from thinwire.config.requests import ArrangeRequest, StoredRunRequest, from_json
+from thinwire.config.choices import Arrangement, Recipe, compose
+from thinwire.config.config import JOINED, Config, ConfigError
+from thinwire.config.field import Role
+from thinwire.config.given import Given
+from thinwire.config.requests import ArrangeRequest, StoredRunRequest
 from thinwire.config.run_info import RunInfo
 from thinwire.launch import preparing
 from thinwire.launch.messages import show_activity
 from thinwire.launch.script import entry_point
-from thinwire.planning.arrange.layout import FOR_NEXT, Rearranging, find_obstacle, read_layout
+from thinwire.planning.arrange.rearranging import (
+    FOR_NEXT,
+    Rearranging,
+    find_obstacle,
+    read_first_request,
+    read_given,
+)
 from thinwire.utils.console import outcome
 from thinwire.utils.console.errors import UnknownOptionError
 from thinwire.utils.console.screen import console
@@ -53,20 +62,11 @@ OPTIONS = {
     "number of --nodes, or with --arrange auto or all, it is arranged again",
 }
 #: These settings lay out the processes, which an arrangement does.
-LAYOUT = (
-    *("nproc", "nprocs", "parallel.pipeline", "parallel.tensor", "parallel.shares"),
-    *("parallel.inprocess", "pipeline.stages", "pipeline.stages_per_rank", "pipeline.cuts"),
-    *("link.transport", "plan.edges", "compare", "data.own"),
-)
+_LAYOUT = (*by_name.list_names(Role.PROCESSES | Role.STAGES), "compare", "data.own")
 _COMMON = (
     *("model.path", "data.path", "out", "train.epochs", "train.batch", "device", "address"),
     "train.dpo",
 )
-_RESOLVED = (
-    *("model.path", "data.path", "data.validation", "data.mix"),
-    *("data.chat_template", "lora.adapter", "plugin"),
-)
-_TIMEOUT_S = 600.0  # long enough for a machine to boot and join again
 
 
 def start(arguments: Sequence[str]) -> int:
@@ -93,21 +93,20 @@ def start(arguments: Sequence[str]) -> int:
     if "resume" in options and (path or script):
         source = path or entry_point.display_name(script[0])
         raise ConfigError(f"--resume {options['resume']} has its own settings; leave {source} out")
-    values = load_settings(path, values)
+    given = load_settings(path, values)
     if is_doctor:
-        values["parallel.elastic"] = False
+        given = given.add({"parallel.elastic": False})
     if script_args and not script:
         raise ConfigError("the words after -- are for a script; name a .py file, or -m MODULE")
-    is_arranged = should_arrange(options, values)
-    if is_arranged and (script or is_doctor):
-        mode = options["arrange"]
-        raise ConfigError(f"--arrange {mode} is for training, not for a script or the doctor")
+    given = add_arrange_option(given, options.get("arrange", "none"))
+    if given.arrange != "none" and (script or is_doctor):
+        raise ConfigError(
+            f"--arrange {given.arrange} is for training, not for a script or the doctor"
+        )
     if "resume" in options:
-        values, options = restore_network_options(Path(options["resume"]), values, options)
-    arrangement = None
-    if is_arranged and "resume" not in options:
-        arrangement = ArrangeRequest(values, uses_all=options["arrange"] == "all")
-    return coordinate_run(values, options, arrangement, script, is_doctor)
+        values, options = restore_network_options(Path(options["resume"]), given, options)
+        given = given.add(values)
+    return coordinate_run(given, options, None, script, is_doctor)
 
 
 def _extract_script(words: list[str], script_args: list[str]) -> tuple[list[str], list[str]]:
@@ -132,23 +131,21 @@ def split_script_args(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
     return words[:end], words[end + 1 :]
 
 
-def should_arrange(options: Mapping[str, str], values: Mapping[str, Any]) -> bool:
-    """Return whether ``options`` ask to measure the machines. Raises ConfigError on a conflict."""
-    mode = options.get("arrange", "none")
+def add_arrange_option(given: Given, mode: str) -> Given:
+    """Return what is given, with this value of ``--arrange``. Raises ConfigError on a conflict."""
     if mode not in ("auto", "all", "none"):
         raise ConfigError(f"--arrange {mode}: write auto, all or none")
     if mode == "none":
-        return False
-    if mode == "all":  # The number of stages still leaves the order and the cuts to choose.
-        values = {name: value for name, value in values.items() if name != "parallel.pipeline"}
-    name = find_layout_setting(values)
+        return given
+    # With all machines, the number of stages still leaves the order and the cuts to choose.
+    name = find_layout_setting(given.drop(["parallel.pipeline"]) if mode == "all" else given)
     if name == "parallel.pipeline":
         raise ConfigError("--arrange auto chooses the stages itself; write --arrange all instead")
     if name:
         raise ConfigError(
             f"--arrange {mode} lays out the processes itself; leave it out, or --{name}"
         )
-    return True
+    return dataclasses.replace(given, arrange=mode)
 
 
 def choose_rearranging(
@@ -163,13 +160,13 @@ def choose_rearranging(
         if obstacle:
             raise ConfigError(f"this run can't be arranged again, since {obstacle}")
         return Rearranging.FASTEST if options["arrange"] == "auto" else Rearranging.ALWAYS_ALL
-    if values.keys() & {*LAYOUT, "parallel.data", "parallel.elastic"}:
+    if values.keys() & {*_LAYOUT, "parallel.data", "parallel.elastic"}:
         return Rearranging.LAID_OUT
     if nodes == machines or obstacle:
         return Rearranging.NO
     # Processes that the user has laid out continue to the bit if they are only spread out.
-    layout = read_layout(Path(options["resume"]), config)
-    is_whole = len(layout.processes) == machines
+    _, home = read_given(Path(options["resume"]), config)
+    is_whole = len(home.processes) == machines
     is_spread = is_whole and nodes > machines and config.processes % nodes == 0
     if is_spread or options.get("arrange") == "none":
         return Rearranging.LAID_OUT
@@ -179,7 +176,9 @@ def choose_rearranging(
 def find_layout_setting(values: Mapping[str, Any]) -> str | None:
     """Return the first of the settings that lays out the processes."""
     default = by_name.to_values(Config())
-    return next((name for name in LAYOUT if values.get(name, default[name]) != default[name]), None)
+    return next(
+        (name for name in _LAYOUT if values.get(name, default[name]) != default[name]), None
+    )
 
 
 def parse_nodes(text: str) -> int:
@@ -234,9 +233,9 @@ def _override_stored_port(
 
 
 def coordinate_run(
-    values: dict[str, Any],
+    given: Given,
     options: Mapping[str, str],
-    arrangement: ArrangeRequest | None = None,
+    recipe: Recipe | None = None,
     script: Sequence[str] = (),
     is_doctor: bool = False,
     scratch: Path | None = None,
@@ -244,7 +243,8 @@ def coordinate_run(
 ) -> int:
     """Start or resume a run as its coordinator, with the ``options`` of ``thinwire start``.
 
-    ``command`` is the name that was typed. It is repeated in the hint on how to resume the run.
+    ``finetune`` has a ``recipe`` for a new run. ``command`` is the name that was typed, which the
+    hint on how to resume the run repeats.
     """
     from thinwire.launch.agent import meeting  # which imports torch
 
@@ -255,31 +255,27 @@ def coordinate_run(
         )
     resume = Path(options["resume"]) if "resume" in options else None
     stored = spelling.read_toml(resume / spelling.CONFIG_FILE) if resume else {}
-    outcome.expect(bool((stored | values).get("json")) and not is_doctor)
-    nodes = parse_nodes(options.get("nodes") or str((stored | values).get("machines") or 2))
-    address = values.get("address")
+    settings = {**stored, **given}
+    outcome.expect(bool(settings.get("json")) and not is_doctor)
+    nodes = parse_nodes(options.get("nodes") or str(settings.get("machines") or 2))
+    address = given.get("address")
     token = _get_relay_token(options, address, resume)
-    if (stored | values).get("data.own") and "data" in sent:
+    if settings.get("data.own") and "data" in sent:
         raise ConfigError("--data.own keeps the data on each machine; leave --send data out")
-    typed = values
     rearranging = Rearranging.NO
-    # Each machine dials the address that it is told, so the setting only says that there is one.
-    values = values | {"machines": nodes, "address": "any"}
-    if resume is None:
-        values = _add_multinode_defaults(values, nodes)
-    elif (arrangement := _load_arrange_request(resume, stored, options)) is not None:
-        values = arrangement.values | values
-    if arrangement is not None:
-        arrangement = dataclasses.replace(arrangement, values=values)
-        config = by_name.build(arrangement.of_survey)
+    job = None
+    arrangement = Arrangement.for_machines(given, nodes)
+    if resume is not None:
+        job = read_first_request(resume, given, options.get("arrange"), nodes)
+    elif given.arrange != "none":
+        job = ArrangeRequest(given, recipe or Recipe.from_settings(given), arrangement)
+    if job is not None:
+        config = job.compose_survey()
     elif resume is None:
-        config = by_name.build(values)
+        config = compose(given, recipe, arrangement)
     else:
-        rearranging = choose_rearranging(stored, typed, options)
-        if rearranging.measures:
-            values = {name: value for name, value in values.items() if name not in FOR_NEXT}
-            values["machines"] = stored.get("machines") or 1
-        config = _load_resume_config(values, stored, resume)
+        rearranging = choose_rearranging(stored, given, options)
+        config = _load_resume_config(given, stored, resume, nodes, rearranging)
         # A replica of elastic training may have been absent at the end, and must not train on then.
         fetches = config.checkpoint.copy and not config.parallel.elastic
         if finish_export(config, resume, command, fetches=fetches):
@@ -294,11 +290,11 @@ def coordinate_run(
         listen=options.get("listen"),
         via=options.get("via"),
         token=token,
-        arrange_job=arrangement,
+        arrange_job=job,
         scratch=scratch,
         command=command,
         rearranging=rearranging,
-        typed=typed,
+        given=given,
     )
     # A script's screen is its own.
     activity = show_activity(config.json, "starting", config.verbose)
@@ -331,7 +327,7 @@ def coordinate_stored_job(
     from thinwire.launch.agent import meeting  # which imports torch
 
     values, options = restore_network_options(folder, values, options)
-    config = load_config(values | {"machines": nodes, "address": "any"})
+    config = load_config(values | {"machines": nodes, "address": JOINED})
     address = values.get("address")
     sent = ["data"]  # The others have deleted what they received in training.
     model = config.model.path
@@ -373,48 +369,6 @@ def _get_relay_token(options: Mapping[str, str], address: str | None, resume: Pa
     return token
 
 
-def _add_multinode_defaults(overrides: dict[str, Any], nodes: int) -> dict[str, Any]:
-    """Return the settings of a new run with the defaults that differ on several machines."""
-    timeout = overrides.get("pipeline.deadline", _TIMEOUT_S)
-    defaults: dict[str, Any] = {
-        "pipeline.deadline": timeout,
-        "pipeline.first_deadline": max(timeout, _TIMEOUT_S),
-    }
-    if overrides.get("data.own"):
-        # References are activations, from which samples could be recovered.
-        defaults |= {"parallel.data": nodes, "checkpoint.copy_references": "never"}
-    return defaults | overrides
-
-
-def _load_arrange_request(
-    folder: Path, stored: Mapping[str, Any], options: Mapping[str, str]
-) -> ArrangeRequest | None:
-    """Return the request to arrange the run in ``folder``, unless its training has begun.
-
-    ``stored`` are the settings with which the machines were to be measured.
-    """
-
-    facts = RunInfo.read(folder)
-    if facts.steps or facts.arrange is None:
-        return None
-    try:
-        request = from_json(facts.arrange)
-        values = dict(facts.arrange["values"])
-    except (AttributeError, LookupError, TypeError, ValueError):
-        request = None
-    if not isinstance(request, ArrangeRequest):
-        raise ConfigError(f"{folder / 'run.json'} is damaged")
-    values.pop("out", None)
-    values["export_to"] = stored_settings.find_export(folder, values)
-    values["link.rate"] = Typed(stored.get("link.rate", "none"))  # It has been resolved already.
-    # These hold the contents of files, or paths that are valid in any working folder.
-    values |= {name: stored[name] for name in _RESOLVED if name in stored and name in values}
-    uses_all = options["arrange"] == "all" if "arrange" in options else request.uses_all
-    if not uses_all:
-        values.pop("parallel.pipeline", None)
-    return dataclasses.replace(request, values=values, uses_all=uses_all)
-
-
 @lasting()
 def _report_and_export(config: Config, folder: Path, command: str) -> None:
     """Show the summary of a complete run, and export it from the copy on this machine."""
@@ -444,8 +398,13 @@ def _validate_run(resume: Path | None, config: Config) -> None:
         processes.run_in_fork(lambda: base_model.record_or_check_base(config, resume))
 
 
-def _load_resume_config(values: dict[str, Any], saved: dict[str, Any], resume: Path) -> Config:
+def _load_resume_config(
+    typed: Given, saved: dict[str, Any], resume: Path, nodes: int, rearranging: Rearranging
+) -> Config:
     stored = by_name.build(saved)
+    values = {**typed, "machines": nodes, "address": JOINED}
+    if rearranging.measures:  # Until then, the run has the settings of its earlier machines.
+        values = by_name.select(values, ~FOR_NEXT) | {"machines": stored.machines or 1}
     if values.setdefault("parallel.elastic", _was_elastic(stored)) and stored.machines:
         replicas = (saved | values)["parallel.data"]  # of whose slots some may stay free
         values["machines"] = replicas * max(1, stored.machines // stored.parallel.data)

@@ -8,7 +8,8 @@ from pathlib import Path
 
 from thinwire.cli.arguments import load_settings, parse_settings
 from thinwire.cli.finishing import finish_export
-from thinwire.config import by_name, resumed_settings, stored_settings
+from thinwire.config import resumed_settings, stored_settings
+from thinwire.config.choices import compose
 from thinwire.config.config import Config, ConfigError
 from thinwire.data import files
 from thinwire.launch.agent.mistakes import share_config_errors
@@ -67,7 +68,7 @@ def parse_train_args(arguments: Sequence[str]) -> tuple[Config, Path | None]:
     )
     resume = options.get("resume")
     if resume is None:
-        config = by_name.build(load_settings(path, values))
+        config = compose(load_settings(path, values))
         if config.plan.auto and config.plan.edges:
             raise ConfigError(
                 "auto chooses the schemes of every edge; leave --plan.edges out, or auto"

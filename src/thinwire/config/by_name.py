@@ -22,7 +22,8 @@ from thinwire.config.config import (
     ModelConfig,
     PlanConfig,
 )
-from thinwire.config.field import Bounds
+from thinwire.config.field import Bounds, Role
+from thinwire.config.given import Given
 from thinwire.config.model_kind import detect_kind, get_model_source
 from thinwire.config.traffic import TRAFFIC, unify_names
 from thinwire.utils.console.errors import ConfigError
@@ -59,6 +60,7 @@ class Setting:
     bounds: Bounds
     per_machine: bool
     resumable: bool
+    role: Role
 
     @property
     def alternatives(self) -> tuple[Any, ...]:
@@ -107,6 +109,16 @@ def _collect_settings() -> tuple[Setting, ...]:
     return tuple(found)
 
 
+def list_names(role: Role) -> list[str]:
+    """Return the names of the settings that have ``role``, or one of the roles that it joins."""
+    return [entry.name for entry in iter_settings() if entry.role in role]
+
+
+def select(values: Mapping[str, Any], role: Role) -> dict[str, Any]:
+    """Return those of the settings by name that have ``role``."""
+    return {name: values[name] for name in list_names(role) if name in values}
+
+
 def to_values(config: Config) -> dict[str, Any]:
     """All settings by their dotted names, as ``build`` takes them."""
     return {entry.name: entry.get_value(config) for entry in list_stored_settings(config)}
@@ -131,8 +143,11 @@ def list_shared(config: Config) -> list[tuple[Setting, Any]]:
     return found
 
 
-def build(values: Mapping[str, Any]) -> Config:
-    """The configuration with the given dotted settings, and the others as they suit these."""
+def build(values: Mapping[str, Any], written: Given = Given()) -> Config:  # noqa: B008  frozen
+    """Return the configuration with these dotted settings, and the others as they suit these.
+
+    ``written`` are those among them that come from the user.
+    """
     given = unify_names(values)
     if given.get("train.optimizer", "").lower() in (BY_TASK, "adamw", "sgd"):  # AdamW, as well
         given["train.optimizer"] = given["train.optimizer"].lower()
@@ -149,7 +164,7 @@ def build(values: Mapping[str, Any]) -> Config:
             )
         else:
             top[name] = value
-    config = _fill_auto_defaults(Config(**top))
+    config = _fill_auto_defaults(Config(**top, given=written))
     if "pipeline.microbatches" not in given:
         config = _fit_microbatches(config)
     config = _choose_microbatch_tokens(config, given)
@@ -158,8 +173,7 @@ def build(values: Mapping[str, Any]) -> Config:
     if config.data.mix and config.data.path is None:
         first = next(iter(config.data.weights))
         config = dataclasses.replace(config, data=dataclasses.replace(config.data, path=first))
-    checkpoint = dataclasses.replace(config.checkpoint, is_given="checkpoint.every" in given)
-    return dataclasses.replace(config, checkpoint=checkpoint)
+    return config
 
 
 def _choose_microbatch_tokens(config: Config, given: Mapping[str, Any]) -> Config:

@@ -15,8 +15,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from thinwire.config.field import FRACTION, NOT_NEGATIVE, POSITIVE, PROCESSES, SECONDS, Bounds
+from thinwire.config.field import FRACTION, NOT_NEGATIVE, POSITIVE, PROCESSES, SECONDS, Bounds, Role
 from thinwire.config.field import setting as setting
+from thinwire.config.given import Given
 from thinwire.config.kinds import CAUSAL as CAUSAL
 from thinwire.config.kinds import CLASSIFIER as CLASSIFIER
 from thinwire.config.kinds import IMAGE_CLASSIFIER as IMAGE_CLASSIFIER
@@ -41,6 +42,7 @@ LAYERS = "layers"  # in plan.auto: the codec of the gradients may differ from la
 QUANTIZED = ("int8", "nf4")
 BY_TASK = "default"  # the optimizer that suits the task
 BY_MODEL = "default"  # the schedule that suits the model
+JOINED = "any"  # the address of a run whose machines are told where to dial by its coordinator
 STEPS_AT_RISK = 100  # between checkpoints, where several machines train
 MICROBATCH_TOKENS = 512  # A large model keeps a GPU about 90 % busy with so many.
 PLUGIN_HELP = "A Python file that registers codecs, optimizers or the like; it may be repeated"
@@ -56,10 +58,6 @@ SCHEDULES = (
     "V1F1B",
     "Ahead1F1B",
 )
-
-
-class Typed(str):
-    """A value from the command line, which counts as asked for even if it is the default."""
 
 
 def shorten(value: float) -> str:
@@ -101,6 +99,7 @@ class ModelConfig:
         "the transformer blocks to a quarter and a seventh. LoRA weights stay float32",
         ("float32", "bfloat16", *QUANTIZED),
         tasks=PRETRAINED,
+        role=Role.RECIPE,
     )
     layers: int = setting(
         4, "The number of transformer blocks in all stages together", tasks=(LANGUAGE,)
@@ -120,6 +119,7 @@ class ModelConfig:
         tasks=(LANGUAGE, *TEXTS),
         otherwise=dict.fromkeys(TEXTS, 0),
         bounds=NOT_NEGATIVE,
+        role=Role.RECIPE,
     )
     tied: bool = setting(False, "Tie the token embedding to the output head", tasks=(LANGUAGE,))
     dropout: float = setting(
@@ -160,12 +160,14 @@ class LoraConfig:
         None,
         "Train LoRA adapters of this rank and freeze the other weights. Default: full fine-tuning",
         tasks=PRETRAINED,
+        role=Role.RECIPE,
     )
     alpha: float = setting(
         16.0,
         "The output of an adapter is scaled by alpha / rank",
         tasks=PRETRAINED,
         bounds=POSITIVE,
+        role=Role.RECIPE,
     )
     dropout: float = setting(
         0.0, "The dropout probability on the inputs of adapters", tasks=PRETRAINED, bounds=FRACTION
@@ -175,6 +177,7 @@ class LoraConfig:
         "The layers to adapt: names such as q_proj,v_proj or all-linear,lm_head, or a regular "
         "expression for whole names. Default: PEFT's for the architecture",
         tasks=PRETRAINED,
+        role=Role.RECIPE,
     )
     modules_to_save: str | None = setting(
         None,
@@ -186,6 +189,7 @@ class LoraConfig:
         "The ids of tokens whose rows of the embedding and the head are trained too, such as 1,2. "
         "Default: none, but finetune takes those that the model has never learned to write",
         tasks=(CAUSAL,),
+        role=Role.RECIPE,
     )
     adapter: str | None = setting(
         None,
@@ -263,6 +267,7 @@ class DataConfig:
         "completion in rows with a prompt and a completion",
         ("all", "assistant", "completion"),
         tasks=(CAUSAL,),
+        role=Role.RECIPE,
     )
     pack: bool = setting(
         True,
@@ -270,6 +275,7 @@ class DataConfig:
         "text is a sample",
         tasks=(CAUSAL,),
         otherwise={"dpo": False},
+        role=Role.RECIPE,
     )
     validation: float | str = setting(
         0.05,
@@ -277,6 +283,7 @@ class DataConfig:
         "GPT, a path to validation data. With a pretrained text model, 0 turns validation off",
         bounds=FRACTION,
         per_machine=True,
+        role=Role.RECIPE,
     )
     seed: int = setting(0, "The seed that chooses the validation split", bounds=NOT_NEGATIVE)
     size: int | None = setting(
@@ -391,6 +398,7 @@ class LinkConfig:
         "gloo",
         "The transport between stages. With memory, all stages run in one process",
         ("gloo", "memory"),
+        role=Role.PROCESSES,
     )
     interface: str | None = setting(
         None,
@@ -414,12 +422,14 @@ class PlanConfig:
         "more bits for more links, and a delta scheme with fewer after the first epoch. "
         "Otherwise it is delta(int4) from 3 epochs on (from 2 if frozen "
         "stages can be skipped), and else tile, for the built-in GPT with a per-token prediction",
+        role=Role.CODECS,
     )
     backward: str = setting(
         "int8",
         "The codec or scheme of the activations' gradients; auto chooses by the measured links. "
         "default is tokenwise:1.9 or more if the activations use entropy, and int8 otherwise",
         otherwise=dict.fromkeys(TEXTS, BY_FORWARD),
+        role=Role.CODECS,
     )
     gradients: str = setting(
         BY_REPLICAS,
@@ -427,11 +437,13 @@ class PlanConfig:
         "local(int4,every=20) also sets parallel.sync_every. The default is "
         "int4:symmetric,round=stochastic, or ef(int4:symmetric) for local steps. auto, "
         "auto:lgreco, auto:gravac and auto:accordion adapt the compression during training",
+        role=Role.EXCHANGE,
     )
     edges: str | None = setting(
         None,
         "Other schemes for single links, numbered by the stage before them, such as '0: off; 1: "
         "int8 / int4'",
+        role=Role.STAGES,
     )
     auto: str = setting(
         "",
@@ -474,18 +486,22 @@ class PlanConfig:
 @dataclass(frozen=True)
 class ParallelConfig:
     inprocess: bool = setting(
-        False, "Run all stages in one process, for a debugger; the same as --link.transport memory"
+        False,
+        "Run all stages in one process, for a debugger; the same as --link.transport memory",
+        role=Role.PROCESSES,
     )
     pipeline: int | None = setting(
         None,
         "Pipeline parallelism: the number of processes that hold one replica. Default: nproc / "
         "parallel.data",
         bounds=PROCESSES,
+        role=Role.STAGES,
     )
     data: int = setting(
         1,
         "Data parallelism: the number of replicas of the model, which share each batch",
         bounds=PROCESSES,
+        role=Role.REPLICAS,
     )
     shards: str = setting(
         "fixed",
@@ -497,6 +513,7 @@ class ParallelConfig:
         None,
         "Take local steps (DiLoCo), and average the replicas after this many. Default: average "
         "the gradients in every step",
+        role=Role.LOCAL_STEPS,
     )
     outer_lr: float | None = setting(
         None,
@@ -514,11 +531,13 @@ class ParallelConfig:
         0,
         "The number of local steps that overlap with an exchange. Needs sync_every",
         bounds=NOT_NEGATIVE,
+        role=Role.LOCAL_STEPS,
     )
     fragments: int = setting(
         1,
         "The number of fragments of the model that are exchanged in turn, as in Streaming DiLoCo. "
         "Needs sync_every",
+        role=Role.LOCAL_STEPS,
     )
     sync_seconds: float | str | None = setting(
         None,
@@ -526,16 +545,19 @@ class ParallelConfig:
         "replica skips the remaining steps and gets less weight; auto is the time of the fastest. "
         "Needs sync_every",
         bounds=SECONDS,
+        role=Role.LOCAL_STEPS,
     )
     keep_going: bool = setting(
         False,
         "Fault tolerance: continue without a replica if one of its processes ends",
+        role=Role.LOCAL_STEPS,
     )
     tensor: int = setting(
         1,
         "Tensor parallelism: the number of processes that share the matrices of each stage",
         tasks=(LANGUAGE,),
         bounds=PROCESSES,
+        role=Role.STAGES,
     )
     elastic: bool | None = setting(
         None,
@@ -552,6 +574,7 @@ class ParallelConfig:
         None,
         "The samples of a step in each replica, such as 5,3 for a fast and a slow one; they add up "
         "to train.batch. Default: as equal as possible",
+        role=Role.STAGES,
     )
     rearrange: bool = setting(
         True,
@@ -594,22 +617,27 @@ class PipelineConfig:
         "The pipeline schedule. The default is Ahead1F1B; V1F1B if that sends less of a tied "
         "model; LoopedBFS if interleaved stages get no equal rounds of micro-batches",
         (BY_MODEL, *SCHEDULES),
+        role=Role.SCHEDULE,
     )
     stages: int | None = setting(
-        None, "The number of pipeline stages. Default: nproc × stages_per_rank"
+        None, "The number of pipeline stages. Default: nproc × stages_per_rank", role=Role.STAGES
     )
     cuts: str | None = setting(
         None,
         "Cut the model after these numbers of blocks, such as 3,5, or a ResNet after these "
         "modules, such as layer1,layer2.0. Default: balanced stages",
+        role=Role.STAGES,
     )
     stages_per_rank: int | None = setting(
-        None, "The number of stages in each process. Default: 1, or 2 with ZBV and V1F1B"
+        None,
+        "The number of stages in each process. Default: 1, or 2 with ZBV and V1F1B",
+        role=Role.STAGES,
     )
     microbatches: int = setting(
         8,
         "The number of micro-batches in a step. Unless it is given, a small batch gets fewer, and "
         "a pretrained text model gets as many as pipeline.microbatch_tokens makes",
+        role=Role.MEMORY,
     )
     window: int = setting(8, "The number of receives that are posted ahead on each link")
     deadline: float = setting(
@@ -632,6 +660,13 @@ class PipelineConfig:
         None,
         "The depth of Ahead1F1B: how many forward passes a stage runs ahead for each later stage. "
         "Default: chosen by bandwidth, compute time and memory",
+        role=Role.SCHEDULE,
+    )
+    first_ahead: int | None = setting(
+        None,
+        "The depth with which Ahead1F1B begins, until real steps suggest another. Default: 2, or "
+        "that of the arrangement",
+        role=Role.SCHEDULE,
     )
     coding: str = setting(
         "host",
@@ -647,6 +682,7 @@ class PipelineConfig:
         "Short samples share a micro-batch up to this many tokens, and a longer sample has its "
         f"own. Default: {MICROBATCH_TOKENS}, unless pipeline.microbatches is given",
         tasks=TEXTS,
+        role=Role.MEMORY,
     )
     share_prefix: bool = setting(
         True,
@@ -654,6 +690,13 @@ class PipelineConfig:
         "each micro-batch, if that saves a tenth. It comes on top of pipeline.microbatch_tokens",
         tasks=(CAUSAL,),
     )
+
+    @property
+    def depth(self) -> int | None:
+        """The depth of the first step, if the schedule has one and it is not the usual one."""
+        if self.schedule != "Ahead1F1B":
+            return None
+        return self.ahead or self.first_ahead
 
 
 @dataclass(frozen=True)
@@ -693,8 +736,6 @@ class CheckpointConfig:
         "Whether a complete run keeps its cached activations, for training longer. Default: only "
         "if checkpoint.every is given, or checkpoint.copy_references is always",
     )
-    #: Whether ``every`` was given, rather than left to its default; no setting.
-    is_given: bool = dataclasses.field(default=False, compare=False)
 
     @property
     def keeps_references(self) -> bool:
@@ -706,7 +747,7 @@ class CheckpointConfig:
 
 @dataclass(frozen=True)
 class Config:
-    """All settings as they were given; ``resolve`` fills in those that depend on others."""
+    """All settings, as ``compose`` makes them; ``resolve`` fills in those that depend on others."""
 
     model: ModelConfig = ModelConfig()
     lora: LoraConfig = LoraConfig()
@@ -725,27 +766,27 @@ class Config:
         "link.transport memory; otherwise 2 for each pipeline, or one for each stage of "
         "pipeline.cuts",
         bounds=PROCESSES,
-        resumable=True,
+        role=Role.PROCESSES,
     )
     nprocs: str | None = setting(
         None,
         "With --nodes, the number of processes on each machine in the order of joining, such as "
         "2,1 for two GPUs here and one there. It replaces nproc",
-        resumable=True,
+        role=Role.PROCESSES,
     )
     machines: int | None = setting(
         None,
         "The number of machines that train together; run the same command on each. Default: 2 "
         "if --address is given, else 1",
         bounds=PROCESSES,
-        resumable=True,
+        role=Role.MEETING,
     )
     address: str | None = setting(
         None,
         "The name or IP address of the machine on which the others meet, and which shows the "
         "output; add a port other than 29500 as in office:29600",
         per_machine=True,
-        resumable=True,
+        role=Role.MEETING,
     )
     threads: int | None = setting(
         None,
@@ -796,6 +837,8 @@ class Config:
         bounds=Bounds(1, 1000),
         resumable=True,
     )
+    #: What the user has written. It is no setting, and the workers of a command don't get it.
+    given: Given = dataclasses.field(default=Given(), compare=False, repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "plugin", tuple(self.plugin))  # JSON has lists

@@ -3,9 +3,32 @@
 from __future__ import annotations
 
 import dataclasses
+import enum
 import math
 from collections.abc import Mapping
 from typing import Any, NamedTuple
+
+
+class Role(enum.Flag):
+    """Says who chooses a setting that the user has left open, and what the choice depends on."""
+
+    PLAIN = enum.auto()  # It keeps its default.
+    RECIPE = enum.auto()  # It decides the result, and is chosen once.
+    # The others suit the machines, and a run that is resumed or arranged again may change them.
+    MEETING = enum.auto()
+    PROCESSES = enum.auto()
+    STAGES = enum.auto()
+    REPLICAS = enum.auto()
+    SCHEDULE = enum.auto()
+    MEMORY = enum.auto()
+    CODECS = enum.auto()
+    EXCHANGE = enum.auto()
+    LOCAL_STEPS = enum.auto()
+    #: These suit one number of processes only.
+    PLACEMENT = STAGES | REPLICAS | SCHEDULE
+    #: These can stay on any machines.
+    TRAFFIC = CODECS | EXCHANGE | LOCAL_STEPS
+    ARRANGEMENT = MEETING | PROCESSES | PLACEMENT | MEMORY | TRAFFIC
 
 
 class Bounds(NamedTuple):
@@ -40,6 +63,7 @@ def setting(
     bounds: Bounds = COUNT,
     per_machine: bool = False,
     resumable: bool = False,
+    role: Role = Role.PLAIN,
 ) -> Any:
     """Return a dataclass field that is a setting.
 
@@ -52,7 +76,9 @@ def setting(
         bounds: The numbers that it allows.
         per_machine: Whether the machines of a run may differ in it.
         resumable: Whether a resumed run may change it, in a section that is otherwise fixed.
+        role: Whether it belongs to the recipe or to a part of the arrangement.
     """
     known = {"help": help_text, "choices": choices, "tasks": tasks, "otherwise": otherwise or {}}
-    rules = {"bounds": bounds, "per_machine": per_machine, "resumable": resumable}
+    resumable = resumable or role in Role.ARRANGEMENT
+    rules = {"bounds": bounds, "per_machine": per_machine, "resumable": resumable, "role": role}
     return dataclasses.field(default=default, metadata=known | rules)

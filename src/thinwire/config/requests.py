@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import dataclasses
 import enum
-from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Mapping
+from typing import Any, get_args
+
+from thinwire.config.choices import Arrangement, Recipe, compose
+from thinwire.config.config import Config
+from thinwire.config.given import Given
+from thinwire.utils.json_records import parse_record
 
 OFF, AS_TRAINED = "off", "as-trained"
-_CHOSEN = ("parallel.", "plan.gradients", "pipeline.schedule", "pipeline.ahead", "pipeline.micro")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -79,14 +83,14 @@ class Reason(enum.StrEnum):
     ARRANGEMENT = "arrangement:"
 
 
-class Rearrangement(NamedTuple):
+@dataclasses.dataclass(frozen=True)
+class Rearrangement:
     """What a run that has begun asks of its next arrangement.
 
     Attributes:
         uses_all: Whether each machine takes part if it can, and not only if that is faster.
         replicas: The number of replicas to keep if the machines allow it.
         stages: The processes of a replica to keep instead, if the machines allow it.
-        processes: The processes of each machine, if the settings are a whole layout already.
         steps_left: If the last machine is on trial, the steps in which it has to save time.
         is_returning: Whether the machine on trial has trained in the run before.
     """
@@ -94,7 +98,6 @@ class Rearrangement(NamedTuple):
     uses_all: bool = True
     replicas: int | None = None
     stages: int | None = None
-    processes: Sequence[int] = ()
     steps_left: int = 0
     is_returning: bool = False
 
@@ -104,29 +107,24 @@ class ArrangeRequest:
     """A request to measure the machines, and to choose the settings with which they train.
 
     Attributes:
-        values: The settings by name, as the user and a preset have given them.
-        prefers_bf16: Whether frozen weights are in bfloat16 if 16 bits are faster on any GPU.
-        lines: The choices of a preset, which are shown before the others.
-        sent: The folder of the model and whether its head is untied, if stages are sent from it.
-        fewer_targets: The ``lora.targets`` to take if adapters on a model's experts are too large.
-        open_batch: The fields of a preset's ``OpenBatch``, if a deep pipeline may enlarge it.
-        again: The fields of a ``Rearrangement``, if the run has begun.
-        uses_all: Whether every machine has to take part in the first arrangement.
+        given: What the user has written.
+        recipe: The recipe, whose dtype, targets and batch may still depend on the machines.
+        arrangement: The choices that are made already. With ``nprocs``, nothing is measured.
+        again: The wishes of a run that has begun.
+        sent_folder: The folder of the model, if stages are sent from it.
+        has_own_head: Whether the checkpoint in that folder unties the model's head.
     """
 
-    values: dict[str, Any]
-    prefers_bf16: bool = False
-    lines: Sequence[str] = ()
-    sent: Sequence[Any] = ()
-    fewer_targets: str | None = None
-    open_batch: Sequence[Any] = ()
-    again: Sequence[Any] = ()
-    uses_all: bool = False
+    given: Given
+    recipe: Recipe
+    arrangement: Arrangement
+    again: Rearrangement | None = None
+    sent_folder: str | None = None
+    has_own_head: bool | None = None
 
-    @property
-    def of_survey(self) -> dict[str, Any]:
-        """The settings of the job itself, which has one process on each machine."""
-        return {n: x for n, x in self.values.items() if not n.startswith(_CHOSEN)} | {"nproc": 1}
+    def compose_survey(self) -> Config:
+        """Return the settings of the job itself."""
+        return compose(self.given, self.recipe, self.arrangement.for_survey(bool(self.again)))
 
 
 #: The jobs that read a trained run, and leave it as it is.
@@ -137,18 +135,15 @@ Request = StoredRunRequest | DoctorRequest | ArrangeRequest | None
 
 def as_json(request: Request) -> dict[str, Any] | None:
     """Return a request as JSON values, for ``from_json``."""
-    return None if request is None else {"does": type(request).__name__, **vars(request)}
+    return (
+        None if request is None else {"does": type(request).__name__, **dataclasses.asdict(request)}
+    )
 
 
 def from_json(values: Mapping[str, Any] | None) -> Request:
     """Return the request that ``as_json`` has converted."""
     if values is None:
         return None
-    fields = {name: value for name, value in values.items() if name != "does"}
-    if values["does"] == GenerateRequest.__name__:
-        return GenerateRequest(**fields)
-    if values["does"] == DoctorRequest.__name__:
-        return DoctorRequest()
-    if values["does"] == ArrangeRequest.__name__:
-        return ArrangeRequest(**fields)
-    return EvalRequest(**{**fields, "codecs": tuple(fields["codecs"])})
+    kinds = {kind.__name__: kind for kind in get_args(Request)}
+    request: Request = parse_record(kinds[values["does"]], values)
+    return request

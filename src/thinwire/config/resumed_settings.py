@@ -4,12 +4,23 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from thinwire.config import by_name, chat_template, plugins, quantities
 from thinwire.config.by_name import Setting
-from thinwire.config.config import BY_EPOCHS, RULES, Config, ConfigError, PlanConfig, parse_counts
+from thinwire.config.choices import Arrangement
+from thinwire.config.config import (
+    BY_EPOCHS,
+    JOINED,
+    RULES,
+    Config,
+    ConfigError,
+    PlanConfig,
+)
+from thinwire.config.field import Role
+from thinwire.config.given import Given
 from thinwire.config.run_info import RunInfo
 from thinwire.config.stored_settings import (
     check_plugins,
@@ -23,22 +34,11 @@ from thinwire.utils.console.words import typed
 from thinwire.utils.spec import respell_spec
 
 _SECTIONS = ("pipeline", "link", "parallel", "plan", "checkpoint")
-_MEETING = ("machines", "address")
-_OF_REPLICAS = tuple(
-    f"parallel.{name}" for name in ("sync_every", "sync_seconds", "keep_going", "elastic", "shares")
-)
+#: Beside the arrangement, these are of no use to a job that only reads a run.
 _OF_TRAINING = (
-    *_OF_REPLICAS,
-    "pipeline.ahead",
-    "parallel.tensor",
-    "parallel.sampling",
-    "nprocs",
-    "export_to",
-    "push",
-    "log",
-    "trace",
+    *("parallel.elastic", "parallel.sampling", "plan.auto"),
+    *("threads", "export_to", "push", "log", "trace"),
 )
-_SIDE_BY_SIDE = {"parallel.data", "parallel.tensor"}
 _OF_DATA = ("train.samples", "train.quick", "data.rules", "data.mix")  # do not hold for others
 
 
@@ -68,15 +68,15 @@ def load_to_resume(folder: Path, given: dict[str, Any], world_size: int | None) 
         )
     if "plugin" not in given:
         check_plugins(f"--resume {folder}", values.get("plugin", ()))
-    if _SIDE_BY_SIDE & set(given) and world_size is None and "nproc" not in given:
-        given = {"parallel.pipeline": before.ranks} | given  # more replicas like those before
-    machines = _machines(values | given)
-    is_spread_anew = machines != (before.machines or 1) and "nprocs" not in given
-    if is_spread_anew and before.processes % machines == 0:
-        given = {"nproc": before.processes // machines} | given  # as many in all
-    for name in _outdated(values, given, world_size):
-        values.pop(name, None)
-    return by_name.build(values | given)
+    arrangement = _adapt_arrangement(Arrangement.from_settings(values), before, given, world_size)
+    values = by_name.select(values, ~Role.ARRANGEMENT)
+    if given.get("parallel.data") == 1:
+        values.pop("parallel.elastic", None)
+    if "checkpoint.every" in given or given.get("checkpoint.copy_references") == "always":
+        values.pop("checkpoint.keep_references", None)
+    if "train.epochs" in given:  # else the steps would go on replacing them
+        values.pop("train.steps", None)
+    return by_name.build(values | arrangement.settings | given, Given().add(given))
 
 
 def load_to_evaluate(folder: Path, given: dict[str, Any], generates: bool = False) -> Config:
@@ -105,35 +105,27 @@ def load_to_evaluate(folder: Path, given: dict[str, Any], generates: bool = Fals
         values |= _classes_of(folder, values)
         if values.get("data.validation") == 0:  # or nothing of them would be evaluated
             del values["data.validation"]
-    layout = {}
-    if given.get("address") == "any":
-        layout = _lay_out_evaluation(folder, by_name.build(values), given, generates)
-    apart = (given.get("nproc") or 1) * _machines(given) > 1
-    values |= {
-        "link.transport": "gloo" if apart else "memory",
-        "link.rate": "none",
-        "pipeline.schedule": "LoopedBFS" if apart else "Interleaved1F1B",  # for any micro-batches
-        "nproc": 1,
-        "parallel.data": 1,  # one replica is enough
-        "plan.auto": "",
-    }
-    for name in (*_MEETING, "pipeline.stages_per_rank", "threads", *_OF_TRAINING):
-        values.pop(name, None)
-    return by_name.build(values | layout | given)
+    replica = Arrangement.from_settings(values).for_inference()
+    replica = replace(replica, nproc=1, transport="memory", schedule="Interleaved1F1B")
+    if (given.get("nproc") or 1) * _machines(given) > 1:
+        # Both schedules take any number of micro-batches.
+        replica = replace(replica, transport="gloo", schedule="LoopedBFS")
+    if given.get("address") == JOINED:
+        replica = _spread_stages(replica, folder, by_name.build(values), given, generates)
+    return _build_for_inference(values | {"link.rate": "none"}, replica, given)
 
 
-def _lay_out_evaluation(
-    folder: Path, before: Config, given: Mapping[str, Any], generates: bool
-) -> dict[str, Any]:
-    """Return the settings that spread the stages of a run over the machines that join."""
-    layout = _lay_out_one_stage_each(folder, before, given)
-    processes = layout["pipeline.stages"]
+def _spread_stages(
+    replica: Arrangement, folder: Path, before: Config, given: Mapping[str, Any], generates: bool
+) -> Arrangement:
+    """Spread the stages of a run over the machines that join."""
+    replica = _place_one_stage_each(replica, folder, before, given)
+    processes = replica.stages or 1
     if before.num_stages % processes or (generates and before.num_stages != processes):
-        return layout | {"plan.edges": None}  # Those are links between other stages.
-    layout |= {"pipeline.stages": before.num_stages, "pipeline.cuts": before.pipeline.cuts}
+        return replace(replica, edges=None)  # Those are links between other stages.
     if processes == before.ranks:  # The schedule decides which stages a process has.
-        layout["pipeline.schedule"] = before.pipeline.schedule
-    return layout
+        replica = replace(replica, schedule=before.pipeline.schedule)
+    return replace(replica, stages=before.num_stages, cuts=before.pipeline.cuts)
 
 
 def load_to_generate(folder: Path, given: dict[str, Any]) -> Config:
@@ -147,41 +139,41 @@ def load_to_generate(folder: Path, given: dict[str, Any]) -> Config:
     before = by_name.build(values)
     if not given.get("plugin"):  # The run's codecs or its architecture may come from its own.
         given = given | {"plugin": tuple(file for file in before.plugin if Path(file).is_file())}
-    values |= {
-        "link.transport": "gloo",
-        "pipeline.schedule": "GPipe",  # which takes any number of stages
-        "plan.auto": "",
-        "parallel.data": 1,
-    }
-    for name in (*_MEETING, "pipeline.stages_per_rank", "threads", *_OF_TRAINING):
-        values.pop(name, None)
-    return by_name.build(values | _lay_out_one_stage_each(folder, before, given) | given)
+    replica = Arrangement.from_settings(values).for_inference()
+    replica = replace(replica, schedule="GPipe")  # which takes any number of stages
+    replica = _place_one_stage_each(replica, folder, before, given)
+    return _build_for_inference(values, replica, given)
 
 
-def _lay_out_one_stage_each(
-    folder: Path, before: Config, given: Mapping[str, Any]
-) -> dict[str, Any]:
-    """Return the processes and the cuts of one replica that has one stage in each process."""
+def _build_for_inference(
+    stored: Mapping[str, Any], replica: Arrangement, given: Mapping[str, Any]
+) -> Config:
+    values = by_name.select(stored, ~Role.ARRANGEMENT)
+    values = {name: value for name, value in values.items() if name not in _OF_TRAINING}
+    return by_name.build({**values, **replica.settings, **given})
+
+
+def _place_one_stage_each(
+    replica: Arrangement, folder: Path, before: Config, given: Mapping[str, Any]
+) -> Arrangement:
+    """Return a replica with the processes and the cuts that give each process one stage."""
     machines = _machines(given)
     stages = 1 if before.model.kind == "seq2seq" else before.num_stages  # it answers as a whole
     counts = [given.get("nproc") or (stages if machines == 1 else 1)] * machines
-    is_joined = given.get("address") == "any"  # Only then may the machines' counts differ.
+    is_joined = given.get("address") == JOINED  # Only then may the machines' counts differ.
     if is_joined and machines == count_machines(before) and "nproc" not in given:
         # Each device takes what it has held in training.
         counts = [len(before.get_ranks(machine)) for machine in range(machines)]
     processes = sum(counts)
-    layout: dict[str, Any] = {
-        "nproc": counts[0],
-        "pipeline.stages": processes,
-        "pipeline.cuts": None,
-    }
-    if len({*counts}) > 1:
-        layout |= {"nproc": None, "nprocs": ",".join(map(str, counts))}
+    cuts = None
     if processes == before.num_stages:
-        layout["pipeline.cuts"] = before.pipeline.cuts
+        cuts = before.pipeline.cuts
     elif processes == before.ranks > 1:
-        layout["pipeline.cuts"] = _joined_cuts(folder, processes)
-    return layout
+        cuts = _joined_cuts(folder, processes)
+    replica = replace(replica, nproc=counts[0], stages=processes, cuts=cuts)
+    if len({*counts}) == 1:
+        return replica
+    return replace(replica, nproc=None, nprocs=",".join(map(str, counts)))
 
 
 def _joined_cuts(folder: Path, ranks: int) -> str | None:
@@ -266,45 +258,45 @@ def _caches_samples(plan: PlanConfig, files: Sequence[str]) -> bool:
         return False
 
 
-def _outdated(
-    values: Mapping[str, Any], given: Mapping[str, Any], world_size: int | None
-) -> list[str]:
-    """Return the stored settings that were derived from settings that are now given again."""
-    nproc, stages, per_rank = "nproc", "pipeline.stages", "pipeline.stages_per_rank"
-    cuts, schedule = "pipeline.cuts", "pipeline.schedule"
-    outdated: set[str] = set()
-    if given.get("address", values.get("address")) is None:
-        outdated |= {"machines"}
-    if _SIDE_BY_SIDE & set(given):
-        outdated |= {nproc, "parallel.shares"}
+def _adapt_arrangement(
+    stored: Arrangement, before: Config, given: Mapping[str, Any], world_size: int | None
+) -> Arrangement:
+    """Return the ``stored`` arrangement without the choices that the ``given`` ones outdate."""
+    asked = Arrangement.from_settings(given)
+    now = stored.defer_to(given)  # Unlike ``asked``, this shows a setting that is given as none.
+    machines = _machines(now.settings)
+    is_spread = machines != (before.machines or 1)
+    names_nproc = "nproc" in given
+    if (asked.data or asked.tensor) and world_size is None and not names_nproc:
+        asked = asked.fill(given, pipeline=before.ranks)  # more replicas like those before
+    if is_spread and "nprocs" not in given and before.processes % machines == 0:
+        asked = asked.fill(given, nproc=before.processes // machines)  # as many in all
+    processes = machines * (asked.nproc or now.nproc or 1)
+    if names_nproc or is_spread:
+        stored = replace(stored, nprocs=None)
+    processes = world_size or sum(stored.defer_to(given).processes) or processes
+
+    if now.address is None:
+        stored = replace(stored, machines=None)
+    if asked.data or asked.tensor:
+        stored = replace(stored, nproc=None, shares=None)
     if "nprocs" in given:
-        outdated |= {nproc}
-    if given.get("parallel.data") == 1:
-        outdated |= set(_OF_REPLICAS)
-    if given.get("link.transport", values.get("link.transport")) != values.get("link.transport"):
-        outdated |= {nproc, per_rank}
-    before = by_name.build(values)
-    if given.get("parallel.pipeline", before.ranks) != before.ranks:
-        outdated |= {nproc, stages, per_rank, cuts}
-    now = _machines({**values, **given}) * ({**values, **given}.get(nproc) or 1)
-    if nproc in given or _machines({**values, **given}) != (before.machines or 1):
-        outdated |= {"nprocs"}
-    if nprocs := given.get("nprocs", None if "nprocs" in outdated else before.nprocs):
-        now = sum(parse_counts(nprocs, "nprocs"))
-    if (world_size or now) != before.processes:
-        outdated |= {nproc, stages, per_rank, cuts}
-        if values.get(schedule) == "V1F1B":  # which other processes may have no stages for
-            outdated |= {schedule}
-    if stages in given:
-        outdated |= {per_rank, cuts}
-    if given.get(cuts) is not None:
-        outdated |= {nproc, stages, per_rank}
-    if per_rank in given or schedule in given:
-        outdated |= {stages, per_rank, "pipeline.ahead"}
+        stored = replace(stored, nproc=None)
+    if asked.data == 1:
+        stored = replace(stored, sync_every=None, sync_seconds=None, keep_going=None)
+    if now.transport != stored.transport:
+        stored = replace(stored, nproc=None, stages_per_rank=None)
+    if processes != before.processes and stored.schedule == "V1F1B":
+        stored = replace(stored, schedule=None)  # Other processes may have no stages for it.
+    if processes != before.processes or asked.pipeline not in (None, before.ranks):
+        stored = replace(stored, nproc=None, stages=None, stages_per_rank=None, cuts=None)
+    if asked.stages or now.stages != before.pipeline.stages:
+        stored = replace(stored, stages_per_rank=None, cuts=None)
+    if asked.cuts:
+        stored = replace(stored, nproc=None, stages=None, stages_per_rank=None)
+    names_per_rank = asked.stages_per_rank or now.stages_per_rank != before.pipeline.stages_per_rank
+    if asked.schedule or names_per_rank:
+        stored = replace(stored, stages=None, stages_per_rank=None, ahead=None, first_ahead=None)
     if "pipeline.microbatch_tokens" in given:
-        outdated |= {"pipeline.microbatches"}
-    if "checkpoint.every" in given or given.get("checkpoint.copy_references") == "always":
-        outdated |= {"checkpoint.keep_references"}
-    if "train.epochs" in given:  # else the steps would go on replacing them
-        outdated |= {"train.steps"}
-    return sorted(outdated - set(given))
+        stored = replace(stored, microbatches=None)
+    return stored.defer_to(asked.settings)

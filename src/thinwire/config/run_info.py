@@ -11,6 +11,8 @@ from dataclasses import field
 from pathlib import Path
 from typing import Any
 
+from thinwire.config.choices import Arrangement
+from thinwire.config.given import Given
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.disk import patiently, write_json
 from thinwire.utils.json_records import get_field_types, parse_value
@@ -45,7 +47,10 @@ class RunInfo(_RunState):
     """
 
     command: str | None = None
+    given: Given | None = None
+    home: Arrangement | None = None
     arrange: Any = None
+    #: Releases up to 3cc7fdf6 have stored this instead of ``given`` and ``home``.
     layout: Mapping[str, Any] | None = None
     plan: Mapping[str, Any] = field(default_factory=dict)
     #: None means that the run exports nothing, and "" that this is not recorded.

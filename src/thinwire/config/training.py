@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from thinwire.config.field import FRACTION, NOT_NEGATIVE, POSITIVE, Bounds, setting
+from thinwire.config.field import FRACTION, NOT_NEGATIVE, POSITIVE, Bounds, Role, setting
 from thinwire.config.kinds import CAUSAL, CLASSIFIER, PRETRAINED, TEXTS, TOKEN_CLASSIFIER, VISION
 
 
 @dataclass(frozen=True)
 class TrainConfig:
-    epochs: int = setting(3, "The number of passes over the training data", resumable=True)
+    epochs: int = setting(
+        3, "The number of passes over the training data", resumable=True, role=Role.RECIPE
+    )
     steps: int | None = setting(
         None, "The number of optimizer steps; it replaces train.epochs", resumable=True
     )
@@ -24,6 +26,7 @@ class TrainConfig:
         16,
         "The batch size: the samples of one step in all replicas together",
         otherwise={VISION: 128},
+        role=Role.RECIPE,
     )
     shuffle: str = setting(
         "samples",
@@ -48,6 +51,7 @@ class TrainConfig:
         },
         bounds=POSITIVE,
         resumable=True,
+        role=Role.RECIPE,
     )
     schedule: str = setting(
         "cosine",
@@ -78,7 +82,7 @@ class TrainConfig:
         False,
         "Use activation (gradient) checkpointing in each block",
         tasks=PRETRAINED,
-        resumable=True,
+        role=Role.MEMORY,
     )
     precision: str = setting(
         "auto",
@@ -88,6 +92,7 @@ class TrainConfig:
         "fp32 with the faster products of NVIDIA's GPUs",
         ("auto", "fastest", "fp32", "tf32", "bf16", "fp16"),
         resumable=True,
+        role=Role.RECIPE,
     )
     compile: str | None = setting(
         None, "Compile the stages with this backend of torch.compile, such as inductor"
@@ -110,7 +115,9 @@ class TrainConfig:
         resumable=True,
     )
     accumulate: int = setting(
-        1, "Gradient accumulation steps; this multiplies train.batch and pipeline.microbatches"
+        1,
+        "Gradient accumulation steps; this multiplies train.batch and pipeline.microbatches",
+        role=Role.RECIPE,
     )
     warmup_steps: int | None = setting(
         None, "The number of warm-up steps; it replaces train.warmup"
@@ -127,15 +134,21 @@ class TrainConfig:
         None, "Adam's epsilon. Default: the optimizer's, which is 1e-8 for adamw", bounds=POSITIVE
     )
     eval_steps: int | None = setting(
-        None, "The number of steps between validations. Default: once an epoch", resumable=True
+        None,
+        "The number of steps between validations. Default: once an epoch",
+        resumable=True,
+        role=Role.RECIPE,
     )
     load_best_model_at_end: bool = setting(
-        False, "Keep the checkpoint with the lowest validation loss as the run's model"
+        False,
+        "Keep the checkpoint with the lowest validation loss as the run's model",
+        role=Role.RECIPE,
     )
     save_best: bool = setting(
         False,
         "Also save the checkpoint with the lowest validation loss, for thinwire export --step, "
         "while the last step is the run's model",
+        role=Role.RECIPE,
     )
     early_stopping_patience: int | None = setting(
         None,
@@ -201,7 +214,7 @@ class TrainConfig:
         "so many blocks that it needs no more memory than one of this size. Give one number, or "
         "one for each process, such as 600,2048",
         tasks=(CAUSAL, CLASSIFIER, TOKEN_CLASSIFIER),
-        resumable=True,
+        role=Role.MEMORY,
     )
 
     offload_embeddings: bool = setting(
@@ -209,7 +222,7 @@ class TrainConfig:
         "Keep frozen embedding tables in RAM instead of on the GPU, and upload the rows that a "
         "pass needs. The results do not change",
         tasks=TEXTS,
-        resumable=True,
+        role=Role.MEMORY,
     )
     dpo: bool = setting(
         False,

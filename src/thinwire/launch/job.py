@@ -6,10 +6,54 @@ Both are sent or stored as JSON, in the form of ``dataclasses.asdict``.
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from thinwire.config import by_name
+from thinwire.config.config import Config
 from thinwire.config.requests import GenerateRequest, StoredRunRequest, from_json
+from thinwire.utils.json_records import parse_record
+
+
+@dataclasses.dataclass(frozen=True)
+class Source:
+    """An input of a run, such as its model or a data set. All paths have slashes, also on Windows.
+
+    Attributes:
+        setting: The setting that names the input.
+        text: The path, list, pattern or id that the setting gives.
+        suffix: The ``:WEIGHT`` that follows the text in ``data.mix``.
+        roots: The files and folders that the text stands for. Each maps the names of the files
+            below it that the run reads to their size and digest. The name "." is the root itself.
+        is_id: Whether the input is on the Hugging Face Hub.
+        is_sent: Whether other machines may fetch it.
+        relative: The text as seen from the working folder, since a resumed run has absolute paths.
+        patterns: The parts of a list or a pattern that match a root, with ``~`` spelled out.
+        entry: The number of this entry in a data path with splits or ids. Such a path has a source
+            for each of its entries.
+        split: The entry's ``/CONFIG#SPLIT``.
+        sent_split: The split that replaces ``split`` behind a fetched copy.
+        by_stage: Whether the input is a model whose weights are sent stage by stage, instead of
+            its safetensors files.
+    """
+
+    setting: str
+    text: str
+    suffix: str
+    roots: dict[str, dict[str, list[Any]]]
+    is_id: bool
+    is_sent: bool
+    relative: str
+    patterns: list[str]
+    entry: int | None = None
+    split: str = ""
+    sent_split: str = ""
+    by_stage: bool = False
+
+    def can_send(self, name: str) -> bool:
+        """Return whether others may fetch one of its files as it is."""
+        return self.is_sent and not (self.by_stage and ".safetensors" in name)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -18,7 +62,7 @@ class RunOffer:
 
     Attributes:
         settings: The run's settings by name.
-        sources: Its input files, as the fields of each ``inputs.Source``.
+        sources: Its input files.
         request: The result of ``requests.as_json``, which is None for training.
         script: A file and its arguments, to run instead of a job of thinwire.
         run: The run's id, or None if the job has no run folder.
@@ -30,7 +74,7 @@ class RunOffer:
     """
 
     settings: Mapping[str, Any] = dataclasses.field(default_factory=dict)
-    sources: Sequence[Sequence[Any]] = ()
+    sources: Sequence[Source] = ()
     request: Mapping[str, Any] | None = None
     script: Sequence[str] = ()
     run: str | None = None
@@ -39,6 +83,11 @@ class RunOffer:
     again: str = "the same line"
     revision: str | None = None
     has_own_head: bool | None = None
+
+    @functools.cached_property
+    def config(self) -> Config:
+        """The configuration that ``settings`` describe."""
+        return by_name.build(self.settings)
 
     @property
     def is_stored_job(self) -> bool:
@@ -53,7 +102,7 @@ class RunOffer:
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> RunOffer:
         """Return the offer in the coordinator's greeting."""
-        return cls(**{field.name: values[field.name] for field in dataclasses.fields(cls)})
+        return parse_record(cls, dict(values))
 
 
 @dataclasses.dataclass(frozen=True)
@@ -110,6 +159,11 @@ class Job:
     usual_settings: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     defers_stop: bool = False
     opens: bool = True
+
+    @functools.cached_property
+    def config(self) -> Config:
+        """The configuration that ``settings`` describe."""
+        return by_name.build(self.settings)
 
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> Job:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from thinwire.config import by_name
+from thinwire.config.choices import compose
 from thinwire.config.config import KINDS, PRETRAINED, Config, ConfigError, ResolvedConfig
 from thinwire.config.requests import (
     AS_TRAINED,
@@ -29,7 +31,7 @@ from thinwire.utils.console.screen import console, waiting
 from thinwire.utils.errors import DataError, is_caused_by
 
 if TYPE_CHECKING:
-    from thinwire.train.jobs.arrange import Arrangement
+    from thinwire.train.jobs.arrange import Decision
 
 
 def modules_to_preload(config: Config) -> list[str]:
@@ -90,7 +92,7 @@ def check_inputs(config: Config, scratch: Path) -> Config:
     from thinwire.planning.resolve.choosing import pin_chat_settings
     from thinwire.tasks.registry import task_of
 
-    config, data = _load_data(config.draft(), scratch, False, lambda line: None)
+    config, data = _load_data(config, scratch, False, lambda line: None)
     task_of(config).check_model(config, data)
     # A machine in another time zone would write another date into the chats.
     return pin_chat_settings(config, data)
@@ -124,7 +126,7 @@ def resolve_plan(
     estimate = memory.precheck_memory(config) if is_first and resume_dir is None else None
     try:
         with waiting(console(config.json, quiet=not is_first), f"reading the data{source} …"):
-            draft, data = _load_data(config.draft(), scratch, resume_dir is not None, lines.append)
+            draft, data = _load_data(config, scratch, resume_dir is not None, lines.append)
             config = choose_defaults(draft, data, lines.append)
             task_of(config).check_weights(config)
     except ConfigError as error:
@@ -155,7 +157,7 @@ def _check_data_paths(config: Config) -> None:
 
 
 def finalize_arrangement(
-    choice: Arrangement, request: ArrangeRequest, scratch: Path
+    decision: Decision, request: ArrangeRequest, scratch: Path
 ) -> dict[str, Any]:
     """Return the ``settings`` of an arrangement as JSON values.
 
@@ -164,23 +166,24 @@ def finalize_arrangement(
     """
     from thinwire.launch.transfer import packing
 
-    machines = choice.machines
-    if not machines:
+    recipe, arrangement, bandwidth = decision
+    if not arrangement.order:
         return {"order": []}
-    if "machines" not in choice.values:
-        return {"settings": choice.values | {"nproc": machines[0]}}
-    layout = {"machines": len(machines), "nprocs": ",".join(map(str, machines.values()))}
-    config = resolve(by_name.build(choice.values | layout), Launcher(nodes=len(machines)))
-    config = resolve_plan(config, scratch)
+    if request.arrangement.machines is None:  # No other machine can join.
+        nproc = arrangement.processes[0]
+        alone = dataclasses.replace(arrangement, machines=None, nprocs=None, nproc=nproc)
+        return {"settings": by_name.to_values(compose(request.given, recipe, alone))}
+    config = compose(request.given, recipe, arrangement)
+    config = resolve_plan(resolve(config, Launcher(nodes=arrangement.machines)), scratch)
     stages = None
-    if request.sent:
-        folder, has_own_head = request.sent
-        stages = packing.plan_stage_files(config, folder, has_own_head, scratch)
+    if request.sent_folder:
+        is_untied = bool(request.has_own_head)
+        stages = packing.plan_stage_files(config, request.sent_folder, is_untied, scratch)
     return {
         "settings": by_name.to_values(config),
-        "order": [*machines],
+        "order": arrangement.order,
         "stages": stages,
-        "bandwidth": choice.bandwidth,
+        "bandwidth": bandwidth,
     }
 
 
@@ -191,6 +194,7 @@ def _load_data(
     from thinwire.planning.resolve.placement import to_data_parallel
     from thinwire.tasks.registry import task_of
 
+    config = config.draft()
     try:
         return config, task_of(config).load_data(config, scratch)
     except Undivided as error:

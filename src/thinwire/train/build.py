@@ -502,7 +502,7 @@ def _build_schedule(
         wrapped,
         microbatching.count_schedule_slots(),
         task_of(config).build_loss(model),
-        config.pipeline.ahead,
+        config.pipeline.depth,
     )
     return schedule, wrapped
 

@@ -74,7 +74,7 @@ def _dry_run_stage(
     index = stage.stage_index
     held = 1
     if holds_others and index < config.num_stages - 1:  # The last stage would keep its logits.
-        held = max_in_flight(config.pipeline.schedule, config.pipeline.ahead, index, microbatching)
+        held = max_in_flight(config.pipeline.schedule, config.pipeline.depth, index, microbatching)
 
     def make_inputs(size: float) -> list[torch.Tensor]:
         # The size counts rows of the longest sample, and is spread over whole rows.

@@ -10,6 +10,7 @@ from tests.train import one_process
 from tests.train.pretrained import test_seq2seq, test_token_classifier
 from tests.train.pretrained.test_prefixes import losses, options, write_chats
 from thinwire.cli.train import parse_train_args
+from thinwire.config.choices import Recipe
 from thinwire.config.requests import AS_TRAINED
 from thinwire.planning.arrange import fitting
 from thinwire.planning.arrange.candidates import Constraints
@@ -90,7 +91,7 @@ def test_the_screen_names_a_budget_by_its_bits(deep):
 
 def test_the_open_direction_of_an_arranged_run_suits_the_deepest_pipeline(deep):
     config, data = loaded([*deep, "--train.epochs=1", "--nproc=2", "--backward=int8"])
-    work = fitting.size_run_at_dtype(config, data, "float32").work
+    work = fitting.size_run(config, data, Recipe(dtype="float32")).work
     ((forward, backward),) = fitting.list_scheme_pairs(config, data, work, 1e10, True, links=4)
     assert parse_bit_budget(forward) == 3.2 + 1
     assert backward == "int8"
@@ -99,7 +100,7 @@ def test_the_open_direction_of_an_arranged_run_suits_the_deepest_pipeline(deep):
 @pytest.mark.long
 def test_each_arrangement_has_the_bits_and_bytes_of_its_own_links(deep):
     config, data = loaded([*deep, "--train.epochs=1"])
-    found = fitting.size_run_at_dtype(config, data, "float32")
+    found = fitting.size_run(config, data, Recipe(dtype="float32"))
     times = [BlockTiming((0.0, 0.0), (0.03, 0.03))] * len(found.work.blocks)
     sites = Sites([Site(name, 1e4, 1e4, times=times) for name in "abcd"], [[0.0] * 4] * 4)
     plans = fitting.list_scheme_pairs(config, data, found.work, 1e10)
@@ -174,7 +175,7 @@ def test_other_text_models_learn_within_budgets_and_resume_to_the_bit(kind, tmp_
 )
 def test_an_arrangement_takes_it_only_where_the_link_bounds_the_run(rate, disk, caches, words):
     config, data = loaded(words)
-    found = fitting.size_run_at_dtype(config, data, "float32")
+    found = fitting.size_run(config, data, Recipe(dtype="float32"))
     times = [BlockTiming((0.0, 0.0), (0.03, 0.03))] * len(found.work.blocks)
     sites = Sites([Site(name, rate, rate, times=times) for name in "ab"], [[0.0] * 2] * 2)
     plans = fitting.list_scheme_pairs(config, data, found.work, 1e10)

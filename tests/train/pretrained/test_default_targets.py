@@ -11,9 +11,10 @@ import torch
 import transformers
 
 from tests.models import saved, todays
+from tests.planning import recipes
 from tests.train.pretrained.test_adapters import Run, base, configured, trained
+from thinwire.config.choices import Recipe
 from thinwire.config.config import ConfigError
-from thinwire.planning.resolve.preset import FEWER_TARGETS, choose_preset
 from thinwire.tasks.pretrained.adapters import add_adapters, choose_default_targets
 from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.tasks.pretrained.task import CausalTask
@@ -26,22 +27,22 @@ HYBRIDS: dict[str, dict[str, Any]] = {
 }
 
 
-def preset(home: Path, **given: Any) -> tuple[dict[str, Any], list[str]]:
-    """Return the defaults of ``finetune``, and its lines on the adapters."""
+def preset(home: Path, **given: Any) -> tuple[Recipe, list[str]]:
+    """Return the recipe of ``finetune``, and its lines on the adapters."""
     chats = saved.chats(home / "chats.jsonl")
     paths = {"model.path": str(home / "base"), "data.path": chats, "out": "run", "device": "cpu"}
-    defaults, lines = choose_preset(paths | given, is_arranged=True)
-    return defaults, [line for line in lines if line.startswith("adapters:")]
+    recipe = recipes.choose(paths | given)
+    return recipe, [line for line in recipe.reasons if line.startswith("adapters:")]
 
 
 @pytest.mark.long
 def test_nemotron_gets_adapters_on_all_that_peft_accepts(tmp_path):
     todays.save("nemotron-h", tmp_path / "base")
-    defaults, lines = preset(tmp_path)
+    recipe, lines = preset(tmp_path)
     assert lines[0] == "adapters: none on out_proj, which PEFT refuses in this model"
     names = [f"{name}_proj" for name in ("in", "up", "down", "q", "k", "v", "o")]
-    assert defaults["lora.targets"] == ",".join(names)
-    Run(tmp_path, f"--lora.targets={defaults['lora.targets']}").check_both_forms()
+    assert recipe.targets == ",".join(names)
+    Run(tmp_path, f"--lora.targets={recipe.targets}").check_both_forms()
 
 
 @pytest.mark.long
@@ -93,8 +94,8 @@ def test_routed_experts_are_named_if_peft_passes_them_over(tmp_path, family):
 @pytest.mark.parametrize("family", ["qwen3.5-moe", "gemma4-moe", "gpt-oss"])
 def test_the_advised_targets_adapt_the_experts(tmp_path, family):
     todays.save(family, tmp_path / "base", initializer_range=0.02)
-    defaults, (line,) = preset(tmp_path)
-    assert FEWER_TARGETS not in defaults  # That would be for experts whose adapters are too large.
+    recipe, (line,) = preset(tmp_path)
+    assert recipe.fewer_targets is None  # That would be for experts whose adapters are too large.
     run = Run(tmp_path, f"--lora.targets={line.split()[-1]}")
     assert any(".experts." in name for name in run.weights)
     assert any(".q_proj." in name for name in run.weights)

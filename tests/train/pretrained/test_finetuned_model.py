@@ -9,6 +9,7 @@ import transformers
 from safetensors.torch import load_file
 
 from tests import forks
+from tests.planning import recipes
 from tests.train.pretrained.finetuning import (
     PAIRS,
     chat,
@@ -20,9 +21,9 @@ from tests.train.pretrained.finetuning import (
     write_rows,
 )
 from thinwire.cli.train import read_arguments
-from thinwire.config import by_name
+from thinwire.config.choices import Arrangement, compose
 from thinwire.config.config import ConfigError
-from thinwire.planning.resolve.preset import choose_preset
+from thinwire.config.given import Given
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.tasks.registry import task_of
@@ -35,8 +36,8 @@ def chosen(home, data="chats.jsonl", **given):
     """Return the settings of ``finetune``, and its lines on them."""
     given = {name.replace("_", ".", 1): value for name, value in given.items()}
     given |= {"model.path": str(home / "base"), "data.path": str(home / data), "out": "run"}
-    values, lines = choose_preset(given, is_arranged=True)
-    return resolve(by_name.build(values | given | {"nproc": 1})), "\n".join(lines)
+    recipe = recipes.choose(given)
+    return resolve(compose(Given(given), recipe, Arrangement(nproc=1))), "\n".join(recipe.reasons)
 
 
 def loaded(config):

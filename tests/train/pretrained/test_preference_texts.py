@@ -11,11 +11,11 @@ import pytest
 import transformers
 
 from tests.models import saved
+from tests.planning import recipes
 from tests.train.pretrained import test_chats
 from thinwire.cli import data as data_command
 from thinwire.config import by_name
 from thinwire.config.config import ConfigError
-from thinwire.planning.resolve.preset import choose_preset
 from thinwire.tasks.origins import describe_origins
 from thinwire.tasks.pretrained import outline
 from thinwire.tasks.pretrained.texts import load_texts
@@ -233,7 +233,9 @@ def test_a_model_without_a_template_joins_question_and_answer(model, tmp_path):
 def test_the_preset_suits_pairs(model, tmp_path):
     path = write(tmp_path, make_numbered(10))
     explicit = {"model.path": model, "data.path": path, "train.dpo": True, "out": str(tmp_path)}
-    defaults, lines = choose_preset(explicit, is_arranged=False)
+    recipe = recipes.choose(explicit, arrange="none")
+    defaults = recipe.settings
+    lines = recipe.reasons
     assert defaults["train.epochs"] == 3
     assert not defaults.keys() & {"lora.tokens", "data.pack", "data.loss"}
     assert "DPO with beta 0.1" in lines[0]

@@ -87,9 +87,8 @@ class Guest(Agent):
         if names and foreign_code.is_refused():
             raise ConfigError(foreign_code.format_refusal(_format_names(names)))
         if not self.is_starter:
-            sources = (inputs.Source(*source) for source in offer.sources)
             # A path that was typed here is the user's own, wherever it leads.
-            sent = (source for source in sources if source.setting not in self.overrides)
+            sent = (source for source in offer.sources if source.setting not in self.overrides)
             self.received = leftovers.ReceivedInputs(sent)
         elif not offer.is_generation:
             self.wake_lock.acquire()
@@ -180,7 +179,7 @@ class Guest(Agent):
         """Find or fetch the run's files, and return the settings that name them here."""
         offer = self.offer
         values = {n: x for n, x in offer.settings.items() if n not in _STARTER_ONLY}
-        sources = [inputs.Source(*source) for source in offer.sources]
+        sources = offer.sources
         paths = await inputs.localize_inputs(sources, self.overrides, self, console(True), values)
         values |= {**self.overrides, **paths}
         self.stages_dir = inputs.stage_folder(sources, values.get("model.path"))
@@ -266,7 +265,7 @@ def _list_code(offer: RunOffer) -> list[str]:
     """Return the names of the script, the plugins and the files of code of a run, if it has any."""
     names: list[str | Path] = [entry_point.display_name(name) for name in offer.script[:1]]
     names += offer.settings.get("plugin") or []
-    for source in (inputs.Source(*fields) for fields in offer.sources):
+    for source in offer.sources:
         if not source.setting.startswith(("data.", "model.")):
             names += inputs.offered_files([source]).values()
     return [*dict.fromkeys(PureWindowsPath(name).name for name in names)]
@@ -300,7 +299,7 @@ def preload_and_check(config: Config, trains: bool, keep_device: bool = True) ->
     else:
         preparing.check_installation("auto")
     if not keep_device:
-        config = dataclasses.replace(config.draft(), device=device.device_or_auto(config.device))
+        config = dataclasses.replace(config, device=device.device_or_auto(config.device))
     if trains:
         plugins.load_all(config.plugin, quiet=True)
         check_machine(config)

@@ -343,7 +343,7 @@ class Joiner(ShardHolder):
         self.check_greeting(greeting)
         self.offer = RunOffer.from_dict(greeting)
         self.starter_name = greeting["host"]
-        self.config = by_name.build(self.offer.settings)
+        self.config = self.offer.config
         if greeting["is_held"]:  # No slot is free, so this machine may not need the run's files.
             await self._admitted.wait()
         if not self.is_starter:

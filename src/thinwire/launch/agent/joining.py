@@ -24,6 +24,7 @@ from thinwire.planning.resolve import consistency
 from thinwire.utils.console.streams import lasting
 
 KEY = "THINWIRE_KEY"
+_EARLY_SETTINGS = ("link.ports", "pipeline.pause_limit")
 _REDIAL_S = 0.2  # so that a coordinator that ends each link at once is not flooded
 
 
@@ -33,9 +34,11 @@ def join_run(
 ) -> int:
     """Take part in the run at ``address``; returns the exit code. Raises ConfigError."""
     point = parse(address, "join", may_be_here=True)
-    get_ports(by_name.build({"link.ports": overrides.get("link.ports")}).link)
-    limit = {name: value for name, value in overrides.items() if name == "pipeline.pause_limit"}
-    consistency.check_bounds(by_name.build(limit))  # It applies before the run's settings come.
+    # These apply before the run's settings come.
+    early = {name: overrides[name] for name in _EARLY_SETTINGS if name in overrides}
+    config = by_name.build(early)
+    get_ports(config.link)
+    consistency.check_bounds(config)
     point.look_up("join")  # which refuses a name that is not known
     key = parse_or_generate_key(key_text or os.environ.get(KEY) or _prompt_for_key())
 

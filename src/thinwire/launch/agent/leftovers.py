@@ -14,8 +14,9 @@ import sys
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
+from thinwire.launch.job import Source
 from thinwire.launch.protocol.conversation import partial_path
-from thinwire.launch.transfer.inputs import RECEIVED, Source, download_dir, expected_files
+from thinwire.launch.transfer.inputs import RECEIVED, download_dir, expected_files
 from thinwire.utils.console.words import listed, shell_line
 from thinwire.utils.lock import LOCK_FILE, FolderInUseError, FolderLock, is_held
 from thinwire.utils.units import bytes_text

@@ -11,13 +11,15 @@ import os
 import shlex
 import socket
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from thinwire.config import by_name
 from thinwire.config.address import PORT, MeetingPoint, find_address, is_here, parse, parse_listen
+from thinwire.config.choices import Arrangement
 from thinwire.config.config import KINDS, PRETRAINED, Config, ConfigError, ResolvedConfig
+from thinwire.config.given import Given
 from thinwire.config.quantities import get_ports
 from thinwire.config.requests import (
     ArrangeRequest,
@@ -43,7 +45,7 @@ from thinwire.network import interfaces
 from thinwire.network.tls import dialling, sockets
 from thinwire.network.tls.key import Key, is_weak
 from thinwire.network.tls.tickets import Way
-from thinwire.planning.arrange.layout import GivenLayout, Rearranging, read_layout
+from thinwire.planning.arrange.rearranging import Rearranging, add_resume, make_home
 from thinwire.planning.resolve import consistency, device
 from thinwire.planning.resolve.resolve import Launcher, resolve
 from thinwire.tasks.base import share_models
@@ -77,7 +79,7 @@ class StartRequest:
         command: The name that was typed, which the line that resumes the run repeats.
         stored_job: The job of ``eval``, ``generate`` or ``chat`` with the run in ``resume``.
         rearranging: Whether and how the run in ``resume`` is arranged again.
-        typed: The settings that have been given with ``--resume``.
+        given: What the user has written for this command.
     """
 
     nodes: int
@@ -94,7 +96,7 @@ class StartRequest:
     command: str = "start"
     stored_job: StoredRunRequest | None = None
     rearranging: Rearranging = Rearranging.NO
-    typed: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+    given: Given = dataclasses.field(default_factory=Given)
 
 
 class Result(NamedTuple):
@@ -130,9 +132,8 @@ def start_run(config: Config, request: StartRequest, check: Callable[[Config], N
         fields = processes.run_in_fork(lambda: _collect_inputs(config, request))
         download = fields.pop("download")
         setup = _prepare_run(config, request, key, fields)
-        config = by_name.build(setup.offer.settings)
-        sources = [inputs.Source(*fields) for fields in setup.offer.sources]
-        for line in inputs.describe_sent_files(sources, has_calm_screen()):
+        config = setup.offer.config
+        for line in inputs.describe_sent_files(setup.offer.sources, has_calm_screen()):
             notify(line)
         port = listener.getsockname()[1]
         _print_join_command(request, point, port, key, bool(config.parallel.elastic))
@@ -154,7 +155,7 @@ def _prepare_run(config: Config, request: StartRequest, key: Key, fields: dict[s
         return Setup(
             offer, request.nodes, None, TrafficTotals({}), lambda nodes: offer.again, stages
         )
-    folder = request.resume or run_folder.create_new_run_folder(by_name.build(offer.settings))
+    folder = request.resume or run_folder.create_new_run_folder(offer.config)
     _save_key(key, folder / _KEY_FILE)
     _save_connection_options(folder, request)
     if (
@@ -171,26 +172,17 @@ def _prepare_run(config: Config, request: StartRequest, key: Key, fields: dict[s
     again = resume_command(request.nodes)
     offer = dataclasses.replace(offer, run=record.run, folder=name, again=again)
     totals = TrafficTotals(record.sockets)
-    layout = _record_layout(folder, by_name.build(offer.settings), request)
-    setup = Setup(offer, request.nodes, folder, totals, resume_command, stages)
-    hint = _format_address_hint(request)
-    return dataclasses.replace(setup, layout=layout, address_hint=hint)
-
-
-def _record_layout(folder: Path, config: Config, request: StartRequest) -> GivenLayout:
-    """Return what the user has decided about the run's layout, and keep that for later."""
-
-    layout = read_layout(folder, config)
-    if request.rearranging is Rearranging.FASTEST:
-        layout = layout.leave_to_measuring()
-    elif request.rearranging is Rearranging.ALWAYS_ALL:
-        layout = layout.leave_to_measuring(uses_all=True)
-    elif request.rearranging is Rearranging.LAID_OUT:
-        layout = GivenLayout.from_config(config)
-    if request.resume and not request.arrange_job:
-        layout = layout.add_settings(request.typed)
-        RunInfo.record_launch(folder, layout=layout._asdict())
-    return layout
+    if request.arrange_job:
+        given = request.arrange_job.given
+        home = Arrangement()
+    elif request.resume:
+        given, home = add_resume(folder, offer.config, request.given, request.rearranging)
+    else:
+        given = request.given
+        home = make_home(offer.config)
+    RunInfo.record_launch(folder, given=given, home=home)
+    setup = Setup(offer, request.nodes, folder, totals, resume_command, stages, given, home)
+    return dataclasses.replace(setup, address_hint=_format_address_hint(request))
 
 
 def _run_coordinator(
@@ -248,7 +240,7 @@ def _make_policy(run: Coordinator, setup: Setup, request: StartRequest) -> Polic
     stored = RecoveryPolicy(run, setup)
     if not request.rearranging.measures:
         return stored
-    return ResumingPolicy(stored, request.typed, request.rearranging is not Rearranging.FASTEST)
+    return ResumingPolicy(stored, request.given, request.rearranging is not Rearranging.FASTEST)
 
 
 def _report_traffic_and_result(
@@ -500,12 +492,11 @@ def _build_offer(
     job = DoctorRequest() if request.is_doctor else request.arrange_job or request.stored_job
     if request.arrange_job and stages:
         job = dataclasses.replace(
-            request.arrange_job, sent=(stages["folder"], fields["has_own_head"])
+            request.arrange_job, sent_folder=stages["folder"], has_own_head=fields["has_own_head"]
         )
     is_resumed = request.resume is not None and request.arrange_job is None
-    return RunOffer(
-        **fields, script=request.script, request=as_json(job), resumed=is_resumed
-    ), stages
+    fields |= {"script": request.script, "request": as_json(job), "resumed": is_resumed}
+    return RunOffer.from_dict(fields), stages
 
 
 @share_models()
@@ -540,7 +531,7 @@ def _collect_inputs(config: Config, request: StartRequest) -> dict[str, Any]:
         index = [source.setting for source in sources].index("model.path")
         has_own_head = packing.has_untied_head(config)
         if sources[index].is_sent:
-            sources[index] = sources[index]._replace(by_stage=True)
+            sources[index] = dataclasses.replace(sources[index], by_stage=True)
             root = next(iter(sources[index].roots))
             trained = None if has_data else request.resume
             is_cut = request.arrange_job is None
@@ -555,7 +546,7 @@ def _collect_inputs(config: Config, request: StartRequest) -> dict[str, Any]:
                 settings[name] = settings[name].replace(f"{Path.cwd()}{os.sep}", "")
     return {
         "settings": settings,
-        "sources": sources,
+        "sources": [dataclasses.asdict(source) for source in sources],
         "has_own_head": has_own_head,
         "stages": stages,
         "download": download,

@@ -9,7 +9,6 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from thinwire.config import by_name
 from thinwire.config.run_info import RunInfo
 from thinwire.launch.coordinator import coordinator
 from thinwire.launch.coordinator.coordinator import LOG, Policy, RunState
@@ -17,7 +16,7 @@ from thinwire.launch.coordinator.rearranging import RearrangingPolicy
 from thinwire.launch.coordinator.records import MachineRecord, State
 from thinwire.launch.protocol.conversation import SILENT_S
 from thinwire.launch.transfer.sending import StageSender
-from thinwire.planning.arrange.layout import GivenLayout, find_obstacle
+from thinwire.planning.arrange.rearranging import can_grow_to, find_obstacle
 from thinwire.planning.arrange.report import format_duration
 from thinwire.train.checkpoint import reachable
 from thinwire.utils.console.words import Detail, counted, listed
@@ -127,13 +126,12 @@ class Arrivals:
         """Return whether the run is training, and may change its machines."""
         policy = self._policy
         has_begun = self._run.attempt > 0 and policy.state is RunState.RUNNING
-        is_training = policy.setup.layout is not None and has_begun and not policy.is_complete()
+        is_training = policy.setup.given is not None and has_begun and not policy.is_complete()
         return is_training and self._is_flexible()
 
     def _can_grow(self) -> bool:
-        layout = self._policy.setup.layout
         count = self._policy.config.machines or 1
-        return layout is not None and layout.can_use(count + 1) and self._can_rearrange()
+        return can_grow_to(self._policy.setup.home, count + 1) and self._can_rearrange()
 
     def _has_free_slot(self) -> bool:
         return bool({*range(1, self._policy.config.machines or 1)} - self._connected_slots())
@@ -151,17 +149,16 @@ class Arrivals:
         """Decide on a machine for which no slot is free. If it ``is_held``, it has no files yet."""
         policy = self._policy
         run = self._run
-        layout = policy.setup.layout
         count = policy.config.machines or 1
         reason = f"the run has its {counted(count, 'machine')}"
-        if layout is None or policy.is_elastic:
+        if policy.setup.given is None or policy.is_elastic:
             run.dismiss(machine, 2, reason)
         elif obstacle := find_obstacle(policy.config):
             run.dismiss(machine, 2, f"{reason}, and takes no more, since {obstacle}")
-        elif not layout.can_use(count + 1) or not self._is_flexible():
+        elif not can_grow_to(policy.setup.home, count + 1) or not self._is_flexible():
             run.dismiss(machine, 2, f"{reason}, as its settings say; {self._format_way_in(count)}")
         elif self._can_rearrange():  # Otherwise it waits until the run trains, or has ended.
-            self._take_in(machine, layout)
+            self._take_in(machine)
 
     def _format_way_in(self, count: int) -> str:
         """Say how a machine gets into a run that has ``count`` others."""
@@ -173,13 +170,13 @@ class Arrivals:
 
     def format_left_out(self, count: int) -> str:
         """Return the last line of a machine that has been measured in vain."""
-        layout = self._policy.setup.layout
-        if layout is not None and layout.uses_all:
+        given = self._policy.setup.given
+        if given is not None and given.arrange == "all":
             return "this machine is left out, since the run can't be arranged with it"
         reason = "this machine is left out, since it would not make the run faster"
         return f"{reason}; {self._format_way_in(count)} --arrange all"
 
-    def _take_in(self, machine: MachineRecord, layout: GivenLayout) -> None:
+    def _take_in(self, machine: MachineRecord) -> None:
         """Let the run save a checkpoint, and then arrange it with a machine that is ready."""
         policy = self._policy
         run = self._run
@@ -195,7 +192,8 @@ class Arrivals:
                 run.announce(f"{line}another {format_duration(left_s)}", [machine, run.slots[0]])
         elif all(m.state is State.READY and not m.is_silent for m in run.slots.values()):
             ready = [other for other in self.list_outsiders() if other.state is State.READY]
-            room = len(layout.processes) - len(run.slots) if layout.processes else 1
+            places = len(policy.setup.home.processes)
+            room = places - len(run.slots) if places else 1
             newcomers = [*dict.fromkeys([machine, *ready])][:room]
             self._intakes += 1
             run.policy = RearrangingPolicy(policy, run.slots, newcomers)
@@ -338,7 +336,7 @@ class Arrivals:
             request=None,
             again=setup.resume_command(len(order)),
         )
-        run.config = by_name.build(offer.settings)
+        run.config = offer.config
         for slot in run.slots.keys() - order:
             run.dismiss(run.slots[slot], 0, self.format_left_out(len(order)))
             run.slots[slot].host = ""  # It no longer counts as a machine that has come.

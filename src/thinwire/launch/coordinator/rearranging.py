@@ -22,7 +22,7 @@ from thinwire.launch.coordinator.records import MachineRecord, State
 from thinwire.launch.local.workers import Failure
 from thinwire.launch.pause import Pause, format_limit
 from thinwire.launch.protocol.conversation import SILENT_S
-from thinwire.planning.arrange.layout import GivenLayout, make_request, make_survey_settings
+from thinwire.planning.arrange.rearranging import can_grow_to, make_home, make_request
 from thinwire.train.checkpoint import reachable
 from thinwire.utils.console.words import Detail, counted, listed
 
@@ -50,10 +50,11 @@ class RearrangingPolicy(Policy):
     ) -> None:
         super().__init__(previous.run)
         assert previous.setup.folder is not None
-        assert previous.setup.layout is not None
+        assert previous.setup.given is not None
         self._previous = previous
         self._folder = previous.setup.folder
-        self._layout = previous.setup.layout
+        self._given = previous.setup.given
+        self._home = previous.setup.home
         self._members = dict(members)
         self._newcomers = [*newcomers]
         self._config = self.run.config
@@ -116,8 +117,8 @@ class RearrangingPolicy(Policy):
         run.slots = dict(enumerate(sorted(homes, key=homes.__getitem__)))
         self._homes = sorted(homes.values())
         request = self._make_request()
-        settings = make_survey_settings(request)
-        run.config = by_name.build(settings)
+        run.config = request.compose_survey()
+        settings = by_name.to_values(run.config)
         offer = self._previous.offer
         stages = self._previous.setup.stages
         LOG.info("measuring %s", listed([machine.host for machine in run.slots.values()]))
@@ -133,9 +134,9 @@ class RearrangingPolicy(Policy):
 
     def _assign_homes(self) -> dict[MachineRecord, int]:
         """Return each machine's place in the layout that was given, or else in the present one."""
-        places = self._layout.homes or range(self._config.machines or 1)
+        places = self._home.order or range(self._config.machines or 1)
         homes = {machine: places[slot] for slot, machine in self._members.items()}
-        processes = self._layout.processes
+        processes = self._home.processes
         owners = [home for home, count in enumerate(processes) for _ in range(count)]
         for machine in self._newcomers:
             rank = _newest(machine)[1]
@@ -146,21 +147,24 @@ class RearrangingPolicy(Policy):
 
     def _make_request(self) -> ArrangeRequest:
         previous = self._previous
-        request = make_request(previous.config, self._layout, len(self.run.slots), self._typed)
-        request = dataclasses.replace(request, again=self._amend(Rearrangement(*request.again)))
-        stages = previous.setup.stages
-        if stages:
-            sent = stages["folder"], previous.offer.has_own_head
-            request = dataclasses.replace(request, sent=sent)
-        return request
+        machines = len(self.run.slots)
+        request = make_request(previous.config, self._given, self._home, machines, self._typed)
+        assert request.again is not None
+        return dataclasses.replace(
+            request,
+            again=self._amend(request.again),
+            sent_folder=(previous.setup.stages or {}).get("folder"),
+            has_own_head=previous.offer.has_own_head,
+        )
 
     def _amend(self, wishes: Rearrangement) -> Rearrangement:
         """Put a newcomer on trial, unless the user has asked for it by a layout or for all."""
-        if not self._newcomers or self._layout.processes or self._layout.uses_all:
+        if not self._newcomers or self._home.processes or self._given.arrange == "all":
             return wishes
         collector = self._previous.collector
         steps_left = max(1, collector.read_info().steps - collector.saved_step())
-        return wishes._replace(steps_left=steps_left, is_returning=bool(self._newcomers[0].shards))
+        is_returning = bool(self._newcomers[0].shards)
+        return dataclasses.replace(wishes, steps_left=steps_left, is_returning=is_returning)
 
     def _end_ranks(self) -> None:
         for record in self.run.records.values():
@@ -208,21 +212,21 @@ class RearrangingPolicy(Policy):
             self._refuse_newcomers(0, previous.arrivals.format_left_out(len(self._members)))
             return
         self._end_ranks()
-        layout = self._layout
-        if layout.processes:
-            layout = layout._replace(homes=[self._homes[slot] for slot in order])
-        if not layout.can_use(len(order)):  # The user has asked for more machines.
-            layout = GivenLayout.from_config(by_name.build(chosen["settings"]))
+        home = self._home
+        if home.processes:
+            home = dataclasses.replace(home, order=[self._homes[slot] for slot in order])
+        if not can_grow_to(home, len(order)):  # The user has asked for more machines.
+            home = make_home(by_name.build(chosen["settings"]))
         saved = previous.collector.saved_step()
         step = previous.arrivals.find_reachable_step([run.slots[slot] for slot in order])
         if previous.config.train.keeps_best:
             reachable.keep_copied_shards(self._folder, previous.config)
         try:
-            RunInfo.record_launch(self._folder, layout=layout._asdict(), committed=step)
+            RunInfo.record_launch(self._folder, given=self._given, home=home, committed=step)
         except ConfigError as error:  # The disk is full.
             self._give_up(run.host, Failure(2, str(error)))
             return
-        setup = dataclasses.replace(previous.setup, layout=layout, arranged_after=step)
+        setup = dataclasses.replace(previous.setup, home=home, arranged_after=step)
         training = previous.arrivals.start_training(chosen, setup, step)
         for slot, machine in run.slots.items():
             if machine in self._newcomers:
@@ -325,7 +329,7 @@ class ResumingPolicy(RearrangingPolicy):
         find_step = self._previous.arrivals.find_reachable_step
         # A machine that is left out would take its part of the last checkpoint with it.
         needs_others = find_step([]) < find_step([*self.run.slots.values()])
-        return wishes._replace(uses_all=self._uses_all or needs_others)
+        return dataclasses.replace(wishes, uses_all=self._uses_all or needs_others)
 
     def _hand_back(self, is_interrupted: bool = False) -> None:
         """Wait for another machine, since one has gone."""

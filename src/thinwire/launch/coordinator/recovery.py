@@ -18,6 +18,8 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.config import by_name
+from thinwire.config.choices import Arrangement
+from thinwire.config.given import Given
 from thinwire.config.requests import ArrangeRequest, from_json
 from thinwire.config.run_info import RunInfo
 from thinwire.launch.coordinator import coordinator, notices
@@ -35,7 +37,6 @@ from thinwire.launch.pause import Pause, can_pause, format_limit
 from thinwire.launch.protocol.conversation import SILENT_S
 from thinwire.launch.transfer import inputs
 from thinwire.network.tls import sockets
-from thinwire.planning.arrange.layout import GivenLayout
 from thinwire.train import out_of_memory
 from thinwire.train.checkpoint import metrics
 from thinwire.utils.console import outcome
@@ -56,7 +57,8 @@ class Setup:
         totals: The bytes on the sockets, of all jobs of the run.
         resume_command: Returns the command that resumes the run on so many machines.
         stages: The result of ``packing.plan_stage_files``, if the machines are sent their stages.
-        layout: What the user has decided about the arrangement, if the job trains.
+        given: What the user has written, if the job trains.
+        home: The arrangement to which the run returns, as ``arrange.rearranging`` describes it.
         arranged_after: The step after which this command has arranged the run again, if it has.
         address_hint: What to check if the others can't reach this machine any more.
     """
@@ -67,7 +69,8 @@ class Setup:
     totals: TrafficTotals
     resume_command: Callable[[int], str]
     stages: Mapping[str, Any] | None = None
-    layout: GivenLayout | None = None
+    given: Given | None = None
+    home: Arrangement = dataclasses.field(default_factory=Arrangement)
     arranged_after: int = 0
     address_hint: str = ""
 
@@ -82,7 +85,7 @@ class RecoveryPolicy(Policy):
         self.config = run.config
         if isinstance(from_json(setup.offer.request), ArrangeRequest):
             self.state = RunState.ARRANGING
-        sources = [inputs.Source(*source) for source in setup.offer.sources]
+        sources = setup.offer.sources
         self._files = inputs.offered_files(sources)
         self._kinds = {
             name: _KINDS.get(source.setting.partition(".")[0], "code")
@@ -125,7 +128,7 @@ class RecoveryPolicy(Policy):
     def make_greeting(self, machine: MachineRecord) -> Mapping[str, Any]:
         machine.offered = self._files
         machine.kinds = self._kinds
-        return {**vars(self.offer), "is_held": self.arrivals.hold_if_full(machine)}
+        return {**dataclasses.asdict(self.offer), "is_held": self.arrivals.hold_if_full(machine)}
 
     def tick(self) -> None:
         self._handle_lost_machines()

@@ -17,6 +17,7 @@ from typing import Any
 
 from thinwire.config import by_name, stored_settings
 from thinwire.config.config import Config, ResolvedConfig
+from thinwire.config.field import Role
 from thinwire.config.requests import (
     ArrangeRequest,
     DoctorRequest,
@@ -37,6 +38,8 @@ from thinwire.launch.messages import (
     resume_command,
     resume_hint,
 )
+from thinwire.planning.arrange import rearranging
+from thinwire.planning.arrange.rearranging import Rearranging
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.utils.awake import WakeLock
 from thinwire.utils.console import outcome, status_line
@@ -96,6 +99,7 @@ def _launch_workers(
     scratch: Path | None,
     command: str,
 ) -> int:
+    given = config.given
     processes.preload_modules(["numpy"])  # without its threads, so that this process can fork
     config = _resolve_and_check(config, request)
     preparing.warn_idle_device(config, request, any(arg.startswith("--device") for arg in argv))
@@ -118,7 +122,8 @@ def _launch_workers(
             if code:
                 return code
             request = None
-            config = _resolve_and_check(by_name.build(workers.arrangement["settings"]), request)
+            arranged = by_name.build(workers.arrangement["settings"], given)
+            config = _resolve_and_check(arranged, request)
             workers.start(config, config.parallel.keep_going)
         return _run_job(workers, config, folder, request, scratch, command)
 
@@ -149,6 +154,9 @@ def _run_job(
         folder = run_folder.create_new_run_folder(config)
     if request is None and folder is not None and stored_settings.read_command(folder) != command:
         RunInfo.record_launch(folder, command=command)
+    if request is None and not is_new and folder and by_name.select(config.given, Role.ARRANGEMENT):
+        given, home = rearranging.add_resume(folder, config, config.given, Rearranging.NO)
+        RunInfo.record_launch(folder, given=given, home=home)
     job = Job(
         by_name.to_values(config),
         request=as_json(request),
@@ -203,7 +211,7 @@ def _oom_overrides(workers: Workers, job: Job, result: int | Failure) -> dict[st
 
     if not isinstance(result, Failure) or result.memory != out_of_memory.PASS:
         return {}
-    config = by_name.build(job.settings)
+    config = job.config
     phase = workers.phase
     is_over = workers.signal or (phase is not None and phase.name == "complete")
     return {} if is_over or config.compare else out_of_memory.next_memory_saving(config)

@@ -63,7 +63,7 @@ def _run_builtin_job(
     job: Job, worker_dir: Path, local_rank: int, attach_stop: Callable[[Stop], None]
 ) -> int:
     rank = job.first_rank + local_rank
-    config = by_name.build(job.settings)
+    config = job.config
     size = config.processes // (config.parallel.data if config.parallel.elastic else 1)
     if rank >= size:
         config = by_name.build({**job.settings, **dict.fromkeys(_FIRST_REPLICA_ONLY)})
@@ -131,7 +131,7 @@ def should_stay_alive(job: Job) -> bool:
     if not _is_arrange_job(job):
         return False
     # A process that has measured several GPUs holds memory on each of them until it ends.
-    return len(survey.local_devices(by_name.build(job.settings))) == 1
+    return len(survey.local_devices(job.config)) == 1
 
 
 def _init_local_group(config: Config, job: Job, worker_dir: Path, rank: int) -> None:

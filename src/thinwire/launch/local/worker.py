@@ -39,7 +39,7 @@ from thinwire.train import data_ranks, out_of_memory
 from thinwire.train.bad_steps import NotFinite
 from thinwire.train.checkpoint.metrics import replace_non_finite
 from thinwire.train.checkpoint.stop import Stopped
-from thinwire.train.jobs.arrange import Arrangement, choose_arrangement
+from thinwire.train.jobs.arrange import Decision, choose_arrangement
 from thinwire.train.jobs.execute import execute_job
 from thinwire.train.jobs.start import ProcessInfo
 from thinwire.train.place import Coordinator, RankPlace
@@ -180,7 +180,7 @@ def run_request(
 
 def arrange_machines(
     config: ResolvedConfig, context: WorkerContext, request: ArrangeRequest, scratch: Path
-) -> Arrangement | None:
+) -> Decision | None:
     """Measure the machines, and leave this process ready to train; rank 0 returns the choice."""
     config, data, place = _set_up_rank(config, context, scratch, needs_data=True)
     torch.set_num_threads(threads.share_idle_cores(config, 1))

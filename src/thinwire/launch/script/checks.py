@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from thinwire.config import by_name
-from thinwire.config.config import BY_REPLICAS, Config, ConfigError
+from thinwire.config.config import BY_REPLICAS, JOINED, Config, ConfigError
 from thinwire.planning.resolve import replication
 from thinwire.planning.resolve.resolve import parse_nprocs
 
@@ -55,7 +55,7 @@ def resolve_config(config: Config, nodes: int, report: Callable[[str], None]) ->
     plugins.load_all(config.plugin)
     config = replication.expand_local_steps(config)
     parallel = config.parallel
-    defaults = by_name.to_values(by_name.build({"address": "any"}))
+    defaults = by_name.to_values(by_name.build({"address": JOINED}))
     changed = [name for name, value in by_name.to_values(config).items() if value != defaults[name]]
     if "gradients" in config.plan.auto.split():
         raise ConfigError("--gradients auto is for thinwire's own training; name one, such as int4")

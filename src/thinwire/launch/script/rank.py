@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
-from thinwire.config import by_name, plugins
+from thinwire.config import plugins
 from thinwire.config.config import Config, ConfigError
 from thinwire.counters import LinkCounters, collect_counters
 from thinwire.launch.job import Job
@@ -74,7 +74,7 @@ def run_rank(
 def _run_script(job: Job, rank: int, stop: ScriptStop) -> None:
     assert job.offer is not None
     assert job.contact is not None
-    config = by_name.build(job.settings)
+    config = job.config
     program, *arguments = job.offer.script
     size = config.processes // config.parallel.data
     client = RankClient(config, rank, size, **vars(job.contact), is_whole=True)

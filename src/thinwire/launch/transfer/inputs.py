@@ -6,9 +6,9 @@ import asyncio
 import bisect
 import contextlib
 import os
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import xxhash
 from rich.console import Console
@@ -19,6 +19,7 @@ from thinwire.data import cards, hub
 from thinwire.data.files import Entry, expand_glob, list_data_files, parse_path, split_list
 from thinwire.data.places import use_slashes
 from thinwire.data.rules import switches
+from thinwire.launch.job import Source
 from thinwire.launch.local import processes
 from thinwire.launch.protocol.conversation import RpcEndpoint, safe_join
 from thinwire.launch.script import code, entry_point
@@ -32,45 +33,6 @@ from thinwire.utils.units import bytes_text
 _MAX_SHOWN = 3  # files that are named before they are sent
 _BLOCK = 1 << 20  # bytes that are hashed between two turns of the event loop
 RECEIVED = Path("thinwire-received")
-
-
-class Source(NamedTuple):
-    """An input of a run, such as its model or a data set. All paths have slashes, also on Windows.
-
-    Attributes:
-        setting: The setting that names the input.
-        text: The path, list, pattern or id that the setting gives.
-        suffix: The ``:WEIGHT`` that follows the text in ``data.mix``.
-        roots: The files and folders that the text stands for. Each maps the names of the files
-            below it that the run reads to their size and digest. The name "." is the root itself.
-        is_id: Whether the input is on the Hugging Face Hub.
-        is_sent: Whether other machines may fetch it.
-        relative: The text as seen from the working folder, since a resumed run has absolute paths.
-        patterns: The parts of a list or a pattern that match a root, with ``~`` spelled out.
-        entry: The number of this entry in a data path with splits or ids. Such a path has a source
-            for each of its entries.
-        split: The entry's ``/CONFIG#SPLIT``.
-        sent_split: The split that replaces ``split`` behind a fetched copy.
-        by_stage: Whether the input is a model whose weights are sent stage by stage, instead of
-            its safetensors files.
-    """
-
-    setting: str
-    text: str
-    suffix: str
-    roots: dict[str, dict[str, list[Any]]]
-    is_id: bool
-    is_sent: bool
-    relative: str
-    patterns: list[str]
-    entry: int | None = None
-    split: str = ""
-    sent_split: str = ""
-    by_stage: bool = False
-
-    def can_send(self, name: str) -> bool:
-        """Return whether others may fetch one of its files as it is."""
-        return self.is_sent and not (self.by_stage and ".safetensors" in name)
 
 
 def list_sources(
@@ -330,7 +292,7 @@ def _hash_incrementally(path: Path, bar: Bar) -> Iterator[str | None]:
     yield digest.hexdigest()
 
 
-def offered_files(sources: list[Source]) -> dict[str, Path]:
+def offered_files(sources: Sequence[Source]) -> dict[str, Path]:
     """Return the files that others may fetch."""
     return {
         f"{root}/{name}": Path(root, name)
@@ -340,7 +302,7 @@ def offered_files(sources: list[Source]) -> dict[str, Path]:
     }
 
 
-def describe_sent_files(sources: list[Source], is_brief: bool = False) -> Iterator[str]:
+def describe_sent_files(sources: Sequence[Source], is_brief: bool = False) -> Iterator[str]:
     """Yield a line for each of code, data and model of which others may fetch something."""
     kinds: dict[str, dict[str, int]] = {"code": {}, "data": {}, "model": {}}
     for source in sources:
@@ -369,7 +331,7 @@ def describe_sent_files(sources: list[Source], is_brief: bool = False) -> Iterat
 
 
 async def localize_inputs(
-    sources: list[Source],
+    sources: Sequence[Source],
     overrides: Mapping[str, Any],
     starter: RpcEndpoint,
     screen: Console,
@@ -404,7 +366,7 @@ async def localize_inputs(
     return _to_settings(sources, places)
 
 
-def _to_settings(sources: list[Source], places: list[tuple[str, str]]) -> dict[str, Any]:
+def _to_settings(sources: Sequence[Source], places: list[tuple[str, str]]) -> dict[str, Any]:
     """Return the settings for the place and the split that each source has here."""
     paths: dict[str, list[tuple[list[str], str]]] = {}
     for source, (place, split) in zip(sources, places, strict=True):
@@ -552,7 +514,7 @@ def download_dir(source: Source) -> Path:
     return RECEIVED / xxhash.xxh3_64_hexdigest(repr(content).encode())
 
 
-def stage_folder(sources: list[Source], model: str | None) -> Path | None:
+def stage_folder(sources: Sequence[Source], model: str | None) -> Path | None:
     """Return the folder of the localized ``model`` if this machine's stages are to be fetched."""
     folders = (download_dir(source) for source in sources if source.by_stage)
     return Path(model) if model and Path(model).parent in folders else None

@@ -35,8 +35,8 @@ def find_best(search: Search, wishes: Rearrangement) -> tuple[Search, list[Candi
 
 def is_worth_taking(search: Search, best: Candidate, request: ArrangeRequest) -> bool:
     """Return whether the rest of the run gains from ``best``, if the last machine is on trial."""
-    wishes = Rearrangement(*request.again)
-    if not wishes.steps_left:
+    wishes = request.again
+    if wishes is None or not wishes.steps_left:
         return True
     sites = search.sites
     count = len(sites.machines)
@@ -50,7 +50,7 @@ def is_worth_taking(search: Search, best: Candidate, request: ArrangeRequest) ->
     if wishes.is_returning:
         return best.step < _RETURNING_SHARE * step_s
     sending_s = 0.0
-    if request.sent:  # The run stands still until the machine has its weights.
+    if request.sent_folder:  # The run stands still until the machine has its weights.
         nbytes = sum(block.weights for block in search.work.blocks) / best.layout.ranks
         sending_s = 8 * nbytes / sites.rates[0, sites.machines[-1][0]]
     return wishes.steps_left * (_NEW_SHARE * step_s - best.step) > sending_s

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
-from thinwire.config.config import parse_counts
+from thinwire.config import by_name
+from thinwire.config.choices import Arrangement
+from thinwire.config.config import BY_MODEL, Config, parse_counts
 from thinwire.planning.arrange.sites import Sites
 from thinwire.planning.resolve.placement import TILE_ON_A_V, V_SCHEDULE
 
@@ -60,34 +61,29 @@ class Constraints(NamedTuple):
     ranks: int | None = None
 
     @classmethod
-    def from_settings(
-        cls, settings: Mapping[str, Any], starter: bool = False, uses_all: bool = False
+    def from_arrangement(
+        cls, fixed: Arrangement, config: Config, starter: bool = False, uses_all: bool = False
     ) -> Constraints:
-        """Return the constraints that follow from the user's ``settings``."""
-        microbatches = settings.get("pipeline.microbatches")
-        offload = bool(settings.get("train.offload"))
-        schedule = settings.get("pipeline.schedule", "default")
-        recompute = offload or settings.get("train.recompute")
+        """Return the constraints on a run with ``config``, of which these choices are ``fixed``."""
+        recompute = config.train.offload or fixed.recompute
         threshold = None
-        if not recompute and settings.get("train.recompute_above"):
+        if not recompute and fixed.recompute_above:
             recompute = True
-            threshold = min(
-                parse_counts(settings["train.recompute_above"], "train.recompute-above")
-            )
+            threshold = min(parse_counts(fixed.recompute_above, "train.recompute-above"))
         return cls(
-            microbatches and microbatches * settings.get("train.accumulate", 1),
+            fixed.microbatches,
             recompute,
-            offload,
-            None if schedule == "default" else schedule,
-            settings.get("pipeline.ahead"),
-            settings.get("parallel.data"),
-            settings.get("parallel.sync_every"),
+            config.train.offload,
+            None if fixed.schedule == BY_MODEL else fixed.schedule,
+            fixed.ahead,
+            fixed.data,
+            fixed.sync_every,
             starter,
-            settings.get("pipeline.microbatch_tokens"),
+            fixed.microbatch_tokens,
             threshold,
-            settings.get("train.offload_embeddings"),
+            fixed.offload_embeddings,
             uses_all=uses_all,
-            ranks=settings.get("parallel.pipeline") if uses_all else None,
+            ranks=fixed.pipeline if uses_all else None,
         )
 
 
@@ -180,32 +176,35 @@ class Candidate:
         numbers = {site: k for k, machine in enumerate(sites.machines) for site in machine}
         return {numbers[site]: sites.sites[site].index + 1 for site in self.layout.order}
 
-    @property
-    def settings(self) -> dict[str, Any]:
-        """The options with which a run follows this arrangement, apart from its processes."""
-        settings: dict[str, Any] = {"pipeline.microbatches": self.microbatches}
+    def to_arrangement(self) -> Arrangement:
+        """Return the choices with which a run follows this candidate, apart from its processes."""
+        chosen = Arrangement(microbatches=self.microbatches)
         if self.tokens is not None:
-            settings = {"pipeline.microbatch_tokens": self.tokens}
+            chosen = Arrangement(microbatch_tokens=self.tokens)
         if self.thresholds:
             thresholds = (str(max(1, size)) for size in self.thresholds)
-            settings["train.recompute_above"] = ",".join(thresholds)
+            chosen = replace(chosen, recompute_above=",".join(thresholds))
         elif self.recompute:
-            settings["train.recompute"] = True
+            chosen = replace(chosen, recompute=True)
         if self.offloads_tables:
-            settings["train.offload_embeddings"] = True
+            chosen = replace(chosen, offload_embeddings=True)
         if self.cuts:
-            settings["pipeline.schedule"] = self.schedule
-            if self.ahead:
-                settings["pipeline.ahead"] = self.ahead
-            settings["pipeline.cuts"] = ",".join(map(str, self.cuts))
-            is_finer = self.schedule == V_SCHEDULE and self.plan[0] == "tile"
-            settings["forward"] = TILE_ON_A_V if is_finer else self.plan[0]
-            settings["backward"] = self.plan[1]
+            forward, backward = self.plan
+            if self.schedule == V_SCHEDULE and forward == "tile":
+                forward = TILE_ON_A_V
+            chosen = replace(chosen, schedule=self.schedule, ahead=self.ahead)
+            chosen = replace(chosen, cuts=",".join(map(str, self.cuts)))
+            chosen = replace(chosen, forward=forward, backward=backward)
         if self.layout.replicas > 1:
-            settings["parallel.data"] = self.layout.replicas
-            settings["gradients"] = self.gradients
+            chosen = replace(chosen, data=self.layout.replicas, gradients=self.gradients)
             if len(set(self.shares)) > 1:
-                settings["parallel.shares"] = ",".join(map(str, self.shares))
+                chosen = replace(chosen, shares=",".join(map(str, self.shares)))
             if self.every > 1:
-                settings["parallel.sync_every"] = self.every
-        return settings
+                chosen = replace(chosen, sync_every=self.every)
+        return chosen
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """The options of a command that follows this candidate, by their shortest names."""
+        aliases = {name: alias for alias, name in by_name.ALIASES.items()}
+        return {aliases.get(name, name): x for name, x in self.to_arrangement().settings.items()}

@@ -9,7 +9,9 @@ from typing import Any
 
 import torch
 
+from thinwire.config.choices import Arrangement, Recipe
 from thinwire.config.config import BY_REPLICAS, Config
+from thinwire.config.field import Role
 from thinwire.planning.arrange import fitting
 from thinwire.planning.arrange.candidates import Constraints
 from thinwire.planning.arrange.search import Search
@@ -23,22 +25,14 @@ from thinwire.tasks.registry import task_of
 from thinwire.utils import devices
 from thinwire.utils.products import find_fastest_dtype
 
-#: The given settings that the search does not vary.
-_FIXED_SETTINGS = (
-    "train.recompute",
-    "train.offload",
-    "train.recompute_above",
-    "train.offload_embeddings",
-)
-
 
 def prepare_search(
-    config: Config, explicit: Mapping[str, Any], sites: Sites, measured: Mapping[str, Any] | None
+    config: Config, sites: Sites, measured: Mapping[str, Any] | None
 ) -> tuple[Search, dict[str, Any]]:
     """Return the search for a run, and the options that all its candidates need.
 
     Args:
-        config: The run's settings, and ``explicit`` those that the user has given.
+        config: The run's settings.
         sites: The machines, whose devices are taken to be of the same kind as this machine's.
         measured: The output of ``thinwire doctor --json``; without it, the model is timed here.
     """
@@ -55,9 +49,12 @@ def prepare_search(
         math_attention=unfused_attention_dtypes(config, device),
         has_fixed_segments=devices.has_fixed_segments(device),
     )
-    fixed_settings = {name: explicit[name] for name in explicit.keys() & _FIXED_SETTINGS}
-    fixed = Constraints.from_settings(fixed_settings)
-    fit = fitting.fit_to_memory(config, data, sites, fixed, "model.dtype" not in explicit)
+    # A plan keeps what the user has given to save memory, and may replace all else.
+    kept = Arrangement.from_settings(config.given).select(Role.MEMORY)
+    kept = dataclasses.replace(kept, microbatches=None, microbatch_tokens=None)
+    fixed = Constraints.from_arrangement(kept, config)
+    recipe = Recipe.from_settings(config.given)
+    fit = fitting.fit_to_memory(config, data, sites, fixed, recipe)
     if measured is None:
         times = timing.time_blocks(fit.config, fit.model, fit.work, device, usable_memory(device))
     else:
@@ -67,4 +64,4 @@ def prepare_search(
     plans = fitting.add_caching_plans(plans, fit, data, sites, FreeSpace())
     gradients = None if config.plan.gradients == BY_REPLICAS else config.plan.gradients
     search = Search(fit.work, sites, plans, gradients, fixed)
-    return search, fitting.changed_settings(config, fit, explicit)
+    return search, fitting.list_changes(recipe, fit.recipe.apply_accumulation(config))

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
-import itertools
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import thinwire as tw
+from thinwire.config.choices import Recipe
 from thinwire.config.config import BY_EPOCHS, BY_FORWARD, Config, ConfigError
 from thinwire.planning.arithmetic import choose_arithmetic
 from thinwire.planning.arrange.candidates import Candidate, Constraints
@@ -19,6 +19,7 @@ from thinwire.planning.estimate.memory import optimizer_bytes
 from thinwire.planning.estimate.work import ModelWorkload, estimate_work, make_per_block_config
 from thinwire.planning.resolve import budgets
 from thinwire.planning.resolve.choosing import choose_defaults, should_cache
+from thinwire.planning.resolve.dtypes import DTYPES, choose_dtypes
 from thinwire.tasks.base import Data, Model
 from thinwire.tasks.pretrained.facts import load_facts
 from thinwire.tasks.registry import task_of
@@ -26,7 +27,6 @@ from thinwire.utils.console.errors import DoesNotFitError
 from thinwire.utils.console.words import counted, format_microbatches, listed
 from thinwire.utils.units import bytes_text
 
-DTYPES = ("float32", "bfloat16", "int8", "nf4")
 _WEIGHT_BYTES = dict(zip(DTYPES, (4, 2, 1, 0.5), strict=True))  # of a weight, at least
 _TRAINED_BYTES = 8  # bytes of a trained value and its gradient; the optimizer adds to them
 _REFERENCE_SHARE = 0.2  # of the free RAM may go to references, which take up to 4 bytes a value
@@ -39,13 +39,23 @@ class SizedRun(NamedTuple):
     config: Config
     work: ModelWorkload
     model: Model
+    recipe: Recipe
 
 
-def size_run_at_dtype(config: Config, data: Data, dtype: str) -> SizedRun:
-    """Return the workload of a run whose weights have ``dtype``."""
-    config = make_per_block_config(config)
-    config = dataclasses.replace(config, model=dataclasses.replace(config.model, dtype=dtype))
-    return SizedRun(config, *estimate_work(config, data))
+def apply_recipe(config: Config, recipe: Recipe) -> Config:
+    """Return the settings with those choices of ``recipe`` that the machines may decide."""
+    model = dataclasses.replace(config.model, dtype=recipe.dtype or config.model.dtype)
+    lora = dataclasses.replace(config.lora, targets=recipe.targets or config.lora.targets)
+    train = dataclasses.replace(config.train, precision=recipe.precision or config.train.precision)
+    if recipe.samples:
+        train = dataclasses.replace(train, batch=recipe.batch or train.batch)
+    return dataclasses.replace(config.draft(), model=model, lora=lora, train=train)
+
+
+def size_run(config: Config, data: Data, recipe: Recipe) -> SizedRun:
+    """Return the workload of a run that follows ``recipe``."""
+    config = make_per_block_config(apply_recipe(config, recipe))
+    return SizedRun(config, *estimate_work(config, data), recipe)
 
 
 def set_arithmetic(sites: Sites, config: Config) -> Sites:
@@ -63,41 +73,26 @@ def fit_to_memory(
     data: Data,
     sites: Sites,
     fixed: Constraints,
-    can_narrow: bool,
-    fewer_targets: str | None = None,
+    recipe: Recipe,
     has_begun: bool = False,
 ) -> SizedRun:
-    """Return the run with its own dtype, or if ``can_narrow``, with the widest dtype that fits.
+    """Return the run with the first of the dtypes of ``choose_dtypes`` that fits.
 
-    If none does, the same is tried with adapters on ``fewer_targets``.
+    If none does, the same is tried with adapters on the recipe's ``fewer_targets``.
 
     Raises:
         ConfigError: Nothing fits. The message says how much is missing, and what would fit, unless
             the run ``has_begun`` and has to keep its settings.
     """
-    narrower = DTYPES[DTYPES.index(config.model.dtype) :]
-    dtypes = narrower if can_narrow and config.lora.rank else narrower[:1]
-    variants = [config, replace_lora_targets(config, fewer_targets)] if fewer_targets else [config]
-    *trials, last = itertools.product(variants, dtypes)
-    if trials:
-        # Describing a large model takes seconds, which a hopeless trial is not worth.
-        facts = load_facts(config)
-        on_experts = facts.expert_lora_parameters * (config.lora.rank or 0)
-        capacity = sum(site.memory for site in sites.sites)
-        adapters = {}
-        if fewer_targets:
-            adapters[config.lora] = (_TRAINED_BYTES + optimizer_bytes(config)) * on_experts
-        trials = [
-            (variant, dtype)
-            for variant, dtype in trials
-            if facts.device_parameters * _WEIGHT_BYTES[dtype] + adapters.get(variant.lora, 0)
-            <= capacity
-        ]
+    trials = choose_dtypes(config, recipe, sites.sites)
+    if recipe.fewer_targets:
+        trials += choose_dtypes(config, recipe.reduce_targets(), sites.sites)
+    # Describing a large model takes seconds, which a hopeless trial is not worth.
+    capacity = sum(site.memory for site in sites.sites)
+    hopeful = [trial for trial in trials[:-1] if _count_least_bytes(config, trial) <= capacity]
     tried = []
-    for variant, dtype in (*trials, last):
-        if can_narrow and dtype == "bfloat16":
-            variant = _let_devices_choose(variant, sites)
-        fit = size_run_at_dtype(variant, data, dtype)
+    for trial in (*hopeful, trials[-1]):
+        fit = size_run(config, data, trial)
         closest = _find_closest_candidate(fit, sites, fixed)
         if closest is None:
             raise ConfigError(_explain_no_layout(fit.work, sites, fixed))
@@ -132,6 +127,16 @@ def fit_to_memory(
         + ", or ".join(_suggest_remedies(fit, data, sites, fixed, closest))
         + f". With {advice}, each device has less to hold"
     )
+
+
+def _count_least_bytes(config: Config, recipe: Recipe) -> float:
+    """Return the bytes of the weights, and of those adapters that the run could do without."""
+    facts = load_facts(config)
+    nbytes = facts.device_parameters * _WEIGHT_BYTES[recipe.dtype or DTYPES[0]]
+    if recipe.fewer_targets:
+        on_experts = facts.expert_lora_parameters * (config.lora.rank or 0)
+        nbytes += (_TRAINED_BYTES + optimizer_bytes(config)) * on_experts
+    return nbytes
 
 
 def _explain_no_layout(work: ModelWorkload, sites: Sites, fixed: Constraints) -> str:
@@ -169,20 +174,6 @@ def describe_weights(config: Config) -> str:
     return "16-bit weights" if may_convert else f"{config.model.dtype} weights"
 
 
-def _let_devices_choose(config: Config, sites: Sites) -> Config:
-    """Return the settings in which each accelerator chooses its dtype, unless one is given."""
-    if config.train.precision != "auto" or all(site.device == "cpu" for site in sites.sites):
-        return config
-    train = dataclasses.replace(config.train, precision="fastest")
-    return dataclasses.replace(config.draft(), train=train)
-
-
-def replace_lora_targets(config: Config, targets: str) -> Config:
-    """Return the settings with adapters on other layers."""
-    lora = dataclasses.replace(config.lora, targets=targets)
-    return dataclasses.replace(config.draft(), lora=lora)
-
-
 def _find_closest_candidate(fit: SizedRun, sites: Sites, fixed: Constraints) -> Candidate | None:
     return Search(fit.work, set_arithmetic(sites, fit.config), (), fixed=fixed).find_closest_fit()
 
@@ -214,7 +205,7 @@ def _suggest_remedies(
             option = ""
             dtypes = dtypes[1:]
         for dtype in dtypes:
-            if can_fit(size_run_at_dtype(adapted, data, dtype)):
+            if can_fit(size_run(adapted, data, Recipe(dtype=dtype))):
                 yield f"with {option}--model.dtype {dtype}"
                 break
 
@@ -289,15 +280,7 @@ def add_caching_plans(
     return [*plans, *budgets.list_budgets(fit.config, caches=True)[1:]]
 
 
-def changed_settings(config: Config, fit: SizedRun, explicit: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options that a run needs beside those of its candidate."""
-    changes: dict[str, Any] = {}
-    if fit.config.model.dtype != explicit.get("model.dtype", DTYPES[0]):
-        changes["model.dtype"] = fit.config.model.dtype
-    if fit.config.train.precision != config.train.precision:
-        changes["train.precision"] = fit.config.train.precision
-    if fit.config.lora.targets != config.lora.targets:
-        changes["lora.targets"] = fit.config.lora.targets
-    if "train.accumulate" in explicit:  # which would multiply the micro-batches again
-        changes |= {"train.accumulate": 1, "train.batch": config.train.batch}
-    return changes
+def list_changes(before: Recipe, after: Recipe) -> dict[str, Any]:
+    """Return the options that a run with the recipe ``before`` needs for the one ``after``."""
+    known = dataclasses.replace(before, dtype=before.dtype or DTYPES[0]).settings
+    return {name: value for name, value in after.settings.items() if value != known.get(name)}

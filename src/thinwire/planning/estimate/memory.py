@@ -212,7 +212,7 @@ def estimate_need(
     process = RankMemoryModel(
         Microbatching.from_config(config, model, replica),
         config.pipeline.schedule,
-        config.pipeline.ahead,
+        config.pipeline.depth,
         config.recompute_above(replica * config.ranks + position),
         config.train.offload,
         device.type,
@@ -413,7 +413,7 @@ def _suggest_memory_savings(config: Config, need: MemoryNeed, capacity: int) -> 
         options.append("set --train.recompute")
     # The following settings only reduce activations, which helps if all else fits.
     if need.total - need.runtime - need.activations < capacity:
-        if pipeline.schedule == AHEAD and pipeline.ahead != 1 and pipeline.microbatches > 2:
+        if pipeline.schedule == AHEAD and pipeline.depth != 1 and pipeline.microbatches > 2:
             options.append("set --pipeline.ahead 1")
         if pipeline.microbatch_tokens is not None:
             options.append("lower --pipeline.microbatch-tokens")

@@ -128,7 +128,7 @@ def build_step_spec(
         network,
         window=config.pipeline.window,
         in_memory=config.link.transport == "memory",
-        ahead=config.pipeline.ahead,
+        ahead=config.pipeline.depth,
     )
     return job.resize_microbatches(tokens) if tokens else job
 

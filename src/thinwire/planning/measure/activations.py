@@ -23,7 +23,7 @@ def correct_activations(fit: SizedRun, sites: Sites, fixed: Constraints) -> None
     Raises:
         LinkError: A rank is gone, or has sent invalid ratios.
     """
-    config, work, model = fit
+    config, work, model, _ = fit
     stages = range(len(work.blocks))
     with wait_for_all_ranks(config.pipeline.first_deadline):  # Kernels may be compiled.
         local = [

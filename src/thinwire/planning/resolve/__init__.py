@@ -11,7 +11,7 @@ These modules need only the settings:
 
 These make the choices that depend on the data or the model:
 
-* ``preset`` has the defaults of ``thinwire finetune``.
+* ``preset`` chooses the recipe of ``thinwire finetune``, with ``dtypes`` and ``batch_size``.
 * ``choosing`` chooses the default schemes and exchange, with the bits in ``budgets``.
 * ``placement`` chooses the schedule of a model whose stages share a matrix.
 * ``traffic`` has the codecs of tensor parallelism, and leaves small messages uncompressed.

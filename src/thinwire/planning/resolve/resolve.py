@@ -12,12 +12,12 @@ from typing import NamedTuple
 
 from thinwire.config import plugins
 from thinwire.config.config import (
+    JOINED,
     STEPS_AT_RISK,
     Config,
     ConfigError,
     LinkConfig,
     ResolvedConfig,
-    Typed,
     parse_counts,
 )
 from thinwire.config.field import PROCESSES
@@ -48,7 +48,7 @@ def resolve(
     """Return the complete settings of a run. This loads its plugins, and imports torch.
 
     Args:
-        config: The settings as ``by_name.build`` has made them.
+        config: The settings as ``compose`` has made them.
         launcher: What starts the run.
         log: Is given a line for each setting that does not take effect as it was given.
 
@@ -84,13 +84,14 @@ def set_network_defaults(config: Config, log: Callable[[str], None]) -> Config:
     link = config.link
     checkpoint = config.checkpoint
     is_emulated = get_rate(link) is not None
-    if is_emulated and link.rate == LinkConfig.rate and not isinstance(link.rate, Typed):
+    # A file may have the default rate only since it was written by a run on one machine.
+    if is_emulated and link.rate == LinkConfig.rate and "link.rate" not in config.given.typed:
         line = f"link.rate {link.rate} is left out on a real network"
         log(Detail(f"{line}, unless --link.rate asks for it"))
         link = dataclasses.replace(link, rate="none")
     elif is_emulated:
         log(f"link.rate {link.rate} is emulated on top of the real network; none leaves it out")
-    if not checkpoint.is_given:
+    if checkpoint.every is None and "checkpoint.every" not in config.given:
         period = max(config.parallel.sync_every or 1, 1)
         checkpoint = dataclasses.replace(checkpoint, every=-(-STEPS_AT_RISK // period) * period)
         # Once it is stored, that default looks as if it had been given.
@@ -152,7 +153,7 @@ def _make_multinode_config(config: Config, machines: int, elastic: bool | None) 
     spread = dataclasses.replace(
         config,
         machines=machines,
-        address="any",
+        address=JOINED,
         nproc=config.nproc or (1 if machines == 1 else None),
         parallel=dataclasses.replace(config.parallel, elastic=elastic),
     )

@@ -26,7 +26,9 @@ def choose_depth(job: StepSpec, capacity: Sequence[float] | None = None) -> Step
     if job.schedule != AHEAD or not 1 < job.ranks == len(job.compute):
         return job
     seconds: dict[int, float] = {}
-    for depth in _DEPTHS:
+    # A run that has begun below the usual depth may have no memory for more.
+    least = min(job.ahead or USUAL_DEPTH, USUAL_DEPTH)
+    for depth in dict.fromkeys((least, *_DEPTHS)):
         step = simulate(dataclasses.replace(job, ahead=depth))
         pairs = zip(step.in_flight, capacity or [math.inf] * job.ranks, strict=True)
         if seconds and any(held > limit for held, limit in pairs):

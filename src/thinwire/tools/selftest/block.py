@@ -12,15 +12,16 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from thinwire.config import by_name
+from thinwire.config.choices import RANK
 from thinwire.models.attention_kernels import find_kernel, get_heads
 from thinwire.planning import precision
 from thinwire.planning.arithmetic import resolve_arithmetic
-from thinwire.planning.arrange.fitting import DTYPES
 from thinwire.planning.estimate import memory
 from thinwire.planning.estimate.work import example_inputs
 from thinwire.planning.measure.compute import time_stage
 from thinwire.planning.measure.survey import USABLE_SHARE
-from thinwire.planning.resolve import consistency, preset
+from thinwire.planning.resolve import consistency
+from thinwire.planning.resolve.dtypes import DTYPES
 from thinwire.planning.widening import upcast_if_slow
 from thinwire.tasks.pretrained.model import Pretrained, load_hf_config
 from thinwire.tools.selftest.finding import Finding, difference
@@ -107,8 +108,8 @@ def _model(folder: Path, dtype: str) -> Pretrained:
         "model.dtype": dtype,
         "train.precision": "fastest" if dtype == "bfloat16" else "auto",
         "data.path": str(folder),  # No data are read.
-        "lora.rank": preset.RANK,
-        "lora.alpha": 2.0 * preset.RANK,
+        "lora.rank": RANK,
+        "lora.alpha": 2.0 * RANK,
         "lora.targets": "all-linear",
         "nproc": _STAGES,
     }

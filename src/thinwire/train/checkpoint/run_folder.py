@@ -119,7 +119,7 @@ def create_new_run_folder(config: Config) -> Path:
     """Create the folder of a new run, on the machine of rank 0. Raises ConfigError."""
     folder = metrics.create_run_folder(config)
     try:
-        RunInfo.create(folder)
+        RunInfo.create(folder, given=config.given)
     except OSError as error:
         clear_if_unstarted(folder)
         raise ConfigError(f"can't make the run folder {folder}: {error.strerror}") from None

@@ -5,13 +5,15 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from rich.console import Console
 
 from thinwire.config import by_name
-from thinwire.config.config import BY_MODEL, BY_REPLICAS, Config, Typed
-from thinwire.config.requests import ArrangeRequest, Rearrangement
+from thinwire.config.choices import Arrangement, Recipe
+from thinwire.config.config import BY_REPLICAS, Config
+from thinwire.config.field import Role
+from thinwire.config.requests import ArrangeRequest
 from thinwire.data_parallel.reducer import DEFAULT
 from thinwire.pipeline.single_process import own_group
 from thinwire.planning.arrange import again, fitting, report
@@ -22,7 +24,8 @@ from thinwire.planning.estimate.storage import FreeSpace
 from thinwire.planning.estimate.work import ModelWorkload
 from thinwire.planning.measure import survey
 from thinwire.planning.measure.surveyor import Surveyor
-from thinwire.planning.resolve.batch_size import OpenBatch
+from thinwire.planning.resolve.batch_size import choose_batch, count_steps, describe_growth
+from thinwire.planning.resolve.dtypes import choose_dtypes
 from thinwire.planning.resolve.replication import expand_local_steps
 from thinwire.tasks.base import Data
 from thinwire.train.place import RankPlace
@@ -35,23 +38,22 @@ from thinwire.utils.console.words import listed
 _COPY_S = 600.0
 
 
-class Arrangement(NamedTuple):
-    """The settings with which a run trains, and the number of processes on each chosen machine.
+class Decision(NamedTuple):
+    """The choices with which a run trains, and the bit/s of the slowest link between its machines.
 
-    The machines keep the numbers under which they were measured, and are in the order of training.
-    There are none if a machine on trial is not taken. ``bandwidth`` is that of the slowest link
-    between them, in bit/s.
+    The machines keep the numbers under which they were measured. The arrangement has none if a
+    machine on trial is not taken.
     """
 
-    values: dict[str, Any]
-    machines: dict[int, int]
+    recipe: Recipe
+    arrangement: Arrangement
     bandwidth: float | None = None
 
 
 class Choice(NamedTuple):
-    """An arrangement, the run that it was chosen for, and the search in which ``best`` won."""
+    """A decision, the run that it was made for, and the search in which ``best`` won."""
 
-    arrangement: Arrangement
+    decision: Decision
     fit: fitting.SizedRun
     search: Search
     best: Candidate
@@ -59,68 +61,80 @@ class Choice(NamedTuple):
 
 def choose_arrangement(
     config: Config, data: Data, place: RankPlace, request: ArrangeRequest, screen: Console
-) -> Arrangement | None:
+) -> Decision | None:
     """Return the fastest arrangement on the first rank, and None on the others (collective).
 
     Raises:
         ConfigError: The run does not fit.
     """
-    if processes := Rearrangement(*request.again).processes:  # The user's own layout is back.
-        explicit = _collect_explicit_settings(config, request)
-        return None if place.rank else Arrangement(explicit, dict(enumerate(processes)))
+    if request.arrangement.processes:  # The run's own layout is back.
+        return None if place.rank else Decision(request.recipe, request.arrangement)
     choice = search_arrangement(config, data, Surveyor(place.rank), request, screen)
-    return None if choice is None else choice.arrangement
-
-
-def _collect_explicit_settings(config: Config, request: ArrangeRequest) -> dict[str, Any]:
-    # The rate has been resolved already, and must not be left out a second time.
-    return request.values | {"link.rate": Typed(config.link.rate)}
+    return None if choice is None else choice.decision
 
 
 def search_arrangement(
     config: Config, data: Data, surveyor: Surveyor, request: ArrangeRequest, screen: Console
 ) -> Choice | None:
     """Like ``choose_arrangement``, but for the machines of ``surveyor``, and with the details."""
-    explicit = _collect_explicit_settings(config, request)
-    model = {"model.kind": config.model.kind, "model.path": config.model.path}
-    requested = expand_local_steps(by_name.build(explicit | model))
-    settings = explicit | {"parallel.sync_every": requested.parallel.sync_every}
-    fixed = Constraints.from_settings(settings, starter=True, uses_all=request.uses_all)
-    show_preset(screen, request.lines)
+    fixed, gradients = _list_constraints(config, request)
+    recipe = request.recipe
+    show_preset(screen, recipe.reasons)
     with waiting(screen, "measuring the machines …"):
         sites = surveyor.gather_devices(config)
-        config, reason = _choose_initial_dtype(config, request, sites)
-        config = _assume_deepest_pipeline(config, request, sites)
-        fit, sites = _fit_to_machines(config, data, sites, fixed, request, surveyor, screen)
+        if recipe.samples:  # The run has to fit with the batch of a pipeline over all devices.
+            deepest = choose_batch(request.given, recipe, stages=len(sites.sites))
+            recipe = dataclasses.replace(recipe, batch=deepest.batch)
+        preferred = choose_dtypes(config, recipe, sites.sites)[0]
+        fit, sites = _fit_to_machines(config, data, sites, fixed, recipe, request, surveyor, screen)
         sites = surveyor.add_times(sites, fit, fixed)
         sites = fitting.set_arithmetic(sites, fit.config)
     with own_group() as group:
-        is_fixed = bool({"plan.forward", "plan.backward"} & explicit.keys())
-        plans = _list_plans(config, data, fit, sites, is_fixed, surveyor.rank)
+        is_fixed = bool(request.arrangement.forward or request.arrangement.backward)
+        whole = fitting.apply_recipe(config, preferred)
+        plans = _list_plans(whole, data, fit, sites, is_fixed, surveyor.rank)
         with waiting(screen, "timing the codecs …"):
             costs = surveyor.time_codecs(fit.work, sites, plans, fixed, group)
         if surveyor.rank:
             return None
-        gradients = None if requested.plan.gradients == BY_REPLICAS else requested.plan.gradients
         build_search = functools.partial(
-            Search, sites=sites, plans=plans, gradients=gradients, costs=costs
+            Search, sites=sites, plans=plans, gradients=gradients, fixed=fixed, costs=costs
         )
-        search, candidates, best = _find_best(build_search, fit.work, fixed, request)
+        search, candidates, best, recipe = _find_best(build_search, fit, request)
         if not again.is_worth_taking(search, best, request):
-            return Choice(Arrangement({}, {}), fit, search, best)
+            return Choice(Decision(recipe, Arrangement()), fit, search, best)
         note = None
         if len(sites.machines) > 1 and not request.again:
             note = report.faster_first_host_note(search.constrain(starter=False), best)
-    lines = report.explain_choices(search, candidates, best, _describe_dtype(config, fit, reason))
+    weights = _describe_dtype(config, preferred, fit)
+    lines = report.explain_choices(search, candidates, best, weights)
     say_detail(screen, "\n".join(lines), _describe_idle_sites(sites, best))
     if note:
         say(screen, note)
-    changes = fitting.changed_settings(config, fit, explicit)
-    changes |= _announce_batch(screen, request, best, fit.work.sample_noun)
+    if recipe.batch != request.recipe.batch:
+        stages = len(best.layout.order)
+        line = describe_growth(request.given, request.recipe, recipe, stages, fit.work.sample_noun)
+        show_preset(screen, [line])
     rates = [rate for pair, rate in sites.rates.items() if {*pair} <= {*best.layout.order}]
-    values = _merge_settings(best, explicit, changes)
-    arrangement = Arrangement(values, best.count_processes(sites), min(rates, default=None))
-    return Choice(arrangement, fit, search, best)
+    arrangement = _fill_gaps(request.arrangement, best).place_on(best.count_processes(sites))
+    decision = Decision(recipe.apply_accumulation(config), arrangement, min(rates, default=None))
+    return Choice(decision, fit, search, best)
+
+
+def _list_constraints(config: Config, request: ArrangeRequest) -> tuple[Constraints, str | None]:
+    """Return the choices that the search must keep, and the exchange if that is one of them."""
+    fixed = request.arrangement
+    averaging = fixed.select(Role.EXCHANGE | Role.LOCAL_STEPS)
+    expanded = expand_local_steps(by_name.build(averaging.settings))
+    fixed = dataclasses.replace(fixed, sync_every=expanded.parallel.sync_every)
+    if fixed.microbatches and request.recipe.accumulate:
+        count = fixed.microbatches * request.recipe.accumulate
+        fixed = dataclasses.replace(fixed, microbatches=count)
+    # A run that has begun asks for its machines by its wishes, which may be given up.
+    uses_all = request.given.arrange == "all" and not request.again
+    constraints = Constraints.from_arrangement(fixed, config, starter=True, uses_all=uses_all)
+    gradients = expanded.plan.gradients
+    return constraints, None if gradients == BY_REPLICAS else gradients
 
 
 def _list_plans(
@@ -137,60 +151,38 @@ def _list_plans(
     return fitting.add_caching_plans(plans, fit, data, sites, room)
 
 
-def _assume_deepest_pipeline(config: Config, request: ArrangeRequest, sites: Sites) -> Config:
-    """Return the settings with the batch that a pipeline over all devices would take."""
-    if not request.open_batch:
-        return config
-    batch = OpenBatch(*request.open_batch).size_for(len(sites.sites), replicas=1)
-    return dataclasses.replace(config.draft(), train=dataclasses.replace(config.train, batch=batch))
-
-
 def _find_best(
-    build_search: Callable[..., Search],
-    work: ModelWorkload,
-    fixed: Constraints,
-    request: ArrangeRequest,
-) -> tuple[Search, list[Candidate], Candidate]:
-    """Return a search, its candidates and the best of them, with the batch that suits that one."""
-    search = build_search(work, fixed=fixed)
+    build_search: Callable[[ModelWorkload], Search], fit: fitting.SizedRun, request: ArrangeRequest
+) -> tuple[Search, list[Candidate], Candidate, Recipe]:
+    """Return a search, its candidates, the best of them, and the recipe that suits that one."""
+    search = build_search(fit.work)
     if request.again:
-        return again.find_best(search, Rearrangement(*request.again))
+        return *again.find_best(search, request.again), fit.recipe
     candidates = search.find_candidates()
     best = search.choose_simplest(candidates)
-    if not request.open_batch:
-        return search, candidates, best
-    open_batch = OpenBatch(*request.open_batch)
+    if not fit.recipe.samples:
+        return search, candidates, best, fit.recipe
     shape = best.layout.ranks, best.layout.replicas
-    batch = open_batch.size_for(*shape)
-    if batch == work.batch:
-        return search, candidates, best
+    recipe = choose_batch(request.given, fit.recipe, *shape)
+    if recipe.batch is None or recipe.batch == fit.work.batch:
+        return search, candidates, best, recipe
     # The stages and replicas stay, but their micro-batches, cuts and shares depend on the batch.
-    steps, epoch = open_batch.count_steps(batch)
-    work = dataclasses.replace(work, batch=batch, steps=steps, first_steps=epoch)
-    search = build_search(work, fixed=fixed)
+    steps, epoch = count_steps(request.given, recipe)
+    work = dataclasses.replace(fit.work, batch=recipe.batch, steps=steps, first_steps=epoch)
+    search = build_search(work)
     candidates = search.find_candidates()
     alike = [x for x in candidates if (x.layout.ranks, x.layout.replicas) == shape]
-    return search, candidates, search.choose_simplest(alike or candidates)
+    return search, candidates, search.choose_simplest(alike or candidates), recipe
 
 
-def _announce_batch(
-    screen: Console, request: ArrangeRequest, best: Candidate, noun: str
-) -> dict[str, Any]:
-    """Say why the batch is larger than the preset's, if it is; return the settings that change."""
-    if not request.open_batch:
-        return {}
-    open_batch = OpenBatch(*request.open_batch)
-    settings, lines = open_batch.enlarge(sum(best.shares), len(best.layout.order), noun)
-    show_preset(screen, lines)
-    return settings
-
-
-def _describe_dtype(config: Config, fit: fitting.SizedRun, reason: str) -> str:
-    """Name the dtype of the weights; ``reason`` is the reason for the one that was tried first."""
-    if fit.config.model.dtype != config.model.dtype:
-        reason = "nothing wider fits"
+def _describe_dtype(config: Config, preferred: Recipe, fit: fitting.SizedRun) -> str:
+    """Name the dtype of the weights, with the reason unless it is that of ``config``."""
     weights = fitting.describe_weights(fit.config)
-    return f"{weights} ({reason})" if reason else weights
+    if fit.recipe.dtype != preferred.dtype:
+        return f"{weights} (nothing wider fits)"
+    if fit.recipe.dtype != config.model.dtype:
+        return f"{weights} (they are faster on a GPU)"
+    return weights
 
 
 def _describe_idle_sites(sites: Sites, best: Candidate) -> str:
@@ -208,25 +200,22 @@ def _fit_to_machines(
     data: Data,
     sites: Sites,
     fixed: Constraints,
+    recipe: Recipe,
     request: ArrangeRequest,
     surveyor: Surveyor,
     screen: Console,
 ) -> tuple[fitting.SizedRun, Sites]:
     """Adapt the run to the machines' memory and links; also return the sites with those links."""
-    any_dtype = "model.dtype" not in request.values
     with status_line.doing("estimating the memory …"):
-        fit = fitting.fit_to_memory(
-            config, data, sites, fixed, any_dtype, request.fewer_targets, bool(request.again)
-        )
+        fit = fitting.fit_to_memory(config, data, sites, fixed, recipe, bool(request.again))
     _warn_fewer_lora_targets(screen, config, fit, "would not fit")
     if len(sites.sites) > 1 and not request.again:  # Measuring them takes a while.
         line = "the run fits into memory"
         say_detail(screen, f"{line}, with {fitting.describe_weights(fit.config)}", line)
     sites = surveyor.add_links(sites, config)
     seconds = _estimate_copy_time(fit, sites)
-    if request.fewer_targets and fit.config.lora == config.lora and seconds > _COPY_S:
-        fewer = fitting.replace_lora_targets(config, request.fewer_targets)
-        fit = fitting.fit_to_memory(fewer, data, sites, fixed, any_dtype)
+    if fit.recipe.fewer_targets and seconds > _COPY_S:
+        fit = fitting.fit_to_memory(config, data, sites, fixed, recipe.reduce_targets())
         reason = f"would take {report.format_duration(seconds)} to copy"
         _warn_fewer_lora_targets(screen, config, fit, reason)
     return fit, sites
@@ -249,38 +238,20 @@ def _warn_fewer_lora_targets(
         say(screen, f"adapters: only on {targets}, since those of the experts {reason}")
 
 
-def _merge_settings(
-    best: Candidate, explicit: dict[str, Any], changes: dict[str, Any]
-) -> dict[str, Any]:
-    """Return the ``explicit`` settings with those of a candidate, which only fill the gaps."""
-    values = {by_name.ALIASES.get(name, name): value for name, value in best.settings.items()}
-    values.pop("parallel.sync_every", None)  # The user has given it, in one of two ways.
-    values |= explicit
-    values |= changes
+def _fill_gaps(fixed: Arrangement, best: Candidate) -> Arrangement:
+    """Return the ``fixed`` choices, with those of a candidate wherever they are open."""
+    found = best.to_arrangement()
+    # The user has given the local steps, in one of two ways.
+    chosen = dataclasses.replace(found, sync_every=None).defer_to(fixed.settings)
     # The search has taken what was given for these, and has made it suit the schedule.
-    values["pipeline.ahead"] = best.ahead
+    chosen = dataclasses.replace(chosen, schedule=found.schedule, ahead=found.ahead)
     if best.tokens is None:
-        values["pipeline.microbatches"] = best.microbatches
-    if not best.cuts:
-        values["pipeline.schedule"] = BY_MODEL
-    if best.layout.replicas == 1 and values.get("plan.gradients") == DEFAULT:
-        del values["plan.gradients"]  # It is left from earlier replicas, and would be remarked on.
-    return values
-
-
-def _choose_initial_dtype(
-    config: Config, request: ArrangeRequest, sites: Sites
-) -> tuple[Config, str]:
-    """Return the settings with the dtype to try first, and the reason unless it is the default."""
-    accelerators = [site for site in sites.sites if site.device != "cpu"]
-    allows_bf16 = request.prefers_bf16 and config.lora.rank and "model.dtype" not in request.values
-    if config.train.precision in ("auto", "fastest", "fp16"):
-        # Any CUDA card holds bfloat16, and converts it to the dtype in which it multiplies.
-        can_hold = all(site.has_bf16 or site.device.startswith("cuda") for site in accelerators)
-        is_faster = can_hold and any(site.fastest != "float32" for site in accelerators)
-    else:
-        is_faster = all(site.has_bf16 for site in accelerators)
-    if not (allows_bf16 and accelerators and is_faster):
-        return config, ""
-    model = dataclasses.replace(config.model, dtype="bfloat16")
-    return dataclasses.replace(config.draft(), model=model), "they are faster on a GPU"
+        chosen = dataclasses.replace(chosen, microbatches=best.microbatches)
+    if fixed.ahead is None:  # Real steps may correct the simulated depth.
+        chosen = dataclasses.replace(
+            chosen, ahead=None, first_ahead=fixed.first_ahead or best.ahead
+        )
+    if best.layout.replicas == 1 and chosen.gradients == DEFAULT:
+        # It is left from earlier replicas, and would be remarked on.
+        chosen = dataclasses.replace(chosen, gradients=None)
+    return chosen

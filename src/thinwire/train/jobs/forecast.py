@@ -8,8 +8,8 @@ from typing import Any
 
 import torch
 
-from thinwire.config import by_name
 from thinwire.config.config import Config, ConfigError
+from thinwire.config.field import Role
 from thinwire.config.requests import ArrangeRequest
 from thinwire.pipeline.single_process import process_group
 from thinwire.planning.arrange import fitting, report
@@ -18,6 +18,7 @@ from thinwire.planning.arrange.search import Search
 from thinwire.planning.estimate import disk
 from thinwire.planning.estimate.card_times import estimate_block_times
 from thinwire.planning.measure.absent import Copies, DataSheets
+from thinwire.planning.resolve.dtypes import DTYPES
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.planning.threads import count_idle_threads
 from thinwire.tasks.base import Data, share_models
@@ -34,7 +35,7 @@ def forecast_run(request: ArrangeRequest, surveyor: Copies, scratch: Path) -> di
     Raises:
         ConfigError: The run does not fit, or a setting is invalid.
     """
-    config = resolve(by_name.build(request.of_survey))
+    config = resolve(request.compose_survey())
     torch.set_num_threads(count_idle_threads(config))
     data = task_of(config).load_data(config, scratch)
     with process_group():
@@ -53,7 +54,9 @@ def forecast_run(request: ArrangeRequest, surveyor: Copies, scratch: Path) -> di
     on_all = [x for x in on_all if x.every <= 1 or search.fixed.every]
     files = disk.measure_model_files(config.model.source)
     blocks = _list_blocks_by_machine(search, best)
-    changes = fitting.changed_settings(config, fit, request.values)
+    # Each candidate has its own batch, which the plan gives apart.
+    sized = dataclasses.replace(fit.recipe, batch=request.recipe.batch).apply_accumulation(config)
+    changes = fitting.list_changes(request.recipe, sized)
     return report.results_to_dict(search, candidates, best, changes) | {
         "fits": True,
         "dtype": fit.config.model.dtype,
@@ -138,13 +141,13 @@ def _arrange_largest_alone(
     memories = [sum(sites.sites[k].memory for k in machine) for machine in sites.machines]
     work = choice.fit.work
     frozen = sum(block.weights - block.tables - 4 * block.parameters for block in work.blocks)
-    is_narrowest = choice.fit.config.model.dtype == fitting.DTYPES[-1]
+    is_narrowest = choice.fit.config.model.dtype == DTYPES[-1]
     if is_narrowest and frozen > max(memories):  # which spares a large model a long search
         return []
     largest = surveyor.select_machine(memories.index(max(memories)))
-    values = {name: x for name, x in request.values.items() if not name.startswith("parallel.")}
+    kept = request.arrangement.select(Role.MEMORY | Role.SCHEDULE | Role.CODECS)
     try:
-        alone = _arrange(config, data, largest, dataclasses.replace(request, values=values))
+        alone = _arrange(config, data, largest, dataclasses.replace(request, arrangement=kept))
     except ConfigError:
         return []
     return [_describe_way(alone.fit, alone.search, alone.best, largest)]

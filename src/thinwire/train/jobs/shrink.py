@@ -14,6 +14,7 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from thinwire.config import by_name, resumed_settings, spelling
+from thinwire.config.choices import Arrangement
 from thinwire.config.config import KINDS, LANGUAGE, VISION, Config, ConfigError
 from thinwire.config.model_kind import BUILT_IN
 from thinwire.config.stored_settings import KEPT
@@ -36,7 +37,7 @@ from thinwire.utils.console.words import one_line, shell_line
 from thinwire.utils.disk import write_json
 
 RECIPE = "train.toml"
-_ONE_STAGE = {"nproc": 1, "pipeline.stages": 1, "pipeline.microbatches": 1, "lora.rank": None}
+_ONE_STAGE = Arrangement(nproc=1, stages=1, microbatches=1).settings | {"lora.rank": None}
 _INHERITED = ("data.", "model.kind", "model.context", "train.batch", "train.samples", "train.quick")
 _HEADS = ("fc", "classifier*", "score")  # which other classes replace
 

@@ -187,7 +187,7 @@ class Journal:
         self.exchange_s = 0.0  # of the last step
         self.plan = run.config.plan  # of the steps to come
         self._lost: list[int] = []
-        self.depth = run.config.pipeline.ahead
+        self.depth = run.config.pipeline.depth
         self._present = run.config.parallel.data
 
     def _read_earlier_records(self, folder: Path) -> None:

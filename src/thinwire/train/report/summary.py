@@ -94,7 +94,7 @@ def build_summary(run: Run, journal: Journal, scores: dict[str, float]) -> dict[
         "seed": config.train.seed,
         "threads": torch.get_num_threads(),
         "versions": software_versions(),
-        "config": dataclasses.asdict(config),
+        "config": {name: x for name, x in dataclasses.asdict(config).items() if name != "given"},
     }
 
 
