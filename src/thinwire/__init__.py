@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from thinwire import _compat
 from thinwire.utils import broken_packages as _broken_packages
+from thinwire.utils import lazy_imports as _lazy_imports
 
 __version__ = "0.1.0"
 _compat.install()
@@ -91,84 +92,12 @@ if TYPE_CHECKING:
     from thinwire.utils.spec import parse as parse
 
 # Names are imported when first used: torch takes seconds, and the command's errors need none of it.
-_HOMES = {
-    "thinwire.codecs": ("Bits", "Codec", "Ragged", "TensorCodec", "codec", "register_codec"),
-    "thinwire.data_parallel": (
-        "CompressedDDP",
-        "CompressedFSDP",
-        "GradientReducer",
-        "LocalSteps",
-        "compress_ddp",
-        "compress_fsdp",
-    ),
-    "thinwire.data_parallel.pca": ("pca",),
-    "thinwire.data_parallel.exchanges": ("register_exchange",),
-    "thinwire.data.formats": ("register_format",),
-    "thinwire.utils.errors": (
-        "EngineError",
-        "FrameError",
-        "LinkError",
-        "NonFiniteError",
-        "PeerAborted",
-        "SpecError",
-    ),
-    "thinwire.frame": ("Kind", "Section", "pack", "unpack"),
-    "thinwire.model_parallel.collective": ("Collective",),
-    "thinwire.model_parallel.embedding": ("ShardedEmbedding",),
-    "thinwire.model_parallel.routing": ("all_to_all",),
-    "thinwire.model_parallel.styles": ("ColwiseParallel", "RowwiseParallel"),
-    "thinwire.model_parallel.torchrec": ("compress_torchrec",),
-    "thinwire.models.compensator": ("Compensator",),
-    "thinwire.data_parallel.trainer": ("compress_trainer",),
-    "thinwire.models.merging": ("merge_tokens",),
-    "thinwire.models.shrinking.compress": ("collaborative_compress",),
-    "thinwire.models.shrinking.layers": ("apply_layout",),
-    "thinwire.models": (
-        "Adapter",
-        "Chain",
-        "ModelStage",
-        "Step",
-        "TextGenerator",
-        "Transformer",
-        "load",
-        "register_adapter",
-        "split",
-    ),
-    "thinwire.network": ("EmulatedTransport", "GlooTransport", "MemoryTransport", "Transport"),
-    "thinwire.optim": ("OneBitAdam", "QuantizedAdam", "register_optimizer"),
-    "thinwire.pipeline": (
-        "SCHEDULES",
-        "ClassLoss",
-        "EvalResult",
-        "Objective",
-        "Pipeline",
-        "PipelineStage",
-        "Plan",
-        "StepResult",
-        "Storage",
-        "TokenLoss",
-        "build_schedule",
-        "default_forward",
-        "stages_of_rank",
-    ),
-    "thinwire.schemes.prediction": ("Source", "register_source"),
-    "thinwire.schemes": (
-        "Receiver",
-        "Scheme",
-        "Sender",
-        "Value",
-        "Visit",
-        "parse",
-        "register_scheme",
-        "scheme",
-    ),
-}
-_HOME_OF = {name: home for home, names in _HOMES.items() for name in names}
+_HOME_OF = _lazy_imports.read_homes(__file__)
 
 
 # Type checkers read the imports above; with __getattr__ they would accept any unknown name.
 if not TYPE_CHECKING:
-    __all__ = sorted(["optim", *_HOME_OF])  # noqa: PLE0605
+    __all__ = sorted(_HOME_OF)  # noqa: PLE0605
 
     def __getattr__(name: str) -> Any:
         if name == "optim":
