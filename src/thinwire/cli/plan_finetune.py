@@ -16,9 +16,9 @@ from thinwire.config.given import Given
 from thinwire.config.requests import ArrangeRequest, Reason
 from thinwire.launch.local.scratch import scratch_folder
 from thinwire.planning.arrange.cards import Card, parse_cards
-from thinwire.utils.console.errors import DoesNotFitError
+from thinwire.utils.console.errors import DoesNotFitError, blame
 from thinwire.utils.console.screen import console, say, waiting
-from thinwire.utils.console.words import counted, listed, one_line, shell_line
+from thinwire.utils.console.words import counted, listed, shell_line
 from thinwire.utils.units import bytes_text, parse_latency, parse_rate
 
 if TYPE_CHECKING:
@@ -124,10 +124,8 @@ def _require_arranging(given: Given, options: Mapping[str, str]) -> Given:
 
 def _parse_uploads(text: str | None) -> list[float]:
     """Return the bit/s in a list of rates, which is empty without one."""
-    try:
+    with blame("--upload", ValueError):
         return [parse_rate(x.strip()) or _UNLIMITED for x in text.split(",")] if text else []
-    except ValueError as error:
-        raise ConfigError(f"--upload: {one_line(error)}") from None
 
 
 def _count_machines(given: str | int | None, cards: Sequence[Card], rates: Sequence[float]) -> int:
@@ -165,10 +163,8 @@ def _build_surveyor(
     uploads = uploads or _parse_uploads(LinkConfig.rate)
     if len(uploads) == 1:
         uploads = uploads * nodes
-    try:
+    with blame("--link.latency", ValueError):
         machines = sites.from_uploads(names, uploads, parse_latency(latency))
-    except ValueError as error:
-        raise ConfigError(f"--link.latency: {one_line(error)}") from None
     return DataSheets(machines, cards) if cards else Copies(machines)
 
 

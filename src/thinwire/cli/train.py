@@ -15,6 +15,7 @@ from thinwire.data import files
 from thinwire.launch.agent.mistakes import share_config_errors
 from thinwire.launch.local import launcher
 from thinwire.utils.console import outcome
+from thinwire.utils.console.errors import blame
 from thinwire.utils.errors import DataError
 
 _EXAMPLES = """examples:
@@ -42,10 +43,8 @@ def run(arguments: Sequence[str]) -> int:
         is_alone = config.address is None and not launcher.is_torchrun()
         # Missing data is reported before the slow import of torch, unless another machine has it.
         if resumed is None and is_alone and config.data.path is not None:
-            try:
+            with blame("--data.path", DataError):
                 files.check(config.data.path)
-            except DataError as error:
-                raise ConfigError(f"--data.path: {error}") from None
         is_first_rank = os.environ.get("RANK", "0") == "0"
         if resumed and is_first_rank and finish_export(config, resumed, "train", is_alone):
             return 0

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 import thinwire as tw
 from thinwire.config.config import BY_FORWARD, ConfigError, PlanConfig
-from thinwire.utils.console.words import one_line
+from thinwire.utils.console.errors import blame
 
 OFF = "off"
 
@@ -14,12 +14,8 @@ OFF = "off"
 def build_plan(plan: PlanConfig) -> tw.Plan:
     """The schemes of every edge; raises ConfigError."""
     backward = PlanConfig.backward if plan.backward == BY_FORWARD else plan.backward
-    try:
+    with blame("--forward, --backward, --plan.edges, --plan.tied", tw.SpecError):
         return tw.Plan(plan.forward, backward, read_edges(plan.edges or ""), plan.tied)
-    except tw.SpecError as error:
-        raise ConfigError(
-            f"--forward, --backward, --plan.edges, --plan.tied: {one_line(error)}"
-        ) from None
 
 
 def read_edges(text: str) -> dict[int, tuple[str, str]]:

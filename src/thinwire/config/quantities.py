@@ -5,34 +5,27 @@ from __future__ import annotations
 import re
 
 from thinwire.config.config import Config, LinkConfig
-from thinwire.utils.console.errors import ConfigError
-from thinwire.utils.console.words import one_line
+from thinwire.utils.console.errors import ConfigError, blame
 from thinwire.utils.units import parse_bytes, parse_latency, parse_rate
 
 
 def get_rate(link: LinkConfig) -> float | None:
     """The emulated rate in bit/s, None for the bare link; raises ConfigError."""
-    try:
+    with blame("link.rate", ValueError):
         return parse_rate(link.rate)
-    except ValueError as error:
-        raise ConfigError(f"link.rate: {one_line(error)}") from None
 
 
 def get_latency(link: LinkConfig) -> float:
     """The emulated one-way latency in seconds, 0 on the bare link; raises ConfigError."""
-    try:
+    with blame("link.latency", ValueError):
         latency = parse_latency(link.latency)
-    except ValueError as error:
-        raise ConfigError(f"link.latency: {one_line(error)}") from None
     return 0.0 if get_rate(link) is None else latency
 
 
 def parse_size(text: str, name: str) -> int:
     """Bytes from ``2gb``, ``500 MB``, ``1gib``, ``0``; ConfigError names the setting."""
-    try:
+    with blame(name, ValueError):
         size = parse_bytes(text)
-    except ValueError as error:
-        raise ConfigError(f"{name}: {one_line(error)}") from None
     if size and not 1 <= size < 2**60:
         raise ConfigError(f"{name} is {text}; it must be at least a byte, and below 2^60")
     return int(size)

@@ -11,7 +11,6 @@ from thinwire.config.config import (
     LANGUAGE,
     VISION,
     Config,
-    ConfigError,
     DataConfig,
 )
 from thinwire.data import files, large, tables
@@ -19,6 +18,7 @@ from thinwire.data.images import pictures
 from thinwire.data.rules import switches
 from thinwire.data.table import Document, Table, unite_sets
 from thinwire.tasks import reading
+from thinwire.utils.console.errors import blame
 from thinwire.utils.errors import DataError
 
 
@@ -29,7 +29,7 @@ def list_data_files(config: Config, cache_dir: Path | None = None) -> frozenset[
     """
     data = config.data
     kind = KINDS[config.model.kind]
-    try:
+    with blame("--data.path", DataError):
         if kind in (VISION, IMAGE_CLASSIFIER):
             return _list_image_files(data)
         if kind == LANGUAGE and not switches(data.rules).weighs_texts_against_tables:
@@ -45,8 +45,6 @@ def list_data_files(config: Config, cache_dir: Path | None = None) -> frozenset[
         if data.mix or request.wanted.tagged or request.wanted.pairs:
             return unite_sets(source.read().sources for source in requests)
         return large.load(request, cache_dir).sources
-    except DataError as error:
-        raise ConfigError(f"--data.path: {error}") from None
 
 
 def _list_image_files(data: DataConfig) -> frozenset[str]:

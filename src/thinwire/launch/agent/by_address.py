@@ -34,6 +34,7 @@ from thinwire.network.tls import dialling, sockets
 from thinwire.network.tls.key import Key
 from thinwire.utils.background import Background
 from thinwire.utils.console import outcome
+from thinwire.utils.console.errors import blame
 from thinwire.utils.console.words import shell_line, typed
 
 
@@ -53,10 +54,8 @@ def launch(
         e.name: typed(value) for e, value in by_name.list_shared(config) if value != e.default
     }
     shared["the command"] = type(request).__name__ if request else "train"
-    try:
+    with blame("can't read a plugin", OSError):
         offer = {"settings": shared, "plugins": plugins.hash_plugins(config.plugin).hex()}
-    except OSError as error:
-        raise ConfigError(f"can't read a plugin: {error}") from None
     point = parse(str(config.address))
     command = shell_line("thinwire", *argv)
 

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from thinwire.config.config import ConfigError
+from thinwire.utils.console.errors import blame
 from thinwire.utils.spec import nearest
 
 if TYPE_CHECKING:
@@ -44,10 +45,8 @@ def select_device(name: str, local_rank: int = 0) -> torch.device:
     from thinwire.utils import devices
 
     check_device_name(name)
-    try:
+    with blame(f"--device {name}", ValueError):
         return devices.choose(name, local_rank)
-    except ValueError as error:
-        raise ConfigError(f"--device {name}: {error}") from None
 
 
 def device_or_auto(name: str) -> str:

@@ -6,6 +6,7 @@ import dataclasses
 from typing import TYPE_CHECKING
 
 from thinwire.config.config import AUTO, BY_REPLICAS, Config, ConfigError, ParallelConfig
+from thinwire.utils.console.errors import blame
 from thinwire.utils.console.words import counted, one_line
 from thinwire.utils.spec import Named, find_closest
 
@@ -150,10 +151,8 @@ def check_optimizer(config: Config) -> None:
     if config.parallel.data == 1 or chosen.exchanges:
         return
     averaged = exchange("raw" if gradients == BY_REPLICAS else gradients)
-    try:
+    with blame(f"--gradients {gradients}", SpecError):
         averaged.check_ranks(config.parallel.data)
-    except SpecError as error:
-        raise ConfigError(f"--gradients {gradients}: {one_line(error)}") from None
     if averaged.averages == "parameters":
         _check_tied_weights(config, "--gradients")
     if averaged.has_momentum and getattr(chosen, "momentum", None) != 0:

@@ -21,7 +21,8 @@ from thinwire.config.plans import build_plan
 from thinwire.config.traffic import split_merging
 from thinwire.planning.resolve import combinations, replication, traffic
 from thinwire.tasks.registry import task_of
-from thinwire.utils.console.words import counted, one_line
+from thinwire.utils.console.errors import blame
+from thinwire.utils.console.words import counted
 from thinwire.utils.spec import nearest
 
 
@@ -33,10 +34,8 @@ def check_codecs(specs: Iterable[str], config: Config, option: str = "--codec") 
         merged, codec = split_merging(spec)
         if merged is not None and KINDS[config.model.kind] != IMAGE_CLASSIFIER:
             raise ConfigError(f"{option} {spec}: tokens are merged in vision transformers only")
-        try:
+        with blame(option, tw.SpecError):
             tw.scheme(codec)
-        except tw.SpecError as error:
-            raise ConfigError(f"{option}: {one_line(error)}") from None
 
 
 def check_plan(config: Config) -> None:
@@ -66,10 +65,8 @@ def _check_difference(spec: str | None) -> None:
 
     if spec is None:
         return
-    try:
+    with blame("--plan.difference", tw.SpecError):
         scheme = tw.scheme(spec)
-    except tw.SpecError as error:
-        raise ConfigError(f"--plan.difference: {one_line(error)}") from None
     if scheme != scheme.stateless() or scheme.takes or scheme.shared_mask is not None:
         raise ConfigError(
             f"--plan.difference {spec}: the difference needs a plain codec, without a cache or a "

@@ -8,10 +8,11 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 import thinwire as tw
-from thinwire.config.config import BY_REPLICAS, Config, ConfigError
+from thinwire.config.config import BY_REPLICAS, Config
 from thinwire.config.plans import OFF, read_edges, write_edges
 from thinwire.config.quantities import get_min_bytes
-from thinwire.utils.console.words import listed, one_line
+from thinwire.utils.console.errors import blame
+from thinwire.utils.console.words import listed
 
 if TYPE_CHECKING:
     from thinwire.tasks.base import Model
@@ -25,10 +26,8 @@ def tensor_parallel_codecs(config: Config) -> list[tw.Codec]:
     codecs = []
     for direction in ("forward", "backward"):
         spec = getattr(config.traffic, f"tensor_{direction}")
-        try:
+        with blame(f"--plan.traffic.tensor_{direction}", tw.SpecError):
             codecs.append(stateless(spec or exact_or(getattr(config.plan, direction), "int8")))
-        except tw.SpecError as error:
-            raise ConfigError(f"--plan.traffic.tensor_{direction}: {one_line(error)}") from None
     return codecs
 
 

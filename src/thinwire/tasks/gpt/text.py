@@ -33,6 +33,7 @@ from thinwire.data.table import Contents, LeftOut, count_causes
 from thinwire.tasks import batches, reading
 from thinwire.tasks.base import Data
 from thinwire.tasks.batches import IGNORED, Batch
+from thinwire.utils.console.errors import blame
 from thinwire.utils.disk import by_name
 from thinwire.utils.errors import DataError
 
@@ -198,14 +199,12 @@ def _read_corpus(config: DataConfig, cache_dir: Path | None) -> _Corpus:
     """Read the texts of ``--data.path``. A table has them in one of its columns."""
     if config.path is None or not switches(config.rules).gpt_reads_tables:
         return _Corpus(*read_documents(config.path))
-    try:
+    with blame("--data.path", DataError):
         if not switches(config.rules).weighs_texts_against_tables:
             return _read_legacy_corpus(config, config.path, cache_dir)
         return _corpus_from_records(
             large.load(reading.make_gpt_data_request(config), cache_dir), config
         )
-    except DataError as error:
-        raise ConfigError(f"--data.path: {error}") from None
 
 
 def _read_legacy_corpus(config: DataConfig, path: str, cache_dir: Path | None) -> _Corpus:

@@ -19,6 +19,7 @@ from thinwire.models.initial_weights import parameters_on_meta
 from thinwire.models.loading import classifies, find_missing
 from thinwire.models.shrinking.layers import LAYOUT
 from thinwire.models.stored_weights import list_tied_names
+from thinwire.utils.console.errors import blame
 from thinwire.utils.console.words import one_line
 from thinwire.utils.spec import nearest
 
@@ -116,10 +117,8 @@ def find_new_layers(model: Any, config: Config) -> list[str]:
     """
     if not classifies(model):
         return []
-    try:
+    with blame("--model.path", OSError, ValueError):
         absent = find_missing(model, Files(config.model.source))
-    except (OSError, ValueError) as error:
-        raise ConfigError(f"--model.path: {one_line(error)}") from None
     outputs = [
         name
         for name, layer in model.named_modules()

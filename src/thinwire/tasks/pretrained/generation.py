@@ -20,10 +20,10 @@ from thinwire.tasks.base import GenerationSetup, Reply
 from thinwire.tasks.pretrained.chats import chat_setup
 from thinwire.tasks.pretrained.chats.rendering import TemplateError
 from thinwire.tasks.pretrained.chats.replies import ReplyParser
-from thinwire.tasks.pretrained.exports.exporting import config_source, wrap_folder_errors
+from thinwire.tasks.pretrained.exports.exporting import config_source
 from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.tasks.pretrained.tokens import Tokenizer
-from thinwire.utils.console.words import one_line
+from thinwire.utils.console.errors import blame
 
 _GENERATION = "generation_config.json"
 #: Settings of generation_config.json that are not followed, and the values that turn them off.
@@ -45,7 +45,7 @@ class PretrainedGeneration(GenerationSetup):
         self._folder = folder
         self._tokenizer = Tokenizer.of_run(config, folder)
         self._hf_tokenizer = self._tokenizer.hf
-        with wrap_folder_errors(folder):
+        with blame(str(folder), OSError):
             model = Pretrained(config, 1, (), source)
         self.model, self.eos_token, self.max_length = model, self._tokenizer.eos_id, limit
         self._hf_model: Any = model.base
@@ -74,18 +74,16 @@ class PretrainedGeneration(GenerationSetup):
             return logits_processor
 
         options = {"max_new_tokens": max_tokens, "max_length": None, "do_sample": False}
-        try:
-            with warnings.catch_warnings(action="ignore"):  # of a model without its weights
-                return self._hf_model.generate(
-                    prompt,
-                    attention_mask=torch.ones_like(prompt),
-                    custom_generate=get_processors,
-                    use_cache=False,
-                    cache_implementation=None,
-                    **options,
-                )
-        except (ValueError, TypeError) as error:
-            raise ConfigError(f"{_GENERATION}: {one_line(error)}") from None
+        quiet = warnings.catch_warnings(action="ignore")  # of a model without its weights
+        with blame(_GENERATION, ValueError, TypeError), quiet:
+            return self._hf_model.generate(
+                prompt,
+                attention_mask=torch.ones_like(prompt),
+                custom_generate=get_processors,
+                use_cache=False,
+                cache_implementation=None,
+                **options,
+            )
 
     @functools.cached_property
     def _parser(self) -> ReplyParser:
@@ -116,10 +114,8 @@ class PretrainedGeneration(GenerationSetup):
     def encode_chat(self, messages: Sequence[dict[str, str]]) -> Tensor:
         if not self._hf_tokenizer.chat_template:
             return super().encode_chat(messages)
-        try:
+        with blame("the model can't be asked this", TemplateError):
             text = self._tokenizer.template.render(messages, prompt=True)
-        except TemplateError as error:
-            raise ConfigError(f"the model can't be asked this: {error}") from None
         return torch.tensor(self._tokenizer.encode_verbatim(text), dtype=torch.int64)
 
     def decode(self, tokens: Sequence[int]) -> str:
@@ -136,7 +132,5 @@ def _load_generation_config(source: str, config: Any) -> Any:
         file = Files(source).find(_GENERATION)
     if file is None:
         return GenerationConfig.from_model_config(config)
-    try:
+    with blame(str(file), OSError, ValueError, TypeError):
         return GenerationConfig.from_pretrained(file.parent)
-    except (OSError, ValueError, TypeError) as error:
-        raise ConfigError(f"{file}: {one_line(error)}") from None

@@ -16,7 +16,7 @@ from thinwire.models.files import Files
 from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.tasks.vision.images import Images, Normalization
 from thinwire.tasks.vision.parts import ImageSplit
-from thinwire.utils.console.words import one_line
+from thinwire.utils.console.errors import blame
 
 PROCESSOR = "preprocessor_config.json"
 
@@ -63,12 +63,10 @@ class PretrainedVision(Pretrained):
     def __init__(self, config: Config, shape: Sequence[int], classes: Sequence[str]) -> None:
         self._shape = shape
         super().__init__(config, 0, classes)
-        try:
+        with blame(f"merge:{config.plan.merge}", ValueError):
             for stage in self.stages:
                 stage.merge_tokens(config.plan.merge)
             self.meta_output(1)
-        except ValueError as error:
-            raise ConfigError(f"merge:{config.plan.merge}: {one_line(error)}") from None
 
     def example_input(self) -> Tensor:
         return torch.zeros(1, *self._shape)

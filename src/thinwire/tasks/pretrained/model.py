@@ -65,6 +65,7 @@ from thinwire.tasks.pretrained.estimates.weight_sizes import WeightSizes
 from thinwire.tasks.pretrained.flattening import choose_flattening, describe_obstacle
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils import devices
+from thinwire.utils.console.errors import blame
 from thinwire.utils.console.words import Detail, counted, one_line
 from thinwire.utils.units import bytes_text
 
@@ -226,11 +227,9 @@ def _prepare_lora(model: Any, config: Config, adds_new_layers: bool) -> Any:
 
         cast_small_matrices(model, switches(config.data.rules).rounds_lora_once)
         keep_masters(model)
-    try:
+    with blame(f"--lora.tokens {lora.tokens}", ValueError):
         if lora.tokens is not None:
             token_rows.add(model, lora.token_ids, with_embedding=not config.train.frozen)
-    except ValueError as error:
-        raise ConfigError(f"--lora.tokens {lora.tokens}: {error}") from None
     return peft_model
 
 
@@ -274,11 +273,9 @@ class Pretrained(Model):
         if isinstance(adapter, Watched) and _splits_per_layer_embeddings(config):
             adapter = adapter.split_per_layer_embeddings(self.base)
         trained = edit_copy(self.base, dict.fromkeys(self.towers)) if self.towers else self.base
-        try:
+        with blame("--pipeline.stages", ValueError):
             balance = self._blocks_per_stage(config)
             self.stages = split(trained, config.num_stages, balance, adapter=adapter)
-        except ValueError as error:
-            raise ConfigError(f"--pipeline.stages: {one_line(error)}") from None
         self._embedding_names = input_embedding_names(self.base)
         self._add_router_loss()
         # A model whose stages hand over anything else than values for each position is left alone.

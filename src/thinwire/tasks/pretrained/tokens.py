@@ -41,6 +41,7 @@ from thinwire.tasks.pretrained.chats.template_defaults import add_defaults, read
 from thinwire.tasks.pretrained.chats.thinking import OFF, ON, Thinking
 from thinwire.tasks.pretrained.exports.base_files import PROCESSOR_FILES, fetch_matching
 from thinwire.utils.console.bar import tracked
+from thinwire.utils.console.errors import blame
 from thinwire.utils.console.words import one_line
 
 _CHUNK = 2048  # records
@@ -151,10 +152,8 @@ class Tokenizer:
         self._cached_template = functools.lru_cache(_MAX_TEMPLATES)(self._build_template)
         if template is not None:
             self.hf.chat_template = chat_template.read(template)
-            try:
+            with blame("--data.chat-template", TemplateError):
                 self._template_with(self._given_arguments).validate()
-            except TemplateError as error:
-                raise ConfigError(f"--data.chat-template: {error}") from None
         elif not self.hf.chat_template and not self._is_legacy:
             with contextlib.suppress(HubError):  # most models have none, and need no hub for that
                 if (file := Files(source).find(_PROCESSOR_TEMPLATE)) is not None:
@@ -484,10 +483,8 @@ class Tokenizer:
                 "give one with --data.chat-template, use a chat model, or give texts, or "
                 "columns for question and answer"
             )
-        try:
+        with blame(record.where, TemplateError):
             yield
-        except TemplateError as error:
-            raise ConfigError(f"{record.where}: {error}") from None
 
     def _prepare_chat(self, record: Record, messages: Any) -> tuple[ChatTemplate, list[Message]]:
         """Return the template for a record, and ``messages`` of it in the template's form."""
@@ -549,10 +546,8 @@ def _load_tokenizer(source: str) -> Any:
 
     origin = Files(source)
     fault, files = "", ["tokenizer.json"]  # which is enough, whatever the class names
-    try:
+    with blame("--model.path", HubError):
         place = _fetch_tokenizer_files(origin)
-    except HubError as error:
-        raise ConfigError(f"--model.path: {error}") from None
     try:
         tokenizer = transformers.AutoTokenizer.from_pretrained(
             place, revision=origin.commit, local_files_only=True, trust_remote_code=False

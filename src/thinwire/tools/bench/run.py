@@ -15,8 +15,7 @@ from thinwire.native import library
 from thinwire.tools.bench import ROW, codecs, machine, peers, timing
 from thinwire.tools.bench.codecs import BenchCase, Data
 from thinwire.tools.bench.timing import TimedOperation, Timing
-from thinwire.utils.console.errors import ConfigError
-from thinwire.utils.console.words import one_line
+from thinwire.utils.console.errors import ConfigError, blame
 from thinwire.utils.errors import SpecError
 from thinwire.utils.ram import give_back_heap, physical_memory
 
@@ -37,10 +36,8 @@ def named_codecs(specs: Sequence[str]) -> list[Codec]:
     """Parse the codecs of ``--codecs``; raises ConfigError."""
     codecs: dict[Codec, None] = {}
     for spec in specs:
-        try:
+        with blame("--codecs", SpecError):
             value = tw.parse(spec)
-        except SpecError as error:
-            raise ConfigError(f"--codecs: {one_line(error)}") from None
         if not isinstance(value, Codec):
             raise ConfigError(f"--codecs: {spec} is a scheme; name its codecs, as int4")
         codecs[value] = None

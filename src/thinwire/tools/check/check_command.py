@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from thinwire.config import plugins
 from thinwire.config.config import PLUGIN_HELP
-from thinwire.utils.console.errors import ConfigError
+from thinwire.utils.console.errors import ConfigError, blame
 from thinwire.utils.console.parser import Parser
 
 if TYPE_CHECKING:
@@ -121,10 +121,8 @@ def _specs(options: Options) -> list[str]:
     sources = [name for file in options.files for name in plugins.list_sources(Path(file))]
     specs += [f"predicted(int8,by={name})" for name in sources if is_source(name)]
     for spec in options.specs:
-        try:
+        with blame("--spec", tw.SpecError):
             read(spec)
-        except tw.SpecError as error:
-            raise ConfigError(f"--spec: {error}") from None
         specs.append(spec)
     if not specs:
         raise ConfigError(

@@ -27,7 +27,7 @@ from thinwire.reference_hashes import codec_digest as codec_digest
 from thinwire.reference_hashes import integers as integers
 from thinwire.reference_hashes import scheme_digest as scheme_digest
 from thinwire.utils import devices
-from thinwire.utils.console.errors import ConfigError
+from thinwire.utils.console.errors import blame
 
 _WHAT_TO_DO = "report this, and do not train this machine together with others"
 
@@ -100,10 +100,8 @@ def _found(digest: Callable[[str, torch.device], str], spec: str, device: torch.
 def examine(options: argparse.Namespace) -> int:
     """Run the checks, and return the exit code. Raises ConfigError."""
     if options.device is not None:
-        try:
+        with blame(f"--device {options.device}", ValueError):
             devices.choose(options.device)
-        except ValueError as error:
-            raise ConfigError(f"--device {options.device}: {error}") from None
     results: list[Result] = []
     if library.why_missing() and not options.json:
         print(f"{'kernels':<10} not here: {library.why_missing()}")

@@ -35,7 +35,7 @@ from typing import Any
 
 from thinwire.config import by_name, config, plugins
 from thinwire.config.spelling import convert_values, from_text, read_text
-from thinwire.utils.console.errors import ConfigError
+from thinwire.utils.console.errors import ConfigError, blame
 from thinwire.utils.console.words import one_line
 from thinwire.utils.spec import nearest
 from thinwire.utils.units import parse_rate
@@ -225,10 +225,8 @@ def _parse_settings(texts: Sequence[str]) -> dict[str, Any]:
 
 def _check_rate(text: str, path: Path) -> None:
     """Refuse a rate for which no time can be predicted."""
-    try:
+    with blame(f"{path}: rates", ValueError):
         rate = parse_rate(text)
-    except ValueError as error:
-        raise ConfigError(f"{path}: rates: {one_line(error)}") from None
     if rate is None:
         raise ConfigError(f"{path}: rates: '{text}' is not a rate; write 100mbit")
 

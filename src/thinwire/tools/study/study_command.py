@@ -15,10 +15,9 @@ from thinwire.config.config import PLUGIN_HELP
 from thinwire.tools.study import tables
 from thinwire.tools.study.grid import Grid, StudyPlan, read
 from thinwire.tools.study.results import Result, load
-from thinwire.utils.console.errors import ConfigError
+from thinwire.utils.console.errors import ConfigError, blame
 from thinwire.utils.console.parser import Parser
 from thinwire.utils.console.screen import console, waiting
-from thinwire.utils.console.words import one_line
 
 if TYPE_CHECKING:
     from thinwire.tools.study.runner import Runner
@@ -167,13 +166,11 @@ def check_specs(grid: Grid) -> None:
         settings = grid.case(plan, 0, None).settings
         forward = settings.get("plan.forward", "raw")
         backward = settings.get("plan.backward", "raw" if forward == "off" else "int8")
-        try:
+        with blame(f"the plan '{plan.name}'", tw.SpecError):
             forward, backward = (
                 "raw" if spec == "default" else spec for spec in (forward, backward)
             )
             tw.Plan(forward, backward)
-        except tw.SpecError as error:
-            raise ConfigError(f"the plan '{plan.name}': {one_line(error)}") from None
 
 
 def _whole(name: str, text: str | None) -> int | None:

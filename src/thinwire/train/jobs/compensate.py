@@ -51,8 +51,8 @@ from thinwire.train.place import RankPlace
 from thinwire.train.report.journal import Journal
 from thinwire.utils import devices
 from thinwire.utils.console.bar import tracked
+from thinwire.utils.console.errors import blame
 from thinwire.utils.console.screen import console, say, waiting
-from thinwire.utils.console.words import one_line
 
 _SAMPLES = 2048  # for running statistics
 
@@ -100,10 +100,8 @@ def compensate_run(config: Config, folder: Path, options: Namespace) -> int:
         record_score("as trained", load_run(trained))
         run = load_run(used)
         record_score("bare", run)
-        try:
+        with blame(f"{folder} can't be compensated", ValueError, tw.NonFiniteError):
             _train_corrections(run, trained, options, screen)
-        except (ValueError, tw.NonFiniteError) as error:
-            raise ConfigError(f"{folder} can't be compensated: {one_line(error)}") from None
         record_score("compensated", run)
         stored = _save_run(run, temporary, shards[0].manifest, screen)
         stored.update_info(compensated=forward_text(trained), scores=scores)

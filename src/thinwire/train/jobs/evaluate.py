@@ -36,6 +36,7 @@ from thinwire.train.jobs import own_file
 from thinwire.train.place import RankPlace
 from thinwire.train.report import overview
 from thinwire.train.report.scores import Evaluation
+from thinwire.utils.console.errors import blame
 from thinwire.utils.console.screen import console, say, waiting
 from thinwire.utils.console.words import Detail, counted, listed
 
@@ -292,10 +293,8 @@ def _list_notes(config: Config, data: Data, request: EvalRequest) -> list[str]:
 
 def _load_batch_norm_stats(run: Run, path: Path) -> None:
     """Load the batch normalization statistics that ``thinwire recalibrate`` has saved."""
-    try:
+    with blame(f"can't read the statistics {path}", OSError, SafetensorError):
         statistics.load_running_stats(run, load_file(path))
-    except (OSError, SafetensorError) as error:
-        raise ConfigError(f"can't read the statistics {path}: {error}") from None
 
 
 def codec_off_warnings(trained: PlanConfig, request: EvalRequest) -> list[str]:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from thinwire.utils.console.words import printable
+import contextlib
+from collections.abc import Iterator
+
+from thinwire.utils.console.words import one_line, printable
 
 _MAX_LENGTH = 600  # characters; a longer text is cut in its middle
 
@@ -39,3 +42,20 @@ class UnknownOptionError(ConfigError):
 
 class NoSpaceError(ConfigError):
     """Raised when the disk has no room for an export, or for a resumed run."""
+
+
+@contextlib.contextmanager
+def blame(subject: str, *kinds: type[BaseException]) -> Iterator[None]:
+    """Turn an error of these ``kinds`` into a ConfigError that begins with its ``subject``.
+
+    Example::
+
+        with blame("--upload", ValueError):
+            rate = parse_rate(text)
+    """
+    try:
+        yield
+    except kinds as error:
+        # A single line may quote the user's text, whose spaces have to stay.
+        text = one_line(error) if "\n" in str(error) else error
+        raise ConfigError(f"{subject}: {text}") from None

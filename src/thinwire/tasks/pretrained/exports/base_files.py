@@ -16,14 +16,13 @@ from typing import Any
 
 import torch
 
-from thinwire.config.config import ConfigError
 from thinwire.models.dequantizing import KEY, Dequantized
 from thinwire.models.files import INDEX, WHOLE, Files, open_tensors
 from thinwire.models.hub import HubError
 from thinwire.models.loading import load_config
 from thinwire.models.tensor_files import TensorFiles, check_space, to_layout, write_tensors
 from thinwire.utils import hub_cache
-from thinwire.utils.console.words import one_line
+from thinwire.utils.console.errors import blame
 
 _TEMPLATE, _NAMED_TEMPLATES = "chat_template.jinja", "additional_chat_templates"
 #: The files of tokenizers, processors and generation. Those without ``*`` are asked for by name
@@ -174,12 +173,10 @@ def add_stop_token(token: int, config: Any, folder: Path) -> None:
 def copy_weights(files: Files, model: Any, out: Path) -> None:
     """Copy a base's weights file by file, without a head that has another shape in ``model``."""
     shapes = {name: [*tensor.shape] for name, tensor in model.state_dict().items()}
-    try:
+    with blame("--model.path", OSError, ValueError):
         weights, quantized = files.weights(), Dequantized(files).parts
         files.fetch_shards(weights.values(), is_export=True)
         paths = [files.need(name) for name in sorted({*weights.values()})]
-    except (OSError, ValueError) as error:
-        raise ConfigError(f"--model.path: {one_line(error)}") from None
     check_space(out, sum(path.stat().st_size for path in paths))
     for path in paths:
         with open_tensors(path) as file:

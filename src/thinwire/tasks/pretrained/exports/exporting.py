@@ -7,7 +7,7 @@ import dataclasses
 import importlib.util
 import itertools
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -49,7 +49,8 @@ from thinwire.tasks.pretrained.model import (
     wrap_model_errors,
 )
 from thinwire.tasks.pretrained.tokens import Tokenizer
-from thinwire.utils.console.words import listed, one_line, shell_line
+from thinwire.utils.console.errors import blame
+from thinwire.utils.console.words import listed, shell_line
 from thinwire.utils.disk import patiently
 
 _SHARD_BYTES = 5 * 10**9
@@ -364,7 +365,7 @@ def _rebuild_for_export(config: Config, weights: Mapping[str, Tensor], folder: P
     """
     saved = ",".join([config.lora.modules_to_save or "", *_modules_to_save_names(weights)])
     lora = dataclasses.replace(config.lora, modules_to_save=saved)
-    with wrap_folder_errors(folder):
+    with blame(str(folder), OSError):
         return build_unsplit_model(config, lora, source=config_source(config, folder))
 
 
@@ -392,12 +393,3 @@ def config_source(config: Config, folder: Path) -> str:
     """Return where the configuration and the tokenizer of the run in ``folder`` are."""
     saved = folder / KEPT
     return str(saved) if saved.is_dir() else config.model.source
-
-
-@contextlib.contextmanager
-def wrap_folder_errors(folder: Path) -> Iterator[None]:
-    """Turn an OSError into a ConfigError that names the run's ``folder``."""
-    try:
-        yield
-    except OSError as error:
-        raise ConfigError(f"{folder}: {one_line(error)}") from None

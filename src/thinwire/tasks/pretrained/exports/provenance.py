@@ -23,7 +23,8 @@ from thinwire.config.config import ConfigError
 from thinwire.config.model_kind import read_model_file
 from thinwire.models.files import Files, read
 from thinwire.utils.console.bar import Bar
-from thinwire.utils.console.words import one_line, printable
+from thinwire.utils.console.errors import blame
+from thinwire.utils.console.words import printable
 from thinwire.utils.digest_cache import CachedDigest
 
 CARD = "README.md"
@@ -43,7 +44,7 @@ def identify_model(source: str, previous: Mapping[str, Any] | None = None) -> di
         ConfigError: The model can't be read.
     """
     files = Files(source)
-    try:
+    with blame("--model.path", OSError, ValueError):
         folder = files.need("config.json").parent.resolve()
         if re.search(r"/models--[^/]+/snapshots/[^/]+$", folder.as_posix()):
             return {"commit": folder.name}
@@ -57,8 +58,6 @@ def identify_model(source: str, previous: Mapping[str, Any] | None = None) -> di
         if digest is None:
             digest = _hash_weights(files, weights, cached.size)
             cached.put(digest)
-    except (OSError, ValueError) as error:
-        raise ConfigError(f"--model.path: {one_line(error)}") from None
     return {"digest": digest, "stamp": cached.stamp if cached.is_settled else None}
 
 

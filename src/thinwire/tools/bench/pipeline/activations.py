@@ -13,8 +13,7 @@ from torch.nn import functional
 from thinwire.config.config import ModelConfig
 from thinwire.tasks.gpt.model import build_stage
 from thinwire.tasks.gpt.text import read_documents
-from thinwire.utils.console.errors import ConfigError
-from thinwire.utils.console.words import one_line
+from thinwire.utils.console.errors import ConfigError, blame
 
 _ROWS, _POSITIONS = 4, 256
 _STEPS = 20  # for which the built-in GPT is trained first
@@ -24,14 +23,12 @@ def read_sizes(folder: str) -> dict[str, int]:
     """Return the fields of ``Workload`` that a pretrained model decides. Raises ConfigError."""
     if not (Path(folder) / "config.json").is_file():
         raise ConfigError(f"--model: {folder} is not a folder with a config.json")
-    try:
+    with blame("--model", ImportError, OSError, ValueError):
         import transformers
 
         config = transformers.AutoConfig.from_pretrained(folder)
         with torch.device("meta"):
             model: Any = transformers.AutoModelForCausalLM.from_config(config)  # type: ignore[no-untyped-call]
-    except (ImportError, OSError, ValueError) as error:
-        raise ConfigError(f"--model: {one_line(error)}") from None
     text = config.get_text_config()
     weights = model.num_parameters(exclude_embeddings=True)
     return {
@@ -71,11 +68,9 @@ def _run_gpt(text: bytes) -> tuple[Tensor, Tensor]:
 def _run_pretrained(text: bytes, folder: str) -> tuple[Tensor, Tensor]:
     import transformers
 
-    try:
+    with blame("--model", OSError, ValueError):
         tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
         model = transformers.AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
-    except (OSError, ValueError) as error:
-        raise ConfigError(f"--model: {one_line(error)}") from None
     ids = tokenizer(text[:20_000].decode(errors="ignore"), verbose=False)["input_ids"]
     batch = torch.tensor(ids[: _ROWS * _POSITIONS]).view(_ROWS, _POSITIONS)
     model.requires_grad_(False).enable_input_require_grads()  # type: ignore[no-untyped-call]

@@ -28,7 +28,7 @@ from thinwire.tools.bench.pipeline.plans import (
     STOCK,
     split_plan,
 )
-from thinwire.utils.console.errors import ConfigError
+from thinwire.utils.console.errors import ConfigError, blame
 from thinwire.utils.console.words import one_line
 from thinwire.utils.ram import physical_memory
 from thinwire.utils.spec import nearest
@@ -264,10 +264,8 @@ def _parse_schedules(text: str | None, workload: Workload) -> list[str]:
             raise ConfigError(f"--schedule: unknown schedule '{name}'{nearest(name, SCHEDULES)}")
         if name in V_SHAPED:
             raise ConfigError(f"--schedule: {name} has two stages a rank; the benchmark has one")
-        try:
+        with blame("--microbatches", ValueError):
             check_microbatches(name, workload.stages, workload.stages, workload.microbatches)
-        except ValueError as error:
-            raise ConfigError(f"--microbatches: {one_line(error)}") from None
     return list(dict.fromkeys(schedules))
 
 
@@ -285,10 +283,8 @@ def _parse_plans(texts: Sequence[str]) -> list[str]:
                     f"{', '.join((FSDP, *STOCK, *NAMED, PAPER, DEFAULT, AUTO))}, or both schemes, "
                     "as 'delta(int4) / int8'"
                 )
-            try:
+            with blame("--plan", ValueError):
                 tw.Plan(forward, backward)
-            except ValueError as error:
-                raise ConfigError(f"--plan: {one_line(error)}") from None
             if "off" in (forward, backward):
                 raise ConfigError("--plan: write 'stock fp32' for torch's own operations")
         plans.append(plan)

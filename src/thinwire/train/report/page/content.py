@@ -15,8 +15,7 @@ from thinwire.train.report.metric_names import is_share, read_scores
 from thinwire.train.report.page.comparison import add_comparison
 from thinwire.train.report.page.history import PARSE_ERRORS, History, format_plan
 from thinwire.utils.console.bar import clock_text
-from thinwire.utils.console.errors import ConfigError
-from thinwire.utils.console.words import one_line
+from thinwire.utils.console.errors import ConfigError, blame
 
 _DIRECTIONS = {"forward": "{0} → {1}, activations", "backward": "{1} → {0}, gradients"}
 _SUFFIX_LABELS = {"_before": " before training", "": "", "_codec": ", compressed links"}
@@ -71,11 +70,9 @@ class Runs:
     def _read_run(self, folder: Path) -> dict[str, Any]:
         if folder not in self._histories or self._histories[folder].is_rewritten:
             self._histories[folder] = History(folder)
-        try:
+        with blame(f"can't read the run {folder}", OSError, ArithmeticError, *PARSE_ERRORS):
             self._histories[folder].read_new_records()
             return _build_page_data(folder, self._histories[folder])
-        except (OSError, ArithmeticError, *PARSE_ERRORS) as error:
-            raise ConfigError(f"can't read the run {folder}: {one_line(error)}") from None
 
 
 def _is_run(folder: Path) -> bool:
