@@ -760,7 +760,7 @@ def test_the_loss_and_the_return_of_a_relay_are_each_said_once(capsys):
 def test_a_resumed_run_has_the_key_that_only_its_owner_can_read(tmp_path, monkeypatch):
     monkeypatch.delenv(meeting.KEY, raising=False)
     key = meeting._load_or_create_key(None)
-    meeting._save_key(key, tmp_path / "key")
+    meeting._write_secret(tmp_path / "key", key.text)
     assert meeting._load_or_create_key(tmp_path).text == key.text
     assert (tmp_path / "key").stat().st_mode & 0o777 == 0o600
 

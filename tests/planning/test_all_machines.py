@@ -68,5 +68,5 @@ def test_the_option_outlasts_the_first_arrangement_until_auto_is_given(tmp_path)
     request = make_request(config, given, home, 4, {})
     assert request.again == Rearrangement(uses_all=True, stages=2)
     assert request.arrangement.pipeline is None
-    assert add_resume(tmp_path, config, {}, Rearranging.FASTEST) == (Given({}, [], "auto"), home)
-    assert choose_rearranging({"machines": 2}, {}, {"arrange": "all"}) is Rearranging.ALWAYS_ALL
+    assert add_resume(tmp_path, config, Given(arrange="auto")) == (Given({}, [], "auto"), home)
+    assert choose_rearranging({"machines": 2}, {}, {"arrange": "all"}) is Rearranging.MEASURED

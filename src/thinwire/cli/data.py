@@ -8,13 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.cli.arguments import (
-    load_settings,
-    merge_settings,
-    parse_settings,
-    read_settings_file,
-    split_operands,
-)
+from thinwire.cli.arguments import load_settings, parse_settings, read_settings_file, split_operands
 from thinwire.cli.settings_help import FINETUNE_HELP
 from thinwire.config import foreign
 from thinwire.config.choices import compose
@@ -53,24 +47,18 @@ def run(arguments: Sequence[str]) -> int:
 def _parse_several_operands(arguments: Sequence[str]) -> tuple[Config, list[str] | None]:
     """Return the settings, and with MODEL the lines of ``finetune`` on the data."""
     # With one operand, the command has to be quick.
-    from thinwire.cli.finetune_line import (
-        add_model_and_data,
-        join_data_paths,
-        make_recipe,
-        split_model_and_data,
-    )
+    from thinwire.cli import finetune_line
 
-    positional, rest = split_model_and_data(arguments, ())
+    positional, rest = finetune_line.split_model_and_data(arguments, ())
     path, values, _ = _parse(rest)
-    settings = read_settings_file(path)
     if positional and all(map(os.path.isfile, positional)):  # A model is never a file.
-        values["data.path"] = join_data_paths(positional)
-        return compose(merge_settings(settings, values)), None
-    given = add_model_and_data(settings, values, positional)
+        values["data.path"] = finetune_line.join_data_paths(positional)
+        return compose(load_settings(path, values)), None
+    given = finetune_line.add_model_and_data(read_settings_file(path), values, positional)
     # No sample depends on these, and the search for untrained tokens would read weights.
     unneeded = {"device": "cpu", "out": None, "lora.tokens": given.get("lora.tokens")}
     given = dataclasses.replace(given.add(unneeded), arrange="auto")
-    recipe = make_recipe(given, None, 1)
+    recipe = finetune_line.make_recipe(given, None, 1)
     return compose(given, recipe), [line for line in recipe.reasons if line.startswith(Reason.DATA)]
 
 

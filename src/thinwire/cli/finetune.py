@@ -104,9 +104,7 @@ def _start_new_run(given: Given, options: dict[str, str], nodes: int, scratch: P
         show_preset(console(bool(given.get("json"))), recipe.reasons)
     if nodes > 1:
         options.setdefault("send", _default_send_option(given))
-        code = start_join.coordinate_run(
-            given, options, recipe, scratch=scratch, command="finetune"
-        )
+        code = start_join.coordinate_run(given, options, "finetune", recipe, scratch)
     else:
         arrangement = Arrangement.for_machines(given, None)
         request = None if mode == "none" else ArrangeRequest(given, recipe, arrangement)
@@ -141,7 +139,7 @@ def _resume_run(folder: Path, given: Given, options: dict[str, str]) -> int:
     if nodes > 1 or (was_joinable and is_open):
         values, options = start_join.restore_network_options(folder, given, options)
         options.setdefault("send", _default_send_option(stored))
-        code = start_join.coordinate_run(given.add(values), options, command="finetune")
+        code = start_join.coordinate_run(given.add(values), options, "finetune")
     else:
         code = _resume_alone(folder, stored, given, options)
     return _print_next_commands(code, folder, settings)
@@ -151,16 +149,16 @@ def _resume_alone(
     folder: Path, stored: dict[str, Any], typed: Given, options: dict[str, str]
 ) -> int:
     """Resume a run on this machine, where one that had others is arranged again."""
-    measures = start_join.choose_rearranging(stored, typed, options).measures
+    measures = start_join.choose_rearranging(stored, typed, options) is Rearranging.MEASURED
     changes = by_name.select(typed, ~FOR_NEXT) if measures else dict(typed)
     config = resumed_settings.load_to_resume(folder, changes, None)
     if finish_export(config, folder, "finetune"):
         return 0
     request = None
     if measures:
-        given, home = add_resume(folder, config, typed, Rearranging.FASTEST)
+        given, home = add_resume(folder, config, dataclasses.replace(typed, arrange="auto"))
         request = make_request(config, given, home, None, typed)
-        config = dataclasses.replace(request.compose_survey(), given=typed)
+        config = dataclasses.replace(request.compose_survey(), given=config.given)
     return launcher.launch(config, folder, request, command="finetune")
 
 

@@ -58,9 +58,7 @@ def plan_finetune(
     given = given.add({"link.rate": "none"})
     if cards:
         given = given.add({"device": "cpu"})
-    if not Path(
-        values["model.path"]
-    ).is_dir():  # The search for untrained ones would fetch weights.
+    if not Path(values["model.path"]).is_dir():  # The search for tokens would fetch weights.
         given = given.add({"lora.tokens": given.get("lora.tokens")})
     with scratch_folder() as scratch:
         recipe = make_recipe(given, scratch, nodes)

@@ -6,28 +6,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from thinwire.config.by_name import Setting, list_names
-from thinwire.config.config import (
-    CAUSAL,
-    CLASSIFIER,
-    IMAGE_CLASSIFIER,
-    LANGUAGE,
-    PRETRAINED,
-    SEQ2SEQ,
-    TOKEN_CLASSIFIER,
-    VISION,
-)
+from thinwire.config.config import CAUSAL, KINDS, LANGUAGE, PRETRAINED, VISION
 from thinwire.config.field import Role
 from thinwire.utils.console.words import typed
 
-_TASK_NAMES = {  # as options call tasks
-    LANGUAGE: "gpt",
-    CAUSAL: "causal-lm",
-    CLASSIFIER: "classifier",
-    TOKEN_CLASSIFIER: "token-classifier",
-    SEQ2SEQ: "seq2seq",
-    IMAGE_CLASSIFIER: "image-classifier",
-    VISION: "resnets",
-}
+#: Options name a task by its kind of model, of which only one task has several.
+_TASK_NAMES = {task: kind for kind, task in KINDS.items()} | {VISION: "resnets"}
 _DEFAULT = "Default: "  # begins the sentence in which a setting's own help describes its default
 
 

@@ -26,13 +26,8 @@ from thinwire.config.run_info import RunInfo
 from thinwire.launch import preparing
 from thinwire.launch.messages import show_activity
 from thinwire.launch.script import entry_point
-from thinwire.planning.arrange.rearranging import (
-    FOR_NEXT,
-    Rearranging,
-    find_obstacle,
-    read_first_request,
-    read_given,
-)
+from thinwire.planning.arrange import rearranging
+from thinwire.planning.arrange.rearranging import FOR_NEXT, Rearranging
 from thinwire.utils.console import outcome
 from thinwire.utils.console.errors import UnknownOptionError
 from thinwire.utils.console.screen import console
@@ -98,15 +93,14 @@ def start(arguments: Sequence[str]) -> int:
         given = given.add({"parallel.elastic": False})
     if script_args and not script:
         raise ConfigError("the words after -- are for a script; name a .py file, or -m MODULE")
-    given = add_arrange_option(given, options.get("arrange", "none"))
-    if given.arrange != "none" and (script or is_doctor):
-        raise ConfigError(
-            f"--arrange {given.arrange} is for training, not for a script or the doctor"
-        )
+    mode = options.get("arrange", "none")
+    given = add_arrange_option(given, mode)
+    if mode != "none" and (script or is_doctor):
+        raise ConfigError(f"--arrange {mode} is for training, not for a script or the doctor")
     if "resume" in options:
         values, options = restore_network_options(Path(options["resume"]), given, options)
         given = given.add(values)
-    return coordinate_run(given, options, None, script, is_doctor)
+    return coordinate_run(given, options, "start", script=script, is_doctor=is_doctor)
 
 
 def _extract_script(words: list[str], script_args: list[str]) -> tuple[list[str], list[str]]:
@@ -155,22 +149,24 @@ def choose_rearranging(
     config = by_name.build(stored)
     machines = config.machines or 1
     nodes = parse_nodes(options.get("nodes") or str(machines))
-    obstacle = "its training is elastic" if _was_elastic(config) else find_obstacle(config)
+    obstacle = (
+        "its training is elastic" if _was_elastic(config) else rearranging.find_obstacle(config)
+    )
     if options.get("arrange") in ("auto", "all"):
         if obstacle:
             raise ConfigError(f"this run can't be arranged again, since {obstacle}")
-        return Rearranging.FASTEST if options["arrange"] == "auto" else Rearranging.ALWAYS_ALL
+        return Rearranging.MEASURED
     if values.keys() & {*_LAYOUT, "parallel.data", "parallel.elastic"}:
         return Rearranging.LAID_OUT
     if nodes == machines or obstacle:
         return Rearranging.NO
     # Processes that the user has laid out continue to the bit if they are only spread out.
-    _, home = read_given(Path(options["resume"]), config)
+    _, home = rearranging.read_given(Path(options["resume"]), config)
     is_whole = len(home.processes) == machines
     is_spread = is_whole and nodes > machines and config.processes % nodes == 0
     if is_spread or options.get("arrange") == "none":
         return Rearranging.LAID_OUT
-    return Rearranging.ON_ALL
+    return Rearranging.MEASURED
 
 
 def find_layout_setting(values: Mapping[str, Any]) -> str | None:
@@ -235,11 +231,11 @@ def _override_stored_port(
 def coordinate_run(
     given: Given,
     options: Mapping[str, str],
+    command: str,
     recipe: Recipe | None = None,
+    scratch: Path | None = None,
     script: Sequence[str] = (),
     is_doctor: bool = False,
-    scratch: Path | None = None,
-    command: str = "start",
 ) -> int:
     """Start or resume a run as its coordinator, with the ``options`` of ``thinwire start``.
 
@@ -262,11 +258,11 @@ def coordinate_run(
     token = _get_relay_token(options, address, resume)
     if settings.get("data.own") and "data" in sent:
         raise ConfigError("--data.own keeps the data on each machine; leave --send data out")
-    rearranging = Rearranging.NO
+    change = Rearranging.NO
     job = None
     arrangement = Arrangement.for_machines(given, nodes)
     if resume is not None:
-        job = read_first_request(resume, given, options.get("arrange"), nodes)
+        job = rearranging.read_first_request(resume, given, options.get("arrange"), nodes)
     elif given.arrange != "none":
         job = ArrangeRequest(given, recipe or Recipe.from_settings(given), arrangement)
     if job is not None:
@@ -274,8 +270,8 @@ def coordinate_run(
     elif resume is None:
         config = compose(given, recipe, arrangement)
     else:
-        rearranging = choose_rearranging(stored, given, options)
-        config = _load_resume_config(given, stored, resume, nodes, rearranging)
+        change = choose_rearranging(stored, given, options)
+        config = _load_resume_config(given, stored, resume, nodes, change)
         # A replica of elastic training may have been absent at the end, and must not train on then.
         fetches = config.checkpoint.copy and not config.parallel.elastic
         if finish_export(config, resume, command, fetches=fetches):
@@ -293,7 +289,7 @@ def coordinate_run(
         arrange_job=job,
         scratch=scratch,
         command=command,
-        rearranging=rearranging,
+        rearranging=change,
         given=given,
     )
     # A script's screen is its own.
@@ -399,11 +395,13 @@ def _validate_run(resume: Path | None, config: Config) -> None:
 
 
 def _load_resume_config(
-    typed: Given, saved: dict[str, Any], resume: Path, nodes: int, rearranging: Rearranging
+    typed: Given, saved: dict[str, Any], resume: Path, nodes: int, change: Rearranging
 ) -> Config:
     stored = by_name.build(saved)
     values = {**typed, "machines": nodes, "address": JOINED}
-    if rearranging.measures:  # Until then, the run has the settings of its earlier machines.
+    if (
+        change is Rearranging.MEASURED
+    ):  # Until then, the run has the settings of its earlier machines.
         values = by_name.select(values, ~FOR_NEXT) | {"machines": stored.machines or 1}
     if values.setdefault("parallel.elastic", _was_elastic(stored)) and stored.machines:
         replicas = (saved | values)["parallel.data"]  # of whose slots some may stay free

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any, ClassVar, Self
 
 from thinwire.config import by_name
@@ -45,7 +46,7 @@ class _Choice:
         """Return the choices with these values of fields, except where the user has given one."""
         names = self._map_names()
         values = {field: given.get(names[field], value) for field, value in defaults.items()}
-        return dataclasses.replace(self, **values)
+        return replace(self, **values)
 
     def defer_to(self, settings: Mapping[str, Any]) -> Self:
         """Return the choices with the values of ``settings`` wherever those have one."""
@@ -101,17 +102,17 @@ class Recipe(_Choice):
 
     def add_reason(self, line: str) -> Recipe:
         """Return the recipe with one more line that explains it."""
-        return dataclasses.replace(self, reasons=[*self.reasons, line])
+        return replace(self, reasons=[*self.reasons, line])
 
     def reduce_targets(self) -> Recipe:
         """Return the recipe with adapters on ``fewer_targets``."""
-        return dataclasses.replace(self, targets=self.fewer_targets, fewer_targets=None)
+        return replace(self, targets=self.fewer_targets, fewer_targets=None)
 
     def apply_accumulation(self, config: Config) -> Recipe:
         """Return the recipe for micro-batches that a search has counted for the whole step."""
         if self.accumulate is None:
             return self
-        return dataclasses.replace(self, accumulate=1, batch=config.train.batch)
+        return replace(self, accumulate=1, batch=config.train.batch)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -161,7 +162,7 @@ class Arrangement(_Choice):
     def for_machines(cls, given: Given, machines: int | None) -> Arrangement:
         """Return what is fixed of a new run that so many ``machines`` join, or of a local one."""
         address = JOINED if machines else None
-        return dataclasses.replace(cls.from_settings(given), machines=machines, address=address)
+        return replace(cls.from_settings(given), machines=machines, address=address)
 
     @property
     def processes(self) -> tuple[int, ...]:
@@ -175,22 +176,22 @@ class Arrangement(_Choice):
     def place_on(self, processes: Mapping[int, int]) -> Arrangement:
         """Return the arrangement with so many ``processes`` on the machines of these numbers."""
         nprocs = ",".join(map(str, processes.values()))
-        return dataclasses.replace(self, machines=len(processes), nprocs=nprocs, order=[*processes])
+        return replace(self, machines=len(processes), nprocs=nprocs, order=[*processes])
 
     def for_survey(self, has_begun: bool) -> Arrangement:
         """Return the arrangement in which the machines are measured, with a process on each."""
         if not has_begun:
             survey = self.select(Role.MEETING | Role.MEMORY | Role.CODECS)
-            return dataclasses.replace(survey, nproc=1, microbatches=None, microbatch_tokens=None)
+            return replace(survey, nproc=1, microbatches=None, microbatch_tokens=None)
         # The coordinator does not resolve these settings. Any model allows replicas of one stage.
         survey = self.select(Role.MEETING | Role.MEMORY | Role.TRAFFIC)
-        survey = dataclasses.replace(survey, nproc=1, data=self.machines, schedule="LoopedBFS")
-        return dataclasses.replace(survey, stages=1, stages_per_rank=1)
+        survey = replace(survey, nproc=1, data=self.machines, schedule="LoopedBFS")
+        return replace(survey, stages=1, stages_per_rank=1)
 
     def for_inference(self) -> Arrangement:
         """Return one replica with the same stages and codecs, whose processes are open."""
         replica = self.select(Role.MEMORY | Role.CODECS | Role.EXCHANGE)
-        return dataclasses.replace(replica, stages=self.stages, cuts=self.cuts, edges=self.edges)
+        return replace(replica, stages=self.stages, cuts=self.cuts, edges=self.edges)
 
 
 def compose(
@@ -207,7 +208,8 @@ def compose(
         return by_name.build(values, given)
     values = by_name.select(values, ~Role.ARRANGEMENT) | arrangement.settings
     # Of this setting alone, none is a value instead of a gap.
-    values |= {name: None for name in ["pipeline.microbatch_tokens"] if given.get(name, 0) is None}
+    if given.get("pipeline.microbatch_tokens", 0) is None:
+        values["pipeline.microbatch_tokens"] = None
     if arrangement.address == JOINED:
         timeout = values.setdefault("pipeline.deadline", _TIMEOUT_S)
         values.setdefault("pipeline.first_deadline", max(timeout, _TIMEOUT_S))

@@ -148,10 +148,12 @@ class ModelConfig:
         model, _, suffix = self.path.partition("@")
         revision = self.commit or self.revision
         is_folder = Path(self.path).is_dir() or Path(self.path).is_absolute()
-        # A commit that is typed behind the id is meant, and checked against that of the run.
-        if not revision or is_folder or re.fullmatch(r"[0-9a-f]{40}", suffix):
+        if not revision or is_folder:
             return self.path
-        return f"{model}@{revision}"
+        from thinwire.utils.hub_cache import is_commit  # Most commands need none of its imports.
+
+        # A commit that is typed behind the id is meant, and checked against that of the run.
+        return self.path if is_commit(suffix) else f"{model}@{revision}"
 
 
 @dataclass(frozen=True)

@@ -11,14 +11,7 @@ from typing import Any
 from thinwire.config import by_name, chat_template, plugins, quantities
 from thinwire.config.by_name import Setting
 from thinwire.config.choices import Arrangement
-from thinwire.config.config import (
-    BY_EPOCHS,
-    JOINED,
-    RULES,
-    Config,
-    ConfigError,
-    PlanConfig,
-)
+from thinwire.config.config import BY_EPOCHS, JOINED, RULES, Config, ConfigError, PlanConfig
 from thinwire.config.field import Role
 from thinwire.config.given import Given
 from thinwire.config.run_info import RunInfo

@@ -13,7 +13,6 @@ from typing import Any
 from thinwire.config import by_name
 from thinwire.config.config import Config
 from thinwire.config.requests import GenerateRequest, StoredRunRequest, from_json
-from thinwire.utils.json_records import parse_record
 
 
 @dataclasses.dataclass(frozen=True)
@@ -99,11 +98,6 @@ class RunOffer:
         """Whether the job is that of ``generate`` or ``chat``."""
         return isinstance(from_json(self.request), GenerateRequest)
 
-    @classmethod
-    def from_dict(cls, values: Mapping[str, Any]) -> RunOffer:
-        """Return the offer in the coordinator's greeting."""
-        return parse_record(cls, dict(values))
-
 
 @dataclasses.dataclass(frozen=True)
 class Contact:
@@ -164,10 +158,3 @@ class Job:
     def config(self) -> Config:
         """The configuration that ``settings`` describe."""
         return by_name.build(self.settings)
-
-    @classmethod
-    def from_dict(cls, values: Mapping[str, Any]) -> Job:
-        """Return the job that has been written as JSON."""
-        contact = values["contact"] and Contact(**values["contact"])
-        offer = values["offer"] and RunOffer(**values["offer"])
-        return cls(**{**values, "contact": contact, "offer": offer})

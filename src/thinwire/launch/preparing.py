@@ -100,10 +100,7 @@ def check_inputs(config: Config, scratch: Path) -> Config:
 
 @share_models()
 def resolve_plan(
-    config: ResolvedConfig,
-    scratch: Path,
-    resume_dir: Path | None = None,
-    is_first: bool = True,
+    config: ResolvedConfig, scratch: Path, resume_dir: Path | None = None, is_first: bool = True
 ) -> ResolvedConfig:
     """Read the data, and choose the plan that suits it.
 

@@ -1,25 +1,17 @@
 """Splits ordinary PyTorch models into pipeline stages."""
 
 from thinwire.models import architectures as _known  # registers them
-from thinwire.models.adapter import Adapter, Chain, Step, Transformer
-from thinwire.models.cutting import split
-from thinwire.models.generate import TextGenerator, Token
-from thinwire.models.loading import load
-from thinwire.models.registry import find_adapter, register_adapter
-from thinwire.models.stage import ModelStage, Part
+from thinwire.models.adapter import Adapter as Adapter
+from thinwire.models.adapter import Chain as Chain
+from thinwire.models.adapter import Step as Step
+from thinwire.models.adapter import Transformer as Transformer
+from thinwire.models.cutting import split as split
+from thinwire.models.generate import TextGenerator as TextGenerator
+from thinwire.models.generate import Token as Token
+from thinwire.models.loading import load as load
+from thinwire.models.registry import find_adapter as find_adapter
+from thinwire.models.registry import register_adapter as register_adapter
+from thinwire.models.stage import ModelStage as ModelStage
+from thinwire.models.stage import Part as Part
 
-__all__ = [
-    "Adapter",
-    "Chain",
-    "ModelStage",
-    "Part",
-    "Step",
-    "TextGenerator",
-    "Token",
-    "Transformer",
-    "find_adapter",
-    "load",
-    "register_adapter",
-    "split",
-]
 del _known

@@ -1,27 +1,16 @@
 """Pipelines: torch's schedules over stages that are connected by compressed links."""
 
-from thinwire.pipeline.engine import SCHEDULES, build_schedule, stages_of_rank
-from thinwire.pipeline.loss import ClassLoss, TokenLoss
-from thinwire.pipeline.objective import Objective
-from thinwire.pipeline.pipeline import Pipeline
-from thinwire.pipeline.plan import OFF, Plan, default_forward
-from thinwire.pipeline.references import Storage
-from thinwire.pipeline.result import EvalResult, StepResult
-from thinwire.pipeline.stage import PipelineStage
-
-__all__ = [
-    "OFF",
-    "SCHEDULES",
-    "ClassLoss",
-    "EvalResult",
-    "Objective",
-    "Pipeline",
-    "PipelineStage",
-    "Plan",
-    "StepResult",
-    "Storage",
-    "TokenLoss",
-    "build_schedule",
-    "default_forward",
-    "stages_of_rank",
-]
+from thinwire.pipeline.engine import SCHEDULES as SCHEDULES
+from thinwire.pipeline.engine import build_schedule as build_schedule
+from thinwire.pipeline.engine import stages_of_rank as stages_of_rank
+from thinwire.pipeline.loss import ClassLoss as ClassLoss
+from thinwire.pipeline.loss import TokenLoss as TokenLoss
+from thinwire.pipeline.objective import Objective as Objective
+from thinwire.pipeline.pipeline import Pipeline as Pipeline
+from thinwire.pipeline.plan import OFF as OFF
+from thinwire.pipeline.plan import Plan as Plan
+from thinwire.pipeline.plan import default_forward as default_forward
+from thinwire.pipeline.references import Storage as Storage
+from thinwire.pipeline.result import EvalResult as EvalResult
+from thinwire.pipeline.result import StepResult as StepResult
+from thinwire.pipeline.stage import PipelineStage as PipelineStage

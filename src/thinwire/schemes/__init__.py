@@ -7,32 +7,20 @@ from typing import Any, TypeVar
 
 from thinwire.codecs import Codec
 from thinwire.codecs.topk import TopK
-from thinwire.schemes.base import FastMessage, Receiver, Scheme, Sender, Visit
-from thinwire.schemes.delta import Delta
-from thinwire.schemes.ef21 import EF21
-from thinwire.schemes.feedback import ErrorFeedback, MixedFeedback
-from thinwire.schemes.mask import SharedMask
-from thinwire.schemes.predicted import Predicted
-from thinwire.schemes.value import Value
+from thinwire.schemes.base import FastMessage as FastMessage
+from thinwire.schemes.base import Receiver as Receiver
+from thinwire.schemes.base import Scheme as Scheme
+from thinwire.schemes.base import Sender as Sender
+from thinwire.schemes.base import Visit as Visit
+from thinwire.schemes.delta import Delta as Delta
+from thinwire.schemes.ef21 import EF21 as EF21
+from thinwire.schemes.feedback import ErrorFeedback as ErrorFeedback
+from thinwire.schemes.feedback import MixedFeedback as MixedFeedback
+from thinwire.schemes.mask import SharedMask as SharedMask
+from thinwire.schemes.predicted import Predicted as Predicted
+from thinwire.schemes.value import Value as Value
 from thinwire.utils.errors import SpecError
 from thinwire.utils.spec import parse, register
-
-__all__ = [
-    "EF21",
-    "Delta",
-    "ErrorFeedback",
-    "FastMessage",
-    "MixedFeedback",
-    "Predicted",
-    "Receiver",
-    "Scheme",
-    "Sender",
-    "SharedMask",
-    "Value",
-    "Visit",
-    "register_scheme",
-    "scheme",
-]
 
 T = TypeVar("T", bound=Scheme)
 

@@ -5,14 +5,7 @@ from __future__ import annotations
 import dataclasses
 from pathlib import Path
 
-from thinwire.config.config import (
-    IMAGE_CLASSIFIER,
-    KINDS,
-    LANGUAGE,
-    VISION,
-    Config,
-    DataConfig,
-)
+from thinwire.config.config import IMAGE_CLASSIFIER, KINDS, LANGUAGE, VISION, Config, DataConfig
 from thinwire.data import files, large, tables
 from thinwire.data.images import pictures
 from thinwire.data.rules import switches

@@ -28,7 +28,7 @@ from thinwire.planning import precision
 from thinwire.planning.estimate import memory, storage
 from thinwire.planning.resolve.choosing import build_sampler
 from thinwire.planning.waiting import wait_for_all_ranks
-from thinwire.tasks.base import Data, Model, Task
+from thinwire.tasks.base import Data, Model, Task, list_stages
 from thinwire.tasks.batches import Batch, BatchSampler, Samples, Splits
 from thinwire.tasks.microbatches import Microbatching, divide_among_replicas
 from thinwire.tasks.registry import task_of
@@ -454,9 +454,7 @@ def share_emulated_link(transport: tw.Transport, base: tw.Transport) -> tw.Trans
 
 def build_stages(config: Config, model: Model, place: RankPlace) -> list[BuiltInStage]:
     """Build this rank's stages on its device. Their weights do not depend on the cuts."""
-    indices = tw.stages_of_rank(
-        config.pipeline.schedule, place.pipeline_rank, config.ranks, config.num_stages
-    )
+    indices = list_stages(config, place.pipeline_rank)
     with out_of_memory.annotate_oom(place.device):
         stages = model.build_stages_on(indices, place.device)
         for stage in stages:

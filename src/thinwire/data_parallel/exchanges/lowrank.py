@@ -23,11 +23,7 @@ from torch import Tensor
 
 from thinwire.data_parallel.exchanges.base import Averaging, Call, Exchange, Member, Outcome, Steps
 from thinwire.data_parallel.exchanges.peers import Peers
-from thinwire.data_parallel.exchanges.power_iteration import (
-    PowerIteration,
-    product,
-    random_factor,
-)
+from thinwire.data_parallel.exchanges.power_iteration import PowerIteration, product, random_factor
 from thinwire.data_parallel.exchanges.requantized import EXACT, RequantizedAveraging
 from thinwire.utils.errors import SpecError
 from thinwire.utils.spec import register

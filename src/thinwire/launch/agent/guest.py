@@ -31,6 +31,7 @@ from thinwire.utils.awake import WakeLock
 from thinwire.utils.background import Background
 from thinwire.utils.console import status_line
 from thinwire.utils.console.screen import console
+from thinwire.utils.json_records import parse_record
 from thinwire.utils.units import bytes_text
 
 if TYPE_CHECKING:
@@ -82,7 +83,7 @@ class Guest(Agent):
             name = min(differing)
             difference = f"thinwire here and on {greeting['host']} differ in {name}"
             raise ConfigError(f"{difference}{versions.format_older(greeting)}; install the same")
-        offer = RunOffer.from_dict(greeting)
+        offer = parse_record(RunOffer, greeting)
         names = _list_code(offer)
         if names and foreign_code.is_refused():
             raise ConfigError(foreign_code.format_refusal(_format_names(names)))

@@ -34,6 +34,7 @@ from thinwire.train.checkpoint.stop import Stopped
 from thinwire.utils.console import status_line
 from thinwire.utils.console.screen import console
 from thinwire.utils.console.words import full_disk_line, printable
+from thinwire.utils.json_records import parse_record
 
 
 class Absence(NamedTuple):
@@ -341,7 +342,7 @@ class Joiner(ShardHolder):
         greeting = await self.fetch_greeting()
         self._pause_line = ""
         self.check_greeting(greeting)
-        self.offer = RunOffer.from_dict(greeting)
+        self.offer = parse_record(RunOffer, greeting)
         self.starter_name = greeting["host"]
         self.config = self.offer.config
         if greeting["is_held"]:  # No slot is free, so this machine may not need the run's files.

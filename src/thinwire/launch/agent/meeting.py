@@ -53,6 +53,7 @@ from thinwire.utils.console.screen import console, waiting
 from thinwire.utils.console.streams import lasting
 from thinwire.utils.console.words import counted, shell_line
 from thinwire.utils.disk import write_json
+from thinwire.utils.json_records import parse_record
 
 if TYPE_CHECKING:
     from thinwire.launch.coordinator.recovery import Setup
@@ -97,6 +98,11 @@ class StartRequest:
     stored_job: StoredRunRequest | None = None
     rearranging: Rearranging = Rearranging.NO
     given: Given = dataclasses.field(default_factory=Given)
+
+    @property
+    def measures_again(self) -> bool:
+        """Whether the machines of a run that has begun are measured."""
+        return self.rearranging is Rearranging.MEASURED
 
 
 class Result(NamedTuple):
@@ -152,15 +158,12 @@ def _prepare_run(config: Config, request: StartRequest, key: Key, fields: dict[s
         run = RunInfo.read(request.resume).run
         offer = dataclasses.replace(offer, run=run, folder=request.resume.absolute().name)
     if request.script or request.is_doctor or request.stored_job:
-        return Setup(
-            offer, request.nodes, None, TrafficTotals({}), lambda nodes: offer.again, stages
-        )
+        return Setup(offer, request.nodes, None, TrafficTotals({}), lambda _: offer.again, stages)
     folder = request.resume or run_folder.create_new_run_folder(offer.config)
-    _save_key(key, folder / _KEY_FILE)
+    _write_secret(folder / _KEY_FILE, key.text)
     _save_connection_options(folder, request)
-    if (
-        request.arrange_job
-    ):  # The folder's settings are only those with which machines are measured.
+    if request.arrange_job:
+        # The folder's settings are only those with which machines are measured.
         metrics.write_config(folder, config)  # Its paths are absolute, for a resume from elsewhere.
         RunInfo.update(folder, arrange=as_json(request.arrange_job))
 
@@ -176,7 +179,8 @@ def _prepare_run(config: Config, request: StartRequest, key: Key, fields: dict[s
         given = request.arrange_job.given
         home = Arrangement()
     elif request.resume:
-        given, home = add_resume(folder, offer.config, request.given, request.rearranging)
+        is_laid_out = request.rearranging is Rearranging.LAID_OUT
+        given, home = add_resume(folder, offer.config, request.given, is_laid_out)
     else:
         given = request.given
         home = make_home(offer.config)
@@ -238,9 +242,9 @@ def _make_policy(run: Coordinator, setup: Setup, request: StartRequest) -> Polic
     if request.stored_job:
         return StoredRunPolicy(run, setup)
     stored = RecoveryPolicy(run, setup)
-    if not request.rearranging.measures:
+    if not request.measures_again:
         return stored
-    return ResumingPolicy(stored, request.given, request.rearranging is not Rearranging.FASTEST)
+    return ResumingPolicy(stored, request.given, request.given.arrange != "auto")
 
 
 def _report_traffic_and_result(
@@ -268,7 +272,7 @@ def _report_traffic_and_result(
 def _resolve_config(config: Config, request: StartRequest) -> Config:
     if not request.script:
         # Until a run is arranged again, it has the settings of its earlier machines.
-        nodes = (config.machines or 1) if request.rearranging.measures else request.nodes
+        nodes = (config.machines or 1) if request.measures_again else request.nodes
         return resolve(config, Launcher(nodes=nodes), notify)
     config = checks.resolve_config(config, request.nodes, notify)
     name = entry_point.display_name(request.script[0])
@@ -411,10 +415,6 @@ def _load_or_create_key(resume_dir: Path | None) -> Key:
     return parse_or_generate_key(text)
 
 
-def _save_key(key: Key, path: Path) -> None:
-    _write_secret(path, key.text)
-
-
 def _save_connection_options(folder: Path, request: StartRequest) -> None:
     """Save how the machines connect, so that a resumed run needs neither options nor the token."""
     from thinwire.train.checkpoint import run_folder
@@ -496,7 +496,7 @@ def _build_offer(
         )
     is_resumed = request.resume is not None and request.arrange_job is None
     fields |= {"script": request.script, "request": as_json(job), "resumed": is_resumed}
-    return RunOffer.from_dict(fields), stages
+    return parse_record(RunOffer, fields), stages
 
 
 @share_models()
@@ -537,7 +537,7 @@ def _collect_inputs(config: Config, request: StartRequest) -> dict[str, Any]:
             is_cut = request.arrange_job is None
             stages = packing.plan_stage_files(config, root, has_own_head, scratch, trained, is_cut)
         elif request.nodes > 1 and not (request.is_doctor or request.stored_job):
-            is_arranged = request.arrange_job is not None or request.rearranging.measures
+            is_arranged = request.arrange_job is not None or request.measures_again
             download = prefetch.plan_prefetch(config, is_arranged, scratch)
     settings = by_name.to_values(config)
     if config.data.own:  # Each machine finds its own data, but a resumed run has absolute paths.

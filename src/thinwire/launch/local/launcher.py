@@ -38,8 +38,7 @@ from thinwire.launch.messages import (
     resume_command,
     resume_hint,
 )
-from thinwire.planning.arrange import rearranging
-from thinwire.planning.arrange.rearranging import Rearranging
+from thinwire.planning.arrange.rearranging import add_resume
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.utils.awake import WakeLock
 from thinwire.utils.console import outcome, status_line
@@ -154,8 +153,9 @@ def _run_job(
         folder = run_folder.create_new_run_folder(config)
     if request is None and folder is not None and stored_settings.read_command(folder) != command:
         RunInfo.record_launch(folder, command=command)
+    # A later arrangement has to keep what a resume gives.
     if request is None and not is_new and folder and by_name.select(config.given, Role.ARRANGEMENT):
-        given, home = rearranging.add_resume(folder, config, config.given, Rearranging.NO)
+        given, home = add_resume(folder, config, config.given)
         RunInfo.record_launch(folder, given=given, home=home)
     job = Job(
         by_name.to_values(config),

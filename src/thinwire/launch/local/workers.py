@@ -29,6 +29,7 @@ from thinwire.utils.console import outcome, status_line
 from thinwire.utils.console.screen import console
 from thinwire.utils.console.words import Detail
 from thinwire.utils.disk import patiently, write_json
+from thinwire.utils.json_records import parse_record
 from thinwire.utils.ram import available_memory, count_oom_kills
 from thinwire.utils.signals import SIGNALS
 from thinwire.utils.units import bytes_text
@@ -346,7 +347,7 @@ def main(arguments: Sequence[str]) -> int:
     local_rank = int(arguments[1])
     orders = _PipeReader()
     while True:
-        job = Job.from_dict(json.loads((scratch / _JOB).read_bytes()))
+        job = parse_record(Job, json.loads((scratch / _JOB).read_bytes()))
         code = rank.run_rank(job, scratch, local_rank, orders.attach_stop)
         if code or not rank.should_stay_alive(job):
             return code

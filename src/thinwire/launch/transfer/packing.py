@@ -25,7 +25,6 @@ import xxhash
 from safetensors.torch import save_file
 from torch import Tensor
 
-import thinwire as tw
 from thinwire.config import by_name, plugins
 from thinwire.config.config import Config
 from thinwire.config.stored_settings import is_kept
@@ -36,10 +35,10 @@ from thinwire.models.files import Files, NoWeights, Partial, open_tensors, read,
 from thinwire.models.holding import Holding
 from thinwire.models.quantized import GROUPS, empty_parts, encode
 from thinwire.models.stored_weights import StoredWeights, plain_name, untie_as_stored
+from thinwire.tasks.base import find_pipeline_rank, list_stages
 from thinwire.tasks.pretrained.facts import load_facts
 from thinwire.tasks.pretrained.model import Pretrained, build_meta_model, quantization_args
 from thinwire.tasks.registry import task_of
-from thinwire.train.place import RankPlace
 from thinwire.utils.console.words import one_line
 from thinwire.utils.disk import patiently
 
@@ -98,14 +97,9 @@ def plan_stage_files(
         model = task.build_generation(config, trained).model
     assert isinstance(model, Pretrained)
     stored = StoredWeights(model.base, files)
-    parallel = config.parallel
-    cpu = torch.device("cpu")
     # The ranks of the starting machine read the model's own files.
     for rank in range(config.get_ranks(0).stop, config.processes):
-        place = RankPlace(rank, config.processes, cpu, 1, parallel.data, parallel.tensor)
-        indices = tw.stages_of_rank(
-            config.pipeline.schedule, place.pipeline_rank, config.ranks, config.num_stages
-        )
+        indices = list_stages(config, find_pipeline_rank(config, rank))
         holding = Holding(
             [model.stages[i] for i in indices], model.base, *quantization_args(config)
         )

@@ -185,8 +185,8 @@ def _suggest_remedies(
     config = fit.config
     work = fit.work
 
-    def can_fit(other: SizedRun = fit, limits: Constraints = fixed, devices: Sites = sites) -> bool:
-        best = _find_closest_candidate(other, devices, limits)
+    def can_fit(other: SizedRun = fit, limits: Constraints = fixed) -> bool:
+        best = _find_closest_candidate(other, sites, limits)
         return best is not None and not best.missing
 
     if fixed.uses_all and can_fit(limits=fixed._replace(uses_all=False, ranks=None)):

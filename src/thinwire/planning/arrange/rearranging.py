@@ -10,9 +10,9 @@ Nothing here imports torch.
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import enum
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -40,14 +40,7 @@ class Rearranging(enum.Enum):
 
     NO = enum.auto()
     LAID_OUT = enum.auto()  # The user has given another layout.
-    ON_ALL = enum.auto()  # ``--nodes`` names another number of machines.
-    FASTEST = enum.auto()  # ``--arrange auto`` may also leave machines out.
-    ALWAYS_ALL = enum.auto()  # ``--arrange all`` also holds for machines that join later.
-
-    @property
-    def measures(self) -> bool:
-        """Whether the machines are measured."""
-        return self in (Rearranging.ON_ALL, Rearranging.FASTEST, Rearranging.ALWAYS_ALL)
+    MEASURED = enum.auto()  # The user has given ``--arrange``, or another number of ``--nodes``.
 
 
 def make_home(config: Config) -> Arrangement:
@@ -75,7 +68,7 @@ def read_given(folder: Path, config: Config) -> tuple[Given, Arrangement]:
         return Given(), make_home(config)
     if home is None or (home.processes and not is_shrunk):
         home = make_home(config)
-    return dataclasses.replace(given, typed=()), home
+    return replace(given, typed=()), home
 
 
 def _check_types(arrangement: Arrangement) -> Arrangement:
@@ -87,24 +80,23 @@ def guess_given(info: RunInfo, config: Config) -> tuple[Given, Arrangement | Non
 
     Those stored a mixture of given and chosen settings. All count as given, but default budgets.
     """
-    settings = by_name.to_values(config)
-    arrange = "none"
+    given = Given(by_name.to_values(config))
     home = None
     with contextlib.suppress(AttributeError, LookupError, TypeError, ValueError):
         stored = info.layout or {**info.arrange, "settings": info.arrange["values"]}
-        settings = by_name.select(stored["settings"], FOR_NEXT | Role.TRAFFIC)
+        chosen = _check_types(Arrangement.from_settings(stored["settings"]))
+        chosen = chosen.select(FOR_NEXT | Role.TRAFFIC)
         if stored.get("processes"):
-            placed = Arrangement.from_settings(settings).place_on(
-                dict(enumerate(stored["processes"]))
-            )
-            home = _check_types(dataclasses.replace(placed, order=stored["homes"]))
+            home = chosen.place_on(dict(enumerate(stored["processes"])))
+            home = _check_types(replace(home, order=stored["homes"]))
+            given = Given(chosen.settings)
         else:
             home = Arrangement()
-            arrange = "all" if stored.get("uses_all") else "auto"
-    given = Given(by_name.select(settings, FOR_NEXT | Role.TRAFFIC), arrange=arrange)
-    if _has_default_budgets(Arrangement.from_settings(given)):
-        given = given.drop(by_name.list_names(Role.CODECS))
-    return given, home
+            given = Given(chosen.settings, arrange="all" if stored.get("uses_all") else "auto")
+    asked = Arrangement.from_settings(given)
+    if _has_default_budgets(asked):
+        asked = asked.select(~Role.CODECS)
+    return replace(given, settings=asked.settings), home
 
 
 def _has_default_budgets(arrangement: Arrangement) -> bool:
@@ -112,23 +104,26 @@ def _has_default_budgets(arrangement: Arrangement) -> bool:
 
 
 def add_resume(
-    folder: Path, config: Config, typed: Mapping[str, Any], rearranging: Rearranging
+    folder: Path, config: Config, typed: Given, is_laid_out: bool = False
 ) -> tuple[Given, Arrangement]:
     """Return what is given, and the home, after ``typed`` has resumed the run in ``folder``."""
     given, home = read_given(folder, config)
-    if rearranging is Rearranging.LAID_OUT:
-        given = dataclasses.replace(given, arrange="none")
+    if is_laid_out:
+        given = replace(given, arrange="none")
         home = make_home(config)
-    elif rearranging in (Rearranging.FASTEST, Rearranging.ALWAYS_ALL):
+    elif typed.arrange != "none":
         if home.processes:  # The user withdraws the layout.
             given = given.drop(by_name.list_names(FOR_NEXT))
             home = home.select(Role.TRAFFIC)
-        given = dataclasses.replace(given, arrange="all")
-        if rearranging is Rearranging.FASTEST:
-            given = dataclasses.replace(given.drop(["parallel.pipeline"]), arrange="auto")
+        given = _set_arrange(given, typed.arrange)
     if home.settings:
         home = home.defer_to(by_name.select(typed, Role.TRAFFIC))
     return given.add(typed), home
+
+
+def _set_arrange(given: Given, mode: str) -> Given:
+    # Only a run that takes all its machines keeps a given number of stages.
+    return replace(given if mode == "all" else given.drop(["parallel.pipeline"]), arrange=mode)
 
 
 def read_first_request(
@@ -145,14 +140,12 @@ def read_first_request(
         first = parse_record(ArrangeRequest, _convert_released_request(info.arrange))
     except (AttributeError, LookupError, TypeError, ValueError):
         raise ConfigError(f"{folder / RUN_FILE} is damaged") from None
-    given = dataclasses.replace(first.given.add(typed), arrange=arrange or first.given.arrange)
-    if given.arrange != "all":
-        given = given.drop(["parallel.pipeline"])
+    given = _set_arrange(first.given.add(typed), arrange or first.given.arrange)
     stored = spelling.read_toml(folder / spelling.CONFIG_FILE)
     others = {**first.recipe.others, **{name: stored[name] for name in _PATHS if name in stored}}
     export_to = stored_settings.find_export(folder, {**given, **others, **first.recipe.settings})
     others |= {"out": None, "export_to": export_to} | by_name.select(typed, ~Role.ARRANGEMENT)
-    recipe = dataclasses.replace(first.recipe, others=others).defer_to(others)
+    recipe = replace(first.recipe, others=others).defer_to(others)
     return ArrangeRequest(given, recipe, Arrangement.for_machines(given, machines))
 
 
@@ -160,17 +153,17 @@ def _convert_released_request(stored: dict[str, Any]) -> dict[str, Any]:
     """Return a request in today's form. Releases up to 3cc7fdf6 stored all its settings as one."""
     if "values" not in stored:
         return stored
-    given = Given().add(stored["values"])
+    given = Given(
+        stored["values"], [*stored["values"]], "all" if stored.get("uses_all") else "auto"
+    )
     recipe = vars(Recipe.from_settings(given)) | {"reasons": stored["lines"]}
     recipe |= {name: stored[name] for name in ("prefers_bf16", "fewer_targets") if name in stored}
     if stored.get("open_batch"):
         _, samples, _, _, lr, sets_eval_steps = stored["open_batch"]
         recipe |= {"samples": samples, "lr": lr or recipe["lr"]}
-        given = given.drop(
-            ["train.batch", "train.eval_steps"] if sets_eval_steps else ["train.batch"]
-        )
-    arrange = "all" if stored.get("uses_all") else "auto"
-    return {"given": vars(given) | {"arrange": arrange}, "recipe": recipe, "arrangement": {}}
+        chosen = ["train.batch", "train.eval_steps"] if sets_eval_steps else ["train.batch"]
+        given = given.drop(chosen)
+    return {"given": vars(given), "recipe": recipe, "arrangement": {}}
 
 
 def find_obstacle(config: Config) -> str | None:
@@ -185,11 +178,7 @@ def find_obstacle(config: Config) -> str | None:
 
 
 def make_request(
-    config: Config,
-    given: Given,
-    home: Arrangement,
-    machines: int | None,
-    typed: Mapping[str, Any],
+    config: Config, given: Given, home: Arrangement, machines: int | None, typed: Mapping[str, Any]
 ) -> ArrangeRequest:
     """Return the request that arranges a run again, on so many ``machines`` or on this one alone.
 
@@ -213,7 +202,7 @@ def make_request(
         wishes = Rearrangement(replicas=home.data, stages=sum(home.processes) // home.data)
     elif sum(home.processes) > 1:  # A single process is neither a pipeline nor replicas.
         wishes = Rearrangement(replicas=1)
-    fixed = dataclasses.replace(fixed.defer_to(typed), machines=machines)
+    fixed = replace(fixed.defer_to(typed), machines=machines)
     return ArrangeRequest(given, recipe, fixed, wishes)
 
 
@@ -221,7 +210,7 @@ def _keep_traffic(config: Config, asked: Arrangement, home: Arrangement) -> Arra
     """Return the codecs and the local steps that a run keeps on other machines."""
     kept = (home if home.settings else asked).select(Role.TRAFFIC)
     if kept.gradients == BY_REPLICAS:  # It would replace the search's choice.
-        kept = dataclasses.replace(kept, gradients=None)
+        kept = replace(kept, gradients=None)
     names_codec = {asked.forward, asked.backward} - {None, BY_EPOCHS}
     if _has_default_budgets(kept) and not names_codec:  # They suit one number of links only.
         return kept.select(~Role.CODECS)

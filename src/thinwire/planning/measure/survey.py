@@ -32,6 +32,7 @@ from thinwire.utils import devices
 from thinwire.utils.console.bar import expected, tracked
 from thinwire.utils.console.words import printable
 from thinwire.utils.errors import LinkError
+from thinwire.utils.json_records import parse_record
 from thinwire.utils.products import find_fastest_dtype
 from thinwire.utils.ram import available_memory
 
@@ -66,13 +67,17 @@ def unfused_attention_dtypes(config: Config, device: torch.device) -> tuple[str,
     return footprint.math_attention_dtypes(hf_config, config, devices.activate(device))
 
 
-def _collect_device_facts(config: Config, device: torch.device) -> list[Any]:
-    """Return the facts about a device that the other machines are sent."""
-    unfused = unfused_attention_dtypes(config, device)  # It comes first, since kernels take memory.
-    fastest = find_fastest_dtype(device)
-    free = usable_memory(device)
-    has_fixed_segments = devices.has_fixed_segments(device)
-    return [str(device), free, devices.has_bf16(device), fastest, unfused, has_fixed_segments]
+def _describe_device(config: Config, device: torch.device) -> dict[str, Any]:
+    """Return the fields of a ``Site`` that the other machines are sent."""
+    return {
+        # This comes first, since kernels take memory.
+        "math_attention": unfused_attention_dtypes(config, device),
+        "fastest": find_fastest_dtype(device),
+        "memory": usable_memory(device),
+        "device": str(device),
+        "has_bf16": devices.has_bf16(device),
+        "has_fixed_segments": devices.has_fixed_segments(device),
+    }
 
 
 def gather_min_free_disk(config: Config, rank: int) -> float:
@@ -87,7 +92,7 @@ def gather_min_free_disk(config: Config, rank: int) -> float:
 
 def gather_devices(config: Config) -> tuple[Sites, float]:
     """Return all devices without links and times, and the least free RAM (collective)."""
-    local = [_collect_device_facts(config, device) for device in local_devices(config)]
+    local = [_describe_device(config, device) for device in local_devices(config)]
     replies = ranks.gather_json([socket.gethostname(), available_memory() or 2**62, local])
     hosts = [printable(str(host))[:64] for host, _, _ in replies]
     sites = []
@@ -95,19 +100,8 @@ def gather_devices(config: Config) -> tuple[Sites, float]:
         if hosts.count(host) > 1:
             host += f" {hosts[: rank + 1].count(host)}"
         for index, facts in enumerate(offered):
-            device, free, has_bf16, fastest, unfused, has_fixed_segments = facts
-            name = f"{host} {device}" if len(offered) > 1 else host
-            site = Site(
-                name,
-                memory=float(free),
-                device=str(device),
-                has_bf16=bool(has_bf16),
-                fastest=str(fastest),
-                index=index,
-                math_attention=tuple(map(str, unfused)),
-                has_fixed_segments=bool(has_fixed_segments),
-            )
-            sites.append(site)
+            name = f"{host} {facts['device']}" if len(offered) > 1 else host
+            sites.append(parse_record(Site, facts | {"name": name, "index": index}))
     return Sites(sites, [[0.0] * len(sites)] * len(sites)), min(ram for _, ram, _ in replies)
 
 

@@ -122,7 +122,8 @@ def suits_links(spec: str, links: int) -> bool:
 
 def is_default_pair(forward: str, backward: str) -> bool:
     """Return whether two schemes are budgets that a run takes by default."""
-    return forward in _FORWARDS and backward.startswith("tokenwise:")
+    kinds = itertools.product(_EXTRA_BITS, (False, True), (False, True), (False, True))
+    return (forward, backward) in itertools.starmap(_build_pair, kinds)
 
 
 def is_caching_budget(spec: str) -> bool:

@@ -56,7 +56,7 @@ def choose_defaults(
     config = place_tied_stages(pin_chat_settings(config, data), data, log)
     if get_min_bytes(config):
         config = skip_small_link_codecs(config, task_of(config).build_model(config, data), log)
-    return ResolvedConfig.freeze(_choose_backward_scheme(_choose_forward_scheme(config, data, log)))
+    return ResolvedConfig.freeze(choose_codecs(config, data, log))
 
 
 def pin_chat_settings(config: Config, data: Data) -> Config:
@@ -69,9 +69,20 @@ def pin_chat_settings(config: Config, data: Data) -> Config:
     return config
 
 
-def _choose_forward_scheme(config: Config, data: Data, log: Callable[[str], None]) -> Config:
-    if config.plan.forward != BY_EPOCHS:
+def choose_codecs(config: Config, data: Data, log: Callable[[str], None]) -> Config:
+    """Fill in the schemes of the links. A measured run also tries these with more bits."""
+    if config.plan.forward == BY_EPOCHS:
+        config = _choose_forward_scheme(config, data, log)
+    plan = config.plan
+    if plan.backward != BY_FORWARD:
         return config
+    backward = PlanConfig.backward
+    if budgets.parse_bit_budget(plan.forward) is not None:
+        backward = list_run_budgets(config, caches=False)[-1][1]
+    return dataclasses.replace(config, plan=dataclasses.replace(plan, backward=backward))
+
+
+def _choose_forward_scheme(config: Config, data: Data, log: Callable[[str], None]) -> Config:
     task = task_of(config)
     training = task.build_splits(config, data).training
     epochs, visits = _count_epochs_and_visits(config, training)
@@ -165,16 +176,6 @@ def _explain_visits(config: Config, epochs: float, variants: int) -> str:
     if config.parallel.data > 1 and config.parallel.shards == "shuffled":
         reason += f", and samples come to any of {config.parallel.data} replicas"
     return reason
-
-
-def _choose_backward_scheme(config: Config) -> Config:
-    plan = config.plan
-    if plan.backward != BY_FORWARD:
-        return config
-    backward = PlanConfig.backward
-    if budgets.parse_bit_budget(plan.forward) is not None:
-        backward = list_run_budgets(config, caches=False)[-1][1]
-    return dataclasses.replace(config, plan=dataclasses.replace(plan, backward=backward))
 
 
 def can_skip_frozen(config: Config, model: Model) -> bool:

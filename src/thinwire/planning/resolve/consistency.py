@@ -25,12 +25,7 @@ from thinwire.config.config import (
     parse_counts,
     shorten,
 )
-from thinwire.config.quantities import (
-    get_latency,
-    get_min_bytes,
-    get_rate,
-    parse_size,
-)
+from thinwire.config.quantities import get_latency, get_min_bytes, get_rate, parse_size
 from thinwire.planning.resolve import device, replication
 from thinwire.planning.resolve.replication import V_SHAPED
 from thinwire.tasks.base import Task

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 from collections.abc import Callable
+from dataclasses import replace
 from typing import NamedTuple
 
 from rich.console import Console
@@ -84,7 +84,7 @@ def search_arrangement(
         sites = surveyor.gather_devices(config)
         if recipe.samples:  # The run has to fit with the batch of a pipeline over all devices.
             deepest = choose_batch(request.given, recipe, stages=len(sites.sites))
-            recipe = dataclasses.replace(recipe, batch=deepest.batch)
+            recipe = replace(recipe, batch=deepest.batch)
         preferred = choose_dtypes(config, recipe, sites.sites)[0]
         fit, sites = _fit_to_machines(config, data, sites, fixed, recipe, request, surveyor, screen)
         sites = surveyor.add_times(sites, fit, fixed)
@@ -126,10 +126,10 @@ def _list_constraints(config: Config, request: ArrangeRequest) -> tuple[Constrai
     fixed = request.arrangement
     averaging = fixed.select(Role.EXCHANGE | Role.LOCAL_STEPS)
     expanded = expand_local_steps(by_name.build(averaging.settings))
-    fixed = dataclasses.replace(fixed, sync_every=expanded.parallel.sync_every)
+    fixed = replace(fixed, sync_every=expanded.parallel.sync_every)
     if fixed.microbatches and request.recipe.accumulate:
         count = fixed.microbatches * request.recipe.accumulate
-        fixed = dataclasses.replace(fixed, microbatches=count)
+        fixed = replace(fixed, microbatches=count)
     # A run that has begun asks for its machines by its wishes, which may be given up.
     uses_all = request.given.arrange == "all" and not request.again
     constraints = Constraints.from_arrangement(fixed, config, starter=True, uses_all=uses_all)
@@ -168,7 +168,7 @@ def _find_best(
         return search, candidates, best, recipe
     # The stages and replicas stay, but their micro-batches, cuts and shares depend on the batch.
     steps, epoch = count_steps(request.given, recipe)
-    work = dataclasses.replace(fit.work, batch=recipe.batch, steps=steps, first_steps=epoch)
+    work = replace(fit.work, batch=recipe.batch, steps=steps, first_steps=epoch)
     search = build_search(work)
     candidates = search.find_candidates()
     alike = [x for x in candidates if (x.layout.ranks, x.layout.replicas) == shape]
@@ -242,16 +242,14 @@ def _fill_gaps(fixed: Arrangement, best: Candidate) -> Arrangement:
     """Return the ``fixed`` choices, with those of a candidate wherever they are open."""
     found = best.to_arrangement()
     # The user has given the local steps, in one of two ways.
-    chosen = dataclasses.replace(found, sync_every=None).defer_to(fixed.settings)
+    chosen = replace(found, sync_every=None).defer_to(fixed.settings)
     # The search has taken what was given for these, and has made it suit the schedule.
-    chosen = dataclasses.replace(chosen, schedule=found.schedule, ahead=found.ahead)
+    chosen = replace(chosen, schedule=found.schedule, ahead=found.ahead)
     if best.tokens is None:
-        chosen = dataclasses.replace(chosen, microbatches=best.microbatches)
+        chosen = replace(chosen, microbatches=best.microbatches)
     if fixed.ahead is None:  # Real steps may correct the simulated depth.
-        chosen = dataclasses.replace(
-            chosen, ahead=None, first_ahead=fixed.first_ahead or best.ahead
-        )
+        chosen = replace(chosen, ahead=None, first_ahead=fixed.first_ahead or best.ahead)
     if best.layout.replicas == 1 and chosen.gradients == DEFAULT:
         # It is left from earlier replicas, and would be remarked on.
-        chosen = dataclasses.replace(chosen, gradients=None)
+        chosen = replace(chosen, gradients=None)
     return chosen

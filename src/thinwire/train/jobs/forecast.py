@@ -54,7 +54,7 @@ def forecast_run(request: ArrangeRequest, surveyor: Copies, scratch: Path) -> di
     on_all = [x for x in on_all if x.every <= 1 or search.fixed.every]
     files = disk.measure_model_files(config.model.source)
     blocks = _list_blocks_by_machine(search, best)
-    # Each candidate has its own batch, which the plan gives apart.
+    # The batch is no option of a candidate, since the run chooses it by its stages.
     sized = dataclasses.replace(fit.recipe, batch=request.recipe.batch).apply_accumulation(config)
     changes = fitting.list_changes(request.recipe, sized)
     return report.results_to_dict(search, candidates, best, changes) | {

@@ -12,7 +12,6 @@ import torch.distributed as dist
 from rich.table import Table
 from rich.text import Text
 
-import thinwire as tw
 from thinwire import ranks
 from thinwire.config.config import Config
 from thinwire.config.run_info import RunInfo
@@ -20,7 +19,7 @@ from thinwire.network.tls.group import SealedGroup, make_transport
 from thinwire.planning.arithmetic import resolve_arithmetic
 from thinwire.planning.estimate import memory
 from thinwire.planning.measure.link import measure_latency
-from thinwire.tasks.base import Model
+from thinwire.tasks.base import Model, list_stages
 from thinwire.train.place import RankPlace
 from thinwire.utils.console.words import listed, printable
 from thinwire.utils.units import bytes_text
@@ -83,9 +82,7 @@ def gather_machines(
     run_info: RunInfo,
 ) -> Machines:
     """Gather the facts of all ranks (collective). Only the ``run_info`` of rank 0 counts."""
-    stages = tw.stages_of_rank(
-        config.pipeline.schedule, place.pipeline_rank, config.ranks, config.num_stages
-    )
+    stages = list_stages(config, place.pipeline_rank)
     spans = [model.block_range(stage) for stage in stages]
     local = {
         "host": socket.gethostname(),

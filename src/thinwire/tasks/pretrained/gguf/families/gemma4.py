@@ -6,12 +6,7 @@ from typing import Any
 
 import torch
 
-from thinwire.tasks.pretrained.gguf.architecture import (
-    GELU,
-    NAMES,
-    OUTPUT_NORMS,
-    GgufConverter,
-)
+from thinwire.tasks.pretrained.gguf.architecture import GELU, NAMES, OUTPUT_NORMS, GgufConverter
 
 _OWN_NAMES = {
     "layer_scalar": "layer_output_scale",

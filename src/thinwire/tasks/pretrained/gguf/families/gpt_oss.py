@@ -7,10 +7,7 @@ from typing import Any
 
 from torch import Tensor
 
-from thinwire.tasks.pretrained.gguf.architecture import (
-    NAMES,
-    GgufConverter,
-)
+from thinwire.tasks.pretrained.gguf.architecture import NAMES, GgufConverter
 
 _OWN_NAMES = {
     "post_attention_layernorm": "post_attention_norm",

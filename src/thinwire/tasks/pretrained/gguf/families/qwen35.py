@@ -7,11 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from thinwire.tasks.pretrained.gguf.architecture import (
-    NAMES,
-    SILU,
-    GgufConverter,
-)
+from thinwire.tasks.pretrained.gguf.architecture import NAMES, SILU, GgufConverter
 
 _OWN_NAMES = {
     "post_attention_layernorm": "post_attention_norm",
