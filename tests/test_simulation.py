@@ -187,6 +187,14 @@ def test_the_depth_follows_the_link_as_far_as_memory_allows() -> None:
     assert depth(30, 0.03, room=[1, 1]) == 2  # what torch's own takes
 
 
+def test_a_run_that_has_begun_at_depth_one_stays_there_without_memory() -> None:
+    network = Network([Host(30 * MBIT, 30 * MBIT)] * 2, 0.03)
+    edges = [EdgeCost(MessageCost(70e3), MessageCost(70e3))]
+    job = StepSpec("Ahead1F1B", 2, 16, [StageTimes(0.006, 0.012)] * 2, edges, network, ahead=1)
+    assert choose_depth(job, [2, 1]).ahead == 1
+    assert choose_depth(job, [3, 1]).ahead == 2
+
+
 @pytest.mark.long_except("1-*", "8-1F1B")
 @pytest.mark.parametrize("schedule", SCHEDULES)
 @pytest.mark.parametrize("window", [1, 8])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 from typing import Any
 
 import pytest
@@ -84,6 +85,16 @@ def test_a_run_goes_further_ahead_over_a_far_link_and_learns_the_same(pool: Pool
     assert "from step 3 stages run 3 micro-batches ahead" in found[0].shown
     pool.run(runs.run, [*options, "--pipeline.schedule=1F1B"], str(tmp_path / "near"), world_size=2)
     assert runs.digests(tmp_path / "far", ("model",)) == runs.digests(tmp_path / "near", ("model",))
+
+
+@pytest.mark.long_except("first-ahead-*")
+@pytest.mark.parametrize(("option", "is_tuned"), [("first-ahead", True), ("ahead", False)])
+def test_real_steps_correct_a_planned_depth_but_no_given_one(option, is_tuned, pool, tmp_path):
+    options = [*runs.TINY, "--data.path", runs.text_in(tmp_path), "--steps=4"]
+    options += ["--link.rate=100mbit", "--link.latency=60ms", f"--pipeline.{option}=1"]
+    pool.run(runs.run, options, str(tmp_path / "run"), world_size=2)
+    depth = json.loads((tmp_path / "run/summary.json").read_text())["ahead"]
+    assert (depth > 1) == is_tuned
 
 
 def coded(outcome: Outcome) -> list[dict[str, Any]]:
