@@ -28,6 +28,7 @@ CASES = [
         "train --resume run --parallel.data 1",
     ),
     ("cpu", f"train {GPT}", "train --resume run --train.batch 8"),
+    ("cpu", f"train {GPT} --nproc 3", "train --resume run --parallel.pipeline none"),
     # The machines are laid out by the user.
     ("cpu cpu", f"start {GPT}"),
     ("cpu cpu", f"start {GPT} --link.rate 100mbit --checkpoint.every 7"),
@@ -149,6 +150,7 @@ CASES = [
         f"unmet {CHATS} --nodes 2 --arrange all --parallel.pipeline 2",
         f"{AGAIN} --arrange auto",
     ),
+    ("new new", f"unmet {CHATS} --nodes 2", f"{AGAIN} --lora.rank none"),
     # Other commands take the settings of a run, or make the choices of finetune.
     ("cpu cpu", f"train {LORA} --nproc 4", "eval run", "eval run --nodes 2", "eval run --nproc 2"),
     ("cpu cpu", f"start {LORA} --nprocs 2,1", "generate run one --nodes 2", "generate run one"),

@@ -8,6 +8,7 @@ import pytest
 from tests.decisions import record
 from thinwire.config import by_name
 from thinwire.config.choices import Arrangement, Recipe, compose
+from thinwire.config.config import ConfigError
 from thinwire.config.field import Role
 from thinwire.config.given import Given
 from thinwire.config.requests import ArrangeRequest, Rearrangement, as_json, from_json
@@ -76,6 +77,13 @@ def test_only_a_given_depth_is_stored_as_fixed(given, stored):
 def test_the_first_depth_is_no_obstacle_to_another_schedule():
     pipeline = by_name.build({"pipeline.first_ahead": 3}).pipeline
     assert dataclasses.replace(pipeline, schedule="GPipe").depth is None
+
+
+def test_a_setting_of_another_type_in_a_stored_request_is_refused(tmp_path):
+    request = ArrangeRequest(Given({"train.seed": "x"}), Recipe(), Arrangement())
+    RunInfo.create(tmp_path, arrange=as_json(request))
+    with pytest.raises(ConfigError, match=r"run\.json is damaged"):
+        rearranging.read_first_request(tmp_path, Given(), None, 2)
 
 
 @pytest.mark.long

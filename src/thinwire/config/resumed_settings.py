@@ -281,7 +281,8 @@ def _adapt_arrangement(
         stored = replace(stored, nproc=None, stages_per_rank=None)
     if processes != before.processes and stored.schedule == "V1F1B":
         stored = replace(stored, schedule=None)  # Other processes may have no stages for it.
-    if processes != before.processes or asked.pipeline not in (None, before.ranks):
+    ranks = given.get("parallel.pipeline", before.ranks)
+    if processes != before.processes or ranks != before.ranks:
         stored = replace(stored, nproc=None, stages=None, stages_per_rank=None, cuts=None)
     if asked.stages or now.stages != before.pipeline.stages:
         stored = replace(stored, stages_per_rank=None, cuts=None)

@@ -138,14 +138,18 @@ def read_first_request(
         return None
     try:
         first = parse_record(ArrangeRequest, _convert_released_request(info.arrange))
+        written = {name: value for name, value in first.given.items() if value is not None}
+        settings = {**first.given, **spelling.convert_values(written, folder)}
     except (AttributeError, LookupError, TypeError, ValueError):
         raise ConfigError(f"{folder / RUN_FILE} is damaged") from None
-    given = _set_arrange(first.given.add(typed), arrange or first.given.arrange)
+    given = replace(first.given, settings=settings).add(typed)
+    given = _set_arrange(given, arrange or given.arrange)
     stored = spelling.read_toml(folder / spelling.CONFIG_FILE)
     others = {**first.recipe.others, **{name: stored[name] for name in _PATHS if name in stored}}
     export_to = stored_settings.find_export(folder, {**given, **others, **first.recipe.settings})
     others |= {"out": None, "export_to": export_to} | by_name.select(typed, ~Role.ARRANGEMENT)
-    recipe = replace(first.recipe, others=others).defer_to(others)
+    # The default learning rate follows the rank and the optimizer, which may be typed now.
+    recipe = replace(first.recipe, others=others).defer_to(others).fill(given, lr=None)
     return ArrangeRequest(given, recipe, Arrangement.for_machines(given, machines))
 
 
@@ -153,14 +157,12 @@ def _convert_released_request(stored: dict[str, Any]) -> dict[str, Any]:
     """Return a request in today's form. Releases up to 3cc7fdf6 stored all its settings as one."""
     if "values" not in stored:
         return stored
-    given = Given(
-        stored["values"], [*stored["values"]], "all" if stored.get("uses_all") else "auto"
-    )
+    arrange = "all" if stored.get("uses_all") else "auto"
+    given = Given(arrange=arrange).add(stored["values"])
     recipe = vars(Recipe.from_settings(given)) | {"reasons": stored["lines"]}
     recipe |= {name: stored[name] for name in ("prefers_bf16", "fewer_targets") if name in stored}
     if stored.get("open_batch"):
-        _, samples, _, _, lr, sets_eval_steps = stored["open_batch"]
-        recipe |= {"samples": samples, "lr": lr or recipe["lr"]}
+        _, recipe["samples"], *_, sets_eval_steps = stored["open_batch"]
         chosen = ["train.batch", "train.eval_steps"] if sets_eval_steps else ["train.batch"]
         given = given.drop(chosen)
     return {"given": vars(given), "recipe": recipe, "arrangement": {}}

@@ -202,7 +202,7 @@ def _is_searched(kind: str, fixed: Constraints) -> bool:
         return False
     if kind == "data parallel":
         return fixed.replicas != 1 and fixed.ranks in (None, 1)
-    if fixed.uses_all and (kind == "one machine" or fixed.ranks):
+    if (fixed.uses_all or fixed.machines) and (kind == "one machine" or fixed.ranks):
         return False
     return fixed.replicas in (None, 1)
 

@@ -78,7 +78,8 @@ def search_arrangement(
 ) -> Choice | None:
     """Like ``choose_arrangement``, but for the machines of ``surveyor``, and with the details."""
     fixed, gradients = _list_constraints(config, request)
-    recipe = request.recipe
+    usual = replace(request.recipe, lr=config.train.lr)
+    recipe = usual
     show_preset(screen, recipe.reasons)
     with waiting(screen, "measuring the machines …"):
         sites = surveyor.gather_devices(config)
@@ -111,9 +112,9 @@ def search_arrangement(
     say_detail(screen, "\n".join(lines), _describe_idle_sites(sites, best))
     if note:
         say(screen, note)
-    if recipe.batch != request.recipe.batch:
+    if recipe.batch != usual.batch:
         stages = len(best.layout.order)
-        line = describe_growth(request.given, request.recipe, recipe, stages, fit.work.sample_noun)
+        line = describe_growth(request.given, usual, recipe, stages, fit.work.sample_noun)
         show_preset(screen, [line])
     rates = [rate for pair, rate in sites.rates.items() if {*pair} <= {*best.layout.order}]
     arrangement = _fill_gaps(request.arrangement, best).place_on(best.count_processes(sites))
