@@ -212,7 +212,7 @@ def _build_reset_options(
     requested: Mapping[str, Any], settings: Mapping[str, Any]
 ) -> Iterator[str]:
     """Return options that reset requested settings which the plan does not use."""
-    for entry in by_name.iter_settings():
+    for entry in sorted(by_name.iter_settings(), key=lambda entry: entry.name):
         is_replaced = entry.role in Role.STAGES | Role.REPLICAS or entry.name in _ALSO_REPLACED
         is_set = requested.get(entry.name) not in (None, entry.default)
         if is_replaced and is_set and entry.name not in settings:

@@ -67,6 +67,9 @@ def choose_recipe(
     if recipe.rank:
         recipe = recipe.fill(given, alpha=2.0 * recipe.rank, targets="all-linear")
     config = _resolve_alone(given, recipe)
+    if KINDS[config.model.kind] == CAUSAL:  # The tokens are cached with the examples' prompts.
+        examples = given.get("train.examples", _EXAMPLES)
+        recipe = dataclasses.replace(recipe, others=others | {"train.examples": examples})
     if not is_measured:
         recipe = choose_dtypes(config, recipe, assume_sites(config, nodes))[0]
     target_lines: Sequence[str] = ()
@@ -105,10 +108,7 @@ def choose_recipe(
         steps_line,
         f"{Reason.RESULT} {_describe_final_model(held_out, given, recipe)}",
     ]
-    others = dict(others)
-    if KINDS[config.model.kind] == CAUSAL:
-        others["train.examples"] = given.get("train.examples", _EXAMPLES)
-    return dataclasses.replace(recipe, others=others, reasons=reasons)
+    return dataclasses.replace(recipe, reasons=reasons)
 
 
 def _resolve_alone(given: Given, recipe: Recipe) -> Config:
