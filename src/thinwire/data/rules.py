@@ -12,7 +12,7 @@ import dataclasses
 import functools
 from typing import Any
 
-RULES = 7  # the rules of a new run
+RULES = 8  # the rules of a new run
 
 
 def _since(rules: int) -> Any:
@@ -53,6 +53,8 @@ class Switches:
     reads_files_once: bool = _since(6)
     #: A valid CSV file is read as it is, without repairs, and cells may have control characters.
     trusts_valid_tables: bool = _since(4)
+    #: A text that is named beside tables is read too.
+    reads_named_texts: bool = _since(8)
     #: The values of parquet and arrow files are read as the JSON that they were made of: Arrow's
     #: JSON type is decoded, and the nulls with which it pads objects are dropped.
     restores_arrow_values: bool = _since(6)
@@ -110,6 +112,8 @@ class Switches:
     decodes_listed_json: bool = _since(6)
     #: Calls of tools that follow a message of the assistant become part of that message.
     merges_calls: bool = _since(6)
+    #: Pairs are read in more forms, and a plain question gets the chat template.
+    reads_pair_forms: bool = _since(8)
 
     # Tokens and samples
 
@@ -131,6 +135,10 @@ class Switches:
     follows_thinking: bool = _since(6)
     #: The last samples of an epoch are trained on even if they are fewer than the micro-batches.
     keeps_last_samples: bool = _since(5)
+    #: Each answer of a chat or a pair is written as a model generates it, behind its own prompt.
+    writes_turns: bool = _since(8)
+    #: A plain text is split into pieces beside chats too, and each piece begins with BOS.
+    splits_documents: bool = _since(8)
 
     # The model: its tensors, their dtypes and the loss
 
