@@ -80,6 +80,13 @@ def _parse_options(arguments: Sequence[str]) -> dict[str, Any]:
     parser.add_argument(
         "--prompts", metavar="N", help=f"how many; it implies --generate (default {_PROMPT_COUNT})"
     )
+    parser.add_argument(
+        "--data.loss",
+        dest="data.loss",
+        metavar="VALUE",
+        help="the tokens of DATA that count: all, assistant or completion (default: as finetune "
+        "would choose for DATA)",
+    )
     several_machines.add_options(parser)
     return vars(parser.read(arguments))
 
@@ -110,11 +117,13 @@ def _build_request(options: dict[str, Any]) -> tuple[dict[str, Any], Path, EvalR
         base=options.pop("base", False),
         shows_codecs=bool(codecs) or has_links,
     )
+    if "data.loss" in values and "data.path" not in values:
+        raise ConfigError("--data.loss is for other data than the run's own; name a file")
     is_dpo = config.train.dpo
     if is_dpo and "data.path" in values and processes.run_in_fork(lambda: _lacks_pairs(config)):
         is_dpo = False
         defaults = {name: settings_by_name()[name].default for name in by_name.DPO_SETTINGS}
-        values |= defaults | {"train.dpo": False, "data.loss": "assistant"}
+        values |= defaults | {"train.dpo": False}
         notify(f"note: {config.data.path} has no pairs, so it gets the ordinary loss, not DPO's")
     if is_dpo and request.base:
         raise ConfigError(
@@ -125,9 +134,10 @@ def _build_request(options: dict[str, Any]) -> tuple[dict[str, Any], Path, EvalR
         values["model.path"] = _find_base(config, folder)
     if "data.path" in values:
         values["data.validation"] = WHOLE
-        # No token of a long text is left out.
         if KINDS[config.model.kind] == CAUSAL and not is_dpo:
-            values["data.long_texts"] = "split"
+            values["data.long_texts"] = "split"  # No token of a long text is left out.
+            scored = resumed_settings.load_to_evaluate(folder, values)
+            values |= processes.run_in_fork(lambda: _treat_file(scored, values.get("data.loss")))
     if request.generate and config.model.kind != "causal-lm":
         raise ConfigError(
             f"--generate needs a pretrained causal language model, but the run has "
@@ -146,6 +156,21 @@ def _lacks_pairs(config: Config) -> bool:
     except NoPairsError:
         return True
     return False
+
+
+def _treat_file(config: Config, loss: str | None) -> dict[str, Any]:
+    """Return the settings with which ``finetune`` would read the data. Raises ConfigError."""
+    from thinwire.planning.resolve.treatment import treat_texts
+    from thinwire.tasks.pretrained.tokens import Tokenizer
+
+    was_packed = config.data.pack
+    if not was_packed:  # The context of a run's chats says nothing about documents.
+        config = dataclasses.replace(config, model=dataclasses.replace(config.model, context=0))
+    treatment = treat_texts(config, Tokenizer.from_config(config), loss)
+    values: dict[str, Any] = {"data.loss": treatment.loss, "data.pack": treatment.pack}
+    if treatment.pack and not was_packed:
+        values["model.context"] = treatment.context
+    return values
 
 
 def _load_joined_config(folder: Path, request: EvalRequest, values: dict[str, Any]) -> Config:

@@ -348,9 +348,16 @@ class DataConfig:
 
     long_texts: str | None = setting(
         None,
-        "How to handle a text of more than model.context tokens. Default: split with packing, "
-        "otherwise truncate",
+        "How to handle a text of more than model.context tokens. Default: split, but truncate "
+        "a conversation that is not packed",
         ("truncate", "split", "drop"),
+        tasks=(CAUSAL,),
+    )
+    turns: str = setting(
+        "each",
+        "With each, every answer of a chat is trained behind the prompt that a chat program sends "
+        "for it. With whole, a chat is written once, as TRL does",
+        ("each", "whole"),
         tasks=(CAUSAL,),
     )
     own: bool = setting(

@@ -71,6 +71,10 @@ class RecordList(list[Record]):
         """Whether all are texts, none a conversation."""
         return all(isinstance(record.content, str) for record in self)
 
+    def mark_texts(self) -> np.ndarray:
+        """Return whether each record is a text."""
+        return np.array([isinstance(record.content, str) for record in self], dtype=bool)
+
     def count_labels(self) -> Counter[str | None]:
         """Return how many records have each label, None where they have none."""
         return Counter(record.label for record in self)

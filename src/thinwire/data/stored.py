@@ -78,7 +78,12 @@ class StoredRecords(Sequence[Record]):
     @property
     def are_texts(self) -> bool:
         """Whether all are texts, none a conversation."""
-        return bool((self.rows["kind"] < _MESSAGES).all())
+        return bool(self.mark_texts().all())
+
+    def mark_texts(self) -> np.ndarray:
+        """Return whether each record is a text."""
+        are_texts: np.ndarray = self.rows["kind"] < _MESSAGES
+        return are_texts
 
     @property
     def sha256(self) -> str:

@@ -1,6 +1,6 @@
 """Runs a model on the tokens of padded rows alone, packed into few passes.
 
-``lengths`` is int64 [rows, texts] here: the tokens of each text of a row, filled up with zeros.
+``lengths`` is int64 [rows, texts] here, with the texts of each row as ``iter_texts`` reads them.
 """
 
 from __future__ import annotations
@@ -11,6 +11,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from thinwire.models.flattening.texts import FlatTexts
+from thinwire.pipeline.request import iter_texts
 from thinwire.utils import devices
 
 #: Rows are padded to one width as long as that makes at most so many positions for each token.
@@ -29,21 +31,23 @@ def run_unpadded(
         run: Is called with single rows, and with their ``lengths`` if they have several texts.
         inputs: Tensors of the shape [rows, positions, …].
         lengths: The valid positions, [rows] or [rows, texts].
-        tokens: Consecutive texts share a row up to this many tokens.
+        tokens: Consecutive texts share a row up to this many tokens. Branches stay with their text.
     """
     rows, width = inputs[0].shape[:2]
-    by_row = lengths.reshape(rows, -1).tolist()
     passes: list[list[int]] = []
+    totals: list[int] = []
     places: list[Tensor] = []
-    for row, sizes in enumerate(by_row):
-        sizes = [size for size in sizes if size] or [1]
-        places.append(torch.arange(sum(sizes)) + row * width)
-        for size in sizes:
-            if not passes or sum(passes[-1]) + size > tokens:
+    for row, sizes in enumerate(lengths.reshape(rows, -1).tolist()):
+        trees = _split_into_trees(sizes) or [[1]]
+        counts = [sum(size for _, size in iter_texts(tree)) for tree in trees]
+        places.append(torch.arange(sum(counts)) + row * width)
+        for tree, count in zip(trees, counts, strict=True):
+            if not passes or totals[-1] + count > tokens:
                 passes.append([])
-            passes[-1].append(size)
+                totals.append(0)
+            passes[-1] += tree
+            totals[-1] += count
     valid = devices.upload(torch.cat(places), inputs[0].device)
-    totals = [sum(sizes) for sizes in passes]
     parts = [x.flatten(0, 1).index_select(0, valid)[None].split(totals, dim=1) for x in inputs]
     outputs = []
     for sizes, *part in zip(passes, *parts, strict=True):
@@ -56,6 +60,29 @@ def run_unpadded(
         # Schedules detach what a stage returns, and torch detaches no view.
         padded.append(whole.unflatten(0, (rows, width)).clone())
     return padded[0] if len(padded) == 1 else tuple(padded)
+
+
+def run_apart(
+    run: Callable[[tuple[Tensor, ...]], Any], inputs: Sequence[Tensor], texts: FlatTexts
+) -> tuple[Tensor, ...]:
+    """Run each text of a full row on its own, with a copy of the tokens that it shares."""
+    outputs = []
+    for (shared, _), places in zip(iter_texts(texts.rows[0]), texts.locate_texts(), strict=True):
+        places = devices.upload(places, inputs[0].device)
+        output = run(tuple(x.index_select(1, places) for x in inputs))
+        outputs.append([x[:, shared:] for x in to_tuple(output)])
+    return tuple(torch.cat(pieces, dim=1) for pieces in zip(*outputs, strict=True))
+
+
+def _split_into_trees(sizes: Sequence[int]) -> list[list[int]]:
+    """Return the sizes of each text of a row together with those of its branches."""
+    trees: list[list[int]] = []
+    for shared, size in iter_texts(sizes):
+        if shared:
+            trees[-1] += [-shared, size]
+        else:
+            trees.append([size])
+    return trees
 
 
 def to_tuple(output: Any) -> tuple[Tensor, ...]:

@@ -6,7 +6,6 @@ import collections
 import contextlib
 import copy
 import functools
-import itertools
 import json
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -25,7 +24,7 @@ from thinwire.models.flattening.texts import FlatTexts
 from thinwire.models.flattening.trial import Flattening, try_flattening
 from thinwire.models.heads import build_head
 from thinwire.models.merging import count_prefix_tokens, merge_tokens
-from thinwire.models.packing import MAX_PADDING, run_unpadded, to_tuple
+from thinwire.models.packing import MAX_PADDING, run_apart, run_unpadded, to_tuple
 from thinwire.models.quantized import QuantizedLinear
 from thinwire.models.releases import describe_outdated
 from thinwire.models.routers import find_routers
@@ -112,7 +111,6 @@ class ModelStage(nn.Module):
         cache: Any = None,
         hidden: bool = False,
         prefix_rows: Internal[int] = 0,
-        branches: Internal[bool] = False,
     ) -> Any:
         """Run this stage.
 
@@ -130,15 +128,15 @@ class ModelStage(nn.Module):
             The tensor or tuple of tensors that the next stage takes, or the logits.
         """
         run = self._run_trunk if hidden else functools.partial(self.model_part.run, self)
-        if (prefix_rows or branches) and not self.flattening.shares_prefixes:
+        if prefix_rows and not self.flattening.shares_prefixes:
             raise ValueError(
                 f"stage {self.stage_index} got a shared prefix, but can't compute one; install the "
                 "same version of transformers on all machines, or add --pipeline.share-prefix false"
             )
-        if lengths is not None and branches:
-            return self._run_branches(run, inputs, lengths)
         if lengths is not None and prefix_rows:  # These leading rows hold a prefix of all others.
             return self._run_with_prefix(run, inputs, lengths, prefix_rows)
+        if lengths is not None and lengths.dim() == 2 and lengths.min() < 0:
+            return self._run_branches(run, inputs, lengths)
         if self.checkpointing is not None:
             self.checkpointing.choose(inputs[0].shape[:2].numel())
         # The estimate of memory counts a micro-batch with its padding.
@@ -175,31 +173,30 @@ class ModelStage(nn.Module):
         self, run: Callable[..., Any], inputs: tuple[Tensor, ...], lengths: Tensor, prefix_rows: int
     ) -> Any:
         """Run all rows as one, in which each text attends to the prefix and to itself."""
-        sizes = lengths.tolist()
+        totals = row_lengths(lengths)
         if self.checkpointing is not None:
-            self.checkpointing.choose(sum(sizes))
-        texts = FlatTexts.from_groups([(sum(sizes[:prefix_rows]), *sizes[prefix_rows:])])
-        return run_unpadded(
-            lambda x, _: self._run_flat(run, x, texts), inputs, lengths, texts.width
-        )
+            self.checkpointing.choose(int(totals.sum()))
+        samples = lengths.view(len(lengths), -1)[prefix_rows:].tolist()
+        texts = FlatTexts.with_prefix(int(totals[:prefix_rows].sum()), samples)
+        return run_unpadded(lambda x, _: self._run_flat(run, x, texts), inputs, totals, texts.width)
 
     def _run_branches(
         self, run: Callable[..., Any], inputs: tuple[Tensor, ...], lengths: Tensor
     ) -> Any:
-        """Run packed rows in which the first of three or more texts is a prefix of the others."""
-        rows = ([size for size in row if size] for row in lengths.view(len(lengths), -1).tolist())
-        groups = (sizes if len(sizes) > 2 else [0, *sizes] for sizes in rows)
+        """Run packed rows in which some texts begin with tokens of the text before them."""
         if self.checkpointing is not None:
-            self.checkpointing.choose(int(lengths.sum()))
+            self.checkpointing.choose(int(row_lengths(lengths).sum()))
 
-        def run_pass(x: tuple[Tensor, ...], totals: Tensor | None) -> Any:
-            count = 1 if totals is None else totals.numel()
-            texts = FlatTexts.from_groups(itertools.islice(groups, count))
-            return self._run_flat(run, x, texts)
+        def run_pass(x: tuple[Tensor, ...], sizes: Tensor | None) -> Any:
+            if sizes is None:
+                return run(x, None, None)
+            texts = FlatTexts.from_lengths(sizes, x[0].shape[1])
+            if self.flattening.shares_prefixes:
+                return self._run_flat(run, x, texts)
+            return run_apart(lambda text: run(text, None, None), x, texts)
 
-        totals = row_lengths(lengths)
         tokens = max(self.tokens_per_pass or 0, inputs[0].shape[1])
-        return run_unpadded(run_pass, inputs, totals, tokens)
+        return run_unpadded(run_pass, inputs, lengths, tokens)
 
     def _run_packed(
         self,

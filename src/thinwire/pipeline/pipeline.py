@@ -600,7 +600,8 @@ class Pipeline:
                 each row also has the seed of its augmentation.
             lengths: The number of valid positions in each row, int64 [rows]. For packed rows, the
                 shape is [rows, texts], with the length of each text and zeros after the last one.
-                By default, all positions are valid.
+                After an entry of -n, a text shares the first n tokens of the text before it. By
+                default, all positions are valid.
             next_sample_ids: The ``sample_ids`` of the next step. Without them, that step starts
                 with an additional round trip.
             loss_scale: A factor that multiplies the loss for the backward pass. The gradients are

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import operator
 import struct
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Self
 
 import xxhash
@@ -233,7 +234,20 @@ def make_keys(ids: Tensor) -> list[int]:
 
 def row_lengths(lengths: Tensor) -> Tensor:
     """Return the valid positions of each row, which may be packed with several texts."""
-    return lengths.sum(1) if lengths.dim() == 2 else lengths
+    return lengths.clamp(min=0).sum(1) if lengths.dim() == 2 else lengths
+
+
+def iter_texts(sizes: Iterable[int]) -> Iterator[tuple[int, int]]:
+    """Yield how many tokens each text of a packed row shares, and how many it has in the row.
+
+    A positive size is a text. After a size of -n, the next text is a branch: it begins with the
+    first n tokens of the text before it, which the row has only once. Zeros fill the row up.
+    """
+    shared = 0
+    for size in sizes:
+        if size > 0:
+            yield shared, size
+        shared = max(0, -size)
 
 
 def _per_row_error(what: str, values: Any, rows: int) -> str | None:
@@ -255,9 +269,13 @@ def _lengths_error(lengths: Any, sizes: Sequence[int]) -> str | None:
     if lengths is None or error:
         return error
     longest = sizes[1] if len(sizes) > 1 else 1
-    low, high = int(lengths.min()), int(row_lengths(lengths).max())
+    low = int((lengths[:, 0] if is_packed else lengths).min())
+    high = int(row_lengths(lengths).max())
     if low < 0 or high > longest:
         return f"lengths must be within 0 … {longest}, found {low} … {high}"
+    for row in lengths.tolist() if is_packed else ():
+        if any(shared > sum(text) for text, (shared, _) in itertools.pairwise(iter_texts(row))):
+            return f"lengths has the row {row}, in which a text shares more tokens than there are"
     return None
 
 

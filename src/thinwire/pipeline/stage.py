@@ -279,9 +279,8 @@ class PipelineStage(pipelining.PipelineStage):
         options = dict(self.options)
         microbatch = self.step_plan.microbatches[fwd_chunk_id]
         if microbatch.prefix_rows:
-            options["lengths"] = torch.tensor(microbatch.lengths)
             options["prefix_rows"] = microbatch.prefix_rows
-        elif getattr(self.submod, "takes_lengths", False):
+        if microbatch.prefix_rows or getattr(self.submod, "takes_lengths", False):
             options["lengths"] = self._get_row_lengths(fwd_chunk_id)
         if options:
             args = (args[0], {**(args[1] or {}), **options}, *args[2:])
@@ -313,6 +312,8 @@ class PipelineStage(pipelining.PipelineStage):
         lengths, texts = microbatch.lengths, microbatch.texts
         if (width := max(map(len, texts), default=0)) > 1:
             return torch.tensor([[*row, *[0] * (width - len(row))] for row in texts])
+        if microbatch.prefix_rows:
+            return torch.tensor(lengths)
         if lengths is None or min(lengths) == self.step_plan.input_widths(chunk)[0]:
             return None
         if getattr(self.submod, "tokens_per_pass", None) is not None:

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from thinwire.models.initial_weights import seeded_generator
+from thinwire.pipeline.request import row_lengths
 from thinwire.tasks.base import Model
 
 IGNORED = -100  # the target of positions that the loss ignores
@@ -58,6 +59,11 @@ class Batch:
         return tuple(x.to(device) for x in tensors if x is not None)
 
     @property
+    def num_tokens(self) -> int:
+        """The number of positions that are no padding."""
+        return self.inputs.numel() if self.lengths is None else int(row_lengths(self.lengths).sum())
+
+    @property
     def context(self) -> dict[str, Tensor]:
         """The tensors that both ends of a link may use for prediction."""
         tokens = {} if self.inputs.is_floating_point() else {"token": self.inputs}
@@ -77,6 +83,9 @@ class SampleLengths(NamedTuple):
             its own width.
         largest: The tokens of the longest samples in descending order, if they are known.
         prefixes: The tokens that each sample of ``lengths`` can share with others, if any.
+        branches: The most branches that a sample has.
+        spread: How many times its tokens such a sample has if each of its texts is computed on its
+            own, padded to the longest.
     """
 
     longest: int = 0
@@ -87,6 +96,8 @@ class SampleLengths(NamedTuple):
     lengths: tuple[int, ...] = ()
     largest: tuple[int, ...] = ()
     prefixes: tuple[tuple[int, ...], ...] = ()
+    branches: int = 0
+    spread: float = 1.0
 
     @property
     def longest_prefix(self) -> int:
@@ -130,7 +141,7 @@ class Samples(ABC):
         rows = min(batch_size, _PROBE_ROWS)
         probes = [*map(self.get_batch, spaced_indices(len(self), 8 * rows).split(rows))]
         positions = sum(probe.inputs.numel() for probe in probes)
-        valid = sum(x.inputs.numel() if x.lengths is None else int(x.lengths.sum()) for x in probes)
+        valid = sum(probe.num_tokens for probe in probes)
         counts = [(x.target != IGNORED).reshape(len(x.target), -1).sum(1) for x in probes]
         targets, width = torch.cat(counts), positions / sum(map(len, counts))
         peak = int(targets.max()) / max(probe.inputs.shape[1] for probe in probes)
@@ -147,8 +158,7 @@ class Samples(ABC):
 
     def count_tokens(self, indices: Tensor) -> int:
         """Return the number of tokens in these samples of text, without padding."""
-        batch = self.get_batch(indices)
-        return batch.inputs.numel() if batch.lengths is None else int(batch.lengths.sum())
+        return self.get_batch(indices).num_tokens
 
 
 @dataclass(frozen=True)

@@ -167,7 +167,7 @@ class Microbatching(NamedTuple):
         batch, counts = shared_prefixes.split_off_prefixes(batch, groups, shared)
         assert batch.lengths is not None
         num_rows = [n + len(rows) for n, rows in zip(counts, groups, strict=True)]
-        chunks = batch.lengths.split(num_rows)
+        chunks = row_lengths(batch.lengths).split(num_rows)
         return batch, [
             SharedShape(len(lengths), int(lengths.max()), prefix_rows)
             for lengths, prefix_rows in zip(chunks, counts, strict=True)

@@ -15,7 +15,7 @@ import torch
 import xxhash
 from torch import Tensor
 
-from thinwire.pipeline.request import MAX_PREFIX_ROWS
+from thinwire.pipeline.request import MAX_PREFIX_ROWS, iter_texts, row_lengths
 from thinwire.tasks.batches import IGNORED, Batch
 
 #: The tokens of a prefix. A sample without one has the empty tuple.
@@ -28,12 +28,18 @@ _MIN_SAVED_TOKENS = 64
 def tokens_before_targets(batch: Batch) -> list[Prefix]:
     """Return the tokens of each sample before the first position that has a target.
 
-    A shared position would have to count in the loss once for each sample.
+    A shared position would have to count in the loss once for each sample. If a sample has
+    branches, only the tokens that all of them have are returned.
     """
     assert batch.lengths is not None
-    untrained = (batch.target == IGNORED).cumprod(1).sum(1)
-    stops = torch.minimum(untrained, batch.lengths - 1).tolist()
-    return [tuple(row[:stop].tolist()) for row, stop in zip(batch.inputs, stops, strict=True)]
+    untrained = (batch.target == IGNORED).cumprod(1).sum(1).tolist()
+    lengths = batch.lengths.view(len(untrained), -1).tolist()
+    prefixes = []
+    for row, before, sizes in zip(batch.inputs, untrained, lengths, strict=True):
+        (_, first), *branches = iter_texts(sizes)
+        stop = min(before, first - 1, *(shared for shared, _ in branches))
+        prefixes.append(tuple(row[:stop].tolist()))
+    return prefixes
 
 
 def choose_prefixes(texts: Sequence[Prefix], batch_size: int) -> list[Prefix]:
@@ -90,7 +96,7 @@ def split_off_prefixes(
         The rows in the order of the micro-batches, and the number of prefix rows in each.
     """
     assert batch.lengths is not None
-    lengths = batch.lengths.tolist()
+    lengths = row_lengths(batch.lengths).tolist()
     ids = batch.sample_ids.tolist()
     spans = []  # the row of the batch, the first position, the length and the id of each new row
     counts = []
@@ -131,4 +137,7 @@ def _gather_spans(
     index = rows[:, None], (starts[:, None] + positions).clamp(max=batch.inputs.shape[1] - 1)
     target = batch.target[index].masked_fill(positions >= lengths[:, None], IGNORED)
     extras = {name: x[rows] for name, x in batch.extras.items()}
+    if batch.lengths is not None and batch.lengths.dim() == 2:
+        branches = batch.lengths[rows, 1:] * (ids[:, None] >= 0)  # A prefix has none.
+        lengths = torch.column_stack([lengths - row_lengths(branches), branches])
     return Batch(batch.inputs[index], target, ids, lengths, extras=extras)

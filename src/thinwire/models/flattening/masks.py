@@ -8,8 +8,7 @@ would cost more there.
 from __future__ import annotations
 
 import enum
-import itertools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -26,8 +25,6 @@ from thinwire.utils._torch_internals import as_plain_tensors
 _MOST_COPIES = 4
 #: The setting that limits how far back a position sees, for each of transformers' layer types.
 _WINDOWS = {"sliding_attention": "sliding_window", "chunked_attention": "attention_chunk_size"}
-#: The queries, keys and values of a prefix or of a text.
-_Piece = Sequence[Tensor]
 
 
 class MaskForm(enum.Enum):
@@ -89,7 +86,7 @@ def make_arguments(
         mask: Any = visible.as_subclass(_TextsMask)
         mask.has_window = has_window
         if texts.is_one_full_row and (may_split_windows or not has_window):
-            mask.groups = [(prefix, *sizes) for _, prefix, sizes in texts.iter_groups()]
+            mask.segments = texts.split_into_segments()
         return mask  # type: ignore[no-any-return]
 
     def limit(kind: str) -> Tensor:
@@ -115,8 +112,8 @@ def make_arguments(
 class _TextsMask(Tensor):
     """A mask with which torch's fused attention runs text by text wherever that is cheaper."""
 
-    #: If attention may be split, the length of each prefix and then of the texts that continue it.
-    groups: Sequence[Sequence[int]] = ()
+    #: If attention may be split, the result of ``FlatTexts.split_into_segments``.
+    segments: Mapping[range, Sequence[range]] = {}
     has_window = False
     _bias: Tensor | None = None
 
@@ -129,7 +126,7 @@ class _TextsMask(Tensor):
         with as_plain_tensors():
             if func is not functional.scaled_dot_product_attention or not isinstance(mask, cls):
                 return func(*args, **kwargs)
-            if mask.groups and _attends_by_text(args, mask):
+            if mask.segments and _attends_by_text(args, mask):
                 return _attend_by_text(args, mask, kwargs)
             return func(*args, **kwargs | {"attn_mask": mask.bias(infer_dtype(args[0]))})
 
@@ -148,8 +145,8 @@ def _attends_by_text(tensors: Sequence[Tensor], mask: _TextsMask) -> bool:
     """A CPU saves the masked pairs. A GPU saves launches, unless a mask costs its fused kernel."""
     query, key, value = tensors
     if query.is_cpu:
-        copied = sum(len(texts) * prefix for prefix, *texts in mask.groups)
-        return copied <= _MOST_COPIES * sum(map(sum, mask.groups))
+        copied = sum(len(segment) for seen in mask.segments.values() for segment in seen)
+        return copied <= _MOST_COPIES * query.shape[2]
     if mask.has_window:  # Each text would need a mask too.
         return False
     masked = match_kernel(query, key, value, is_masked=True)
@@ -159,44 +156,28 @@ def _attends_by_text(tensors: Sequence[Tensor], mask: _TextsMask) -> bool:
 
 def _attend_by_text(tensors: Sequence[Tensor], mask: _TextsMask, options: dict[str, Any]) -> Tensor:
     """Attend with queries, keys and values of the shape [1, heads, positions, features]."""
-    sizes = [size for group in mask.groups for size in group]
-    pieces = zip(*(x.split(sizes, dim=2) for x in tensors), strict=True)
-    start = 0
-    outputs: list[Tensor] = []
-    for group in mask.groups:
-        prefix, *texts = itertools.islice(pieces, len(group))
-        outputs += _attend_to_group(prefix, texts, start, mask, options)
-        start += sum(group)
-    return torch.cat(outputs, dim=1).transpose(1, 2)
+    sizes = [*map(len, mask.segments)]
+    queries, keys, values = (
+        dict(zip(mask.segments, x.split(sizes, dim=2), strict=True)) for x in tensors
+    )
 
+    def join(pieces: Mapping[range, Tensor], path: Sequence[range]) -> Tensor:
+        return torch.cat([pieces[x] for x in path], dim=2) if path[1:] else pieces[path[0]]
 
-def _attend_to_group(
-    prefix: _Piece, texts: Sequence[_Piece], start: int, mask: _TextsMask, options: dict[str, Any]
-) -> Iterator[Tensor]:
-    """Yield the outputs of a prefix that begins at ``start``, and of the texts that continue it."""
-
-    def attend(query: Tensor, key: Tensor, value: Tensor, visible: Tensor | None = None) -> Tensor:
-        masking: dict[str, Any] = {"attn_mask": visible, "is_causal": visible is None}
-        output = functional.scaled_dot_product_attention(query, key, value, **options | masking)
-        return output.transpose(1, 2)  # The model wants this layout, and gets it without a copy.
-
-    shared = prefix[0].shape[2]
-    before = slice(start, start + shared)
-    start = before.stop
-    if shared:
-        window = mask[0, 0, before, before] if mask.has_window else None
-        yield attend(prefix[0], prefix[1], prefix[2], window)
-    for query, key, value in texts:
-        span = slice(start, start + query.shape[2])
-        start = span.stop
-        if shared:
-            key = torch.cat([prefix[1], key], dim=2)
-            value = torch.cat([prefix[2], value], dim=2)
-        if not (shared or mask.has_window):
-            yield attend(query, key, value)
-        elif query.is_cpu:
-            visible = torch.cat([mask[0, 0, span, before], mask[0, 0, span, span]], dim=1)
-            yield attend(query, key, value, visible)
+    outputs = []
+    for segment, seen in mask.segments.items():
+        path = [*seen, segment]
+        query = queries[segment]
+        visible = None
+        if query.is_cpu and (seen or mask.has_window):
+            rows = mask[0, 0, segment.start : segment.stop]
+            visible = torch.cat([rows[:, x.start : x.stop] for x in path], dim=1)
         else:  # Without a mask, there must be a query for each key.
-            queries = torch.cat([prefix[0], query], dim=2)
-            yield attend(queries, key, value)[:, shared:]
+            query = join(queries, path)
+        masking: dict[str, Any] = {"attn_mask": visible, "is_causal": visible is None}
+        output = functional.scaled_dot_product_attention(
+            query, join(keys, path), join(values, path), **options | masking
+        )
+        # The model wants this layout, and gets it without a copy.
+        outputs.append(output.transpose(1, 2)[:, -len(segment) :])
+    return torch.cat(outputs, dim=1).transpose(1, 2)

@@ -125,7 +125,7 @@ def _isolate_trial() -> Iterator[None]:
 def _run_trial(model: Any) -> Flattening:
     """Try each form of mask, first with a shared prefix and then without."""
     vocabulary = model.config.get_text_config().vocab_size
-    shared = FlatTexts.from_groups([(_PREFIX, *_RESTS)])
+    shared = FlatTexts.with_prefix(_PREFIX, [[size] for size in _RESTS])
     # Special tokens lie at either end of a vocabulary.
     tokens = vocabulary // 4 + torch.arange(shared.width) % max(vocabulary // 2, 1)
     texts = [tokens[places] for places in shared.locate_texts()]

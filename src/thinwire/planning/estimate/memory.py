@@ -127,6 +127,8 @@ class RankMemoryModel(NamedTuple):
             loads = [
                 _fill_with_texts(load._replace(rows=rows), microbatching, extent) for rows in widths
             ]
+            if extent.branches:
+                loads = [_add_branches(variant, extent) for variant in loads]
             estimates = [self._estimate_microbatch(activations, variant) for variant in loads]
             held, boundary, transient = zip(*estimates, strict=True)
             # A stage between two others keeps both its input and its output.
@@ -189,6 +191,16 @@ def _fill_with_texts(
     tolerated = MAX_PADDING if microbatching.packs else 1
     is_uneven = extent.longest > tolerated * shortest
     return load._replace(texts=texts, is_uneven=is_uneven, spread=padded / tokens, prefix=prefix)
+
+
+def _add_branches(load: MicrobatchSpec, extent: SampleLengths) -> MicrobatchSpec:
+    """Return a micro-batch whose samples all have as many branches as any has."""
+    return load._replace(
+        texts=load.texts * (1 + extent.branches),
+        is_uneven=True,
+        spread=load.spread * extent.spread,
+        prefix=extent.longest,
+    )
 
 
 def estimate_need(

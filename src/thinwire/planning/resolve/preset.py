@@ -8,41 +8,26 @@ import math
 from collections.abc import Sequence
 from pathlib import Path
 
-import numpy as np
-
 from thinwire.config.choices import RANK, Arrangement, Recipe, compose
 from thinwire.config.config import CAUSAL, KINDS, PRETRAINED, TEXTS, Config, ConfigError
 from thinwire.config.given import Given
 from thinwire.config.requests import Reason
-from thinwire.data.conversations import ASSISTANT, find_completion
-from thinwire.data.record import Record, RecordList
-from thinwire.data.records import Records
-from thinwire.data.stored import StoredRecords
 from thinwire.planning.resolve import batch_size
 from thinwire.planning.resolve.dtypes import assume_sites, choose_dtypes
 from thinwire.planning.resolve.resolve import Launcher, resolve
-from thinwire.tasks.batches import spaced_indices
-from thinwire.tasks.pretrained import continued_adapter, texts
+from thinwire.planning.resolve.treatment import Treatment, treat_pairs, treat_texts
+from thinwire.tasks.pretrained import continued_adapter
 from thinwire.tasks.pretrained.facts import load_facts
-from thinwire.tasks.pretrained.model import load_hf_config
-from thinwire.tasks.pretrained.preferences.tokens import encode_pair
-from thinwire.tasks.pretrained.samples import round_to_bucket
 from thinwire.tasks.pretrained.task import CausalTask
 from thinwire.tasks.pretrained.tokens import Tokenizer, Tokens
 from thinwire.tasks.pretrained.untrained_tokens import find_untrained_tokens
 from thinwire.tasks.registry import task_of
-from thinwire.utils.console.words import counted
 
 _EXAMPLES = 3
 _MAX_HELD_OUT = 500
 #: Validation samples from which their loss chooses the result. On fewer it is mostly chance, and in
 #: a small file of facts it is lowest before any fact is learned.
 _MIN_TO_CHOOSE = 50
-_SAMPLED_TEXTS = 4000  # texts that are tokenized to choose the defaults
-_LONGEST_TEXTS = 64  # texts that are tokenized beside them
-_LONG_TOKENS = 4096  # tokens, beyond which one text in a hundred may be truncated
-_PACKED_CONTEXTS = (1024, 512, 256, 128)  # the contexts of packed texts
-_MIN_PACKS = 200  # samples that packed texts should give at least
 
 #: Values in the adapters of experts, unless the machines are measured. Each takes 16 bytes.
 _MAX_EXPERT_VALUES = 100_000_000
@@ -79,17 +64,11 @@ def choose_recipe(
     token_lines: Sequence[str] = ()
     classes: Sequence[str] = ()
     if config.train.dpo:
-        recipe, held_out, data_line = _suit_pairs(config, given, recipe)
+        treatment = treat_pairs(config)
+        recipe, held_out = _apply_treatment(treatment, given, recipe)
+        data_line = treatment.line
     elif KINDS[config.model.kind] == CAUSAL:
-        tokenizer = Tokenizer.from_config(config)
-        tokenizer.enable_cache()
-        recipe, held_out, data_line, tokens = _suit_texts(config, tokenizer, given, recipe, scratch)
-        if recipe.rank and given.get("lora.tokens", "") is not None:
-            recipe, token_lines = _unfreeze_untrained_tokens(config, tokenizer, tokens, recipe)
-        if scratch is not None:
-            # The run reports an error itself, with what it knows of the machines by then.
-            with contextlib.suppress(ConfigError):
-                CausalTask().load_texts(_resolve_alone(given, recipe), scratch, tokenizer)
+        recipe, held_out, data_line, token_lines = _suit_texts(config, given, recipe, scratch)
     else:
         samples, held_out, data_line, classes = _describe_task_data(config, scratch)
         recipe = dataclasses.replace(recipe, samples=samples)
@@ -192,90 +171,37 @@ def _describe_final_model(held_out: int, given: Given, recipe: Recipe) -> str:
 
 
 def _suit_texts(
-    config: Config, tokenizer: Tokenizer, given: Given, recipe: Recipe, scratch: Path | None
-) -> tuple[Recipe, int, str, Tokens]:
+    config: Config, given: Given, recipe: Recipe, scratch: Path | None
+) -> tuple[Recipe, int, str, Sequence[str]]:
     """Suit the recipe to a language model's data.
 
     Returns:
-        The recipe, the number of validation samples, a line on the data, and the tokens of a part
-        of them.
+        The recipe, the number of validation samples, a line on the data, and lines on its tokens.
     """
-    # A table with questions and answers often has a column that joins them, without the template.
-    splits = _read_with_loss(given, recipe, "assistant", scratch)
-    records = splits.train
-    subset = _sample_records(records)
-    loss = recipe.loss or "all"
-    if recipe.loss is None and not records.are_texts:
-        loss = _choose_chat_loss(given, recipe, tokenizer, subset)
-    recipe = recipe.fill(given, loss=loss, pack=records.are_texts)
-    tokenized = tokenizer.encode_for_lm(subset, loss)
-    sizes = tokenized.starts.diff().numpy()
-    if recipe.pack:
-        tokens = float(sizes.mean()) * len(records)
-        context, reason = choose_context(config, sizes, packed_tokens=tokens)
-        samples = max(1, round(tokens / context))
-        # The validation texts are taken to have as many tokens for their size as these.
-        share = _record_sizes(splits.validation or ()).sum() / max(1, _record_sizes(records).sum())
-        held_out = math.ceil(samples * share)
-    else:
-        candidates = [record for part in splits.parts.values() for record in _longest_records(part)]
-        longest = int(tokenizer.encode_for_lm(candidates, loss).starts.diff().max())
-        context, reason = choose_context(config, sizes, longest)
-        samples = len(records)
-        held_out = len(splits.validation or ())
-    recipe = dataclasses.replace(recipe.fill(given, context=context), samples=samples)
-    if splits.validation is None:
-        recipe, held_out = _hold_out(samples, given, recipe)
-    line = f"{_describe_records(records, loss)}, in a context of {context:,} tokens, {reason}"
-    return recipe, held_out, line, tokenized
-
-
-def _suit_pairs(config: Config, given: Given, recipe: Recipe) -> tuple[Recipe, int, str]:
-    """Return the recipe for preference pairs, the number of those for validation, and a line."""
-    splits = texts.read_records(config)
     tokenizer = Tokenizer.from_config(config)
-    sizes = np.array([encode_pair(x, tokenizer).length for x in _sample_records(splits.train)])
-    candidates = [pair for part in splits.parts.values() for pair in _longest_records(part)]
-    longest = max(encode_pair(pair, tokenizer).length for pair in candidates)
-    context, reason = choose_context(config, sizes, longest)
-    recipe = dataclasses.replace(recipe.fill(given, context=context), samples=len(splits.train))
-    held_out = len(splits.validation or ())
-    if splits.validation is None:
-        recipe, held_out = _hold_out(len(splits.train), given, recipe)
-    subject = f"{counted(len(splits.train), 'pair')} of a chosen and a rejected answer"
-    line = f"{subject}, each with its prompt in a context of {context:,} tokens, {reason}"
-    return recipe, held_out, line
+    tokenizer.enable_cache()
+    treatment = treat_texts(config, tokenizer, recipe.loss, recipe.pack, scratch)
+    recipe = recipe.fill(given, loss=treatment.loss, pack=treatment.pack)
+    recipe, held_out = _apply_treatment(treatment, given, recipe)
+    token_lines: Sequence[str] = ()
+    if treatment.tokens and recipe.rank and given.get("lora.tokens", "") is not None:
+        recipe, token_lines = _unfreeze_untrained_tokens(
+            config, tokenizer, treatment.tokens, recipe
+        )
+    if scratch is not None:
+        # The run reports an error itself, with what it knows of the machines by then.
+        with contextlib.suppress(ConfigError):
+            CausalTask().load_texts(_resolve_alone(given, recipe), scratch, tokenizer)
+    return recipe, held_out, treatment.line, token_lines
 
 
-def choose_context(
-    config: Config, sizes: np.ndarray, longest: int = 0, packed_tokens: float | None = None
-) -> tuple[int, str]:
-    """Return the context for texts of which some have ``sizes``, and the reason for it.
-
-    If the texts are packed, they have ``packed_tokens`` in all.
-    """
-    if config.model.context:
-        return config.model.context, "as you asked"
-    limit = CausalTask().max_positions(load_hf_config(config))
-    if packed_tokens is not None:
-        fitting = (n for n in _PACKED_CONTEXTS if packed_tokens >= n * _MIN_PACKS)
-        return min(next(fitting, _PACKED_CONTEXTS[-1]), limit), "since texts are packed"
-    longest = max(int(sizes.max()), longest)
-    # This is the length of a text. One between two texts would follow a single outlier.
-    cap = max(_LONG_TOKENS, int(np.quantile(sizes, 0.99, method="lower")))
-    context = min(round_to_bucket(min(longest, cap)), limit)
-    reason = f"since the longest has {longest:,}"
-    if longest > context:
-        reason += " and is truncated"
-    return context, reason
-
-
-def _describe_records(records: RecordList | StoredRecords, loss: str) -> str:
-    subject = counted(len(records), "chat")
-    if records.are_texts:
-        subject = f"{counted(len(records), 'text')} without a chat template"
-    scope = "all tokens" if loss == "all" else "the answers only"
-    return f"{subject}, with the loss on {scope}"
+def _apply_treatment(treatment: Treatment, given: Given, recipe: Recipe) -> tuple[Recipe, int]:
+    """Return the recipe with the context and the samples, and the number of validation samples."""
+    recipe = recipe.fill(given, context=treatment.context)
+    recipe = dataclasses.replace(recipe, samples=treatment.samples)
+    if treatment.held_out is None:
+        return _hold_out(treatment.samples, given, recipe)
+    return recipe, treatment.held_out
 
 
 def _hold_out(samples: int, given: Given, recipe: Recipe) -> tuple[Recipe, int]:
@@ -289,34 +215,6 @@ def _hold_out(samples: int, given: Given, recipe: Recipe) -> tuple[Recipe, int]:
     return dataclasses.replace(recipe, samples=max(1, samples - held_out)), held_out
 
 
-def _read_with_loss(
-    given: Given, recipe: Recipe, loss: str, scratch: Path | None = None
-) -> Records:
-    config = _resolve_alone(given, recipe.fill(given, loss=loss))
-    return texts.read_records(config, cache_dir=scratch)
-
-
-def _sample_records(records: Sequence[Record]) -> list[Record]:
-    return [records[k] for k in spaced_indices(len(records), _SAMPLED_TEXTS).tolist()]
-
-
-def _choose_chat_loss(
-    given: Given, recipe: Recipe, tokenizer: Tokenizer, records: Sequence[Record]
-) -> str:
-    """Choose ``data.loss`` so that the model is trained on the text that a chat program sends."""
-    if not all(record.exchange for record in records):
-        return "assistant"
-    if not tokenizer.hf.chat_template:
-        return "completion"
-    if not any(message["role"] == ASSISTANT for chat in records for message in chat.content[:-1]):
-        return "assistant"
-    # Earlier answers in a prompt are not to be learned, which only "completion" can do. But it
-    # writes a row of two plain texts without the template, so it must not meet one.
-    marked = _sample_records(_read_with_loss(given, recipe, "completion").train)
-    has_plain_rows = any(find_completion(record.content)[1] for record in marked)
-    return "assistant" if has_plain_rows else "completion"
-
-
 def _unfreeze_untrained_tokens(
     config: Config, tokenizer: Tokenizer, tokens: Tokens, recipe: Recipe
 ) -> tuple[Recipe, list[str]]:
@@ -328,16 +226,6 @@ def _unfreeze_untrained_tokens(
     names = ", ".join(untrained.values())
     line = f"tokens: the model has never learned to write {names}, whose weights are trained too"
     return dataclasses.replace(recipe, tokens=ids), [line]
-
-
-def _record_sizes(records: Sequence[Record]) -> np.ndarray:
-    if isinstance(records, StoredRecords):
-        return records.sizes
-    return np.array([record.size for record in records])
-
-
-def _longest_records(records: Sequence[Record]) -> list[Record]:
-    return [records[int(index)] for index in np.argsort(_record_sizes(records))[-_LONGEST_TEXTS:]]
 
 
 def _choose_steps(config: Config, given: Given, recipe: Recipe, nodes: int) -> tuple[Recipe, str]:

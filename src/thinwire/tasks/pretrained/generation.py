@@ -106,7 +106,7 @@ class PretrainedGeneration(GenerationSetup):
 
     def encode(self, text: str, as_message: bool) -> Tensor:
         if not as_message:
-            return torch.tensor(self._tokenizer.encode_texts([text])[0], dtype=torch.int64)
+            return torch.tensor(self._tokenizer.encode_plain([text])[0], dtype=torch.int64)
         if not self._hf_tokenizer.chat_template:
             raise ConfigError("--chat: the model's tokenizer has no chat template")
         return self.encode_chat([{"role": USER, "content": text}])

@@ -17,6 +17,7 @@ from thinwire.data.stream import TextStream
 from thinwire.tasks import batches
 from thinwire.tasks.batches import IGNORED, Batch
 from thinwire.tasks.gpt.text import ChunkSamples
+from thinwire.tasks.pretrained.chats.rows import describe_turns
 from thinwire.tasks.pretrained.parts import SplitBuilder
 from thinwire.tasks.pretrained.samples import TextSamples, mask_across_texts
 from thinwire.tasks.pretrained.tokens import Tokens, concat_tokens
@@ -77,7 +78,15 @@ class StoredSplit:
             effect = f"long ones are split; about {cut:.1f} % of the tokens are cut off"
         if not self.builder.classes:
             effect += "; --data.long-texts split tokenizes all at the start"
-        return f"these data are tokenized as training needs them, and {effect}"
+        note = f"these data are tokenized as training needs them, and {effect}"
+        if not (self.windows or self.builder.classes):
+            places = batches.spaced_indices(len(self.records), _NUM_PROBES).tolist()
+            probes = dataclasses.replace(self.builder).build_split(
+                [self.records[k] for k in places]
+            )
+            if turns := describe_turns(probes.tokens.tally):
+                note += f"; in a sample of {len(places)} chats, {turns}"
+        return note
 
     @functools.cached_property
     def packs(self) -> ChatPacking:
@@ -101,14 +110,17 @@ def make_stored_split(
 ) -> StoredSplit | None:
     """Return the split of stored records.
 
-    Returns None for records in memory, and if ranks that read no data would need the length of each
-    text.
+    Returns None for records in memory, if ranks that read no data would need the length of each
+    text, and if documents beside chats have to be split.
     """
     config = builder.config
     if not isinstance(records, StoredRecords):
         return None
     if not windows:
         if config.processes // config.parallel.data > 2:
+            return None
+        is_mixed = switches(config.data.rules).splits_documents and not records.are_texts
+        if is_mixed and (records.sizes[records.mark_texts()] > builder.context).any():
             return None
         packed = builder.packed and switches(config.data.rules).packs_stored_chats
         # A long text is only found during training, when it is too late to refuse it.
@@ -272,7 +284,7 @@ class ChatPacking:
 
     def _tokenize_records(self, first: int, end: int) -> Tokens:
         loss = self._builder.config.data.loss
-        return self._builder.tokenizer.encode_for_lm(self._records[first:end], loss)
+        return self._builder.tokenizer.encode_for_lm(self._records[first:end], loss, self.context)
 
     def locate_sample(self, index: int) -> tuple[Tokens, int, int]:
         """Return the tokens of a sample's group, and where the sample begins and ends in them."""

@@ -50,16 +50,16 @@ def split_validation(
     )
 
 
-def mix_datasets(data: DataConfig, read: Callable[[str], Records], packed: bool = False) -> Records:
+def mix_datasets(data: DataConfig, read: Callable[[str], Records], splits: bool = False) -> Records:
     """Mix data sets by repeating or thinning each to its share; the total size stays the same.
 
-    The validation records are taken out first. With ``packed``, a long text counts as its passages.
+    The validation records are taken out first. With ``splits``, a long text counts as its passages.
     """
     sets = {path: read(path) for path in data.weights}
     training: dict[str, Sequence[Record]] = {}
     validation, notes = RecordList(), [note for dataset in sets.values() for note in dataset.notes]
     for path, dataset in sets.items():
-        training[path] = [*_split_passages(dataset.train)] if packed else dataset.train
+        training[path] = [*_split_passages(dataset.train)] if splits else dataset.train
         if dataset.validation is None and data.validation != 0 and len(training[path]) > 1:
             training[path], held_out = split_validation(training[path], data.held_out, data.seed)
             validation += held_out
@@ -94,7 +94,8 @@ def mix_datasets(data: DataConfig, read: Callable[[str], Records], packed: bool 
 def _split_passages(records: Sequence[Record]) -> Iterator[Record]:
     for record in records:
         if isinstance(record.content, str):
-            for passage in _PASSAGE.findall(record.content):
-                yield dataclasses.replace(record, content=passage)
+            for passage in _PASSAGE.finditer(record.content):
+                goes_on = passage.end() < len(record.content)
+                yield dataclasses.replace(record, content=passage[0], unfinished=goes_on)
         else:
             yield record

@@ -32,7 +32,8 @@ def to_bytes(texts: Texts, with_tokens: bool = False) -> bytes:
         split: TextSplit | None = getattr(texts, name)
         if split is not None:
             entries = {"starts": split.tokens.starts, "counts": split.tokens.loss_mask}
-            entries["targets"] = split.tokens.targets
+            entries |= {"targets": split.tokens.targets, "branches": split.tokens.branches}
+            entries["prefixes"] = split.prefixes
             entries |= {"labels": split.labels, "ids": split.tokens.ids if with_tokens else None}
             entries["places"] = split.places if with_tokens else None
             tensors |= {f"{name}.{key}": t for key, t in entries.items() if t is not None}
@@ -54,11 +55,14 @@ def from_bytes(data: bytes) -> Texts:
 
 
 def _unpack_split(tensors: dict[str, Tensor], name: str) -> TextSplit | None:
-    starts, ids, loss_mask, targets, labels = (
-        tensors.get(f"{name}.{key}") for key in ("starts", "ids", "counts", "targets", "labels")
-    )
+    def get(key: str) -> Tensor | None:
+        return tensors.get(f"{name}.{key}")
+
+    starts = get("starts")
     if starts is None:
         return None
+    ids = get("ids")
     if ids is None:
         ids = torch.zeros(1, dtype=torch.int32).expand(int(starts[-1]))
-    return TextSplit(Tokens(ids, starts, loss_mask, targets), labels, tensors.get(f"{name}.places"))
+    tokens = Tokens(ids, starts, get("counts"), get("targets"), get("branches"))
+    return TextSplit(tokens, get("labels"), get("places"), get("prefixes"))

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 import itertools
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
-from torch.nn import functional
 
 from thinwire.config.config import KINDS, TOKEN_CLASSIFIER, Config, ConfigError
 from thinwire.data.record import Record
 from thinwire.data.rules import switches
 from thinwire.tasks.batches import IGNORED
+from thinwire.tasks.pretrained.chats.rows import describe_turns
 from thinwire.tasks.pretrained.places import compress_locations
 from thinwire.tasks.pretrained.tags import tokenize_tagged
 from thinwire.tasks.pretrained.tokens import Tokenizer, Tokens
@@ -25,11 +27,13 @@ class TextSplit:
     """A split of tokenized texts, with one int64 label for each if they have labels.
 
     ``places`` holds the locations of the texts in their files; see ``compress_locations``.
+    ``prefixes`` has, for each pair of texts, the number of tokens that the two may share.
     """
 
     tokens: Tokens
     labels: Tensor | None = None
     places: Tensor | None = None
+    prefixes: Tensor | None = None
 
     @property
     def description(self) -> str:
@@ -50,6 +54,15 @@ class TextSplit:
         return len(self.tokens.ids) > 1 and (mask is None or bool(mask[1:].any()))
 
 
+class _Piece(NamedTuple):
+    """The tokens of a record from ``first`` to ``end``. A ``bos`` replaces the first of them."""
+
+    record: Record
+    first: int
+    end: int
+    bos: int | None = None
+
+
 @dataclasses.dataclass
 class SplitBuilder:
     """Turns records into tokens and labels.
@@ -60,6 +73,8 @@ class SplitBuilder:
         dropped: The number of texts that were left out for their length.
         masked: The number of texts that were left out because the loss counts none of their tokens.
         unlearned: The number of packed texts of which the loss counts no token.
+        num_lost_tokens: The number of tokens that were cut off, or dropped with their texts.
+        tally: The sums of ``Row.tally``.
         keeps_all: Whether every record stays a sample.
         pad_id: The padding token of a decoder that classifies by the last other token. Texts end
             there, so that every stage knows that position.
@@ -76,6 +91,8 @@ class SplitBuilder:
     dropped: int = 0
     masked: int = 0
     unlearned: int = 0
+    num_lost_tokens: int = 0
+    tally: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)
     keeps_all: bool = False
     pad_id: int | None = None
     may_truncate: bool = False
@@ -91,7 +108,8 @@ class SplitBuilder:
             self._record_truncated(records, sizes)
             return TextSplit(tokens, places=compress_locations(records))
         if not self.classes:
-            tokens = self.tokenizer.encode_for_lm(records, self.config.data.loss)
+            tokens = self.tokenizer.encode_for_lm(records, self.config.data.loss, self.context)
+            self.tally = self.tally + tokens.tally
             return self._fit_to_context(records, tokens)
         tokens, sizes = self.tokenizer.encode_for_classifier(records, self.context)
         self._record_truncated(records, sizes)
@@ -115,54 +133,70 @@ class SplitBuilder:
             (self.masked, "sample", "left out in which no token counts for the loss"),
         ]
         note = ", ".join(f"{counted(count, noun)} {what}" for count, noun, what in counts if count)
-        return [note] if note else []
+        if self.num_lost_tokens and self.config.data.long_texts is not None:
+            lost = f"{counted(self.num_lost_tokens, 'token')} left out by --data.long-texts"
+            note = f"{note}, {lost}" if note else lost
+        return [*filter(None, [note, describe_turns(self.tally)])]
 
     def drop_long(self, records: Sequence[Record]) -> list[Record]:
         """Return the records that fit into a sample, and count the others as dropped."""
-        sizes = self.tokenizer.encode_for_lm(records, self.config.data.loss).starts.diff().tolist()
+        tokens = self.tokenizer.encode_for_lm(records, self.config.data.loss, self.context)
+        sizes = tokens.starts.diff().tolist()
         short = [record for record, n in zip(records, sizes, strict=True) if n <= self.context]
         self.dropped += len(records) - len(short)
+        self.num_lost_tokens += sum(size for size in sizes if size > self.context)
         return short
+
+    def _choose_policy(self, record: Record) -> str | None:
+        """Return the value of ``data.long_texts`` for a record; None cuts it by default."""
+        data = self.config.data
+        is_document = isinstance(record.content, str) and switches(data.rules).splits_documents
+        # Stored texts are read one for each sample, so there is no room for their pieces.
+        splits = self.packed or (is_document and not self.may_truncate)
+        return data.long_texts or ("split" if splits else None)
 
     def _fit_to_context(self, records: Sequence[Record], tokens: Tokens) -> TextSplit:
         """Return a language-modelling split, treating long texts as ``data.long_texts`` says."""
-        policy, context, sizes = self.config.data.long_texts, self.context, tokens.starts.diff()
-        if tokens.loss_mask is not None and self.packed and policy in (None, "split"):
-            totals = functional.pad(tokens.loss_mask.long().cumsum(0), (1, 0))
-            self.unlearned += int((totals[tokens.starts].diff() == 0).sum())
-        if policy is None and self.packed:
-            self.num_chunked += int((sizes > context + 1).sum())
+        context = self.context
+        sizes = tokens.starts.diff().tolist()
+        policies = [*map(self._choose_policy, records)]
+        cut_sizes = [0 if policy else size for policy, size in zip(policies, sizes, strict=True)]
+        self._record_truncated(records, cut_sizes)
+        if None in policies and not switches(self.config.data.rules).cuts_to_context:
+            # The samples of these runs keep one more token, as a target.
             return TextSplit(tokens, places=compress_locations(records))
-        if policy is None:
-            self._record_truncated(records, sizes.tolist())
-            if not switches(self.config.data.rules).cuts_to_context:
-                # The samples of these runs keep one more token, as a target.
-                return TextSplit(tokens, places=compress_locations(records))
-        spans = [*itertools.pairwise(tokens.starts.tolist())]
-        if policy == "split":
-            self.num_chunked += int((sizes > context + 1).sum())
-            if self.packed:
-                return TextSplit(tokens, places=compress_locations(records))
-            # The last target of a piece is the first input of the next, so that no token is lost.
-            spans = [
-                (at, min(at + context + 1, end))
-                for first, end in spans
-                for at in range(first, max(first + 1, end - 1), context)
-            ]
-        elif policy == "drop":
-            self.dropped += int((sizes > context).sum())
-            spans = [(first, end) for first, end in spans if end - first <= context]
-        else:
-            self.num_truncated += int((sizes > context).sum()) if policy else 0
-            spans = [(first, min(end, first + context)) for first, end in spans]
-        if tokens.loss_mask is not None and not self.keeps_all:  # as TRL leaves them out
-            mask, before = tokens.loss_mask, len(spans)
-            spans = [(first, end) for first, end in spans if mask[first + 1 : end].any()]
-            self.masked += before - len(spans)
-        firsts = torch.tensor([first for first, _ in spans], dtype=torch.int64)
-        owners = torch.searchsorted(tokens.starts[:-1], firsts, right=True) - 1
-        places = compress_locations(records[k] for k in owners.tolist())
-        return TextSplit(_spans_to_texts(tokens, spans), places=places)
+        # Packing leaves out the samples without a target, and splits what needs no BOS.
+        is_left_to_packing = self.packed and self.config.data.long_texts in (None, "split")
+        pieces = []
+        texts = zip(records, policies, itertools.pairwise(tokens.starts.tolist()), strict=True)
+        for record, policy, (first, end) in texts:
+            size = end - first
+            if policy == "split":
+                self.num_chunked += int(size > context + 1)
+                bos = self.tokenizer.bos_id if isinstance(record.content, str) else None
+                step = size if is_left_to_packing and bos is None else context
+                # A piece begins one token before its first target, so that no token is lost.
+                starts = range(first, max(first + 1, end - 1), max(1, step))
+                pieces += [_Piece(record, at, min(at + step + 1, end), bos) for at in starts]
+            elif policy == "drop" and size > context:
+                self.dropped += 1
+                self.num_lost_tokens += size
+            else:
+                self.num_truncated += int(policy is not None and size > context)
+                self.num_lost_tokens += max(0, size - context)
+                pieces.append(_Piece(record, first, min(end, first + context)))
+        mask = tokens.loss_mask
+        if mask is not None and is_left_to_packing:
+            self.unlearned += sum(not mask[piece.first : piece.end].any() for piece in pieces)
+        elif mask is not None and not self.keeps_all:  # as TRL leaves them out
+            before = len(pieces)
+            pieces = [piece for piece in pieces if mask[piece.first + 1 : piece.end].any()]
+            self.masked += before - len(pieces)
+        tokens = spans_to_texts(tokens, [(piece.first, piece.end) for piece in pieces])
+        for start, piece in zip(tokens.starts.tolist(), pieces, strict=False):
+            if piece.bos is not None:
+                tokens.ids[start] = piece.bos
+        return TextSplit(tokens, places=compress_locations(piece.record for piece in pieces))
 
     def class_index(self, record: Record) -> int:
         """Return the index of a record's class. Raises ConfigError for an unknown label."""
@@ -175,7 +209,7 @@ class SplitBuilder:
         )
 
 
-def _spans_to_texts(tokens: Tokens, spans: Sequence[tuple[int, int]]) -> Tokens:
+def spans_to_texts(tokens: Tokens, spans: Sequence[tuple[int, int]]) -> Tokens:
     """Return the tokens of each ``(start, end)`` span as a separate text."""
 
     def gather_spans(values: Tensor) -> Tensor:
@@ -183,7 +217,9 @@ def _spans_to_texts(tokens: Tokens, spans: Sequence[tuple[int, int]]) -> Tokens:
 
     starts = torch.tensor([0, *(end - first for first, end in spans)]).cumsum(0)
     mask = None if tokens.loss_mask is None else gather_spans(tokens.loss_mask)
-    return dataclasses.replace(tokens, ids=gather_spans(tokens.ids), starts=starts, loss_mask=mask)
+    branches = None if tokens.branches is None else gather_spans(tokens.branches)
+    ids = gather_spans(tokens.ids)
+    return dataclasses.replace(tokens, ids=ids, starts=starts, loss_mask=mask, branches=branches)
 
 
 def _strip_padding(tokens: Tokens, pad: int) -> Tokens:
@@ -192,7 +228,7 @@ def _strip_padding(tokens: Tokens, pad: int) -> Tokens:
     for first, end in itertools.pairwise(tokens.starts.tolist()):
         stops = (at + 1 for at in range(end - 1, first, -1) if ids[at] != pad)
         spans.append((first, next(stops, min(first + 1, end))))
-    return _spans_to_texts(tokens, spans)
+    return spans_to_texts(tokens, spans)
 
 
 def count_truncated(

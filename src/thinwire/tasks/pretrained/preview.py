@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import itertools
 from typing import Any
 
 from thinwire.config.config import KINDS, SEQ2SEQ, Config, ConfigError
@@ -40,15 +41,17 @@ class Preview:
 
     def list_notes(self, dataset: Records) -> list[str]:
         """Return the notes of a run that need few tokens."""
-        asking = choose_asking(self._config, dataset.train, self._tokenizer)
-        if self._config.train.dpo:
-            return [*asking.notes, *texts.template_notes(self._config, dataset, self._tokenizer)]
-        return [*asking.notes, *texts.loss_notes(self._config, dataset)]
+        config = self._config
+        asking = choose_asking(config, dataset.train, self._tokenizer)
+        if config.train.dpo:
+            return [*asking.notes, *texts.template_notes(config, dataset, self._tokenizer)]
+        return [*asking.notes, *texts.loss_notes(config, dataset)]
 
     def tokenize_record(self, dataset: Records, record: Record) -> dict[str, Any]:
         """Return a record's ``tokens`` and which of them the loss ``counts``, and both as text.
 
-        For a preference pair, ``rejected`` has the same of its other side.
+        For a preference pair, ``rejected`` has the same of its other side. For a chat with
+        branches, ``branches`` has the same of each whole text that the model reads.
         """
         config = self._config
         if KINDS[config.model.kind] == SEQ2SEQ:
@@ -62,11 +65,26 @@ class Preview:
         mask = tokens.loss_mask if tokens.targets is None else tokens.targets != IGNORED
         ids = tokens.ids.tolist()
         counts = [True] * len(ids) if mask is None else mask.tolist()
+        shared = [-1] * len(ids) if tokens.branches is None else tokens.branches.tolist()
         if record.rejected is None:
-            return self._describe(ids, counts)
+            return self._describe_row(ids, counts, shared)
         start = int(tokens.starts[1])
-        rejected = self._describe(ids[start:], counts[start:])
-        return self._describe(ids[:start], counts[:start]) | {"rejected": rejected}
+        chosen = self._describe_row(ids[:start], counts[:start], shared[:start])
+        return chosen | {
+            "rejected": self._describe_row(ids[start:], counts[start:], shared[start:])
+        }
+
+    def _describe_row(
+        self, ids: list[int], counts: list[bool], shared: list[int]
+    ) -> dict[str, Any]:
+        starts = [at for at, count in enumerate(shared) if count >= 0]
+        branches = []
+        text: list[int] = []
+        for start, stop in itertools.pairwise([0, *starts, len(ids)] if starts else []):
+            before = max(0, shared[start])
+            text = text[:before] + ids[start:stop]
+            branches.append(self._describe(text, [False] * before + counts[start:stop]))
+        return self._describe(ids, counts) | ({"branches": branches} if branches else {})
 
     def _describe(self, ids: list[int], counts: list[bool]) -> dict[str, Any]:
         hf = self._tokenizer.hf

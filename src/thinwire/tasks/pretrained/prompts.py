@@ -19,10 +19,14 @@ class Prompt(NamedTuple):
 
 
 def find_answers(record: Record) -> list[int]:
-    """Return the indices of the messages that answer a message of the user."""
+    """Return the indices of the messages that answer a message of the user.
+
+    Of a side of a pair, those in its prompt are left out.
+    """
     roles = [] if isinstance(record.content, str) else [m["role"] for m in record.content]
     asked = roles.index(USER) if USER in roles else len(roles)
-    answers = [at for at in range(asked, len(roles)) if roles[at] == ASSISTANT]
+    later = range(max(asked, record.prompt_length), len(roles))
+    answers = [at for at in later if roles[at] == ASSISTANT]
     return answers[:1] + [at for at in answers[1:] if roles[at - 1] == USER]
 
 

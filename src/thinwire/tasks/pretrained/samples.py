@@ -8,12 +8,15 @@ import itertools
 import torch
 from torch import Tensor
 from torch.nn import functional
+from torch.nn.utils.rnn import pad_sequence
 
+from thinwire.pipeline.request import iter_texts, row_lengths
 from thinwire.tasks import batches
-from thinwire.tasks.batches import IGNORED, Batch
+from thinwire.tasks.batches import IGNORED, Batch, SampleLengths
 from thinwire.tasks.pretrained.tokens import Tokens
 
 _BUCKET = 16  # lengths of batches are multiples of it, so that few shapes recur
+_NUM_PROBES = 64  # samples whose branches stand for all
 
 
 def round_to_bucket(length: int) -> int:
@@ -68,6 +71,26 @@ def mask_across_texts(batch: Batch, ends: Tensor) -> Batch:
     return dataclasses.replace(batch, target=target, lengths=lengths)
 
 
+def describe_texts(shared: Tensor, totals: Tensor) -> Tensor:
+    """Return the ``lengths`` of packed rows that have branches.
+
+    Args:
+        shared: For the first position of each text, the tokens that it shares, and otherwise -1,
+            [rows, positions].
+        totals: The valid positions of each row.
+    """
+    rows = []
+    for row, total in zip(shared, totals.tolist(), strict=True):
+        starts = ((row[1:total] >= 0).nonzero().flatten() + 1).tolist()
+        sizes = []
+        for start, stop in itertools.pairwise([0, *starts, total]):
+            if start and row[start]:
+                sizes.append(-int(row[start]))
+            sizes.append(stop - start)
+        rows.append(torch.tensor(sizes))
+    return pad_sequence(rows, batch_first=True)
+
+
 class TextSamples(batches.Samples):
     """Texts as samples of at most ``context`` tokens; longer texts are truncated.
 
@@ -83,6 +106,8 @@ class TextSamples(batches.Samples):
             then an input too, as in transformers, where the routers of a mixture of experts count
             it.
     """
+
+    _lengths = torch.zeros(1)  # Subclasses that read their texts from disk don't know them.
 
     def __init__(
         self,
@@ -133,10 +158,31 @@ class TextSamples(batches.Samples):
             target[~self.tokens.loss_mask[(at + 1).clamp(max=len(self.tokens.ids) - 1)]] = IGNORED
         target[beyond | (at + 1 >= self.stops[rows, None])] = IGNORED
         batch = Batch(inputs, target, indices, lengths)
-        if not self._separate:
+        if self._separate:
+            texts = (torch.searchsorted(self.tokens.starts, x, right=True) for x in (at, at + 1))
+            batch = mask_across_texts(batch, torch.ne(*texts))
+        if self.tokens.branches is None:
             return batch
-        texts = (torch.searchsorted(self.tokens.starts, x, right=True) for x in (at, at + 1))
-        return mask_across_texts(batch, torch.ne(*texts))
+        shared = self.tokens.branches[at.clamp(max=len(self.tokens.ids) - 1)]
+        if not (shared[~beyond] >= 0).any():
+            return batch
+        shared[torch.isin(at, self.tokens.starts)] = 0
+        return dataclasses.replace(batch, lengths=describe_texts(shared, lengths))
+
+    def estimate_sample_lengths(self, batch_size: int) -> SampleLengths:
+        extent = super().estimate_sample_lengths(batch_size)
+        if not len(self):
+            return extent
+        longest = self._lengths.argmax()
+        for index in [longest, *batches.spaced_indices(len(self), _NUM_PROBES)]:
+            lengths = self.get_batch(index[None]).lengths
+            if lengths is not None and lengths.min() < 0:
+                sizes = [sum(text) for text in iter_texts(lengths[0].tolist())]
+                spread = len(sizes) * max(sizes) / int(row_lengths(lengths))
+                extent = extent._replace(
+                    branches=max(extent.branches, len(sizes) - 1), spread=max(extent.spread, spread)
+                )
+        return extent
 
     def find_texts(self, index: int) -> range:
         """Return the numbers of the texts that make up a sample."""

@@ -27,13 +27,16 @@ from thinwire.tasks.pretrained.chats.checks import (
     choose_asking,
     list_dropped_calls,
     list_dropped_thoughts,
+    list_unreasoned,
 )
+from thinwire.tasks.pretrained.documents import hold_out_ends
 from thinwire.tasks.pretrained.large import StoredSplit, make_stored_split
 from thinwire.tasks.pretrained.mix import mix_datasets, split_validation
 from thinwire.tasks.pretrained.parts import SplitBuilder, TextSplit
 from thinwire.tasks.pretrained.preferences.tokens import PreferenceBuilder, extract_pair_prompt
 from thinwire.tasks.pretrained.prompts import Prompt, extract_prompt
 from thinwire.tasks.pretrained.segments import find_separator
+from thinwire.tasks.pretrained.shares import describe_shares
 from thinwire.tasks.pretrained.tags import sort_tags
 from thinwire.tasks.pretrained.tokens import Tokenizer, Tokens, tokens_from_lists
 from thinwire.utils.console.words import counted
@@ -152,10 +155,11 @@ def load_texts(
         stored = dataclasses.replace(builder, keeps_all=True)
         training = make_stored_split(stored, train, packed and not whole)
     training = training or builder.build_split(train)
+    shares = describe_shares(training) if KINDS[config.model.kind] == CAUSAL else []
     if validation is None:
         assert isinstance(training, TextSplit)
         separate = switches(data.rules).keeps_texts_apart
-        training, val_split = _hold_out_tail(training, data.held_out, separate)
+        training, val_split = _hold_out_tail(training, data.held_out, separate, tokenizer.bos_id)
     elif validation:
         val_split = builder.build_split(validation)
     else:
@@ -194,6 +198,7 @@ def load_texts(
         whole,
         (
             *asking.notes,
+            *shares,
             *builder.list_notes(),
             *([training.note] if isinstance(training, StoredSplit) else []),
             *loss_notes(config, dataset),
@@ -355,9 +360,10 @@ def read_records(
     data, request = config.data, reading.make_hf_data_request(config, model_classes)
     try:
         if data.mix:
-            packed = KINDS[config.model.kind] == CAUSAL and data.pack
+            is_split = switches(data.rules).splits_documents and data.long_texts in (None, "split")
+            splits = KINDS[config.model.kind] == CAUSAL and (data.pack or is_split)
             return mix_datasets(
-                data, lambda path: dataclasses.replace(request, path=path).read(), packed
+                data, lambda path: dataclasses.replace(request, path=path).read(), splits
             )
         is_in_memory = request.wanted.tagged or request.wanted.pairs or config.train.dpo
         dataset = request.read() if is_in_memory else large.load(request, cache_dir)
@@ -394,6 +400,8 @@ def list_left_out(config: Config, dataset: Records, tokenizer: Tokenizer) -> tup
     calls = list_dropped_calls(dataset.train, tokenizer)
     if KINDS[config.model.kind] != CAUSAL:
         return (*left_out, *calls)
+    if tokenizer.writes_turns:
+        return (*left_out, *calls, *list_unreasoned(dataset.train, tokenizer))
     return (*left_out, *calls, *list_dropped_thoughts(dataset.train, tokenizer, config.data.loss))
 
 
@@ -442,24 +450,38 @@ def _split_records(
             f"--data.path: {data.path} has only one pair to train on{dropped}; give more, so that "
             "some can be kept for validation, or set --data.validation 0"
         )
+    is_causal = KINDS[builder.config.model.kind] == CAUSAL and not builder.config.train.dpo
+    is_alone = len(train) == 1 and not is_by_text
+    if is_causal and switches(data.rules).splits_documents and not is_alone:
+        heads, tails, others = hold_out_ends(train, data.held_out)
+        if heads and len(others) >= _MIN_TEXTS:
+            others, held_out = split_validation(others, data.held_out, data.seed)
+            tails += held_out
+        if tails:
+            return [*heads, *others], tails
     if len(train) < _MIN_TEXTS and not is_by_text:
         return train, None
     return split_validation(train, data.held_out, data.seed)
 
 
 def _hold_out_tail(
-    split: TextSplit, fraction: float, separate: bool
+    split: TextSplit, fraction: float, separate: bool, bos: int | None
 ) -> tuple[TextSplit, TextSplit]:
     """Split off the last ``fraction`` of the tokens for validation, and return both splits.
 
-    Each split is a single text, unless ``separate`` keeps the boundaries between texts.
+    Each split is a single text, unless ``separate`` keeps the boundaries between texts. The tail
+    begins with ``bos``, if that is given.
     """
     ids, mask = split.tokens.ids, split.tokens.loss_mask
     cut = len(ids) - round(fraction * len(ids))
+    starts = split.tokens.starts[1:-1].tolist() if separate else []
+    if bos is not None and cut < len(ids) and cut not in starts:
+        ids = torch.cat([ids[:cut], ids.new_tensor([bos]), ids[cut:]])
+        mask = None if mask is None else torch.cat([mask[: cut + 1], mask[cut:]])
+        starts = [at + 1 if at > cut else at for at in starts]
 
     def slice_split(span: slice) -> TextSplit:
         counted = None if mask is None else mask[span]
-        starts = split.tokens.starts[1:-1].tolist() if separate else []
         inner = [at - span.start for at in starts if span.start < at < span.stop]
         return TextSplit(Tokens(ids[span], torch.tensor([0, *inner, len(ids[span])]), counted))
 
@@ -497,7 +519,7 @@ def _hash_splits(
             digest.update(split.records.sha256.encode())
             continue
         tensors = [split.tokens.ids, split.tokens.starts, split.tokens.loss_mask, split.labels]
-        tensors += [] if split.tokens.targets is None else [split.tokens.targets]
+        tensors += [x for x in (split.tokens.targets, split.tokens.branches) if x is not None]
         for tensor in tensors:
             digest.update(b"-" if tensor is None else tensor.numpy().tobytes())
     return digest.hexdigest()

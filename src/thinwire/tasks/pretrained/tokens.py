@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import dataclasses
 import datetime
 import functools
 import itertools
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -21,6 +23,7 @@ from thinwire.config.stored_settings import KEPT
 from thinwire.data.conversations import (
     ASSISTANT,
     TEMPLATE_ARGUMENTS,
+    USER,
     Message,
     find_completion,
     is_learned,
@@ -32,11 +35,13 @@ from thinwire.data.rows import Field
 from thinwire.data.rules import switches
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
+from thinwire.tasks.pretrained.chats.encoding import ChatWriter
 from thinwire.tasks.pretrained.chats.rendering import (
     ChatTemplate,
     TemplateError,
     common_prefix_length,
 )
+from thinwire.tasks.pretrained.chats.rows import WHOLE, Row, WrittenChat
 from thinwire.tasks.pretrained.chats.template_defaults import add_defaults, read_defaults
 from thinwire.tasks.pretrained.chats.thinking import OFF, ON, Thinking
 from thinwire.tasks.pretrained.exports.base_files import PROCESSOR_FILES, fetch_matching
@@ -47,6 +52,8 @@ from thinwire.utils.console.words import one_line
 _CHUNK = 2048  # records
 _MAX_TEMPLATES = 64  # sets of arguments whose probes are kept
 _PROCESSOR_TEMPLATE = "chat_template.json"
+#: Recurrent layers see a shared token once for each branch. That is about this share of its cost.
+_MIXER_COST = 0.25
 
 
 @dataclasses.dataclass(frozen=True)
@@ -58,12 +65,17 @@ class Tokens:
         starts: The start of each text and the end of the last one, int64.
         loss_mask: Whether the loss counts each token, bool. None means that it counts all.
         targets: The target of each token, int32, if that is not the next token.
+        branches: For a token that begins a branch of a chat, the number of tokens that the branch
+            shares, and otherwise -1, int32. None means that there are no branches.
+        tally: The sums of ``Row.tally``.
     """
 
     ids: Tensor
     starts: Tensor
     loss_mask: Tensor | None = None
     targets: Tensor | None = None
+    branches: Tensor | None = None
+    tally: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)
 
     def __len__(self) -> int:
         return len(self.starts) - 1
@@ -75,25 +87,49 @@ def tokens_from_lists(
     targets: Tensor | None = None,
 ) -> Tokens:
     """Concatenate texts that are given as lists of token ids."""
-    lengths = torch.tensor([0, *map(len, texts)])
-    return Tokens(
-        torch.tensor(list(itertools.chain.from_iterable(texts)), dtype=torch.int32),
-        lengths.cumsum(0),
-        None if masks is None else torch.tensor(list(itertools.chain.from_iterable(masks))),
-        targets,
-    )
+    starts = [*itertools.accumulate(map(len, texts), initial=0)]
+
+    def concat(lists: Sequence[Sequence[int]], dtype: type) -> Tensor:
+        # NumPy reads a list several times as fast as torch does.
+        return torch.from_numpy(np.fromiter(itertools.chain(*lists), dtype, starts[-1]))
+
+    mask = None if masks is None else concat(masks, np.bool_)
+    return Tokens(concat(texts, np.int32), torch.tensor(starts), mask, targets)
+
+
+def tokens_from_rows(rows: Sequence[Row], has_mask: bool = True) -> Tokens:
+    """Concatenate rows. Without ``has_mask``, they have a mask only if a token does not count."""
+    has_mask = has_mask or not all(all(row.mask) for row in rows)
+    masks = [row.mask for row in rows] if has_mask else None
+    tokens = tokens_from_lists([row.ids for row in rows], masks)
+    branches = None
+    for row, start in zip(rows, tokens.starts.tolist(), strict=False):
+        tokens.tally.update(row.tally)
+        for index, shared in row.branches.items():
+            if branches is None:
+                branches = torch.full_like(tokens.ids, -1)
+            branches[start + index] = shared
+    return dataclasses.replace(tokens, branches=branches)
 
 
 def concat_tokens(chunks: Sequence[Tokens]) -> Tokens:
     """Concatenate the texts of several ``Tokens``."""
+
+    def concat(parts: Sequence[Tensor | None], default: Tensor) -> Tensor | None:
+        if all(part is None for part in parts):
+            return None
+        pairs = zip(parts, chunks, strict=True)
+        return torch.cat([default.expand_as(x.ids) if part is None else part for part, x in pairs])
+
     sizes = torch.cat([chunk.starts.diff() for chunk in chunks])
-    masks = [chunk.loss_mask for chunk in chunks if chunk.loss_mask is not None]
     targets = [chunk.targets for chunk in chunks if chunk.targets is not None]
     return Tokens(
         torch.cat([chunk.ids for chunk in chunks]),
         torch.cat([sizes.new_zeros(1), sizes.cumsum(0)]),
-        torch.cat(masks) if masks else None,
+        concat([chunk.loss_mask for chunk in chunks], torch.tensor(True)),
         torch.cat(targets) if targets else None,
+        concat([chunk.branches for chunk in chunks], torch.tensor(-1, dtype=torch.int32)),
+        sum((chunk.tally for chunk in chunks), collections.Counter()),
     )
 
 
@@ -114,6 +150,8 @@ class Tokenizer:
         date: The value of ``data.date``; today by default.
         arguments: The value of ``data.chat_template_kwargs``.
         thinking: The value of ``data.thinking``; each chat decides by default.
+        turns: The value of ``data.turns``.
+        get_repeat_cost: The argument of ``RowEncoder``.
 
     Raises:
         ConfigError: If the model has no tokenizer, or the template can't be used.
@@ -128,6 +166,8 @@ class Tokenizer:
         *,
         arguments: str | None = None,
         thinking: str | None = None,
+        turns: str = "each",
+        get_repeat_cost: Callable[[], float] = float,
     ) -> None:
         self.hf = _load_tokenizer(source)
         self.source = source
@@ -139,7 +179,10 @@ class Tokenizer:
         if thinking is not None and not self._switches.follows_thinking:
             raise ConfigError(f"--data.rules {rules} has no --data.thinking; leave one of them out")
         self.eos_id: int | None = self.hf.eos_token_id
-        self._cache: dict[tuple[str, bool, str], tuple[list[int], list[bool]]] | None = None
+        #: Whether answers are written by the rule of ``chats.turns``.
+        self.writes_turns = self._switches.writes_turns and turns == "each"
+        self._writer = ChatWriter(self.hf, functools.cache(get_repeat_cost))
+        self._cache: dict[tuple[Any, ...], Row] | None = None
         self._is_legacy = not switches(rules).fits_chat_template
         #: Whether the tokenizer itself puts a BOS token before each text.
         self.adds_bos: bool = self.hf("")["input_ids"][:1] == [self.hf.bos_token_id]
@@ -185,9 +228,15 @@ class Tokenizer:
     @classmethod
     def _of_source(cls, source: str, config: Config, template: str | None) -> Tokenizer:
         data = config.data
-        arguments = data.chat_template_kwargs
         return cls(
-            source, template, data.rules, data.date, arguments=arguments, thinking=data.thinking
+            source,
+            template,
+            data.rules,
+            data.date,
+            arguments=data.chat_template_kwargs,
+            thinking=data.thinking,
+            turns=data.turns,
+            get_repeat_cost=functools.partial(_find_repeat_cost, config),
         )
 
     @functools.cached_property
@@ -258,6 +307,28 @@ class Tokenizer:
             record, content=[first | {TEMPLATE_ARGUMENTS: arguments}, *others]
         )
 
+    def find_leader(self, pair: Record) -> Record:
+        """Return the side whose mode both are written in: that with a thought, if there is one."""
+        return max(pair.sides, key=lambda side: self.choose_mode(side).thinks)
+
+    def pin_sides(self, pair: Record) -> list[Record]:
+        """Return both sides of a pair of chats in one mode; of any other record, that record."""
+        if pair.rejected is None or isinstance(pair.content, str):
+            return [pair]
+        first = self.pin_mode(self.find_leader(pair)).content[0]
+        return [dataclasses.replace(x, content=[first, *x.content[1:]]) for x in pair.sides]
+
+    def find_unreasoned(self, record: Record) -> list[int]:
+        """Return the places of the earlier answers that would teach a model not to think."""
+        thinking = self.thinking
+        if not self.writes_turns or thinking is None or not thinking.is_known:
+            return []
+        messages = [] if isinstance(record.content, str) else record.content
+        answers = [at for at, message in enumerate(messages) if message["role"] == ASSISTANT]
+        if len(answers) < 2 or not self.choose_mode(record).thinks:
+            return []
+        return [at for at in answers[:-1] if not thinking.has_thought([messages[at]])]
+
     def uses_template(self, record: Record, loss: str) -> bool:
         """Return whether the chat template writes a record in a run with this ``data.loss``."""
         if isinstance(record.content, str) or not self.hf.chat_template:
@@ -306,32 +377,54 @@ class Tokenizer:
         choices = (self.pad, self.eos_id or 0, 0)
         return next(token for token in choices if vocab_size is None or token < vocab_size)
 
-    def encode_for_lm(self, records: Sequence[Record], loss: str) -> Tokens:
-        """Tokenize texts for language modelling, each with an end token. ``loss`` selects the
-        tokens of messages that count."""
-        tokenize = self._encode_records if self._cache is None else self._encode_cached
-        return concat_tokens([tokenize(chunk, loss) for chunk in iter_chunks(records)])
+    @functools.cached_property
+    def bos_id(self) -> int | None:
+        """The first token of each plain text, if the tokenizer or the template writes BOS."""
+        bos: int | None = self.hf.bos_token_id
+        if bos is None or not self._switches.splits_documents:
+            return None
+        if self.adds_bos:
+            return bos
+        with contextlib.suppress(TemplateError):
+            prompt = self.template.render([{"role": USER, "content": "a"}], prompt=True)
+            return bos if self.encode_verbatim(prompt)[:1] == [bos] else None
+        return None
+
+    def encode_for_lm(
+        self, records: Sequence[Record], loss: str, context: int | None = None
+    ) -> Tokens:
+        """Tokenize texts for language modelling, each with an end token.
+
+        ``loss`` selects the tokens of messages that count. A chat has only as many branches as fit
+        into ``context`` tokens.
+        """
+        chunks = (self.encode_rows(chunk, loss, context) for chunk in iter_chunks(records))
+        return concat_tokens([tokens_from_rows(rows, loss != "all") for rows in chunks])
 
     def encode_whole(self, record: Record) -> list[int]:
         """Return the tokens that ``encode_for_lm`` gives one record."""
-        ids: list[int] = self._encode_records([record], "all").ids.tolist()
-        return ids
+        return self._encode_records([record], "all")[0].ids
 
     def enable_cache(self) -> None:
-        """Cache the results of ``encode_for_lm``, so that no text is tokenized twice."""
+        """Cache the results of ``encode_rows``, so that no text is tokenized twice."""
         self._cache = {}
 
-    def _encode_cached(self, records: Sequence[Record], loss: str) -> Tokens:
+    def encode_rows(
+        self, records: Sequence[Record], loss: str, context: int | None = None
+    ) -> list[Row]:
+        """Return the row of each record, as ``encode_for_lm`` joins them."""
         cache = self._cache
-        assert cache is not None
-        keys = [(loss, record.exchange, repr(record.content)) for record in records]
-        new = {key: record for key, record in zip(keys, records, strict=True) if key not in cache}
-        tokens = self._encode_records([*new.values()], loss)
-        for key, (first, end) in zip(new, itertools.pairwise(tokens.starts.tolist()), strict=True):
-            mask = [] if tokens.loss_mask is None else tokens.loss_mask[first:end].tolist()
-            cache[key] = tokens.ids[first:end].tolist(), mask
-        ids = [cache[key][0] for key in keys]
-        return tokens_from_lists(ids, None if loss == "all" else [cache[key][1] for key in keys])
+        if cache is None:
+            return self._encode_records(records, loss, context)
+
+        def is_cached(key: tuple[Any, ...]) -> bool:
+            row = cache.get(key)
+            return row is not None and not (row.branches and context and len(row.ids) > context)
+
+        keys = [(loss, x.exchange, x.unfinished, x.prompt_length, repr(x.content)) for x in records]
+        new = {key: x for key, x in zip(keys, records, strict=True) if not is_cached(key)}
+        cache.update(zip(new, self._encode_records([*new.values()], loss, context), strict=True))
+        return [cache[key] for key in keys]
 
     def explain_unused(self, field: Field, loss: str) -> str | None:
         """Return why a field of messages has no effect on the tokens; None if it has one."""
@@ -340,6 +433,10 @@ class Tokenizer:
         # Without its reasoning, a chat could be written in another mode.
         record = self.pin_mode(Record(field.example, None, field.where, "", field.exchange))
         changed: list[Any] = [*record.content]
+        if self.writes_turns and field.key in REASONING:
+            # A masked answer is only history, and would not stand for the others.
+            changed = [{key: x for key, x in m.items() if key != "weight"} for m in changed]
+            record = dataclasses.replace(record, content=[*changed])
         message = changed[field.place] = dict(changed[field.place])
         if field.key == "content":
             message["content"] = f"another {message['content']}"
@@ -347,13 +444,10 @@ class Tokenizer:
             del message[field.key]
         records = (record, dataclasses.replace(record, content=changed))
         try:
-            before, after = (self._encode_records([one], loss) for one in records)
+            before, after = self._encode_records(records, loss)
         except ConfigError:  # The template needs the field, or reports its own fault later.
             return None
-        if not torch.equal(before.ids, after.ids):
-            return None
-        masks = [[] if x.loss_mask is None else x.loss_mask.tolist() for x in (before, after)]
-        if masks[0] != masks[1]:
+        if before.ids != after.ids or (loss != "all" and before.mask != after.mask):
             return None
         if field.key == "weight":
             return "only 0 or false has an effect, with --data.loss assistant"
@@ -367,27 +461,58 @@ class Tokenizer:
     def encode_stream(self, texts: Sequence[tuple[str, bool]]) -> list[int]:
         """Tokenize consecutive texts, and append the EOS token to those flagged as complete."""
         ids: list[int] = []
-        pieces = self.encode_texts([text for text, _ in texts])
+        pieces = self.encode_plain([text for text, _ in texts])
         for piece, (_, ends) in zip(pieces, texts, strict=True):
             ids += self._append_eos(piece) if ends else piece
         return ids
 
-    def _encode_records(self, records: Sequence[Record], loss: str) -> Tokens:
-        plain = iter(self.encode_texts([r.content for r in records if isinstance(r.content, str)]))
-        texts, masks = [], []
+    def _encode_records(
+        self, records: Sequence[Record], loss: str, context: int | None = None
+    ) -> list[Row]:
+        plain = iter(self.encode_plain([r.content for r in records if isinstance(r.content, str)]))
+        rows: list[Row | WrittenChat] = []
         for record in records:
             if isinstance(record.content, str):
-                ids = self._append_eos(next(plain))
-                mask = [True] * len(ids)
-            elif loss == "completion" and record.exchange:
-                ids, mask = self._encode_completion(record)
-            elif self._is_plain_exchange(record):
-                ids, mask = self._encode_exchange(record)
+                ids = next(plain)
+                if not (record.unfinished and self._switches.splits_documents):
+                    ids = self._append_eos(ids)
+                rows.append(Row(ids, [True] * len(ids)))
+            elif self.writes_turns and self.uses_template(record, loss):
+                rows.append(self._write_turns(record, loss))
             else:
-                ids, mask = self._encode_chat(record, loss)
-            texts.append(ids)
-            masks.append(mask)
-        return tokens_from_lists(texts, None if loss == "all" else masks)
+                rows.append(self._encode_at_once(record, loss))
+        written = self._writer.rows.encode([x for x in rows if isinstance(x, WrittenChat)], context)
+        return [row if isinstance(row, Row) else next(written) for row in rows]
+
+    def _encode_at_once(self, record: Record, loss: str) -> Row:
+        """Return the row of a chat that is written as a whole."""
+        if loss == "completion" and record.exchange:
+            return Row(*self._encode_completion(record))
+        if self._is_plain_exchange(record):
+            ids, mask = self._encode_exchange(record)
+            return Row(ids, [True] * len(ids) if loss == "all" else mask)
+        return Row(*self._encode_chat(record, loss))
+
+    def _write_turns(self, record: Record, loss: str) -> Row | WrittenChat:
+        """Write a chat by the rule. Of a side of a pair, the answers in the prompt do not count."""
+        unreasoned = self.find_unreasoned(record)
+        counts_from = None
+        if loss == ASSISTANT:
+            record = _mask_answers(record, {*range(record.prompt_length), *unreasoned})
+        elif loss == "completion" and record.exchange:
+            counts_from = find_completion(record.content)[0]
+        else:
+            counts_from = 0
+        template, messages = self._prepare_chat(record, record.content)
+        has_mask = loss == ASSISTANT
+        needs_turns = record.prompt_length or (unreasoned and not has_mask)
+        if not needs_turns and self._writer.is_right_as_whole(template, messages, has_mask):
+            return self._encode_at_once(record, loss)
+        try:
+            chat = self._writer.write(template, messages, counts_from, unreasoned)
+        except TemplateError:
+            return self._encode_at_once(record, loss)._replace(tally={WHOLE: 1})
+        return chat if chat.turns else self._encode_at_once(record, loss)
 
     def encode_for_classifier(
         self, records: Sequence[Record], limit: int
@@ -416,6 +541,11 @@ class Tokenizer:
         """Tokenize texts in one call, which is many times faster than one by one."""
         encoded = self.hf(texts, verbose=False, **options)["input_ids"] if texts else []
         return [ids[1:] if self._has_double_bos(ids) else ids for ids in encoded]
+
+    def encode_plain(self, texts: list[str]) -> list[list[int]]:
+        """Tokenize texts that a language model reads without the chat template."""
+        first = [] if self.bos_id is None else [self.bos_id]
+        return [ids if ids[:1] == first else first + ids for ids in self.encode_texts(texts)]
 
     def _has_double_bos(self, ids: list[int]) -> bool:
         """Whether the tokenizer has added a BOS token to a text that has one."""
@@ -459,7 +589,7 @@ class Tokenizer:
         index, are_texts = find_completion(record.content)
         if are_texts:
             question, answer = (message["content"] for message in record.content)
-            prompt, ids = self.encode_texts([question, question + answer])
+            prompt, ids = self.encode_plain([question, question + answer])
             ids = self._append_eos(ids)
         elif self._is_plain_exchange(record):
             return self._encode_exchange(record)
@@ -538,6 +668,28 @@ class Tokenizer:
                 "--data.loss assistant, or split the conversation"
             )
         return len(prefix)
+
+
+def _mask_answers(record: Record, places: Collection[int]) -> Record:
+    """Return a chat whose answers at ``places`` are not learned."""
+    messages = [
+        message | {"weight": False} if at in places and is_learned(message) else message
+        for at, message in enumerate(record.content)
+    ]
+    return dataclasses.replace(record, content=messages)
+
+
+def _find_repeat_cost(config: Config) -> float:
+    """Return the share of a token's cost that a run's model has for each branch that shares it."""
+    from thinwire.tasks.pretrained.facts import load_facts  # which needs this file
+
+    try:
+        flattening = load_facts(config).flattening
+    except ConfigError:  # A preview may have a tokenizer without its model.
+        return 0.0
+    if not flattening.shares_prefixes:
+        return 1.0
+    return _MIXER_COST if flattening.mixers else 0.0
 
 
 def _load_tokenizer(source: str) -> Any:

@@ -15,7 +15,15 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 
 import thinwire as tw
-from thinwire.config.config import Config, ConfigError, PlanConfig, RefConfig, ResolvedConfig
+from thinwire.config.config import (
+    CAUSAL,
+    KINDS,
+    Config,
+    ConfigError,
+    PlanConfig,
+    RefConfig,
+    ResolvedConfig,
+)
 from thinwire.config.plans import forward_text, read_edges, write_edges
 from thinwire.config.requests import AS_TRAINED, OFF, EvalRequest
 from thinwire.config.stored_settings import read_classes
@@ -88,6 +96,9 @@ def evaluate_run(
         )
 
     say(screen, f"step {latest.key.step} is scored on {_describe_samples(scorer, config, data)}")
+    is_causal = KINDS[config.model.kind] == CAUSAL and not config.train.dpo
+    if is_causal:
+        say(screen, f"the loss counts {_describe_counted(config, data)}")
     scores = _report_scores(scorer, trained, shows_codecs)
     # Other data than the run's own are held out as well, since it was not trained on them.
     first = next(iter(scorer.tuned.values()))
@@ -104,6 +115,8 @@ def evaluate_run(
         "recalibrated": bool(request.recalibrate or request.statistics),
         "scores": [{"split": request.split, **entry} for entry in scores],
     }
+    if is_causal:
+        document["counted"] = config.data.loss
     if scorer.generated:
         document["generated"] = scorer.generated
         for line in exact_match.format_result(
@@ -243,6 +256,14 @@ def _describe_samples(scorer: _Scorer, config: Config, data: Data) -> str:
     if scorer.samples == 1:
         return f"the 1 sample of {source}"
     return f"all {scorer.samples:,} samples of {source}"
+
+
+def _describe_counted(config: Config, data: Data) -> str:
+    """Return which tokens of a language model's data count."""
+    if config.data.loss == "all":
+        return f"all tokens, in samples of up to {data.statistics['context']:,}"
+    answers = "the assistant's answers" if config.data.loss == "assistant" else "the completions"
+    return f"only {answers}, and any plain texts"
 
 
 def _report_scores(

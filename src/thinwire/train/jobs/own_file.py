@@ -45,8 +45,9 @@ def _load_as_trained(config: Config, run_folder: RunFolder) -> tuple[Config, Dat
     train = dataclasses.replace(
         config.train, samples=trained.train.samples, quick=trained.train.quick
     )
+    model = dataclasses.replace(config.model, context=trained.model.context)
     config = ResolvedConfig.freeze(
-        config, data=dataclasses.replace(trained.data, path=path), train=train
+        config, data=dataclasses.replace(trained.data, path=path), model=model, train=train
     )
     try:
         data = task_of(config).load_data(config)

@@ -257,7 +257,9 @@ def _print_sample(sample: dict[str, Any], screen: Console) -> None:
             say(screen, f"  {_shorten_text(sample['text_pair'])}")
     if "learned" in sample:
         if "messages" in sample:  # The template may add to them, such as a system prompt.
-            say(screen, f"  the model reads: {_shorten_text(sample['rendered'])}")
+            texts = sample.get("branches", [sample])
+            for text in texts[:_MAX_ITEMS]:
+                say(screen, f"  the model reads: {_shorten_text(text['rendered'])}")
         line = f"  {counted(len(sample['tokens']), 'token')}"
         if sample["label"] is None:  # else the loss is that of the label
             learned = "all" if all(sample["counts"]) else f"'{_shorten_text(sample['learned'])}'"

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import collections
+import dataclasses
 import json
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from thinwire.config.config import CAUSAL, KINDS, Config, ConfigError
-from thinwire.data.conversations import ASSISTANT, USER, Message
+from thinwire.data.conversations import ASSISTANT, USER, Message, is_learned
 from thinwire.data.message_parts import REASONING
 from thinwire.data.record import Record
 from thinwire.data.rows import Field
@@ -130,6 +131,11 @@ def _check_prompts(chats: Sequence[Record], tokenizer: Tokenizer, loss: str) -> 
         chat = chats[index]
         # Of a side of a preference pair, only the answer to its prompt is trained.
         places = [chat.prompt_length] if chat.prompt_length else find_answers(chat)
+        if places and tokenizer.writes_turns:  # Later turns are written in the same way.
+            places = [at for at in find_answers(chat)[:1] if is_learned(chat.content[at])]
+            chat = tokenizer.pin_mode(chat)
+            chat = dataclasses.replace(chat, content=chat.content[: max(places, default=0) + 1])
+            loss = ASSISTANT if chat.prompt_length else loss
         if not places:
             continue
         trained = tokenizer.encode_for_lm([chat], loss).ids.tolist()
@@ -155,6 +161,19 @@ def _describe_mismatch(
         f"{counted(start, 'token')} of {chat.where} it has {sent!r}, and training has {seen!r}; "
         "the model may answer worse there, unless you mend that with --data.chat-template"
     )
+
+
+def list_unreasoned(records: Sequence[Record], tokenizer: Tokenizer) -> list[LeftOut]:
+    """Return the earlier answers that are masked, since they have no reasoning."""
+    inspected = _records_to_inspect(records)
+    count = 0
+    for record in inspected:
+        for side in tokenizer.pin_sides(record):
+            places = tokenizer.find_unreasoned(side)
+            count += sum(at >= side.prompt_length and is_learned(side.content[at]) for at in places)
+    what = f"earlier answers without reasoning{_describe_sample(inspected, records)}"
+    why = "they are masked, since they would teach the model not to think"
+    return [LeftOut(what, why, count)] if count else []
 
 
 def list_dropped_thoughts(

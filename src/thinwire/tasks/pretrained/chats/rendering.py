@@ -8,6 +8,7 @@ only between its neighbours, and no message can be mistaken for the template's o
 
 from __future__ import annotations
 
+import bisect
 import contextlib
 import copy
 import datetime
@@ -18,7 +19,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from thinwire.data.conversations import ASSISTANT, TOOL, USER, Message, is_learned
+from thinwire.data.conversations import ASSISTANT, SYSTEM, TOOL, USER, Message, is_learned
 from thinwire.data.message_parts import REASONING
 from thinwire.utils.console.words import one_line
 
@@ -32,7 +33,7 @@ _ANSWERED: Message = {"role": ASSISTANT, "content": _ANSWER}
 _CALLED: Message = {"role": ASSISTANT, "content": "", "tool_calls": [_CALL]}
 
 _PLACEHOLDER = re.compile(r"probe5x7q(\d+)q")
-_TAG = re.compile(r"<[^<>\s]+>|\[[^\[\]\s]+\]")
+TAG = re.compile(r"<[^<>\s]+>|\[[^\[\]\s]+\]")
 _THOUGHT = re.compile(r"<[^<>\s]*think[^<>\s]*>|\[/?THINK\]|<\|channel>")
 _THOUGHT_END, _HIDDEN_END = "</think>", "probe6x7q"
 _OPEN_THOUGHT = re.compile(r"<([^<>\s/|]*think[^<>\s/|]*)>\s*")
@@ -57,10 +58,12 @@ class AnswerSpan(NamedTuple):
 
 class _AnswerPrefix(NamedTuple):
     """The text between a message and the answer to it: the ``header`` that every answer has, and
-    the ``thought`` that only the generation prompt may open or close."""
+    the ``thought`` that only the generation prompt may open or close. If a finished chat has
+    another header than the prompt, ``unsent`` is its rest."""
 
     header: str
     thought: str
+    unsent: str = ""
 
 
 class _AnswerSuffix(NamedTuple):
@@ -70,6 +73,40 @@ class _AnswerSuffix(NamedTuple):
     closing: str
     heading: str
     final: str
+
+
+class ChatForm(NamedTuple):
+    """The properties of a chat by which templates decide how they write it."""
+
+    has_history: bool  # an answer that is not the last message
+    has_system: bool
+    has_calls: bool
+    has_reasoning: bool  # in a field
+    has_thoughts: bool  # in a content
+
+    @classmethod
+    def of_chat(cls, messages: Sequence[Message]) -> ChatForm:
+        """Return the form of a chat."""
+        answers = [message for message in messages if message["role"] == ASSISTANT]
+        return cls(
+            any(message["role"] == ASSISTANT for message in messages[:-1]),
+            messages[0]["role"] == SYSTEM,
+            any("tool_calls" in answer for answer in answers),
+            any(map(reasoning_of, answers)),
+            any(_THOUGHT_END in answer["content"] for answer in answers),
+        )
+
+    def make_probe(self) -> list[Message]:
+        """Return a short chat of this form."""
+        thought: Message = {REASONING[0]: _NEXT} if self.has_reasoning else {}
+        answer = _ANSWERED | thought
+        if self.has_thoughts:
+            answer["content"] = f"<think>\n{_NEXT}\n{_THOUGHT_END}\n\n{_ANSWER}"
+        calling = [_CALLED | thought, _make_message(TOOL, _QUESTION)] if self.has_calls else []
+        chat = [_ASKED, *calling, answer] * 3
+        if not self.has_history:
+            chat = chat[:2]
+        return [_make_message(SYSTEM, _NAME), *chat] if self.has_system else chat
 
 
 class ChatTemplate:
@@ -128,7 +165,7 @@ class ChatTemplate:
 
         It is corrected only if a model would be given, or would generate, other tokens.
         """
-        if self._miswrites_thoughts(messages) or self._changes_prompt_tokens:
+        if self._miswrites_thoughts(messages) or self.changes_prompt_tokens:
             with contextlib.suppress(TemplateError):  # The check of the prompts reports that.
                 return self.tokenize_with_mask(messages)[0]
         return self._encode(self.render_checked(messages))
@@ -147,9 +184,9 @@ class ChatTemplate:
         """Return the tokens of a chat, and which of them are in answers that are to be learned."""
         if not self._has_generation_tags or self._miswrites_thoughts(messages):
             text, answers = self._locate_answers(messages, edits=True)
-            cuts = [answer.start for answer in answers] if self._changes_prompt_tokens else []
+            cuts = [answer.start for answer in answers] if self.changes_prompt_tokens else []
             ids, offsets = self._encode_in_pieces(text, cuts)
-            return ids, _overlap_mask(offsets, [(a.start, a.stop) for a in answers if a.is_learned])
+            return ids, overlap_mask(offsets, [(a.start, a.stop) for a in answers if a.is_learned])
         if any("tool_calls" in message for message in messages):
             self.render_checked(messages)
         ids, mask = self._tokenize_with_hf_mask(messages)
@@ -157,14 +194,62 @@ class ChatTemplate:
             return ids, mask
         text, answers = self._locate_answers(messages, edits=False)
         unlearned = [(a.header_start, a.stop) for a in answers if not a.is_learned]
-        excluded = _overlap_mask(self._encode_with_offsets(text)[1], unlearned)
+        excluded = overlap_mask(self._encode_with_offsets(text)[1], unlearned)
         return ids, [is_counted and not out for is_counted, out in zip(mask, excluded, strict=True)]
+
+    def has_prompt(self, messages: Sequence[Message]) -> bool:
+        """Return whether the template can ask for an answer to these messages."""
+        with contextlib.suppress(TemplateError):
+            return bool(messages and self.render(messages, prompt=True))
+        return False
+
+    def write_answer(self, messages: Sequence[Message], prompt: str) -> str:
+        """Return the last message as a model generates it, up to a tag that ends it.
+
+        ``prompt`` is the generation prompt for the messages before it.
+        """
+        *earlier, message = messages
+        role = earlier[-1]["role"] if earlier else None
+        prefix = self._prompt(role if role in (USER, TOOL) else None)
+        chat = [*earlier, *self._hide_thought_ends([message])]
+        text = self.render_checked(chat)
+        header = prompt.removesuffix(prefix.thought)
+        if text.startswith(header):
+            body = text[len(header) :]
+        else:  # The finished chat has another history or another header than the prompt.
+            *_, (piece, _) = self._split_at_answers(chat)
+            body = _split_after(piece, prefix.header)[1].removeprefix(prefix.unsent)
+        body, _ = self._split_at_answer_end(body.replace(_HIDDEN_END, _THOUGHT_END), None)
+        body = self._follow_prompt(body, chat[-1], prefix.thought, is_last=True)
+        body = self._append_stop_tag(body, message)
+        return body[_prefilled_length(body, prefix.thought) :]
+
+    def find_answer_end(
+        self, messages: Sequence[Message], place: int, text: str, is_prompt: bool
+    ) -> int | None:
+        """Return where the answer at ``place`` ends in the ``text`` of a longer chat.
+
+        Returns None if that can't be told.
+        """
+        if place + 1 == len(messages) or messages[place + 1]["role"] not in (USER, TOOL):
+            return None
+        marked = list(messages)
+        _insert_placeholders(marked, place, place)
+        pieces = _PLACEHOLDER.split(self.render(marked, is_prompt))[::2]
+        if len(pieces) != 3 or "".join(pieces) != text:
+            return None
+        answer, _ = self._split_at_answer_end(pieces[1], messages[place + 1]["role"])
+        return len(pieces[0]) + len(answer)
+
+    def remove_marks(self, text: str) -> str:
+        """Return a text without its tags, its white space and the thoughts that prompts write."""
+        return "".join(TAG.sub("", text.replace(self._prompt(USER).thought, "")).split())
 
     @property
     def end_of_turn(self) -> str | None:
         """The tag with which a model learns to end its last answer, if there is one."""
         text, (answer,) = self._locate_answers([_ASKED, _ANSWERED], edits=True)
-        tags = _TAG.findall(_text_after(text[: answer.stop], _ANSWER))
+        tags = TAG.findall(_text_after(text[: answer.stop], _ANSWER))
         return tags[-1] if tags else None
 
     # Calls of the transformers library.
@@ -260,7 +345,7 @@ class ChatTemplate:
     def _probe_answer_prefix(self, role: str | None) -> _AnswerPrefix:
         """Return what precedes an answer to a message of ``role``, None for any other place."""
         if role is None:
-            header, thought = self._prompt(USER)
+            header, thought, _ = self._prompt(USER)
             closed = _text_after(self.render([_ASKED]), _QUESTION)
             return _AnswerPrefix(header.removeprefix(_common_prefix(header, closed)), thought)
         chat = [_ASKED] if role == USER else [_ASKED, _CALLED, _make_message(TOOL, _QUESTION)]
@@ -268,9 +353,10 @@ class ChatTemplate:
         written = self.render([*chat, _ANSWERED]).rpartition(_ANSWER)[0]
         tag = _THOUGHT.search(prompt)
         header, thought = (prompt[: tag.start()], prompt[tag.start() :]) if tag else (prompt, "")
-        return _AnswerPrefix(
-            _common_prefix(header, _text_after(written, _QUESTION, _NAME, _ID)), thought
-        )
+        written = _text_after(written, _QUESTION, _NAME, _ID)
+        common = _common_prefix(header, written)
+        unsent = "" if common == header else _THOUGHT.split(written.removeprefix(common))[0]
+        return _AnswerPrefix(common, thought, unsent)
 
     def _probe_answer_suffix(self, role: str) -> _AnswerSuffix:
         """Return what follows an answer before a message of ``role``."""
@@ -283,10 +369,10 @@ class ChatTemplate:
             closing = final
         elif role != USER and (usual := self._ending(USER).closing).strip() and usual in gap:
             closing = _split_after(gap, usual)[0]
-        elif gap.startswith(unended) and _TAG.search(unended):  # EOS follows the whole chat
+        elif gap.startswith(unended) and TAG.search(unended):  # EOS follows the whole chat
             closing = unended
         else:  # the last answer has another closing than this one
-            first = re.match(rf"\s*({_TAG.pattern})\s*", gap)
+            first = re.match(rf"\s*({TAG.pattern})\s*", gap)
             closing = first[0] if first else _common_prefix(gap, final)
         return _AnswerSuffix(
             closing, re.split(f"{_NAME}|{_ID}", gap.removeprefix(closing))[0], final
@@ -312,7 +398,7 @@ class ChatTemplate:
             # Some templates of Gemma 4 write reasoning only beside a call.
             call = _text_after(self.render([_ASKED, _CALLED | {REASONING[0]: _NEXT}]), _QUESTION)
             before, _, after = _split_after(call, self._prompt(USER).header)[1].partition(_NEXT)
-            closing_tag = re.match(rf"\s*({_TAG.pattern})", after)
+            closing_tag = re.match(rf"\s*({TAG.pattern})", after)
             if closing_tag and _THOUGHT.match(before):
                 return before, closing_tag[0]
         return None
@@ -340,10 +426,10 @@ class ChatTemplate:
             return False
         # A further line break would become one token with that of the prompt.
         is_merged = bool(_OPEN_THOUGHT.fullmatch(thought)) and text[len(prompt) :][:1].isspace()
-        return is_merged or not text.startswith(prompt) or self._changes_prompt_tokens
+        return is_merged or not text.startswith(prompt) or self.changes_prompt_tokens
 
     @functools.cached_property
-    def _changes_prompt_tokens(self) -> bool:
+    def changes_prompt_tokens(self) -> bool:
         """Whether a prompt has other tokens before an answer, and the two can be tokenized apart.
 
         GPT-2's tokenizer has one token for two line breaks only at the end of a text.
@@ -397,10 +483,8 @@ class ChatTemplate:
         and with a tag that ends it.
         """
         last_question = max((i for i, m in enumerate(messages) if m["role"] == USER), default=0)
-        if edits and self._strips_thoughts:
-            messages = [
-                m | {"content": m["content"].replace(_THOUGHT_END, _HIDDEN_END)} for m in messages
-            ]
+        if edits:
+            messages = self._hide_thought_ends(messages)
         parts: list[str] = []
         answers, length = [], 0
         for piece, indices in self._split_at_answers(messages):
@@ -427,6 +511,12 @@ class ChatTemplate:
             parts.append(text)
             length += len(text)
         return "".join(parts), answers
+
+    def _hide_thought_ends(self, messages: Sequence[Message]) -> Sequence[Message]:
+        """Return messages in whose contents the template finds no thought to remove."""
+        if not self._strips_thoughts:
+            return messages
+        return [m | {"content": m["content"].replace(_THOUGHT_END, _HIDDEN_END)} for m in messages]
 
     def _split_at_answers(self, messages: Sequence[Message]) -> Iterator[tuple[str, range]]:
         """Cut the text of a chat into pieces, each with the indices of the answers in it."""
@@ -491,7 +581,7 @@ class ChatTemplate:
     def _role_tag(self, role: str) -> str:
         """Return the tag that opens a message of ``role`` if it has to end the answer before it,
         because answers have no closing of their own, as with GLM."""
-        tag = _TAG.match(self._ending(role).heading)
+        tag = TAG.match(self._ending(role).heading)
         if not tag or self._ending(USER).closing.strip() or tag[0] == self._tokenizer.bos_token:
             return ""
         return tag[0] if tag[0].startswith("<") else ""
@@ -501,7 +591,7 @@ class ChatTemplate:
         closing, _, final = self._ending(USER)
         if self._tool_call_ends_chat:
             return body.removesuffix(final) + closing
-        if _TAG.search(final) or body.rstrip().endswith(self._eos):
+        if TAG.search(final) or body.rstrip().endswith(self._eos):
             return body
         return body + (self._role_tag(TOOL if "tool_calls" in message else USER) or self._eos)
 
@@ -513,7 +603,7 @@ class ChatTemplate:
             alone = _text_after(self.render([_ASKED, message]), _QUESTION)
             closing, _, final = self._ending(USER)
             return _split_after(alone, self._prompt(USER).header)[1].removesuffix(final) + closing
-        tags = _TAG.findall(prompt.thought)  # two if the prompt has an empty thought block
+        tags = TAG.findall(prompt.thought)  # two if the prompt has an empty thought block
         return prompt.thought + body if is_last and tags[1:] and tags[0] not in body else body
 
     def _follow_prompt(self, body: str, message: Message, prefill: str, is_last: bool) -> str:
@@ -578,15 +668,15 @@ def _insert_placeholders(chat: list[Message], first: int, last: int) -> None:
             chat[index] = chat[index] | {"content": marked}
 
 
-def _overlap_mask(
+def overlap_mask(
     offsets: Sequence[tuple[int, int]], spans: Sequence[tuple[int, int]]
 ) -> list[bool]:
     """Return which tokens overlap one of the spans, by the rule of transformers' assistant mask."""
-    mask, index = [], 0
-    for start, stop in offsets:
-        while index < len(spans) and start >= spans[index][1]:
-            index += 1
-        mask.append(index < len(spans) and stop > spans[index][0])
+    mask = [False] * len(offsets)
+    for start, stop in spans:
+        first = bisect.bisect_right(offsets, start, key=lambda offset: offset[1])
+        last = bisect.bisect_left(offsets, stop, key=lambda offset: offset[0])
+        mask[first:last] = [True] * (last - first)
     return mask
 
 
@@ -627,13 +717,14 @@ def _split_after(text: str, separator: str) -> tuple[str, str]:
 
 
 def common_prefix_length(first: Sequence[Any], second: Sequence[Any]) -> int:
-    """Return how many items two sequences share at their beginning."""
-    differences = (at for at, (a, b) in enumerate(zip(first, second, strict=False)) if a != b)
-    return next(differences, min(len(first), len(second)))
+    """Return how many items two texts, or two lists, share at their beginning."""
+    sizes = range(1, min(len(first), len(second)) + 1)
+    # Slices are compared many times faster than their items one by one.
+    return bisect.bisect_left(sizes, True, key=lambda size: first[:size] != second[:size])
 
 
 def _common_prefix(text: str, other: str) -> str:
     """Return the beginning that two texts share, which does not end inside of a tag."""
     size = common_prefix_length(text, other)
-    cut = (tag.start() for tag in _TAG.finditer(text) if tag.start() < size < tag.end())
+    cut = (tag.start() for tag in TAG.finditer(text) if tag.start() < size < tag.end())
     return text[: next(cut, size)]

@@ -77,9 +77,7 @@ class PreferenceModel(Pretrained):
 
     def wrap_stage(self, stage: Any) -> None:
         inputs, outputs = super().meta_stage_io(stage.stage_index, stage.num_stages, 1)
-        stage.forward = reference.ReferencePass(
-            stage, inputs, outputs, self.has_copies, self.shares_prompts
-        )
+        stage.forward = reference.ReferencePass(stage, inputs, outputs, self.has_copies)
         spec = self.config.plan.difference
         entering, leaving = stage.layouts or (None, None)
         if stage.stage_index > 0:

@@ -59,7 +59,6 @@ class ReferencePass:
         inputs: The tensors that this ``forward`` takes, and ``outputs`` those that it returns.
         has_copies: Whether the reference has a ``frozen_copy`` of each trained parameter.
             Otherwise it is the base model.
-        shares_prompts: Whether a row has its prompt only once.
     """
 
     def __init__(
@@ -68,14 +67,12 @@ class ReferencePass:
         inputs: Sequence[Tensor],
         outputs: Sequence[Tensor],
         has_copies: bool,
-        shares_prompts: bool,
     ) -> None:
         self._forward: Callable[..., Any] = stage.forward
         self._is_last = stage.stage_index == stage.num_stages - 1
         self._num_inputs = len(inputs)
         self._received = find_differing(inputs)
         self._sent = find_differing(outputs)
-        self._shares_prompts = shares_prompts
         self._layers = [] if has_copies else _peft_internals.find_adapted_layers(stage)
         self._copies = [
             (own_parameters(module), name, frozen_copy(parameter))
@@ -108,9 +105,7 @@ class ReferencePass:
         if lengths is None:  # A stage is timed without lengths, and a row has two texts.
             rows, width = inputs[0].shape[:2]
             lengths = torch.tensor([[width - width // 2, width // 2]] * rows)
-        run = functools.partial(
-            self._forward, lengths=lengths, branches=self._shares_prompts, **options
-        )
+        run = functools.partial(self._forward, lengths=lengths, **options)
         if not self._sent:  # Nothing is trained up to here.
             return run(*inputs)
         # The reference comes first, so that it adds nothing to the peak of memory.

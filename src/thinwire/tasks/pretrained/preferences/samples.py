@@ -11,7 +11,7 @@ from torch.nn import functional
 
 from thinwire.tasks.base import Model
 from thinwire.tasks.batches import IGNORED, Batch, Samples, spaced_indices
-from thinwire.tasks.pretrained.samples import round_to_bucket
+from thinwire.tasks.pretrained.samples import describe_texts, round_to_bucket
 from thinwire.tasks.pretrained.tokens import Tokens
 
 #: The names of a batch's extras: the position at which the rejected text begins in each row, and
@@ -27,6 +27,7 @@ class PreferenceSamples(Samples):
     Attributes:
         tokens: Two texts for each pair: the prompt with the chosen answer, and with the rejected
             one. Their loss mask marks the answers, and each text has a target.
+        prefixes: The number of tokens that the two texts of each pair may share.
         context: The most tokens that a text has.
         pad: The padding token.
         limit: The maximum number of pairs, which are evenly spread.
@@ -34,16 +35,21 @@ class PreferenceSamples(Samples):
     """
 
     tokens: Tokens
+    prefixes: Tensor
     context: int
     pad: int
     limit: int | None = None
     shares_prompts: bool = False
 
     @functools.cached_property
+    def _pairs(self) -> Tensor:
+        """The numbers of the pairs that are samples, [pairs, 1]."""
+        return spaced_indices(len(self.tokens.starts) // 2, self.limit)[:, None]
+
+    @functools.cached_property
     def _starts(self) -> Tensor:
         """Where the two texts of each pair begin, and where they end: [pairs, 3]."""
-        pairs = spaced_indices(len(self.tokens.starts) // 2, self.limit)
-        return self.tokens.starts[2 * pairs[:, None] + torch.arange(3)]
+        return self.tokens.starts[2 * self._pairs + torch.arange(3)]
 
     @functools.cached_property
     def _answer_lengths(self) -> Tensor:
@@ -56,10 +62,9 @@ class PreferenceSamples(Samples):
     def _lengths(self) -> Tensor:
         """The positions of the shared prefix, and of the rest of both texts: [pairs, 3]."""
         inputs = self._starts.diff() - 1  # The last token of a text is only a target.
-        prefix = torch.zeros_like(inputs[:, :1])
-        if self.shares_prompts and len(self):
-            # The last token of a prompt has another target in each text, so it stays in both.
-            prefix = (inputs - self._answer_lengths).amin(1, keepdim=True).clamp(min=0)
+        prefix = (
+            self.prefixes[self._pairs] if self.shares_prompts else torch.zeros_like(self._pairs)
+        )
         return torch.cat([prefix, inputs - prefix], dim=1)
 
     def __len__(self) -> int:
@@ -80,7 +85,7 @@ class PreferenceSamples(Samples):
         return int(self._lengths[indices].sum())
 
     def get_batch(self, indices: Tensor, epoch: int = 0) -> Batch:
-        """Return rows whose ``lengths`` are those of a prefix, which may be 0, and of two texts."""
+        """Return rows whose ``lengths`` are those of two texts, which may share a prefix."""
         assert self.tokens.loss_mask is not None
         lengths = self._lengths[indices]
         prefix, chosen, _ = lengths[:, :, None].unbind(1)
@@ -95,7 +100,10 @@ class PreferenceSamples(Samples):
         target = self.tokens.ids[places + 1].long().masked_fill_(~is_target, IGNORED)
         extras = dict(zip(ANSWER_LENGTHS, self._answer_lengths[indices].unbind(1), strict=True))
         extras[REJECTED_START] = (prefix + chosen).flatten()
-        return Batch(inputs, target, indices, lengths, extras=extras)
+        branches = self.tokens.branches
+        shared = torch.full_like(places, -1) if branches is None else branches[places].long()
+        shared = torch.where(positions == prefix + chosen, prefix, shared)
+        return Batch(inputs, target, indices, describe_texts(shared, lengths.sum(1)), extras=extras)
 
     def pad_batch(self, batch: Batch, rows: int) -> Batch:
         """Pad all rows to the full width, and add rows of one token without a target."""

@@ -36,7 +36,8 @@ class PreferenceTask(CausalTask):
         assert isinstance(data.train, TextSplit)
 
         def build_samples(split: TextSplit, limit: int | None) -> PreferenceSamples:
-            return PreferenceSamples(split.tokens, data.context, data.pad, limit)
+            prefixes = split.tokens.starts[:0] if split.prefixes is None else split.prefixes
+            return PreferenceSamples(split.tokens, prefixes, data.context, data.pad, limit)
 
         return self.map_splits(config, data, build_samples)
 

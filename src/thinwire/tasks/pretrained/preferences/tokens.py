@@ -1,85 +1,121 @@
-"""Turns preference pairs into tokens, as TRL's ``DPOTrainer`` does."""
+"""Turns each preference pair into the tokens of one prompt with two answers."""
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+import itertools
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import torch
-from torch import Tensor
 
 from thinwire.config.config import ConfigError
+from thinwire.data.conversations import ASSISTANT
 from thinwire.data.record import Record
 from thinwire.tasks.pretrained.chats.rendering import common_prefix_length
-from thinwire.tasks.pretrained.parts import SplitBuilder, TextSplit
+from thinwire.tasks.pretrained.chats.rows import Row, describe_turns
+from thinwire.tasks.pretrained.parts import SplitBuilder, TextSplit, spans_to_texts
 from thinwire.tasks.pretrained.places import compress_locations
-from thinwire.tasks.pretrained.prompts import Prompt
-from thinwire.tasks.pretrained.tokens import Tokenizer, Tokens, tokens_from_lists
-from thinwire.utils.console.bar import tracked
+from thinwire.tasks.pretrained.prompts import Prompt, extract_prompt
+from thinwire.tasks.pretrained.tokens import (
+    Tokenizer,
+    Tokens,
+    concat_tokens,
+    iter_chunks,
+    tokens_from_lists,
+    tokens_from_rows,
+)
 from thinwire.utils.console.words import counted
 
 
 class EncodedPair(NamedTuple):
-    """The tokens of both sides of a pair, of which the first ``prompt_length`` are the prompt's."""
+    """Both sides of a pair as two texts, and their numbers of tokens.
 
-    chosen: Tensor
-    rejected: Tensor
+    The first ``prompt_length`` tokens of both are equal, and do not count.
+    """
+
+    tokens: Tokens
+    sizes: tuple[int, int]
     prompt_length: int
+    first_targets: tuple[int, ...]  # the first position that counts, of each side that has one
 
-    @property
-    def length(self) -> int:
-        """The number of tokens of the longer side."""
-        return max(len(self.chosen), len(self.rejected))
+    @classmethod
+    def from_rows(cls, chosen: Row, rejected: Row) -> EncodedPair:
+        """Return the pair of two rows, in tensors, which take far less memory."""
+        rows = chosen, rejected
+        firsts = [row.mask.index(True) for row in rows if True in row.mask]
+        length = min([common_prefix_length(chosen.ids, rejected.ids), *firsts])
+        targets = tuple(row.mask.index(True, 1) for row in rows if True in row.mask[1:])
+        sizes = len(chosen.ids), len(rejected.ids)
+        return cls(tokens_from_rows(rows), sizes, length, targets)
+
+    def has_answers(self, context: int) -> bool:
+        """Return whether both sides have a token that counts among their first ``context``."""
+        return len(self.first_targets) == 2 and max(self.first_targets) < context
 
 
-def encode_pair(pair: Record, tokenizer: Tokenizer) -> EncodedPair:
-    """Tokenize a pair. Its prompt ends where either side departs from the prompt's own tokens."""
-    sides = _pin_sides(pair, tokenizer)
-    prompt = None
-    if tokenizer.uses_template(pair, "all"):
-        # TRL does not switch thinking off for such data, so it counts an empty thought as answer.
-        prompt = tokenizer.encode_default_prompt(
-            _choose_leader(pair, tokenizer), pair.prompt_length
+def encode_pairs(
+    pairs: Sequence[Record], tokenizer: Tokenizer, context: int | None = None
+) -> Iterator[EncodedPair]:
+    """Tokenize pairs in batches. A side has only as many branches as fit into ``context``."""
+    for chunk in iter_chunks(pairs):
+        sides = [_pin_sides(pair, tokenizer) for pair in chunk]
+        by_turns = [tokenizer.writes_turns and tokenizer.uses_template(x, "all") for x in chunk]
+        chats = [side for both in itertools.compress(sides, by_turns) for side in both]
+        rows = iter(tokenizer.encode_rows(chats, ASSISTANT, context))
+        others = itertools.compress(zip(chunk, sides, strict=True), (not x for x in by_turns))
+        wholes = _encode_whole_pairs([*others], tokenizer)
+        for is_by_turns in by_turns:
+            yield EncodedPair.from_rows(next(rows), next(rows)) if is_by_turns else next(wholes)
+
+
+def _encode_whole_pairs(
+    pairs: Sequence[tuple[Record, Sequence[Record]]], tokenizer: Tokenizer
+) -> Iterator[EncodedPair]:
+    """Tokenize pairs with their sides as TRL does: all counts from where either side departs from
+    the prompt's own tokens."""
+    rows = iter(tokenizer.encode_rows([side for _, sides in pairs for side in sides], "all"))
+    for pair, sides in pairs:
+        prompt = None
+        if tokenizer.uses_template(pair, "all"):
+            # TRL does not switch thinking off, so it counts an empty thought as answer.
+            prompt = tokenizer.encode_default_prompt(
+                tokenizer.find_leader(pair), pair.prompt_length
+            )
+        prompt = prompt or _encode_prompt(sides[0], tokenizer)
+        texts = [next(rows).ids for _ in sides]
+        length = min(common_prefix_length(prompt, ids) for ids in texts)
+        yield EncodedPair.from_rows(
+            *(Row(ids, [False] * length + [True] * (len(ids) - length)) for ids in texts)
         )
-    prompt = prompt or _encode_prompt(sides[0], tokenizer)
-    texts = [tokenizer.encode_whole(side) for side in sides]
-    prompt_length = min(common_prefix_length(prompt, ids) for ids in texts)
-    chosen, rejected = (torch.tensor(ids, dtype=torch.int32) for ids in texts)
-    return EncodedPair(chosen, rejected, prompt_length)
 
 
 def extract_pair_prompt(pair: Record, tokenizer: Tokenizer) -> Prompt | None:
-    """Return the prompt of a pair with its chosen answer; None if the prompt has no token."""
+    """Return the prompt of a pair with its first chosen answer; None if the prompt has no token."""
     chosen, _ = _pin_sides(pair, tokenizer)
-    prompt, ids = _encode_prompt(chosen, tokenizer), tokenizer.encode_whole(chosen)
-    start = common_prefix_length(prompt, ids)
+    if tokenizer.writes_turns and tokenizer.uses_template(pair, "all"):
+        return extract_prompt(chosen, tokenizer, ASSISTANT)
     asked = pair.content[: pair.prompt_length]
     text = asked if isinstance(asked, str) else asked[-1]["content"]
+    prompt, ids = _encode_prompt(chosen, tokenizer), tokenizer.encode_whole(chosen)
+    start = common_prefix_length(prompt, ids)
     if not tokenizer.uses_template(pair, "all"):
         prompt = ids[:start]
     return Prompt(text, prompt, ids[start:]) if prompt else None
 
 
-def _choose_leader(pair: Record, tokenizer: Tokenizer) -> Record:
-    """Return the side whose mode both are written in: thinking is on if either has a thought."""
-    return max(pair.sides, key=lambda side: tokenizer.choose_mode(side).thinks)
-
-
 def _pin_sides(pair: Record, tokenizer: Tokenizer) -> list[Record]:
     """Return both sides as they are tokenized: texts with EOS, or chats in the same mode."""
-    sides = pair.sides
-    if isinstance(pair.content, str):
-        end = tokenizer.hf.eos_token or ""
-        return [dataclasses.replace(x, content=x.content.removesuffix(end) + end) for x in sides]
-    first = tokenizer.pin_mode(_choose_leader(pair, tokenizer)).content[0]
-    return [dataclasses.replace(side, content=[first, *side.content[1:]]) for side in sides]
+    if not isinstance(pair.content, str):
+        return tokenizer.pin_sides(pair)
+    end = tokenizer.hf.eos_token or ""
+    return [dataclasses.replace(x, content=x.content.removesuffix(end) + end) for x in pair.sides]
 
 
 def _encode_prompt(side: Record, tokenizer: Tokenizer) -> list[int]:
     prompt = side.content[: side.prompt_length]
     if isinstance(prompt, str):
-        return tokenizer.encode_texts([prompt])[0]
+        return tokenizer.encode_plain([prompt])[0]
     if side.exchange and not tokenizer.hf.chat_template:
         tokens = tokenizer.encode_for_lm([side], "assistant")
         assert tokens.loss_mask is not None
@@ -107,11 +143,12 @@ class PreferenceBuilder(SplitBuilder):
     # The entries hold their records, so that no other record can get the same id.
     _encoded: dict[int, tuple[Record, EncodedPair]] = dataclasses.field(default_factory=dict)
 
-    def encode(self, pair: Record) -> EncodedPair:
-        """Return the uncut tokens of a pair, which are computed once."""
-        if id(pair) not in self._encoded:
-            self._encoded[id(pair)] = pair, encode_pair(pair, self.tokenizer)
-        return self._encoded[id(pair)][1]
+    def _encode(self, pairs: Sequence[Record]) -> list[EncodedPair]:
+        """Return the uncut tokens of pairs, which are computed once."""
+        new = [pair for pair in pairs if id(pair) not in self._encoded]
+        for pair, encoded in zip(new, encode_pairs(new, self.tokenizer, self.context), strict=True):
+            self._encoded[id(pair)] = pair, encoded
+        return [self._encoded[id(pair)][1] for pair in pairs]
 
     def drop_long(self, records: Sequence[Record]) -> list[Record]:
         """Return the pairs that can be trained on, and count the others."""
@@ -119,13 +156,12 @@ class PreferenceBuilder(SplitBuilder):
         if policy == "split":
             raise ConfigError("--dpo can't split a pair; set --data.long-texts truncate or drop")
         usable = []
-        for record in tracked("tokenizing", records, len(records)):
-            pair = self.encode(record)
-            if policy == "drop" and pair.length > self.context:
+        for record, pair in zip(records, self._encode(records), strict=True):
+            if policy == "drop" and max(pair.sizes) > self.context:
                 self.dropped += 1
             elif pair.prompt_length >= self.context:
                 self.num_long_prompts += 1
-            elif min(len(pair.chosen), len(pair.rejected)) <= max(1, pair.prompt_length):
+            elif not pair.has_answers(self.context):
                 self.masked += 1
             else:
                 usable.append(record)
@@ -137,21 +173,27 @@ class PreferenceBuilder(SplitBuilder):
         if not records:
             return TextSplit(tokens_from_lists([]))
         self.num_unprompted += sum(not record.prompt_length for record in records)
-        texts: list[Tensor] = []
-        masks: list[Tensor] = []
-        for pair in map(self.encode, records):
-            sides = pair.chosen[: self.context], pair.rejected[: self.context]
-            if pair.length > self.context:
+        parts = []
+        prefixes = []
+        for pair in self._encode(records):
+            tokens = pair.tokens
+            if max(pair.sizes) > self.context:
                 self.num_truncated += 1
-            if torch.equal(pair.chosen, pair.rejected):
+                spans = itertools.pairwise(tokens.starts.tolist())
+                tokens = spans_to_texts(tokens, [(a, min(b, a + self.context)) for a, b in spans])
+            if _are_equal(pair.tokens):
                 self.num_equal += 1
-            elif torch.equal(*sides):
+            elif tokens is not pair.tokens and _are_equal(tokens):
                 self.num_cut_equal += 1
-            texts += sides
-            masks += [torch.arange(len(ids)) >= pair.prompt_length for ids in sides]
-        starts = torch.tensor([0, *map(len, texts)]).cumsum(0)
-        tokens = Tokens(torch.cat(texts), starts, torch.cat(masks))
-        return TextSplit(tokens, places=compress_locations(records))
+            parts.append(tokens)
+            # The last token of a prompt has another target in each text, so it stays in both.
+            prefix = max(0, pair.prompt_length - 1)
+            if tokens.branches is not None:  # The last chosen branch must have the prefix too.
+                prefix = min([prefix, *tokens.branches[tokens.branches >= 0].tolist()])
+            prefixes.append(prefix)
+        tokens = concat_tokens(parts)
+        self.tally = self.tally + tokens.tally
+        return TextSplit(tokens, None, compress_locations(records), torch.tensor(prefixes))
 
     def list_notes(self) -> list[str]:
         """Return a note on the pairs that were cut or left out, or that teach nothing."""
@@ -166,4 +208,8 @@ class PreferenceBuilder(SplitBuilder):
             (self.num_unprompted, "without a prompt (if a column has it, set --data.text COLUMN)"),
         ]
         note = "; ".join(f"{counted(count, 'pair')} {what}" for count, what in counts if count)
-        return [note] if note else []
+        return [*filter(None, [note, describe_turns(self.tally)])]
+
+
+def _are_equal(sides: Tokens) -> bool:
+    return torch.equal(*sides.ids.tensor_split(sides.starts[1:2]))

@@ -1,0 +1,216 @@
+"""Chooses how a language model's data become samples: their loss, their packing and the context.
+
+``finetune`` and ``eval`` share this, so that a file is scored as it would be trained.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+
+from thinwire.config.config import Config
+from thinwire.data.conversations import ASSISTANT, find_completion
+from thinwire.data.record import Record, RecordList
+from thinwire.data.records import Records
+from thinwire.data.rules import switches
+from thinwire.data.stored import StoredRecords
+from thinwire.tasks.batches import spaced_indices
+from thinwire.tasks.pretrained import texts
+from thinwire.tasks.pretrained.chats.rows import ADDED
+from thinwire.tasks.pretrained.model import load_hf_config
+from thinwire.tasks.pretrained.preferences.tokens import encode_pairs
+from thinwire.tasks.pretrained.samples import round_to_bucket
+from thinwire.tasks.pretrained.task import CausalTask
+from thinwire.tasks.pretrained.tokens import Tokenizer, Tokens
+from thinwire.utils.console.words import counted
+
+_SAMPLED_TEXTS = 4000  # texts that are tokenized to choose the defaults
+_LONGEST_TEXTS = 64  # texts that are tokenized beside them
+_LONG_TOKENS = 4096  # tokens, beyond which one text in a hundred may be truncated
+_PACKED_CONTEXTS = (1024, 512, 256, 128)  # the contexts of packed texts
+_MIN_PACKS = 200  # samples that packed texts should give at least
+
+
+class Treatment(NamedTuple):
+    """How some data become samples.
+
+    Attributes:
+        samples: About how many training samples they give, before any are held out.
+        held_out: The same for their validation split; None if they have none.
+        line: A description for the user.
+        tokens: The tokens of a part of them, unless they are pairs.
+    """
+
+    loss: str
+    pack: bool
+    context: int
+    samples: int
+    held_out: int | None
+    line: str
+    tokens: Tokens | None = None
+
+
+def treat_texts(
+    config: Config,
+    tokenizer: Tokenizer,
+    loss: str | None = None,
+    pack: bool | None = None,
+    scratch: Path | None = None,
+) -> Treatment:
+    """Return the treatment of texts and chats, with the ``loss`` and ``pack`` that the user gave.
+
+    Raises ConfigError.
+    """
+    # A table with questions and answers often has a column that joins them, without the template.
+    splits = _read_with_loss(config, loss or ASSISTANT, scratch)
+    records = splits.train
+    if loss is None:
+        loss = "all" if records.are_texts else _choose_chat_loss(config, tokenizer, records)
+    pack = records.are_texts if pack is None else pack
+    tokens = tokenizer.encode_for_lm(_sample(records), loss, config.model.context or None)
+    held_out = None if splits.validation is None else len(splits.validation)
+    if pack:
+        total = len(tokens.ids) * len(records) / len(tokens)
+        context, reason = _choose_packed_context(config, total)
+        samples = max(1, round(total / context))
+        if splits.validation is not None:
+            # The validation texts are taken to have as many tokens for their size as these.
+            share = _list_sizes(splits.validation).sum() / max(1, _list_sizes(records).sum())
+            held_out = math.ceil(samples * share)
+    else:
+        context, reason, samples = _fit_unpacked(config, tokenizer, splits, loss)
+    line = f"{_describe_records(records, loss)}, in a context of {context:,} tokens, {reason}"
+    if added := tokens.tally[ADDED]:
+        line += f"; exact histories add {100 * added / (len(tokens.ids) - added):.0f} % of tokens"
+    return Treatment(loss, pack, context, samples, held_out, line, tokens)
+
+
+def treat_pairs(config: Config) -> Treatment:
+    """Return the treatment of preference pairs. Raises ConfigError."""
+    splits = texts.read_records(config)
+    tokenizer = Tokenizer.from_config(config)
+
+    def measure(pairs: Sequence[Record]) -> np.ndarray:
+        return np.array([max(pair.sizes) for pair in encode_pairs(pairs, tokenizer)])
+
+    longest = measure([pair for part in splits.parts.values() for pair in _find_longest(part)])
+    context, reason = _choose_context(config, measure(_sample(splits.train)), int(longest.max()))
+    subject = f"{counted(len(splits.train), 'pair')} of a chosen and a rejected answer"
+    line = f"{subject}, each with its prompt in a context of {context:,} tokens, {reason}"
+    held_out = None if splits.validation is None else len(splits.validation)
+    return Treatment(config.data.loss, False, context, len(splits.train), held_out, line)
+
+
+def _fit_unpacked(
+    config: Config, tokenizer: Tokenizer, splits: Records, loss: str
+) -> tuple[int, str, int]:
+    """Return the context for records that are not packed, the reason, and the number of samples.
+
+    Plain texts are split into pieces, so beside chats they have no say in the context.
+    """
+
+    def measure(records: Sequence[Record]) -> np.ndarray:
+        tokens = tokenizer.encode_for_lm(records, loss, config.model.context or None)
+        return tokens.starts.diff().numpy()
+
+    train = splits.train
+    is_split = switches(config.data.rules).splits_documents and not config.data.long_texts
+    are_split = train.mark_texts() & is_split
+    documents = measure(_sample(train, are_split))
+    if are_split.all():
+        longest = int(measure(_find_longest(train)).max())
+        sizes = documents.clip(max=_LONG_TOKENS)
+        context, reason = _choose_context(config, sizes, longest, "split")
+    else:
+        parts = splits.parts.values()
+        others = [x for part in parts for x in _find_longest(part, ~(part.mark_texts() & is_split))]
+        sizes = measure(_sample(train, ~are_split))
+        context, reason = _choose_context(config, sizes, int(measure(others).max()))
+    pieces = np.ceil((documents - 1).clip(min=1) / context).mean() if len(documents) else 1
+    return context, reason, len(train) + round((pieces - 1) * are_split.sum())
+
+
+def _choose_context(
+    config: Config, sizes: np.ndarray, longest: int, fate: str = "truncated"
+) -> tuple[int, str]:
+    """Return the context for texts of which some have ``sizes``, and the reason for it."""
+    if config.model.context:
+        return config.model.context, "as you asked"
+    longest = max(int(sizes.max()), longest)
+    # This is the length of a text. One between two texts would follow a single outlier.
+    cap = max(_LONG_TOKENS, int(np.quantile(sizes, 0.99, method="lower")))
+    context = min(round_to_bucket(min(longest, cap)), _find_limit(config))
+    reason = f"since the longest has {longest:,}"
+    if longest > context:
+        reason += f" and is {fate}"
+    return context, reason
+
+
+def _choose_packed_context(config: Config, tokens: float) -> tuple[int, str]:
+    """Return the context for texts that have so many ``tokens`` in all, and the reason for it."""
+    if config.model.context:
+        return config.model.context, "as you asked"
+    fitting = (n for n in _PACKED_CONTEXTS if tokens >= n * _MIN_PACKS)
+    return min(next(fitting, _PACKED_CONTEXTS[-1]), _find_limit(config)), "since texts are packed"
+
+
+def _find_limit(config: Config) -> int:
+    return CausalTask().max_positions(load_hf_config(config))
+
+
+def _choose_chat_loss(
+    config: Config, tokenizer: Tokenizer, records: RecordList | StoredRecords
+) -> str:
+    """Choose ``data.loss`` so that the model is trained on the text that a chat program sends."""
+    chats = _sample(records, ~records.mark_texts())
+    if not all(chat.exchange for chat in chats):
+        return ASSISTANT
+    if not tokenizer.hf.chat_template:
+        return "completion"
+    if not any(message["role"] == ASSISTANT for chat in chats for message in chat.content[:-1]):
+        return ASSISTANT
+    # Earlier answers in a prompt are not to be learned, which only "completion" can do. But it
+    # writes a row of two plain texts without the template, so it must not meet one.
+    marked = _read_with_loss(config, "completion").train
+    chats = _sample(marked, ~marked.mark_texts())
+    return ASSISTANT if any(find_completion(chat.content)[1] for chat in chats) else "completion"
+
+
+def _read_with_loss(config: Config, loss: str, scratch: Path | None = None) -> Records:
+    data = dataclasses.replace(config.data, loss=loss)
+    return texts.read_records(dataclasses.replace(config.draft(), data=data), cache_dir=scratch)
+
+
+def _describe_records(records: RecordList | StoredRecords, loss: str) -> str:
+    num_texts = int(records.mark_texts().sum())
+    chats = counted(len(records) - num_texts, "chat")
+    plain = f"{counted(num_texts, 'text')} without a chat template"
+    scope = "all tokens" if loss == "all" else "the answers only"
+    if 0 < num_texts < len(records):
+        return f"{plain}, split into pieces, and {chats} with the loss on {scope}"
+    return f"{plain if num_texts else chats}, with the loss on {scope}"
+
+
+def _sample(records: Sequence[Record], among: np.ndarray | None = None) -> list[Record]:
+    """Return evenly spread records, of all or of those that are true in ``among``."""
+    indices = np.arange(len(records)) if among is None else np.flatnonzero(among)
+    return [records[k] for k in indices[spaced_indices(len(indices), _SAMPLED_TEXTS).numpy()]]
+
+
+def _find_longest(records: Sequence[Record], among: np.ndarray | None = None) -> list[Record]:
+    """Return the longest records, of all or of those that are true in ``among``."""
+    order = np.argsort(_list_sizes(records))
+    if among is not None:
+        order = order[among[order]]
+    return [records[k] for k in order[-_LONGEST_TEXTS:].tolist()]
+
+
+def _list_sizes(records: Sequence[Record]) -> np.ndarray:
+    if isinstance(records, StoredRecords):
+        return records.sizes
+    return np.array([record.size for record in records])
