@@ -14,6 +14,7 @@ from thinwire.config.choices import Arrangement, Recipe
 from thinwire.config.config import ConfigError, LinkConfig
 from thinwire.config.given import Given
 from thinwire.config.requests import ArrangeRequest, Reason
+from thinwire.data.doubts import describe_system
 from thinwire.launch.local.scratch import scratch_folder
 from thinwire.planning.arrange.cards import Card, parse_cards
 from thinwire.utils.console.errors import DoesNotFitError, blame
@@ -78,6 +79,8 @@ def plan_finetune(
     plan["cards"] = [card._asdict() for card in cards]
     plan["command"] = _build_command(values, arguments, len(plan["chosen"]["machines"]))
     plan["notes"] = [*_list_assumptions(plan, options, uploads, latency, is_busy)]
+    if given.get("data.system"):
+        plan["notes"].append(f"note: {describe_system(given['data.system'])}")
     if values.get("json"):
         print(json.dumps(plan, indent=1))
     else:

@@ -338,6 +338,12 @@ class DataConfig:
         "exported template has them as its defaults",
         tasks=(CAUSAL,),
     )
+    system: str | None = setting(
+        None,
+        "The system prompt of the chats and pairs that have none. Default: that of the adapter "
+        "that is trained further; none turns it off",
+        tasks=(CAUSAL,),
+    )
     thinking: str | None = setting(
         None,
         "Whether chats are written with the template's thinking on or off. Default: on for chats "
@@ -372,6 +378,10 @@ class DataConfig:
         object.__setattr__(self, "classes", tuple(self.classes))  # JSON has lists
         entries = re.sub(r"(:[0-9.]+), *", "\\1\n", "\n".join(self.mix))  # also a.csv:3,b.csv:1
         object.__setattr__(self, "mix", tuple(entries.splitlines()))
+        if re.search(
+            "[\ud800-\udfff]", self.system or ""
+        ):  # Neither TOML nor a tokenizer takes it.
+            raise ConfigError("the system prompt is not UTF-8; set another with --data.system")
 
     @property
     def weights(self) -> dict[str, float]:

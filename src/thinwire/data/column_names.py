@@ -38,6 +38,8 @@ PREFERENCES = (
     *(("chosen response", "rejected response"), ("response chosen", "response rejected")),
     *(("chosen answer", "rejected answer"), ("text chosen", "text rejected")),
 )
+#: ms-swift's columns, which take the place of the last answer of a chat, or of the whole chat.
+REJECTED_RESPONSE, REJECTED_MESSAGES = "rejected response", "rejected messages"
 CHOICES = {"choices", "options"}
 HISTORIES = {"history"}
 TOOLS = {"tools", "functions"}

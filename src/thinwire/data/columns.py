@@ -144,6 +144,8 @@ class Wanted:
         completions: Whether the start of an answer is marked, since only the answer is learned.
         has_classes: Whether the classes are known beforehand.
         preferences: Whether the records are pairs of a chosen and a rejected answer.
+        joins_pairs: Whether a pair of three texts stays plain even if its prompt is a question.
+        system: The system prompt of the conversations that have none.
     """
 
     text: str | None = None
@@ -159,6 +161,13 @@ class Wanted:
     completions: bool = False
     has_classes: bool = False
     preferences: bool = False
+    joins_pairs: bool = False
+    system: str = ""
+
+    @property
+    def takes_documents(self) -> bool:
+        """Whether a file that is one text can be trained on beside tables."""
+        return not (self.labelled or self.tagged or self.pairs or self.preferences)
 
 
 def detect_columns(names: Sequence[str], rows: Rows, wanted: Wanted, where: str) -> Columns:
@@ -344,7 +353,13 @@ class _Finder:
             values = self._collect(name)
             if values and all(_are_texts(value) and len(value) == 2 for value in values):
                 return name, name
-        return None
+        others = self._select({column_names.REJECTED_RESPONSE, column_names.REJECTED_MESSAGES})
+        others = [name for name in others if self._collect(name)]
+        if not others or not switches(self.wanted.rules).reads_pair_forms:
+            return None
+        ones = [name for name in self._select(column_names.CHATS) if self._ends_with_answers(name)]
+        ones += self._select(column_names.ANSWERS)
+        return (ones[0], others[0]) if ones else None
 
     def _find_pair_prompts(self) -> list[str]:
         """The column of a pair's prompt and those of its context; none if the answers have it."""

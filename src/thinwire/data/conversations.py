@@ -47,6 +47,15 @@ _MESSAGE = re.compile(r"""\{["'](role|from)["']: ["'](assistant|gpt)["']""")
 _ANY_MESSAGE = re.compile(
     r"""\s*\{\s*["'](role|from)["']\s*:\s*["'](system|user|assistant|tool|human|gpt)["']"""
 )
+#: The JSON of a message, of a list of them, or of an object with such a list. RE2 reads this too.
+WRITTEN_MESSAGES = re.compile(
+    r"""^\s*(\{\s*["'](messages|conversations?)["']\s*:\s*)?\[?\s*"""
+    r"""\{\s*["'](role|from|content|value)["']\s*:"""
+)
+#: A tag of the usual chat templates, such as those of ChatML, DeepSeek, Mistral and Gemma.
+TAG = re.compile(
+    r"<[|\uff5c][\w\u2581]+[|\uff5c]?>|<\w+\|>|<(start|end)_of_turn>|\[/?INST\]|<<SYS>>"
+)
 _PRINTED_OBJECT = r"'\{[^'\\]*(?:\\.[^'\\]*)*'"  # a JSON object, as Python quotes its text
 _PRINTED_OBJECTS = re.compile(rf"\[(?:{_PRINTED_OBJECT},?\s*)+\]")
 _ARRAY = re.compile(r"array\((\[.*?\]),?\s*(dtype=\w+)?\)", re.DOTALL)  # as numpy prints one
@@ -208,6 +217,38 @@ def parse_cell(value: Any) -> Any:
     return value
 
 
+def parse_messages(value: Any, is_answer: bool) -> Any:
+    """Return the messages that a text is the JSON of; other texts and values as they are.
+
+    The messages of an answer include one of the assistant. Without it, they are JSON to be learned.
+    """
+    if isinstance(value, str) and looks_like_messages(value):
+        with contextlib.suppress(ValueError):
+            parsed = _parse_literal(value)
+            has_answer = any(message["role"] == ASSISTANT for message in read(parsed))
+            if are_messages(parsed) and (has_answer or not is_answer):
+                return parsed
+    return value
+
+
+def looks_like_messages(text: str) -> bool:
+    """Return whether a text is meant as the JSON of messages, even if it is damaged."""
+    if not WRITTEN_MESSAGES.match(text):
+        return False
+    keys = {*re.findall(r"""["'](\w+)["']\s*:""", text)}
+    return (
+        keys >= {"role", "content"} or keys >= {"role", "tool_calls"} or keys >= {"from", "value"}
+    )
+
+
+def find_unknown_role(value: Any) -> Any:
+    """Return the first role in a list of messages of which none has a usual one; else None."""
+    match value:
+        case [{"role": role, "content": _}, *_] | [{"from": role, "value": str()}, *_]:
+            return None if are_messages(value) else role
+    return None
+
+
 def are_messages(value: Any) -> bool:
     """Return whether a list or an object is meant as messages, not as JSON to be written."""
     if isinstance(value, Mapping):
@@ -244,13 +285,13 @@ def make_exchange(
     The answer's messages may include the question. With ``marked``, the first message of the answer
     gets the mark that ``find_completion`` reads.
     """
-    said = _read_side(answer, ASSISTANT, rules)
+    said = read_side(answer, ASSISTANT, rules)
     if said[0]["role"] != ASSISTANT:
         return said
     if marked:
         are_texts = isinstance(prompt, str) and isinstance(answer, str | int | float)
         said[0] = said[0] | {COMPLETION: "text" if are_texts else "messages"}
-    return [*_read_side(prompt, USER, rules), *said]
+    return [*read_side(prompt, USER, rules), *said]
 
 
 def find_completion(messages: Sequence[Message]) -> tuple[int, bool]:
@@ -320,7 +361,8 @@ def is_learned(message: Message) -> bool:
     return message["role"] == ASSISTANT and message.get("weight") is not False
 
 
-def _read_side(value: Any, role: str, rules: int) -> list[Message]:
+def read_side(value: Any, role: str, rules: int) -> list[Message]:
+    """Return the messages of a question or of an answer; a text is one message of ``role``."""
     if isinstance(value, Mapping) and isinstance(value.get("text"), list):  # several right answers
         value = value["text"]
     if isinstance(value, list) and all(isinstance(text, str) for text in value):

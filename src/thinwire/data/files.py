@@ -86,6 +86,7 @@ class File:
         origin: A key that is the same for the same file under any name.
         sources: The files on disk that it takes to read it: the file itself or the archive around
             it, and the card that names its split.
+        root: The file or folder on disk that the entry names, or that its pattern matches.
     """
 
     name: str
@@ -97,6 +98,7 @@ class File:
     part: Part | None = None
     origin: str = ""
     sources: frozenset[str] = frozenset()
+    root: Path | None = None
 
     @property
     def ending(self) -> str:
@@ -170,8 +172,14 @@ def find(
     Of a data set that has splits, only those are found that ``cards.pick_splits`` takes.
     """
     seen: set[object] = set()
-    for entry in parse_path(path, rules):
-        for file in _expand(entry, left_out, rules, validating):
+    entries = parse_path(path, rules)
+    named = {Path(entry.place).expanduser().absolute() for entry in entries}
+    for entry in entries:
+        for found in _expand(entry, left_out, rules, validating):
+            file = found
+            if switches(rules).reads_named_texts and Path(found.name).absolute() in named:
+                # Its folder may come first in the list, and the file is read only once.
+                file = dataclasses.replace(found, named=True, root=found.path)
             for inner in _unpack(file, left_out, 0) if packed or file.named else [file]:
                 name = inner.name
                 if switches(rules).reads_files_once:
@@ -186,6 +194,7 @@ def find(
                         part=file.part,
                         origin=origin,
                         sources=file.sources,
+                        root=file.root,
                     )
 
 
@@ -319,9 +328,9 @@ def _expand(entry: Entry, left_out: LeftOver, rules: int, validating: bool) -> I
         raise DataError(f"no file matches {part}")
     for root in roots:
         if root.is_dir():
-            yield from _walk(root, left_out)
+            yield from (dataclasses.replace(file, root=root) for file in _walk(root, left_out))
         else:
-            yield _make_file(root, root.as_posix(), named=root == path)
+            yield dataclasses.replace(_make_file(root, root.as_posix(), root == path), root=root)
 
 
 def _iter_splits(

@@ -29,6 +29,8 @@ def copy(reader: RowReader, sample: Sample, writer: Writer) -> int | None:
     found, blocks, count = reader.columns, reader.table.blocks, 0
     if blocks is None or any([*found.frame, found.part, found.good]):
         return 0
+    if reader.wanted.system and found.kind != "text":
+        return 0
     try:
         import pyarrow
         from pyarrow import json
@@ -107,6 +109,10 @@ def _encode_exchanges(rows: Any, prompts: tuple[str, ...], answer: str) -> Any:
     from pyarrow import compute
 
     question = _require_filled(rows[prompts[0]])
+    pattern = conversations.WRITTEN_MESSAGES.pattern
+    for texts in (question, _require_texts(rows[answer])):
+        if compute.any(compute.match_substring_regex(texts, pattern)).as_py():
+            raise _Unusual
     for name in prompts[1:]:
         further = _require_texts(rows[name])
         longer = compute.binary_join_element_wise(question, further, BETWEEN)

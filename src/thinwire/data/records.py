@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 
 from thinwire.data import (
     columns,
+    doubts,
     files,
     hub,
     labels,
@@ -167,6 +168,7 @@ class _Reader:
         self._lacking = Counter[tuple[str, str]]()  # records of a path that lack something
         self._unused = Counter[tuple[str, str]]()  # rows by their column and the reason
         self._fields: dict[tuple[str, str, bool], Field] = {}
+        self._pairs = Counter[str]()  # as in Account
         self._described: list[Columns] = []
         self._left_out: list[LeftOut] = []
         self._columns: dict[str, None] = {}
@@ -174,6 +176,7 @@ class _Reader:
         self._notes: dict[str, None] = {}
         self._recognised: dict[tuple[str, ...], Columns] = {}
         self._complete = True
+        self._has_given_system = False
         self._trained: dict[str, list[Span]] = {}  # by their files
         self._sources: dict[Part, list[frozenset[str]]] = {name: [] for name in PARTS}
 
@@ -196,7 +199,8 @@ class _Reader:
             self._notes[f"{path}: its {taken} split is validated on"] = None
             chosen: dict[str, Any] = {"tables" if contents.tables else "documents": tuple(every)}
             contents = dataclasses.replace(contents, **chosen)
-        for one in every:
+        beside = self._select_named_texts(contents) if contents.tables else ()
+        for one in (*every, *beside):
             if any(map(one.span.overlaps, self._trained.get(one.span.file, ()))):
                 if one.split or hub.is_id(path):
                     raise DataError(
@@ -228,16 +232,26 @@ class _Reader:
             self._drop_split(into, path)
         contents = self._prepare(contents)
         self._left_out += contents.left_out
+        texts = contents.documents
+        if contents.tables:
+            texts = self._select_named_texts(contents)
+            self._read_tables(path, contents, self._assign_splits(path, contents, into), into)
+            self._leave_out_texts([x for x in contents.documents if not (texts and x.is_named)])
+        if texts:
+            self._read_texts(path, texts, self._assign_splits(path, Contents((), texts), into))
+
+    def _select_named_texts(self, contents: Contents) -> tuple[Document, ...]:
+        """Return the texts that are read even if there are tables."""
+        return tuple(x for x in contents.documents if x.is_named and self._wanted.takes_documents)
+
+    def _assign_splits(self, path: str, contents: Contents, into: Part | None) -> list[Part]:
+        """Return the splits of the tables, or else of the texts, and record the trained rows."""
         every: Sequence[Table | Document] = contents.tables or contents.documents
         parts = [into] * len(every) if into else self._find_splits(path, contents)
         for one, part in zip(every, parts, strict=True):
             if part == "train":
                 self._trained.setdefault(one.span.file, []).append(one.span)
-        if contents.tables:
-            self._read_tables(path, contents, parts, into)
-            self._leave_out_texts(contents.documents)
-        else:
-            self._read_texts(path, contents.documents, parts)
+        return parts
 
     def _drop_split(self, part: Part, path: str) -> None:
         """Drop the records that a split has so far, since those of ``path`` replace them."""
@@ -274,8 +288,9 @@ class _Reader:
                 self._read_table(table, part, into or table.split)
             except NoColumnError as error:
                 without_text.append((table, error))
+        has_records = self._recognised or self._select_named_texts(contents)
         for table, fault in without_text:
-            if not self._recognised or self._wanted.exact:
+            if not has_records or self._wanted.exact:
                 raise fault
             self._left_out.append(LeftOut(table.path, fault.reason))
         if without_text and into is None:
@@ -292,7 +307,10 @@ class _Reader:
         """Count the texts that are not read because they lie beside tables."""
         if texts:
             what = texts[0].path + (" and others" if len(texts) > 1 else "")
-            self._left_out.append(LeftOut(what, "a text beside tables", len(texts)))
+            why = "a text beside tables"
+            if self._switches.reads_named_texts and self._wanted.takes_documents:
+                why += "; to use it, name the file too"
+            self._left_out.append(LeftOut(what, why, len(texts)))
 
     def _keep_siblings(
         self, path: str, contents: Contents, parts: Sequence[Part], unused: Sequence[Table]
@@ -409,6 +427,8 @@ class _Reader:
             self._notes = {advice: None} | self._notes
         for why, count in (account.lacking + Counter(table.omitted.values())).items():
             self._lacking[table.path, why] += count
+        self._has_given_system |= account.has_given_system
+        self._pairs += account.pairs
         self._unused += account.unused
         for key, field in account.fields.items():
             if self._fields.setdefault(key, field) is not field:
@@ -438,15 +458,16 @@ class _Reader:
         return columns.detect_columns(names, rows, wanted, where)
 
     def _choose_contents(self, contents: Contents) -> Contents:
-        """For a folder with texts and tables, return only the texts if they are the larger."""
-        wanted, texts = self._wanted, contents.documents
-        needs_tables = wanted.labelled or wanted.text or wanted.tagged or wanted.pairs
-        needs_tables = needs_tables or wanted.preferences
-        has_both = contents.tables and texts
+        """Leave out the tables of a folder that has texts too, if the texts are the larger."""
+        wanted = self._wanted
+        texts = [text for text in contents.documents if not text.is_named]
+        unnamed = [table for table in contents.tables if not table.is_named]
+        needs_tables = wanted.text or not wanted.takes_documents
+        has_both = unnamed and texts
         if not self._switches.weighs_texts_against_tables or needs_tables or not has_both:
             return contents
         rest = sum(len(next(text.parts(), "")) for text in texts)
-        for table in contents.tables:
+        for table in unnamed:
             with contextlib.suppress(DataError):
                 head = [row for _, row in itertools.islice(table.rows(), _HEAD)]
                 found = columns.detect_columns(table.columns, head, wanted, "")
@@ -457,9 +478,14 @@ class _Reader:
                     rest -= record.size if (record := reader.record(place, row)) else 0
                     if is_chat or rest < 0:
                         return contents
-        what = contents.tables[0].path + (" and others" if len(contents.tables) > 1 else "")
-        beside = LeftOut(what, "tables beside texts", len(contents.tables))
-        return Contents((), texts, (*contents.left_out, beside))
+        what = unnamed[0].path + (" and others" if len(unnamed) > 1 else "")
+        beside = LeftOut(what, "tables beside texts", len(unnamed))
+        return Contents(
+            tuple(table for table in contents.tables if table.is_named),
+            # The texts have won in their folder, so they are read beside named tables too.
+            tuple(dataclasses.replace(text, is_named=True) for text in contents.documents),
+            (*contents.left_out, beside),
+        )
 
     def _read_texts(self, path: str, documents: Sequence[Document], parts: Sequence[Part]) -> None:
         """Texts that are files of their own, whose folders may be classes."""
@@ -533,10 +559,15 @@ class _Reader:
             fields=(*self._fields.values(),),
             sources=unite_sets(one for name in parts for one in self._sources[name]),
         )
-        doubts = (
-            [] if self._wanted.exact or self._wanted.tagged else labels.list_doubts(found.classes)
-        )
-        return dataclasses.replace(found, notes=(*self._notes, *doubts))
+        # These go first, since a run shows only a few notes.
+        notes = [doubts.describe_system(self._wanted.system)] if self._has_given_system else []
+        notes += doubts.describe_pairs(self._pairs)
+        if not self._wanted.labelled:
+            notes += doubts.list_odd_contents(found.train)
+        notes += self._notes
+        if not (self._wanted.exact or self._wanted.tagged):
+            notes += labels.list_doubts(found.classes)
+        return dataclasses.replace(found, notes=tuple(notes))
 
     def _explain_empty(self, path: str) -> str:
         if any(self._parts.values()):

@@ -9,9 +9,9 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from thinwire.data import columns, conversations, labels, limits, preferences, tagged
+from thinwire.data import column_names, columns, conversations, labels, limits, preferences, tagged
 from thinwire.data.columns import Columns, Wanted
-from thinwire.data.conversations import ASSISTANT, SYSTEM, USER, Message
+from thinwire.data.conversations import ASSISTANT, COMPLETION, SYSTEM, USER, Message
 from thinwire.data.grid import has_value
 from thinwire.data.message_parts import parse_flag
 from thinwire.data.record import Record
@@ -21,6 +21,7 @@ from thinwire.utils.errors import DataError
 
 _VALUES, _MOST_ROWS = 64, 2000  # of a column, and of a sample
 _TYPED = ("json", "jsonl", "parquet", "arrow")  # Other formats have lists as texts.
+_SEVERAL = "it has several answers, of which the first is taken"
 BETWEEN = "\n\n"  # an instruction and its context
 
 
@@ -96,11 +97,15 @@ class Account:
         lacking: The number of rows that are left out, by reason.
         unused: The number of other rows in which a column is not used, by column and reason.
         fields: The fields of their messages.
+        pairs: The number of pairs of texts that stay plain by the reason, and of the others by "".
+        has_given_system: Whether a conversation has got ``Wanted.system``.
     """
 
     lacking: Counter[str] = dataclasses.field(default_factory=Counter)
     unused: Counter[tuple[str, str]] = dataclasses.field(default_factory=Counter)
     fields: dict[tuple[str, str, bool], Field] = dataclasses.field(default_factory=dict)
+    pairs: Counter[str] = dataclasses.field(default_factory=Counter)
+    has_given_system: bool = False
 
 
 @dataclasses.dataclass
@@ -126,6 +131,9 @@ class RowReader:
             if name in unused or (name not in found.used and is_filled(value)):
                 self.account.unused[name, unused.get(name) or found.explain_unused(name)] += 1
         if not isinstance(record.content, str) and not conversations.is_pair(record.content):
+            if self.wanted.system and all(m["role"] != SYSTEM for m in record.content):
+                _add_system(record, self.wanted.system)
+                self.account.has_given_system = True
             self._count_fields(record)
             for rejected in record.sides[1:]:
                 self._count_fields(rejected, record.prompt_length)
@@ -185,32 +193,71 @@ class RowReader:
         other_row = row
         if found.answer == name:
             row, other_row = ({**row, name: x} for x in preferences.unpack_answers(row.get(name)))
+        reads_forms = switches(self.wanted.rules).reads_pair_forms
         chosen, is_exchange = self._read_content(place, row, found, unused)
-        rejected, _ = self._read_content(place, other_row, other_columns, unused)
+        is_whole = isinstance(chosen, list) and not any(COMPLETION in m for m in chosen)
+        if reads_forms and is_whole and columns.fold_name(name) == column_names.REJECTED_RESPONSE:
+            rejected = self._replace_answer(place, chosen, name, row.get(name), unused)
+        else:
+            rejected, _ = self._read_content(place, other_row, other_columns, unused)
         asked = row.get(found.text[0])
         if is_exchange and preferences.lacks_prompt(chosen, asked, self.wanted.rules):
             unused[found.text[0]] = "the answer is a whole conversation"
         record = Record(chosen, None, self.table.path, place, is_exchange, rejected=rejected)
-        # As in TRL, the texts of a column 'prompt' get no chat template.
-        is_plain = columns.fold_name(found.text[0]) == "prompt" and not (
-            found.frame or self.wanted.text
-        )
-        return preferences.mark_prompt(record, is_plain)
+        texts = preferences.get_texts(record)
+        frame = [column for column in found.frame if is_filled(row.get(column))]
+        why = texts and self._explain_plain(found, texts, bool(frame))
+        if texts and why:
+            unused |= dict.fromkeys(frame, why)
+            record = preferences.join_texts(record, texts[0], texts[1:], reads_forms)
+        else:
+            record = preferences.mark_prompt(record)
+        if texts or isinstance(chosen, str):
+            self.account.pairs[(why or "") if texts else preferences.NO_PROMPT] += 1
+        return record
+
+    def _explain_plain(
+        self, found: Columns, texts: tuple[str, str, str], is_framed: bool
+    ) -> str | None:
+        """Return why a pair of three texts stays plain; None if it becomes a chat."""
+        wanted = self.wanted
+        # Only TRL's column 'prompt' is known to hold more than questions.
+        is_of_trl = columns.fold_name(found.text[0]) == "prompt" and not wanted.text
+        if not switches(wanted.rules).reads_pair_forms:
+            return "the run has earlier data rules" if is_of_trl and not found.frame else None
+        if wanted.joins_pairs:
+            return preferences.FORCED
+        if wanted.text and "," not in wanted.text:
+            return None
+        why = preferences.explain_format(*texts)
+        if why == preferences.CONTINUED and is_framed:
+            return None
+        return why if is_of_trl or why == preferences.TEMPLATED else None
+
+    def _replace_answer(
+        self, place: str, chat: list[Message], name: str, answer: Any, unused: dict[str, str]
+    ) -> list[Message]:
+        """Return a chat with another answer to its last question, as ms-swift makes it."""
+        start = 1 + max((at for at, m in enumerate(chat) if m["role"] == USER), default=-1)
+        if start == len(chat):
+            raise conversations.EmptyError("", "no answer")
+        try:
+            answer = conversations.parse_messages(answer, is_answer=True)
+            answer = self._read_answer(name, answer, unused, is_rejected=True)
+            said = conversations.read_side(answer, ASSISTANT, self.wanted.rules)
+            _check_characters(said)
+        except conversations.EmptyError:
+            raise
+        except ValueError as error:
+            raise self._make_error(place, name, error) from None
+        return [*chat[:start], *said] if said[0]["role"] == ASSISTANT else said
 
     def _read_content(
         self, place: str, row: Mapping[str, Any], found: Columns, unused: dict[str, str]
     ) -> tuple[Any, bool]:
         """Return the text or the conversation of a row, and whether that is an exchange."""
         wanted, rules = self.wanted, self.wanted.rules
-        reads_json = switches(rules).reads_structured_cells
-        if reads_json and found.answer and self.table.format not in _TYPED:
-            row = {
-                **row,
-                **{n: conversations.parse_cell(row.get(n)) for n in (found.text[0], found.answer)},
-            }
-        if found.answer:
-            sides = (found.text[0], found.answer)
-            row = {**row, **{n: conversations.decode_messages(row.get(n), rules) for n in sides}}
+        row = self._decode_cells(place, row, found)
         name, value = found.text[0], row.get(found.text[0])
         if found.kind == "exchange":
             value = _build_prompt([row.get(column) for column in found.text], rules)
@@ -233,7 +280,7 @@ class RowReader:
                     unused[found.answer] = "the conversation ends with an answer already"
             if is_exchange:
                 name = str(found.answer)
-                answer = self._read_answer(name, row.get(name), unused)
+                answer = self._read_answer(name, row.get(name), unused, name == found.rejected)
                 content = conversations.make_exchange(value, answer, wanted.completions, rules)
                 if not isinstance(answer, str) and found.kind == "exchange":
                     unused |= _find_unused(content, {n: row.get(n) for n in found.text})
@@ -245,6 +292,28 @@ class RowReader:
         except ValueError as error:
             raise self._make_error(place, name, error) from None
         return value if wanted.exact else content, is_exchange
+
+    def _decode_cells(
+        self, place: str, row: Mapping[str, Any], found: Columns
+    ) -> Mapping[str, Any]:
+        """Return a row with the question and the answer decoded, if they are messages as text."""
+        if not (found.answer or self.wanted.preferences):
+            return row
+        rules = self.wanted.rules
+        decoded = dict(row)
+        for name in filter(None, (found.text[0], found.answer)):
+            value = row.get(name)
+            if found.answer:
+                if switches(rules).reads_structured_cells and self.table.format not in _TYPED:
+                    value = conversations.parse_cell(value)
+                value = conversations.decode_messages(value, rules)
+            if switches(rules).reads_pair_forms:
+                value = conversations.parse_messages(value, is_answer=name == found.answer)
+                if found.kind == "exchange" and (role := conversations.find_unknown_role(value)):
+                    fault = ValueError(f"has the role {role!r}; write user or assistant")
+                    raise self._make_error(place, name, fault)
+            decoded[name] = value
+        return decoded
 
     def _frame_chat(
         self, chat: list[Message], found: Columns, name: str, value: Any, unused: dict[str, str]
@@ -265,12 +334,22 @@ class RowReader:
             unused[name] = "the conversation has a system message already"
         return conversations.add_system(chat, value, rules)
 
-    def _read_answer(self, name: str, answer: Any, unused: dict[str, str]) -> Any:
-        """Return an answer as a text or as messages; of several right ones, the first."""
+    def _read_answer(
+        self, name: str, answer: Any, unused: dict[str, str], is_rejected: bool
+    ) -> Any:
+        """Return an answer as a text or as messages; of several, the first."""
         if _is_empty(answer):
             raise conversations.EmptyError("", "no answer")
         if not switches(self.wanted.rules).reads_structured_cells or isinstance(answer, str):
             return answer
+        is_ranked = self.wanted.preferences and switches(self.wanted.rules).reads_pair_forms
+        is_list = isinstance(answer, list) and all(isinstance(x, str | list) for x in answer)
+        if is_ranked and is_list:
+            if len(answer) > 1 and not is_rejected:
+                raise ValueError("lists several answers; write one chosen answer in each row")
+            if len(answer) > 1:
+                unused[name] = _SEVERAL
+            return self._read_answer(name, answer[0], unused, is_rejected)
         if conversations.are_messages(answer):
             messages = conversations.read(answer, self.wanted.rules)
             if any(message["role"] == ASSISTANT for message in messages):
@@ -285,15 +364,15 @@ class RowReader:
             raise conversations.EmptyError("", "no answer")
         first, *others = (_to_text(x.get("text", x) if isinstance(x, dict) else x) for x in several)
         if {*others} - {first}:
-            unused[name] = "it has several answers, of which the first is taken"
+            unused[name] = _SEVERAL
         return first
 
     @functools.cached_property
     def _uncounted_keys(self) -> tuple[str, ...]:
         """The keys of a message that a chat template is not meant to write."""
         if switches(self.wanted.rules).reads_template_arguments:
-            return "role", conversations.COMPLETION, conversations.TEMPLATE_ARGUMENTS
-        return "role", conversations.COMPLETION
+            return "role", COMPLETION, conversations.TEMPLATE_ARGUMENTS
+        return "role", COMPLETION
 
     def _count_fields(self, record: Record, start: int = 0) -> None:
         messages, fields = record.content, self.account.fields
@@ -320,6 +399,22 @@ def is_filled(value: Any) -> bool:
 
 def _is_empty(value: Any) -> bool:
     return not is_filled(value) and value != {}
+
+
+def _add_system(record: Record, system: str) -> None:
+    """Begin a conversation, or both of a pair, with a system prompt."""
+
+    def add(chat: list[Message]) -> list[Message]:
+        first = dict(chat[0])
+        # The first message holds these for its whole conversation.
+        keys = first.keys() & {"tools", conversations.TEMPLATE_ARGUMENTS}
+        moved = {key: first.pop(key) for key in sorted(keys)}
+        return [{"role": SYSTEM, "content": system, **moved}, first, *chat[1:]]
+
+    record.content = add(record.content)
+    if record.rejected is not None:
+        record.rejected = add(record.rejected)
+        record.prompt_length += 1
 
 
 def _find_unused(messages: list[Message], cells: Mapping[str, Any]) -> dict[str, str]:

@@ -59,6 +59,7 @@ class Table:
         omitted: Why pieces of the file are in no row, by their places. ``rows`` adds to it.
         blocks: Yields a file of JSON lines in blocks of whole lines.
         sources: The files on disk that it takes to find these rows.
+        is_named: Whether it is named, itself or by a folder that has no texts beside its tables.
     """
 
     path: str
@@ -75,13 +76,14 @@ class Table:
     omitted: dict[str, str] = dataclasses.field(default_factory=dict)
     blocks: Callable[[], Iterator[bytes]] | None = None
     sources: frozenset[str] = frozenset()
+    is_named: bool = False
 
 
 @dataclasses.dataclass(frozen=True)
 class Document:
     """A file that is one text, which ``parts`` yields a part at a time.
 
-    ``split``, ``span`` and ``sources`` are as in ``Table``, with lines as rows.
+    ``split``, ``span``, ``sources`` and ``is_named`` are as in ``Table``, with lines as rows.
     """
 
     path: str
@@ -90,6 +92,7 @@ class Document:
     split: Part | None = None
     span: Span = WHOLE
     sources: frozenset[str] = frozenset()
+    is_named: bool = False
 
     @property
     def text(self) -> str:

@@ -119,7 +119,7 @@ def read(
     has_tables = any(isinstance(content, Table) for _, content in found)
     kept: list[Table | Document] = []
     for entry, group in itertools.groupby(found, lambda pair: pair[0].entry.spec and pair[0].entry):
-        some = _drop_copies([*group], has_tables, left_out)
+        some = _mark_named(_drop_copies([*group], has_tables, left_out), rules)
         kept += _select_rows(entry, some) if entry else _iter_declared(some, validating)
     if not kept:
         reasons = ", ".join(f"{thing.count} {thing.why}" for thing in left_out)
@@ -127,6 +127,19 @@ def read(
     tables = tuple(content for content in kept if isinstance(content, Table))
     documents = tuple(content for content in kept if isinstance(content, Document))
     return Contents(tables, documents, tuple(left_out))
+
+
+def _mark_named(found: list[_Found], rules: int) -> list[_Found]:
+    """Mark all contents as named, except those of a folder that has both tables and texts."""
+    if not switches(rules).reads_named_texts:
+        return found
+    with_tables = {(file.entry, file.root) for file, one in found if isinstance(one, Table)}
+    with_texts = {(file.entry, file.root) for file, one in found if isinstance(one, Document)}
+    with_both = with_tables & with_texts
+    return [
+        (file, dataclasses.replace(one, is_named=(file.entry, file.root) not in with_both))
+        for file, one in found
+    ]
 
 
 def _iter_declared(found: Sequence[_Found], validating: bool) -> Iterator[Table | Document]:

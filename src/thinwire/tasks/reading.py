@@ -43,6 +43,8 @@ def make_hf_data_request(config: Config, classes: Sequence[str] | None = None) -
         completions=data.loss == "completion" or config.train.dpo,
         has_classes=bool(classes),
         preferences=config.train.dpo,
+        joins_pairs=config.train.dpo and data.loss == "completion",
+        system=data.system or "",
     )
     names = tuple(classes or ())
     return Request(data.path, columns, form, data.validation_path, names, data.held_out, data.seed)

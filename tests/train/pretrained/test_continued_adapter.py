@@ -20,6 +20,7 @@ from tests.train.pretrained.finetuning import (
 )
 from thinwire.config import adapter_config, by_name
 from thinwire.config.config import ConfigError
+from thinwire.config.run_info import RunInfo
 from thinwire.tasks.pretrained import continued_adapter
 
 #: The first step has all chats, so that its loss is that of the adapter as it was given.
@@ -101,6 +102,45 @@ def test_our_adapter_goes_on_with_its_template_and_merges(tmp_path):
     merged = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "merged")
     expected = summary_of(tmp_path / "run")["val_loss"]
     assert loss_of_answers(merged, tmp_path) == pytest.approx(expected, abs=1e-4)
+
+
+@pytest.mark.long
+def test_the_system_prompt_outlasts_runs_on_chats_and_on_documents(tmp_path):
+    prepare(tmp_path)
+    (tmp_path / "manual.txt").write_text(" ".join(saved.texts(40)))
+    finetune(tmp_path, "--steps=1", "--data.system=green one", out="one")
+    finetune(tmp_path, "--steps=1", model="one/adapter", data="manual.txt", out="two")
+    assert "```text\ngreen one\n" in (tmp_path / "two/adapter/README.md").read_text()
+    shown = forks.done("data", "two/adapter", "chats.jsonl", "--json", cwd=tmp_path).stdout
+    sample = json.loads(shown)["samples"][0]
+    assert sample["messages"][0] == {"role": "system", "content": "green one"}
+
+
+def test_an_adapter_passes_on_how_it_is_asked(tmp_path):
+    prepare(tmp_path)
+    save_adapter(tmp_path)
+    file = tmp_path / "given" / adapter_config.CHAT_FILE
+
+    def inherit(**given):
+        values = adapter_config.complete_settings({"lora.adapter": str(file.parent), **given})
+        return values.get("data.system"), values.get("data.thinking")
+
+    # An adapter of an earlier release takes the prompt of its own run, and of no other.
+    RunInfo.create(tmp_path, "a1", system="Be long.")
+    assert inherit() == (None, None)
+    (file.parent / "README.md").write_text('---\nthinwire_run: "a1"\n---\n')
+    assert inherit() == ("Be long.", None)
+    file.write_text(json.dumps({"system": "Be brief.", "thinks": True}))
+    assert inherit() == ("Be brief.", None)
+    assert inherit(**{"train.dpo": True}) == ("Be brief.", "on")
+    assert inherit(**{"train.dpo": True, "data.system": None, "data.thinking": "off"}) == (
+        "",
+        "off",
+    )
+    for damaged in ("{", "[]", '{"system": ["a"]}'):
+        file.write_text(damaged)
+        with pytest.raises(ConfigError, match="is damaged"):
+            inherit()
 
 
 @pytest.mark.long

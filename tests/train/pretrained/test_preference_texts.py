@@ -129,7 +129,10 @@ def prepare_with_trl(source, template, rows, context):
 def test_the_tokens_are_those_of_trl(source, tmp_path, family, name):
     template = TEMPLATES / f"{family}.jinja"
     context = 2000 if name == "tools" else 200
-    found = load(source, write(tmp_path, FORMATS[name]), context, data__chat_template=str(template))
+    options = {"data__chat_template": str(template)}
+    if name == "texts":  # TRL gives no text the template, not even a question.
+        options["data__loss"] = "completion"
+    found = load(source, write(tmp_path, FORMATS[name]), context, **options)
     assert list_texts(found.train) == prepare_with_trl(source, template, FORMATS[name], context)
 
 

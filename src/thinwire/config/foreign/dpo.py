@@ -56,7 +56,7 @@ def _convert_loss(file: Section) -> None:
 def convert_entry(entry: Section) -> None:
     """Take the type and the columns out of one of axolotl's data sets."""
     fields = entry
-    instead = "chats get the tokenizer's chat template, and plain texts get none"
+    instead = "prompts get the tokenizer's chat template, unless they have a format already"
     if isinstance(entry.rest.get("type"), dict):
         fields = entry.take_section("type")
         entry.warn("type", fields.rest, instead)

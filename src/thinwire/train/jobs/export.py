@@ -17,13 +17,14 @@ from torch import Tensor
 import thinwire as tw
 from thinwire import ranks
 from thinwire.config import by_name, plugins, resumed_settings, spelling, stored_settings
-from thinwire.config.config import KINDS, VISION, Config, ConfigError
+from thinwire.config.config import CAUSAL, KINDS, VISION, Config, ConfigError
 from thinwire.config.plans import OFF, forward_text
 from thinwire.config.run_info import RunInfo
 from thinwire.models.files import Files
 from thinwire.models.tensor_files import TensorFiles, check_space, to_layout, write_tensors
 from thinwire.tasks.base import INITIAL_PREFIX
 from thinwire.tasks.pretrained import gguf
+from thinwire.tasks.pretrained.chats.chat_setup import write_chat_setup
 from thinwire.tasks.pretrained.exports import exporting, provenance
 from thinwire.tasks.pretrained.exports.base_files import matches_any
 from thinwire.tasks.pretrained.gguf import hf_converter
@@ -266,16 +267,16 @@ def _write_export(
             stored_as = getattr(torch, gguf.DTYPES.get(dtype, dtype)) if dtype else None
             task_of(config).export(config, weights, form, folder, temporary, stored_as)
             publish.update_base_path(temporary, out)
+        if form == "adapter" and KINDS[config.model.kind] == CAUSAL:
+            write_chat_setup(config, folder, temporary)
         shutil.rmtree(scratch)
-        as_trained = stored_settings.read_config(folder)
-        recorded = provenance.make_card_metadata(RunInfo.read(folder).run, step, base)
         usage = model_usage.describe_usage(config, folder, form, temporary)
         publish.write_model_card(
-            as_trained,
+            stored_settings.read_config(folder),
             form,
             step,
             temporary,
-            recorded,
+            provenance.make_card_metadata(RunInfo.read(folder).run, step, base),
             usage.markdown,
             result.read_explanation(folder, step),
         )

@@ -8,6 +8,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+from thinwire.config.adapter_config import CHAT_FILE
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.run_info import RunInfo
 from thinwire.config.spelling import BACKUP
@@ -15,6 +16,7 @@ from thinwire.models.files import Files
 from thinwire.models.hub import HubError
 from thinwire.tasks.pretrained import texts
 from thinwire.tasks.pretrained.tokens import Tokenizer
+from thinwire.utils.disk import write_json
 
 
 @dataclasses.dataclass(frozen=True)
@@ -49,6 +51,14 @@ def load_chat_setup(config: Config, folder: Path, tokenizer: Tokenizer | None = 
     )
 
 
+def write_chat_setup(config: Config, folder: Path, adapter: Path) -> None:
+    """Write into an ``adapter`` what its chat template does not say of how it is asked."""
+    tokenizer = Tokenizer.of_run(config, folder)
+    thinks = tokenizer.thinking is not None and tokenizer.thinking.is_on(tokenizer.arguments, False)
+    system = find_system_prompt(config, folder) or ""
+    write_json(adapter / CHAT_FILE, {"system": system, "thinks": thinks})
+
+
 def find_system_prompt(config: Config, folder: Path) -> str | None:
     """Return the system prompt of a run's chats; None if only its data know it, and are gone."""
     # A machine with stages from the middle has not read the data, but its backup has the prompt.
@@ -58,7 +68,7 @@ def find_system_prompt(config: Config, folder: Path) -> str | None:
     try:  # Earlier releases did not record it.
         return texts.common_system_prompt(texts.read_records(config).train)
     except ConfigError:
-        return None
+        return config.data.system
 
 
 def _read_stop_tokens(source: str) -> list[int]:
