@@ -87,7 +87,7 @@ def mix_datasets(data: DataConfig, read: Callable[[str], Records], splits: bool 
         left_out=tuple(left_out),
         unused=tuple(item for dataset in sets.values() for item in dataset.unused),
         fields=tuple(item for dataset in sets.values() for item in dataset.fields),
-        notes=tuple(notes),
+        notes=tuple(dict.fromkeys(notes)),
     )
 
 

@@ -18,9 +18,9 @@ _MAX_FILES = 12  # that are named
 def describe_shares(split: TextSplit | StoredSplit) -> list[str]:
     """Return a note with each file's share of the trained tokens, if there are several files."""
     counts = collections.Counter[str]()
-    subject = "of the trained tokens"
+    subject = "shares of the trained tokens"
     if isinstance(split, StoredSplit):  # Its tokens are not known yet.
-        subject = "of the trained text"
+        subject = "shares of the trained text"
         names, numbers = split.records.files()
         for name, size in zip(names, np.bincount(numbers, split.records.sizes), strict=False):
             counts[name] += int(size)
@@ -41,4 +41,9 @@ def describe_shares(split: TextSplit | StoredSplit) -> list[str]:
     if len(counts) > _MAX_FILES:
         others = f"{len(counts) - _MAX_FILES:,} other files"
         largest.append((others, total - sum(count for _, count in largest)))
-    return [f"{subject}, " + ", ".join(f"{100 * n / total:.3g} % are from {x}" for x, n in largest)]
+    shares = (f"{_format_percent(count / total)} % from {name}" for name, count in largest)
+    return [f"{subject}: {', '.join(shares)}"]
+
+
+def _format_percent(share: float) -> str:
+    return "under 0.1" if 0 < share < 0.001 else f"{100 * share:.1f}"

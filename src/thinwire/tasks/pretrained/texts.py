@@ -320,13 +320,9 @@ def loss_notes(config: Config, dataset: Records) -> list[str]:
 def template_notes(config: Config, dataset: Records, tokenizer: Tokenizer) -> list[str]:
     """Return a note if a language model learns questions and answers without a chat template."""
     first = dataset.train[0]
-    if config.train.dpo and isinstance(first.content, str) and tokenizer.hf.chat_template:
-        reason = "since the pairs are plain texts; for chat programs, give them as messages"
-        if "prompt" in dataset.columns:
-            reason += ", or set --data.text prompt"
-    elif KINDS[config.model.kind] != CAUSAL or not first.exchange:
+    if KINDS[config.model.kind] != CAUSAL or not first.exchange:
         return []
-    elif not tokenizer.hf.chat_template:
+    if not tokenizer.hf.chat_template:
         reason = "since the model has none; ask it the bare question, or set --data.chat-template"
     elif config.data.loss == "completion" and find_completion(first.content)[1]:
         reason = "since --data.loss is completion; for chat programs, set --data.loss assistant"
@@ -396,13 +392,14 @@ def list_left_out(config: Config, dataset: Records, tokenizer: Tokenizer) -> tup
     """Return all that is left out of the files, also by the model's chat template."""
     if KINDS[config.model.kind] == SEQ2SEQ:
         return dataset.account(reading.why_field_unused)
-    left_out = dataset.account(lambda field: tokenizer.explain_unused(field, config.data.loss))
+    loss = ASSISTANT if config.train.dpo and tokenizer.writes_turns else config.data.loss
+    left_out = dataset.account(lambda field: tokenizer.explain_unused(field, loss))
     calls = list_dropped_calls(dataset.train, tokenizer)
     if KINDS[config.model.kind] != CAUSAL:
         return (*left_out, *calls)
     if tokenizer.writes_turns:
         return (*left_out, *calls, *list_unreasoned(dataset.train, tokenizer))
-    return (*left_out, *calls, *list_dropped_thoughts(dataset.train, tokenizer, config.data.loss))
+    return (*left_out, *calls, *list_dropped_thoughts(dataset.train, tokenizer, loss))
 
 
 def _missing_assistant_hint(config: Config, records: Sequence[Record]) -> str:

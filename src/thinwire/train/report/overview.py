@@ -47,7 +47,7 @@ _MAX_CHARS = 300  # characters of a prompt or an answer
 _MAX_CHARS_CALM = 130  # which fill two rows
 _STEP_KINDS = ("activations", "gradients", "between replicas")
 _FEW_STEPS = 20  # With fewer, a model hardly changes.
-_MAX_NOTES = 5  # on how files were read; thinwire data has all
+_MAX_NOTES = 8  # on how files were read; thinwire data has all
 
 
 def make_line_printer(config: Config, quiet: bool = False) -> Callable[[str], None]:
