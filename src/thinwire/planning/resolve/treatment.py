@@ -99,7 +99,11 @@ def treat_pairs(config: Config) -> Treatment:
         return np.array([max(pair.sizes) for pair in encode_pairs(pairs, tokenizer)])
 
     longest = measure([pair for part in splits.parts.values() for pair in _find_longest(part)])
-    context, reason = _choose_context(config, measure(_sample(splits.train)), int(longest.max()))
+    sizes = longest
+    # A sample of a large file would hardly find a longer pair, and tells only where to cut.
+    if len(splits.train) <= _SAMPLED_TEXTS or longest.max() > _LONG_TOKENS:
+        sizes = measure(_sample(splits.train))
+    context, reason = _choose_context(config, sizes, int(longest.max()))
     subject = f"{counted(len(splits.train), 'pair')} of a chosen and a rejected answer"
     line = f"{subject}, each with its prompt in a context of {context:,} tokens, {reason}"
     held_out = None if splits.validation is None else len(splits.validation)

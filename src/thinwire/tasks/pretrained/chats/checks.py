@@ -165,6 +165,8 @@ def _describe_mismatch(
 
 def list_unreasoned(records: Sequence[Record], tokenizer: Tokenizer) -> list[LeftOut]:
     """Return the earlier answers that are masked, since they have no reasoning."""
+    if tokenizer.thinking is None or not tokenizer.thinking.is_known:
+        return []
     inspected = _records_to_inspect(records)
     count = 0
     for record in inspected:

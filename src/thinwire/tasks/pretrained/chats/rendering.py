@@ -141,11 +141,16 @@ class ChatTemplate:
         self._follows_prompt = follows_prompt
         self._tools = [{"type": "function", "function": _FUNCTION}] if with_tools else None
         self._prompt = functools.cache(self._probe_answer_prefix)
+        self._last_prompt: tuple[list[Message] | None, str] = None, ""
         self._ending = functools.cache(self._probe_answer_suffix)
 
     def render(self, messages: Sequence[Message], prompt: bool = False) -> str:
         """Render a chat as text. With ``prompt``, append the generation prompt."""
+        if prompt and messages == self._last_prompt[0]:  # The two sides of a pair have the same.
+            return self._last_prompt[1]
         text: str = self._apply_template(messages, tokenize=False, add_generation_prompt=prompt)
+        if prompt:
+            self._last_prompt = list(messages), text
         return text
 
     def render_checked(self, messages: Sequence[Message]) -> str:
@@ -186,7 +191,8 @@ class ChatTemplate:
             text, answers = self._locate_answers(messages, edits=True)
             cuts = [answer.start for answer in answers] if self.changes_prompt_tokens else []
             ids, offsets = self._encode_in_pieces(text, cuts)
-            return ids, overlap_mask(offsets, [(a.start, a.stop) for a in answers if a.is_learned])
+            learned = [(a.start, a.stop) for a in answers if a.is_learned]
+            return ids, overlap_mask(len(ids), offsets.__getitem__, learned)
         if any("tool_calls" in message for message in messages):
             self.render_checked(messages)
         ids, mask = self._tokenize_with_hf_mask(messages)
@@ -194,7 +200,8 @@ class ChatTemplate:
             return ids, mask
         text, answers = self._locate_answers(messages, edits=False)
         unlearned = [(a.header_start, a.stop) for a in answers if not a.is_learned]
-        excluded = overlap_mask(self._encode_with_offsets(text)[1], unlearned)
+        offsets = self._encode_with_offsets(text)[1]
+        excluded = overlap_mask(len(offsets), offsets.__getitem__, unlearned)
         return ids, [is_counted and not out for is_counted, out in zip(mask, excluded, strict=True)]
 
     def has_prompt(self, messages: Sequence[Message]) -> bool:
@@ -669,13 +676,16 @@ def _insert_placeholders(chat: list[Message], first: int, last: int) -> None:
 
 
 def overlap_mask(
-    offsets: Sequence[tuple[int, int]], spans: Sequence[tuple[int, int]]
+    count: int, locate: Callable[[int], tuple[int, int]], spans: Sequence[tuple[int, int]]
 ) -> list[bool]:
-    """Return which tokens overlap one of the spans, by the rule of transformers' assistant mask."""
-    mask = [False] * len(offsets)
+    """Return which tokens overlap one of the spans, by the rule of transformers' assistant mask.
+
+    There are ``count`` tokens, and ``locate`` returns the characters of one.
+    """
+    mask = [False] * count
     for start, stop in spans:
-        first = bisect.bisect_right(offsets, start, key=lambda offset: offset[1])
-        last = bisect.bisect_left(offsets, stop, key=lambda offset: offset[0])
+        first = bisect.bisect_right(range(count), start, key=lambda token: locate(token)[1])
+        last = bisect.bisect_left(range(count), stop, key=lambda token: locate(token)[0])
         mask[first:last] = [True] * (last - first)
     return mask
 

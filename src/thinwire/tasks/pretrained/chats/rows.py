@@ -25,7 +25,7 @@ ADDED = "added"  # the tokens that its branches add
 GROUPED = "grouped"  # 1 if some of its turns have a history that the template would shorten
 UNASKED = "unasked"  # its answers that are not learned, since they have no prompt
 WHOLE = "whole"  # 1 if its template could not write it turn by turn
-_BATCH = 64  # chats that are tokenized at once; their offsets take 100 bytes a token
+_BATCH = 256  # chats that are tokenized at once, which takes over 100 bytes a token
 _TAG_REACH = 256  # characters before an answer, in which its header is looked for
 
 
@@ -138,7 +138,8 @@ class RowEncoder:
         for start in range(0, len(chats), _BATCH):
             batch = chats[start : start + _BATCH]
             wholes = [[*chat.join_turns(len(chat.turns))] for chat in batch]
-            firsts = self._tokenize([(texts[0], 0) for texts in wholes])
+            has_branches = any(len(texts) > 1 for texts in wholes)
+            firsts = self._tokenize([(texts[0], 0) for texts in wholes], with_ends=has_branches)
             for chat, texts, first in zip(batch, wholes, firsts, strict=True):
                 row = self._lay_out(texts, first)
                 if chat.num_rewritten:
@@ -190,8 +191,13 @@ class RowEncoder:
         tags = TAG.finditer(text, max(0, stop - _TAG_REACH), stop)
         return max((tag.start() for tag in tags if tag[0] in self._safe_tags), default=0)
 
-    def _tokenize(self, texts: Sequence[tuple[_Text, int]]) -> list[_Encoding]:
-        """Tokenize texts in one call, each from its character on."""
+    def _tokenize(
+        self, texts: Sequence[tuple[_Text, int]], with_ends: bool = True
+    ) -> list[_Encoding]:
+        """Tokenize texts in one call, each from its character on.
+
+        The ends of the tokens take as long again, and only a text before a branch needs them.
+        """
         bounds = []
         for text, begin in texts:
             # The two sides of a pair then have their prompt tokenized once.
@@ -204,21 +210,18 @@ class RowEncoder:
             for (text, _), spans in zip(texts, bounds, strict=True)
         ]
         encoded = self._tokenizer(
-            [*numbers],
-            add_special_tokens=False,
-            return_attention_mask=False,
-            return_offsets_mapping=True,
-            verbose=False,
+            [*numbers], add_special_tokens=False, return_attention_mask=False, verbose=False
         )
         encodings = []
         for (text, _), of_text in zip(texts, pieces, strict=True):
             whole = _Encoding([], [], [])
             for start, number in of_text:
-                offsets = encoded["offset_mapping"][number]
+                piece = encoded.encodings[number]
                 spans = [(first - start, stop - start) for first, stop in text.spans]
                 whole.ids.extend(encoded["input_ids"][number])
-                whole.mask.extend(overlap_mask(offsets, spans))
-                whole.ends.extend([start + end for _, end in offsets])
+                whole.mask.extend(overlap_mask(len(piece), piece.token_to_chars, spans))
+                if with_ends:
+                    whole.ends.extend([start + end for _, end in piece.offsets])
             encodings.append(whole)
         return encodings
 
