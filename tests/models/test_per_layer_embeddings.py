@@ -185,4 +185,6 @@ def test_a_trained_table_stays_whole_on_the_first_stage(gemma4):
     words = [f"--model.path={gemma4}", "--model.kind=causal-lm", "--pipeline.stages=2"]
     first, last = Pretrained(read_arguments(words), 8, ()).stages
     assert first.named_tensors()[TABLE].shape == (512, 540)
+    _, crossing = first.arguments(TOKENS)
+    assert [x.shape[2:] for x in crossing] == [(128,), (540,), (540,)]  # Four would be an image.
     assert TABLE not in map(whole_name, last.named_tensors())

@@ -44,8 +44,10 @@ class _LearningEnd:
     def read(self, file: Path) -> None:
         """Restore the state from a file. Raises ValueError, OSError or SafetensorError."""
         self.state.load_state_dict(load_file(file))
-        shapes = {boundary.index: boundary.shape for boundary in self.link.boundaries}
-        self.state.check_width(form_of(shapes[self.where["tensor"]])[2])
+        boundary = next(b for b in self.link.boundaries if b.index == self.where["tensor"])
+        # With four dimensions, the width is the second one, which varies if it is the sequence.
+        if not (boundary.sequence and len(boundary.shape) == 4):
+            self.state.check_width(form_of(boundary.shape)[2])
 
 
 class LearnedExpectations:

@@ -52,6 +52,8 @@ class Crossing(NamedTuple):
 class Form(NamedTuple):
     """The layout in which a tensor is sent.
 
+    Several dimensions of features are sent as one, since a link takes four dimensions for images.
+
     Attributes:
         order: The permutation of its dimensions, with rows first and positions second.
         input: The index of the model's input that has the same number of positions.
@@ -66,6 +68,18 @@ class Form(NamedTuple):
     def width(self) -> int:
         """The number of values for each position."""
         return math.prod(self.features)
+
+    def join_features(self, x: Tensor) -> Tensor:
+        """Return a module's output ``x`` in this layout."""
+        x = x.permute(*self.order)
+        return x.flatten(2) if len(self.features) > 1 else x
+
+    def split_features(self, x: Tensor, like: Tensor) -> Tensor:
+        """Return a received tensor with the dimensions of features that the output ``like`` has."""
+        if x.dim() == len(self.order):
+            return x
+        # Unlike ``features``, these sizes are right also if they depend on the length of a text.
+        return x.unflatten(2, [like.shape[d] for d in self.order[2:]])
 
 
 @dataclasses.dataclass(frozen=True)
@@ -252,10 +266,7 @@ class Run:
 
     def __call__(self, forward: Callable[[], Any], received: Sequence[Tensor]) -> Any:
         """Return the output of ``forward``, or the tensors for the next stage."""
-        self._received = {
-            crossing: self._to_returned(x, form.order)
-            for (crossing, form), x in zip(self._taken.items(), received, strict=True)
-        }
+        self._received = dict(zip(self._taken, received, strict=True))
         self._noted, self.position, self._is_running = {}, 0, True
         self.device = received[0].device if received else self.device
         self._zeros.begin(self.device, [x.shape for x in received])
@@ -275,9 +286,9 @@ class Run:
             return x.clone()
         return _unpermute(x, order).contiguous()
 
-    def _to_sent(self, x: Tensor, order: Sequence[int]) -> Tensor:
+    def _to_sent(self, x: Tensor, form: Form) -> Tensor:
         """Return a copy, which others can't change, with rows first and positions second."""
-        return x.permute(*order).clone()
+        return form.join_features(x).clone()
 
     def run_cached(
         self, forward: Callable[[], Any], uncached: Callable[[], Any], received: Sequence[Tensor]
@@ -328,7 +339,9 @@ class Run:
         for leaf in range(len(leaves)):
             crossing = Crossing(call, leaf)
             if crossing in self._received:
-                leaves[leaf] = self._received[crossing]
+                form = self._taken[crossing]
+                x = form.split_features(self._received[crossing], leaves[leaf])
+                leaves[leaf] = self._to_returned(x, form.order)
             elif crossing in self._recomputed and not self._is_hollow:
                 leaves[leaf] = gate.recompute(leaf, args, named)
             self.note(crossing, leaves[leaf])
@@ -337,7 +350,7 @@ class Run:
     def note(self, crossing: Crossing, x: Tensor) -> None:
         """Record the value of a tensor if the next stage needs it."""
         if crossing in self._given:
-            self._noted[crossing] = self._to_sent(x, self._given[crossing].order)
+            self._noted[crossing] = self._to_sent(x, self._given[crossing])
 
     def on_return(self, gate: Gate, call: int, args: Any, named: Any) -> Any:
         is_repeated = call in self._repeated and not self._is_rehearsing
@@ -377,8 +390,8 @@ class ShapeRun(Run):
     def _to_returned(self, x: Tensor, order: Sequence[int]) -> Tensor:
         return _unpermute(x, order)
 
-    def _to_sent(self, x: Tensor, order: Sequence[int]) -> Tensor:
-        return self._strided.get(x, x).permute(*order)
+    def _to_sent(self, x: Tensor, form: Form) -> Tensor:
+        return form.join_features(self._strided.get(x, x))
 
 
 def _unpermute(x: Tensor, order: Sequence[int]) -> Tensor:
