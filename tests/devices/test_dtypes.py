@@ -15,7 +15,7 @@ from tests.distributed.test_pretrained import options as llama_on_chats
 from tests.models import saved
 from thinwire.cli.train import read_arguments
 from thinwire.config.choices import Recipe
-from thinwire.models import lora
+from thinwire.models import lora, quantized
 from thinwire.planning import precision
 from thinwire.planning.arithmetic import resolve_arithmetic
 from thinwire.planning.arrange import fitting
@@ -149,9 +149,12 @@ def test_stages_hold_weights_once_in_float16_and_after_it(family, dtype, use_car
     assert sum(p.numel() for p in matrices if p.itemsize > 2) <= 2 * 8 * 64  # Mixtral's routers
 
 
-def test_a_small_change_of_an_adapter_is_not_rounded_away():
+@pytest.mark.parametrize("form", [None, "int8", "nf4"])
+def test_a_small_change_of_an_adapter_is_not_rounded_away(form):
     layer = torch.nn.Sequential(torch.nn.Linear(64, 64, bias=False, dtype=torch.bfloat16))
     peft.inject_adapter_in_model(peft.LoraConfig(r=1, lora_alpha=1, target_modules=["0"]), layer)
+    if form is not None:
+        quantized.quantize(layer[0].base_layer, layer[0].base_layer.weight, form)
     lora.cast_small_matrices(layer.to(DEVICE), rounds_once=True)
     x = torch.rand(512, 64).to(DEVICE, torch.bfloat16)
     with torch.no_grad():

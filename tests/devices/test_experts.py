@@ -6,7 +6,7 @@ import pytest
 import torch
 
 import thinwire as tw
-from tests.devices.common import CLOSE, KIND, on_an_accelerator, simulated
+from tests.devices.common import CLOSE, KIND, on_an_accelerator, on_cuda, simulated
 from tests.devices.test_quantized import Kernels, computing_in, kernels_of, one_block, with_weights
 from tests.models.test_experts import FAMILIES, TOKENS, save, with_lora
 from thinwire.models import batched_experts
@@ -86,6 +86,17 @@ def test_any_routing_gives_each_token_its_own_expert(routing, form, adapters, dt
     results = ([y, *torch.autograd.grad(y, leaves, outer)] for y in (found.float(), expected))
     for ours, exact in zip(*results, strict=True):
         assert (ours - exact).norm() < max(2 * torch.finfo(dtype).eps, CLOSE) * exact.norm()
+
+
+@on_cuda
+def test_a_small_change_of_an_adapter_is_not_rounded_away():
+    experts = QuantizedExperts(torch.randn(2, 64, 64) / 16, False, "nf4", KIND)
+    inputs = torch.rand(1024, 64).bfloat16().to(KIND).chunk(2)
+    before = experts(inputs).float()
+    change = 1e-4  # a tenth of the spacing of the results
+    factors = torch.full((2, 64, 1), 1 / 32), torch.full((2, 1, 64), change)
+    experts.adapters = [tuple(factor.to(KIND) for factor in factors)]
+    assert float((experts(inputs) - before).mean()) == pytest.approx(change, rel=0.15)
 
 
 @pytest.mark.parametrize("routing", COUNTS)

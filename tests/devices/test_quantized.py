@@ -14,7 +14,7 @@ from torch.utils._pytree import tree_leaves
 import thinwire as tw
 from tests.devices.common import KIND, on_an_accelerator, on_cuda, simulated
 from tests.models.test_bitsandbytes_kernel import fake_bitsandbytes
-from thinwire.models import initial_weights, loading, narrow, quantized, widening
+from thinwire.models import initial_weights, loading, lora, narrow, quantized, widening
 from thinwire.models.counting.blocks import BlockCounter, Computation
 
 pytestmark = on_an_accelerator
@@ -64,9 +64,9 @@ def one_block(family, **sizes):
     return loading.build_skeleton("", transformers.AutoModelForCausalLM, config, torch.float32)
 
 
-def with_weights(model, form, **lora):
+def with_weights(model, form, **settings):
     """Return the model as a quantized stage with LoRA on the device."""
-    config = peft.LoraConfig(**{"r": 16, "target_modules": "all-linear"} | lora)
+    config = peft.LoraConfig(**{"r": 16, "target_modules": "all-linear"} | settings)
     with initial_weights.parameters_on_meta():
         adapted = peft.get_peft_model(model, config)
     (stage,) = tw.split(adapted, 1)
@@ -125,6 +125,30 @@ def test_both_passes_err_as_one_product_does(form, dtype, monkeypatch):
     exact = outer.double() @ weight
     rounding = (exact.to(dtype) - exact).norm()
     assert (found.cpu() - exact).norm() <= 1.01 * rounding + 1e-6 * exact.norm()
+
+
+@on_cuda
+@pytest.mark.parametrize("is_first", [False, True])
+def test_rounding_once_has_the_results_of_peft_and_no_more_launches(is_first):
+    model = nn.Sequential(nn.Linear(64, 96))
+    settings = peft.LoraConfig(r=8, lora_alpha=16, target_modules=["0"], init_lora_weights=False)
+    peft.inject_adapter_in_model(settings, model)
+    quantized.quantize(model[0].base_layer, model[0].base_layer.weight, "int8")
+    x = torch.randn(2, 16, 64).to(KIND).requires_grad_(not is_first)
+    leaves = [p for p in (x, *model.to(KIND).parameters()) if p.requires_grad]
+    y = model(x)
+    expected = y, *torch.autograd.grad(y.square().sum(), leaves)
+    lora.cast_small_matrices(model)
+    launches = []
+    for model[0].rounds_once in (False, True):
+        with Kernels() as kernels:
+            with computing_in(torch.bfloat16):
+                y = model(x)
+            found = y, *torch.autograd.grad(y.float().square().sum(), leaves)
+        launches.append(kernels.launches)
+    assert launches[1] <= launches[0]
+    for ours, exact in zip(found, expected, strict=True):
+        assert (ours - exact).norm() < 0.02 * exact.norm()
 
 
 @simulated

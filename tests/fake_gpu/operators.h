@@ -121,9 +121,12 @@ class Launch {
     for (size_t i = 0; i < declared.size(); i++) move_to_host(declared[i], arguments[i]);
     if (!aliases_.device) aliases_.require(setup.type);
     widen_softmax(arguments);
-    const auto half = widen_product(arguments);
+    const bool is_in_place = name_ == "addmm_" || name_ == "baddbmm_";
+    const at::Tensor target = is_in_place ? arguments[0].toTensor() : at::Tensor();
+    const auto half = widen_product(arguments, is_in_place);
     compute();
     if (half) round_results(*half);
+    if (half && is_in_place) stack_.back() = target.copy_(stack_.back().toTensor());
     aliases_.follow_changes();
     for (auto result = stack_.end() - op_.schema().returns().size(); result != stack_.end(); ++result)
       for_tensors(*result, [&](const at::Tensor& x) { return aliases_.on_device(x); });
@@ -168,9 +171,9 @@ class Launch {
   }
 
   // Most CPUs multiply half precision slowly. Only the rounded results take memory of the device.
-  std::optional<at::ScalarType> widen_product(c10::IValue* arguments) const {
+  std::optional<at::ScalarType> widen_product(c10::IValue* arguments, bool is_in_place) const {
     const bool is_product = name_ == "mm" || name_ == "addmm" || name_ == "bmm" || name_ == "baddbmm" ||
-                            name_.starts_with("_scaled_dot_product_flash_attention_for_cpu");
+                            is_in_place || name_.starts_with("_scaled_dot_product_flash_attention_for_cpu");
     if (!is_product || !op_.schema().overload_name().empty()) return {};
     const at::ScalarType type = arguments[0].toTensor().scalar_type();
     if (type != at::kBFloat16 && type != at::kHalf) return {};

@@ -166,11 +166,12 @@ class _Projection(torch.autograd.Function):
             ctx.save_for_backward(x, *factors)
 
         def product(batch: _Batch, padded: Tensor, weights: Tensor) -> Tensor:
-            y = torch.bmm(padded, weights[..., : ctx.inputs].mT)
-            if factors:
-                a, b = (factor[batch.start : batch.stop] for factor in factors)
-                y.baddbmm_(torch.bmm(padded, a), b)
-            return y
+            matrices = weights[..., : ctx.inputs].mT
+            if not factors:
+                return torch.bmm(padded, matrices)
+            a, b = (factor[batch.start : batch.stop] for factor in factors)
+            # The large product comes last. Once it is rounded, a small addition would be lost.
+            return torch.bmm(torch.bmm(padded, a), b).baddbmm_(padded, matrices)
 
         return batches.multiply(x, stacks, stacks["codes"].shape[1], product)
 

@@ -16,6 +16,8 @@ from peft.utils import ModulesToSaveWrapper
 from torch import Tensor, nn
 from torch.nn import functional
 
+from thinwire.models.quantized import QuantizedLinear
+from thinwire.models.widening import autocast_dtype
 from thinwire.utils._torch_internals import has_forward_hooks, own_parameters
 
 
@@ -30,7 +32,7 @@ class Linear(lora.Linear):
             return super().forward(x, *args, **kwargs)
         (name,) = self.active_adapters
         rows = x.flatten(0, -2)
-        if self.rounds_once and rows.is_cuda and _is_plain_half(self.base_layer):
+        if self.rounds_once and _can_round_once(self.base_layer, rows):
             summed = self._forward_rounding_once(rows, name)
             return summed.view(*x.shape[:-1], summed.shape[-1])
         result: Tensor = self.base_layer(rows)
@@ -48,19 +50,25 @@ class Linear(lora.Linear):
         In bfloat16, that is half of the effect of a run's first step.
         """
         base: Any = self.base_layer
-        dtype = base.weight.dtype
+        is_quantized = isinstance(base, QuantizedLinear)
+        dtype = autocast_dtype(rows) if is_quantized else base.weight.dtype
         down = cast(Tensor, self.lora_A[name].weight).to(dtype)
         up = cast(Tensor, self.lora_B[name].weight).to(dtype)
         low = functional.linear(self.lora_dropout[name](rows).to(dtype), down) * self.scaling[name]
+        if is_quantized:
+            return cast(Tensor, base(rows, addend=low @ up.T))
         if base.bias is None:
             return functional.linear(rows, base.weight, low @ up.T)
         return functional.linear(rows, base.weight, torch.addmm(base.bias, low, up.T))
 
 
-def _is_plain_half(layer: nn.Module) -> bool:
-    """Return whether a call of ``layer`` is only a product with a weight of 16 bits."""
-    is_plain = type(layer) is nn.Linear and "forward" not in vars(layer)
-    return is_plain and cast(Tensor, layer.weight).itemsize == 2 and not has_forward_hooks(layer)
+def _can_round_once(layer: nn.Module, x: Tensor) -> bool:
+    """Return whether a call of ``layer`` is only a product in 16 bits on CUDA."""
+    if not x.is_cuda or "forward" in vars(layer) or has_forward_hooks(layer):
+        return False
+    if type(layer) is QuantizedLinear:
+        return autocast_dtype(x).itemsize == 2
+    return type(layer) is nn.Linear and layer.weight.itemsize == 2
 
 
 def cast_small_matrices(model: nn.Module, rounds_once: bool = False) -> None:

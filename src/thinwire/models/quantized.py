@@ -86,10 +86,16 @@ class QuantizedLinear(nn.Module):
             yield wide[:, : self.in_features]
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def forward(self, x: Tensor) -> Tensor:
+    def forward(self, x: Tensor, addend: Tensor | None = None) -> Tensor:
+        """Apply the layer.
+
+        An accelerator adds the product to ``addend`` [rows, outputs] in place, before it rounds.
+        """
         if x.is_cpu:
+            assert addend is None
             return multiply_rows(x, self)
-        y: Tensor = _WholeProduct.apply(autocast_input(x), self)  # type: ignore[no-untyped-call]
+        x = autocast_input(x)
+        y: Tensor = _WholeProduct.apply(x, self, addend)  # type: ignore[no-untyped-call]
         return y if self.bias is None else y + self.bias.to(y.dtype)
 
     def _widen(self, dtype: torch.dtype) -> Tensor:
@@ -99,13 +105,19 @@ class QuantizedLinear(nn.Module):
 
 class _WholeProduct(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, x: Tensor, layer: QuantizedLinear) -> Tensor:
+    def forward(ctx: Any, x: Tensor, layer: QuantizedLinear, addend: Tensor | None) -> Tensor:
         ctx.layer = layer
-        return functional.linear(x, layer._widen(x.dtype))  # noqa: SLF001
+        weight = layer._widen(x.dtype)  # noqa: SLF001
+        if addend is None:
+            return functional.linear(x, weight)
+        ctx.mark_dirty(addend)
+        return addend.addmm_(x, weight.T)
 
     @staticmethod
-    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None]:
-        return gradient @ ctx.layer._widen(gradient.dtype), None  # noqa: SLF001
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
+        needs_x, _, needs_addend = ctx.needs_input_grad
+        of_x = gradient @ ctx.layer._widen(gradient.dtype) if needs_x else None  # noqa: SLF001
+        return of_x, None, gradient if needs_addend else None
 
 
 def multiply_rows(x: Tensor, layer: Any) -> Tensor:

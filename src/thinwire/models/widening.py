@@ -32,13 +32,18 @@ def nf4_levels() -> Tensor:
     return torch.tensor([level / levels[-1] for level in levels], dtype=torch.float32)
 
 
-def autocast_input(x: Tensor) -> Tensor:
-    """Return ``x`` in the dtype in which a linear layer would multiply it."""
+def autocast_dtype(x: Tensor) -> torch.dtype:
+    """Return the dtype in which a linear layer would multiply ``x``."""
     # Autocast does not know the meta device, on which memory is counted under that of the CPU.
     kind = "cpu" if x.is_meta else x.device.type
     if torch.is_autocast_enabled(kind) and x.dtype != torch.float64:
-        return x.to(torch.get_autocast_dtype(kind))
-    return x
+        return torch.get_autocast_dtype(kind)
+    return x.dtype
+
+
+def autocast_input(x: Tensor) -> Tensor:
+    """Return ``x`` in the dtype in which a linear layer would multiply it."""
+    return x.to(autocast_dtype(x))
 
 
 def widen(
