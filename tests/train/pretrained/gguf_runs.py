@@ -180,7 +180,8 @@ class Run:
         """Return the GGUF file of an export, or else its folder."""
         (out := self.home / f"{form}-{dtype}").mkdir()
         if not form.startswith("gguf"):
-            exporting.export_run(self.config, self.weights, form, self.folder, out)
+            stored_as = torch.bfloat16 if dtype == "bf16" else None
+            exporting.export_run(self.config, self.weights, form, self.folder, out, stored_as)
             return out
         exporting.check_gguf_exportable(self.config, form, self.folder, dtype)
         exporting.export_gguf(self.config, self.weights, form, self.folder, out, dtype)

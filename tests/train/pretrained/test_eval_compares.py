@@ -176,4 +176,4 @@ def test_a_continued_adapter_is_no_part_of_the_base_and_a_merge_after_nf4_is_not
     finetune(folder, "nf4", "--model.dtype", "nf4")
     note = done("export", "nf4", "--dtype", "bf16", cwd=folder).stderr
     assert "base in nf4" in note
-    assert "rounded to bf16" in note
+    assert "rounded to bf16 (stochastically where" in note

@@ -90,7 +90,10 @@ def _list_unvalidated_changes(config: Config, form: str, dtype: str | None) -> l
     if not config.lora.rank:  # Only a merge leaves the values that this type can hold.
         precise.append(str(trained))
     if dtype is not None and gguf.DTYPES.get(dtype, dtype) not in precise:
-        changes.append(f"the weights are rounded to {dtype}")
+        rounding = f"the weights are rounded to {dtype}"
+        if gguf.DTYPES.get(dtype, dtype) == "bfloat16" and form != gguf.ADAPTER:
+            rounding += " (stochastically where a small change would be lost)"
+        changes.append(rounding)
     return changes
 
 
@@ -329,7 +332,9 @@ def _merge_and_convert(
     If the converter fails, the merged model is kept beside ``out``, since a merge can take an hour.
     """
     merged = scratch / "merged"
-    exporting.export_run(config, weights, "hf", folder, merged)
+    # The converter would round to nearest, which loses small changes in bfloat16.
+    stored_as = torch.bfloat16 if dtype == "bf16" else None
+    exporting.export_run(config, weights, "hf", folder, merged, stored_as)
     try:
         with waiting(console(config.json), "converting the model with llama.cpp …"):
             exporting.convert_to_gguf(config, folder, merged, scratch.parent, dtype)

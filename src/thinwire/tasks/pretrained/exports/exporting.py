@@ -207,7 +207,7 @@ def _write_model(
     model, original = trained.skeleton, load_hf_config(config, source=source)
     is_whole = model.config.model_type == original.model_type
     is_shrunk = bool(getattr(model.config, LAYOUT, None))
-    layout, tensors = trained.to_saved_format()
+    layout, tensors = trained.to_saved_format(dtype)
     if dtype is not None:
         layout = {name: x.to(dtype) if x.is_floating_point() else x for name, x in layout.items()}
     # A classifier has no use for the heads of its base, nor has a part of a model for the rest.

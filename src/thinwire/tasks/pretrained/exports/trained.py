@@ -19,6 +19,7 @@ from thinwire.models.dequantizing import Dequantized
 from thinwire.models.files import Files
 from thinwire.models.stored_weights import plain_name
 from thinwire.tasks.pretrained.adapters import block_prefix
+from thinwire.tasks.pretrained.exports.rounding import make_generator, round_trained
 from thinwire.tasks.pretrained.model import Pretrained, wrap_model_errors
 from thinwire.utils.console.words import printable
 
@@ -106,12 +107,15 @@ class TrainedModel:
             for name, wrapped in members.items():
                 yield name, _cast(values.pop(wrapped), self.layout[name].dtype, widens)
 
+    def is_trained(self, name: str) -> bool:
+        """Return whether training may have changed a tensor of ``skeleton``."""
+        wrapped = self._peft_names[name]
+        is_adapted = ".base_layer." in wrapped or wrapped in self._token_layers
+        return is_adapted or id(self._tensors[wrapped]) in self._saved_as
+
     def is_stored_in_mxfp4(self, name: str) -> bool:
         """Return whether a tensor of ``skeleton`` has values that its base stores in MXFP4."""
-        wrapped = self._peft_names[name]
-        if ".base_layer." in wrapped or id(self._tensors[wrapped]) in self._saved_as:
-            return False
-        return name in self._mxfp4_names
+        return not self.is_trained(name) and name in self._mxfp4_names
 
     @functools.cached_property
     def _mxfp4_names(self) -> set[str]:
@@ -119,20 +123,33 @@ class TrainedModel:
             stored = Dequantized(Files(self.base))
         return set(stored.parts) if stored.method == "mxfp4" else set()
 
-    def to_saved_format(self) -> tuple[dict[str, Tensor], Iterator[tuple[str, Tensor]]]:
+    def to_saved_format(
+        self, dtype: torch.dtype | None = None
+    ) -> tuple[dict[str, Tensor], Iterator[tuple[str, Tensor]]]:
         """Return the layout and the tensors that ``save_pretrained`` would write.
 
         transformers reverts its conversions, for example into one tensor for each expert. These may
-        join the tensors of several layers, so they are given a block at a time.
+        join the tensors of several layers, so they are given a block at a time. If they will be
+        stored in the ``dtype`` bfloat16, the trained ones are rounded here.
         """
         self.fetch_base(self.layout)
         blocks: dict[str, list[str]] = {}
         for name in self.layout:
             blocks.setdefault(block_prefix(name) or name.rsplit(".", 2)[0], []).append(name)
 
+        def read_block(names: list[str]) -> dict[str, Tensor]:
+            block = {}
+            for name, x in self.iter_tensors(names):
+                if dtype == torch.bfloat16 and x.dtype == torch.float32 and self.is_trained(name):
+                    block[name] = round_trained(x, make_generator(name))
+                else:
+                    block[name] = x
+                del x  # It is freed before the next one is computed.
+            return block
+
         def iter_saved_tensors() -> Iterator[tuple[str, Tensor]]:
             for names in blocks.values():
-                yield from to_saved(self.skeleton, dict(self.iter_tensors(names))).items()
+                yield from to_saved(self.skeleton, read_block(names)).items()
 
         return to_saved(self.skeleton, self.layout), iter_saved_tensors()
 

@@ -55,17 +55,19 @@ def write_gguf_folder(
         metadata = {"general.type": "model", **model.metadata, **vocabulary.metadata, **templates}
         metadata |= general_metadata(trained.base, tokenizer.source)
         layout, tensors, mxfp4 = merged.layout, iter(merged), merged.list_mxfp4()
+        changed = merged.list_trained()
     else:
         path = out / f"adapter-{dtype}.gguf"
         metadata = {"general.type": "adapter", "adapter.type": "lora", "adapter.lora.alpha": alpha}
         layout = to_layout(factors := dict(iter_lora_factors(trained, model, alpha)))
         tensors, mxfp4 = iter(factors.items()), []
+        changed = []  # The factors are the change itself, which rounding to nearest keeps.
         if default := templates.get("tokenizer.chat_template"):  # llama.cpp takes the base's.
             (out / "chat_template.jinja").write_bytes(default.encode())
     notes = [*model.notes, *vocabulary.notes]
     notes += write_modelfile(path, tokenizer, setup, model.name, vocabulary.bos, alpha is not None)
     base_files.copy_licences(source, out)
-    return notes + write_gguf(path, model.name, metadata, layout, tensors, dtype, mxfp4)
+    return notes + write_gguf(path, model.name, metadata, layout, tensors, dtype, mxfp4, changed)
 
 
 def _template_metadata(template: str | dict[str, str] | None) -> dict[str, Any]:

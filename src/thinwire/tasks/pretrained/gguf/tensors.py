@@ -35,6 +35,11 @@ class MergedTensors:
         names = filter(self._trained.is_stored_in_mxfp4, self._targets)
         return [target for name in names for target in self._targets[name]]
 
+    def list_trained(self) -> list[str]:
+        """Return the tensors that training may have changed."""
+        names = filter(self._trained.is_trained, self._targets)
+        return [target for name in names for target in self._targets[name]]
+
     def __iter__(self) -> Iterator[tuple[str, Tensor]]:
         yield from self._model.constants.items()
         # An unchanged tensor stays mapped from its file, and is converted a few rows at a time.

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from thinwire.config.config import ConfigError
 from thinwire.models.tensor_files import check_space
+from thinwire.tasks.pretrained.exports.rounding import make_generator, round_trained
 from thinwire.tasks.pretrained.gguf import MIXED_TYPES, NARROW_TYPES, llama_quantize
 from thinwire.utils.console.bar import Bar
 
@@ -43,6 +44,7 @@ def write_gguf(
     tensors: Iterable[tuple[str, Tensor]],
     dtype: str,
     mxfp4: Collection[str] = (),
+    trained: Collection[str] = (),
 ) -> list[str]:
     """Write a GGUF file while holding one tensor at a time, and return notes for the user.
 
@@ -55,13 +57,14 @@ def write_gguf(
         dtype: The type of the matrices, such as f16, q4_0 or q4_k_m.
         mxfp4: The tensors whose values come from MXFP4. In place of q8_0, q5_0 and q4_0 they get
             that type again, which is smaller and exact.
+        trained: The tensors whose small changes are to be kept in bf16.
 
     Raises:
         ConfigError: The disk has too little space, a value is too large for ``dtype``, or
             ``llama-quantize`` has failed.
     """
     if dtype not in MIXED_TYPES:
-        return _write_file(path, architecture, metadata, layout, tensors, dtype, mxfp4)
+        return _write_file(path, architecture, metadata, layout, tensors, dtype, mxfp4, trained)
     # llama-quantize reads a whole file, and refuses one that is quantized already.
     check_space(path.parent, estimate_file_size(layout, "f16") + estimate_file_size(layout, dtype))
     source = path.with_name(".unquantized.gguf")
@@ -80,6 +83,7 @@ def _write_file(
     tensors: Iterable[tuple[str, Tensor]],
     dtype: str,
     mxfp4: Collection[str] = (),
+    trained: Collection[str] = (),
 ) -> list[str]:
     """Write a file in a type that the gguf package can encode."""
     requested = Type[dtype.upper()]
@@ -114,7 +118,7 @@ def _write_file(
         for name, tensor in tensors:
             assert tensor.shape == layout[name].shape, name
             file.seek(start + offsets.pop(name))
-            for chunk in _encode_tensor(name, tensor, types[name]):
+            for chunk in _encode_tensor(name, tensor, types[name], name in trained):
                 bar.advance(file.write(chunk))
             del tensor  # It is freed before the next one is computed.
         file.truncate(start + end)  # This pads the last tensor.
@@ -170,14 +174,17 @@ def _choose_type(name: str, tensor: Tensor, requested: Type) -> Type:
     return Type.F16 if tensor.shape[-1] % gguf.GGML_QUANT_SIZES[requested][0] else requested
 
 
-def _encode_tensor(name: str, tensor: Tensor, kind: Type) -> Iterator[bytes]:
+def _encode_tensor(name: str, tensor: Tensor, kind: Type, is_trained: bool) -> Iterator[bytes]:
     """Yield the bytes of a tensor, a few rows at a time."""
+    generator = make_generator(name)
     for matrix in tensor.detach() if tensor.dim() == 3 else [torch.atleast_2d(tensor.detach())]:
         for rows in matrix.split(max(1, _CHUNK // matrix.shape[1])):
             rows = rows.float().contiguous()
             if kind in _LARGEST and rows.abs().max() > _LARGEST[kind]:
                 advice = f"too large for {kind.name.lower()}; use --dtype bf16"
                 raise ConfigError(f"{name} has values that are {advice}")
+            if kind == Type.BF16 and is_trained:
+                rows = round_trained(rows, generator)
             if kind in _FLOATS:
                 yield rows.to(_FLOATS[kind]).view(torch.uint8).numpy().tobytes()
             elif kind in _LARGEST:
