@@ -79,7 +79,7 @@ class Form(NamedTuple):
         if x.dim() == len(self.order):
             return x
         # Unlike ``features``, these sizes are right also if they depend on the length of a text.
-        return x.unflatten(2, [like.shape[d] for d in self.order[2:]])
+        return torch.unflatten(x, 2, [like.shape[d] for d in self.order[2:]])
 
 
 @dataclasses.dataclass(frozen=True)
