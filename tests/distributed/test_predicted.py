@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 import torch
+from torch import nn
 
 import thinwire as tw
 from tests.distributed import setup
@@ -107,6 +108,26 @@ def test_a_checkpoint_has_what_was_learned(pool: Pool, tmp_path: Path) -> None:
     assert [one.losses for one in cut] == [one.losses for one in whole]
     assert [one.digests for one in cut] == [one.digests for one in whole]
     assert not cut[0].lines
+
+
+def restore_four_dimensions(rank: int, world_size: int, folder: str) -> list[str]:
+    """Restore a link that has sent [rows, positions, 2, 8], with fewer positions than declared."""
+    first = nn.Sequential(nn.Embedding(10, 16), nn.Unflatten(2, (2, 8)))
+    last = nn.Sequential(nn.Flatten(2), nn.Linear(16, 10))
+    stage = tw.split(nn.Sequential(first, last), 2)[rank].on_pipeline(torch.zeros(2, 12).long())
+    schedule = tw.build_schedule("GPipe", [stage], 2, lambda y, target: y.square().mean())
+    pipeline = tw.Pipeline(schedule, [stage], tw.Plan("predicted(int4,by=mean)"), deadline=20)
+    tokens = torch.arange(20).view(4, 5) % 10
+    pipeline.step(*[tokens] if rank == 0 else [], target=tokens)
+    mine = Path(folder) / str(rank)
+    lines = pipeline.restore(mine, pipeline.checkpoint(mine))
+    pipeline.close()
+    return lines
+
+
+@pytest.mark.long
+def test_the_tables_of_a_sequence_of_matrices_are_restored(pool: Pool, tmp_path: Path) -> None:
+    assert pool.run(restore_four_dimensions, folder=str(tmp_path), world_size=2) == [[], []]
 
 
 @pytest.mark.long
