@@ -19,6 +19,12 @@ def test_a_shared_prefix_has_the_loss_and_gradient_of_separate_chats(family):
     test_flattening.check_shared_prefix(test_flattening.build(family).train(), KIND)
 
 
+@simulated
+@pytest.mark.parametrize("family", ["qwen3.5", "gpt-oss"])
+def test_branches_have_the_loss_and_gradient_of_separate_texts(family):
+    test_flattening.check_branches(test_flattening.build(family).train(), KIND)
+
+
 def quantized_stage(family):
     """Return a model of this year as one stage in NF4, with LoRA and micro-batches of 512."""
     config = todays.config_of(family).get_text_config()

@@ -48,9 +48,9 @@ def test_short_pairs_with_their_own_prompts_share_a_pass():
     stage = test_flattening.quantized_stage("qwen3.5")
     test_flattening.train_once(stage, [3, 9])  # This tries the attention kernels.
     launches = []
-    for rows in ([[200, 150, 130]], [[50, 40, 30]] * 4):
-        ids = torch.randint(20, 64, (len(rows), sum(rows[0]))).to(KIND)
+    for rows in ([[350, -200, 130]], [[90, -50, 30]] * 4):
+        ids = torch.randint(20, 64, (len(rows), rows[0][0] + rows[0][2])).to(KIND)
         with test_flattening.Kernels() as kernels, test_flattening.computing_in(torch.bfloat16):
-            stage(ids, lengths=torch.tensor(rows), branches=True)
+            stage(ids, lengths=torch.tensor(rows))
         launches.append(kernels.launches)
     assert launches[1] <= 1.2 * launches[0]

@@ -72,7 +72,7 @@ def run_stages(stages, rows, **options):
     return output
 
 
-def assert_same_step(model, found, expected, targets):
+def assert_same_step(model, found, expected, targets, tolerance=1e-5):
     """Compare the losses of these logits, and their gradients relative to the largest."""
     weights = [*model.parameters()]
     results = []
@@ -84,7 +84,7 @@ def assert_same_step(model, found, expected, targets):
     (loss, gradients), (expected_loss, expected_gradients) = results
     assert loss == pytest.approx(expected_loss, abs=1e-5)
     largest = max(float(x.abs().max()) for x in expected_gradients)
-    torch.testing.assert_close(gradients, expected_gradients, atol=1e-5 * largest, rtol=0)
+    torch.testing.assert_close(gradients, expected_gradients, atol=tolerance * largest, rtol=0)
 
 
 def draw_texts(sizes, device="cpu"):
@@ -130,6 +130,42 @@ def test_packed_rows_have_the_loss_and_gradient_of_separate_texts(family):
     rows = pad_sequence([torch.cat(texts[:5]), torch.cat(texts[5:])], batch_first=True)
     logits = run_stages(stages, rows, lengths=lengths)
     assert_same_step(model, [logits[0], logits[1, :70]], expected, texts)
+
+
+def check_branches(model, device="cpu", prefix_rows=0):
+    """Two chats with one prefix: one has branches at three depths, and the other has none."""
+    stages = [stage.to(device) for stage in split(model, 2)]
+    prefix, *parts = draw_texts([20, 50, 30, 25, 9, 12], device)
+    texts = [torch.cat([prefix, parts[0]])]
+    for shared, part in zip((30, 55, 22, 20), parts[1:], strict=True):
+        texts.append(torch.cat([texts[-1][:shared], part]))
+    whole = [model(input_ids=text[None], use_cache=False).logits[0] for text in texts]
+    expected = [logits[-len(part) :] for logits, part in zip(whole, parts, strict=True)]
+    rows = [torch.cat([prefix, *parts[:4]]), texts[4]]
+    lengths = [[70, -30, 30, -55, 25, -22, 9], [32, *[0] * 6]]
+    start = 20
+    if prefix_rows:
+        rows = [prefix, *(row[20:] for row in rows)]
+        lengths = [[20, *[0] * 6], *([first - 20, *rest] for first, *rest in lengths)]
+        start = 0
+    rows = pad_sequence(rows, batch_first=True)
+    logits = run_stages(stages, rows, lengths=torch.tensor(lengths), prefix_rows=prefix_rows)
+    found = [logits[-2, start : start + 114], logits[-1, start : start + 12]]
+    # Gemma 4 amplifies the rounding of float32 over these lengths.
+    assert_same_step(model, found, expected, parts, tolerance=3e-5)
+
+
+@pytest.mark.long_except("lfm2-1")
+@pytest.mark.parametrize("prefix_rows", [0, 1])
+@pytest.mark.parametrize("family", [*todays.FAMILIES, *OTHERS])
+def test_branches_have_the_loss_and_gradient_of_separate_texts(family, prefix_rows):
+    check_branches(build(family).train(), prefix_rows=prefix_rows)
+
+
+def test_a_model_that_shares_no_prefix_runs_each_branch_as_a_whole_text():
+    torch.manual_seed(0)
+    config = transformers.BloomConfig(vocab_size=64, hidden_size=32, n_layer=2, n_head=2)
+    check_branches(transformers.BloomForCausalLM(config))
 
 
 def test_a_call_of_a_mixer_has_at_most_twice_the_positions_of_its_row():

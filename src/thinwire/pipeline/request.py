@@ -106,8 +106,8 @@ def input_error(
     error = error or _ids_error("next_sample_ids", next_ids, None)
     if error is None and next_ids is not None and len(next_ids) > max_rows * n_microbatches:
         error = f"{len(next_ids)} next_sample_ids; a step has at most {max_rows * n_microbatches}"
-    error = error or _lengths_error(request.lengths, sizes) or _scale_error(request.loss_scale)
-    error = error or _truncation_error(request)
+    error = error or _lengths_error(request.lengths, sizes, bool(request.prefix_rows))
+    error = error or _scale_error(request.loss_scale) or _truncation_error(request)
     return error or context_error(request.context, rows)
 
 
@@ -263,7 +263,7 @@ def _per_row_error(what: str, values: Any, rows: int) -> str | None:
     return None
 
 
-def _lengths_error(lengths: Any, sizes: Sequence[int]) -> str | None:
+def _lengths_error(lengths: Any, sizes: Sequence[int], has_prefix: bool) -> str | None:
     is_packed = isinstance(lengths, Tensor) and lengths.dim() == 2 and lengths.shape[1] > 0
     error = _per_row_error("lengths", lengths[:, 0] if is_packed else lengths, sizes[0])
     if lengths is None or error:
@@ -273,7 +273,8 @@ def _lengths_error(lengths: Any, sizes: Sequence[int]) -> str | None:
     high = int(row_lengths(lengths).max())
     if low < 0 or high > longest:
         return f"lengths must be within 0 … {longest}, found {low} … {high}"
-    for row in lengths.tolist() if is_packed else ():
+    # Behind a prefix, a text shares the tokens of other rows too.
+    for row in lengths.tolist() if is_packed and not has_prefix else ():
         if any(shared > sum(text) for text, (shared, _) in itertools.pairwise(iter_texts(row))):
             return f"lengths has the row {row}, in which a text shares more tokens than there are"
     return None

@@ -83,8 +83,8 @@ class SampleLengths(NamedTuple):
             its own width.
         largest: The tokens of the longest samples in descending order, if they are known.
         prefixes: The tokens that each sample of ``lengths`` can share with others, if any.
-        branches: The most branches that a sample has.
-        spread: How many times its tokens such a sample has if each of its texts is computed on its
+        branches: The most branches that a sample has for each of its tokens.
+        spread: How many times its tokens a sample has if each of its texts is computed on its
             own, padded to the longest.
     """
 
@@ -96,7 +96,7 @@ class SampleLengths(NamedTuple):
     lengths: tuple[int, ...] = ()
     largest: tuple[int, ...] = ()
     prefixes: tuple[tuple[int, ...], ...] = ()
-    branches: int = 0
+    branches: float = 0.0
     spread: float = 1.0
 
     @property

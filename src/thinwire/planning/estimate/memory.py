@@ -194,9 +194,9 @@ def _fill_with_texts(
 
 
 def _add_branches(load: MicrobatchSpec, extent: SampleLengths) -> MicrobatchSpec:
-    """Return a micro-batch whose samples all have as many branches as any has."""
+    """Return a micro-batch whose samples all branch as often as any does."""
     return load._replace(
-        texts=load.texts * (1 + extent.branches),
+        texts=load.texts + math.ceil(extent.branches * load.rows * extent.longest),
         is_uneven=True,
         spread=load.spread * extent.spread,
         prefix=extent.longest,

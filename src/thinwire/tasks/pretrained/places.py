@@ -21,8 +21,7 @@ def compress_locations(records: Iterable[Record]) -> Tensor:
     return torch.frombuffer(bytearray(zlib.compress(text.encode(), level=1)), dtype=torch.uint8)
 
 
-def decompress_locations(places: Tensor, indices: Iterable[int] | None = None) -> list[Place]:
-    """Return the places of all texts, or those at ``indices``, from ``compress_locations``."""
+def decompress_locations(places: Tensor, indices: Iterable[int]) -> list[Place]:
+    """Return the places of the texts at ``indices`` from the result of ``compress_locations``."""
     pairs = json.loads(zlib.decompress(places.numpy().tobytes()))
-    indices = range(len(pairs)) if indices is None else indices
     return [(pairs[index][0], pairs[index][1]) for index in indices]

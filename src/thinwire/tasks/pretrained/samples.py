@@ -178,9 +178,10 @@ class TextSamples(batches.Samples):
             lengths = self.get_batch(index[None]).lengths
             if lengths is not None and lengths.min() < 0:
                 sizes = [sum(text) for text in iter_texts(lengths[0].tolist())]
-                spread = len(sizes) * max(sizes) / int(row_lengths(lengths))
+                tokens = int(row_lengths(lengths))
                 extent = extent._replace(
-                    branches=max(extent.branches, len(sizes) - 1), spread=max(extent.spread, spread)
+                    branches=max(extent.branches, (len(sizes) - 1) / tokens),
+                    spread=max(extent.spread, len(sizes) * max(sizes) / tokens),
                 )
         return extent
 

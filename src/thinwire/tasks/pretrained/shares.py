@@ -30,10 +30,11 @@ def describe_shares(split: TextSplit | StoredSplit) -> list[str]:
         before = functional.pad(mask.cumsum(0), (1, 0))
         # The first token of a text is no target.
         targets = before[tokens.starts[1:]] - before[(tokens.starts[:-1] + 1).clamp(max=len(mask))]
-        places = decompress_locations(split.places)
-        # A pair has two texts.
-        for (path, _), count in zip(places, targets.view(len(places), -1).sum(1), strict=True):
-            counts[path] += int(count)
+        if split.prefixes is not None:  # A pair has two texts.
+            targets = targets.view(-1, 2).sum(1)
+        places = decompress_locations(split.places, range(len(targets)))
+        for (path, _), count in zip(places, targets.tolist(), strict=True):
+            counts[path] += count
     total = counts.total()
     if len(counts) < 2 or not total:
         return []

@@ -155,7 +155,6 @@ def load_texts(
         stored = dataclasses.replace(builder, keeps_all=True)
         training = make_stored_split(stored, train, packed and not whole)
     training = training or builder.build_split(train)
-    shares = describe_shares(training) if KINDS[config.model.kind] == CAUSAL else []
     if validation is None:
         assert isinstance(training, TextSplit)
         separate = switches(data.rules).keeps_texts_apart
@@ -198,7 +197,7 @@ def load_texts(
         whole,
         (
             *asking.notes,
-            *shares,
+            *(describe_shares(training) if KINDS[config.model.kind] == CAUSAL else []),
             *builder.list_notes(),
             *([training.note] if isinstance(training, StoredSplit) else []),
             *loss_notes(config, dataset),
@@ -482,7 +481,10 @@ def _hold_out_tail(
         inner = [at - span.start for at in starts if span.start < at < span.stop]
         return TextSplit(Tokens(ids[span], torch.tensor([0, *inner, len(ids[span])]), counted))
 
-    return slice_split(slice(0, cut)), slice_split(slice(cut, len(ids)))
+    head = dataclasses.replace(
+        slice_split(slice(0, cut)), places=split.places if separate else None
+    )
+    return head, slice_split(slice(cut, len(ids)))
 
 
 _PACKED_CONTEXT = 1024

@@ -440,6 +440,9 @@ class Tokenizer:
         message = changed[field.place] = dict(changed[field.place])
         if field.key == "content":
             message["content"] = f"another {message['content']}"
+        elif field.key in REASONING and self._switches.aliases_reasoning:
+            # The data may have the same thought under several names.
+            changed[field.place] = {key: x for key, x in message.items() if key not in REASONING}
         else:
             del message[field.key]
         records = (record, dataclasses.replace(record, content=changed))
