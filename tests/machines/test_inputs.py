@@ -118,8 +118,8 @@ CASES = {
     "an older run": ({"data.path": "d", "data.rules": 2}, {"d/a.txt": "one " * 99}, {"d/x": JUNK}),
     "an archive": (CHATS, {"d/a.zip": zipped("a")}, {"d/x.pdf": b"%PDF"}),
     "a pattern": (CHATS | {"data.path": "d/*"}, A, {"d/0.pdf": b"%PDF", "d/x/y": JUNK}),
-    "a list": (CHATS | {"data.path": "e/*,d/a.jsonl,d/k"}, A, {"d/k": "a key", "e/x": JUNK}),
-    "entries": (CHATS | {"data.path": "k,d/a.jsonl#train"}, A, {"k": "a key"}),
+    "a list": (CHATS | {"data.path": "e/*,d/a.jsonl,d/k"}, A | {"d/k": "text"}, {"e/x": JUNK}),
+    "entries": (CHATS | {"data.path": "k,d/a.jsonl#train"}, A | {"k": "a text"}, {}),
     "validation": (
         CHATS | {"data.validation": "v"},
         A | {"v/valid.jsonl": rows("v")},

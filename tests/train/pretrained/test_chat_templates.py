@@ -36,10 +36,15 @@ def test_marks_that_include_the_think_tag_of_the_prompt_are_not_used(tmp_path: P
 
 
 def test_marks_after_the_think_tag_of_the_prompt_are_used(tmp_path: Path) -> None:
-    # These marks leave out the stop token, which would count without them.
-    answer = f"A:<think>{MARK}R</think>{CONTENT}{END_OF_MARK}<end>"
+    # These marks leave out the R, which would count without them.
+    answer = f"A:<think>R{MARK}</think>{CONTENT}<end>{END_OF_MARK}"
     ours = tokenizer(tmp_path, answer, prompt="A:<think>")
-    assert learned(ours, said("q", "one")) == "R</think>one"
+    assert learned(ours, said("q", "one")) == "</think>one<end>"
+
+
+def test_a_stop_token_counts_even_if_the_marks_leave_it_out(tmp_path: Path) -> None:
+    ours = tokenizer(tmp_path, f"A:{MARK}{CONTENT}{END_OF_MARK}<end>")
+    assert learned(ours, said("q", "one", "r", "two")) == "one<end>two<end>"
 
 
 def test_reasoning_does_not_count_if_the_prompt_turns_thinking_off(tmp_path: Path) -> None:
@@ -47,11 +52,11 @@ def test_reasoning_does_not_count_if_the_prompt_turns_thinking_off(tmp_path: Pat
     assert learned(ours, said("q", "<think>R</think>one")) == "one<end>"
 
 
-def test_an_empty_thought_of_the_prompt_precedes_only_the_last_answer(tmp_path: Path) -> None:
+def test_an_empty_thought_of_the_prompt_precedes_each_answer(tmp_path: Path) -> None:
     ours = tokenizer(tmp_path, f"A:{CONTENT}<end>", prompt="A:<think></think>")
     chat = said("q", "one", "r", "two")
     text = ours.hf.decode(tokens(ours, chat)[0])
-    assert text == "Q:q<end>A:one<end>Q:r<end>A:<think></think>two<end>"
+    assert text == "Q:q<end>A:<think></think>one<end>Q:r<end>A:<think></think>two<end>"
     assert learned(ours, chat) == "one<end>two<end>"
 
 

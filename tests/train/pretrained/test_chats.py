@@ -97,7 +97,7 @@ def test_the_templates_of_trl_count_the_tokens_that_trl_counts(tmp_path: Path) -
     files = Path(trl.__file__).with_name("chat_templates").glob("*.jinja")
     source, equal, other = saved(tmp_path), {name: set[str]() for name in CHATS}, set()
     for file in (file for file in files if not file.stem.endswith("_training")):
-        ours = Tokenizer(source, str(file))
+        ours = Tokenizer(source, str(file), turns="whole")
         if ours.thinking is not None and ours.thinking.is_known:
             ours = Tokenizer(source, str(file), rules=5)  # which, like TRL, chooses no mode
         try:
@@ -151,9 +151,9 @@ def test_a_header_in_a_message_begins_no_answer(tmp_path: Path) -> None:
     assert learned(Tokenizer(saved(tmp_path)), chat) == "A<end>user: B<end>C<end>"
 
 
-def test_eos_ends_the_chat_of_a_template_without_a_stop_token(tmp_path: Path) -> None:
+def test_eos_ends_each_answer_of_a_template_without_a_stop_token(tmp_path: Path) -> None:
     ours = Tokenizer(saved(tmp_path, PLAIN.replace("<end>", "{{ '\\n' }}")))
-    assert learned(ours, said("Q1", "A1", "Q2", "A2")) == "A1\nA2\n</s>"
+    assert learned(ours, said("Q1", "A1", "Q2", "A2")) == "A1\n</s>A2\n</s>"
 
 
 def test_a_template_that_leaves_out_a_question_is_refused(tmp_path: Path) -> None:

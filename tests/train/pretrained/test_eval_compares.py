@@ -61,14 +61,19 @@ def run(folder):
 
 
 @torch.no_grad()
-def loss_of(model, folder, chats):
+def loss_of(model, folder, chats, answers_only=True):
     tokenizer = transformers.AutoTokenizer.from_pretrained(folder / "model")
     total = 0.0
     count = 0
     for chat in chats:
         ids = tokenizer.apply_chat_template(chat, return_tensors="pt")["input_ids"]
-        total += float(model(input_ids=ids, labels=ids).loss) * (ids.shape[1] - 1)
-        count += ids.shape[1] - 1
+        start = 1
+        if answers_only:
+            prompt = tokenizer.apply_chat_template(chat[:1], add_generation_prompt=True)
+            start = len(prompt["input_ids"])
+        labels = ids.masked_fill(torch.arange(ids.shape[1]) < start, -100)
+        total += float(model(input_ids=ids, labels=labels).loss) * (ids.shape[1] - start)
+        count += ids.shape[1] - start
     return total / count
 
 
@@ -101,8 +106,9 @@ def test_the_losses_of_a_whole_file_are_those_of_transformers_and_peft(
 def test_several_files_are_scored_together(folder, run):
     paths = [folder / "two.jsonl", folder / "three.jsonl"]
     chats = write_chats(paths[0], 2, 3) + write_chats(paths[1], 3, 3)
-    document, _ = evaluate(run, "--base", *map(str, paths))
-    base = loss_of(load(folder / "model"), folder, chats)
+    document, shown = evaluate(run, "--base", *map(str, paths), "--data.loss", "all")
+    base = loss_of(load(folder / "model"), folder, chats, answers_only=False)
+    assert "the loss counts all tokens" in shown
     assert document["scores"][-1]["loss"] == pytest.approx(base, abs=1e-4)
 
 

@@ -44,8 +44,9 @@ def learned(causal: str, data: str, *words: str) -> list[int]:
 @pytest.mark.parametrize(
     ("words", "kept"),
     [
-        ((), lambda ids: ids[:CONTEXT]),  # as TRL's max_length
-        (("--data.long-texts=truncate",), lambda ids: ids[:CONTEXT]),
+        ((), lambda ids: ids),
+        (("--data.rules=7",), lambda ids: ids[:CONTEXT]),
+        (("--data.long-texts=truncate",), lambda ids: ids[:CONTEXT]),  # as TRL's max_length
         (("--data.long-texts=split",), lambda ids: ids),
         (("--data.long-texts=drop",), lambda ids: ids * (len(ids) <= CONTEXT)),
         (("--data.rules=2",), lambda ids: ids[: CONTEXT + 1]),

@@ -130,6 +130,8 @@ def test_the_tokens_are_those_of_trl(source, tmp_path, family, name):
     template = TEMPLATES / f"{family}.jinja"
     context = 2000 if name == "tools" else 200
     options = {"data__chat_template": str(template)}
+    if family != "qwen2_5":  # TRL counts the empty thought of a prompt with thinking off.
+        options["data__turns"] = "whole"
     if name == "texts":  # TRL gives no text the template, not even a question.
         options["data__loss"] = "completion"
     found = load(source, write(tmp_path, FORMATS[name]), context, **options)

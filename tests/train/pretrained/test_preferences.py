@@ -63,13 +63,14 @@ def steps_of(run):
 @pytest.mark.parametrize(
     ("shares", "inputs", "target", "lengths"),
     [
-        (False, [1, 2, 3, 4, 1, 2, 3], [0, 0, 4, 5, 0, 0, 6], [0, 4, 3]),
-        (True, [1, 2, 3, 4, 3], [0, 0, 4, 5, 6], [2, 2, 1]),
+        (False, [1, 2, 3, 4, 1, 2, 3], [0, 0, 4, 5, 0, 0, 6], [4, 3]),
+        (True, [1, 2, 3, 4, 3], [0, 0, 4, 5, 6], [4, -2, 1]),
     ],
 )
 def test_a_pair_is_one_row(shares, inputs, target, lengths):
     ids = torch.tensor([1, 2, 3, 4, 5, 1, 2, 3, 6])
-    samples = PreferenceSamples(Tokens(ids, torch.tensor([0, 5, 9]), ids > 3), 8, 0, None, shares)
+    tokens = Tokens(ids, torch.tensor([0, 5, 9]), ids > 3)
+    samples = PreferenceSamples(tokens, torch.tensor([2]), 8, 0, None, shares)
     batch = samples.get_batch(torch.tensor([0]))
     padding = [0] * (16 - len(inputs))
     assert batch.inputs.tolist() == [inputs + padding]

@@ -203,7 +203,7 @@ def test_the_switch_is_found_by_trying_the_template(source: str, condition: str,
 
 
 def test_a_prompt_that_training_never_shows_is_named_and_asked(source: str) -> None:
-    ours = Tokenizer(source, PLAIN.replace("assistant: {%", "assistant says: {%"))
+    ours = Tokenizer(source, PLAIN.replace("assistant: {%", "assistant says: {%"), turns="whole")
     asking = ask(ours, KINDS["plain"])
     assert MISMATCH in asking.notes[0]
     assert "a.jsonl line 1" in asking.notes[0]
@@ -264,7 +264,7 @@ def test_calls_and_texts_that_a_template_leaves_out_are_counted(
 def test_earlier_thoughts_that_a_template_leaves_out_are_counted(
     source: str, name: str, counts: list[int]
 ) -> None:
-    ours = Tokenizer(source, str(TEMPLATES / f"{name}.jinja"))
+    ours = Tokenizer(source, str(TEMPLATES / f"{name}.jinja"), turns="whole")
     dropped = list_dropped_thoughts(records_of(CHATS["thoughts"]), ours, "assistant")
     assert [item.count for item in dropped] == counts
 
@@ -295,3 +295,8 @@ def test_a_run_keeps_how_it_was_asked(tmp_path: Path) -> None:
     assert kept.apply_chat_template(**asked) == expected
     stops = transformers.GenerationConfig.from_pretrained(run / "model").eos_token_id
     assert kept.convert_tokens_to_ids("<end>") == setup.stop_tokens[0] == stops[-1]
+
+
+def test_a_closing_tag_that_is_no_token_is_named(source: str) -> None:
+    (note,) = ask(Tokenizer(source, PLAIN.replace("<end>", "<done>")), KINDS["plain"]).notes
+    assert "ends answers with <done>, which is no token" in note

@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from thinwire.config.config import CAUSAL, KINDS
 from thinwire.data.record import Record
 from thinwire.data.rules import switches
 from thinwire.data.stored import StoredRecords
@@ -27,6 +28,7 @@ _STEP = 0.95  # of the bytes that a sample has on average, so that few tokens fa
 _LONGEST_WORD = 64  # bytes; where no blank is so near, as in Chinese, a text may begin anywhere
 _FILL_RATIO = 0.9  # of a sample, by the estimated lengths of the conversations in it
 _CACHE_SIZE = 1024  # samples, which a step asks for more than once
+_MOST_SPLIT = 100_000_000  # bytes of plain texts that are tokenized at the start, to split them
 _READ_MARGIN = 1.25  # times these bytes are read at first
 
 
@@ -43,6 +45,7 @@ class StoredSplit:
     windows: bool
 
     labels = None
+    prefixes = None
     has_targets = True
 
     @functools.cached_property
@@ -111,7 +114,7 @@ def make_stored_split(
     """Return the split of stored records.
 
     Returns None for records in memory, if ranks that read no data would need the length of each
-    text, and if documents beside chats have to be split.
+    text, and if plain texts that are not packed have to be split.
     """
     config = builder.config
     if not isinstance(records, StoredRecords):
@@ -119,8 +122,10 @@ def make_stored_split(
     if not windows:
         if config.processes // config.parallel.data > 2:
             return None
-        is_mixed = switches(config.data.rules).splits_documents and not records.are_texts
-        if is_mixed and (records.sizes[records.mark_texts()] > builder.context).any():
+        splits = switches(config.data.rules).splits_documents and KINDS[config.model.kind] == CAUSAL
+        if records.are_texts and records.sizes.sum() > _MOST_SPLIT:
+            splits = False  # Packing splits such a corpus without holding it in memory.
+        if splits and (records.sizes[records.mark_texts()] > builder.context).any():
             return None
         packed = builder.packed and switches(config.data.rules).packs_stored_chats
         # A long text is only found during training, when it is too late to refuse it.

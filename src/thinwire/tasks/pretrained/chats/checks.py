@@ -15,7 +15,7 @@ from thinwire.data.record import Record
 from thinwire.data.rows import Field
 from thinwire.data.table import LeftOut
 from thinwire.tasks.batches import spaced_indices
-from thinwire.tasks.pretrained.chats.rendering import common_prefix_length
+from thinwire.tasks.pretrained.chats.rendering import TemplateError, common_prefix_length
 from thinwire.tasks.pretrained.chats.thinking import OFF, ON, PER_CHAT
 from thinwire.tasks.pretrained.prompts import find_answers
 from thinwire.tasks.pretrained.tokens import Tokenizer
@@ -73,6 +73,8 @@ def choose_asking(config: Config, records: Sequence[Record], tokenizer: Tokenize
     if unknown := sorted(name for name in names if name not in str(tokenizer.hf.chat_template)):
         notes.append(f"the chat template has no argument {listed(unknown)}")
     notes += _check_prompts(chats, tokenizer, config.data.loss)
+    if tokenizer.writes_turns:
+        notes += _check_stop_token(tokenizer)
     return Asking(tokenizer.thinking_mode, arguments, tuple(notes))
 
 
@@ -149,6 +151,20 @@ def _check_prompts(chats: Sequence[Record], tokenizer: Tokenizer, loss: str) -> 
         if others:  # No one text can begin with both prompts, so TRL has this difference too.
             notes = [_LONG_CHATS]
     return notes
+
+
+def _check_stop_token(tokenizer: Tokenizer) -> list[str]:
+    """Return a line if the tag that ends an answer is no token, and so can't stop generation."""
+    try:
+        tag = tokenizer.template.end_of_turn
+    except TemplateError:  # Tokenizing a chat reports that.
+        return []
+    if tag is None or tokenizer.end_of_turn is not None or tag in tokenizer.hf.get_vocab():
+        return []
+    return [
+        f"the chat template ends answers with {tag}, which is no token of the tokenizer, so the "
+        "model can't learn to stop; give a template that ends them with {{ eos_token }}"
+    ]
 
 
 def _describe_mismatch(

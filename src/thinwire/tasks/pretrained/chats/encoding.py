@@ -77,7 +77,8 @@ class ChatWriter:
         if written.num_rewritten:
             return False
         (row,) = self.rows.encode([written])
-        # A template's own marks may include an answer's header, or leave out a last line break.
-        is_missed = (counts and not marked for counts, marked in zip(row.mask, mask, strict=False))
-        missed = self._tokenizer.decode([*itertools.compress(row.ids, is_missed)])
-        return ids[: len(row.ids)] == row.ids and not missed.strip()
+        # A template's own marks may begin elsewhere, but must include the end of each answer.
+        words = [at for at, token in enumerate(row.ids) if self._tokenizer.decode(token).strip()]
+        pairs = itertools.zip_longest(words, words[1:])
+        ends = [at for at, after in pairs if row.mask[at] and not (after and row.mask[after])]
+        return ids[: len(row.ids)] == row.ids and all(mask[at] for at in ends)
