@@ -9,7 +9,7 @@ import torch
 
 from thinwire.tasks.microbatches import Microbatching
 from thinwire.tasks.pretrained.samples import TextSamples
-from thinwire.tasks.pretrained.tokens import tokens_from_lists
+from thinwire.tasks.pretrained.token_lists import tokens_from_lists
 from thinwire.train.build import Run
 from thinwire.train.evaluation import evaluate
 

@@ -21,7 +21,7 @@ from thinwire.planning.resolve.resolve import resolve
 from thinwire.tasks.batches import BatchSampler, SampleLengths
 from thinwire.tasks.microbatches import Microbatching, divide_among_replicas
 from thinwire.tasks.pretrained.samples import TextSamples
-from thinwire.tasks.pretrained.tokens import tokens_from_lists
+from thinwire.tasks.pretrained.token_lists import tokens_from_lists
 from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint.metrics import read_metrics
 

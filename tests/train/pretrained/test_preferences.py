@@ -19,7 +19,7 @@ from thinwire.planning.resolve.budgets import default_schemes
 from thinwire.tasks.batches import IGNORED
 from thinwire.tasks.pretrained.preferences.reference import choose_difference_scheme
 from thinwire.tasks.pretrained.preferences.samples import PreferenceSamples
-from thinwire.tasks.pretrained.tokens import Tokens
+from thinwire.tasks.pretrained.token_lists import Tokens
 from thinwire.train.jobs.export import export_run
 
 PAIRS = 6

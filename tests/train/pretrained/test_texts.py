@@ -20,7 +20,8 @@ from thinwire.planning.resolve.consistency import complete_config
 from thinwire.tasks.batches import IGNORED, Samples
 from thinwire.tasks.pretrained.samples import pack_sample_bounds
 from thinwire.tasks.pretrained.texts import Texts, resolve_context
-from thinwire.tasks.pretrained.tokens import Tokenizer, tokens_from_lists
+from thinwire.tasks.pretrained.token_lists import tokens_from_lists
+from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.tasks.registry import task_of
 
 

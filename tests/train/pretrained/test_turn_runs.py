@@ -72,7 +72,7 @@ def test_two_stages_have_the_loss_of_each_turn_alone(tmp_path, family, command, 
     model, tokenizer = load(tmp_path)
     expected = -torch.cat([score_answers(model, tokenizer, chat) for chat in chats]).mean()
     assert first_loss(tmp_path / "run") == pytest.approx(expected.item(), abs=1e-4)
-    assert "tokens are added" in done.stdout + done.stderr
+    assert "tokens added" in done.stdout + done.stderr
 
 
 @pytest.mark.long

@@ -19,7 +19,8 @@ from thinwire.planning.resolve.treatment import Treatment, treat_pairs, treat_te
 from thinwire.tasks.pretrained import continued_adapter
 from thinwire.tasks.pretrained.facts import load_facts
 from thinwire.tasks.pretrained.task import CausalTask
-from thinwire.tasks.pretrained.tokens import Tokenizer, Tokens
+from thinwire.tasks.pretrained.token_lists import Tokens
+from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.tasks.pretrained.untrained_tokens import find_untrained_tokens
 from thinwire.tasks.registry import task_of
 

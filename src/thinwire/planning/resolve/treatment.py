@@ -26,7 +26,8 @@ from thinwire.tasks.pretrained.model import load_hf_config
 from thinwire.tasks.pretrained.preferences.tokens import encode_pairs
 from thinwire.tasks.pretrained.samples import round_to_bucket
 from thinwire.tasks.pretrained.task import CausalTask
-from thinwire.tasks.pretrained.tokens import Tokenizer, Tokens
+from thinwire.tasks.pretrained.token_lists import Tokens
+from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils.console.words import counted
 
 _SAMPLED_TEXTS = 4000  # texts that are tokenized to choose the defaults
@@ -86,7 +87,9 @@ def treat_texts(
         context, reason, samples = _fit_unpacked(config, tokenizer, splits, loss)
     line = f"{_describe_records(records, loss)}, in a context of {context:,} tokens, {reason}"
     if added := tokens.tally[ADDED]:
-        line += f"; exact histories add {100 * added / (len(tokens.ids) - added):.0f} % of tokens"
+        total = round(added * len(records) / len(tokens))
+        share = added / (len(tokens.ids) - added)
+        line += f"; exact histories add {counted(total, 'token')}, or {100 * share:.0f} %"
     return Treatment(loss, pack, context, samples, held_out, line, tokens)
 
 

@@ -18,10 +18,9 @@ from thinwire.data.stream import TextStream
 from thinwire.tasks import batches
 from thinwire.tasks.batches import IGNORED, Batch
 from thinwire.tasks.gpt.text import ChunkSamples
-from thinwire.tasks.pretrained.chats.rows import describe_turns
 from thinwire.tasks.pretrained.parts import SplitBuilder
 from thinwire.tasks.pretrained.samples import TextSamples, mask_across_texts
-from thinwire.tasks.pretrained.tokens import Tokens, concat_tokens
+from thinwire.tasks.pretrained.token_lists import Tokens, concat_tokens
 
 _NUM_PROBES = 64  # places
 _STEP = 0.95  # of the bytes that a sample has on average, so that few tokens fall between two
@@ -81,15 +80,8 @@ class StoredSplit:
             effect = f"long ones are split; about {cut:.1f} % of the tokens are cut off"
         if not self.builder.classes:
             effect += "; --data.long-texts split tokenizes all at the start"
-        note = f"these data are tokenized as training needs them, and {effect}"
-        if not (self.windows or self.builder.classes):
-            places = batches.spaced_indices(len(self.records), _NUM_PROBES).tolist()
-            probes = dataclasses.replace(self.builder).build_split(
-                [self.records[k] for k in places]
-            )
-            if turns := describe_turns(probes.tokens.tally):
-                note += f"; in a sample of {len(places)} chats, {turns}"
-        return note
+        turns = [] if self.windows else self.builder.describe_sampled_turns(self.records)
+        return "; ".join([f"these data are tokenized as training needs them, and {effect}", *turns])
 
     @functools.cached_property
     def packs(self) -> ChatPacking:

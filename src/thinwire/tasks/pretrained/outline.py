@@ -18,7 +18,7 @@ from thinwire.data.table import LeftOut
 from thinwire.models.tensor_files import read_metadata
 from thinwire.tasks.pretrained.parts import TextSplit
 from thinwire.tasks.pretrained.texts import Texts
-from thinwire.tasks.pretrained.tokens import Tokens
+from thinwire.tasks.pretrained.token_lists import Tokens
 from thinwire.utils.console.words import find_details, mark_details
 
 _SPLITS = ("train", "validation", "test")

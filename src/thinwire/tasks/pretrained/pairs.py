@@ -22,7 +22,8 @@ from thinwire.tasks.pretrained.parts import count_truncated
 from thinwire.tasks.pretrained.places import compress_locations
 from thinwire.tasks.pretrained.samples import TextSamples, round_to_bucket
 from thinwire.tasks.pretrained.texts import list_left_out, read_records
-from thinwire.tasks.pretrained.tokens import Tokenizer, Tokens, tokens_from_lists
+from thinwire.tasks.pretrained.token_lists import Tokens, tokens_from_lists
+from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils.console.words import counted
 
 

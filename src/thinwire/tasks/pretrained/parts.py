@@ -14,12 +14,15 @@ from torch import Tensor
 from thinwire.config.config import KINDS, TOKEN_CLASSIFIER, Config, ConfigError
 from thinwire.data.record import Record
 from thinwire.data.rules import switches
-from thinwire.tasks.batches import IGNORED
+from thinwire.tasks.batches import IGNORED, spaced_indices
 from thinwire.tasks.pretrained.chats.rows import describe_turns
 from thinwire.tasks.pretrained.places import compress_locations
 from thinwire.tasks.pretrained.tags import tokenize_tagged
-from thinwire.tasks.pretrained.tokens import Tokenizer, Tokens
+from thinwire.tasks.pretrained.token_lists import Tokens, spans_to_texts
+from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils.console.words import counted
+
+_NUM_PROBES = 100  # records
 
 
 @dataclasses.dataclass(frozen=True)
@@ -138,6 +141,16 @@ class SplitBuilder:
             note = f"{note}, {lost}" if note else lost
         return [*filter(None, [note, describe_turns(self.tally)])]
 
+    def describe_sampled_turns(self, records: Sequence[Record]) -> list[str]:
+        """Return the note on turns for some of the records, which need not all be tokenized."""
+        sample = [records[at] for at in spaced_indices(len(records), _NUM_PROBES).tolist()]
+        chats = [record for record in sample if not isinstance(record.content, str)]
+        builder = dataclasses.replace(self, keeps_all=True, may_truncate=True)
+        note = describe_turns(builder.build_split(chats).tokens.tally) if chats else ""
+        if note and len(sample) < len(records):
+            note = f"in a sample of {len(sample)} records, {note}"
+        return [note] if note else []
+
     def drop_long(self, records: Sequence[Record]) -> list[Record]:
         """Return the records that fit into a sample, and count the others as dropped."""
         tokens = self.tokenizer.encode_for_lm(records, self.config.data.loss, self.context)
@@ -207,19 +220,6 @@ class SplitBuilder:
         raise ConfigError(
             f"{record.where}: label '{name}' is not one of the {len(self.classes)} classes: {shown}"
         )
-
-
-def spans_to_texts(tokens: Tokens, spans: Sequence[tuple[int, int]]) -> Tokens:
-    """Return the tokens of each ``(start, end)`` span as a separate text."""
-
-    def gather_spans(values: Tensor) -> Tensor:
-        return torch.cat([values[:0], *(values[first:end] for first, end in spans)])
-
-    starts = torch.tensor([0, *(end - first for first, end in spans)]).cumsum(0)
-    mask = None if tokens.loss_mask is None else gather_spans(tokens.loss_mask)
-    branches = None if tokens.branches is None else gather_spans(tokens.branches)
-    ids = gather_spans(tokens.ids)
-    return dataclasses.replace(tokens, ids=ids, starts=starts, loss_mask=mask, branches=branches)
 
 
 def _strip_padding(tokens: Tokens, pad: int) -> Tokens:

@@ -7,7 +7,7 @@ import dataclasses
 import itertools
 from typing import Any
 
-from thinwire.config.config import KINDS, SEQ2SEQ, Config, ConfigError
+from thinwire.config.config import CAUSAL, KINDS, SEQ2SEQ, Config, ConfigError
 from thinwire.data.record import Record
 from thinwire.data.records import Records
 from thinwire.data.table import LeftOut
@@ -43,9 +43,13 @@ class Preview:
         """Return the notes of a run that need few tokens."""
         config = self._config
         asking = choose_asking(config, dataset.train, self._tokenizer)
+        notes = [*asking.notes]
+        if KINDS[config.model.kind] == CAUSAL:
+            builder = texts.make_builder(config, self._tokenizer, dataset, self._limit, None)
+            notes += builder.describe_sampled_turns(dataset.train)
         if config.train.dpo:
-            return [*asking.notes, *texts.template_notes(config, dataset, self._tokenizer)]
-        return [*asking.notes, *texts.loss_notes(config, dataset)]
+            return [*notes, *texts.template_notes(config, dataset, self._tokenizer)]
+        return [*notes, *texts.loss_notes(config, dataset)]
 
     def tokenize_record(self, dataset: Records, record: Record) -> dict[str, Any]:
         """Return a record's ``tokens`` and which of them the loss ``counts``, and both as text.

@@ -13,7 +13,7 @@ from torch.nn.utils.rnn import pad_sequence
 from thinwire.pipeline.request import iter_texts, row_lengths
 from thinwire.tasks import batches
 from thinwire.tasks.batches import IGNORED, Batch, SampleLengths
-from thinwire.tasks.pretrained.tokens import Tokens
+from thinwire.tasks.pretrained.token_lists import Tokens
 
 _BUCKET = 16  # lengths of batches are multiples of it, so that few shapes recur
 _NUM_PROBES = 64  # samples whose branches stand for all

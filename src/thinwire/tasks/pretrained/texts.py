@@ -38,7 +38,8 @@ from thinwire.tasks.pretrained.prompts import Prompt, extract_prompt
 from thinwire.tasks.pretrained.segments import find_separator
 from thinwire.tasks.pretrained.shares import describe_shares
 from thinwire.tasks.pretrained.tags import sort_tags
-from thinwire.tasks.pretrained.tokens import Tokenizer, Tokens, tokens_from_lists
+from thinwire.tasks.pretrained.token_lists import Tokens, tokens_from_lists
+from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils.console.words import counted
 from thinwire.utils.errors import DataError
 

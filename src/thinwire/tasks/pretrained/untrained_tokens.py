@@ -20,7 +20,8 @@ from thinwire.models.ranged_file import RangedTensor
 from thinwire.models.stored_weights import StoredWeights
 from thinwire.tasks.pretrained.adapters import add_adapters
 from thinwire.tasks.pretrained.model import build_meta_model, untie_head, wrap_model_errors
-from thinwire.tasks.pretrained.tokens import Tokenizer, Tokens
+from thinwire.tasks.pretrained.token_lists import Tokens
+from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils.console.bar import Bar, tracked
 from thinwire.utils.hub_file import NoRanges
 

@@ -161,10 +161,9 @@ def _check_stop_token(tokenizer: Tokenizer) -> list[str]:
         return []
     if tag is None or tokenizer.end_of_turn is not None or tag in tokenizer.hf.get_vocab():
         return []
-    return [
-        f"the chat template ends answers with {tag}, which is no token of the tokenizer, so the "
-        "model can't learn to stop; give a template that ends them with {{ eos_token }}"
-    ]
+    fault = f"the chat template ends answers with {tag}, which is no token of the tokenizer"
+    remedy = "give a template that ends them with {{ eos_token }}"
+    return [f"{fault}, so the model can't learn to stop; {remedy}"]
 
 
 def _describe_mismatch(

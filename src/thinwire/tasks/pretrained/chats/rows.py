@@ -8,7 +8,6 @@ its beginning with the text before it, so the row has most of the history only o
 from __future__ import annotations
 
 import bisect
-import collections
 import itertools
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -204,21 +203,22 @@ class RowEncoder:
             prompt_end = self._find_safe_cut(text.text, text.spans[0][0]) if text.spans else 0
             cuts = {cut for cut in (prompt_end, *text.cuts) if cut > begin}
             bounds.append([*itertools.pairwise(sorted({begin, *cuts, len(text.text)}))])
-        numbers = collections.defaultdict[str, int](itertools.count().__next__)
-        pieces = [
-            [(start, numbers[text.text[start:stop]]) for start, stop in spans]
-            for (text, _), spans in zip(texts, bounds, strict=True)
-        ]
+        pieces = {
+            text.text[start:stop]: None
+            for (text, _), of_text in zip(texts, bounds, strict=True)
+            for start, stop in of_text
+        }
         encoded = self._tokenizer(
-            [*numbers], add_special_tokens=False, return_attention_mask=False, verbose=False
+            [*pieces], add_special_tokens=False, return_attention_mask=False, verbose=False
         )
+        by_piece = dict(zip(pieces, encoded.encodings, strict=True))
         encodings = []
-        for (text, _), of_text in zip(texts, pieces, strict=True):
+        for (text, _), of_text in zip(texts, bounds, strict=True):
             whole = _Encoding([], [], [])
-            for start, number in of_text:
-                piece = encoded.encodings[number]
-                spans = [(first - start, stop - start) for first, stop in text.spans]
-                whole.ids.extend(encoded["input_ids"][number])
+            for start, stop in of_text:
+                piece = by_piece[text.text[start:stop]]
+                spans = [(a - start, b - start) for a, b in text.spans if a < stop and b > start]
+                whole.ids.extend(piece.ids)
                 whole.mask.extend(overlap_mask(len(piece), piece.token_to_chars, spans))
                 if with_ends:
                     whole.ends.extend([start + end for _, end in piece.offsets])
@@ -231,8 +231,8 @@ def describe_turns(tally: Mapping[str, int]) -> str:
     phrases = []
     if added := tally.get(ADDED):
         phrases.append(
-            f"{counted(added, 'token')} are added, so that each answer follows the history that a "
-            "chat program sends; --data.turns whole saves them"
+            f"{counted(added, 'token')} added, so that each answer follows the history that a chat "
+            "program sends (--data.turns whole adds none)"
         )
     if grouped := tally.get(GROUPED):
         phrases.append(
@@ -240,7 +240,7 @@ def describe_turns(tally: Mapping[str, int]) -> str:
             f"the context or {MAX_COST} times the tokens, so some answers see earlier thoughts"
         )
     if unasked := tally.get(UNASKED):
-        phrases.append(f"{counted(unasked, 'answer')} without a prompt, as greetings, are masked")
+        phrases.append(f"{counted(unasked, 'answer')} without a prompt masked, such as a greeting")
     if whole := tally.get(WHOLE):
         phrases.append(f"the chat template can't write {counted(whole, 'chat')} turn by turn")
     return "; ".join(phrases)

@@ -12,7 +12,7 @@ from torch.nn import functional
 from thinwire.tasks.base import Model
 from thinwire.tasks.batches import IGNORED, Batch, Samples, spaced_indices
 from thinwire.tasks.pretrained.samples import describe_texts, round_to_bucket
-from thinwire.tasks.pretrained.tokens import Tokens
+from thinwire.tasks.pretrained.token_lists import Tokens
 
 #: The names of a batch's extras: the position at which the rejected text begins in each row, and
 #: the number of tokens in each answer.

@@ -14,17 +14,17 @@ from thinwire.data.conversations import ASSISTANT
 from thinwire.data.record import Record
 from thinwire.tasks.pretrained.chats.rendering import common_prefix_length
 from thinwire.tasks.pretrained.chats.rows import Row, describe_turns
-from thinwire.tasks.pretrained.parts import SplitBuilder, TextSplit, spans_to_texts
+from thinwire.tasks.pretrained.parts import SplitBuilder, TextSplit
 from thinwire.tasks.pretrained.places import compress_locations
 from thinwire.tasks.pretrained.prompts import Prompt, extract_prompt
-from thinwire.tasks.pretrained.tokens import (
-    Tokenizer,
+from thinwire.tasks.pretrained.token_lists import (
     Tokens,
     concat_tokens,
-    iter_chunks,
+    spans_to_texts,
     tokens_from_lists,
     tokens_from_rows,
 )
+from thinwire.tasks.pretrained.tokens import Tokenizer, iter_chunks
 from thinwire.utils.console.words import counted
 
 
