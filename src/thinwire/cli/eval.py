@@ -28,6 +28,13 @@ _EXAMPLES = """examples:
   thinwire eval runs/one --nodes 2                shows the line for the other machine
 """
 _PROMPT_COUNT = 200
+#: The settings that say how other data than the run's own are read.
+_DATA_OPTIONS = {
+    "data.loss": "the tokens of DATA that count: all, assistant or completion (default: as in "
+    "finetune)",
+    "data.thinking": "on or off (default: as in finetune; with --generate, as the run was trained)",
+    "data.system": "the system prompt of the chats in DATA that have none (default: the run's)",
+}
 
 
 def run(arguments: Sequence[str]) -> int:
@@ -80,13 +87,8 @@ def _parse_options(arguments: Sequence[str]) -> dict[str, Any]:
     parser.add_argument(
         "--prompts", metavar="N", help=f"how many; it implies --generate (default {_PROMPT_COUNT})"
     )
-    parser.add_argument(
-        "--data.loss",
-        dest="data.loss",
-        metavar="VALUE",
-        help="the tokens of DATA that count: all, assistant or completion (default: as finetune "
-        "would choose for DATA)",
-    )
+    for name, text in _DATA_OPTIONS.items():
+        parser.add_argument(f"--{name}", dest=name, metavar="VALUE", help=text)
     several_machines.add_options(parser)
     return vars(parser.read(arguments))
 
@@ -117,8 +119,8 @@ def _build_request(options: dict[str, Any]) -> tuple[dict[str, Any], Path, EvalR
         base=options.pop("base", False),
         shows_codecs=bool(codecs) or has_links,
     )
-    if "data.loss" in values and "data.path" not in values:
-        raise ConfigError("--data.loss is for other data than the run's own; name a file")
+    if "data.path" not in values and (names := sorted(_DATA_OPTIONS.keys() & values)):
+        raise ConfigError(f"--{names[0]} is for other data than the run's own; name a file")
     is_dpo = config.train.dpo
     if is_dpo and "data.path" in values and processes.run_in_fork(lambda: _lacks_pairs(config)):
         is_dpo = False
@@ -136,6 +138,8 @@ def _build_request(options: dict[str, Any]) -> tuple[dict[str, Any], Path, EvalR
         values["data.validation"] = WHOLE
         if KINDS[config.model.kind] == CAUSAL and not is_dpo:
             values["data.long_texts"] = "split"  # No token of a long text is left out.
+            if not request.generate:  # Generated answers are asked for as the export asks.
+                values.setdefault("data.thinking", None)
             scored = resumed_settings.load_to_evaluate(folder, values)
             values |= processes.run_in_fork(lambda: _treat_file(scored, values.get("data.loss")))
     if request.generate and config.model.kind != "causal-lm":

@@ -32,7 +32,8 @@ _OF_TRAINING = (
     *("parallel.elastic", "parallel.sampling", "plan.auto"),
     *("threads", "export_to", "push", "log", "trace"),
 )
-_OF_DATA = ("train.samples", "train.quick", "data.rules", "data.mix")  # do not hold for others
+#: The settings that do not hold for other data.
+_OF_DATA = ("train.samples", "train.quick", "data.rules", "data.mix", "data.turns")
 
 
 def load_to_resume(folder: Path, given: dict[str, Any], world_size: int | None) -> Config:

@@ -89,7 +89,7 @@ def treat_texts(
     if added := tokens.tally[ADDED]:
         total = round(added * len(records) / len(tokens))
         share = added / (len(tokens.ids) - added)
-        line += f"; exact histories add {counted(total, 'token')}, or {100 * share:.0f} %"
+        line += f"; branches for the turns add {counted(total, 'token')}, or {100 * share:.0f} %"
     return Treatment(loss, pack, context, samples, held_out, line, tokens)
 
 

@@ -15,12 +15,12 @@ from thinwire.tasks.pretrained.places import decompress_locations
 _MAX_FILES = 12  # that are named
 
 
-def describe_shares(split: TextSplit | StoredSplit) -> list[str]:
+def describe_shares(split: TextSplit | StoredSplit, is_scored: bool) -> list[str]:
     """Return a note with each file's share of the trained tokens, if there are several files."""
     counts = collections.Counter[str]()
-    subject = "shares of the trained tokens"
+    unit = "tokens"
     if isinstance(split, StoredSplit):  # Its tokens are not known yet.
-        subject = "shares of the trained text"
+        unit = "text"
         names, numbers = split.records.files()
         for name, size in zip(names, np.bincount(numbers, split.records.sizes), strict=False):
             counts[name] += int(size)
@@ -43,7 +43,7 @@ def describe_shares(split: TextSplit | StoredSplit) -> list[str]:
         others = f"{len(counts) - _MAX_FILES:,} other files"
         largest.append((others, total - sum(count for _, count in largest)))
     shares = (f"{_format_percent(count / total)} % from {name}" for name, count in largest)
-    return [f"{subject}: {', '.join(shares)}"]
+    return [f"shares of the {'scored' if is_scored else 'trained'} {unit}: {', '.join(shares)}"]
 
 
 def _format_percent(share: float) -> str:

@@ -160,6 +160,8 @@ def load_texts(
         assert isinstance(training, TextSplit)
         separate = switches(data.rules).keeps_texts_apart
         training, val_split = _hold_out_tail(training, data.held_out, separate, tokenizer.bos_id)
+    elif validation is train:  # All are only scored, and have been counted already.
+        val_split = dataclasses.replace(builder).build_split(validation)
     elif validation:
         val_split = builder.build_split(validation)
     else:
@@ -198,7 +200,11 @@ def load_texts(
         whole,
         (
             *asking.notes,
-            *(describe_shares(training) if KINDS[config.model.kind] == CAUSAL else []),
+            *(
+                describe_shares(training, data.is_whole)
+                if KINDS[config.model.kind] == CAUSAL
+                else []
+            ),
             *builder.list_notes(),
             *([training.note] if isinstance(training, StoredSplit) else []),
             *loss_notes(config, dataset),

@@ -45,6 +45,7 @@ _SPLITS: tuple[Part, ...] = ("train", "validation", "test")
 _SHOWN_CHARS = 300  # characters of a sample on the screen
 _CHAT_KEYS = ("content", "tools", *FIELDS)  # the usual keys of a chat message
 _MAX_CHARS = 100_000  # characters of a sample in JSON
+_BRANCH_END = 150  # characters that are shown
 _MAX_ITEMS = 8  # classes, and things that were left out
 _OF_A_CHAT = ("tools", TEMPLATE_ARGUMENTS)  # The first message has these for its conversation.
 _BLANKS = re.compile(r"[^\S\v\f\x1c-\x1f\x85]+")  # without the control characters among them
@@ -257,9 +258,11 @@ def _print_sample(sample: dict[str, Any], screen: Console) -> None:
             say(screen, f"  {_shorten_text(sample['text_pair'])}")
     if "learned" in sample:
         if "messages" in sample:  # The template may add to them, such as a system prompt.
-            texts = sample.get("branches", [sample])
-            for text in texts[:_MAX_ITEMS]:
-                say(screen, f"  the model reads: {_shorten_text(text['rendered'])}")
+            first, *branches = sample.get("branches", [sample])
+            say(screen, f"  the model reads: {_shorten_text(first['rendered'])}")
+            for number, branch in enumerate(branches[:_MAX_ITEMS], 1):
+                end = _shorten_text(branch["rendered"][-_BRANCH_END:])
+                say(screen, f"  branch {number} ends: {end}")
         line = f"  {counted(len(sample['tokens']), 'token')}"
         if sample["label"] is None:  # else the loss is that of the label
             learned = "all" if all(sample["counts"]) else f"'{_shorten_text(sample['learned'])}'"

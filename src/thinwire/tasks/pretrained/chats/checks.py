@@ -68,7 +68,10 @@ def choose_asking(config: Config, records: Sequence[Record], tokenizer: Tokenize
             is_all = isinstance(records, list) and not config.data.own
             uniform = {0: OFF, len(chats): ON} if is_all else {}
             tokenizer.thinking_mode = uniform.get(num_thinking, PER_CHAT)
-        notes.append(_describe_thinking(chats, num_thinking, arguments, tokenizer))
+        if config.data.is_whole:  # These chats are only scored.
+            notes.append(f"thinking is on in {num_thinking:,} of {counted(len(chats), 'chat')}")
+        else:
+            notes.append(_describe_thinking(chats, num_thinking, arguments, tokenizer))
     names = {name for mode in modes for name in mode.arguments}
     if unknown := sorted(name for name in names if name not in str(tokenizer.hf.chat_template)):
         notes.append(f"the chat template has no argument {listed(unknown)}")
@@ -189,7 +192,7 @@ def list_unreasoned(records: Sequence[Record], tokenizer: Tokenizer) -> list[Lef
             places = tokenizer.find_unreasoned(side)
             count += sum(at >= side.prompt_length and is_learned(side.content[at]) for at in places)
     what = f"earlier answers without reasoning{_describe_sample(inspected, records)}"
-    why = "they are masked, since they would teach the model not to think"
+    why = "they are masked, since a model with thinking on is not to skip its thought"
     return [LeftOut(what, why, count)] if count else []
 
 

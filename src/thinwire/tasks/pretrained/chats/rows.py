@@ -231,8 +231,8 @@ def describe_turns(tally: Mapping[str, int]) -> str:
     phrases = []
     if added := tally.get(ADDED):
         phrases.append(
-            f"{counted(added, 'token')} added, so that each answer follows the history that a chat "
-            "program sends (--data.turns whole adds none)"
+            f"{counted(added, 'token')} added in branches, so that each answer follows the history "
+            "that a chat program sends; see --data.turns"
         )
     if grouped := tally.get(GROUPED):
         phrases.append(
