@@ -15,6 +15,7 @@ from thinwire.cli.stored_run import SAMPLES, SPLITS, build_run_parser, extract_s
 from thinwire.config import by_name, resumed_settings, spelling, stored_settings
 from thinwire.config.config import CAUSAL, KINDS, PRETRAINED, WHOLE, Config, ConfigError
 from thinwire.config.requests import AS_TRAINED, OFF, EvalRequest
+from thinwire.config.run_info import RunInfo
 from thinwire.launch.local import launcher, processes
 from thinwire.launch.messages import notify
 
@@ -140,8 +141,7 @@ def _build_request(options: dict[str, Any]) -> tuple[dict[str, Any], Path, EvalR
             values["data.long_texts"] = "split"  # No token of a long text is left out.
             if not request.generate:  # Generated answers are asked for as the export asks.
                 values.setdefault("data.thinking", None)
-            scored = resumed_settings.load_to_evaluate(folder, values)
-            values |= processes.run_in_fork(lambda: _treat_file(scored, values.get("data.loss")))
+            values |= processes.run_in_fork(lambda: _treat_file(folder, values))
     if request.generate and config.model.kind != "causal-lm":
         raise ConfigError(
             f"--generate needs a pretrained causal language model, but the run has "
@@ -162,15 +162,19 @@ def _lacks_pairs(config: Config) -> bool:
     return False
 
 
-def _treat_file(config: Config, loss: str | None) -> dict[str, Any]:
+def _treat_file(folder: Path, given: dict[str, Any]) -> dict[str, Any]:
     """Return the settings with which ``finetune`` would read the data. Raises ConfigError."""
     from thinwire.planning.resolve.treatment import treat_texts
     from thinwire.tasks.pretrained.tokens import Tokenizer
 
+    config = resumed_settings.load_to_evaluate(folder, given)
+    of_run = RunInfo.read_if_any(folder).given
+    if of_run is not None and "data.loss" not in of_run:  # It was chosen for the run's own data.
+        config = dataclasses.replace(config, data=dataclasses.replace(config.data, loss="all"))
     was_packed = config.data.pack
     if not was_packed:  # The context of a run's chats says nothing about documents.
         config = dataclasses.replace(config, model=dataclasses.replace(config.model, context=0))
-    treatment = treat_texts(config, Tokenizer.from_config(config), loss)
+    treatment = treat_texts(config, Tokenizer.from_config(config), given.get("data.loss"))
     values: dict[str, Any] = {"data.loss": treatment.loss, "data.pack": treatment.pack}
     if treatment.pack and not was_packed:
         values["model.context"] = treatment.context

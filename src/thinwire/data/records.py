@@ -491,7 +491,7 @@ class _Reader:
         """Texts that are files of their own, whose folders may be classes."""
         exact, labelled = self._wanted.exact, self._wanted.labelled
         if self._wanted.preferences and documents:
-            raise DataError(
+            raise columns.NoPairsError(
                 f"{documents[0].path} is a plain text; --dpo needs a table with the columns "
                 "'chosen' and 'rejected'"
             )

@@ -126,3 +126,22 @@ def test_tokens_that_a_setting_leaves_out_are_counted(tmp_path, policy, lost):
     values |= {"data.path": str(tmp_path / "*.md"), "data.long_texts": policy}
     config = by_name.build(values | {"model.context": 16, "data.validation": 0})
     assert f"{lost} tokens left out" in " ".join(texts.load_texts(config, 1024, None).notes)
+
+
+@pytest.mark.parametrize("weight", [1, 3])
+def test_a_mix_weighs_the_pieces_of_a_manual_against_chats(tmp_path, weight):
+    save_tokenizer(tmp_path / "model", "tokenizer")
+    manual, chats = tmp_path / "manual.md", tmp_path / "chats.jsonl"
+    manual.write_text("\n".join(f"w{number}" for number in range(8000)))
+    roles = ("user", "assistant")
+    rows = [[{"role": x, "content": f"w{9000 + k}"} for x in roles] for k in range(30)]
+    chats.write_text("".join(json.dumps({"messages": row}) + "\n" for row in rows))
+    values = {"model.kind": "causal-lm", "model.path": str(tmp_path / "model"), "data.pack": False}
+    values |= {"data.mix": [f"{manual}:1", f"{chats}:{weight}"], "data.validation": 0}
+    config = by_name.build(values | {"data.path": str(chats), "model.context": 16})
+    samples = CausalTask().build_splits(config, texts.load_texts(config, 1024, None)).training
+    trained, _ = count_targets(samples)
+    num_chats = sum(trained[9000 + k] for k in range(30)) / len(roles)
+    assert num_chats / len(samples) == pytest.approx(weight / (1 + weight), abs=0.03)
+    if weight == 1:
+        assert all(trained[word] == 1 for word in range(8000))

@@ -112,11 +112,14 @@ def list_faults(tokenizer, name, chat, answers, first=0, mode_of=None):
     """Return how the trained ``answers`` differ from those that the template gives."""
     mode = tokenizer.choose_mode(Record(mode_of or chat, None, "chats.jsonl"))
     thinks = mode.thinks and tokenizer.thinking.is_known
+    # Of a pair, all that follows the last question is the last answer.
+    question = max(at for at, message in enumerate(chat) if message["role"] == "user")
+    last = question if first else len(chat) - 1
     places = [
         at
         for at, message in enumerate(chat)
         if at >= first and message["role"] == "assistant" and message.get("weight", True)
-        if not thinks or "reasoning_content" in message or at == len(chat) - 1
+        if not thinks or "reasoning_content" in message or at >= last
     ]
     if len(answers) != len(places):
         return [f"{len(answers)} answers instead of {len(places)}"]
@@ -212,6 +215,16 @@ def test_with_the_loss_on_all_tokens_each_message_counts_once(tmp_path, name):
     tokenizer = Tokenizer(save_tokenizer(tmp_path, name))
     chat = make_chat(random.Random(0), 4, reasoning=1, calls=0.4, system=True)
     chat.append({"role": "user", "content": "Q999z"})
+    row = encode(tokenizer, chat, "all")
+    counted = tokenizer.hf.decode([*itertools.compress(row.ids, row.mask)])
+    assert sorted(find_words(counted)) == sorted(find_words(str(chat)))
+
+
+@pytest.mark.parametrize("name", ["gptoss", "qwen3"])
+def test_a_question_after_a_late_system_message_counts_with_the_loss_on_all(tmp_path, name):
+    tokenizer = Tokenizer(save_tokenizer(tmp_path, name))
+    chat = make_chat(random.Random(0), 2, reasoning=1)
+    chat.insert(2, {"role": "system", "content": "Be brief."})
     row = encode(tokenizer, chat, "all")
     counted = tokenizer.hf.decode([*itertools.compress(row.ids, row.mask)])
     assert sorted(find_words(counted)) == sorted(find_words(str(chat)))

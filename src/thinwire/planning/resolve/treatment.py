@@ -6,8 +6,9 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -17,11 +18,11 @@ from thinwire.config.config import Config
 from thinwire.data.conversations import ASSISTANT, find_completion
 from thinwire.data.record import Record, RecordList
 from thinwire.data.records import Records
-from thinwire.data.rules import switches
 from thinwire.data.stored import StoredRecords
 from thinwire.tasks.batches import spaced_indices
 from thinwire.tasks.pretrained import texts
 from thinwire.tasks.pretrained.chats.rows import ADDED
+from thinwire.tasks.pretrained.documents import count_samples
 from thinwire.tasks.pretrained.model import load_hf_config
 from thinwire.tasks.pretrained.preferences.tokens import encode_pairs
 from thinwire.tasks.pretrained.samples import round_to_bucket
@@ -70,14 +71,20 @@ def treat_texts(
     # A table with questions and answers often has a column that joins them, without the template.
     splits = _read_with_loss(config, loss or ASSISTANT, scratch)
     records = splits.train
+    # A run on documents may be validated on chats.
+    with_chats = [part for part in splits.parts.values() if not part.are_texts]
     if loss is None:
-        loss = "all" if records.are_texts else _choose_chat_loss(config, tokenizer, records)
+        loss = _choose_chat_loss(config, tokenizer, with_chats[0]) if with_chats else "all"
     pack = records.are_texts if pack is None else pack
     tokens = tokenizer.encode_for_lm(_sample(records), loss, config.model.context or None)
     held_out = None if splits.validation is None else len(splits.validation)
     if pack:
         total = len(tokens.ids) * len(records) / len(tokens)
         context, reason = _choose_packed_context(config, total)
+        if with_chats and records.are_texts:
+            chats = [x for part in with_chats for x in _find_longest(part, ~part.mark_texts())]
+            sizes = tokenizer.encode_for_lm(chats, loss).starts.diff().numpy()
+            context, reason = max((context, reason), _choose_context(config, sizes, 0))
         samples = max(1, round(total / context))
         if splits.validation is not None:
             # The validation texts are taken to have as many tokens for their size as these.
@@ -85,6 +92,9 @@ def treat_texts(
             held_out = math.ceil(samples * share)
     else:
         context, reason, samples = _fit_unpacked(config, tokenizer, splits, loss)
+        if config.data.mix and records.mark_texts().any() and texts.splits_texts(config):
+            count = functools.partial(count_samples, tokenizer, context)
+            samples = count(_read_with_loss(config, loss, count=count).train)
     line = f"{_describe_records(records, loss)}, in a context of {context:,} tokens, {reason}"
     if added := tokens.tally[ADDED]:
         total = round(added * len(records) / len(tokens))
@@ -126,7 +136,7 @@ def _fit_unpacked(
         return tokens.starts.diff().numpy()
 
     train = splits.train
-    is_split = switches(config.data.rules).splits_documents and not config.data.long_texts
+    is_split = texts.splits_texts(config)
     are_split = train.mark_texts() & is_split
     documents = measure(_sample(train, are_split))
     if are_split.all():
@@ -177,27 +187,33 @@ def _choose_chat_loss(
     chats = _sample(records, ~records.mark_texts())
     if not all(chat.exchange for chat in chats):
         return ASSISTANT
-    if not tokenizer.hf.chat_template:
+    # A run that was told to join questions and answers is scored on such rows as it was trained.
+    if not tokenizer.hf.chat_template or config.data.loss == "completion":
         return "completion"
     if not any(message["role"] == ASSISTANT for chat in chats for message in chat.content[:-1]):
         return ASSISTANT
     # Earlier answers in a prompt are not to be learned, which only "completion" can do. But it
     # writes a row of two plain texts without the template, so it must not meet one.
-    marked = _read_with_loss(config, "completion").train
-    chats = _sample(marked, ~marked.mark_texts())
+    marked = _read_with_loss(config, "completion").parts.values()
+    chats = [chat for part in marked for chat in _sample(part, ~part.mark_texts())]
     return ASSISTANT if any(find_completion(chat.content)[1] for chat in chats) else "completion"
 
 
-def _read_with_loss(config: Config, loss: str, scratch: Path | None = None) -> Records:
+def _read_with_loss(
+    config: Config,
+    loss: str,
+    scratch: Path | None = None,
+    count: Callable[[Sequence[Record]], int] = len,
+) -> Records:
     data = dataclasses.replace(config.data, loss=loss)
-    return texts.read_records(dataclasses.replace(config.draft(), data=data), cache_dir=scratch)
+    return texts.read_records(dataclasses.replace(config.draft(), data=data), None, scratch, count)
 
 
 def _describe_records(records: RecordList | StoredRecords, loss: str) -> str:
     num_texts = int(records.mark_texts().sum())
     chats = counted(len(records) - num_texts, "chat")
     plain = f"{counted(num_texts, 'text')} without a chat template"
-    scope = "all tokens" if loss == "all" else "the answers only"
+    scope = "all tokens" if loss == "all" or num_texts == len(records) else "the answers only"
     if 0 < num_texts < len(records):
         return f"{plain}, split into pieces, and {chats} with the loss on {scope}"
     return f"{plain if num_texts else chats}, with the loss on {scope}"

@@ -1,4 +1,4 @@
-"""Holds out the ends of large documents, so that no such document is missing from training."""
+"""Counts the pieces of documents, and holds out the ends of those that training must not miss."""
 
 from __future__ import annotations
 
@@ -7,12 +7,20 @@ import re
 from collections.abc import Sequence
 
 from thinwire.data.record import Record
+from thinwire.tasks.pretrained.tokens import Tokenizer
 
 #: With fewer documents, or with more than this fraction of their text, one is not held out whole.
 _MANY = 10
 _LONG = 4000  # characters from which a row of a table counts as a document
 _MIN_TAIL = 32  # characters; a shorter end gives no loss worth knowing
 _LAST_WORD = re.compile(r"(?<=\S)\s+\S{0,64}\Z")
+
+
+def count_samples(tokenizer: Tokenizer, context: int, records: Sequence[Record]) -> int:
+    """Return the samples that records give without packing, if plain texts are split."""
+    texts = [record for record in records if isinstance(record.content, str)]
+    targets = tokenizer.encode_for_lm(texts, "all").starts.diff() - 1
+    return len(records) - len(texts) + int((targets / context).ceil().clamp(min=1).sum())
 
 
 def hold_out_ends(

@@ -6,6 +6,7 @@ import dataclasses
 import hashlib
 import json
 import re
+import statistics
 from collections.abc import Callable, Iterator, Sequence
 
 from thinwire.config.config import ConfigError, DataConfig
@@ -50,10 +51,16 @@ def split_validation(
     )
 
 
-def mix_datasets(data: DataConfig, read: Callable[[str], Records], splits: bool = False) -> Records:
-    """Mix data sets by repeating or thinning each to its share; the total size stays the same.
+def mix_datasets(
+    data: DataConfig,
+    read: Callable[[str], Records],
+    splits: bool = False,
+    count_samples: Callable[[Sequence[Record]], int] = len,
+) -> Records:
+    """Mix data sets by repeating or thinning each to its share of the samples.
 
     The validation records are taken out first. With ``splits``, a long text counts as its passages.
+    The total size stays the same, unless that would thin documents of at least the mean weight.
     """
     sets = {path: read(path) for path in data.weights}
     training: dict[str, Sequence[Record]] = {}
@@ -72,9 +79,15 @@ def mix_datasets(data: DataConfig, read: Callable[[str], Records], splits: bool 
             cleaned = RecordList(records)
             training[path] = cleaned
             left_out += leaks.remove_held_out(cleaned, [validation, test], data.rules) or []
-    unit, placed = sum(map(len, training.values())) / sum(data.weights.values()), []
+    samples = {path: count_samples(records) for path, records in training.items()}
+    unit = sum(samples.values()) / sum(data.weights.values())
+    for path, weight in data.weights.items():
+        # The pieces of a manual outnumber the chats beside it, but are all meant to be learned.
+        if samples[path] > len(training[path]) and weight >= statistics.mean(data.weights.values()):
+            unit = max(unit, samples[path] / weight)
+    placed = []
     for path, records in training.items():
-        count = max(1, round(unit * data.weights[path]))
+        count = max(1, round(unit * data.weights[path] * (len(records) / samples[path])))
         rounds = -(-count // len(records)) * len(records)
         placed += [
             ((k + 0.5) / count, records[k * rounds // count % len(records)]) for k in range(count)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import functools
 import hashlib
 import itertools
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +30,7 @@ from thinwire.tasks.pretrained.chats.checks import (
     list_dropped_thoughts,
     list_unreasoned,
 )
-from thinwire.tasks.pretrained.documents import hold_out_ends
+from thinwire.tasks.pretrained.documents import count_samples, hold_out_ends
 from thinwire.tasks.pretrained.large import StoredSplit, make_stored_split
 from thinwire.tasks.pretrained.mix import mix_datasets, split_validation
 from thinwire.tasks.pretrained.parts import SplitBuilder, TextSplit
@@ -138,8 +139,10 @@ def load_texts(
         pad_id: The attribute of ``SplitBuilder``.
         tokenizer: The run's tokenizer, if it has been loaded.
     """
-    data, dataset = config.data, read_records(config, model_classes, cache_dir)
+    data = config.data
     tokenizer = tokenizer or Tokenizer.from_config(config)
+    count = make_sample_counter(config, tokenizer, resolve_context(config, limit, data.pack))
+    dataset = read_records(config, model_classes, cache_dir, count)
     asking = choose_asking(config, dataset.train, tokenizer)
     builder = make_builder(config, tokenizer, dataset, limit, model_classes)
     builder.pad_id = pad_id
@@ -171,18 +174,7 @@ def load_texts(
     _check_vocab(config, splits.values(), vocab_size, tokenizer)
     needed = splits | ({"validate": None} if validation is not None and not validation else {})
     if empty := [purpose for purpose, split in needed.items() if split and not split.has_targets]:
-        advice = "--model.context" if builder.num_truncated or builder.dropped else "--data.loss"
-        within = f" in the first {context:,} tokens of its texts" if builder.num_truncated else ""
-        if config.train.dpo:
-            raise ConfigError(
-                f"--data.path: {data.path} has no pair to {empty[0]} on: "
-                f"{'; '.join(builder.list_notes())}; give more, or a larger --model.context"
-            )
-        raise ConfigError(
-            f"--data.path: {data.path} has nothing to {empty[0]} on: no token that is to be "
-            f"predicted{_missing_assistant_hint(config, train)}{within}; give more, or another "
-            f"{advice} or --data.validation"
-        )
+        raise _explain_empty(builder, empty[0], train)
     examples = _pick_examples(
         config, tokenizer, train, validation, val_split, asking.arguments or {}
     )
@@ -220,6 +212,27 @@ def load_texts(
         asking.thinking,
         asking.arguments,
         config.train.dpo,
+    )
+
+
+def _explain_empty(builder: SplitBuilder, purpose: str, train: Sequence[Record]) -> ConfigError:
+    """Return the error for a split that has nothing to train, validate or test on."""
+    config = builder.config
+    path = config.data.path
+    if config.train.dpo:
+        advice = "" if builder.masked else ", or a larger --model.context"
+        reasons = "; ".join(builder.list_notes())
+        return ConfigError(
+            f"--data.path: {path} has no pair to {purpose} on: {reasons}; give more{advice}"
+        )
+    advice = "--model.context" if builder.num_truncated or builder.dropped else "--data.loss"
+    within = ""
+    if builder.num_truncated:
+        within = f" in the first {builder.context:,} tokens of its texts"
+    return ConfigError(
+        f"--data.path: {path} has nothing to {purpose} on: no token that is to be "
+        f"predicted{_missing_assistant_hint(config, train)}{within}; give more, or another "
+        f"{advice} or --data.validation"
     )
 
 
@@ -318,7 +331,7 @@ def read_eval_records(config: Config, data: Texts, split: str) -> Sequence[Recor
 
 def loss_notes(config: Config, dataset: Records) -> list[str]:
     """Return a note if only answers are to be learned, but the data have none."""
-    if config.data.loss == "all" or not dataset.train.are_texts:
+    if config.data.loss == "all" or not all(part.are_texts for part in dataset.parts.values()):
         return []
     return [f"--data.loss {config.data.loss} has no effect, since the data are plain texts"]
 
@@ -355,17 +368,38 @@ def _check_vocab(
         )
 
 
+def make_sample_counter(
+    config: Config, tokenizer: Tokenizer, context: int
+) -> Callable[[Sequence[Record]], int]:
+    """Return the function that counts the samples of records, by which a mix weighs them."""
+    if config.data.pack or not splits_texts(config):
+        return len
+    return functools.partial(count_samples, tokenizer, context)
+
+
+def splits_texts(config: Config) -> bool:
+    """Return whether a run splits long plain texts even without packing."""
+    is_default = switches(config.data.rules).splits_documents and not config.train.dpo
+    is_causal = KINDS[config.model.kind] == CAUSAL
+    return is_causal and is_default and config.data.long_texts in (None, "split")
+
+
 def read_records(
-    config: Config, model_classes: Sequence[str] | None = None, cache_dir: Path | None = None
+    config: Config,
+    model_classes: Sequence[str] | None = None,
+    cache_dir: Path | None = None,
+    count: Callable[[Sequence[Record]], int] = len,
 ) -> Records:
-    """Return the records of a run, read by the rules that it began with. Raises ConfigError."""
+    """Return the records of a run, read by the rules that it began with. Raises ConfigError.
+
+    ``count`` is the result of ``make_sample_counter``; only the training records depend on it.
+    """
     data, request = config.data, reading.make_hf_data_request(config, model_classes)
     try:
         if data.mix:
-            is_split = switches(data.rules).splits_documents and data.long_texts in (None, "split")
-            splits = KINDS[config.model.kind] == CAUSAL and (data.pack or is_split)
+            splits = (KINDS[config.model.kind] == CAUSAL and data.pack) or splits_texts(config)
             return mix_datasets(
-                data, lambda path: dataclasses.replace(request, path=path).read(), splits
+                data, lambda path: dataclasses.replace(request, path=path).read(), splits, count
             )
         is_in_memory = request.wanted.tagged or request.wanted.pairs or config.train.dpo
         dataset = request.read() if is_in_memory else large.load(request, cache_dir)

@@ -250,7 +250,10 @@ class Tokenizer:
         answers = [at for at, message in enumerate(messages) if message["role"] == ASSISTANT]
         if len(answers) < 2 or not self.choose_mode(record).thinks:
             return []
-        return [at for at in answers[:-1] if not thinking.has_thought([messages[at]])]
+        stop = answers[-1]
+        if record.prompt_length:  # The calls before a side's last answer may be all that differs.
+            stop = max((at for at, m in enumerate(messages) if m["role"] == USER), default=0)
+        return [at for at in answers if at < stop and not thinking.has_thought([messages[at]])]
 
     def uses_template(self, record: Record, loss: str) -> bool:
         """Return whether the chat template writes a record in a run with this ``data.loss``."""

@@ -238,15 +238,17 @@ class ChatTemplate:
 
         Returns None if that can't be told.
         """
-        if place + 1 == len(messages) or messages[place + 1]["role"] not in (USER, TOOL):
-            return None
-        marked = list(messages)
-        _insert_placeholders(marked, place, place)
-        pieces = _PLACEHOLDER.split(self.render(marked, is_prompt))[::2]
-        if len(pieces) != 3 or "".join(pieces) != text:
-            return None
-        answer, _ = self._split_at_answer_end(pieces[1], messages[place + 1]["role"])
-        return len(pieces[0]) + len(answer)
+        # A template may leave a system message out, or move it.
+        for after in range(place + 1, len(messages)):
+            role = messages[after]["role"]
+            if role == ASSISTANT:
+                break
+            marked = list(messages)
+            _insert_placeholders(marked, place, after - 1)
+            pieces = _PLACEHOLDER.split(self.render(marked, is_prompt))
+            if pieces[1::2] == [str(place), str(after)] and "".join(pieces[::2]) == text:
+                return len(pieces[0]) + len(self._split_at_answer_end(pieces[2], role)[0])
+        return None
 
     def remove_marks(self, text: str) -> str:
         """Return a text without its tags, its white space and the thoughts that prompts write."""

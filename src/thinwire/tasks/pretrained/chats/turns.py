@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from thinwire.data.conversations import USER, Message
+from thinwire.data.conversations import SYSTEM, USER, Message
 from thinwire.tasks.pretrained.chats.rendering import ChatTemplate, common_prefix_length
 
 #: Up to so many messages, each prompt is rendered whole. That takes quadratic time.
@@ -80,8 +80,10 @@ def _write_turns(
         has_same_history = same == len(earlier)
         if before is not None and not has_same_history:
             end = template.find_answer_end(chat[:at], before, prompt, is_prompt=at < len(chat))
-            history = template.remove_marks(prompt[:end])
-            has_same_history = end is not None and history == template.remove_marks(earlier)
+            # An answer may end with the tag of the next role, which it takes to be the user's.
+            if end is not None and chat[before + 1]["role"] != SYSTEM:
+                history = template.remove_marks(prompt[:end])
+                has_same_history = history == template.remove_marks(earlier)
         kept = length - (len(earlier) - same)
         news = None if end is None else prompt[end:]
         yield Turn(place, kept, prompt[same:], answer, news, has_same_history)

@@ -202,7 +202,7 @@ class PreferenceBuilder(SplitBuilder):
             (self.num_truncated, f"with an answer cut at the context of {context}"),
             (self.dropped, f"of more than {context} dropped"),
             (self.num_long_prompts, f"dropped whose prompt fills the context of {context}"),
-            (self.masked, "dropped in which an answer has no token"),
+            (self.masked, "dropped in which an answer has no token that counts"),
             (self.num_equal, "with equal answers, which teach nothing"),
             (self.num_cut_equal, "with answers that the cut makes equal"),
             (self.num_unprompted, "without a prompt (if a column has it, set --data.text COLUMN)"),
