@@ -16,7 +16,7 @@ from thinwire.planning.resolve import batch_size
 from thinwire.planning.resolve.dtypes import assume_sites, choose_dtypes
 from thinwire.planning.resolve.resolve import Launcher, resolve
 from thinwire.planning.resolve.treatment import Treatment, treat_pairs, treat_texts
-from thinwire.tasks.pretrained import continued_adapter
+from thinwire.tasks.pretrained import continued_adapter, texts
 from thinwire.tasks.pretrained.facts import load_facts
 from thinwire.tasks.pretrained.task import CausalTask
 from thinwire.tasks.pretrained.token_lists import Tokens
@@ -64,11 +64,7 @@ def choose_recipe(
 
     token_lines: Sequence[str] = ()
     classes: Sequence[str] = ()
-    if config.train.dpo:
-        treatment = treat_pairs(config)
-        recipe, held_out = _apply_treatment(treatment, given, recipe)
-        data_line = treatment.line
-    elif KINDS[config.model.kind] == CAUSAL:
+    if KINDS[config.model.kind] == CAUSAL:
         recipe, held_out, data_line, token_lines = _suit_texts(config, given, recipe, scratch)
     else:
         samples, held_out, data_line, classes = _describe_task_data(config, scratch)
@@ -180,9 +176,14 @@ def _suit_texts(
         The recipe, the number of validation samples, a line on the data, and lines on its tokens.
     """
     tokenizer = Tokenizer.from_config(config)
-    tokenizer.enable_cache()
-    treatment = treat_texts(config, tokenizer, recipe.loss, recipe.pack, scratch)
-    recipe = recipe.fill(given, loss=treatment.loss, pack=treatment.pack)
+    records = None
+    if config.train.dpo:
+        records = texts.read_records(config)
+        treatment = treat_pairs(config, tokenizer, records)
+    else:
+        tokenizer.enable_cache()
+        treatment = treat_texts(config, tokenizer, recipe.loss, recipe.pack, scratch)
+        recipe = recipe.fill(given, loss=treatment.loss, pack=treatment.pack)
     recipe, held_out = _apply_treatment(treatment, given, recipe)
     token_lines: Sequence[str] = ()
     if treatment.tokens and recipe.rank and given.get("lora.tokens", "") is not None:
@@ -190,9 +191,11 @@ def _suit_texts(
             config, tokenizer, treatment.tokens, recipe
         )
     if scratch is not None:
+        # The records of a mix depend on the share that is held out.
+        records = None if config.data.mix else records
         # The run reports an error itself, with what it knows of the machines by then.
         with contextlib.suppress(ConfigError):
-            CausalTask().load_texts(_resolve_alone(given, recipe), scratch, tokenizer)
+            CausalTask().load_texts(_resolve_alone(given, recipe), scratch, tokenizer, records)
     return recipe, held_out, treatment.line, token_lines
 
 

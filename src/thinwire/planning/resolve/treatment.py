@@ -103,10 +103,8 @@ def treat_texts(
     return Treatment(loss, pack, context, samples, held_out, line, tokens)
 
 
-def treat_pairs(config: Config) -> Treatment:
+def treat_pairs(config: Config, tokenizer: Tokenizer, splits: Records) -> Treatment:
     """Return the treatment of preference pairs. Raises ConfigError."""
-    splits = texts.read_records(config)
-    tokenizer = Tokenizer.from_config(config)
 
     def measure(pairs: Sequence[Record]) -> np.ndarray:
         return np.array([max(pair.sizes) for pair in encode_pairs(pairs, tokenizer)])
@@ -236,4 +234,4 @@ def _find_longest(records: Sequence[Record], among: np.ndarray | None = None) ->
 def _list_sizes(records: Sequence[Record]) -> np.ndarray:
     if isinstance(records, StoredRecords):
         return records.sizes
-    return np.array([record.size for record in records])
+    return np.array([max(side.size for side in record.sides) for record in records])

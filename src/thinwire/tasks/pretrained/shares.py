@@ -26,15 +26,17 @@ def describe_shares(split: TextSplit | StoredSplit, is_scored: bool) -> list[str
             counts[name] += int(size)
     elif split.places is not None and len(split.tokens):
         tokens = split.tokens
+        # A pair has two texts.
+        count = len(tokens) if split.prefixes is None else len(split.prefixes)
+        paths = [path for path, _ in decompress_locations(split.places, range(count))]
+        if len({*paths}) == 1:
+            return []
         mask = torch.ones_like(tokens.ids) if tokens.loss_mask is None else tokens.loss_mask
         before = functional.pad(mask.cumsum(0), (1, 0))
         # The first token of a text is no target.
         targets = before[tokens.starts[1:]] - before[(tokens.starts[:-1] + 1).clamp(max=len(mask))]
-        if split.prefixes is not None:  # A pair has two texts.
-            targets = targets.view(-1, 2).sum(1)
-        places = decompress_locations(split.places, range(len(targets)))
-        for (path, _), count in zip(places, targets.tolist(), strict=True):
-            counts[path] += count
+        for path, size in zip(paths, targets.view(count, -1).sum(1).tolist(), strict=True):
+            counts[path] += size
     total = counts.total()
     if len(counts) < 2 or not total:
         return []

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     import thinwire as tw
+    from thinwire.data.records import Records
     from thinwire.tasks.batches import Samples, Splits
     from thinwire.tasks.pretrained.facts import ModelFacts
     from thinwire.tasks.pretrained.model import Pretrained
@@ -107,7 +108,11 @@ class CausalTask(Task):
         return self.load_texts(config, cache_dir, None)
 
     def load_texts(
-        self, config: Config, cache_dir: Path | None, tokenizer: Tokenizer | None
+        self,
+        config: Config,
+        cache_dir: Path | None,
+        tokenizer: Tokenizer | None,
+        dataset: Records | None = None,
     ) -> Data:
         """Tokenize the data, unless another process has cached the tokens in ``cache_dir``."""
         from thinwire.tasks.pretrained import outline, texts
@@ -125,7 +130,14 @@ class CausalTask(Task):
         if facts.pools_last_token and switches(config.data.rules).pools_by_pad_token:
             pad_id = hf_config.get_text_config().pad_token_id
         data = texts.load_texts(
-            config, facts.positions, classes, facts.vocab_size, cache_dir, pad_id, tokenizer
+            config,
+            facts.positions,
+            classes,
+            facts.vocab_size,
+            cache_dir,
+            pad_id,
+            tokenizer,
+            dataset,
         )
         if cache is not None and not isinstance(data.train, StoredSplit):
             # The rename is atomic, so no other process reads half a file.

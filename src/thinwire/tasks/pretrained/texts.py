@@ -127,6 +127,7 @@ def load_texts(
     cache_dir: Path | None = None,
     pad_id: int | None = None,
     tokenizer: Tokenizer | None = None,
+    dataset: Records | None = None,
 ) -> Texts:
     """Read, split and tokenize the texts of a run. Raises ConfigError.
 
@@ -138,11 +139,12 @@ def load_texts(
         cache_dir: The argument of ``Task.load_data``.
         pad_id: The attribute of ``SplitBuilder``.
         tokenizer: The run's tokenizer, if it has been loaded.
+        dataset: The run's records, if they have been read.
     """
     data = config.data
     tokenizer = tokenizer or Tokenizer.from_config(config)
     count = make_sample_counter(config, tokenizer, resolve_context(config, limit, data.pack))
-    dataset = read_records(config, model_classes, cache_dir, count)
+    dataset = dataset or read_records(config, model_classes, cache_dir, count)
     asking = choose_asking(config, dataset.train, tokenizer)
     builder = make_builder(config, tokenizer, dataset, limit, model_classes)
     builder.pad_id = pad_id

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import array
 import collections
 import dataclasses
 import itertools
@@ -46,13 +47,16 @@ def tokens_from_lists(
 ) -> Tokens:
     """Concatenate texts that are given as lists of token ids."""
     starts = [*itertools.accumulate(map(len, texts), initial=0)]
-
-    def concat(lists: Sequence[Sequence[int]], dtype: type) -> Tensor:
-        # NumPy reads a list several times as fast as torch does.
-        return torch.from_numpy(np.fromiter(itertools.chain(*lists), dtype, starts[-1]))
-
-    mask = None if masks is None else concat(masks, np.bool_)
-    return Tokens(concat(texts, np.int32), torch.tensor(starts), mask, targets)
+    # These read a list many times as fast as torch does.
+    ids = array.array("i")
+    for text in texts:
+        ids.fromlist(list(text))
+    mask = None
+    if masks is not None:
+        mask = torch.from_numpy(np.frombuffer(bytearray().join(map(bytes, masks)), np.bool_))
+    return Tokens(
+        torch.from_numpy(np.frombuffer(ids, np.int32)), torch.tensor(starts), mask, targets
+    )
 
 
 def tokens_from_rows(rows: Sequence[Row], has_mask: bool = True) -> Tokens:

@@ -53,7 +53,7 @@ _CHUNK = 2048  # records
 _MAX_TEMPLATES = 64  # sets of arguments whose probes are kept
 _PROCESSOR_TEMPLATE = "chat_template.json"
 #: Recurrent layers see a shared token once for each branch. That is about this share of its cost.
-_MIXER_COST = 0.25
+_MIXER_COST = 0.4
 
 
 class Mode(NamedTuple):
@@ -662,11 +662,11 @@ def _fetch_tokenizer_files(origin: Files) -> str:
     return origin.source if (folder / "tokenizer.json").is_file() else str(folder)
 
 
-def iter_chunks(records: Sequence[Record]) -> Iterator[Sequence[Record]]:
+def iter_chunks(records: Sequence[Record], size: int = _CHUNK) -> Iterator[Sequence[Record]]:
     """Yield the records in chunks, since a tokenizer's output is a hundred times as large as the
     ids."""
-    starts = range(0, max(1, len(records)), _CHUNK)
-    return (records[at : at + _CHUNK] for at in tracked("tokenizing", starts, len(starts)))
+    starts = range(0, max(1, len(records)), size)
+    return (records[at : at + size] for at in tracked("tokenizing", starts, len(starts)))
 
 
 def _question_and_answer(record: Record) -> tuple[str, str]:

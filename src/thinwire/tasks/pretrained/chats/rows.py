@@ -8,6 +8,7 @@ its beginning with the text before it, so the row has most of the history only o
 from __future__ import annotations
 
 import bisect
+import functools
 import itertools
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -117,7 +118,8 @@ class RowEncoder:
     """Tokenizes written chats.
 
     Args:
-        tokenizer: A tokenizer of the transformers library that reports offsets.
+        tokenizer: A fast tokenizer of the transformers library, which has been called without
+            truncation. That leaves its backend so.
         get_repeat_cost: Returns the share of a token's cost that the model has again for each
             branch that shares the token. With 1, branches share nothing.
     """
@@ -208,22 +210,38 @@ class RowEncoder:
             for (text, _), of_text in zip(texts, bounds, strict=True)
             for start, stop in of_text
         }
-        encoded = self._tokenizer(
-            [*pieces], add_special_tokens=False, return_attention_mask=False, verbose=False
-        )
-        by_piece = dict(zip(pieces, encoded.encodings, strict=True))
+        # Offsets take a third of the time, and a text that ends with its one answer needs none.
+        needs_offsets = with_ends or any(len(text.spans) > 1 for text, _ in texts)
+        backend = self._tokenizer.backend_tokenizer
+        encode = backend.encode_batch if needs_offsets else backend.encode_batch_fast
+        by_piece = dict(zip(pieces, encode([*pieces], add_special_tokens=False), strict=True))
         encodings = []
         for (text, _), of_text in zip(texts, bounds, strict=True):
             whole = _Encoding([], [], [])
             for start, stop in of_text:
-                piece = by_piece[text.text[start:stop]]
+                piece = text.text[start:stop]
+                encoded = by_piece[piece]
+                ids = encoded.ids
                 spans = [(a - start, b - start) for a, b in text.spans if a < stop and b > start]
-                whole.ids.extend(piece.ids)
-                whole.mask.extend(overlap_mask(len(piece), piece.token_to_chars, spans))
+                whole.ids.extend(ids)
+                if spans and not needs_offsets:
+                    whole.mask.extend(self._mask_answer(piece, ids, *spans))
+                else:
+                    whole.mask.extend(overlap_mask(len(ids), encoded.token_to_chars, spans))
                 if with_ends:
-                    whole.ends.extend([start + end for _, end in piece.offsets])
+                    whole.ends.extend([start + end for _, end in encoded.offsets])
             encodings.append(whole)
         return encodings
+
+    def _mask_answer(self, text: str, ids: list[int], span: tuple[int, int]) -> list[bool]:
+        """Return which of the ``ids`` of a text overlap a span, if possible without offsets."""
+        encode = functools.partial(
+            self._tokenizer.backend_tokenizer.encode, add_special_tokens=False
+        )
+        header = encode(text[: max(0, span[0])]).ids
+        if span[1] >= len(text) and ids[: len(header)] == header:
+            return [False] * len(header) + [True] * (len(ids) - len(header))
+        return overlap_mask(len(ids), encode(text).token_to_chars, [span])
 
 
 def describe_turns(tally: Mapping[str, int]) -> str:

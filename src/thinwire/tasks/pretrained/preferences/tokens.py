@@ -27,6 +27,8 @@ from thinwire.tasks.pretrained.token_lists import (
 from thinwire.tasks.pretrained.tokens import Tokenizer, iter_chunks
 from thinwire.utils.console.words import counted
 
+_CHUNK = 32  # pairs; the lists of more would leave the CPU's cache, and keep the collector busy
+
 
 class EncodedPair(NamedTuple):
     """Both sides of a pair as two texts, and their numbers of tokens.
@@ -58,7 +60,7 @@ def encode_pairs(
     pairs: Sequence[Record], tokenizer: Tokenizer, context: int | None = None
 ) -> Iterator[EncodedPair]:
     """Tokenize pairs in batches. A side has only as many branches as fit into ``context``."""
-    for chunk in iter_chunks(pairs):
+    for chunk in iter_chunks(pairs, _CHUNK):
         sides = [_pin_sides(pair, tokenizer) for pair in chunk]
         by_turns = [tokenizer.writes_turns and tokenizer.uses_template(x, "all") for x in chunk]
         chats = [side for both in itertools.compress(sides, by_turns) for side in both]
