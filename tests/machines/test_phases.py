@@ -60,7 +60,9 @@ def prepare(home, blocks=1):
 
 def noted(home, name):
     path = home / f"{name}.log"
-    return collections.Counter(path.read_text().splitlines() if path.exists() else ())
+    lines = path.read_text().splitlines() if path.exists() else ()
+    # The trial of a template tokenizes a short chat of its own.
+    return collections.Counter(line for line in lines if "probe0" not in line)
 
 
 @pytest.mark.long

@@ -7,11 +7,16 @@ and the finished chat disagree, the prompt wins.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from thinwire.data.conversations import SYSTEM, USER, Message
-from thinwire.tasks.pretrained.chats.rendering import ChatTemplate, common_prefix_length
+from thinwire.tasks.pretrained.chats.rendering import (
+    ChatTemplate,
+    TemplateError,
+    common_prefix_length,
+)
 
 #: Up to so many messages, each prompt is rendered whole. That takes quadratic time.
 _SHORT_CHAT = 24
@@ -46,13 +51,14 @@ def write_turns(
     The place after the last message gives a turn without an answer, which has the chat's end.
     """
     if len(messages) > _SHORT_CHAT and len(places) > 1:
-        turns = [*_write_turns(template, messages, places, is_shortened=True)]
-        text = ""
-        for turn in turns:
-            text = text[: turn.kept] + turn.rest + turn.answer
-        # A template may look at the whole history, as when it numbers the turns.
-        if text == _render_prompt(template, messages, places[-1]) + turns[-1].answer:
-            return turns
+        # A template may look at the whole history, as when it numbers the turns or checks them.
+        with contextlib.suppress(TemplateError):
+            turns = [*_write_turns(template, messages, places, is_shortened=True)]
+            text = ""
+            for turn in turns:
+                text = text[: turn.kept] + turn.rest + turn.answer
+            if text == _render_prompt(template, messages, places[-1]) + turns[-1].answer:
+                return turns
     return [*_write_turns(template, messages, places, is_shortened=False)]
 
 
