@@ -154,7 +154,7 @@ def test_the_estimate_of_a_pair_is_just_above_its_peak(family, tmp_path):
     words = [f"--device={KIND}", "--data.pack=false", "--lora.rank=2", "--lora.targets=all-linear"]
     config = settings(tmp_path, *words, "--dpo")
     model = PreferenceModel(config, 128)
-    lengths = torch.tensor([[64, 64, 64]])  # of the prompt and both answers
+    lengths = torch.tensor([[128, -64, 64]])  # The prompt and both answers have 64 tokens each.
     load = MicrobatchSpec(1, 192, is_on_cpu=False)
     estimates = [sum(model.estimate_activations(index, load)) for index in range(2)]
     stages = model.build_stages_on([0, 1], DEVICE)

@@ -378,9 +378,8 @@ class DataConfig:
         object.__setattr__(self, "classes", tuple(self.classes))  # JSON has lists
         entries = re.sub(r"(:[0-9.]+), *", "\\1\n", "\n".join(self.mix))  # also a.csv:3,b.csv:1
         object.__setattr__(self, "mix", tuple(entries.splitlines()))
-        if re.search(
-            "[\ud800-\udfff]", self.system or ""
-        ):  # Neither TOML nor a tokenizer takes it.
+        # Neither TOML nor a tokenizer takes a lone surrogate.
+        if re.search("[\ud800-\udfff]", self.system or ""):
             raise ConfigError("the system prompt is not UTF-8; set another with --data.system")
 
     @property

@@ -11,7 +11,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from thinwire.models.flattening.texts import FlatTexts
 from thinwire.pipeline.request import iter_texts
 from thinwire.utils import devices
 
@@ -63,13 +62,16 @@ def run_unpadded(
 
 
 def run_apart(
-    run: Callable[[tuple[Tensor, ...]], Any], inputs: Sequence[Tensor], texts: FlatTexts
+    run: Callable[[tuple[Tensor, ...]], Any], inputs: Sequence[Tensor], texts: Sequence[Tensor]
 ) -> tuple[Tensor, ...]:
-    """Run each text of a full row on its own, with a copy of the tokens that it shares."""
+    """Run each text of a full row on its own, given the places of its tokens, shared ones too."""
     outputs = []
-    for (shared, _), places in zip(iter_texts(texts.rows[0]), texts.locate_texts(), strict=True):
-        places = devices.upload(places, inputs[0].device)
-        output = run(tuple(x.index_select(1, places) for x in inputs))
+    done = 0  # the positions of the row that have their outputs
+    for places in texts:
+        shared = int((places < done).sum())
+        done += len(places) - shared
+        indices = devices.upload(places, inputs[0].device)
+        output = run(tuple(x.index_select(1, indices) for x in inputs))
         outputs.append([x[:, shared:] for x in to_tuple(output)])
     return tuple(torch.cat(pieces, dim=1) for pieces in zip(*outputs, strict=True))
 

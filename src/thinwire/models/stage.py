@@ -193,7 +193,7 @@ class ModelStage(nn.Module):
             texts = FlatTexts.from_lengths(sizes, x[0].shape[1])
             if self.flattening.shares_prefixes:
                 return self._run_flat(run, x, texts)
-            return run_apart(lambda text: run(text, None, None), x, texts)
+            return run_apart(lambda text: run(text, None, None), x, texts.locate_texts())
 
         tokens = max(self.tokens_per_pass or 0, inputs[0].shape[1])
         return run_unpadded(run_pass, inputs, lengths, tokens)

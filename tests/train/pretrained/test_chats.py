@@ -86,8 +86,10 @@ CHATS = {
         *said("Q2", "", tool_calls=[CALL]),
     ],
 }
-#: The templates of which we count a header's tag that TRL does not, as the manual says.
+#: The templates of which we count a tag or a line break that TRL does not, as the manual says.
 OTHERS = {"deepseekv4_1_flash", "deepseekv4_1_flash_1017", "muse_spark"}
+OTHERS |= {"lfm2_2_5_v3", "smollm3", "tinyllama"}
+OTHERS |= {"minicpmv4_7"}  # TRL's template for training writes reasoning in another way.
 IN_PARTS = {"idefics2", "idefics3", "llava_next", "smolvlm"}  # TRL's processors convert them
 
 

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from thinwire.config.config import Config, ConfigError
+from thinwire.config.stored_settings import has_learned_answers
 from thinwire.data.conversations import USER
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
@@ -106,7 +107,10 @@ class PretrainedGeneration(GenerationSetup):
 
     def encode(self, text: str, as_message: bool) -> Tensor:
         if not as_message:
-            return torch.tensor(self._tokenizer.encode_plain([text])[0], dtype=torch.int64)
+            # After a run on plain texts, a prompt begins as they did; otherwise as in transformers.
+            is_chat_run = has_learned_answers(self._config, self._folder)
+            encode = self._tokenizer.encode_texts if is_chat_run else self._tokenizer.encode_plain
+            return torch.tensor(encode([text])[0], dtype=torch.int64)
         if not self._hf_tokenizer.chat_template:
             raise ConfigError("--chat: the model's tokenizer has no chat template")
         return self.encode_chat([{"role": USER, "content": text}])
