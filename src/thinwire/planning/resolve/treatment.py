@@ -22,7 +22,7 @@ from thinwire.data.stored import StoredRecords
 from thinwire.tasks.batches import spaced_indices
 from thinwire.tasks.pretrained import texts
 from thinwire.tasks.pretrained.chats.rows import ADDED
-from thinwire.tasks.pretrained.documents import count_samples
+from thinwire.tasks.pretrained.documents import count_samples, splits_texts
 from thinwire.tasks.pretrained.model import load_hf_config
 from thinwire.tasks.pretrained.preferences.tokens import encode_pairs
 from thinwire.tasks.pretrained.samples import round_to_bucket
@@ -92,7 +92,7 @@ def treat_texts(
             held_out = math.ceil(samples * share)
     else:
         context, reason, samples = _fit_unpacked(config, tokenizer, splits, loss)
-        if config.data.mix and records.mark_texts().any() and texts.splits_texts(config):
+        if config.data.mix and records.mark_texts().any() and splits_texts(config):
             count = functools.partial(count_samples, tokenizer, context)
             samples = count(_read_with_loss(config, loss, count=count).train)
     line = f"{_describe_records(records, loss)}, in a context of {context:,} tokens, {reason}"
@@ -134,7 +134,7 @@ def _fit_unpacked(
         return tokens.starts.diff().numpy()
 
     train = splits.train
-    is_split = texts.splits_texts(config)
+    is_split = splits_texts(config)
     are_split = train.mark_texts() & is_split
     documents = measure(_sample(train, are_split))
     if are_split.all():

@@ -6,7 +6,9 @@ import dataclasses
 import re
 from collections.abc import Sequence
 
+from thinwire.config.config import CAUSAL, KINDS, Config
 from thinwire.data.record import Record
+from thinwire.data.rules import switches
 from thinwire.tasks.pretrained.tokens import Tokenizer
 
 #: With fewer documents, or with more than this fraction of their text, one is not held out whole.
@@ -14,6 +16,13 @@ _MANY = 10
 _LONG = 4000  # characters from which a row of a table counts as a document
 _MIN_TAIL = 32  # characters; a shorter end gives no loss worth knowing
 _LAST_WORD = re.compile(r"(?<=\S)\s+\S{0,64}\Z")
+
+
+def splits_texts(config: Config) -> bool:
+    """Return whether a run splits long plain texts even without packing."""
+    is_default = switches(config.data.rules).splits_documents and not config.train.dpo
+    is_causal = KINDS[config.model.kind] == CAUSAL
+    return is_causal and is_default and config.data.long_texts in (None, "split")
 
 
 def count_samples(tokenizer: Tokenizer, context: int, records: Sequence[Record]) -> int:

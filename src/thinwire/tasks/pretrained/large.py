@@ -10,7 +10,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from thinwire.config.config import CAUSAL, KINDS
 from thinwire.data.record import Record
 from thinwire.data.rules import switches
 from thinwire.data.stored import StoredRecords
@@ -18,6 +17,7 @@ from thinwire.data.stream import TextStream
 from thinwire.tasks import batches
 from thinwire.tasks.batches import IGNORED, Batch
 from thinwire.tasks.gpt.text import ChunkSamples
+from thinwire.tasks.pretrained.documents import splits_texts
 from thinwire.tasks.pretrained.parts import SplitBuilder
 from thinwire.tasks.pretrained.samples import TextSamples, mask_across_texts
 from thinwire.tasks.pretrained.token_lists import Tokens, concat_tokens
@@ -80,7 +80,8 @@ class StoredSplit:
             effect = f"long ones are split; about {cut:.1f} % of the tokens are cut off"
         if not self.builder.classes:
             effect += "; --data.long-texts split tokenizes all at the start"
-        turns = [] if self.windows else self.builder.describe_sampled_turns(self.records)
+        has_turns = not (self.windows or self.builder.classes)
+        turns = self.builder.describe_sampled_turns(self.records) if has_turns else []
         return "; ".join([f"these data are tokenized as training needs them, and {effect}", *turns])
 
     @functools.cached_property
@@ -114,7 +115,7 @@ def make_stored_split(
     if not windows:
         if config.processes // config.parallel.data > 2:
             return None
-        splits = switches(config.data.rules).splits_documents and KINDS[config.model.kind] == CAUSAL
+        splits = splits_texts(config)
         if records.are_texts and records.sizes.sum() > _MOST_SPLIT:
             splits = False  # Packing splits such a corpus without holding it in memory.
         if splits and (records.sizes[records.mark_texts()] > builder.context).any():

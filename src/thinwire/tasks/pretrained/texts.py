@@ -30,7 +30,7 @@ from thinwire.tasks.pretrained.chats.checks import (
     list_dropped_thoughts,
     list_unreasoned,
 )
-from thinwire.tasks.pretrained.documents import count_samples, hold_out_ends
+from thinwire.tasks.pretrained.documents import count_samples, hold_out_ends, splits_texts
 from thinwire.tasks.pretrained.large import StoredSplit, make_stored_split
 from thinwire.tasks.pretrained.mix import mix_datasets, split_validation
 from thinwire.tasks.pretrained.parts import SplitBuilder, TextSplit
@@ -377,13 +377,6 @@ def make_sample_counter(
     if config.data.pack or not splits_texts(config):
         return len
     return functools.partial(count_samples, tokenizer, context)
-
-
-def splits_texts(config: Config) -> bool:
-    """Return whether a run splits long plain texts even without packing."""
-    is_default = switches(config.data.rules).splits_documents and not config.train.dpo
-    is_causal = KINDS[config.model.kind] == CAUSAL
-    return is_causal and is_default and config.data.long_texts in (None, "split")
 
 
 def read_records(

@@ -47,7 +47,7 @@ class Row(NamedTuple):
 
 class _Text(NamedTuple):
     """A prompt with the turns that continue it, the characters that count, and the places at which
-    the tokenizer has to begin anew."""
+    the tokenizer has to start again."""
 
     text: str
     spans: list[tuple[int, int]]
