@@ -53,12 +53,18 @@ def _row(question: str, answer: str, has_template: bool) -> dict[str, Any]:
     }
 
 
-def write(folder: Path, training: int, held_out: int, has_template: bool) -> None:
-    """Write ``train.jsonl`` and ``validation.jsonl``, which have no answer in common."""
+def list_chats() -> list[Chat]:
+    """Return all chats in a fixed random order. No two have the same answer."""
     source = random.Random(0)
     chats = [*_of_the_manual(source), *_of_the_library()]
     questions = {answer: question for question, answer in chats}
-    answers = source.sample(sorted(questions), k=len(questions))[: held_out + training]
-    lines = [json.dumps(_row(questions[x], x, has_template)) + "\n" for x in answers]
+    answers = source.sample(sorted(questions), k=len(questions))
+    return [(questions[answer], answer) for answer in answers]
+
+
+def write(folder: Path, training: int, held_out: int, has_template: bool) -> None:
+    """Write ``train.jsonl`` and ``validation.jsonl``, which have no answer in common."""
+    chats = list_chats()[: held_out + training]
+    lines = [json.dumps(_row(*chat, has_template)) + "\n" for chat in chats]
     (folder / "validation.jsonl").write_text("".join(lines[:held_out]))
     (folder / "train.jsonl").write_text("".join(lines[held_out:]))

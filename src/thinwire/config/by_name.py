@@ -12,6 +12,7 @@ from typing import Any
 
 from thinwire.config.config import (
     AUTO,
+    BY_EPOCHS,
     BY_TASK,
     CAUSAL,
     KINDS,
@@ -155,6 +156,9 @@ def build(values: Mapping[str, Any], written: Given = Given()) -> Config:  # noq
         del given["train.optimizer"]
     if given.get("model.path") is not None and "model.kind" not in given:
         given["model.kind"] = detect_kind(get_model_source(given), "data.label" in given)
+    names_codec = written.get("plan.forward", AUTO) not in (AUTO, BY_EPOCHS)
+    if (names_codec or written.get("plan.edges")) and "plan.max_kl" not in written:
+        given["plan.max_kl"] = None
     top: dict[str, Any] = {}
     for name, value in (_choose_defaults(given) | given).items():
         if "." in name:

@@ -499,6 +499,13 @@ class PlanConfig:
         "least 1.4, and exact on exact links",
         tasks=(CAUSAL,),
     )
+    max_kl: float | None = setting(
+        0.005,
+        "The KL divergence for a token above which the default budgets of activations get up to 2 "
+        "bits more; none, which is the default if --forward names a codec, only measures it",
+        tasks=(CAUSAL,),
+        bounds=POSITIVE,
+    )
 
 
 @dataclass(frozen=True)

@@ -181,8 +181,8 @@ def _joined_cuts(folder: Path, ranks: int) -> str | None:
 
 
 def _chosen(folder: Path, values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the plan that a run with ``auto`` has chosen."""
-    if not values.get("plan.auto"):
+    """Return the plan that a run has chosen with ``auto``, or to hold its bound."""
+    if not (values.get("plan.auto") or values.get("plan.max_kl")):
         return {}
     plan = RunInfo.read_if_any(folder).plan
     found = {name: plan.get(name) for name in ("forward", "backward", "edges")}

@@ -62,6 +62,7 @@ class RunInfo(_RunState):
     chats: bool = False
     answers: Mapping[str, Any] = field(default_factory=dict)
     val_loss_before: float | None = None
+    base_divergence: Mapping[str, Any] = field(default_factory=dict)
     compensated: str | None = None
     scores: Mapping[str, Any] = field(default_factory=dict)
 

@@ -45,8 +45,9 @@ def _read_file(folder: Path, option: str = "") -> dict[str, Any]:
 
 def complete_old_settings(values: dict[str, Any]) -> dict[str, Any]:
     """Complete the settings of a stored run with those that its release did not have."""
-    if values.get("model.kind") == "causal-lm":  # Sharing changes the rows that links have cached.
-        values = {"pipeline.share_prefix": False} | values
+    if values.get("model.kind") == "causal-lm":
+        # Sharing changes the rows that links have cached, and a bound changes their bits.
+        values = {"pipeline.share_prefix": False, "plan.max_kl": None} | values
     if "data.rules" in values:
         return values
     # The first release had no data rules, and it summed tied gradients without compression.

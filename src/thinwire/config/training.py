@@ -224,6 +224,20 @@ class TrainConfig:
         tasks=TEXTS,
         role=Role.MEMORY,
     )
+    probe_base: bool = setting(
+        True,
+        "Before the first step, measure the KL divergence of quantized weights from the original "
+        "ones, which reads these a few times more",
+        tasks=(CAUSAL,),
+        resumable=True,
+    )
+    probe_links: bool = setting(
+        True,
+        "Now and then, measure the KL divergence that the compression of activations causes; "
+        "plan.max_kl needs this",
+        tasks=(CAUSAL,),
+        resumable=True,
+    )
     dpo: bool = setting(
         False,
         "Train on pairs of a chosen and a rejected answer, by direct preference optimization",

@@ -41,6 +41,9 @@ class QuantizedExperts(nn.ModuleList):
         parts: The stacked buffers of all experts, if they are quantized already.
     """
 
+    #: Returns other matrices to multiply with, [experts, outputs, inputs] on the host.
+    substitute: Callable[[], Tensor] | None = None
+
     def __init__(
         self,
         weight: Tensor,
@@ -73,14 +76,15 @@ class QuantizedExperts(nn.ModuleList):
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def forward(self, inputs: Sequence[Tensor]) -> Tensor:
         """Project each expert's ``inputs`` [tokens, features], and concatenate the results."""
-        if not inputs[0].is_cpu:
+        matrices = self.substitute and self.substitute()
+        if matrices is None and not inputs[0].is_cpu:
             batches = Batches([len(x) for x in inputs], inputs[0].device)
             return batches.project(torch.cat([*inputs]), self._stacks, self.adapters)
         dtype, outputs = inputs[0].dtype, []
         adapters = [(a.to(dtype).unbind(), b.to(dtype).unbind()) for a, b in self.adapters]
         for expert, (layer, x) in enumerate(zip(self, inputs, strict=True)):
             if len(x):
-                y = layer(x)
+                y = layer(x) if matrices is None else x @ matrices[expert].to(x).T
                 for a, b in adapters:
                     y = torch.addmm(y, x @ a[expert], b[expert])
                 outputs.append(y)
@@ -114,7 +118,7 @@ def _run_experts(experts: Any, hidden_states: Tensor, indices: Tensor, weights: 
     def project(name: str, x: Tensor) -> Tensor:
         projection = getattr(experts, name)
         y: Tensor
-        if batches is None:
+        if batches is None or projection.substitute:
             y = projection(x.split(counts))
         else:
             y = batches.project(x, projection._stacks, projection.adapters)  # noqa: SLF001

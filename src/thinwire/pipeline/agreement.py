@@ -118,7 +118,7 @@ class Agreement:
             if mismatch:
                 raise ValueError(mismatch)
             self._mode = announced["train"]
-        plan = self._step_plan(announced, request.context)
+        plan = self._step_plan(announced, request)
         if mismatch:
             with self._failures.shared():
                 for end in self._ends:
@@ -126,10 +126,10 @@ class Agreement:
                 raise ValueError(mismatch)
         return plan
 
-    def _step_plan(self, header: dict[str, Any], context: Mapping[str, Tensor] | None) -> StepPlan:
+    def _step_plan(self, header: dict[str, Any], request: Request) -> StepPlan:
         """Return the plan that follows from a header."""
         shapes = header.get("shapes") or _even_shapes(header["rows"], self._limits.microbatches)
-        microbatches = _split_batch(header, shapes, context)
+        microbatches = _split_batch(header, shapes, request.context)
         if "prefix_rows" in header:
             pairs = zip(microbatches, header["prefix_rows"], strict=True)
             microbatches = tuple(dataclasses.replace(one, prefix_rows=n) for one, n in pairs)
@@ -146,6 +146,7 @@ class Agreement:
             header["dense"],
             header["measure"],
             tuple(header["positions_of"]),
+            request.probe,
         )
 
     def _announcement(self, first: PipelineStage, request: Request) -> dict[str, Any]:

@@ -15,6 +15,8 @@ import torch
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
+from thinwire.utils.compatibility import Internal
+
 LOGITS_A_CHUNK = 1 << 25  # 134 MB in float32; 220 positions with Qwen's vocabulary
 
 
@@ -61,7 +63,8 @@ class ChunkedHead:
         self, layer: nn.Module, vocabulary: int, scale: float = 1.0, cap: float | None = None
     ) -> None:
         self._layer, self._scale, self._cap = layer, scale, cap
-        self._rows = max(1, LOGITS_A_CHUNK // vocabulary)
+        #: The number of positions in a chunk.
+        self.rows: Internal[int] = max(1, LOGITS_A_CHUNK // vocabulary)
         self._autocast: torch.dtype | None = None
 
     def logits(self, hidden: Tensor) -> Tensor:
@@ -94,7 +97,7 @@ class ChunkedHead:
         _, hidden, target = _select_targets(hidden, target, ignore_index)
         learned = [p for p in self._layer.parameters() if p.requires_grad]
         losses, of_hidden, of_learned = [], [], list[Tensor]()
-        for x, y in zip(hidden.detach().split(self._rows), target.split(self._rows), strict=True):
+        for x, y in zip(hidden.detach().split(self.rows), target.split(self.rows), strict=True):
             token_losses, gradients, _ = self._chunk(x.requires_grad_(), y, learned)
             losses.append(token_losses.sum())
             of_hidden += gradients[:1]
@@ -116,7 +119,7 @@ class ChunkedHead:
         is_trained = any(p.requires_grad for p in self._layer.parameters())
         losses = []
         statistics = []
-        for x, y in zip(hidden.split(self._rows), wanted.split(self._rows), strict=True):
+        for x, y in zip(hidden.split(self.rows), wanted.split(self.rows), strict=True):
             if is_trained and torch.is_grad_enabled():
                 # The gradient of the head is a weighted sum over the tokens, and their weights are
                 # known only later. So the backward pass computes the logits again.

@@ -139,7 +139,11 @@ class LearnedExpectations:
                     raise ValueError("the checkpoint holds nothing")
                 # Only the file of a sender has the weights of a weighted scheme.
                 _, file, spec = min(files, key=lambda found: found[0])
-                if scheme(spec).evaluated() != end.link.scheme:
+                saved = scheme(spec).evaluated()
+                is_weighted = getattr(saved, "weighted", False)  # Its bits change in a run.
+                if saved != end.link.scheme and not (
+                    is_weighted and saved.follows(end.link.scheme)
+                ):
                     raise ValueError(f"saved for {spec}")
                 end.read(file)
             except (ValueError, OSError, SafetensorError) as error:

@@ -41,6 +41,7 @@ from thinwire.pipeline.failures import Failures, get_reason
 from thinwire.pipeline.frozen import Frozen
 from thinwire.pipeline.gradients import Gradients, Replicas, TensorShards
 from thinwire.pipeline.link.boundary import StepPlan
+from thinwire.pipeline.link.probing import ProbePass
 from thinwire.pipeline.loss import ClassLoss
 from thinwire.pipeline.objective import (
     MetricTotals,
@@ -493,7 +494,7 @@ class Pipeline:
 
     def link_reports(self) -> list[dict[str, Any]]:
         """Return all links' counters as plain numbers, the same on all ranks (collective)."""
-        return reports.list_links(self._all_gather_list([c.report() for c in self.link_counters()]))
+        return reports.list_links(self.gather_list([c.report() for c in self.link_counters()]))
 
     def fidelity_reports(self) -> list[dict[str, Any]]:
         """Return the compression error of every link in the last step (collective).
@@ -504,7 +505,7 @@ class Pipeline:
             One dictionary for each link, with ``edge``, ``direction``, ``relative_error``,
             ``cosine`` and ``outlier_ratio``.
         """
-        return reports.sort_links(self._all_gather_list(reports.fidelity(self._ends)))
+        return reports.sort_links(self.gather_list(reports.fidelity(self._ends)))
 
     def reference_reports(self) -> list[dict[str, Any]]:
         """Return the number and size of the references of all links (collective).
@@ -514,9 +515,10 @@ class Pipeline:
             describes. The list is the same on all ranks.
         """
         stores = [{"rank": self.rank, **store} for store in self._references.facts()]
-        return self._all_gather_list(stores)
+        return self.gather_list(stores)
 
-    def _all_gather_list(self, values: list[Any]) -> list[Any]:
+    @internal
+    def gather_list(self, values: list[Any]) -> list[Any]:
         """Concatenate the lists of JSON values of all ranks, between two steps (collective)."""
         with self._failures.shared():
             by_rank = self._control.gather_setup(values)
@@ -546,7 +548,7 @@ class Pipeline:
         """
         schemes = Schemes(self._placement.as_sent(plan), self.stages[0].num_stages - 1)
         for edge, (old, new) in enumerate(zip(self.link_schemes.pairs, schemes.pairs, strict=True)):
-            if not (old == new or (old and new and all(map(Scheme.follows, new, old)))):
+            if not (old == new or (old and new and all(map(_can_follow, new, old)))):
                 raise ValueError(
                     f"edge {edge} can't change from {self.plan} to {plan} during a run: their "
                     "references differ; create a new pipeline"
@@ -583,6 +585,7 @@ class Pipeline:
         count: int | None = None,
         microbatch_shapes: Sequence[Sequence[int]] | None = None,
         extras: Mapping[str, Tensor] | None = None,
+        probe: Internal[ProbePass | None] = None,
     ) -> StepResult:
         """Run the forward and backward passes of one batch (collective).
 
@@ -644,6 +647,7 @@ class Pipeline:
             context=context,
             shapes=microbatch_shapes,
             extras=extras,
+            probe=probe,
         )
         return self._run_train_step(self._plan_step(request), request, count)
 
@@ -695,6 +699,7 @@ class Pipeline:
         context: Mapping[str, Tensor] | None = None,
         microbatch_shapes: Sequence[Sequence[int]] | None = None,
         extras: Mapping[str, Tensor] | None = None,
+        probe: Internal[ProbePass | None] = None,
     ) -> EvalResult:
         """Run the forward pass of one batch without gradients (collective).
 
@@ -723,6 +728,7 @@ class Pipeline:
             context=context,
             shapes=microbatch_shapes,
             extras=extras,
+            probe=probe,
         )
         plan = self._agreement.plan(request)
         modules = [stage.submod for stage in self.stages]
@@ -764,11 +770,11 @@ class Pipeline:
         """Find the stage and the rows that made the last step non-finite (collective)."""
         affected = {k for k, loss in enumerate(self._losses) if not math.isfinite(loss)}
         affected.update(*(end.outgoing.nonfinite for end in self._ends))
-        affected = set(self._all_gather_list(sorted(affected)))
+        affected = set(self.gather_list(sorted(affected)))
         microbatches = enumerate(self.stages[0].step_plan.microbatches)
         owners = [k for k, microbatch in microbatches for _ in range(microbatch.rows)]
         rows = [row for row, owner in enumerate(owners) if owner in affected]
-        return _Fault(min(self._all_gather_list(self._nonfinite_stages()), default=None), rows)
+        return _Fault(min(self.gather_list(self._nonfinite_stages()), default=None), rows)
 
     def _loss_divisor(self, target: Tensor, num_targets: int | None) -> float:
         """Return the number by which a training step's loss is divided."""
@@ -940,10 +946,14 @@ class Pipeline:
 
     @contextlib.contextmanager
     @internal
-    def preserve_step_state(self) -> Iterator[None]:
-        """Keep evaluations in this context from changing the seeds and timeouts of later steps."""
+    def preserve_step_state(self, added_timeout: float = 0.0) -> Iterator[None]:
+        """Keep evaluations in this context from changing the seeds and timeouts of later steps.
+
+        The messages of the first one may take ``added_timeout`` seconds longer.
+        """
         step = self._agreement.step
         timeout = self._control.deadline
+        self._set_timeout(timeout + added_timeout)
         yield
         self._agreement.step = step
         self._set_timeout(timeout)
@@ -954,6 +964,10 @@ class Pipeline:
         It is safe to call this method from a signal handler.
         """
         self._stop_requested = True
+
+
+def _can_follow(new: Scheme, old: Scheme) -> bool:
+    return new.follows(old)  # Subclasses know what their ends keep.
 
 
 def _to_stage_device(x: Tensor | None, stage: PipelineStage) -> Tensor | None:

@@ -14,6 +14,7 @@ import xxhash
 from torch import Tensor
 
 from thinwire.pipeline.link.boundary import Boundary
+from thinwire.pipeline.link.probing import ProbePass
 from thinwire.store.reference import to_signed
 
 MAX_PREFIX_ROWS = 8  # of a micro-batch
@@ -50,6 +51,7 @@ class Request:
     context: Any = None
     shapes: Any = None
     extras: Any = None
+    probe: ProbePass | None = None
 
     @property
     def prefix_rows(self) -> list[int]:

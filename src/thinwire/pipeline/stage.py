@@ -292,6 +292,8 @@ class PipelineStage(pipelining.PipelineStage):
         ):
             output = super().forward_one_chunk(fwd_chunk_id, *args, **kwargs)
         self._outputs[fwd_chunk_id] = _to_tuple(output)
+        if self.is_last and self.step_plan.probe is not None:
+            self.step_plan.probe.keep_output(fwd_chunk_id, self._outputs[fwd_chunk_id][0])
         return output
 
     def _is_frozen_start(self) -> bool:

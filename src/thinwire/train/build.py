@@ -24,13 +24,14 @@ from thinwire.models.activation_checkpointing import Checkpointing
 from thinwire.models.linear_attention import compile_kernels
 from thinwire.network.tls.group import make_transport
 from thinwire.optim.registry import OptimizerSpec
+from thinwire.pipeline.link.probing import ProbePass
 from thinwire.planning import precision
 from thinwire.planning.estimate import memory, storage
 from thinwire.planning.resolve.choosing import build_sampler
 from thinwire.planning.waiting import wait_for_all_ranks
 from thinwire.tasks.base import Data, Model, Task, list_stages
 from thinwire.tasks.batches import Batch, BatchSampler, Samples, Splits
-from thinwire.tasks.microbatches import Microbatching, divide_among_replicas
+from thinwire.tasks.microbatches import Microbatching, Shape, divide_among_replicas
 from thinwire.tasks.registry import task_of
 from thinwire.tasks.stage import BuiltInStage
 from thinwire.train import fast_edges, out_of_memory
@@ -195,7 +196,12 @@ class Run:
 
     def evaluate_batch(self, batch: Batch, samples: Samples, codec: bool) -> tw.EvalResult:
         """Run the forward pass of a batch of ``samples``, with the plan's codecs or without."""
-        batch, shapes = self.microbatching.split_batch(batch, samples)
+        return self.evaluate_split(*self.microbatching.split_batch(batch, samples), codec)
+
+    def evaluate_split(
+        self, batch: Batch, shapes: list[Shape] | None, codec: bool, probe: ProbePass | None = None
+    ) -> tw.EvalResult:
+        """Like ``evaluate_batch``, for a batch that has been split into micro-batches."""
         run_pass = functools.partial(
             self.pipeline.eval,
             *batch.model_inputs(),
@@ -205,6 +211,7 @@ class Run:
             context=self.prediction_context(batch) if codec else None,
             microbatch_shapes=shapes,
             extras=batch.extras,
+            probe=probe,
         )
         result = run_pass()
         if math.isfinite(result.loss_sum) or not self.fallback.is_pending:

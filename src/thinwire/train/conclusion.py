@@ -57,9 +57,13 @@ def finish_run(
             summary["examples"] = answers
         if explanation := _explain_validation(run, scores):
             summary["explanation"] = explanation
-        before = RunInfo.read(run_folder.folder).val_loss_before
-        if before is not None:
-            summary["val_loss_before"] = before
+        info = RunInfo.read(run_folder.folder)
+        if info.val_loss_before is not None:
+            summary["val_loss_before"] = info.val_loss_before
+        if info.base_divergence:
+            summary["base_divergence"] = info.base_divergence
+        if journal.link_harm.tokens:
+            summary["link_divergence"] = journal.link_harm.summarize(run.config.plan.max_kl)
         journal.loggers.log(scores | {"step": journal.step})
     run.close()
     _delete_references(run, run_folder)

@@ -31,6 +31,7 @@ from thinwire.train.auto.automatic import (
 )
 from thinwire.train.auto.depth import PipelineDepthTuner
 from thinwire.train.bad_steps import BadSteps
+from thinwire.train.base_probe import probe_base
 from thinwire.train.build import Run
 from thinwire.train.checkpoint.checkpoints import Checkpoints
 from thinwire.train.checkpoint.run_folder import RunFolder
@@ -38,6 +39,7 @@ from thinwire.train.checkpoint.stop import Stop, Stopped
 from thinwire.train.conclusion import finish_run
 from thinwire.train.evaluation import evaluate
 from thinwire.train.examples import BeforeAfterAnswers
+from thinwire.train.link_probes import LinkProbes
 from thinwire.train.place import RankPlace
 from thinwire.train.report.journal import Journal
 from thinwire.train.report.overview import print_results, write_report
@@ -138,11 +140,13 @@ def _build_and_train(
     progress.restore_journal(journal)
     if planner is not None:
         journal.record_plan(progress.step, config.plan)
+    link_probes = LinkProbes(run, journal, screen)
     checkpoints = Checkpoints(run, run_folder, journal, progress.step)
     examples = BeforeAfterAnswers(run, run_folder, screen)
     bad_steps = BadSteps(run, journal, run_folder, screen)
 
     with run.tolerate_lost_ranks(), run.annotate_oom(), bad_steps.explain_errors():
+        probe_base(run, run_folder, screen, progress.step)
         examples.record_baseline(progress.step)
         if place.device.type == "cpu":  # Each step reuses the pages of the last one's activations.
             ram.keep_heap()
@@ -151,7 +155,7 @@ def _build_and_train(
                 epoch = math.ceil(progress.step / run.steps_per_epoch)
                 _run_validation(run, journal, checkpoints, progress.step, epoch)
             try:
-                fit(run, journal, checkpoints, bad_steps, progress.step, planner)
+                fit(run, journal, checkpoints, bad_steps, link_probes, progress.step, planner)
             except Replan as replan:
                 checkpoints.save(replan.step, references=True)
                 run.close()
@@ -167,6 +171,7 @@ def fit(
     journal: Journal,
     checkpoints: Checkpoints,
     bad_steps: BadSteps,
+    link_probes: LinkProbes,
     steps_done: int,
     planner: AutoPlanner | None = None,
 ) -> None:
@@ -177,8 +182,6 @@ def fit(
         Replan: The next steps need another pipeline.
     """
     depth_tuner = PipelineDepthTuner(run, journal)
-    # Tensor-parallel shards may drift apart in the tensors that all of them hold.
-    drifting_shards = None if keeps_shards_in_sync(run.config) else run.tensor_shards
     batches = run.iter_batches(steps_done)
     batch = next(batches)
     step = steps_done + 1
@@ -200,19 +203,24 @@ def fit(
         measure = _should_measure_error(run, step, planner)
         journal.begin_step(step)
         upcoming = None if is_last else next_batch
-        result = train_step(run, step, batch, upcoming, measure, journal.start_optimizer_timer)
+        probe = link_probes.begin_step(step, batch)
+        result = train_step(
+            run, step, batch, upcoming, measure, journal.start_optimizer_timer, probe
+        )
         bad_steps.end_step(step, batch, result)
 
         # Synchronize with the other replicas, and with the other tensor-parallel shards.
         result = run.replicas.end_step(step, result, batch.targets, is_last)
-        if drifting_shards is not None:
-            drifting_shards.broadcast_unsharded(run.replicas.tensors)
+        _align_tensor_shards(run)
 
         # Log the step, and choose from its times how many micro-batches the stages run ahead.
         should_log = ends_epoch or journal.should_read_counters(step)
         journal.end_step(step, epoch, lr, result, should_log, measure, batch.targets)
         if not is_last:
             depth_tuner.end_step(step)
+
+        # Give the links more bits or fewer, by the harm that they have done in this step.
+        link_probes.end_step(step, batch, probe)
 
         # Validate, which may end the run early, and save a checkpoint.
         if _should_validate(run, step, ends_epoch):
@@ -228,7 +236,7 @@ def fit(
         if result.stop:
             raise Stopped(step, run.steps)
         if planner is not None and measure and not is_last:
-            _adapt_plan(planner, run, journal, step)
+            _adapt_plan(planner, run, journal, link_probes, step)
 
         step += 1 + skipped
         batch = next_batch
@@ -237,6 +245,12 @@ def fit(
 def _set_learning_rate(optimizer: torch.optim.Optimizer, lr: float) -> None:
     for group in optimizer.param_groups:
         group["lr"] = lr
+
+
+def _align_tensor_shards(run: Run) -> None:
+    """Keep tensor-parallel shards from drifting apart in the tensors that all of them hold."""
+    if run.tensor_shards is not None and not keeps_shards_in_sync(run.config):
+        run.tensor_shards.broadcast_unsharded(run.replicas.tensors)
 
 
 def _should_measure_error(run: Run, step: int, planner: AutoPlanner | None) -> bool:
@@ -295,11 +309,14 @@ def _merge_replicas(run: Run, bad_steps: BadSteps) -> None:
     run.replicas.sync_buffers()
 
 
-def _adapt_plan(planner: AutoPlanner, run: Run, journal: Journal, step: int) -> None:
+def _adapt_plan(
+    planner: AutoPlanner, run: Run, journal: Journal, link_probes: LinkProbes, step: int
+) -> None:
     """Let ``auto`` change the codecs after a measured step (collective). May raise Replan."""
     plan = update_plan(planner, run, journal, step)
     if plan is not None:
         journal.record_plan(step, plan, describe_plan(plan))
+        link_probes.rebase(step, plan)
 
 
 def compute_lr(step: int, steps: int, config: TrainConfig) -> float:

@@ -10,9 +10,11 @@ from typing import Any
 import torch
 
 from thinwire.pipeline import StepResult
+from thinwire.pipeline.link.probing import ProbePass
 from thinwire.tasks.batches import IGNORED, Batch
 from thinwire.tasks.microbatches import make_filler_batch
 from thinwire.train.build import ReplicaBatch, Run
+from thinwire.train.probe import Probe
 
 
 @dataclasses.dataclass(frozen=True)
@@ -27,6 +29,7 @@ def train_step(
     next_batch: ReplicaBatch | None,
     measure: bool,
     after_backward: Callable[[], None],
+    probe: Probe | None = None,
 ) -> StepResult:
     """Run the forward and backward pass of a step, and update the weights if all is finite.
 
@@ -37,7 +40,9 @@ def train_step(
         next_batch: Its next batch, or None in the last step.
         measure: Whether to measure the errors of the codecs.
         after_backward: A function that is called after the backward pass.
+        probe: A probe of this step's links, which is finished before the weights change.
     """
+    first_pass = probe.first if probe and probe.is_training else None
     optimizer: Any = run.optimizer
     # Replicas that add up their gradients divide their losses by the targets of all of them.
     num_targets = None if run.replicas.reducer is None else batch.targets
@@ -45,7 +50,7 @@ def train_step(
         next_batch = None  # Such an optimizer passes the same samples twice.
 
     def compute_gradients() -> StepResult:
-        result = _forward_backward(run, step, batch, num_targets, next_batch, measure)
+        result = _forward_backward(run, step, batch, num_targets, next_batch, measure, first_pass)
         after_backward()
         return result
 
@@ -81,6 +86,9 @@ def train_step(
         restore_buffers()
         return SkippedStep(**vars(result))
     if run.scale.update(result.overflow):  # After an overflow, only the loss scale changes.
+        if probe is not None:
+            probe.finish()
+            after_backward()
         run.stopwatch.begin_step()
         with run.stopwatch.running():
             optimizer.step()
@@ -129,6 +137,7 @@ def _forward_backward(
     num_targets: int | None,
     next_batch: ReplicaBatch | None,
     measure: bool,
+    probe: ProbePass | None = None,
 ) -> StepResult:
     """Run the forward and backward pass of a batch, whose loss is divided by ``num_targets``."""
     training = run.samples.training
@@ -155,4 +164,5 @@ def _forward_backward(
         loss_scale=run.scale.value,
         microbatch_shapes=shapes,
         extras=samples.extras,
+        probe=probe,
     )

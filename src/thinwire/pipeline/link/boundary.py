@@ -9,6 +9,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from thinwire.pipeline.link.probing import ProbePass
 from thinwire.schemes import Scheme
 
 
@@ -105,6 +106,7 @@ class StepPlan:
     before the backward pass, unless it is None. With ``dense``, values are sent uncompressed and
     leave the state that lossless codecs would. With ``measure``, senders measure the compression
     error. ``positions_of`` has the number of positions of each input, if the model has several.
+    ``probe`` is set if the forward pass is compared with another one.
     """
 
     step: int
@@ -119,6 +121,7 @@ class StepPlan:
     dense: bool = False
     measure: bool = False
     positions_of: tuple[int | None, ...] = ()
+    probe: ProbePass | None = None
 
     def max_shape(self, boundary: Boundary, microbatch: int) -> tuple[int, ...]:
         """Return the largest shape of a tensor in one of the step's micro-batches."""

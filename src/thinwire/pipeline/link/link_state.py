@@ -20,6 +20,7 @@ from thinwire.counters import Timers
 from thinwire.frame import Direction, Place
 from thinwire.network import Transport
 from thinwire.pipeline.link.boundary import Boundary, StepPlan
+from thinwire.pipeline.link.probing import ProbePass, TensorPlace
 from thinwire.schemes import FastMessage, Receiver, Scheme, Sender, Value, Visit
 from thinwire.schemes.base import RAW, limit_cache
 from thinwire.schemes.prediction import FrozenExpectations
@@ -115,6 +116,15 @@ class LinkEnd(ABC):
     def get_place(self, microbatch: int) -> Place:
         p = self.place
         return Place(p.run, self.plan.step, microbatch, p.edge, p.direction)
+
+    @property
+    def probe(self) -> ProbePass | None:
+        """The pass of a probe that this step is, on a link that carries activations."""
+        return self.plan.probe if self.place.direction == Direction.FORWARD else None
+
+    def locate_tensor(self, boundary: Boundary) -> TensorPlace:
+        """Return the place under which a probe keeps a tensor of this end."""
+        return self.role, self.place.edge, boundary.index
 
     def travels(self, boundary: Boundary) -> bool:
         """Return whether a tensor is sent on this link: gradients only if it requires one."""

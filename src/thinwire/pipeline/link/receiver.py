@@ -26,6 +26,7 @@ from thinwire.frame import Direction, Kind, Section
 from thinwire.network import Handle, TransportError
 from thinwire.pipeline.link.boundary import Boundary, StepPlan
 from thinwire.pipeline.link.link_state import LinkEnd
+from thinwire.pipeline.link.probing import DIFFERENCE
 from thinwire.pipeline.link.returned import fault_of_tensor
 from thinwire.schemes import FastMessage, Receiver, Sender
 from thinwire.schemes.base import RAW
@@ -131,9 +132,11 @@ class LinkReceiver(LinkEnd):
         try:
             with self.coding:
                 tensors = self._fast_path(microbatch, data) or self._decode_all(microbatch, data)
-                for boundary, gradient in zip(self.boundaries, tensors, strict=True):
-                    if gradient is not None and boundary.index in self.listeners:
-                        self.listeners[boundary.index].observe_gradient(microbatch, gradient)
+                for boundary, x in zip(self.boundaries, tensors, strict=True):
+                    if x is not None and boundary.index in self.listeners:
+                        self.listeners[boundary.index].observe_gradient(microbatch, x)
+                    if x is not None and boundary.coded and self.probe is not None:
+                        self.probe.keep_activation(self.locate_tensor(boundary), microbatch, x)
         except (FrameError, ValueError) as error:
             raise self.error(microbatch, "from", error) from error
         self.timers.decode_s += time.thread_time() - start
@@ -220,6 +223,10 @@ class LinkReceiver(LinkEnd):
                 raise FrameError(f"boundary tensor {boundary.index} should travel as it is")
             return RAW.decode(head.payload, shape, head.dtype).to(boundary.dtype)
         visit, scheme = self.visit(boundary, microbatch, shape), self.active_scheme(boundary)
+        earlier = self.probe and self.probe.find_earlier(self.locate_tensor(boundary), microbatch)
+        if earlier is not None and earlier.shape == shape and head.codec == str(DIFFERENCE):
+            difference = DIFFERENCE.receiver().decode(sections, microbatch, visit)
+            return (earlier.to(difference) + difference).to(boundary.dtype)
         state, number = self.state_for(boundary, microbatch, visit)
         y: Tensor = state.decode(sections, number, visit)
         fault = fault_of_tensor(y, shape)

@@ -24,6 +24,7 @@ from thinwire.network.transport import Content, Parts
 from thinwire.pipeline.link.boundary import Boundary, StepPlan
 from thinwire.pipeline.link.fidelity import Fidelity
 from thinwire.pipeline.link.link_state import LinkEnd
+from thinwire.pipeline.link.probing import DIFFERENCE
 from thinwire.pipeline.link.returned import fault_of_sections
 from thinwire.schemes import FastMessage, Sender, Value
 from thinwire.schemes.base import RAW, check_finite
@@ -114,15 +115,16 @@ class LinkSender(LinkEnd):
         self.zeroes_nonfinite = False
         #: The micro-batches of this step with a tensor that could not be coded.
         self.nonfinite: set[int] = set()
-        #: The coding error of this step, if measured.
+        #: The coding error of the last training step, if it was measured.
         self.fidelity: Fidelity | None = None
 
     def begin_step(self, plan: StepPlan) -> None:
         start = time.thread_time()
         self._drafts.clear()
-        self.fidelity = Fidelity() if plan.measure else None
+        if plan.train:
+            self.fidelity = Fidelity() if plan.measure else None
         for state in self.states.values():
-            state.measuring = plan.measure
+            state.measuring = plan.measure or plan.probe is not None
         super().begin_step(plan)
         self.nonfinite_at = ""
         self.nonfinite = set()
@@ -292,7 +294,15 @@ class LinkSender(LinkEnd):
         scheme = self.active_scheme(boundary)
         if scheme == _EXACT and self.plan.train:
             check_finite(x, scheme, visit.valid)
+        probe = self.probe
+        place = self.locate_tensor(boundary)
+        earlier = probe and probe.find_earlier(place, microbatch)
+        if earlier is not None:
+            difference = x.float() - earlier.to(x.device)
+            return DIFFERENCE.sender().encode(difference, microbatch, visit, out)
         state, number = self.state_for(boundary, microbatch, visit)
+        if probe is not None:  # An evaluation has a new end for each message.
+            state.measuring = True
         if self.scaled_by is not None:
             x = x.to(torch.float32) / self.scaled_by
         sections: list[Section] = state.encode(x, number, visit, out)
@@ -303,14 +313,19 @@ class LinkSender(LinkEnd):
                 f"{self.names.here}: scheme {scheme}, {self.tensor_kind} of micro-batch "
                 f"{microbatch}, step {self.plan.step}: {fault}"
             )
-        if self.fidelity is not None and state.sent is not None:
+        # If nothing is kept, the second pass sends exact values.
+        if probe is not None and scheme != _EXACT and state.sent is not None:
+            kept = state.sent.reshape(x.shape) if probe.of_links else x
+            probe.keep_activation(place, microbatch, kept)
+        if self.plan.measure and self.fidelity is not None and state.sent is not None:
             start = time.thread_time()
             self.fidelity.add(x, state.sent, visit.valid)
             for gained in (self.fidelity.gained, self.counters.gained):
                 add_gains(gained, state.gained)
+            self.timers.encode_s -= time.thread_time() - start  # measuring is not part of encoding
+        if state.measuring:
             state.gained.clear()
             state.sent = None
-            self.timers.encode_s -= time.thread_time() - start  # measuring is not part of encoding
         return sections
 
     def _count_values(self, section: Section, boundary: Boundary, microbatch: int) -> int:

@@ -7,13 +7,15 @@ with n links therefore takes log2(n) / 2 more bits each way than one with a sing
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import itertools
 import math
 import re
 from typing import NamedTuple
 
-from thinwire.config.config import CAUSAL, KINDS, SEQ2SEQ, TEXTS, Config
+from thinwire.config.config import CAUSAL, KINDS, SEQ2SEQ, TEXTS, Config, PlanConfig
+from thinwire.config.plans import read_edges, write_edges
 from thinwire.data.rules import switches
 
 Pair = tuple[str, str]
@@ -24,7 +26,8 @@ _BACKWARD_BITS = 1.9
 _ALL_WEIGHTS_BITS = 3.5
 #: Errors that are not weighted do as little harm with so many bits more.
 _UNWEIGHTED_BITS = 0.8
-#: With a reference, the second visit and later ones do as little harm with so many bits fewer.
+#: With a reference, the second visit and later ones get so many bits fewer. They do more harm the
+#: faster the model changes, which a run's probes find and make up for.
 _SAVED_BITS = (1.2, 1.8)
 _MAX_BITS = 6.0  # that the codecs take
 #: The bits that may be added to those of one link, the most first. The first makes both ways full.
@@ -129,6 +132,26 @@ def is_default_pair(forward: str, backward: str) -> bool:
 def is_caching_budget(spec: str) -> bool:
     """Return whether a forward scheme is one of the default budgets with AQ-SGD."""
     return spec in _FORWARDS and _FORWARDS[spec].caches
+
+
+def add_bits(plan: PlanConfig, bits: float) -> PlanConfig:
+    """Return a plan whose default budgets for activations have so many bits more."""
+    if not bits:
+        return plan
+    edges = {
+        edge: (_add_to_budget(forward, bits), backward)
+        for edge, (forward, backward) in read_edges(plan.edges or "").items()
+    }
+    forward = _add_to_budget(plan.forward, bits)
+    return dataclasses.replace(plan, forward=forward, edges=write_edges(edges))
+
+
+def _add_to_budget(spec: str, bits: float) -> str:
+    if spec not in _FORWARDS:
+        return spec
+    return re.sub(
+        r"(?<=entropy:)[0-9.]+", lambda x: f"{min(float(x[0]) + bits, _MAX_BITS):g}", spec
+    )
 
 
 def pair_to_time(pair: Pair) -> Pair:

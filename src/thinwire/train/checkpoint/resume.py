@@ -25,11 +25,13 @@ from safetensors.torch import load_file
 from thinwire import ranks
 from thinwire.config import by_name, resumed_settings, spelling, stored_settings
 from thinwire.config.config import BY_REPLICAS, Config, ConfigError
+from thinwire.config.plans import build_plan
 from thinwire.data_parallel.exchanges import exchange
 from thinwire.models.files import open_any_size
 from thinwire.pipeline.expectations import DroppedPredictions
 from thinwire.pipeline.state import DroppedReferences, fresh
 from thinwire.planning.estimate import storage
+from thinwire.planning.resolve.budgets import add_bits
 from thinwire.planning.resolve.replication import expand_local_steps
 from thinwire.train.checkpoint import checkpoint_part, metrics, weights
 from thinwire.train.checkpoint.checkpoint_part import CopyLevel
@@ -230,6 +232,9 @@ def _restore_own_shard(
     if old_config.train.precision != run.config.train.precision:
         # Frozen stages run again, or the links would keep their outputs in the old precision.
         links = links | {"frozen": links["frozen"] | {"inputs": 0}}
+    # The links' counters and predictions were saved under their schemes with the added bits.
+    if added_bits := shard.manifest["journal"].get("link_harm", {}).get("added_bits"):
+        run.pipeline.recode(build_plan(add_bits(run.config.plan, added_bits)))
     lines = run.pipeline.restore(shard.folder, links)
     if any(ranks.gather_json(shard.content < CopyLevel.WHOLE)):
         lines.append(

@@ -21,6 +21,7 @@ from thinwire.config.config import PlanConfig
 from thinwire.train.checkpoint.metrics import MetricsWriter, read_metrics
 from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.train.checkpoint.stop import Stopped
+from thinwire.train.link_harm import LinkHarm
 from thinwire.train.report.details import format_shares
 from thinwire.train.report.loggers import Loggers, parse_logger_names
 from thinwire.train.report.progress import Progress, default_log_interval
@@ -150,6 +151,7 @@ class Journal:
         self.clock = StepTimeTotals()
         self.checkpoints = CheckpointTotals()
         self.best = Best()
+        self.link_harm = LinkHarm()
         #: The newest validation that this process has made, by its step.
         self.last_validation: dict[int, Evaluation] = {}
         #: Whether the validation after ``step`` is still to come.
@@ -176,7 +178,6 @@ class Journal:
         self._live = LiveLine(screen)
         self._screen = screen
         self._steps = run.steps
-        self._epochs = run.epochs
         self._batches = enumerate(run.sampler.iter_steps(done), done + 1)
         self._traffic = Traffic([], [], [], [])
         log_every = run.config.train.log_every
@@ -391,7 +392,7 @@ class Journal:
         if self._run.config.train.eval_steps:
             when = f"step {step}"
         else:
-            when = f"epoch {epoch}/{self._epochs}"
+            when = f"epoch {epoch}/{self._run.epochs}"
         self._screen.print(f"{when}: validation loss {evaluation}{suffix}")
         record: dict[str, Any] = {"step": step, "epoch": epoch, "val_loss_codec": evaluation.loss}
         if divergence is not None:
@@ -414,6 +415,10 @@ class Journal:
         if text is not None:
             say(self._screen, f"step {step}: {text}")
         self._write_record({"step": step, "plan": dataclasses.asdict(plan)})
+
+    def record_probe(self, step: int, divergence: Mapping[str, Any]) -> None:
+        """Record the harm that the links have done in a step."""
+        self._write_record({"step": step, "probe": divergence})
 
     def record_depth(self, step: int, depth: int) -> None:
         """Record how many micro-batches the stages run ahead in the steps after this one."""
@@ -445,6 +450,8 @@ class Journal:
             state["metrics"] = {n: x for n, x in self.metrics.items() if math.isfinite(x)}
         if self.best.step:
             state["best"] = vars(self.best)
+        if self.link_harm.tokens:
+            state["link_harm"] = vars(self.link_harm)
         if self.is_unvalidated:
             state["unvalidated"] = self.step
         return state
@@ -462,6 +469,7 @@ class Journal:
             self.health = _Health(**state["health"])
         self.metrics = state.get("metrics", {})
         self.best = Best(**state.get("best", {}))
+        self.link_harm = LinkHarm(**state.get("link_harm", {}))
         self.is_unvalidated = state.get("unvalidated") == self.step
         self.clock = StepTimeTotals(**state["clock"], steps_ms=list(steps_ms))
         self.clock.processed = self.clock.processed or self.clock.tokens  # older runs lack it
@@ -472,7 +480,7 @@ class Journal:
         recent = self.clock.steps_ms[-_RECENT:]
         progress = Progress(
             epoch=epoch,
-            epochs=self._epochs,
+            epochs=self._run.epochs,
             step=step,
             steps=self._steps,
             loss=result.loss,

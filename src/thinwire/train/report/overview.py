@@ -27,6 +27,7 @@ from thinwire.tasks.microbatches import Microbatching, estimate_run_lengths
 from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint.metrics import read_metrics
 from thinwire.train.report.details import format_shares
+from thinwire.train.report.divergences import format_costs
 from thinwire.train.report.metric_names import read_scores
 from thinwire.train.report.opening import print_labelled
 from thinwire.train.report.page import report
@@ -275,9 +276,9 @@ def print_results(screen: Console, summary: Mapping[str, Any], folder: Path) -> 
         first = next(losses, None)
         if first is not None:
             say(screen, f"training loss {first:.4f} in the first step, {last:.4f} in the last")
-    lines = format_results(summary) + explain_exchange_choice(summary) + format_final_notes(summary)
-    for line in lines:
-        say(screen, line)
+    for describe in (format_results, format_costs, explain_exchange_choice, format_final_notes):
+        for line in describe(summary):
+            say(screen, line)
     for example in summary.get("examples", ()):
         for name in filter(example.get, ("prompt", "expected", "before", "after")):
             text = " ".join(example[name].split())

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.config.run_info import RUN_FILE, RunInfo
+from thinwire.train.report.divergences import format_kl
 from thinwire.train.report.metric_names import is_share, read_scores
 from thinwire.train.report.page.comparison import add_comparison
 from thinwire.train.report.page.history import PARSE_ERRORS, History, format_plan
@@ -246,6 +247,10 @@ def _result_rows(summary: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
                 value = summary.get(f"{split}_{score}{suffix}")
                 if value is not None:
                     yield f"{title} {score}{how}", form.format(value)
+    if links := summary.get("link_divergence"):
+        yield "KL divergence, links", format_kl(links["kl"])
+    if base := summary.get("base_divergence"):
+        yield f"KL divergence, {base['dtype']} weights", format_kl(base["kl"])
     for direction, bits in summary.get("bits_per_value", {}).items():
         if bits is not None:
             yield f"bits a value, {direction}", f"{bits:.2f}"

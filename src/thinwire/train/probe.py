@@ -1,0 +1,214 @@
+"""Measures the KL divergence between two ways of computing a language model, on the run's data.
+
+Both ways pass the stages. The last stage keeps its hidden states, and compares the distributions at
+the answer tokens a few at a time. A difference of losses would need a hundred times the tokens.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import itertools
+import math
+from collections.abc import Callable, Iterable, Sequence
+
+import torch
+from torch import Tensor
+
+from thinwire.config.config import CAUSAL, KINDS
+from thinwire.pipeline.chunked_head import ChunkedHead
+from thinwire.pipeline.link.probing import ProbePass
+from thinwire.pipeline.request import SharedShape
+from thinwire.tasks.batches import IGNORED, Batch, Samples, epoch_order
+from thinwire.tasks.microbatches import Shape, sample_sizes
+from thinwire.train.build import Run
+from thinwire.train.link_harm import PROBED_TOKENS
+
+MAX_POSITIONS = 4000
+_SLOW_PASS_S = 3600.0  # A stage may read all its weights from a slow disk for each micro-batch.
+#: Returns a context in which the stages compute in one of the two ways.
+Way = Callable[[], contextlib.AbstractContextManager[object]]
+#: A batch in the order of its micro-batches, and their shapes.
+SplitBatch = tuple[Batch, list[Shape] | None]
+
+
+@dataclasses.dataclass(frozen=True)
+class Divergence:
+    """The mean KL divergence over the answer ``tokens`` of some ``samples``, by their indices."""
+
+    kl: float
+    tokens: int
+    samples: Sequence[int]
+
+
+def can_probe(run: Run) -> bool:
+    """Return whether a run has a distribution over tokens, which one process computes whole."""
+    return KINDS[run.config.model.kind] == CAUSAL and run.tensor_shards is None
+
+
+def count_probed(sizes: Iterable[tuple[int, int]], max_positions: float = MAX_POSITIONS) -> int:
+    """Return how many of some samples a probe takes, given the positions and targets of each."""
+    count = 0
+    positions = 0
+    tokens = 0
+    for own_positions, own_tokens in sizes:
+        positions += own_positions
+        if count and (tokens >= PROBED_TOKENS or positions > max_positions):
+            break
+        tokens += own_tokens
+        count += 1
+    return count
+
+
+def choose_batches(run: Run, samples: Samples) -> list[SplitBatch]:
+    """Return the random samples on which weights are compared, as they enter the pipeline."""
+
+    def measure_sample(index: int) -> tuple[int, int]:
+        indices = torch.tensor([index])
+        return samples.count_tokens(indices), samples.count_targets(indices)
+
+    order = epoch_order(len(samples), seed=0, epoch=0).numpy()
+    usable, measured = itertools.tee(int(index) for index in order if measure_sample(index)[1])
+    indices = torch.tensor([*itertools.islice(usable, count_probed(map(measure_sample, measured)))])
+    # Other weights are read again for each micro-batch, so these are as large as in a single stage.
+    microbatching = run.microbatching._replace(stages=1)
+    batches = []
+    for part in indices.split(microbatching.share):
+        batch = samples.get_batch(part)
+        if len(part) < microbatching.min_samples:
+            batch = samples.pad_batch(batch, microbatching.min_samples)
+        batches.append(microbatching.split_batch(batch, samples))
+    return batches
+
+
+def compare_ways(
+    run: Run,
+    batches: Sequence[SplitBatch],
+    lossy: Way = contextlib.nullcontext,
+    exact: Way = contextlib.nullcontext,
+) -> Divergence | None:
+    """Return the divergence of the ``lossy`` way from the ``exact`` one (collective in a replica).
+
+    The errors of the links are the same in both, and cancel. The result is None if a pass is not
+    finite.
+    """
+    results = []
+    for batch, shapes in batches:
+        rows = [range(shape[0]) for shape in list_shapes(run, batch, shapes)]
+        probe = Probe(run, batch, shapes, ProbePass(rows))
+        probe.finish(lossy, exact, _SLOW_PASS_S)
+        if probe.result is None:
+            return None
+        results.append(probe.result)
+    tokens = sum(result.tokens for result in results)
+    total = math.fsum(result.kl * result.tokens for result in results)
+    return Divergence(total / tokens, tokens, sorted(k for x in results for k in x.samples))
+
+
+def list_shapes(run: Run, batch: Batch, shapes: list[Shape] | None) -> list[Shape]:
+    """Return the micro-batches of a batch. Without ``shapes``, the pipeline divides it evenly."""
+    return shapes or [(*x.shape,) for x in batch.inputs.tensor_split(run.pipeline.n_microbatches)]
+
+
+def count_prefix_rows(shape: Shape) -> int:
+    """Return how many leading rows of a micro-batch hold the prefix of the others."""
+    return shape.prefix_rows if isinstance(shape, SharedShape) else 0
+
+
+def measure_rows(batch: Batch) -> list[tuple[int, int]]:
+    """Return the positions and the targets of each row."""
+    targets = (batch.target != IGNORED).sum(1).tolist()
+    return [(size[0], count) for size, count in zip(sample_sizes(batch), targets, strict=True)]
+
+
+@dataclasses.dataclass
+class Probe:
+    """Two passes over some rows of a batch, which has been split into micro-batches of ``shapes``.
+
+    Attributes:
+        is_training: Whether the ``first`` pass is that of a training step, which the caller makes.
+        result: The divergence, once the probe is finished, and if both passes were finite.
+    """
+
+    run: Run
+    batch: Batch
+    shapes: list[Shape] | None
+    first: ProbePass
+    is_training: bool = False
+    result: Divergence | None = None
+
+    def finish(
+        self,
+        lossy: Way = contextlib.nullcontext,
+        exact: Way = contextlib.nullcontext,
+        timeout: float = 0.0,
+    ) -> None:
+        """Make the passes that are left, and compare them (collective in a replica).
+
+        Messages may take ``timeout`` seconds longer than in a step.
+        """
+        run = self.run
+        pipeline = run.pipeline
+        loss = 0.0
+        if not self.is_training:
+            with lossy(), pipeline.preserve_step_state(timeout):
+                loss += run.evaluate_split(self.batch, self.shapes, True, self.first).loss_sum
+        batch, shapes = self._select_rows()
+        second = self.first.make_second()
+        with exact(), pipeline.preserve_step_state(timeout):
+            loss += run.evaluate_split(batch, shapes, False, second).loss_sum
+
+        is_target = batch.target != IGNORED
+        sums = []
+        if second.outputs:  # This rank has the last stage.
+            sums = [self._compare_outputs(second, is_target, lossy, exact)]
+        with pipeline.preserve_step_state(timeout):
+            (total,) = pipeline.gather_list(sums)
+        if math.isfinite(loss + total):
+            tokens = int(is_target.sum())
+            samples = batch.sample_ids[is_target.any(1)].tolist()
+            self.result = Divergence(max(total, 0.0) / tokens, tokens, samples)
+
+    def _select_rows(self) -> SplitBatch:
+        """Return the batch of the compared rows, and its micro-batches."""
+        chosen: list[int] = []
+        shapes: list[Shape] = []
+        start = 0
+        all_shapes = list_shapes(self.run, self.batch, self.shapes)
+        for shape, rows in zip(all_shapes, self.first.rows, strict=True):
+            chosen += [start + row for row in rows]
+            start += shape[0]
+            if rows and isinstance(shape, SharedShape):
+                shapes.append(SharedShape(len(rows), shape[1], shape.prefix_rows))
+            elif rows:
+                shapes.append((len(rows), *shape[1:]))
+        if len(chosen) == start:  # An edge that is left to torch takes no shapes.
+            return self.batch, self.shapes
+        return self.batch.select_rows(torch.tensor(chosen)), shapes
+
+    @torch.no_grad()
+    def _compare_outputs(
+        self, second: ProbePass, is_target: Tensor, lossy: Way, exact: Way
+    ) -> float:
+        masks = is_target.split([len(rows) for rows in second.rows])
+
+        def select_targets(probe: ProbePass) -> Tensor:
+            outputs = [probe.outputs[number] for number in range(len(masks))]
+            pairs = zip(outputs, masks, strict=True)
+            return torch.cat([x[mask[:, : x.shape[1]]] for x, mask in pairs])
+
+        states = select_targets(self.first), select_targets(second)
+        # A stage without a chunked head has returned its logits.
+        head = getattr(self.run.stages[-1], "chunked_head", None)
+        head = head or ChunkedHead(torch.nn.Identity(), states[0].shape[-1])
+        device = self.run.place.device
+        total = 0.0
+        # Training holds one chunk of logits. Here there are two, and their log-probabilities.
+        size = max(1, head.rows // 4)
+        for of_lossy, of_exact in zip(*(x.split(size) for x in states), strict=True):
+            with lossy():
+                log_q = head.logits(of_lossy.to(device)).log_softmax(1, torch.float32)
+            with exact():
+                log_p = head.logits(of_exact.to(device)).log_softmax(1, torch.float32)
+            total -= float(log_q.sub_(log_p).mul_(log_p.exp_()).sum())
+        return total
