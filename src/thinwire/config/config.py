@@ -45,6 +45,7 @@ BY_MODEL = "default"  # the schedule that suits the model
 JOINED = "any"  # the address of a run whose machines are told where to dial by its coordinator
 STEPS_AT_RISK = 100  # between checkpoints, where several machines train
 MICROBATCH_TOKENS = 512  # A large model keeps a GPU about 90 % busy with so many.
+MAX_KL = 0.005  # The default budgets of one link do about 0.004 on SmolLM2.
 PLUGIN_HELP = "A Python file that registers codecs, optimizers or the like; it may be repeated"
 PUSH_HELP = "Upload the exported folder to OWNER/NAME on the Hugging Face hub, private if it is new"
 
@@ -500,7 +501,7 @@ class PlanConfig:
         tasks=(CAUSAL,),
     )
     max_kl: float | None = setting(
-        0.005,
+        MAX_KL,
         "The KL divergence for a token above which the default budgets of activations get up to 2 "
         "bits more; none, which is the default if --forward names a codec, only measures it",
         tasks=(CAUSAL,),

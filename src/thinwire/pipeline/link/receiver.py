@@ -223,7 +223,8 @@ class LinkReceiver(LinkEnd):
                 raise FrameError(f"boundary tensor {boundary.index} should travel as it is")
             return RAW.decode(head.payload, shape, head.dtype).to(boundary.dtype)
         visit, scheme = self.visit(boundary, microbatch, shape), self.active_scheme(boundary)
-        earlier = self.probe and self.probe.find_earlier(self.locate_tensor(boundary), microbatch)
+        probe = self.probe
+        earlier = probe.find_earlier(self.locate_tensor(boundary), microbatch) if probe else None
         if earlier is not None and earlier.shape == shape and head.codec == str(DIFFERENCE):
             difference = DIFFERENCE.receiver().decode(sections, microbatch, visit)
             return (earlier.to(difference) + difference).to(boundary.dtype)

@@ -296,7 +296,7 @@ class LinkSender(LinkEnd):
             check_finite(x, scheme, visit.valid)
         probe = self.probe
         place = self.locate_tensor(boundary)
-        earlier = probe and probe.find_earlier(place, microbatch)
+        earlier = probe.find_earlier(place, microbatch) if probe else None
         if earlier is not None:
             difference = x.float() - earlier.to(x.device)
             return DIFFERENCE.sender().encode(difference, microbatch, visit, out)

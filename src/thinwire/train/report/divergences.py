@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from thinwire.config.config import PlanConfig
+from thinwire.config.config import MAX_KL
 from thinwire.utils.console.words import counted
 
 #: This is ten times the default bound of the links.
@@ -81,7 +81,7 @@ def _advise_on_links(links: Mapping[str, Any]) -> list[str]:
     advice = "a finer --forward, such as bf16, costs less, and sends more"
     if links["is_short"]:
         return [f"note: more bits were not enough for --plan.max-kl {links['bound']:g}: {advice}"]
-    is_large = links["kl"] > _LARGE_FOR_LINKS * (links["bound"] or PlanConfig.max_kl)
+    is_large = links["kl"] > _LARGE_FOR_LINKS * (links["bound"] or MAX_KL)
     if is_large and not links["most_added_bits"]:
         return [f"note: the links' cost is large: {advice}"]
     return []
