@@ -33,13 +33,14 @@ from thinwire.config.training import TrainConfig as TrainConfig
 from thinwire.data.rules import RULES as RULES
 from thinwire.data.rules import switches
 from thinwire.utils.console.errors import ConfigError as ConfigError
+from thinwire.utils.weight_formats import FORMATS
 
 BY_EPOCHS = "default"  # the forward scheme that suits the number of epochs
 BY_FORWARD = "default"  # the backward codec that suits the forward scheme
 BY_REPLICAS = "default"  # the exchange that suits gradients or local steps
 AUTO = "auto"  # chosen by measuring the links and the stages
 LAYERS = "layers"  # in plan.auto: the codec of the gradients may differ from layer to layer
-QUANTIZED = ("int8", "nf4")
+QUANTIZED = tuple(FORMATS)
 BY_TASK = "default"  # the optimizer that suits the task
 BY_MODEL = "default"  # the schedule that suits the model
 JOINED = "any"  # the address of a run whose machines are told where to dial by its coordinator
@@ -96,8 +97,8 @@ class ModelConfig:
     )
     dtype: str = setting(
         "float32",
-        "The dtype of the base weights, with LoRA. bfloat16 halves their memory; int8 and nf4 cut "
-        "the transformer blocks to a quarter and a seventh. LoRA weights stay float32",
+        "The dtype of the base weights, with LoRA. bfloat16 halves their memory; int8, int6, int5 "
+        "and nf4 quantize the transformer blocks. LoRA weights stay float32",
         ("float32", "bfloat16", *QUANTIZED),
         tasks=PRETRAINED,
         role=Role.RECIPE,

@@ -87,7 +87,7 @@ class TrainConfig:
     precision: str = setting(
         "auto",
         "The type in which stages multiply. fastest lets each GPU choose its own, and leaves fp16 "
-        "if the model overflows. auto is fastest for an int8 or nf4 model, and otherwise the type "
+        "if the model overflows. auto is fastest for a quantized model, and otherwise the type "
         "of the weights. fp16 scales the loss, and skips steps whose gradient overflows. tf32 is "
         "fp32 with the faster products of NVIDIA's GPUs",
         ("auto", "fastest", "fp32", "tf32", "bf16", "fp16"),

@@ -190,6 +190,8 @@ class Switches:
     fuses_attention_sinks: bool = _since(7)
     #: A mixture of experts flattens texts also if its configuration sets ``output_router_logits``.
     flattens_despite_routers: bool = _since(7)
+    #: Experts that are published in MXFP4 keep their values, instead of being quantized again.
+    keeps_mxfp4: bool = _since(8)
 
 
 @functools.cache  # Readers ask for each row.

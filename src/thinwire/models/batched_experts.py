@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from thinwire.models.widening import autocast_input, widen
+from thinwire.models.widening import autocast_input, get_group, widen
 from thinwire.utils import devices
 
 _VALUES_AT_ONCE = 1 << 26  # 134 MB in bfloat16, or 21 of Qwen3-30B-A3B's gate and up projections
@@ -149,7 +149,7 @@ class Batches:
 def _count_values(stacks: Mapping[str, Tensor]) -> int:
     """Return the size of one expert's widened matrix."""
     codes = stacks["codes"]
-    return math.prod(codes.shape[1:]) * (2 if codes.dtype == torch.uint8 else 1)
+    return math.prod(codes.shape[1:-1]) * get_group(codes)
 
 
 class _Projection(torch.autograd.Function):

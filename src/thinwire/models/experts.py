@@ -1,4 +1,4 @@
-"""The fused experts of a mixture in int8 or NF4, with PEFT's LoRA on them.
+"""The fused experts of a mixture in a quantized format, with PEFT's LoRA on them.
 
 transformers holds a projection of all experts in one parameter of three dimensions. Here each
 expert's matrix becomes a ``QuantizedLinear``, which is dequantized only while it is multiplied.
@@ -21,13 +21,17 @@ from torch import Tensor, nn
 from thinwire.models._peft_internals import has_swapped_features, replace_activation
 from thinwire.models._transformers_internals import apply_gate, apply_norm, route_experts
 from thinwire.models.batched_experts import Batches
+from thinwire.models.dequantizing import get_method, read_quantization
+from thinwire.models.files import Files
 from thinwire.models.quantized import empty_parts, quantize
 from thinwire.models.stored_weights import list_tied_names, plain_name
 from thinwire.utils._torch_internals import own_parameters
+from thinwire.utils.weight_formats import MXFP4
 
 _IMPLEMENTATION = "thinwire_quantized"  # the name in transformers' ExpertsInterface
 _PROJECTIONS = ("gate_up_proj", "up_proj", "down_proj")
 _BATCHED = "Llama4TextExperts"  # It does not use that interface, but calls torch.bmm.
+_IS_MXFP4 = "thinwire_is_mxfp4"  # the attribute that marks a module of experts
 
 
 class QuantizedExperts(nn.ModuleList):
@@ -36,7 +40,7 @@ class QuantizedExperts(nn.ModuleList):
     Args:
         weight: The parameter's values, [experts, outputs, inputs].
         is_transposed: Whether ``weight`` is [experts, inputs, outputs] instead.
-        form: "int8" or "nf4".
+        form: The name of the format.
         device: Where the codes are kept.
         parts: The stacked buffers of all experts, if they are quantized already.
     """
@@ -163,6 +167,25 @@ def _activate_adapters(wrapper: Any, names: Sequence[str]) -> Iterator[None]:
 def are_transposed(experts: Any) -> bool:
     """Return whether the projections of a module are [experts, inputs, outputs]."""
     return type(experts).__name__ == _BATCHED or experts.is_transposed
+
+
+def mark_mxfp4(model: nn.Module, files: Files) -> None:
+    """Mark the experts that a checkpoint has in MXFP4, so that quantizing keeps their values."""
+    paths = {name.rpartition(".")[0] for name in find_quantizable_experts(model)}
+    if not paths or get_method(read_quantization(files), files.source) != MXFP4:
+        return
+    # A checkpoint may have some experts unpacked. A plan needs no weights, and assumes none.
+    with contextlib.suppress(OSError, ValueError):
+        stored = files.weights()
+        paths = {x for x in paths if not any(f"{x}.{name}" in stored for name in _PROJECTIONS)}
+    for path in paths:
+        setattr(model.get_submodule(path), _IS_MXFP4, True)
+
+
+def choose_form(model: nn.Module, name: str, form: str) -> str:
+    """Return the format of the weight ``name`` in a model that is quantized to ``form``."""
+    layer = model.get_submodule(name.rpartition(".")[0])
+    return MXFP4 if getattr(layer, _IS_MXFP4, False) else form
 
 
 def quantize_experts(

@@ -44,7 +44,7 @@ class Partial(NamedTuple):
 
 
 def tensor_file(name: str, form: str = "") -> str:
-    """Return the file of a received tensor: as stored, or in "bfloat16", "int8" or "nf4"."""
+    """Return the file of a received tensor: as stored, in "bfloat16", or in a quantized form."""
     return f"{xxhash.xxh3_64_hexdigest(f'{form} {name}'.encode())}.safetensors"
 
 

@@ -10,7 +10,12 @@ from torch import Tensor
 
 from thinwire.models._transformers_internals import is_transposed
 from thinwire.models.columns import whole_name
-from thinwire.models.experts import are_transposed, find_quantizable_experts, quantize_experts
+from thinwire.models.experts import (
+    are_transposed,
+    choose_form,
+    find_quantizable_experts,
+    quantize_experts,
+)
 from thinwire.models.files import Files, open_tensors, tensor_file
 from thinwire.models.narrow import vocabulary_matrices
 from thinwire.models.quantized import check_parts, find_quantizable, quantize
@@ -65,6 +70,10 @@ class Holding:
     def _get_layer(self, name: str) -> Any:
         return self._owners[name].get_submodule(name.rpartition(".")[0])
 
+    def get_form(self, name: str) -> str:
+        """Return the format of a quantized tensor."""
+        return choose_form(self._owners[name], name, self._form)
+
     def shape(self, name: str) -> torch.Size:
         """Return the shape of a quantized tensor as [..., outputs, inputs]."""
         return (self.tensors[name].mT if self.quantized[name] else self.tensors[name]).shape
@@ -77,10 +86,11 @@ class Holding:
         parts: Mapping[str, Tensor] | None = None,
     ) -> None:
         """Put ``weight`` into its stage in the quantized form, which ``parts`` may have already."""
+        form = self.get_form(name)
         if name in self._experts:
-            quantize_experts(self._owners[name], name, weight, self._form, device, parts)
+            quantize_experts(self._owners[name], name, weight, form, device, parts)
         else:
-            quantize(self._get_layer(name), weight, self._form, device, parts)
+            quantize(self._get_layer(name), weight, form, device, parts)
 
 
 def read_received(

@@ -20,7 +20,7 @@ from thinwire.models._transformers_internals import (
 from thinwire.models.columns import whole_name
 from thinwire.models.cutting import Balance, get_base, split
 from thinwire.models.dequantizing import KEY, get_method
-from thinwire.models.experts import list_wide_experts
+from thinwire.models.experts import list_wide_experts, mark_mxfp4
 from thinwire.models.files import Files
 from thinwire.models.holding import Holding, read_received
 from thinwire.models.initial_weights import draw, parameters_on_meta
@@ -78,11 +78,11 @@ def load(
             together share their tied parameters.
         of: The total number of stages.
         device: The device on which the weights are placed.
-        dtype: The dtype of the weights. By default, they keep their stored dtype. With ``"int8"``
-            or ``"nf4"``, the linear layers and experts of the blocks are quantized and frozen, and
-            the rest computes in float32. Tables of tokens beside the input embedding, such as
-            per-layer embeddings, are frozen with the blocks. Frozen embeddings and a frozen head
-            that are stored in bfloat16 then stay in bfloat16.
+        dtype: The dtype of the weights. By default, they keep their stored dtype. With ``"int8"``,
+            ``"int6"``, ``"int5"`` or ``"nf4"``, the linear layers and experts of the blocks are
+            quantized and frozen, and the rest computes in float32. Experts in MXFP4 stay so. Tables
+            of tokens beside the input embedding, such as per-layer embeddings, are frozen with the
+            blocks. Frozen embeddings and a frozen head that are stored in bfloat16 stay so.
         balance: How the stages are balanced; see ``split``.
         auto_class: The class that builds the model, such as
             ``transformers.AutoModelForSequenceClassification``. Default: the class that the
@@ -118,6 +118,7 @@ def load(
     model = build_skeleton(source, auto_class, config, torch.float32 if form else dtype)
     untie_as_stored(model, files)
     if form is not None:
+        mark_mxfp4(model, files)
         _freeze_other_tables(model)
     if prepare is not None:
         with parameters_on_meta():
@@ -248,7 +249,7 @@ def materialise(
     tensors, read_tensors = holding.tensors, {}
     stored.fetch(tensors)
     for name in holding.quantized:
-        if form and (parts := read_received(files, name, holding.shape(name), form)):
+        if parts := read_received(files, name, holding.shape(name), holding.get_form(name)):
             holding.quantize(name, tensors.pop(name), device, parts)
     received = dict(model.named_parameters()) if files.partial else {}
     what = f"loading and quantizing to {form}" if form else "loading the weights"
@@ -310,8 +311,8 @@ def improvise(
     values = {}
     noise = _SPREAD * torch.randn(_NOISE, generator=torch.Generator().manual_seed(0))
     for name, like in holding.tensors.items():
-        if form and name in holding.quantized:
-            parts = empty_parts(holding.shape(name), form, "cpu")
+        if name in holding.quantized:
+            parts = empty_parts(holding.shape(name), holding.get_form(name), "cpu")
             holding.quantize(name, like, device, {part: x.zero_() for part, x in parts.items()})
         else:
             repeated = (

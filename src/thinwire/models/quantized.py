@@ -1,7 +1,9 @@
-"""Frozen linear layers in eight bits, or in QLoRA's NormalFloat of four (arXiv 2305.14314).
+"""Frozen linear layers as integers of 8, 6 or 5 bits, in QLoRA's NF4 (arXiv 2305.14314) or MXFP4.
 
 A weight is wide only while it is multiplied, in the backward pass too. A CPU widens as many rows at
 a time as its cache holds, and an accelerator widens the whole matrix.
+
+The buffers tell their format; docs/reference/quantization.md has the layouts.
 """
 
 from __future__ import annotations
@@ -18,21 +20,28 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from thinwire.models._transformers_internals import is_transposed
-from thinwire.models.widening import autocast_input, nf4_levels, widen
+from thinwire.models.widening import (
+    Levels,
+    autocast_input,
+    get_group,
+    mxfp4_levels,
+    nf4_levels,
+    read_scales,
+    widen,
+)
 from thinwire.native import nibbles
+from thinwire.utils.weight_formats import COLUMNS_AN_OUTLIER, FORMATS, MXFP4
 
-#: How many values share a scale of 16 bits, by format: 8.25 and 4.5 bits a value.
-GROUPS = {"int8": 64, "nf4": 32}
+#: How many values share a scale, by format.
+GROUPS = {name: form.group for name, form in FORMATS.items()}
 _CODED, _WIDENED = 1 << 16, 1 << 22  # values at a time
-# Columns with the largest weights meet activations thousands of times the usual ones. Rounding them
-# too triples what SmolLM2-360M diverges by in int8.
-_COLUMNS_AN_OUTLIER = 320
+_MXFP4_BIAS = 127 - 3  # A scale is 2 ** (byte - 127), and the levels are below 2 ** 3.
 
 
 @functools.cache
-def _make_pairs(device: torch.device) -> Tensor:
+def _make_pairs(levels: Levels, device: torch.device) -> Tensor:
     """Return the two levels of each byte as one int64, which is looked up twice as fast."""
-    return torch.cartesian_prod(nf4_levels(), nf4_levels()).view(torch.int64).flatten().to(device)
+    return torch.cartesian_prod(levels(), levels()).view(torch.int64).flatten().to(device)
 
 
 def get_scratch(device: torch.device) -> Tensor:
@@ -68,7 +77,7 @@ class QuantizedLinear(nn.Module):
     def rows(self) -> Iterator[Tensor]:
         """Yield the weight in float32, some rows at a time, each valid until the next."""
         count = max(1, _WIDENED // (self.in_features + GROUPS["int8"]))
-        group = GROUPS["nf4" if self.codes.dtype == torch.uint8 else "int8"]
+        group = get_group(self.codes)
         if self.codes.is_cpu:
             room = get_scratch(self.codes.device)
         else:  # An accelerator allocates fast, and would miss the buffer's memory for good.
@@ -78,10 +87,7 @@ class QuantizedLinear(nn.Module):
                 x[first : first + count] for x in (self.codes, self.scales, self.outliers)
             )
             wide, scales = room[: group * scales.numel()].view(-1, group), scales.view(-1, 1)
-            if codes.dtype == torch.uint8:
-                nibbles.widen(codes.flatten(0, 1), scales, _make_pairs(codes.device), wide)
-            else:
-                wide.copy_(codes.flatten(0, 1)).mul_(scales.float())
+            _widen_groups(codes.flatten(0, 1), scales, wide)
             wide = wide.view(len(codes), -1).index_copy_(1, self.columns, exact.float())
             yield wide[:, : self.in_features]
 
@@ -101,6 +107,17 @@ class QuantizedLinear(nn.Module):
     def _widen(self, dtype: torch.dtype) -> Tensor:
         wide = widen(self.codes, self.scales, self.columns, self.outliers, dtype)
         return wide[:, : self.in_features]
+
+
+def _widen_groups(codes: Tensor, scales: Tensor, out: Tensor) -> None:
+    """Write the values of ``codes`` [groups, bytes] and ``scales`` [groups, 1] as float32."""
+    if codes.dtype == torch.int8:
+        out.copy_(codes).mul_(scales.float())
+    elif nibbles.has_planes(codes):
+        nibbles.widen_planes(codes, scales, out)
+    else:
+        levels, scales = read_scales(scales)
+        nibbles.widen(codes, scales, _make_pairs(levels, codes.device), out)
 
 
 class _WholeProduct(torch.autograd.Function):
@@ -176,13 +193,15 @@ def quantize(
 
 def empty_parts(shape: Sequence[int], form: str, device: str = "meta") -> dict[str, Tensor]:
     """Return the buffers for matrices of ``shape``, [..., outputs, inputs], without values."""
-    (*stack, outputs, inputs), group = shape, GROUPS[form]
-    groups, columns = -(-inputs // group), inputs // _COLUMNS_AN_OUTLIER
-    width, dtype = (group, torch.int8) if form == "int8" else (group // 2, torch.uint8)
+    *stack, outputs, inputs = shape
+    layout = FORMATS["nf4" if form == MXFP4 else form]
+    groups = -(-inputs // layout.group)
+    columns = 0 if form == MXFP4 else inputs // COLUMNS_AN_OUTLIER  # MXFP4 rounds nothing.
+    dtype = torch.int8 if layout.width == 8 else torch.uint8
     empty = functools.partial(torch.empty, *stack, device=device)
     return {
-        "codes": empty(outputs, groups, width, dtype=dtype),
-        "scales": empty(outputs, groups, 1, dtype=torch.bfloat16),
+        "codes": empty(outputs, groups, layout.group * layout.width // 8, dtype=dtype),
+        "scales": empty(outputs, groups, 1, dtype=torch.uint8 if form == MXFP4 else torch.bfloat16),
         "columns": empty(columns, dtype=torch.int64),
         "outliers": empty(outputs, columns, dtype=torch.bfloat16),
     }
@@ -194,9 +213,10 @@ def encode(weight: Tensor, form: str) -> dict[str, Tensor]:
     Raises:
         ValueError: A value is not finite.
     """
-    (outputs, inputs), group = weight.shape, GROUPS[form]
+    outputs, inputs = weight.shape
     parts = empty_parts(weight.shape, form, "cpu")
     codes, scales, columns = parts["codes"], parts["scales"], parts["columns"]
+    group = get_group(codes)
     count = max(1, _CODED // inputs)
     largest = functools.reduce(torch.maximum, (rows.abs().amax(0) for rows in weight.split(count)))
     if not largest.isfinite().all():
@@ -235,11 +255,35 @@ def _encode(groups: Tensor, form: str) -> tuple[Tensor, Tensor]:
     if form == "int8":
         scales = (largest / 127).bfloat16()
         return (groups / scales).round_().clamp_(-127, 127), scales
-    levels, scales = nf4_levels(), largest.bfloat16()
-    values, nearest = groups / scales, torch.zeros_like(groups, dtype=torch.uint8)
+    if form == "nf4":
+        scales = largest.bfloat16()
+        nearest = _find_nearest(groups / scales, nf4_levels())
+    elif form == MXFP4:
+        # The largest value becomes the level 4 or 6, so published values are found exactly.
+        scales = (largest.frexp().exponent + _MXFP4_BIAS).to(torch.uint8)
+        nearest = _find_nearest(groups.abs() / read_scales(scales)[1], mxfp4_levels()[:8])
+        nearest |= (groups < 0).view(torch.uint8) << 3
+    else:
+        return _encode_planes(groups, largest, FORMATS[form].width)
+    return nearest[..., ::2] << 4 | nearest[..., 1::2], scales
+
+
+def _find_nearest(values: Tensor, levels: Tensor) -> Tensor:
+    """Return the index of the nearest of ascending ``levels`` for each value, as uint8."""
+    nearest = torch.zeros_like(values, dtype=torch.uint8)
     for border in ((levels[1:] + levels[:-1]) / 2).tolist():
         nearest += (values > border).view(torch.uint8)
-    return nearest[..., ::2] << 4 | nearest[..., 1::2], scales
+    return nearest
+
+
+def _encode_planes(groups: Tensor, largest: Tensor, width: int) -> tuple[Tensor, Tensor]:
+    """Round to int8 codes of which only the highest ``width`` bits are used."""
+    # Only negative codes reach 128, so the scale's sign gives that one to the largest magnitude.
+    peak = largest.where(groups.amax(-1, keepdim=True) < largest, -largest)
+    scales = (peak / 128).bfloat16()
+    step = 1 << (8 - width)
+    codes = (groups / (scales * step)).round_().mul_(step).clamp_(-128, 128 - step)
+    return nibbles.split_planes(codes.to(torch.int8), width), scales
 
 
 def find_quantizable(model: nn.Module) -> set[str]:

@@ -10,11 +10,13 @@ from __future__ import annotations
 import functools
 import importlib
 import logging
+from collections.abc import Callable
 from statistics import NormalDist
 
 import torch
 from torch import Tensor
 
+from thinwire.native import nibbles
 from thinwire.utils import devices
 from thinwire.utils.console.words import describe_error
 
@@ -22,6 +24,7 @@ _LOG = logging.getLogger(__name__)
 _OUTERMOST = 1 - (1 / 30 + 1 / 32) / 2  # the quantile of the largest level
 _MANTISSA = 0x7F  # these bits of a bfloat16
 _LEVEL_ERROR = 1e-6  # relative; bitsandbytes has computed its levels in float32
+Levels = Callable[[], Tensor]  # returns the values of the 16 codes of four bits
 
 
 @functools.cache
@@ -30,6 +33,25 @@ def nf4_levels() -> Tensor:
     steps = [k / 7 for k in range(-7, 0)] + [k / 8 for k in range(9)]
     levels = [NormalDist().inv_cdf(0.5 + (_OUTERMOST - 0.5) * step) for step in steps]
     return torch.tensor([level / levels[-1] for level in levels], dtype=torch.float32)
+
+
+def mxfp4_levels() -> Tensor:
+    """Return the 16 values of a float with a sign, two bits of exponent and one of mantissa."""
+    magnitudes = torch.tensor([0, 0.5, 1, 1.5, 2, 3, 4, 6], dtype=torch.float32)
+    return torch.cat([magnitudes, -magnitudes])
+
+
+def read_scales(scales: Tensor) -> tuple[Levels, Tensor]:
+    """Return the levels that belong to the scales of codes of four bits, and these as floats."""
+    if scales.dtype != torch.uint8:
+        return nf4_levels, scales
+    # A scale of MXFP4 is the exponent of a bfloat16.
+    return mxfp4_levels, (scales.short() * (_MANTISSA + 1)).view(torch.bfloat16)
+
+
+def get_group(codes: Tensor) -> int:
+    """Return how many values the last dimension of a layer's codes holds."""
+    return codes.shape[-1] if codes.dtype == torch.int8 else nibbles.GROUP
 
 
 def autocast_dtype(x: Tensor) -> torch.dtype:
@@ -55,13 +77,15 @@ def widen(
     """
     if dtype == torch.float64:
         return widen(codes, scales, columns, outliers, torch.float32).double()
+    if nibbles.has_planes(codes):
+        codes = nibbles.join_planes(codes)
     if codes.dtype == torch.int8:
         # The kernel multiplies in float32, and rounds as it writes.
         wide = torch.mul(codes, scales.float(), out=torch.empty_like(codes, dtype=dtype))
-    elif _has_bitsandbytes(codes.device, dtype):
+    elif scales.is_floating_point() and _has_bitsandbytes(codes.device, dtype):  # only for NF4
         wide = _widen_by_bnb(codes, scales, dtype)
     else:
-        wide = _widen_by_table(codes, scales, dtype)
+        wide = _widen_by_table(codes, *read_scales(scales), dtype)
     wide = wide.view(*codes.shape[:-2], -1)
     if not columns.numel():
         return wide
@@ -79,25 +103,25 @@ def _list_mantissas() -> Tensor:
     return 1 + torch.arange(_MANTISSA + 1, dtype=torch.float32).view(-1, 1, 1) / (_MANTISSA + 1)
 
 
-def _get_products() -> Tensor:
+def _get_products(levels: Levels = nf4_levels) -> Tensor:
     """Return the two levels of each byte times each mantissa, float32 [128, 256, 2]."""
-    return _list_mantissas() * torch.cartesian_prod(nf4_levels(), nf4_levels())
+    return _list_mantissas() * torch.cartesian_prod(levels(), levels())
 
 
 @functools.cache
-def _make_table(device: torch.device, dtype: torch.dtype) -> Tensor:
+def _make_table(levels: Levels, device: torch.device, dtype: torch.dtype) -> Tensor:
     """Return the products with each pair as one integer, which one lookup fetches."""
     pair = torch.int64 if dtype == torch.float32 else torch.int32
-    return devices.upload(_get_products().to(dtype).view(pair).flatten(), device)
+    return devices.upload(_get_products(levels).to(dtype).view(pair).flatten(), device)
 
 
-def _widen_by_table(codes: Tensor, scales: Tensor, dtype: torch.dtype) -> Tensor:
+def _widen_by_table(codes: Tensor, levels: Levels, scales: Tensor, dtype: torch.dtype) -> Tensor:
     # Rounded levels times scales would be rounded twice, and float32 levels take a third more
     # traffic. So the table holds the products with a scale's mantissa, and its exponent is exact.
     bits = scales.bfloat16().view(torch.int16)
     places = torch.empty_like(codes, dtype=torch.int32)
     torch.add(codes, bits & _MANTISSA, alpha=256, out=places)
-    pairs = _make_table(codes.device, dtype).index_select(0, places.flatten())
+    pairs = _make_table(levels, codes.device, dtype).index_select(0, places.flatten())
     powers = (bits & ~_MANTISSA).view(torch.bfloat16)
     return pairs.view(dtype).view(*codes.shape[:-1], -1).mul_(powers)
 

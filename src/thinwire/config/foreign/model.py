@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 
+from thinwire.config.config import QUANTIZED
 from thinwire.config.foreign import notes
 from thinwire.config.foreign.section import Section
 
@@ -92,7 +93,7 @@ def _convert_precision(file: Section) -> None:
         file.values["train.precision"] = "bf16"
     elif fp16:
         file.values["train.precision"] = "fp16"
-    elif is_off and file.values.get("model.dtype") in ("int8", "nf4"):
+    elif is_off and file.values.get("model.dtype") in QUANTIZED:
         file.values["train.precision"] = "fp32"
     name = file.find_name("gradient_checkpointing", "activation_checkpointing")
     if file.rest.get(name) in ("offload", "offload_disk", "unsloth"):

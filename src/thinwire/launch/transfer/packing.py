@@ -33,7 +33,7 @@ from thinwire.launch.local import processes
 from thinwire.launch.transfer.receiving import DIGEST
 from thinwire.models.files import Files, NoWeights, Partial, open_tensors, read, tensor_file
 from thinwire.models.holding import Holding
-from thinwire.models.quantized import GROUPS, empty_parts, encode
+from thinwire.models.quantized import empty_parts, encode
 from thinwire.models.stored_weights import StoredWeights, plain_name, untie_as_stored
 from thinwire.tasks.base import find_pipeline_rank, list_stages
 from thinwire.tasks.pretrained.facts import load_facts
@@ -103,7 +103,7 @@ def plan_stage_files(
         holding = Holding(
             [model.stages[i] for i in indices], model.base, *quantization_args(config)
         )
-        for item in _iter_held_tensors(holding, stored, sizes, config.model.dtype):
+        for item in _iter_held_tensors(holding, stored, sizes):
             slots[config.get_machine(rank)][tensor_file(item.name, item.form)] = item
     return plan
 
@@ -126,12 +126,13 @@ def _read_tensor_sizes(files: Files) -> dict[str, tuple[int, int]]:
 
 
 def _iter_held_tensors(
-    holding: Holding, stored: StoredWeights, sizes: Mapping[str, tuple[int, int]], form: str
+    holding: Holding, stored: StoredWeights, sizes: Mapping[str, tuple[int, int]]
 ) -> Iterator[TensorEntry]:
     """Yield an item for each stored tensor that a rank holds."""
     for name in holding.quantized:
         if name not in stored:
             continue
+        form = holding.get_form(name)
         size = sum(part.nbytes for part in empty_parts(holding.shape(name), form).values())
         yield TensorEntry(plain_name(name), form, size, holding.quantized[name])
     others = [name for name in holding.tensors if name not in holding.quantized]
@@ -151,7 +152,7 @@ def read_tensors_by_file(
     weights = files.weights()
     stored = None  # This needs a model to be built, so it waits for the first quantized layer.
     for file, (name, form, _, is_transposed) in items.items():
-        if form not in GROUPS:
+        if form in ("", "bfloat16"):
             x = read(files, {name: name}, weights, lambda name, tensor: tensor)[name]
             yield file, {name: x.bfloat16() if form else x}
             continue

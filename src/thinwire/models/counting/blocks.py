@@ -21,7 +21,12 @@ from thinwire.models._transformers_internals import is_transposed, mute_once_onl
 from thinwire.models.counting.emulation import EmulatedDevice, autocast_on_meta
 from thinwire.models.counting.storages import StorageCounter
 from thinwire.models.counting.training import Allocator, BlockBytes, train_block
-from thinwire.models.experts import are_transposed, find_quantizable_experts, quantize_experts
+from thinwire.models.experts import (
+    are_transposed,
+    choose_form,
+    find_quantizable_experts,
+    quantize_experts,
+)
 from thinwire.models.narrow import vocabulary_matrices
 from thinwire.models.quantized import empty_parts, find_quantizable, quantize
 from thinwire.models.shells import describe_layers, make_shell
@@ -86,7 +91,7 @@ class BlockCounter:
         model: A model of the transformers library. It needs no weights, and is not changed.
         blocks: The names of its blocks.
         mixers: The classes of its recurrent and convolutional layers.
-        form: "int8" or "nf4" if a run quantizes the blocks, and ``with_experts`` and ``narrows``
+        form: The format if a run quantizes the blocks, and ``with_experts`` and ``narrows``
             are the other arguments of ``materialise``.
     """
 
@@ -114,7 +119,8 @@ class BlockCounter:
                 self._copies[kind] = self._copy_block(name, _META)
         if form:  # The first widening makes a table, which must not count as a block's.
             for dtype in (torch.float32, torch.bfloat16, torch.float16):
-                widen(**empty_parts((1, 1), form), dtype=dtype)
+                for held in {form, *(choose_form(model, name, form) for name in self._experts)}:
+                    widen(**empty_parts((1, 1), held), dtype=dtype)
 
     def count(self, inputs: Sequence[Tensor], how: Computation) -> dict[str, list[BlockBytes]]:
         """Return the memory of each call of each block, if ``inputs`` enter the model.
@@ -246,11 +252,12 @@ class BlockCounter:
         for path, weight in [*block.named_parameters()]:
             layer = block.get_submodule(path.rpartition(".")[0])
             if f"{name}.{path}" in self._linear:
-                parts = self._make_zero_parts(weight, is_transposed(layer), device)
+                parts = _make_zero_parts(weight, is_transposed(layer), self._form, device)
                 quantize(layer, weight, self._form, device, parts)
             elif f"{name}.{path}" in self._experts:
-                parts = self._make_zero_parts(weight, are_transposed(layer), device)
-                quantize_experts(block, path, weight, self._form, device, parts)
+                form = choose_form(block, path, self._form)
+                parts = _make_zero_parts(weight, are_transposed(layer), form, device)
+                quantize_experts(block, path, weight, form, device, parts)
         for module in block.modules():
             _replace_tensors(
                 module, lambda x: torch.zeros_like(x, device=device) if x.is_meta else x
@@ -260,11 +267,12 @@ class BlockCounter:
                 parameter.grad = torch.zeros_like(parameter)
         return block
 
-    def _make_zero_parts(
-        self, weight: Tensor, has_inputs_first: bool, device: torch.device
-    ) -> dict[str, Tensor]:
-        shape = weight.mT.shape if has_inputs_first else weight.shape
-        return {name: x.zero_() for name, x in empty_parts(shape, self._form, str(device)).items()}
+
+def _make_zero_parts(
+    weight: Tensor, has_inputs_first: bool, form: str, device: torch.device
+) -> dict[str, Tensor]:
+    shape = weight.mT.shape if has_inputs_first else weight.shape
+    return {name: x.zero_() for name, x in empty_parts(shape, form, str(device)).items()}
 
 
 def _copy_to_meta(

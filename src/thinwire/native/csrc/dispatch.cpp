@@ -171,7 +171,7 @@ void clear_rest(void* y, int64_t rows, int64_t n, int64_t stride, const int64_t*
 }  // namespace
 
 // Raised whenever a function's arguments or a struct's layout change.
-TW_EXPORT int tw_abi_version() { return 10; }
+TW_EXPORT int tw_abi_version() { return 11; }
 
 // The levels that this machine can run, best first.
 TW_EXPORT int tw_level_count() { return levels().count; }
@@ -303,6 +303,40 @@ TW_EXPORT void tw_widen_nibbles(const uint8_t* codes, const uint16_t* scales, co
     for (int k = 0; k < 8; ++k, codes += 2, y += 4) {
       const Four values = (Four)Two{pairs[codes[0]], pairs[codes[1]]} * scale;
       __builtin_memcpy(y, &values, sizeof values);
+    }
+  }
+}
+
+// Groups of 20 or 24 `bytes`, in the two planes that nibbles.py describes, times the group's bfloat16 scale.
+// Each code is moved to the top of a word, which extends its sign on every instruction set.
+TW_EXPORT void tw_widen_planes(const uint8_t* planes, const uint16_t* scales, float* y, int64_t groups, int64_t bytes) {
+  typedef uint32_t Words __attribute__((vector_size(16)));
+  typedef int32_t Signed __attribute__((vector_size(16)));
+  typedef float Four __attribute__((vector_size(16)));
+  const int extra = bytes == 24 ? 2 : 1;
+  const uint32_t mask = extra == 2 ? 0x03030303 : 0x01010101;
+  for (int64_t g = 0; g < groups; ++g, planes += bytes) {
+    const uint32_t bits = uint32_t{scales[g]} << 16;
+    float scale;
+    __builtin_memcpy(&scale, &bits, sizeof scale);
+    Words nibbles;
+    uint32_t first, last;
+    __builtin_memcpy(&nibbles, planes, sizeof nibbles);
+    __builtin_memcpy(&first, planes + 16, sizeof first);
+    __builtin_memcpy(&last, planes + bytes - 4, sizeof last);
+    const Words rest = extra == 2 ? Words{first, last, first >> 2, last >> 2}
+                                  : Words{first, first >> 1, first >> 2, first >> 3};
+#pragma GCC unroll 2
+    for (int half = 0; half < 2; ++half, y += 16) {
+      const Words codes = (nibbles << (4 - 4 * half) & 0xF0F0F0F0) | (rest >> 4 * half & mask) << (4 - extra);
+      Four byte[4];  // The values of each word's first byte, of its second, and so on.
+#pragma GCC unroll 4
+      for (int k = 0; k < 4; ++k) byte[k] = __builtin_convertvector((Signed)(codes << (24 - 8 * k)) >> 24, Four) * scale;
+#pragma GCC unroll 4
+      for (int word = 0; word < 4; ++word) {
+        const Four values = {byte[0][word], byte[1][word], byte[2][word], byte[3][word]};
+        __builtin_memcpy(y + 4 * word, &values, sizeof values);
+      }
     }
   }
 }

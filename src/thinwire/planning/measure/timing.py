@@ -27,6 +27,7 @@ from thinwire.tasks.base import Model
 from thinwire.utils import devices
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.words import one_line
+from thinwire.utils.weight_formats import FORMATS
 
 _WINDOW_S = 0.8  # for one size of micro-batch in all blocks; several periods of a CPU quota
 _MAX_PASS_S = 0.12  # for a pass of a block, beyond which no larger micro-batch is tried
@@ -77,7 +78,8 @@ def time_blocks(
 
 def _block_bits_ratio(config: Config) -> float:
     """Return the bits of a value in a block over those of a value in the head."""
-    return {"int8": 8.3 / 16, "nf4": 4.55 / 16}.get(config.model.dtype, 1.0)
+    form = FORMATS.get(config.model.dtype)
+    return form.bits / 16 if form else 1.0
 
 
 def _time_block(

@@ -6,12 +6,12 @@ import dataclasses
 from collections.abc import Sequence
 
 from thinwire.config.choices import Recipe
-from thinwire.config.config import Config
+from thinwire.config.config import QUANTIZED, Config
 from thinwire.planning.arrange.sites import Site
 from thinwire.utils import devices
 from thinwire.utils.products import propose_dtype
 
-DTYPES = ("float32", "bfloat16", "int8", "nf4")
+DTYPES = ("float32", "bfloat16", *QUANTIZED)
 
 
 def choose_dtypes(config: Config, recipe: Recipe, sites: Sequence[Site]) -> list[Recipe]:

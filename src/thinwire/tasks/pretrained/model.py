@@ -32,6 +32,7 @@ from thinwire.models.attention_kernels import prefer_fused_kernels
 from thinwire.models.attention_sinks import fuse_attention_with_sinks
 from thinwire.models.counting.blocks import BlockCounter, Correction
 from thinwire.models.cutting import Balance, get_base
+from thinwire.models.experts import mark_mxfp4
 from thinwire.models.files import Files
 from thinwire.models.flattening.trial import Flattening
 from thinwire.models.hub import HubError
@@ -128,6 +129,8 @@ def build_meta_model(
         model = build_skeleton(source, auto_class, hf_config, dtype)
         guard_kernels(model)
         find_adapter(model, example)
+        if switches(config.data.rules).keeps_mxfp4:
+            mark_mxfp4(model, Files(source))
     prefer_fused_kernels()
     if switches(config.data.rules).fuses_attention_sinks:
         fuse_attention_with_sinks(model)

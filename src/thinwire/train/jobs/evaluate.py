@@ -18,6 +18,7 @@ import thinwire as tw
 from thinwire.config.config import (
     CAUSAL,
     KINDS,
+    QUANTIZED,
     Config,
     ConfigError,
     PlanConfig,
@@ -301,7 +302,7 @@ def _list_notes(config: Config, data: Data, request: EvalRequest) -> list[str]:
         lines.append("note: a base that has no head for these classes is scored with a random one")
     if request.base and config.lora.adapter is not None:
         lines.append(f"note: the base is scored without the adapter {config.lora.adapter}")
-    if request.base and config.model.dtype in ("nf4", "int8"):
+    if request.base and config.model.dtype in QUANTIZED:
         lines.append(f"note: the base is scored in {config.model.dtype}, as the run has loaded it")
     if config.data.is_whole:
         lines += [f"note: {note}" for note in data.notes if not isinstance(note, Detail)]

@@ -9,7 +9,7 @@ from torch import nn
 from thinwire.config.config import QUANTIZED, Config
 from thinwire.data.rules import switches
 from thinwire.models.columns import take_part, whole_name
-from thinwire.models.experts import find_quantizable_experts
+from thinwire.models.experts import choose_form, find_quantizable_experts
 from thinwire.models.narrow import vocabulary_matrices
 from thinwire.models.quantized import empty_parts, find_quantizable
 from thinwire.models.stage import ModelStage
@@ -27,7 +27,7 @@ class WeightSizes:
             with_experts = switches(config.data.rules).quantizes_experts
             experts = find_quantizable_experts(model) if with_experts else set()
             for name in find_quantizable(model) | experts:
-                parts = empty_parts(tensors[name].shape, form)
+                parts = empty_parts(tensors[name].shape, choose_form(model, name, form))
                 self._sizes[name] = sum(x.nbytes for x in parts.values())
         if config.has_bf16_vocab:
             for name in vocabulary_matrices(model, narrows):
