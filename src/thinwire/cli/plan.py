@@ -172,11 +172,14 @@ def _search_and_print_plan(
         machines, measured = sites.read_links_file(Path(links))
     busy_note = _busy_machine_warning(config) if measured is None else None
     with waiting(console(to_stderr=True), "reading the data, and timing the model …"):
-        search, changes = prepare_search(config, machines, measured)
+        search, changes, nf4_search = prepare_search(config, machines, measured)
         candidates = search.find_candidates()
         best = search.choose_simplest(candidates)
+        in_nf4 = nf4_search.choose_simplest(nf4_search.find_candidates()) if nf4_search else None
     if config.json:
-        print(json.dumps(report.results_to_dict(search, candidates, best, changes), indent=1))
+        plan = report.results_to_dict(search, candidates, best, changes)
+        plan["nf4"] = in_nf4 and {"hours": in_nf4.seconds / 3600, "option": report.NF4_OPTION}
+        print(json.dumps(plan, indent=1))
         return 0
     replaced = ["links", "json", "machines", "address", "nproc", *best.settings, *changes]
     repeated = remove_options(arguments, *replaced)
@@ -187,6 +190,8 @@ def _search_and_print_plan(
     needs = listed([bytes_text(need.total) for need in search.balancer.rank_memory(best)])
     dtype = changes.get("model.dtype", config.model.dtype)
     say(screen, f"It needs about {needs} of memory beside the libraries, with {dtype} weights.")
+    if in_nf4:
+        say(screen, report.compare_with_nf4(best.seconds, in_nf4.seconds))
     if config.lora.rank is not None and len(machines.sites) > 1:
         say(screen, report.compare_lora_layouts(search.work, candidates, dtype))
     if busy_note is not None:

@@ -101,7 +101,7 @@ def _print_plan(plan: Document, given: Given, recipe: Recipe, surveyor: Copies) 
         steps += f", in {counted(recipe.epochs, 'epoch')}"
     say(screen, steps)
     files = _describe_files(plan, given["model.path"], surveyor)
-    for paragraph in _describe_result(plan), files, plan["notes"]:
+    for paragraph in [*_describe_result(plan), *_describe_nf4(plan)], files, plan["notes"]:
         screen.print()
         for line in paragraph:
             say(screen, line)
@@ -220,6 +220,14 @@ def _describe_result(plan: Document) -> Iterator[str]:
     idle = [name for name in plan["machines"] if name not in chosen["machines"]]
     if idle:
         yield f"It is not worth adding {listed(idle)}."
+
+
+def _describe_nf4(plan: Document) -> Iterator[str]:
+    """Give the time in NF4 beside that of a run in five or six bits."""
+    from thinwire.planning.arrange.report import compare_with_nf4
+
+    if plan["nf4"]:
+        yield compare_with_nf4(3600 * plan["chosen"]["hours"], 3600 * plan["nf4"]["hours"])
 
 
 def _describe_files(plan: Document, model: str, surveyor: Copies) -> Iterator[str]:

@@ -36,7 +36,7 @@ def get_method(settings: Any, source: object) -> str | None:
     if method not in ("bitsandbytes", "fp8", "mxfp4"):
         raise ValueError(
             f"{source} is quantized with the method {method!r}, but only bitsandbytes, fp8 and "
-            "mxfp4 are read; use the unquantized model, with dtype int8 or nf4"
+            "mxfp4 are read; use the unquantized model, with a dtype such as int8"
         )
     return method
 

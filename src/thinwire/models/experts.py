@@ -182,10 +182,15 @@ def mark_mxfp4(model: nn.Module, files: Files) -> None:
         setattr(model.get_submodule(path), _IS_MXFP4, True)
 
 
+def is_mxfp4(model: nn.Module, name: str) -> bool:
+    """Return whether ``name`` is a projection of experts that ``mark_mxfp4`` has marked."""
+    path, _, projection = name.rpartition(".")
+    return projection in _PROJECTIONS and hasattr(model.get_submodule(path), _IS_MXFP4)
+
+
 def choose_form(model: nn.Module, name: str, form: str) -> str:
     """Return the format of the weight ``name`` in a model that is quantized to ``form``."""
-    layer = model.get_submodule(name.rpartition(".")[0])
-    return MXFP4 if getattr(layer, _IS_MXFP4, False) else form
+    return MXFP4 if is_mxfp4(model, name) else form
 
 
 def quantize_experts(

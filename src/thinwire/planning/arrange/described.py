@@ -28,8 +28,10 @@ from thinwire.utils.products import find_fastest_dtype
 
 def prepare_search(
     config: Config, sites: Sites, measured: Mapping[str, Any] | None
-) -> tuple[Search, dict[str, Any]]:
+) -> tuple[Search, dict[str, Any], Search | None]:
     """Return the search for a run, and the options that all its candidates need.
+
+    The last result is the search in NF4, if five or six bits were chosen for the weights.
 
     Args:
         config: The run's settings.
@@ -55,13 +57,20 @@ def prepare_search(
     fixed = Constraints.from_arrangement(kept, config)
     recipe = Recipe.from_settings(config.given)
     fit = fitting.fit_to_memory(config, data, sites, fixed, recipe)
-    if measured is None:
-        times = timing.time_blocks(fit.config, fit.model, fit.work, device, usable_memory(device))
-    else:
-        times = timing.from_measurements(fit.work, fit.model, config.parallel.data, measured)
-    sites = fitting.set_arithmetic(sites.replace_all(times=times), fit.config)
-    plans = fitting.list_scheme_pairs(config, data, fit.work, math.inf)
-    plans = fitting.add_caching_plans(plans, fit, data, sites, FreeSpace())
     gradients = None if config.plan.gradients == BY_REPLICAS else config.plan.gradients
-    search = Search(fit.work, sites, plans, gradients, fixed)
-    return search, fitting.list_changes(recipe, fit.recipe.apply_accumulation(config))
+
+    def build_search(fit: fitting.SizedRun) -> Search:
+        if measured is None:
+            times = timing.time_blocks(
+                fit.config, fit.model, fit.work, device, usable_memory(device)
+            )
+        else:
+            times = timing.from_measurements(fit.work, fit.model, config.parallel.data, measured)
+        timed = fitting.set_arithmetic(sites.replace_all(times=times), fit.config)
+        plans = fitting.list_scheme_pairs(config, data, fit.work, math.inf)
+        plans = fitting.add_caching_plans(plans, fit, data, timed, FreeSpace())
+        return Search(fit.work, timed, plans, gradients, fixed)
+
+    changes = fitting.list_changes(recipe, fit.recipe.apply_accumulation(config))
+    in_nf4 = fitting.fit_in_nf4(fit, config, data, sites, fixed, recipe)
+    return build_search(fit), changes, build_search(in_nf4) if in_nf4 else None

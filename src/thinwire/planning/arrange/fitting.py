@@ -26,8 +26,10 @@ from thinwire.tasks.registry import task_of
 from thinwire.utils.console.errors import DoesNotFitError
 from thinwire.utils.console.words import counted, format_microbatches, listed
 from thinwire.utils.units import bytes_text
+from thinwire.utils.weight_formats import FORMATS
 
-_WEIGHT_BYTES = dict(zip(DTYPES, (4, 2, 1, 0.5), strict=True))  # of a weight, at least
+#: The bytes of a weight, at least.
+_WEIGHT_BYTES = {"float32": 4, "bfloat16": 2} | {name: x.width / 8 for name, x in FORMATS.items()}
 _TRAINED_BYTES = 8  # bytes of a trained value and its gradient; the optimizer adds to them
 _REFERENCE_SHARE = 0.2  # of the free RAM may go to references, which take up to 4 bytes a value
 _MIN_CONTEXT = 32  # tokens, below which no context is suggested
@@ -129,10 +131,26 @@ def fit_to_memory(
     )
 
 
+def fit_in_nf4(
+    fit: SizedRun, config: Config, data: Data, sites: Sites, fixed: Constraints, recipe: Recipe
+) -> SizedRun | None:
+    """Return the run in NF4, if ``recipe`` has left the dtype open and ``fit`` has 5 or 6 bits.
+
+    Those are slower to widen, and may leave too little memory for a fast arrangement.
+    """
+    if recipe.dtype is not None or fit.recipe.dtype not in ("int6", "int5"):
+        return None
+    other = size_run(config, data, dataclasses.replace(fit.recipe, dtype="nf4"))
+    closest = _find_closest_candidate(other, sites, fixed)
+    return None if closest is None or closest.missing else other
+
+
 def _count_least_bytes(config: Config, recipe: Recipe) -> float:
     """Return the bytes of the weights, and of those adapters that the run could do without."""
     facts = load_facts(config)
-    nbytes = facts.device_parameters * _WEIGHT_BYTES[recipe.dtype or DTYPES[0]]
+    dtype = recipe.dtype or DTYPES[0]
+    in_mxfp4 = facts.mxfp4_parameters if dtype in FORMATS else 0
+    nbytes = (facts.device_parameters - in_mxfp4) * _WEIGHT_BYTES[dtype] + in_mxfp4 / 2
     if recipe.fewer_targets:
         on_experts = facts.expert_lora_parameters * (config.lora.rank or 0)
         nbytes += (_TRAINED_BYTES + optimizer_bytes(config)) * on_experts

@@ -19,7 +19,9 @@ from thinwire.utils.console.screen import say
 from thinwire.utils.console.words import format_microbatches, listed, typed
 from thinwire.utils.units import bytes_text
 
+NF4_OPTION = "--model.dtype nf4"
 _MAX_ROWS = 12
+_MUCH_FASTER = 1.15
 
 
 def results_to_dict(
@@ -209,7 +211,26 @@ def _is_searched(kind: str, fixed: Constraints) -> bool:
 
 def is_much_faster(other: Candidate, best: Candidate) -> bool:
     """Return whether it pays to start a run on the first machine of ``other`` instead."""
-    return bool(other.layout.order[0]) and other.seconds * 1.15 <= best.seconds
+    return bool(other.layout.order[0]) and other.seconds * _MUCH_FASTER <= best.seconds
+
+
+def compare_with_nf4(seconds: float, nf4_seconds: float) -> str:
+    """Say how long a run in five or six bits would take in NF4."""
+    return (
+        f"With {NF4_OPTION}, which rounds the weights more coarsely, it takes about "
+        f"{format_duration(nf4_seconds)} instead of {format_duration(seconds)}."
+    )
+
+
+def faster_nf4_note(best: Candidate, in_nf4: Candidate, dtype: str) -> str | None:
+    """Return a note if a run in five or six bits would be much faster in NF4."""
+    ratio = best.seconds / in_nf4.seconds
+    if ratio < _MUCH_FASTER:
+        return None
+    return (
+        f"note: the weights are in {dtype}, the finest type that fits; with {NF4_OPTION}, which "
+        f"rounds them more coarsely, the run would be {ratio:.1f} times as fast"
+    )
 
 
 def faster_first_host_note(search: Search, best: Candidate) -> str | None:
@@ -307,7 +328,7 @@ def compare_lora_layouts(work: ModelWorkload, candidates: Sequence[Candidate], d
     seconds = {candidate.kind: candidate.seconds for candidate in reversed(candidates)}
     line = f"Replicas send only the gradients of {work.parameters:,} parameters"
     if "data parallel" not in seconds:
-        smaller = "" if dtype == "nf4" else "; try --model.dtype nf4"
+        smaller = "" if dtype == "nf4" else f"; try {NF4_OPTION}"
         return f"{line}, but each needs room for {size:.2g} GB of frozen weights{smaller}."
     line += f", and the frozen weights ({size:.2g} GB) fit each machine"
     if "pipeline" in seconds:

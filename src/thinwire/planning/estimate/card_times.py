@@ -7,17 +7,22 @@ from typing import NamedTuple
 from torch import nn
 
 from thinwire.config.config import QUANTIZED
+from thinwire.models.experts import choose_form, find_quantizable_experts
+from thinwire.models.quantized import find_quantizable
 from thinwire.models.routers import count_active_experts
 from thinwire.planning.arrange.cards import Card
 from thinwire.planning.arrange.fitting import SizedRun
 from thinwire.planning.estimate.work import BlockTiming
 from thinwire.tasks.pretrained.adapters import is_expert_stack
 from thinwire.tasks.pretrained.model import Pretrained, load_hf_config
+from thinwire.utils.weight_formats import MXFP4
 
 #: The share of a card's peak rates that training reaches. It is an assumption, as is the next one.
 PEAK_SHARE = 0.4
 _LAUNCH_S = 1e-4  # that the host needs for a matrix, with the small operations around it
 _UNPACKED_BYTES = 4  # A quantized weight is written and read in 16 bits for each product.
+#: Plain torch moves so many more bytes for a weight of the formats that have no kernel.
+_MORE_BYTES = {"int6": 10, "int5": 10, MXFP4: 8}
 _UPDATE_BYTES = 28  # that AdamW reads and writes for a parameter
 
 
@@ -57,7 +62,9 @@ def estimate_block_times(fit: SizedRun, card: Card, dtype: str) -> list[BlockTim
         backward = 2 * (used + matrices.trained + attention)
         moved = block.weights - block.tables
         if is_quantized:
-            moved += _UNPACKED_BYTES * matrices.values
+            moved += _UNPACKED_BYTES * matrices.values + _count_more_bytes(
+                stage, fit.config.model.dtype
+            )
         fixed = matrices.products * _LAUNCH_S + moved / bandwidth
         passes = fit.work.forward_passes if block.has_gradients else 1
         sample = passes * tokens * forward / flops, tokens * backward / flops
@@ -84,6 +91,14 @@ def _count_matrices(stage: nn.Module, active_experts: int, is_quantized: bool) -
             if weight.requires_grad:
                 trained += count
     return _Matrices(products, values, used, trained)
+
+
+def _count_more_bytes(stage: nn.Module, form: str) -> int:
+    """Return the bytes by which widening a block exceeds ``_UNPACKED_BYTES`` for each weight."""
+    return sum(
+        _MORE_BYTES.get(choose_form(stage, name, form), 0) * stage.get_parameter(name).numel()
+        for name in find_quantizable(stage) | find_quantizable_experts(stage)
+    )
 
 
 def _count_head(stage: nn.Module, vocab_size: int) -> int:

@@ -11,6 +11,7 @@ from typing import Any
 
 from thinwire.config.config import CAUSAL, KINDS, Config, ConfigError
 from thinwire.models import find_adapter, split
+from thinwire.models.experts import is_mxfp4
 from thinwire.models.files import Files
 from thinwire.models.flattening.masks import MaskForm
 from thinwire.models.flattening.trial import Flattening
@@ -37,6 +38,7 @@ class ModelFacts:
     pools_last_token: bool
     has_ties: bool
     device_parameters: int  # without the towers, and the tables that may stay in RAM
+    mxfp4_parameters: int  # those of them that a quantized run holds in MXFP4
     expert_lora_parameters: int  # at least, for adapters of rank 1 on fused experts
     attention_targets: str
     default_targets: adapters.DefaultTargets | None  # None unless PEFT has accepted some
@@ -105,6 +107,9 @@ def _examine_model(config: Config, try_lora: bool) -> ModelFacts:
         pools_last_token=pools_last_token(model),
         has_ties=bool(list_tied_names(model)),
         device_parameters=sum(x.numel() for x in held.parameters() if x not in tables),
+        mxfp4_parameters=sum(
+            x.numel() for name, x in held.named_parameters() if is_mxfp4(held, name)
+        ),
         expert_lora_parameters=sum(len(x) * sum(x.shape[1:]) for x in stacks),
         attention_targets=adapters.attention_targets(model),
         default_targets=adapters.choose_default_targets(model, config) if try_lora else None,

@@ -50,13 +50,25 @@ class Decision(NamedTuple):
     bandwidth: float | None = None
 
 
+class Way(NamedTuple):
+    """A run, and the search in which ``best`` won."""
+
+    fit: fitting.SizedRun
+    search: Search
+    best: Candidate
+
+
 class Choice(NamedTuple):
-    """A decision, the run that it was made for, and the search in which ``best`` won."""
+    """A decision, the run that it was made for, and the search in which ``best`` won.
+
+    Where five or six bits were chosen for the weights, ``in_nf4`` is the best way in NF4.
+    """
 
     decision: Decision
     fit: fitting.SizedRun
     search: Search
     best: Candidate
+    in_nf4: Way | None = None
 
 
 def choose_arrangement(
@@ -90,6 +102,8 @@ def search_arrangement(
         fit, sites = _fit_to_machines(config, data, sites, fixed, recipe, request, surveyor, screen)
         sites = surveyor.add_times(sites, fit, fixed)
         sites = fitting.set_arithmetic(sites, fit.config)
+        nf4_fit = fitting.fit_in_nf4(fit, config, data, sites, fixed, recipe)
+        nf4_sites = surveyor.add_times(sites, nf4_fit, fixed) if nf4_fit else sites
     with own_group() as group:
         is_fixed = bool(request.arrangement.forward or request.arrangement.backward)
         whole = fitting.apply_recipe(config, preferred)
@@ -104,13 +118,12 @@ def search_arrangement(
         search, candidates, best, recipe = _find_best(build_search, fit, request)
         if not again.is_worth_taking(search, best, request):
             return Choice(Decision(recipe, Arrangement()), fit, search, best)
-        note = None
-        if len(sites.machines) > 1 and not request.again:
-            note = report.faster_first_host_note(search.constrain(starter=False), best)
+        in_nf4 = _find_way(build_search, nf4_fit, nf4_sites, request) if nf4_fit else None
+        notes = _list_faster_ways(Way(fit, search, best), in_nf4, request)
     weights = _describe_dtype(config, preferred, fit)
     lines = report.explain_choices(search, candidates, best, weights)
     say_detail(screen, "\n".join(lines), _describe_idle_sites(sites, best))
-    if note:
+    for note in notes:
         say(screen, note)
     if recipe.batch != usual.batch:
         stages = len(best.layout.order)
@@ -119,7 +132,7 @@ def search_arrangement(
     rates = [rate for pair, rate in sites.rates.items() if {*pair} <= {*best.layout.order}]
     arrangement = _fill_gaps(request.arrangement, best).place_on(best.count_processes(sites))
     decision = Decision(recipe.apply_accumulation(config), arrangement, min(rates, default=None))
-    return Choice(decision, fit, search, best)
+    return Choice(decision, fit, search, best, in_nf4)
 
 
 def _list_constraints(config: Config, request: ArrangeRequest) -> tuple[Constraints, str | None]:
@@ -174,6 +187,28 @@ def _find_best(
     candidates = search.find_candidates()
     alike = [x for x in candidates if (x.layout.ranks, x.layout.replicas) == shape]
     return search, candidates, search.choose_simplest(alike or candidates), recipe
+
+
+def _find_way(
+    build_search: Callable[..., Search],
+    fit: fitting.SizedRun,
+    sites: Sites,
+    request: ArrangeRequest,
+) -> Way:
+    """Return the best way of a run with other weights, whose times are in ``sites``."""
+    search, _, best, _ = _find_best(functools.partial(build_search, sites=sites), fit, request)
+    return Way(fit, search, best)
+
+
+def _list_faster_ways(chosen: Way, in_nf4: Way | None, request: ArrangeRequest) -> list[str]:
+    """Return notes on the choices of the user that would make a new run much faster."""
+    fit, search, best = chosen
+    notes = []
+    if len(search.sites.machines) > 1 and not request.again:
+        notes.append(report.faster_first_host_note(search.constrain(starter=False), best))
+    if in_nf4:
+        notes.append(report.faster_nf4_note(best, in_nf4.best, fit.config.model.dtype))
+    return [note for note in notes if note]
 
 
 def _describe_dtype(config: Config, preferred: Recipe, fit: fitting.SizedRun) -> str:

@@ -18,14 +18,14 @@ from thinwire.planning.arrange.search import Search
 from thinwire.planning.estimate import disk
 from thinwire.planning.estimate.card_times import estimate_block_times
 from thinwire.planning.measure.absent import Copies, DataSheets
-from thinwire.planning.resolve.dtypes import DTYPES
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.planning.threads import count_idle_threads
 from thinwire.tasks.base import Data, share_models
 from thinwire.tasks.cuts import stage_blocks
 from thinwire.tasks.registry import task_of
-from thinwire.train.jobs.arrange import Choice, search_arrangement
+from thinwire.train.jobs.arrange import Choice, Way, search_arrangement
 from thinwire.utils.console.screen import console
+from thinwire.utils.weight_formats import FORMATS
 
 
 @share_models()
@@ -41,11 +41,8 @@ def forecast_run(request: ArrangeRequest, surveyor: Copies, scratch: Path) -> di
     with process_group():
         choice = _arrange(config, data, surveyor, request)
         fit = choice.fit
-        search = choice.search.constrain(starter=False)  # The user is yet to choose the first.
-        candidates = search.find_candidates()
-        best = search.choose_simplest(candidates)
-        if not report.is_much_faster(best, choice.best):
-            best = choice.best
+        search, candidates, best = _choose_first_machine(choice.search, choice.best)
+        in_nf4 = choice.in_nf4 and _describe_nf4(choice.in_nf4, surveyor)
         alone = _list_single_machines(choice, search, candidates, surveyor)
         if not alone:
             alone = _arrange_largest_alone(config, data, choice, surveyor, request)
@@ -65,6 +62,7 @@ def forecast_run(request: ArrangeRequest, surveyor: Copies, scratch: Path) -> di
         "lora_targets": fit.config.lora.targets if fit.config.lora.rank else None,
         "trained_parameters": fit.work.parameters,
         "chosen": _describe_way(fit, search, best, surveyor),
+        "nf4": in_nf4,
         "alone": alone,
         "all": _describe_way(fit, search, on_all[0], surveyor) if on_all else None,
         "model_bytes": files and sum(files.sizes.values()),
@@ -80,6 +78,16 @@ def _arrange(config: Config, data: Data, surveyor: Copies, request: ArrangeReque
     choice = search_arrangement(config, data, surveyor, request, console(True, quiet=True))
     assert choice is not None  # This is the first rank.
     return choice
+
+
+def _choose_first_machine(
+    search: Search, best: Candidate
+) -> tuple[Search, list[Candidate], Candidate]:
+    """Search again with any machine as the first, which the user is yet to choose."""
+    search = search.constrain(starter=False)
+    candidates = search.find_candidates()
+    other = search.choose_simplest(candidates)
+    return search, candidates, other if report.is_much_faster(other, best) else best
 
 
 def _describe_way(
@@ -99,6 +107,12 @@ def _describe_way(
             for site, need in zip(used, needs, strict=True)
         ],
     }
+
+
+def _describe_nf4(way: Way, surveyor: Copies) -> dict[str, Any]:
+    """Describe the run in NF4, with the option that chooses it."""
+    search, _, best = _choose_first_machine(way.search, way.best)
+    return _describe_way(way.fit, search, best, surveyor) | {"option": report.NF4_OPTION}
 
 
 def _estimate_float32_hours(
@@ -141,8 +155,9 @@ def _arrange_largest_alone(
     memories = [sum(sites.sites[k].memory for k in machine) for machine in sites.machines]
     work = choice.fit.work
     frozen = sum(block.weights - block.tables - 4 * block.parameters for block in work.blocks)
-    is_narrowest = choice.fit.config.model.dtype == DTYPES[-1]
-    if is_narrowest and frozen > max(memories):  # which spares a large model a long search
+    form = FORMATS.get(choice.fit.config.model.dtype)
+    # The weights take at least so much in NF4, which spares a large model a long search.
+    if form and frozen * FORMATS["nf4"].bits / form.bits > max(memories):
         return []
     largest = surveyor.select_machine(memories.index(max(memories)))
     kept = request.arrangement.select(Role.MEMORY | Role.SCHEDULE | Role.CODECS)
@@ -150,7 +165,10 @@ def _arrange_largest_alone(
         alone = _arrange(config, data, largest, dataclasses.replace(request, arrangement=kept))
     except ConfigError:
         return []
-    return [_describe_way(alone.fit, alone.search, alone.best, largest)]
+    ways = [_describe_way(alone.fit, alone.search, alone.best, largest)]
+    if alone.in_nf4:
+        ways.append(_describe_way(*alone.in_nf4, largest))
+    return ways
 
 
 def _list_blocks_by_machine(search: Search, candidate: Candidate) -> list[list[int]]:
