@@ -16,7 +16,7 @@ from torch.nn import functional
 
 import thinwire as tw
 
-FORMS = ("float32", "int8", "nf4")
+FORMS = ("float32", "int8", "int6", "int5", "nf4")
 
 
 def mixture(layers: int, width: int, inner: int, experts: int, top_k: int) -> Any:

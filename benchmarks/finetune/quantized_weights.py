@@ -24,7 +24,7 @@ from benchmarks.common.runs import train
 from thinwire.models import loading
 from thinwire.models.quantized import QuantizedLinear
 
-FORMS = ("float32", "int8", "nf4")
+FORMS = ("float32", "int8", "int6", "int5", "nf4")
 
 
 def loaded(model: str, form: str) -> Any:
@@ -61,7 +61,10 @@ def speed(model: str) -> None:
             stages[form](torch.randint(1000, (1, tokens))).sum().backward()
             times[form].append(time.process_time() - began)
         plain, *others = map(statistics.median, times.values())
-        print(f"{tokens} tokens, int8 and nf4 to float32:", *(f"{t / plain:.2f}" for t in others))
+        print(
+            f"{tokens} tokens, {', '.join(FORMS[1:])} to float32:",
+            *(f"{t / plain:.2f}" for t in others),
+        )
 
 
 def losses(model: str, steps: int) -> None:

@@ -34,12 +34,13 @@ def plan_row(name: str, card: str, folder: Path) -> list[str]:
     with contextlib.redirect_stdout(io.StringIO()) as output:
         cli.main(words)
     plan = json.loads(output.getvalue())
-    both = plan["all"]
-    alone = "does not fit"
-    if plan["alone"]:
-        way = plan["alone"][0]
-        alone = f"{way['hours']:.1f} h, {way['weights']}"
-    return [name, card, alone, f"{both['hours']:.1f} h, {both['weights']}"]
+    return [name, card, describe_ways(plan["alone"]), describe_ways([plan["all"], plan["nf4"]])]
+
+
+def describe_ways(ways: list[dict | None]) -> str:
+    """Return the hours with each type of weights."""
+    cells = {way["weights"]: f"{way['hours']:.1f} h, {way['weights']}" for way in ways if way}
+    return "; ".join(cells.values()) or "does not fit"
 
 
 def main() -> None:

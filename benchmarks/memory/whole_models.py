@@ -35,6 +35,7 @@ def measure_row(family: str, card: Card, folder: Path, options: argparse.Namespa
     settings, machines = runs.finetune(
         folder,
         [card, card],
+        options=[f"--model.dtype={options.dtype}"] if options.dtype else [],
         tokens=options.tokens,
         timeout=3600,
         chats=options.chats,
@@ -56,6 +57,7 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=MODELS, default=[*MODELS])
     parser.add_argument("--tokens", type=int, default=2000, help="of the longest chat")
     parser.add_argument("--chats", type=os.path.abspath, help="a file, instead of made-up chats")
+    parser.add_argument("--dtype", help="of the weights, instead of the finest that fits")
     parser.add_argument("--gib", type=float, help="the memory of a card, instead of the manual's")
     parser.add_argument("--tune", action="store_true", help="let Triton compile all its variants")
     parser.add_argument("--keep", type=Path, help="a new folder for the runs and their output")

@@ -63,7 +63,14 @@ def test_each_layout_has_the_logits_and_gradients_of_the_cpu(family, tmp_path):
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float32])
-@pytest.mark.parametrize(("form", "adapters"), [("int8", 0), ("nf4", 2)])
+@pytest.mark.parametrize(
+    ("form", "adapters"),
+    [
+        ("int8", 0),
+        ("nf4", 2),
+        *(pytest.param(x, 1, marks=pytest.mark.long) for x in ("int6", "mxfp4")),
+    ],
+)
 @pytest.mark.parametrize("routing", COUNTS)
 def test_any_routing_gives_each_token_its_own_expert(routing, form, adapters, dtype, monkeypatch):
     monkeypatch.setattr(batched_experts, "_VALUES_AT_ONCE", 100_000)  # 5 or 6 experts

@@ -94,7 +94,7 @@ def quantized_layer(inputs, outputs, form):
 
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("inputs", [7, 640, 1001])
-@pytest.mark.parametrize("form", ["int8", "nf4"])
+@pytest.mark.parametrize("form", [*quantized.GROUPS, "mxfp4"])
 def test_widened_values_are_those_of_the_cpu_rounded_once(form, inputs, dtype):
     layer = quantized_layer(inputs, 90, form)
     expected = layer.weight.to(dtype)
@@ -152,20 +152,22 @@ def test_rounding_once_has_the_results_of_peft_and_no_more_launches(is_first):
 
 
 @simulated
-@pytest.mark.parametrize(("form", "nbytes"), [("int8", 4), ("nf4", 13)])
+@pytest.mark.parametrize(
+    ("form", "nbytes"), [("int8", 4), pytest.param("int6", 15, marks=pytest.mark.long), ("nf4", 13)]
+)
 def test_a_block_of_qwen3_8b_takes_few_launches_and_bytes_and_aligned_products(form, nbytes):
     sizes = {"hidden_size": 4096, "intermediate_size": 12288, "head_dim": 128}
     model = one_block("qwen3", **sizes, num_attention_heads=32, num_key_value_heads=8)
     kernels = kernels_of(with_weights(model, form), 16)
     weights = 4096 * (3 * 12288 + 2 * 128 * (32 + 8))
-    assert kernels.launches <= 450
+    assert kernels.launches <= (490 if form == "int6" else 450)
     assert kernels.nbytes <= 2 * nbytes * weights
     assert kernels.misaligned == 0
 
 
 @simulated
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
-@pytest.mark.parametrize("form", ["int8", "nf4"])
+@pytest.mark.parametrize("form", ["int8", pytest.param("int5", marks=pytest.mark.long), "nf4"])
 @pytest.mark.parametrize("family", ["qwen3", "qwen3_moe"])
 def test_widening_takes_the_estimated_memory_and_keeps_none(family, form, dtype):
     sizes = {"hidden_size": 640, "intermediate_size": 8192, "moe_intermediate_size": 640}
@@ -204,3 +206,13 @@ def test_bitsandbytes_is_checked_once_and_used_if_right(levels, calls, reason, m
         assert torch.equal(layer.to(KIND)._widen(torch.bfloat16).cpu(), expected)
     assert module.calls == calls
     assert [reason in message for message in caplog.messages] == ([True] if reason else [])
+
+
+@on_cuda
+def test_bitsandbytes_does_not_widen_mxfp4(monkeypatch):
+    module = fake_bitsandbytes(quantized.nf4_levels())
+    monkeypatch.setitem(sys.modules, "bitsandbytes.functional", module)
+    layer = quantized_layer(640, 8, "mxfp4")
+    expected = layer.weight.bfloat16()
+    assert torch.equal(layer.to(KIND)._widen(torch.bfloat16).cpu(), expected)
+    assert module.calls == 0

@@ -13,7 +13,7 @@ from thinwire.utils import devices
 
 pytestmark = on_an_accelerator
 DEVICE = devices.choose(KIND)
-DTYPES = ["float32", "bfloat16", "int8", "nf4"]
+DTYPES = ["float32", "bfloat16", "int8", "int6", "int5", "nf4"]
 
 
 @pytest.fixture(autouse=True)

@@ -15,7 +15,7 @@ from transformers import AutoModelForCausalLM
 import thinwire as tw
 from tests.hubs import serving
 from tests.models import saved
-from tests.models.test_dequantizing import in_fp8
+from tests.models.test_dequantizing import in_fp8, in_mxfp4
 from tests.models.test_hub import Hub
 from tests.parity import save
 from thinwire.cli.train import read_arguments
@@ -90,6 +90,8 @@ CASES = {
     "replica": (llama, "--parallel.data=2", "--lora.rank=2", "--model.dtype=int8"),
     "experts": (lambda folder: save("Qwen3MoeForCausalLM", folder), *NF4),
     "transposed experts": (lambda folder: save("GptOssForCausalLM", folder), *NF4),
+    "six bits": (lambda folder: llama(folder, **WIDE), "--lora.rank=2", "--model.dtype=int6"),
+    "mxfp4": (lambda folder: in_mxfp4(folder.parent), "--lora.rank=2", "--model.dtype=int5"),
     "fp8": (lambda folder: in_fp8(folder.parent, (8, 8)),),
     "new head": (saved.encoder, "--model.kind=classifier", *NF4),
 }

@@ -1,6 +1,7 @@
 """Quantized checkpoints have the weights that their own library dequantizes them to."""
 
 import json
+import re
 
 import peft
 import pytest
@@ -8,12 +9,15 @@ import torch
 import transformers
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, BitsAndBytesConfig
+from transformers.integrations.mxfp4 import convert_moe_packed_tensors
 
 import thinwire as tw
 from tests.models import saved
 from tests.models.families import tokens
 from tests.models.test_checkpoints import rewrite
-from tests.train.pretrained.test_adapters import CLASSES, EXPERTS, Run, base
+from tests.train.pretrained.test_adapters import CLASSES, EXPERTS, Run, base, configured
+from thinwire.models import quantized
+from thinwire.tasks.pretrained.model import Pretrained
 
 
 def set_method(folder, **settings):
@@ -125,6 +129,44 @@ def test_mxfp4_gives_the_logits_of_transformers(dtype, tmp_path):
     folder, config = in_mxfp4(tmp_path), transformers.Mxfp4Config(dequantize=True)
     model = AutoModelForCausalLM.from_pretrained(folder, quantization_config=config, dtype=dtype)
     assert_same_logits(folder, model)
+
+
+def held_experts(stage):
+    """Return the first block's down projections as [experts, inputs, outputs]."""
+    (experts,) = (x for name, x in stage.named_modules() if re.search(r"\.0\..*down_proj$", name))
+    return torch.stack([layer.weight.T for layer in experts])
+
+
+@pytest.mark.long_except("8-*", "7-*")
+@pytest.mark.parametrize(("rules", "form"), [(8, "int6"), (7, "nf4"), (None, "nf4")])
+def test_published_mxfp4_keeps_its_values_and_its_size_except_in_older_runs(rules, form, tmp_path):
+    folder = in_mxfp4(tmp_path)
+    name = "model.layers.0.mlp.experts.down_proj"
+    stored = load_file(folder / "model.safetensors")
+    expected = convert_moe_packed_tensors(
+        stored[f"{name}_blocks"], stored[f"{name}_scales"]
+    ).float()
+    if rules is None:
+        stage = tw.load(folder, 0, 2, dtype=form)
+    else:
+        words = f"--model.dtype={form}", f"--data.rules={rules}", "--lora.rank=2"
+        model = Pretrained(configured(tmp_path, *words, "--lora.targets=q_proj,experts.down_proj"), 8, ())
+        estimate, _ = model.estimate_weight_size([0])
+        (stage,) = model.build_stages([0])
+        codes = [x for name, x in stage.named_buffers() if "rotary" not in name]
+        assert estimate == sum(x.nbytes for x in (*stage.parameters(), *codes))
+    if rules == 7:
+        for matrix in expected:
+            quantized.quantize(layer := torch.nn.Linear(1, 1), matrix.T, "nf4")
+            matrix.copy_(layer.weight.T)
+    assert torch.equal(held_experts(stage), expected)
+
+
+def test_experts_that_an_mxfp4_checkpoint_has_unpacked_get_the_type_of_the_run(tmp_path):
+    base(tmp_path, "GptOssForCausalLM", num_local_experts=4, num_experts_per_tok=2)
+    expected = held_experts(tw.load(tmp_path / "base", 0, 2, dtype="int8"))
+    set_method(tmp_path / "base", quant_method="mxfp4")
+    assert torch.equal(held_experts(tw.load(tmp_path / "base", 0, 2, dtype="int8")), expected)
 
 
 def test_a_quantized_source_is_quantized_anew_as_its_dequantized_model(tmp_path):

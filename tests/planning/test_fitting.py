@@ -14,7 +14,7 @@ from thinwire.config import by_name
 from thinwire.config.choices import Recipe
 from thinwire.config.config import ConfigError
 from thinwire.planning.arrange.candidates import Constraints
-from thinwire.planning.arrange.fitting import fit_to_memory, set_arithmetic
+from thinwire.planning.arrange.fitting import fit_in_nf4, fit_to_memory, set_arithmetic, size_run
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.resolve.consistency import complete_config
@@ -46,6 +46,20 @@ def machine(memory: float) -> Sites:
 
 def test_an_open_dtype_becomes_the_widest_that_fits(run) -> None:
     assert fit_to_memory(*run, machine(700e6), Constraints(), OPEN).config.model.dtype == "bfloat16"
+
+
+@pytest.mark.long_except("6")
+@pytest.mark.parametrize("width", [6, 5, 4])
+def test_below_int8_it_becomes_the_finest_that_fits_and_is_compared_with_nf4(run, width) -> None:
+    in_int8 = size_run(*run, Recipe(dtype="int8"))
+    search = Search(in_int8.work, machine(2e9), ())
+    (need,) = search.balancer.rank_memory(search.find_closest_fit())
+    # There is room for half a bit more than the codes, scales and kept columns of this width.
+    sites = machine(need.total - 14 * 4096**2 * (8.3 - width - 0.55 - 0.5) / 8)
+    fit = fit_to_memory(*run, sites, Constraints(), OPEN)
+    assert fit.config.model.dtype == {6: "int6", 5: "int5", 4: "nf4"}[width]
+    assert (fit_in_nf4(fit, *run, sites, Constraints(), OPEN) is None) == (width == 4)
+    assert fit_in_nf4(fit, *run, sites, Constraints(), fit.recipe) is None
 
 
 def test_a_given_dtype_that_does_not_fit_is_refused_with_one_that_would(run) -> None:

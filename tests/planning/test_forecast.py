@@ -50,6 +50,23 @@ def test_a_model_without_weights_is_split_over_cards_that_are_not_here(home):
     assert "thinwire finetune large chats.jsonl --device cuda --arrange=all --nodes 2\n" in out
 
 
+def test_five_or_six_bits_have_the_time_that_a_plan_in_nf4_has(home, monkeypatch, capfd):
+    # Its 1.9 billion parameters take 1.9 GB in int8, and the card has 1.8 GB to offer.
+    config = transformers.AutoConfig.from_pretrained(home / "base")
+    config.update({"hidden_size": 4096, "intermediate_size": 4096, "num_hidden_layers": 36})
+    config.save_pretrained(home / "deep")
+    transformers.AutoTokenizer.from_pretrained(home / "base").save_pretrained(home / "deep")
+    monkeypatch.chdir(home)
+    words = ["plan", "deep", "chats.jsonl", "--cards=3060 2.3GB", "--lora.rank=2"]
+    assert main([*words, "--json"]) == 0
+    plan = json.loads(capfd.readouterr().out)
+    assert plan["dtype"] in ("int6", "int5")
+    assert main([*words, *plan["nf4"]["option"].split(), "--json"]) == 0
+    other = json.loads(capfd.readouterr().out)
+    assert (other["dtype"], other["nf4"]) == ("nf4", None)
+    assert plan["chosen"]["hours"] > plan["nf4"]["hours"] == pytest.approx(other["chosen"]["hours"])
+
+
 def test_a_card_in_float16_also_has_the_time_of_a_run_in_float32(home, monkeypatch, capfd):
     config = transformers.AutoConfig.from_pretrained(home / "base")
     config.update({"hidden_size": 2048, "intermediate_size": 8192})

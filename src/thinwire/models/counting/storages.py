@@ -112,6 +112,8 @@ class StorageCounter(TorchDispatchMode):
         for x in outputs:
             storage = x.untyped_storage()
             key = id(storage)
+            if is_widening and func is torch.ops.aten.view.dtype:  # Codes are read as words too.
+                self._widened.add(key)
             if key in known or key in self._references:
                 continue
             nbytes = 0 if is_widening else storage.nbytes()

@@ -29,7 +29,7 @@ from thinwire.utils.units import bytes_text
 from thinwire.utils.weight_formats import FORMATS
 
 #: The bytes of a weight, at least.
-_WEIGHT_BYTES = {"float32": 4, "bfloat16": 2} | {name: x.width / 8 for name, x in FORMATS.items()}
+_WEIGHT_BYTES = {"float32": 4, "bfloat16": 2} | {name: x.bits / 8 for name, x in FORMATS.items()}
 _TRAINED_BYTES = 8  # bytes of a trained value and its gradient; the optimizer adds to them
 _REFERENCE_SHARE = 0.2  # of the free RAM may go to references, which take up to 4 bytes a value
 _MIN_CONTEXT = 32  # tokens, below which no context is suggested
