@@ -150,7 +150,9 @@ def test_published_mxfp4_keeps_its_values_and_its_size_except_in_older_runs(rule
         stage = tw.load(folder, 0, 2, dtype=form)
     else:
         words = f"--model.dtype={form}", f"--data.rules={rules}", "--lora.rank=2"
-        model = Pretrained(configured(tmp_path, *words, "--lora.targets=q_proj,experts.down_proj"), 8, ())
+        model = Pretrained(
+            configured(tmp_path, *words, "--lora.targets=q_proj,experts.down_proj"), 8, ()
+        )
         estimate, _ = model.estimate_weight_size([0])
         (stage,) = model.build_stages([0])
         codes = [x for name, x in stage.named_buffers() if "rotary" not in name]
