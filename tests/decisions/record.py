@@ -193,7 +193,7 @@ class Recorder:
         rank._dispatch_job(job.config, job, None, scratch)
         return json.loads((scratch / workers.ARRANGED).read_bytes())
 
-    def arrange_machines(self, config, context, request, scratch):
+    def arrange_machines(self, config, context, request, scratch, folder):
         data = task_of(config).load_data(config, scratch)
         surveyor = Described(self.kinds[: config.machines or 1])
         with process_group(), pytest.MonkeyPatch.context() as patch:

@@ -11,6 +11,7 @@ from tests.train.pretrained.finetuning import prepare
 from thinwire.cli import main
 from thinwire.config import spelling
 from thinwire.planning.arrange.report import format_duration
+from thinwire.planning.estimate import storage
 
 pytestmark = pytest.mark.long
 
@@ -65,6 +66,30 @@ def test_five_or_six_bits_have_the_time_that_a_plan_in_nf4_has(home, monkeypatch
     other = json.loads(capfd.readouterr().out)
     assert (other["dtype"], other["nf4"]) == ("nf4", None)
     assert plan["chosen"]["hours"] > plan["nf4"]["hours"] == pytest.approx(other["chosen"]["hours"])
+
+
+def test_the_disk_that_a_plan_asks_for_gives_the_hours_that_it_promises(home, monkeypatch, capfd):
+    monkeypatch.chdir(home)
+    words = ["plan", "base", "chats.jsonl", "--cards=2x T4", "--upload=10kbit", "--train.epochs=3"]
+
+    def plan_with(free, *more):
+        monkeypatch.setattr(storage, "free_disk_bytes", lambda folder: free)
+        assert main([*words, "--parallel.pipeline=2", *more]) == 0
+        return capfd.readouterr().out
+
+    none = json.loads(plan_with(0, "--json"))
+    needed = max(none["more_disk"]["bytes"].values())
+    full = json.loads(plan_with(needed + 1, "--json"))
+    short = needed - full["reference_bytes"] / 2 / 0.9  # A tenth of a small disk stays free.
+    half = json.loads(plan_with(short, "--json"))
+    assert [x["best"]["cached_share"] for x in (none, half, full)] == pytest.approx([0, 0.5, 1])
+    assert full["more_disk"] is None
+    assert half["more_disk"]["hours"] == pytest.approx(full["chosen"]["hours"], rel=0.02)
+    low, middle, high = (x["best"]["gigabytes"] for x in (full, half, none))
+    assert middle == pytest.approx((low + high) / 2, rel=0.02)
+    out = plan_with(short)
+    assert "the cached activations of 50 % of the samples" in out
+    assert "more on T4 #1" in out
 
 
 def test_a_card_in_float16_also_has_the_time_of_a_run_in_float32(home, monkeypatch, capfd):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -100,7 +101,7 @@ def _print_plan(plan: Document, given: Given, recipe: Recipe, surveyor: Copies) 
     if recipe.epochs and not given.get("train.steps"):
         steps += f", in {counted(recipe.epochs, 'epoch')}"
     say(screen, steps)
-    files = _describe_files(plan, given["model.path"], surveyor)
+    files = [*_describe_files(plan, given["model.path"], surveyor), *_describe_cache(plan)]
     for paragraph in [*_describe_result(plan), *_describe_nf4(plan)], files, plan["notes"]:
         screen.print()
         for line in paragraph:
@@ -264,8 +265,32 @@ def _describe_files(plan: Document, model: str, surveyor: Copies) -> Iterator[st
     if size:
         parts.insert(0, f"{bytes_text(size)} for the model{where}")
     if plan["reference_bytes"]:
-        parts.append(f"{bytes_text(plan['reference_bytes'])} for cached activations")
+        cached = (
+            f"the cached activations of {100 * plan['best']['cached_share']:.0f} % of the samples"
+        )
+        parts.append(f"{bytes_text(plan['reference_bytes'])} for {cached}")
     yield f"disk: {'each machine needs ' if others else ''}up to {listed(parts)}"
+
+
+def _describe_cache(plan: Document) -> Iterator[str]:
+    """Say what more disk space would gain, if not all samples are cached."""
+    from thinwire.planning.arrange.report import format_duration
+
+    more = plan["more_disk"]
+    if not more and plan["best"]["cached_share"] in (0, 1):
+        return
+    line = (
+        "cache: not all samples fit. Each machine is taken to have "
+        f"{bytes_text(plan['free_disk_bytes'])} free, like this computer, and the first keeps "
+        f"{bytes_text(plan['export_bytes'])} for the export."
+    )
+    if more:
+        means = [f"{bytes_text(nbytes)} more on {name}" for name, nbytes in more["bytes"].items()]
+        if more["ref_disk"]:
+            means.append(f"--ref.disk {math.ceil(more['ref_disk'] / 1e9)}gb")
+        duration = format_duration(3600 * more["hours"])
+        line += f" With {listed(means)}, all fit, and training takes about {duration}."
+    yield line
 
 
 def _list_assumptions(

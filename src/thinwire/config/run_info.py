@@ -36,6 +36,7 @@ class _RunState:
     meeting: Mapping[str, str] | None = None
     interruptions: Sequence[Any] = ()
     sockets: dict[str, list[int]] = field(default_factory=dict)
+    capacities: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclasses.dataclass(frozen=True)

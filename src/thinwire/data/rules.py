@@ -178,6 +178,8 @@ class Switches:
     bounds_unlimited_context: bool = _since(6)
     #: Every pretrained text model has budgets of bits by default, not only a causal one with LoRA.
     budgets_all_texts: bool = _since(6)
+    #: A default budget caches the share of the samples that fits, instead of all or none.
+    caches_a_share: bool = _since(8)
     #: One rank owns a tied embedding and sends the rows that a step uses, instead of all ranks
     #: summing its whole gradient.
     sends_tied_rows: bool = _since(6)

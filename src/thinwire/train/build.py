@@ -82,6 +82,7 @@ class Run:
     cache_summary: str | None  # a description of this rank's cache of references
     scale: precision.LossScale
     fallback: precision.Fallback
+    cached_share: float  # of the samples whose references fit
     tensor_shards: TensorParallelShards | None = None
     #: The devices of the run, and the slowest link between its machines.
     machines: Machines = dataclasses.field(default_factory=Machines)
@@ -289,6 +290,7 @@ def build_run(
     check_memory: Callable[[Model, Samples, int], memory.MemoryNeed | None] = lambda *args: None,
     try_batches: bool = False,
     saved_bytes: int | None = None,
+    allow: Callable[[Model, Samples, int], storage.Allowance | None] = lambda *args: None,
 ) -> Run:
     """Cut the data into samples, and build this rank's stages, its pipeline and its optimizer.
 
@@ -302,6 +304,7 @@ def build_run(
             model, its samples, and the bytes of the references that this rank keeps in RAM.
         try_batches: Whether the stages try their widest micro-batches once they are loaded.
         saved_bytes: The space that a resumed run takes on the disk of ``rank_folder``.
+        allow: Returns the room for the references of the samples, at so many ends of links.
     """
     task = task_of(config)
     model = task.build_model(config, data)
@@ -324,8 +327,10 @@ def build_run(
         place.local_world_size,
         is_on_disk,
         saved_bytes,
+        allow(model, samples.training, need.ends),
     )
-    reference_bytes = need.total if references.ram is None else min(need.total, references.ram)
+    cached_share = storage.estimate_cached_share(need, references)
+    reference_bytes = round(min(cached_share * need.total, references.ram or math.inf))
     estimate = check_memory(model, samples.training, reference_bytes)
 
     groups = create_groups(config)
@@ -395,6 +400,7 @@ def build_run(
         cache_summary=cache_summary or None,
         scale=precision.LossScale(config.train.precision == "fp16" or fallback.repeats_steps),
         fallback=fallback,
+        cached_share=cached_share,
         tensor_shards=slices,
         need=estimate,
         embedding=embedding,

@@ -140,6 +140,7 @@ def _build_and_train(
     progress.restore_journal(journal)
     if planner is not None:
         journal.record_plan(progress.step, config.plan)
+        planner.chooser.cached = run.cached_share
     link_probes = LinkProbes(run, journal, screen)
     checkpoints = Checkpoints(run, run_folder, journal, progress.step)
     examples = BeforeAfterAnswers(run, run_folder, screen)

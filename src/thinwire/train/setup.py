@@ -15,6 +15,7 @@ from thinwire.tasks.base import Data, Model
 from thinwire.tasks.batches import Samples
 from thinwire.train import elastic
 from thinwire.train.build import Run, build_run
+from thinwire.train.capacity import settle_allowance
 from thinwire.train.checkpoint import checkpoint_part
 from thinwire.train.checkpoint.resume import ResumedProgress, resume_run
 from thinwire.train.checkpoint.run_folder import RunFolder
@@ -74,6 +75,7 @@ def set_up_run(
             check_memory,
             try_batches=True,
             saved_bytes=saved,
+            allow=partial(settle_allowance, config, place, run_folder, saved or 0),
         )
     run_folder.update_info(machines=dataclasses.asdict(machines))
     return dataclasses.replace(run, machines=machines)

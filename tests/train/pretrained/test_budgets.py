@@ -17,7 +17,9 @@ from thinwire.planning.arrange.candidates import Constraints
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.estimate import storage
+from thinwire.planning.estimate.cache_room import CacheRoom, FreeSpace
 from thinwire.planning.estimate.work import BlockTiming, PlanCosts
+from thinwire.planning.resolve import choosing
 from thinwire.planning.resolve.budgets import abbreviate_budget_spec, parse_bit_budget
 from thinwire.planning.resolve.choosing import choose_defaults
 from thinwire.planning.resolve.resolve import resolve
@@ -44,15 +46,25 @@ def loaded(words):
         ("", True),
         ("--train.epochs=1", False),
         ("--lora.dropout=0.1", False),
-        ("--ref.disk=1mb", False),
-        ("--ref.disk=0 --ref.budget=100kb", False),
         # The chats take 2 × 32 × 123 × 128 bytes and their scales. The context is 5 times as long.
-        ("--ref.disk=0 --ref.budget=1300kb", True),
+        ("--ref.disk=1mb", True),
+        ("--ref.disk=100kb", False),
+        ("--ref.disk=1mb --data.rules=7", False),
+        ("--ref.disk=0 --ref.budget=25kb", False),
+        ("--ref.disk=0 --ref.budget=300kb", True),
     ],
 )
-def test_several_epochs_take_aq_sgd_if_the_references_fit(more, caches, words):
+def test_several_epochs_take_aq_sgd_if_enough_references_fit(more, caches, words):
     plan = choose_defaults(*loaded([*words, *more.split()])).plan
     assert tw.scheme(plan.forward).recalls == caches
+
+
+def test_a_run_that_is_not_arranged_stores_the_disk_that_it_counts_on(words, monkeypatch):
+    assert choose_defaults(*loaded(words)).ref.disk is None
+    monkeypatch.setattr(choosing, "_DEFAULT_DISK_GIB", 0.001)
+    config = choose_defaults(*loaded(words))
+    assert tw.scheme(config.plan.forward).recalls
+    assert config.ref.disk == "0.001gib"
 
 
 @pytest.fixture(scope="module")
@@ -171,7 +183,7 @@ def test_other_text_models_learn_within_budgets_and_resume_to_the_bit(kind, tmp_
 
 @pytest.mark.long_except("100000.0-inf-*")
 @pytest.mark.parametrize(
-    ("rate", "disk", "caches"), [(1e5, float("inf"), True), (1e9, 1e12, False), (1e5, 1e6, False)]
+    ("rate", "disk", "caches"), [(1e5, float("inf"), True), (1e9, 1e12, False), (1e5, 1e5, False)]
 )
 def test_an_arrangement_takes_it_only_where_the_link_bounds_the_run(rate, disk, caches, words):
     config, data = loaded(words)
@@ -179,8 +191,10 @@ def test_an_arrangement_takes_it_only_where_the_link_bounds_the_run(rate, disk, 
     times = [BlockTiming((0.0, 0.0), (0.03, 0.03))] * len(found.work.blocks)
     sites = Sites([Site(name, rate, rate, times=times) for name in "ab"], [[0.0] * 2] * 2)
     plans = fitting.list_scheme_pairs(config, data, found.work, 1e10)
-    plans = fitting.add_caching_plans(plans, found, data, sites, storage.FreeSpace(1e10, disk))
-    search = Search(found.work, sites, plans, fixed=Constraints(replicas=1))
+    plans = fitting.add_caching_plans(plans, found, data, sites)
+    training = task_of(config).build_splits(found.config, data).training
+    room = CacheRoom.for_run(found.config, found.model, training, [FreeSpace(disk)] * 2)
+    search = Search(found.work, sites, plans, fixed=Constraints(replicas=1), room=room)
     best = search.choose_simplest([way for way in search.find_candidates() if way.cuts])
     assert tw.scheme(best.plan[0]).recalls == caches
     assert best.saving > 0.2

@@ -151,14 +151,14 @@ def _dispatch_job(
     resolved = ResolvedConfig.freeze(config)
     scratch = Path(job.scratch or worker_dir)
     request = from_json(job.request)
+    folder = None if job.folder is None else Path(job.folder)
     if isinstance(request, ArrangeRequest):
         with share_models():
-            chosen = worker.arrange_machines(resolved, context, request, scratch)
+            chosen = worker.arrange_machines(resolved, context, request, scratch, folder)
             if chosen is not None:
                 arrangement = preparing.finalize_arrangement(chosen, request, scratch)
                 write_json(worker_dir / workers.ARRANGED, arrangement)
         return
-    folder = None if job.folder is None else Path(job.folder)
     # Under thinwire start, each machine has made its run folder beforehand.
     has_folder = job.resumed or job.offer is not None
     worker.run_request(resolved, folder, has_folder, context, request, scratch)

@@ -179,13 +179,17 @@ def run_request(
 
 
 def arrange_machines(
-    config: ResolvedConfig, context: WorkerContext, request: ArrangeRequest, scratch: Path
+    config: ResolvedConfig,
+    context: WorkerContext,
+    request: ArrangeRequest,
+    scratch: Path,
+    folder: Path | None,
 ) -> Decision | None:
     """Measure the machines, and leave this process ready to train; rank 0 returns the choice."""
     config, data, place = _set_up_rank(config, context, scratch, needs_data=True)
     torch.set_num_threads(threads.share_idle_cores(config, 1))
     screen = console(to_stderr=config.json, quiet=context.rank != 0)
-    choice = choose_arrangement(config, data, place, request, screen)
+    choice = choose_arrangement(config, data, place, request, screen, folder)
     dist.destroy_process_group()
     ranks.count_anew()
     devices.release_memory(place.device)

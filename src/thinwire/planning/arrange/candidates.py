@@ -107,6 +107,7 @@ class Candidate:
             checkpointing. If it is empty, they do so for all micro-batches.
         saving: The share of the positions that shared prefixes save.
         offloads_tables: Whether frozen embedding tables stay in RAM.
+        cached: The share of the samples whose references fit, if its plan has any.
     """
 
     layout: Layout
@@ -130,6 +131,7 @@ class Candidate:
     thresholds: tuple[int, ...] = ()
     saving: float = 0.0
     offloads_tables: bool = False
+    cached: float = 1.0
 
     def mean_rows(self, replica: int) -> float:
         """Return the mean size of a replica's micro-batches, in samples of the usual length."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -16,9 +17,11 @@ from thinwire.planning.arrange import fitting
 from thinwire.planning.arrange.candidates import Constraints
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.arrange.sites import Sites
-from thinwire.planning.estimate.storage import FreeSpace
+from thinwire.planning.estimate.cache_room import CacheRoom
 from thinwire.planning.measure import timing
+from thinwire.planning.measure.free_space import measure_free_space
 from thinwire.planning.measure.survey import USABLE_SHARE, unfused_attention_dtypes, usable_memory
+from thinwire.planning.resolve.budgets import is_caching_budget
 from thinwire.planning.resolve.device import select_device
 from thinwire.planning.threads import count_idle_threads
 from thinwire.tasks.registry import task_of
@@ -68,8 +71,13 @@ def prepare_search(
             times = timing.from_measurements(fit.work, fit.model, config.parallel.data, measured)
         timed = fitting.set_arithmetic(sites.replace_all(times=times), fit.config)
         plans = fitting.list_scheme_pairs(config, data, fit.work, math.inf)
-        plans = fitting.add_caching_plans(plans, fit, data, timed, FreeSpace())
-        return Search(fit.work, timed, plans, gradients, fixed)
+        plans = fitting.add_caching_plans(plans, fit, data, timed)
+        room = None
+        if any(is_caching_budget(forward) for forward, _ in plans):
+            training = task_of(config).build_splits(fit.config, data).training
+            space = measure_free_space(config, fit.model, Path(config.checkpoint.dir or "."))
+            room = CacheRoom.for_run(fit.config, fit.model, training, [space] * len(sites.machines))
+        return Search(fit.work, timed, plans, gradients, fixed, room=room)
 
     changes = fitting.list_changes(recipe, fit.recipe.apply_accumulation(config))
     in_nf4 = fitting.fit_in_nf4(fit, config, data, sites, fixed, recipe)

@@ -14,11 +14,10 @@ from thinwire.planning.arithmetic import choose_arithmetic
 from thinwire.planning.arrange.candidates import Candidate, Constraints
 from thinwire.planning.arrange.search import EXACT, Search
 from thinwire.planning.arrange.sites import Sites
-from thinwire.planning.estimate import storage
 from thinwire.planning.estimate.memory import optimizer_bytes
 from thinwire.planning.estimate.work import ModelWorkload, estimate_work, make_per_block_config
 from thinwire.planning.resolve import budgets
-from thinwire.planning.resolve.choosing import choose_defaults, should_cache
+from thinwire.planning.resolve.choosing import choose_defaults, gains_from_caching
 from thinwire.planning.resolve.dtypes import DTYPES, choose_dtypes
 from thinwire.tasks.base import Data, Model
 from thinwire.tasks.pretrained.facts import load_facts
@@ -283,16 +282,14 @@ def list_scheme_pairs(
 
 
 def add_caching_plans(
-    plans: list[tuple[str, str]], fit: SizedRun, data: Data, sites: Sites, free: storage.FreeSpace
+    plans: list[tuple[str, str]], fit: SizedRun, data: Data, sites: Sites
 ) -> list[tuple[str, str]]:
-    """Add the AQ-SGD budgets to ``plans`` if it has the other budgets and the references fit."""
+    """Add the AQ-SGD budgets to ``plans`` if it has the other budgets, and the run would gain."""
     has_budgets = {*budgets.list_budgets(fit.config, caches=False)} <= {*plans}
     if not has_budgets or min(len(sites.sites), len(fit.work.blocks)) < 2:
         return plans
-    # Each device of a machine may get a stage between two others.
-    ends = min(2, len(sites.sites) - 1) * max(map(len, sites.machines))
     training = task_of(fit.config).build_splits(fit.config, data).training
-    if not should_cache(fit.config, fit.model, training, ends, free):
+    if not gains_from_caching(fit.config, fit.model, training):
         return plans
     # The first pair would send more than a plan without references.
     return [*plans, *budgets.list_budgets(fit.config, caches=True)[1:]]

@@ -12,6 +12,7 @@ from rich.table import Table
 from thinwire.planning.arrange.candidates import OFF, Candidate, Constraints
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.arrange.sites import Sites
+from thinwire.planning.estimate.storage import has_references
 from thinwire.planning.estimate.work import ModelWorkload
 from thinwire.planning.resolve.budgets import abbreviate_budget_spec
 from thinwire.tasks.cuts import stage_blocks
@@ -48,6 +49,7 @@ def _candidate_to_dict(
         "gigabytes": candidate.nbytes / 1e9,
         "bytes_share": candidate.bytes_share,
         "latency_share": candidate.latency_share,
+        "cached_share": candidate.cached if has_references(candidate.plan[0]) else 0.0,
     }
 
 
@@ -248,6 +250,8 @@ def _format_codecs(candidate: Candidate, work: ModelWorkload | None) -> str:
     schemes = []
     if candidate.layout.ranks > 1:
         forward, backward = map(abbreviate_budget_spec, candidate.plan)
+        if candidate.cached < 1:
+            forward += f" with room for {100 * candidate.cached:.0f} % of the samples"
         if work and work.side_tensor and work.blocks[candidate.cuts[-1] - 1].has_gradients:
             added = abbreviate_budget_spec(work.side_tensor.choose_spec(candidate.plan[0]))
             forward += f" + {added}"

@@ -20,6 +20,7 @@ from thinwire.data_parallel.reducer import DEFAULT, FEEDBACK
 from thinwire.planning.arrange.balancing import Balancer
 from thinwire.planning.arrange.candidates import OFF, Candidate, Constraints, Layout
 from thinwire.planning.arrange.sites import Site, Sites
+from thinwire.planning.estimate.cache_room import CacheRoom, Holder
 from thinwire.planning.estimate.step_time import build_row_cost
 from thinwire.planning.estimate.work import ModelWorkload, PlanCosts
 from thinwire.planning.resolve import budgets
@@ -51,6 +52,7 @@ class Search:
         gradients: The exchange between replicas; None tries several.
         fixed: The choices that are made already.
         costs: The coding costs, if they have been measured.
+        room: The room for the references of the default budgets; None has no limit.
     """
 
     def __init__(
@@ -61,6 +63,7 @@ class Search:
         gradients: str | None = None,
         fixed: Constraints = Constraints(),  # noqa: B008  a tuple
         costs: PlanCosts | None = None,
+        room: CacheRoom | None = None,
     ) -> None:
         self.work = work
         self.sites = sites
@@ -70,6 +73,7 @@ class Search:
         self._local_exchange = gradients or FEEDBACK
         self.balancer = Balancer(work, sites, fixed)
         self.costs = costs or PlanCosts(work)
+        self.room = room
 
     def constrain(self, **choices: Any) -> Search:
         """Return the same search with other ``Constraints``."""
@@ -135,12 +139,30 @@ class Search:
         return bool(candidate.cuts) and microbatches == 1 and self.balancer.has_busy_site(candidate)
 
     def _allowed_plans(self, candidate: Candidate) -> Sequence[tuple[str, str]]:
-        """Return the plans whose bits suit a candidate's links; one plan is the user's."""
+        """Return the plans whose bits suit a candidate's links and disks; one is the user's."""
         if not candidate.cuts:
             return [OFF]
         ends = itertools.pairwise(self._stage_sites(candidate, 0))
         links = sum(upper != lower for upper, lower in ends)
-        return [plan for plan in self.plans if budgets.suits_links(plan[0], links)] or self.plans
+        plans = [plan for plan in self.plans if budgets.suits_links(plan[0], links)] or self.plans
+        replicas = candidate.layout.replicas
+        if self.room is None or self.room.is_worth_caching(self.list_holders(candidate), replicas):
+            return plans
+        return [plan for plan in plans if not budgets.is_caching_budget(plan[0])] or plans
+
+    def list_holders(self, candidate: Candidate) -> list[Holder]:
+        """Return the ranks of a candidate, with their ends of links."""
+        machines = {site: k for k, machine in enumerate(self.sites.machines) for site in machine}
+        holders = []
+        for replica in range(candidate.layout.replicas):
+            owners = self._stage_sites(candidate, replica)
+            links = [pair for pair in itertools.pairwise(owners) if pair[0] != pair[1]]
+            for site in candidate.layout.replica_sites(replica):
+                stages = (stage for stage, owner in enumerate(owners) if owner == site)
+                blocks = sum(len(stage_blocks(candidate.stops, stage)) for stage in stages)
+                ends = sum(link.count(site) for link in links)
+                holders.append(Holder(machines[site], ends, blocks / candidate.stops[-1]))
+        return holders
 
     def _iter_layouts(self) -> Iterator[Layout]:
         """Yield the layouts; each machine takes part with its first devices, or not at all."""
@@ -276,6 +298,11 @@ class Search:
     def simulate_run(self, candidate: Candidate, widening: float = 1.0) -> Candidate:
         """Fill in the seconds and bytes of the run, whose first epoch may send more."""
         work = self.work
+        cached = 1.0
+        if self.room is not None and budgets.is_caching_budget(candidate.plan[0]):
+            holders = self.list_holders(candidate)
+            cached = self.room.estimate_share(holders, candidate.layout.replicas)
+        candidate = replace(candidate, cached=cached)
         later, later_bytes = self._simulate_step(candidate, widening=widening)
         first = later
         first_bytes = later_bytes
@@ -326,7 +353,9 @@ class Search:
                     count,
                     compute,
                     [
-                        self.costs.build_edge_cost(candidate.plan, cut, rows, first, ends)
+                        self.costs.build_edge_cost(
+                            candidate.plan, cut, rows, first, ends, candidate.cached
+                        )
                         for cut, ends in zip(candidate.cuts, itertools.pairwise(sites), strict=True)
                     ],
                     self.sites.to_network(layout.replica_sites(replica), widening, no_latency),

@@ -1,4 +1,4 @@
-"""Estimates what a run with a pretrained model downloads, sends to its machines, and stores."""
+"""Estimates what a run with a pretrained model downloads."""
 
 from __future__ import annotations
 
@@ -10,17 +10,11 @@ from safetensors import SafetensorError
 
 from thinwire.models.files import Files, open_ranged
 from thinwire.models.hub import explain_errors, find_spans
-from thinwire.planning.arrange.candidates import Candidate
 from thinwire.planning.arrange.fitting import SizedRun
-from thinwire.planning.estimate import storage
-from thinwire.tasks.base import Data
 from thinwire.tasks.pretrained.model import Pretrained
-from thinwire.tasks.registry import task_of
 from thinwire.utils import hub_cache
 from thinwire.utils.hub_file import is_worth_whole
 from thinwire.utils.hub_ranges import count_bytes
-
-_CHECKPOINTS = 3  # Two are kept, and the best one may be neither of them.
 
 
 class ModelFiles(NamedTuple):
@@ -74,18 +68,3 @@ def measure_download(fit: SizedRun, model_files: ModelFiles, blocks: Iterable[in
                     needed = count_bytes(find_spans(shard, tensors))
         total += size if is_worth_whole(needed, size - needed) else needed
     return total
-
-
-def estimate_checkpoint_bytes(fit: SizedRun) -> float:
-    """Return the most bytes of a run's checkpoints and of its result."""
-    return _CHECKPOINTS * fit.work.checkpoint_bytes + 4 * fit.work.parameters
-
-
-def estimate_reference_bytes(fit: SizedRun, data: Data, candidate: Candidate) -> int:
-    """Return the most bytes of cached activations on the disk of one machine."""
-    if not candidate.cuts or not storage.has_references(candidate.plan[0]):
-        return 0
-    samples = task_of(fit.config).build_splits(fit.config, data).training
-    ends = min(2, len(candidate.cuts))
-    need = storage.estimate_default_storage(fit.config, fit.model, ends, len(samples))
-    return storage.subtract_padding(need, fit.config, fit.model, samples).disk_bytes

@@ -38,13 +38,10 @@ from thinwire.utils.units import bytes_text as bytes_text
 
 #: Copies of a reference on disk at most: the current one, those of the two checkpoints that are
 #: kept, and one of a checkpoint whose saving was interrupted.
-_COPIES = 4
-#: The shares of the free RAM and disk that references take unasked. The model may be still to come.
-_RAM_SHARE = 0.4
-_DISK_SHARE = 0.5
-#: The bytes that they take on machines that have not been measured.
-_DEFAULT_RAM = 2 << 30
-_DEFAULT_DISK = 8 << 30
+COPIES = 4
+RAM_SHARE = 0.4  # of the free RAM is taken unasked, since the model may be still to come
+#: The bytes of references are estimates, so a store is bounded unless it has twice that room.
+_AMPLE = 2
 _DAY = 86400
 _LARGE_TABLES = 100_000_000  # bytes
 
@@ -84,11 +81,6 @@ class StorageNeed:
     @property
     def slot_bytes(self) -> int:
         return self.samples * self.sample_slots
-
-    @property
-    def disk_bytes(self) -> int:
-        """The most that they take on disk, with the copies that checkpoints hold."""
-        return _COPIES * self.slot_bytes
 
 
 def estimate_ref_storage(
@@ -150,32 +142,18 @@ def subtract_padding(
     )
 
 
-class FreeSpace(NamedTuple):
-    """The least free RAM and the least free disk space among the machines of a run, in bytes."""
+class Allowance(NamedTuple):
+    """The bytes of references that each end of a link may store, and the ends on this machine."""
 
-    ram: float = math.inf
-    disk: float = math.inf
+    capacity: int
+    local_ends: int
 
 
-def _parse_limits(config: Config) -> tuple[int | None, int | None]:
+def parse_limits(config: Config) -> tuple[int | None, int | None]:
     """Return the bytes of RAM and of disk space to which the user has limited the references."""
     ram = None if config.ref.budget is None else parse_size(config.ref.budget, "--ref.budget")
     disk = None if config.ref.disk is None else parse_size(config.ref.disk, "--ref.disk")
     return ram, disk
-
-
-def has_space_for_refs(config: Config, need: StorageNeed, free: FreeSpace | None) -> bool:
-    """Return whether all references can be kept, with the copies that checkpoints hold."""
-    budget, limit = _parse_limits(config)
-    ram: float = _DEFAULT_RAM
-    disk: float = limit or _DEFAULT_DISK
-    if free is not None:
-        ram = _RAM_SHARE * free.ram
-        disk = min(_DISK_SHARE * free.disk, limit or math.inf)
-    if budget is not None:
-        ram = budget
-    in_ram = need.slot_bytes if limit == 0 else STEPS_IN_RAM * need.step_bytes
-    return in_ram <= ram and need.disk_bytes <= disk
 
 
 def choose_storage(
@@ -185,28 +163,39 @@ def choose_storage(
     local_ranks: int,
     is_on_disk: bool = False,
     saved_bytes: int | None = None,
+    allowance: Allowance | None = None,
 ) -> tw.Storage:
     """Choose where this rank stores its references, for ``tw.Pipeline``.
 
     ``folder`` belongs to this rank. ``is_on_disk`` means that a resumed run has references in
     another folder. ``saved_bytes`` is the space that a resumed run takes on this disk, and None for
     a new run. The limit for the disk applies to references in RAM too, so that the RAM budget
-    doesn't change results. Raises ConfigError with the setting to change if they don't fit.
+    doesn't change results. An ``allowance`` lowers the user's limits. Raises ConfigError with the
+    setting to change if they don't fit.
     """
     if not need.ends:
         return tw.Storage()
     if not need.samples:  # no sample recurs, so none is stored
         return tw.Storage(ram=0)
-    ram, disk = _parse_limits(config)
-    if ram is None and disk != 0:
-        ram = _default_ram_budget(config, need, local_ranks)
-    ram_needed = need.total if not disk else min(need.total, disk // _COPIES)
-    if disk and disk // _COPIES < need.sample_slots:
+    ram, disk = parse_limits(config)
+    if disk and disk // COPIES < need.sample_slots:
         raise ConfigError(
             f"--ref.disk {config.ref.disk} has room for no sample: one takes "
-            f"{bytes_text(need.sample_slots)} at this rank, up to {_COPIES} times; raise it, or "
+            f"{bytes_text(need.sample_slots)} at this rank, up to {COPIES} times; raise it, or "
             "cache nothing, as with --forward tile"
         )
+    disk_ranks: float = local_ranks
+    if allowance is not None and need.ends * allowance.capacity < _AMPLE * need.slot_bytes:
+        capacity = need.ends * allowance.capacity
+        if capacity < need.sample_slots:
+            return tw.Storage(ram=0)
+        if disk == 0:
+            return tw.Storage(capacity)
+        disk = COPIES * capacity if disk is None else min(disk, COPIES * capacity)
+        disk_ranks = allowance.local_ends / need.ends  # The other ranks may have more or fewer.
+    if ram is None and disk != 0:
+        ram = _default_ram_budget(config, need, local_ranks)
+    ram_needed = need.total if not disk else min(need.total, disk // COPIES)
     if ram is None:
         _check_ram(need, ram_needed, local_ranks)
     if disk == 0:
@@ -220,8 +209,8 @@ def choose_storage(
             f"--ref.budget {config.ref.budget} is less than the references of {STEPS_IN_RAM} "
             f"steps, which are in RAM at once: {bytes_text(STEPS_IN_RAM * need.step_bytes)} a rank"
         )
-    _check_disk(need, disk, folder, local_ranks, saved_bytes)
-    return tw.Storage(ram, folder, disk, _COPIES)
+    _check_disk(need, disk, folder, disk_ranks, saved_bytes)
+    return tw.Storage(ram, folder, disk, COPIES)
 
 
 def _default_ram_budget(config: Config, need: StorageNeed, local_ranks: int) -> int | None:
@@ -232,7 +221,7 @@ def _default_ram_budget(config: Config, need: StorageNeed, local_ranks: int) -> 
     available = available_memory()
     if available is None or not budgets.is_caching_budget(config.plan.forward):
         return None
-    share = int(_RAM_SHARE * available / local_ranks)
+    share = int(RAM_SHARE * available / local_ranks)
     return None if need.total <= share else max(share, STEPS_IN_RAM * need.step_bytes)
 
 
@@ -250,7 +239,7 @@ def _check_ram(need: StorageNeed, needed: int, local_ranks: int) -> None:
 def check_refs_fit_device(need: StorageNeed, storage: tw.Storage, device: torch.device) -> None:
     """Raise ConfigError if references that are kept on an accelerator would crowd out the model."""
     memory = devices.memory(device)
-    needed = _cached_share(need, storage) * need.total
+    needed = estimate_cached_share(need, storage) * need.total
     if memory is not None and storage.ram is None and needed > memory.free // 2:
         raise ConfigError(
             f"the references of {need.samples_text} take {bytes_text(needed)}, more than half of "
@@ -287,10 +276,10 @@ def check_table_memory(config: Config, model: Model, rank: int, local_ranks: int
 
 
 def _check_disk(
-    need: StorageNeed, disk: int | None, folder: Path, local_ranks: int, saved_bytes: int | None
+    need: StorageNeed, disk: int | None, folder: Path, local_ranks: float, saved_bytes: int | None
 ) -> None:
     free = free_disk_bytes(folder)
-    needed = need.slot_bytes * _COPIES if disk is None else min(need.slot_bytes * _COPIES, disk)
+    needed = need.slot_bytes * COPIES if disk is None else min(need.slot_bytes * COPIES, disk)
     # What a run has saved was free when it began, and is written over as it goes on.
     missing = needed * local_ranks - free - (saved_bytes or 0)
     if missing <= 0:
@@ -302,9 +291,9 @@ def _check_disk(
         )
     raise ConfigError(
         f"the references of {need.samples_text} take up to {bytes_text(needed)} of disk, "
-        f"{_COPIES} times for the checkpoints, on each of {local_ranks} ranks here, but {folder} "
-        f"has {bytes_text(free)} free; set --ref.disk to less, as 10gb: samples for which there is "
-        "no room are sent as values"
+        f"{COPIES} times for the checkpoints, on each of {local_ranks:.3g} ranks here, but "
+        f"{folder} has {bytes_text(free)} free; set --ref.disk to less, as 10gb: samples for "
+        "which there is no room are sent as values"
     )
 
 
@@ -330,7 +319,7 @@ def describe_references(
     memory = "in RAM" if ref_device.type == "cpu" else f"on {ref_device}"
     if available:
         memory += f" ({bytes_text(available)} available)"
-    cached = _cached_share(need, storage)
+    cached = estimate_cached_share(need, storage)
     limit = "" if cached >= 1 else f"; there is room for {100 * cached:.0f} % of the samples"
     is_spilled = _spilled_share(need, storage) > 0
     if not is_spilled and not config.checkpoint.every:
@@ -359,7 +348,7 @@ def _describe_location(config: Config, storage: tw.Storage, is_spilled: bool, me
 
 def disk_bytes_per_step(config: Config, need: StorageNeed, storage: tw.Storage) -> float:
     """Return an upper bound of the bytes of references written to disk per step, on average."""
-    cached = _cached_share(need, storage)
+    cached = estimate_cached_share(need, storage)
     spilled = _spilled_share(need, storage)
     changed = cached * need.step_bytes
     interval = config.checkpoint.every
@@ -370,7 +359,7 @@ def disk_bytes_per_step(config: Config, need: StorageNeed, storage: tw.Storage) 
     return spilled * changed + (1 - spilled) * saved
 
 
-def _cached_share(need: StorageNeed, storage: tw.Storage) -> float:
+def estimate_cached_share(need: StorageNeed, storage: tw.Storage) -> float:
     """Return the share of the samples whose references fit."""
     return 1.0 if storage.capacity is None else min(1.0, storage.capacity / max(need.slot_bytes, 1))
 
@@ -380,7 +369,7 @@ def _spilled_share(need: StorageNeed, storage: tw.Storage) -> float:
     if storage.ram is None or storage.folder is None:
         return 0.0
     resident = max(0, storage.ram - STEPS_IN_RAM * need.step_bytes)
-    return 1.0 - min(1.0, resident / max(_cached_share(need, storage) * need.total, 1))
+    return 1.0 - min(1.0, resident / max(estimate_cached_share(need, storage) * need.total, 1))
 
 
 def slow_disk_warning(reports: Sequence[dict[str, Any]], step_s: float) -> str | None:
@@ -418,10 +407,12 @@ def full_cache_warning(summary: Mapping[str, Any]) -> str | None:
         return None
     disk = summary["config"]["ref"]["disk"]
     uses_disk = disk is not None and parse_size(disk, "--ref.disk") != 0
-    setting = "--ref.disk" if uses_disk else "--ref.budget"
+    remedy = "raise --ref.disk" if uses_disk else "raise --ref.budget"
+    if disk is None and budgets.is_caching_budget(plan["forward"]):
+        remedy = "free more disk space"
     return (
         f"There was no room to cache the sample at {100 * max(shares):.1f} % of visits, which "
-        f"were sent as values; raise {setting} for a new run."
+        f"were sent as values; {remedy} for a new run."
     )
 
 

@@ -294,10 +294,12 @@ class PlanCosts:
         rows: float,
         first: bool,
         ends: Sequence[int] = (0, 0),
+        cached: float = 1.0,
     ) -> EdgeCost:
         """Return the messages after ``cut`` blocks, for micro-batches of ``rows`` samples.
 
         The samples are new if ``first`` is true. ``ends`` are the sites before and after the cut.
+        The share ``cached`` of the samples has references, and the others stay new.
         """
         block = self._work.blocks[cut - 1]
         values = rows * math.prod(block.shape)
@@ -323,7 +325,9 @@ class PlanCosts:
         elif scheme.has_first:  # Second visits may take more than the later ones, which were timed.
             extra = scheme.nbytes_at(1, measured) - scheme.nbytes_at(LATER, measured)
             epochs = max(1, self._work.steps / self._work.first_steps - 1)
-            forward = dataclasses.replace(forward, nbytes=forward.nbytes + extra / epochs)
+            nbytes = cached * (forward.nbytes + extra / epochs)
+            nbytes += (1 - cached) * scheme.nbytes_at(0, measured)
+            forward = dataclasses.replace(forward, nbytes=nbytes)
         if has_side:
             forward += self._estimate_side_message(plan, measured, ends)
         share = values * self._work.extent.valid / measured

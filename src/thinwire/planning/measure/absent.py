@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
+
+import torch.distributed as dist
 
 from thinwire.config.config import Config, ConfigError
 from thinwire.planning.arrange.candidates import Constraints
 from thinwire.planning.arrange.cards import Card
 from thinwire.planning.arrange.fitting import SizedRun, set_arithmetic
 from thinwire.planning.arrange.sites import Site, Sites
+from thinwire.planning.estimate.cache_room import FreeSpace
 from thinwire.planning.estimate.card_times import estimate_block_times
+from thinwire.planning.estimate.storage import RAM_SHARE
 from thinwire.planning.estimate.work import ModelWorkload, PlanCosts
 from thinwire.planning.measure import survey
 from thinwire.planning.measure.activations import correct_activations
@@ -54,6 +59,9 @@ class Copies(Surveyor):
         network = self.machines.to_network(range(len(self.machines.sites)))
         return survey.connect_devices(sites, network)
 
+    def gather_spaces(self, fit: SizedRun, folder: Path, saved: int) -> list[FreeSpace]:
+        return super().gather_spaces(fit, folder, saved) * len(self.machines.sites)
+
     def add_times(self, sites: Sites, fit: SizedRun, fixed: Constraints) -> Sites:
         correct_activations(fit, sites, fixed)
         times = []
@@ -71,7 +79,8 @@ class Copies(Surveyor):
         fixed: Constraints,
         group: Any,
     ) -> PlanCosts:
-        return PlanCosts(work, group)  # The search times here the plans that it needs.
+        # Searches time here the plans that they need, also after ``group`` is gone.
+        return PlanCosts(work, dist.group.WORLD)
 
 
 class DataSheets(Copies):
@@ -87,6 +96,10 @@ class DataSheets(Copies):
     def gather_devices(self, config: Config) -> Sites:
         pairs = zip(self.machines.sites, self.cards, strict=True)
         return dataclasses.replace(self.machines, sites=[_add_card(*pair) for pair in pairs])
+
+    def gather_spaces(self, fit: SizedRun, folder: Path, saved: int) -> list[FreeSpace]:
+        ram = FreeSpace.from_settings(fit.config, RAM_SHARE * _FREE_RAM).ram
+        return [space._replace(ram=ram) for space in super().gather_spaces(fit, folder, saved)]
 
     def add_times(self, sites: Sites, fit: SizedRun, fixed: Constraints) -> Sites:
         if not fit.work.extent.usual:

@@ -7,7 +7,6 @@ import itertools
 import math
 import socket
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -20,7 +19,6 @@ from thinwire.network.tls.group import make_transport
 from thinwire.planning.arrange.candidates import Constraints
 from thinwire.planning.arrange.fitting import SizedRun
 from thinwire.planning.arrange.sites import Site, Sites
-from thinwire.planning.estimate import storage
 from thinwire.planning.estimate.work import BlockTiming, CodingTimes, ModelWorkload, PlanCosts
 from thinwire.planning.measure.like_devices import DeviceTiming, settle_timings
 from thinwire.planning.measure.link import SETTLING_S, is_measurement_list, measure_sustained_link
@@ -78,16 +76,6 @@ def _describe_device(config: Config, device: torch.device) -> dict[str, Any]:
         "has_bf16": devices.has_bf16(device),
         "has_fixed_segments": devices.has_fixed_segments(device),
     }
-
-
-def gather_min_free_disk(config: Config, rank: int) -> float:
-    """Return the least free space that any machine has for its checkpoints (collective)."""
-    run_folder = None if rank else config.out  # Other machines keep theirs where they are started.
-    folder = Path(config.checkpoint.dir or run_folder or ".").absolute()
-    sizes = ranks.gather_json(float(storage.free_disk_bytes(folder)))
-    if not is_measurement_list(sizes, len(sizes)):
-        raise LinkError(f"a machine has sent an invalid size of its disk: {sizes!r:.80}")
-    return float(min(sizes))
 
 
 def gather_devices(config: Config) -> tuple[Sites, float]:

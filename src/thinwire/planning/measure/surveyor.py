@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 from thinwire.config.config import Config
 from thinwire.planning.arrange.candidates import Constraints
 from thinwire.planning.arrange.fitting import SizedRun
 from thinwire.planning.arrange.sites import Sites
+from thinwire.planning.estimate.cache_room import FreeSpace
 from thinwire.planning.estimate.work import ModelWorkload, PlanCosts
 from thinwire.planning.measure import survey
 from thinwire.planning.measure.activations import correct_activations
+from thinwire.planning.measure.free_space import gather_spaces, measure_free_space
 
 
 class Surveyor:
@@ -31,6 +34,10 @@ class Surveyor:
     def add_links(self, sites: Sites, config: Config) -> Sites:
         """Return the devices with the links between them."""
         return survey.measure_links(sites, config, self.rank)
+
+    def gather_spaces(self, fit: SizedRun, folder: Path, saved: int) -> list[FreeSpace]:
+        """Return each machine's space for references; see ``measure_free_space``."""
+        return gather_spaces(measure_free_space(fit.config, fit.model, folder, saved))
 
     def add_times(self, sites: Sites, fit: SizedRun, fixed: Constraints) -> Sites:
         """Return the devices with the times of each block, and correct the memory of ``fit``."""

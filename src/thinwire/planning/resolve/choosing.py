@@ -21,6 +21,7 @@ from thinwire.config.quantities import get_min_bytes
 from thinwire.data.rules import switches
 from thinwire.data_parallel.reducer import DEFAULT, FEEDBACK
 from thinwire.planning.estimate import step_time, storage
+from thinwire.planning.estimate.cache_room import CacheRoom, FreeSpace, Holder
 from thinwire.planning.resolve import budgets
 from thinwire.planning.resolve.placement import TILE_ON_A_V, V_SCHEDULE, place_tied_stages
 from thinwire.planning.resolve.replication import unused_sync_settings
@@ -32,6 +33,9 @@ from thinwire.utils.console.words import Detail, counted, listed
 
 _MAX_CACHED_BYTES = 16 << 30  # bytes of references that a rank has without being asked
 _MIN_VISITS = 1.5  # visits, from which AQ-SGD saves an eighth of a budget's forward bytes
+#: The RAM and the disk space of a rank that a run counts on if it has not measured its machines.
+_DEFAULT_RAM = 2 << 30
+_DEFAULT_DISK_GIB = 8
 
 
 def choose_defaults(
@@ -111,8 +115,7 @@ def _choose_forward_scheme(config: Config, data: Data, log: Callable[[str], None
     caches = forward == if_skipped and forward != one_epoch
     if budgets.can_use_bit_budgets(config) and not (caches and can_skip_frozen(config, model)):
         links = step_time.list_links(config)
-        ends = [rank for link in links for rank in (link.upper, link.lower)]
-        caches = should_cache(config, model, training, max(map(ends.count, ends), default=0))
+        caches, config = _fit_cache(config, model, training)
         forward = list_run_budgets(config, caches)[-1][0]
         bits = budgets.abbreviate_budget_spec(forward)
         reason = f"{bits} suffice for {counted(len(links), 'link')}"
@@ -142,28 +145,26 @@ def _count_epochs_and_visits(config: Config, training: Samples) -> tuple[float, 
     return epochs, visits
 
 
-def should_cache(
-    config: Config,
-    model: Model,
-    training: Samples,
-    ends: int,
-    free: storage.FreeSpace | None = None,
-) -> bool:
-    """Return whether a run with a budget of bits gains from AQ-SGD, and its references fit.
-
-    ``ends`` link ends share the ``free`` space, which is None if it has not been measured.
-    """
+def gains_from_caching(config: Config, model: Model, training: Samples) -> bool:
+    """Return whether a run with a budget of bits gains from AQ-SGD, if it has the room."""
     # With dropout, a change is mostly noise, for which the budgets of later visits are too small.
-    if (
-        not ends
-        or model.is_stochastic
-        or _count_epochs_and_visits(config, training)[1] < _MIN_VISITS
-    ):
-        return False
-    need = storage.estimate_default_storage(config, model, ends, len(training))
-    return storage.has_space_for_refs(
-        config, storage.subtract_padding(need, config, model, training), free
-    )
+    return not model.is_stochastic and _count_epochs_and_visits(config, training)[1] >= _MIN_VISITS
+
+
+def _fit_cache(config: Config, model: Model, training: Samples) -> tuple[bool, Config]:
+    """Return whether a run that is not arranged takes AQ-SGD, and its settings with their limit."""
+    ends = [rank for link in step_time.list_links(config) for rank in (link.upper, link.lower)]
+    if not (ends and gains_from_caching(config, model, training)):
+        return False, config
+    limit = config.ref.disk or f"{_DEFAULT_DISK_GIB}gib"
+    limited = dataclasses.replace(config, ref=dataclasses.replace(config.ref, disk=limit))
+    space = FreeSpace.from_settings(limited, _DEFAULT_RAM)
+    room = CacheRoom.for_run(config, model, training, [space])
+    holders = [Holder(0, max(map(ends.count, ends)))]
+    replicas = config.parallel.data
+    if not room.is_worth_caching(holders, replicas):
+        return False, config
+    return True, limited if room.estimate_share(holders, replicas) < 1 else config
 
 
 def _explain_visits(config: Config, epochs: float, variants: int) -> str:

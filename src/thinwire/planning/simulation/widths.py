@@ -84,6 +84,7 @@ class CodecChooser:
             ``BACKWARD``).
         first_errors: The same for first visits, by edge.
         side: For each forward scheme and for off, what a side tensor adds at each edge, if any.
+        cached: The share of the samples whose references fit; the others are always new.
     """
 
     job: StepSpec
@@ -94,6 +95,7 @@ class CodecChooser:
     errors: dict[tuple[int, int], tuple[str, float]] = dataclasses.field(default_factory=dict)
     first_errors: dict[int, tuple[str, float]] = dataclasses.field(default_factory=dict)
     side: Mapping[str, Sequence[MessageCost]] = dataclasses.field(default_factory=dict)
+    cached: float = 1.0
     _counts_first: bool = False
 
     def step_seconds(self, pairs: Mapping[int, Pair], first: bool = False) -> float:
@@ -122,9 +124,12 @@ class CodecChooser:
         usual, new = _split_first_visit_codec(spec)
         measured = spec if spec in self.coded else usual
         message = self.coded[measured][edge]
-        if first and new is not None:
+        if new is not None:
+            cached = 0.0 if first else self.cached
             nbytes = codec(new).row_nbytes(int(self.raw[edge].nbytes / 4), torch.float32)
-            message = dataclasses.replace(message, nbytes=float(nbytes))
+            message = dataclasses.replace(
+                message, nbytes=cached * message.nbytes + (1 - cached) * nbytes
+            )
         return self._add_side_tensor(message, edge, measured)
 
     def _add_side_tensor(self, message: MessageCost, edge: int, spec: str) -> MessageCost:

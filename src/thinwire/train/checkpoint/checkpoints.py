@@ -120,11 +120,13 @@ class Checkpoints:
     def _has_disk_space(self) -> bool:
         """Return whether each rank's disk surely holds the references in its RAM (collective).
 
-        Only a run that saves by steps has checked that at its start.
+        A run that saves by steps, or whose disk bounds its cache, has checked that at its start.
         """
         run = self._run
         # Two checkpoints are kept while a third one is written.
         needed = 3 * run.place.local_world_size * resident_memory()[0] if run.cache_summary else 0
+        if run.cached_share < 1 and storage.parse_limits(run.config)[1] != 0:
+            needed = 0
         saved = checkpoint_part.count_saved_bytes(self._run_folder.shard_root)
         return all(ranks.gather_json(shutil.disk_usage(self._rank_folder).free + saved >= needed))
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable
 from dataclasses import replace
+from pathlib import Path
 from typing import NamedTuple
 
 from rich.console import Console
@@ -20,14 +21,16 @@ from thinwire.planning.arrange import again, fitting, report
 from thinwire.planning.arrange.candidates import OFF, Candidate, Constraints
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.arrange.sites import Sites
-from thinwire.planning.estimate.storage import FreeSpace
+from thinwire.planning.estimate.cache_room import CacheRoom
 from thinwire.planning.estimate.work import ModelWorkload
-from thinwire.planning.measure import survey
 from thinwire.planning.measure.surveyor import Surveyor
 from thinwire.planning.resolve.batch_size import choose_batch, count_steps, describe_growth
+from thinwire.planning.resolve.budgets import can_use_bit_budgets
 from thinwire.planning.resolve.dtypes import choose_dtypes
 from thinwire.planning.resolve.replication import expand_local_steps
 from thinwire.tasks.base import Data
+from thinwire.tasks.registry import task_of
+from thinwire.train.checkpoint.checkpoint_part import count_saved_bytes
 from thinwire.train.place import RankPlace
 from thinwire.train.report.opening import show_preset
 from thinwire.utils.console import status_line
@@ -72,21 +75,33 @@ class Choice(NamedTuple):
 
 
 def choose_arrangement(
-    config: Config, data: Data, place: RankPlace, request: ArrangeRequest, screen: Console
+    config: Config,
+    data: Data,
+    place: RankPlace,
+    request: ArrangeRequest,
+    screen: Console,
+    folder: Path | None = None,
 ) -> Decision | None:
     """Return the fastest arrangement on the first rank, and None on the others (collective).
+
+    ``folder`` is this machine's run folder, if it has one yet.
 
     Raises:
         ConfigError: The run does not fit.
     """
     if request.arrangement.processes:  # The run's own layout is back.
         return None if place.rank else Decision(request.recipe, request.arrangement)
-    choice = search_arrangement(config, data, Surveyor(place.rank), request, screen)
+    choice = search_arrangement(config, data, Surveyor(place.rank), request, screen, folder)
     return None if choice is None else choice.decision
 
 
 def search_arrangement(
-    config: Config, data: Data, surveyor: Surveyor, request: ArrangeRequest, screen: Console
+    config: Config,
+    data: Data,
+    surveyor: Surveyor,
+    request: ArrangeRequest,
+    screen: Console,
+    folder: Path | None = None,
 ) -> Choice | None:
     """Like ``choose_arrangement``, but for the machines of ``surveyor``, and with the details."""
     fixed, gradients = _list_constraints(config, request)
@@ -107,13 +122,20 @@ def search_arrangement(
     with own_group() as group:
         is_fixed = bool(request.arrangement.forward or request.arrangement.backward)
         whole = fitting.apply_recipe(config, preferred)
-        plans = _list_plans(whole, data, fit, sites, is_fixed, surveyor.rank)
+        plans = [] if surveyor.rank else _list_plans(whole, data, fit, sites, is_fixed)
+        room = _gather_room(fit, data, sites, surveyor, folder)
         with waiting(screen, "timing the codecs …"):
             costs = surveyor.time_codecs(fit.work, sites, plans, fixed, group)
         if surveyor.rank:
             return None
         build_search = functools.partial(
-            Search, sites=sites, plans=plans, gradients=gradients, fixed=fixed, costs=costs
+            Search,
+            sites=sites,
+            plans=plans,
+            gradients=gradients,
+            fixed=fixed,
+            costs=costs,
+            room=room,
         )
         search, candidates, best, recipe = _find_best(build_search, fit, request)
         if not again.is_worth_taking(search, best, request):
@@ -152,17 +174,29 @@ def _list_constraints(config: Config, request: ArrangeRequest) -> tuple[Constrai
 
 
 def _list_plans(
-    config: Config, data: Data, fit: fitting.SizedRun, sites: Sites, is_fixed: bool, rank: int
+    config: Config, data: Data, fit: fitting.SizedRun, sites: Sites, is_fixed: bool
 ) -> list[tuple[str, str]]:
-    """Return the pairs of schemes to try on the first rank, and none on others (collective)."""
-    ram = sites.sites[0].ram
+    """Return the pairs of schemes to try."""
     links = len(sites.sites) - 1
-    plans = [] if rank else fitting.list_scheme_pairs(config, data, fit.work, ram, is_fixed, links)
+    plans = fitting.list_scheme_pairs(config, data, fit.work, sites.sites[0].ram, is_fixed, links)
     if is_fixed:
         return plans
     plans = [plan for plan in plans if plan != OFF]  # torch's own operations pad every batch.
-    room = FreeSpace(ram, survey.gather_min_free_disk(config, rank))
-    return fitting.add_caching_plans(plans, fit, data, sites, room)
+    return fitting.add_caching_plans(plans, fit, data, sites)
+
+
+def _gather_room(
+    fit: fitting.SizedRun, data: Data, sites: Sites, surveyor: Surveyor, folder: Path | None
+) -> CacheRoom | None:
+    """Return the room for references, if a pipeline is possible (collective)."""
+    config = fit.config
+    if min(len(sites.sites), len(fit.work.blocks)) < 2 or not can_use_bit_budgets(config):
+        return None
+    shard_root = Path(config.checkpoint.dir or folder or config.out or ".")
+    saved = 0 if folder is None else count_saved_bytes(shard_root)
+    spaces = surveyor.gather_spaces(fit, shard_root, saved)
+    training = task_of(config).build_splits(config, data).training
+    return CacheRoom.for_run(config, fit.model, training, spaces)
 
 
 def _find_best(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 from pathlib import Path
 from typing import Any
@@ -15,9 +16,10 @@ from thinwire.pipeline.single_process import process_group
 from thinwire.planning.arrange import fitting, report
 from thinwire.planning.arrange.candidates import Candidate
 from thinwire.planning.arrange.search import Search
-from thinwire.planning.estimate import disk
+from thinwire.planning.estimate import cache_room, disk, storage
 from thinwire.planning.estimate.card_times import estimate_block_times
 from thinwire.planning.measure.absent import Copies, DataSheets
+from thinwire.planning.resolve.budgets import is_caching_budget
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.planning.threads import count_idle_threads
 from thinwire.tasks.base import Data, share_models
@@ -43,6 +45,8 @@ def forecast_run(request: ArrangeRequest, surveyor: Copies, scratch: Path) -> di
         fit = choice.fit
         search, candidates, best = _choose_first_machine(choice.search, choice.best)
         in_nf4 = choice.in_nf4 and _describe_nf4(choice.in_nf4, surveyor)
+        searched = choice.search if best is choice.best else search
+        more_disk = _describe_more_disk(searched, candidates, best, surveyor)
         alone = _list_single_machines(choice, search, candidates, surveyor)
         if not alone:
             alone = _arrange_largest_alone(config, data, choice, surveyor, request)
@@ -69,8 +73,48 @@ def forecast_run(request: ArrangeRequest, surveyor: Copies, scratch: Path) -> di
         "download_bytes": files and files.lacking,
         "machine_download_bytes": files and [disk.measure_download(fit, files, x) for x in blocks],
         "others_weight_bytes": sum(search.work.blocks[i].weights for x in blocks[1:] for i in x),
-        "checkpoint_bytes": disk.estimate_checkpoint_bytes(fit),
-        "reference_bytes": disk.estimate_reference_bytes(fit, data, best),
+        "checkpoint_bytes": cache_room.estimate_checkpoint_bytes(fit.config, fit.model),
+        "export_bytes": cache_room.estimate_export_bytes(fit.model) if search.room else None,
+        "free_disk_bytes": search.room and search.room.spaces[0].disk,
+        "reference_bytes": _count_reference_bytes(search, best),
+        "more_disk": more_disk,
+    }
+
+
+def _count_reference_bytes(search: Search, candidate: Candidate) -> int:
+    """Return the most bytes of cached activations on the disk of one machine."""
+    if search.room is None or not storage.has_references(candidate.plan[0]):
+        return 0
+    holders = search.list_holders(candidate)
+    return round(
+        candidate.cached * search.room.count_disk_bytes(holders, candidate.layout.replicas)
+    )
+
+
+def _describe_more_disk(
+    search: Search, candidates: list[Candidate], best: Candidate, surveyor: Copies
+) -> dict[str, Any] | None:
+    """Return the disk space for all references, and the hours then; None if it gains nothing."""
+    room = search.room
+    if room is None or not any(is_caching_budget(forward) for forward, _ in search.plans):
+        return None
+    pipelines = ((search.list_holders(x), x.layout.replicas) for x in candidates if x.cuts)
+    if all(room.estimate_share(*ranks) == 1 for ranks in pipelines):  # This spares a search.
+        return None
+    roomy = copy.copy(search)
+    roomy.room = None
+    way = roomy.choose_simplest(roomy.find_candidates())
+    if not is_caching_budget(way.plan[0]) or way.seconds >= best.seconds:
+        return None
+    ranks = roomy.list_holders(way), way.layout.replicas
+    lacking = room.count_lacking_bytes(*ranks)
+    limit = room.suggest_limit(*ranks)
+    if not lacking and limit is None:
+        return None
+    return {
+        "bytes": {surveyor.machines.sites[k].name: nbytes for k, nbytes in lacking.items()},
+        "ref_disk": limit,
+        "hours": way.seconds / 3600,
     }
 
 
@@ -130,7 +174,9 @@ def _estimate_float32_hours(
         sites[k] = dataclasses.replace(sites[k], times=times)
     slowed = dataclasses.replace(search.sites, sites=sites)
     # A run keeps its arrangement when it falls back, so no other one is searched for.
-    fallback = Search(search.work, slowed, search.plans, fixed=search.fixed, costs=search.costs)
+    fallback = Search(
+        search.work, slowed, search.plans, fixed=search.fixed, costs=search.costs, room=search.room
+    )
     return fallback.simulate_run(candidate).seconds / 3600
 
 
