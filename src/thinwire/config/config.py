@@ -632,7 +632,7 @@ class RefConfig:
     disk: str | None = setting(
         None,
         "The disk space that a rank may use for references, such as 10gb; 0 keeps them in RAM "
-        "only. Default: no limit, or with a default budget of bits the space that is free",
+        "only. Default: no limit but the free space",
         per_machine=True,
     )
 

@@ -29,7 +29,7 @@ def settle_allowance(
     samples: Samples,
     ends: int,
 ) -> Allowance | None:
-    """Return the room of this rank's ``ends`` of links, unless the user bounds it (collective).
+    """Return the room of this rank's ``ends`` of links, or None under other plans (collective).
 
     ``saved_bytes`` is the space that the run already takes on this machine.
     """
