@@ -139,8 +139,7 @@ def _build_and_train(
     journal = Journal(run, run_folder, screen, progress.step)
     progress.restore_journal(journal)
     if planner is not None:
-        journal.record_plan(progress.step, config.plan)
-        planner.chooser.cached = run.cached_share
+        planner.begin(run, journal)
     link_probes = LinkProbes(run, journal, screen)
     checkpoints = Checkpoints(run, run_folder, journal, progress.step)
     examples = BeforeAfterAnswers(run, run_folder, screen)

@@ -115,6 +115,11 @@ class AutoPlanner:
             tied=tied,
         )
 
+    def begin(self, run: Run, journal: Journal) -> None:
+        """Record the first plan, and learn from the run which share of its samples it caches."""
+        journal.record_plan(journal.step, run.config.plan)
+        self.chooser.cached = run.cached_share
+
     def update_compute_times(self, seconds: Mapping[int, float]) -> None:
         """Update the compute time of each stage, in seconds per step."""
         job = self.chooser.job
