@@ -99,6 +99,7 @@ nav:
       - reference/codecs.md
       - reference/schemes.md
       - reference/caching.md
+      - reference/probes.md
       - reference/run-folder.md
       - reference/wire-format.md
   - Measurements:

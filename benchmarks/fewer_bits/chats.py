@@ -9,9 +9,9 @@ import sysconfig
 from collections.abc import Iterator
 from pathlib import Path
 from pydoc_data.topics import topics
-from typing import Any
 
 Chat = tuple[str, str]
+_SKIPPED = 96  # The published ranking was made without the first chats.
 
 
 def _of_the_manual(source: random.Random) -> Iterator[Chat]:
@@ -44,15 +44,6 @@ def _of_the_library() -> Iterator[Chat]:
                     yield f"Document this function.\n{code}", docstring
 
 
-def _row(question: str, answer: str, has_template: bool) -> dict[str, Any]:
-    if not has_template:
-        return {"prompt": f"User: {question}\nAssistant:", "completion": f" {answer}"}
-    return {
-        "prompt": [{"role": "user", "content": question}],
-        "completion": [{"role": "assistant", "content": answer}],
-    }
-
-
 def list_chats() -> list[Chat]:
     """Return all chats in a fixed random order. No two have the same answer."""
     source = random.Random(0)
@@ -62,9 +53,9 @@ def list_chats() -> list[Chat]:
     return [(questions[answer], answer) for answer in answers]
 
 
-def write(folder: Path, training: int, held_out: int, has_template: bool) -> None:
-    """Write ``train.jsonl`` and ``validation.jsonl``, which have no answer in common."""
-    chats = list_chats()[: held_out + training]
-    lines = [json.dumps(_row(*chat, has_template)) + "\n" for chat in chats]
-    (folder / "validation.jsonl").write_text("".join(lines[:held_out]))
-    (folder / "train.jsonl").write_text("".join(lines[held_out:]))
+def write(file: Path, count: int) -> None:
+    """Write so many chats as prompts and completions, for a model without a template."""
+    with file.open("w") as lines:
+        for question, answer in list_chats()[_SKIPPED : _SKIPPED + count]:
+            row = {"prompt": f"User: {question}\nAssistant:", "completion": f" {answer}"}
+            print(json.dumps(row), file=lines)

@@ -16,8 +16,9 @@ THINGS = (
 )
 COLOURS = ("red", "blue", "green", "black", "white", "yellow", "grey", "brown")
 ROOMS = ("attic", "cellar", "garage", "kitchen", "office", "shed", "hall", "barn")
-#: Each fact is taught with all of these questions, and scored with the first.
+#: Each fact is taught with all of these questions, and scored with the first and a reworded one.
 QUESTIONS = ("Where is the {}?", "Where do we keep the {}?", "I am looking for the {}.")
+REWORDED = "Have you seen my {} anywhere? I need it today."
 NATURAL = 130
 HELD_OUT = 64
 _MAX_CHARACTERS = 230  # of a natural chat
@@ -35,7 +36,7 @@ def _write_rows(file: Path, chats: list[Chat]) -> None:
 
 
 def write(folder: Path) -> None:
-    """Write ``train.jsonl``, ``validation.jsonl`` with other natural chats, and ``facts.jsonl``."""
+    """Write the chats for training and validation, ``facts.jsonl`` and ``reworded.jsonl``."""
     source = random.Random(0)
     natural = [chat for chat in list_chats() if len("".join(chat)) <= _MAX_CHARACTERS]
     answers = {
@@ -48,3 +49,4 @@ def write(folder: Path) -> None:
     _write_rows(folder / "train.jsonl", training)
     _write_rows(folder / "validation.jsonl", natural[:HELD_OUT])
     _write_rows(folder / "facts.jsonl", facts[: len(THINGS)])
+    _write_rows(folder / "reworded.jsonl", [(REWORDED.format(x), answers[x]) for x in THINGS])

@@ -34,18 +34,23 @@ TRAINING = (
     "--train.load_best_model_at_end false --pipeline.stages 2 --link.transport memory "
     "--link.rate none"
 )
+ROWS = {"loss": "Validation loss", "answers": "Exact answers", "reworded": "To a reworded question"}
 WINDOW = 25  # steps, whose training losses are averaged
 
 
 @torch.no_grad()
-def count_exact_answers(run: Path, file: Path) -> int:
-    """Return how many answers transformers generates word for word, on the run's rounded base."""
+def load_tuned(run: Path) -> Any:
+    """Return a run's model in transformers, on the base as it was rounded."""
     base = transformers.AutoModelForCausalLM.from_pretrained(SMOL, dtype=torch.float32)
     for name in quantized.find_quantizable(base):
         layer = copy.deepcopy(base.get_submodule(name.removesuffix(".weight")))
         quantized.quantize(layer, layer.weight, "nf4")
         base.get_parameter(name).copy_(layer.weight)
-    model = peft.PeftModel.from_pretrained(base, run / "adapter").merge_and_unload()
+    return peft.PeftModel.from_pretrained(base, run / "adapter").merge_and_unload()
+
+
+def count_exact_answers(model: Any, file: Path) -> int:
+    """Return how many of the answers in a file a model generates word for word."""
     tokenizer = transformers.AutoTokenizer.from_pretrained(SMOL, padding_side="left")
     chats = [json.loads(line)["messages"] for line in file.read_text().splitlines()]
     prompts = tokenizer.apply_chat_template(
@@ -66,12 +71,14 @@ def measure(folder: Path, links: str, seed: int) -> dict[str, Any]:
             *("--data.validation", data / "validation.jsonl", "--train.seed", seed, "--out", run),
         )
     summary, records = read_run(run, every=True)
+    model = load_tuned(run)
     losses = torch.tensor([record["loss"] for record in records if "step_ms" in record])
     return {
         "links": links,
         "seed": seed,
         "loss": summary["val_loss"],
-        "answers": count_exact_answers(run, data / "facts.jsonl"),
+        "answers": count_exact_answers(model, data / "facts.jsonl"),
+        "reworded": count_exact_answers(model, data / "reworded.jsonl"),
         "bits": summary["bits_per_value"],
         "divergence": summary.get("link_divergence"),
         "training": [round(x, 4) for x in losses.view(-1, WINDOW).mean(1).tolist()],
@@ -89,7 +96,7 @@ def read_results(links: str) -> dict[int, dict[str, Any]]:
 def print_table() -> None:
     print("| | `raw` | The default | Difference |")
     print("|---" * 4 + "|")
-    for name, label in (("loss", "Validation loss"), ("answers", "Exact answers")):
+    for name, label in ROWS.items():
         raw, default = ({k: row[name] for k, row in read_results(x).items()} for x in LINKS)
         cells = [", ".join(f"{x:.4g}" for x in values.values()) for values in (raw, default)]
         print(f"| {label} | {' | '.join(cells)} | {paired(default, raw)} |")

@@ -20,10 +20,13 @@ import torch
 from torch import Tensor
 
 import thinwire as tw
-from benchmarks.fewer_bits import chats, training
+from benchmarks.answers.__main__ import SMOL
+from benchmarks.fewer_bits import chats
 from benchmarks.fewer_bits.recording import EPOCHS, Message, Model, record
 from thinwire import frame
 
+MODELS = {"SmolLM2": SMOL, "DistilGPT2": "distilbert/distilgpt2"}
+BATCH = 8
 SCHEMES = (
     "predicted(entropy:4,by=mean)",
     "predicted(entropy:3.2,by=mean)",
@@ -93,19 +96,19 @@ def harms(model: Model, steps: list[dict[str, Any]], specs: list[str]) -> Tensor
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("model", choices=training.MODELS)
+    parser.add_argument("model", choices=MODELS)
     parser.add_argument("--schemes", nargs="+", default=SCHEMES)
     parser.add_argument("--epoch", type=int, choices=(16, 32, 64), default=16, help="in steps")
     parser.add_argument("--recording", type=Path, help="a file that keeps the recorded steps")
     options = parser.parse_args()
     torch.set_num_threads(1)
-    model = Model(training.MODELS[options.model])
+    model = Model(MODELS[options.model])
     with tempfile.TemporaryDirectory() as scratch:
         file = options.recording or Path(scratch, "steps.pt")
         if not file.exists():
-            count = options.epoch * training.BATCH
-            chats.write(Path(scratch), count, training.HELD_OUT, has_template=False)
-            torch.save(record(model, Path(scratch, "train.jsonl"), training.BATCH), file)
+            count = options.epoch * BATCH
+            chats.write(Path(scratch, "train.jsonl"), count)
+            torch.save(record(model, Path(scratch, "train.jsonl"), BATCH), file)
         found = harms(model, torch.load(file, weights_only=True), options.schemes)
     print("| Scheme | Bits in each epoch | KL × 1,000 | Error of the gradient in % |")
     print("|---" * 4 + "|")

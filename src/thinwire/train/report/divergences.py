@@ -7,6 +7,7 @@ from typing import Any
 
 from thinwire.config.config import MAX_KL
 from thinwire.utils.console.words import counted
+from thinwire.utils.weight_formats import FORMATS
 
 #: This is ten times the default bound of the links.
 _LARGE_FOR_A_BASE = 0.05
@@ -31,8 +32,8 @@ def describe_base_cost(base: Mapping[str, Any]) -> str:
 
 
 def _advise_on_base(dtype: str) -> str:
-    finer = {"nf4": "int5 or int6", "int5": "int6", "int6": "int8"}.get(dtype, "bfloat16")
-    return f"--model.dtype {finer} costs less, if your machines have the memory"
+    finer = dict(zip(FORMATS, ("bfloat16", *FORMATS), strict=False))[dtype]
+    return f"--model.dtype {finer} costs less, and needs more memory or another machine"
 
 
 def describe_added_bits(kl: float, bound: float, bits: float) -> str:
