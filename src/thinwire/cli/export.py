@@ -9,6 +9,7 @@ from thinwire.cli.arguments import show_torch_loading
 from thinwire.cli.stored_run import get_setting_help
 from thinwire.config import resumed_settings
 from thinwire.config.config import PUSH_HELP, Config
+from thinwire.config.requests import BASES
 from thinwire.tasks.pretrained import gguf
 from thinwire.train.checkpoint.new_folder import require_new_path
 from thinwire.utils.console.parser import Parser, within
@@ -17,7 +18,7 @@ _EXAMPLES = """examples:
   thinwire export runs/one                        a folder for from_pretrained
   thinwire export runs/one --to adapter --out lora
   thinwire export runs/one --to gguf              for llama.cpp and Ollama
-  thinwire export runs/one --to gguf --dtype q4_0
+  thinwire export runs/one --to gguf --dtype q8_0 --merge-into held
 """
 FORMATS = ("hf", "adapter", "safetensors", *gguf.FORMS)
 
@@ -33,8 +34,8 @@ def run(arguments: Sequence[str]) -> int:
 
 def parse_export_args(
     arguments: Sequence[str],
-) -> tuple[Config, Path, str, Path, str | None, int | None]:
-    """Parse the arguments into the settings, the run's folder, format, output, dtype and step."""
+) -> tuple[Config, Path, str, Path, str | None, int | None, str | None]:
+    """Parse the arguments into those of ``export_run``."""
     parser = Parser(
         prog="thinwire export",
         description="Write the model of a run in a format that other libraries read.",
@@ -60,6 +61,12 @@ def parse_export_args(
         "(default: f16 for GGUF; with --to hf, float32 for a merge, else as trained)",
     )
     parser.add_argument(
+        "--merge-into",
+        choices=BASES,
+        help="the base of a quantized run: its original weights, or these as the run held them, "
+        "which is the model that was validated (default original)",
+    )
+    parser.add_argument(
         "--step",
         type=within(1, 10**12),
         help="the step of a checkpoint to export instead of the run's result",
@@ -71,4 +78,4 @@ def parse_export_args(
     out = require_new_path(options.out, folder / f"export-{options.to}")
     overrides = {} if options.model is None else {"model.path": options.model}
     config = resumed_settings.load_to_evaluate(folder, overrides | {"push": options.push})
-    return config, folder, options.to, out, options.dtype, options.step
+    return config, folder, options.to, out, options.dtype, options.step, options.merge_into

@@ -16,9 +16,9 @@ from thinwire.cli.finishing import finish_export
 from thinwire.cli.settings_help import FINETUNE_HELP
 from thinwire.config import by_name, resumed_settings, spelling, stored_settings
 from thinwire.config.choices import Arrangement, compose
-from thinwire.config.config import CAUSAL, KINDS, ConfigError
+from thinwire.config.config import CAUSAL, KINDS, QUANTIZED, ConfigError
 from thinwire.config.given import Given
-from thinwire.config.requests import ArrangeRequest, Reason
+from thinwire.config.requests import HELD, ArrangeRequest, Reason
 from thinwire.config.run_info import RunInfo
 from thinwire.config.stored_settings import KEPT
 from thinwire.launch.local import launcher
@@ -27,7 +27,8 @@ from thinwire.launch.messages import show_activity
 from thinwire.planning.arrange.rearranging import FOR_NEXT, Rearranging, add_resume, make_request
 from thinwire.utils.console import outcome
 from thinwire.utils.console.screen import console, say
-from thinwire.utils.console.words import shell_line
+from thinwire.utils.console.words import listed, shell_line
+from thinwire.utils.units import bytes_text
 
 _USAGE = "thinwire finetune MODEL DATA [options]"
 _DESCRIPTION = (
@@ -200,20 +201,44 @@ def _suggest_next_commands(folder: Path) -> Iterator[str]:
     if config.train.save_best:
         yield from _suggest_other_step(folder, bool(config.lora.rank))
     is_causal = KINDS[config.model.kind] == CAUSAL
+    machines = stored_settings.count_machines(config)
+    nodes = ["--nodes", str(machines)] if machines > 1 else []
     if is_causal:
-        machines = stored_settings.count_machines(config)
-        nodes = ["--nodes", str(machines)] if machines > 1 else []
         system = RunInfo.read_if_any(folder).system
         if system or stored_settings.has_learned_answers(config, folder):
             yield f"to talk to the model: {shell_line('thinwire', 'chat', str(folder), *nodes)}"
         else:
             line = shell_line("thinwire", "generate", str(folder), "PROMPT", *nodes)
             yield f"to try the model: {line}"
-    export = ["thinwire", "export", str(folder)]
+    # An adapter has learned on the rounded base, and loses some of that on the original.
+    base = ["--merge-into", HELD] if config.model.dtype in QUANTIZED else []
     model_type = json.loads((folder / KEPT / "config.json").read_bytes())["model_type"]
     if is_causal and (can_export(model_type) or find_converter()):
-        # A model that had to be quantized for training would not fit in 16 bits either.
-        dtype = ["--dtype", "q4_0"] if config.model.dtype in ("int8", "nf4") else []
-        yield f"for Ollama and llama.cpp: {shell_line(*export, '--to', 'gguf', *dtype)}"
+        yield from _suggest_gguf(folder, base, nodes)
     elif config.lora.rank:
-        yield f"for transformers, with the adapter merged: {shell_line(*export)}"
+        line = shell_line("thinwire", "export", str(folder), *base)
+        yield f"for transformers, with the adapter merged: {line}"
+
+
+def _suggest_gguf(folder: Path, base: Sequence[str], nodes: Sequence[str]) -> Iterator[str]:
+    """Suggest the GGUF file that keeps the result, and name the smaller ones.
+
+    ``base`` has the options of a quantized run, and ``nodes`` those of one on several machines.
+    """
+    from thinwire.tasks.pretrained.exports.exporting import estimate_gguf_sizes
+
+    dtypes = ["f16", "q8_0", "q5_0", "q4_0"]
+    export = ["thinwire", "export", str(folder), "--to", "gguf"]
+    if base:  # A model that had to be quantized for training would not fit in 16 bits either.
+        dtypes.remove("f16")
+        export += ["--dtype", dtypes[0], *base]
+    try:
+        config = resumed_settings.load_to_evaluate(folder, {})
+        size, *sizes = map(bytes_text, estimate_gguf_sizes(config, folder, dtypes, bool(base)))
+    except ConfigError:  # The layout of llama.cpp's converter is unknown, or the export says why.
+        yield f"for Ollama and llama.cpp: {shell_line(*export)}"
+        return
+    yield f"for Ollama and llama.cpp, in {size}: {shell_line(*export)}"
+    smaller = listed([f"{dtype} ({size})" for dtype, size in zip(dtypes[1:], sizes, strict=True)])
+    score = shell_line("thinwire", "eval", str(folder), "--dtype", dtypes[-1], *base, *nodes)
+    yield f"{smaller} may lose what was learned; score one first: {score}"

@@ -13,6 +13,8 @@ from thinwire.config.given import Given
 from thinwire.utils.json_records import parse_record
 
 OFF, AS_TRAINED = "off", "as-trained"
+#: The bases into which an adapter can be merged: that of the files, and that of the run's stages.
+ORIGINAL, HELD = BASES = ("original", "held")
 
 
 @dataclasses.dataclass(frozen=True)

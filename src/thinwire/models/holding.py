@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from thinwire.models._transformers_internals import is_transposed
 from thinwire.models.columns import whole_name
@@ -91,6 +92,20 @@ class Holding:
             quantize_experts(self._owners[name], name, weight, form, device, parts)
         else:
             quantize(self._get_layer(name), weight, form, device, parts)
+
+    def round_weight(
+        self, name: str, weight: Tensor, parts: Mapping[str, Tensor] | None = None
+    ) -> Tensor:
+        """Return the values that ``quantize`` would give a tensor, in float32 and on the CPU."""
+        held = torch.empty(weight.shape, dtype=torch.float32)
+        sources, targets = (x.mT if self.quantized[name] else x for x in (weight, held))
+        # The index is that of an expert, or empty for a single matrix.
+        for index in np.ndindex(weight.shape[:-2]):
+            layer = nn.Linear(1, 1, bias=False, device="meta")
+            own_parts = parts and {part: x[index] for part, x in parts.items()}
+            quantize(layer, sources[index], self._form, "cpu", own_parts)
+            targets[index] = layer.weight
+        return held
 
 
 def read_received(

@@ -176,13 +176,15 @@ class Run:
         kept_files.save_base_files(self.config, (), self.folder)
         (self.folder / "run.json").write_text('{"system": ""}')
 
-    def export(self, form: str = "gguf", dtype: str = "f32") -> Path:
+    def export(self, form: str = "gguf", dtype: str = "f32", as_held: bool = False) -> Path:
         """Return the GGUF file of an export, or else its folder."""
-        (out := self.home / f"{form}-{dtype}").mkdir()
+        (out := self.home / f"{form}-{dtype}{'-held' * as_held}").mkdir()
         if not form.startswith("gguf"):
             stored_as = torch.bfloat16 if dtype == "bf16" else None
-            exporting.export_run(self.config, self.weights, form, self.folder, out, stored_as)
+            exporting.export_run(
+                self.config, self.weights, form, self.folder, out, stored_as, as_held
+            )
             return out
         exporting.check_gguf_exportable(self.config, form, self.folder, dtype)
-        exporting.export_gguf(self.config, self.weights, form, self.folder, out, dtype)
+        exporting.export_gguf(self.config, self.weights, form, self.folder, out, dtype, as_held)
         return next(out.glob("*.gguf"))

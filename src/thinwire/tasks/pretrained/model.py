@@ -35,6 +35,7 @@ from thinwire.models.cutting import Balance, get_base
 from thinwire.models.experts import mark_mxfp4
 from thinwire.models.files import Files
 from thinwire.models.flattening.trial import Flattening
+from thinwire.models.holding import Holding, read_received
 from thinwire.models.hub import HubError
 from thinwire.models.linear_attention import guard_kernels
 from thinwire.models.loading import allocate, build_skeleton, improvise, load_config, materialise
@@ -636,6 +637,25 @@ class Pretrained(Model):
             materialise([shell], self.base, Files(source), seed=self.config.train.seed)
             drawn: Tensor = shell.state_dict()[name]
             return drawn
+
+    def read_held_tensor(self, name: str, like: Tensor) -> Tensor:
+        """Return ``read_base_tensor`` with the rounding that it has in the run's stages."""
+        holding = self.holding
+        if name not in holding.quantized:
+            value = self.read_base_tensor(name, like)
+            return value.bfloat16() if name in holding.vocabulary else value
+        with wrap_model_errors(source := self.config.model.source):
+            form = str(self.config.model.dtype)
+            parts = read_received(Files(source), name, holding.shape(name), form)
+        weight = like if parts else self.read_base_tensor(name, like)
+        with wrap_model_errors(source):
+            return holding.round_weight(name, weight, parts)
+
+    @functools.cached_property
+    def holding(self) -> Holding:
+        """The forms in which the run holds its tensors. The stages must not have been loaded."""
+        forms = *quantization_args(self.config), self._narrows_tables
+        return Holding(self.stages, self.base, *forms)
 
     @functools.cached_property
     def stored_weights(self) -> StoredWeights:

@@ -17,8 +17,9 @@ from torch import Tensor
 import thinwire as tw
 from thinwire import ranks
 from thinwire.config import by_name, plugins, resumed_settings, spelling, stored_settings
-from thinwire.config.config import CAUSAL, KINDS, VISION, Config, ConfigError
+from thinwire.config.config import CAUSAL, KINDS, QUANTIZED, VISION, Config, ConfigError
 from thinwire.config.plans import OFF, forward_text
+from thinwire.config.requests import HELD
 from thinwire.config.run_info import RunInfo
 from thinwire.models.files import Files
 from thinwire.models.tensor_files import TensorFiles, check_space, to_layout, write_tensors
@@ -54,14 +55,20 @@ def export_run(
     out: Path,
     dtype: str | None = None,
     step: int | None = None,
+    merge_into: str | None = None,
 ) -> int:
     """Write the model of the run in ``folder`` into the new folder ``out``; returns the exit code.
 
-    That is the run's result, unless ``step`` names another checkpoint. Raises ConfigError if it
-    can't be exported; nothing is written then.
+    That is the run's result, unless ``step`` names another checkpoint. ``merge_into`` is ``held``
+    or, by default, ``original``. Raises ConfigError if the model can't be exported; nothing is
+    written then.
     """
     if dtype is not None:
         _check_dtype(dtype, form)
+    if merge_into is not None and form not in ("hf", gguf.MERGED):
+        raise ConfigError(f"--to {form} merges nothing; leave --merge-into out")
+    # A run that has not quantized its base has held the original.
+    as_held = merge_into == HELD and config.model.dtype in QUANTIZED
     plugins.load_all(config.plugin)
     if form in gguf.FORMS:
         short_names = {long: short for short, long in gguf.DTYPES.items()}
@@ -70,20 +77,25 @@ def export_run(
     shards = result.find_shards(folder, step)
     check_destinations(config)
     saved_step = shards[0].manifest["step"]
-    _write_export(config, folder, lambda _: open_weights(shards), saved_step, form, out, dtype)
-    if changes := _list_unvalidated_changes(config, form, dtype):
+    _write_export(
+        config, folder, lambda _: open_weights(shards), saved_step, form, out, dtype, as_held
+    )
+    if changes := _list_unvalidated_changes(config, form, dtype, as_held):
         line = f"note: these are not the weights that were validated, since {' and '.join(changes)}"
         say(console(True), f"{line}; the loss and the answers may differ")
     return 0
 
 
-def _list_unvalidated_changes(config: Config, form: str, dtype: str | None) -> list[str]:
+def _list_unvalidated_changes(
+    config: Config, form: str, dtype: str | None, as_held: bool
+) -> list[str]:
     """Return how the weights of an export differ from those with which the run has computed."""
     changes = []
     trained = config.model.dtype
-    if trained in ("nf4", "int8") and form in ("hf", gguf.MERGED):
+    if trained in QUANTIZED and form in ("hf", gguf.MERGED) and not as_held:
         changes.append(
-            f"the adapter was trained on the base in {trained}, but is merged into the original"
+            f"the adapter was trained on the base in {trained}, but is merged into the original "
+            f"(--merge-into {HELD} avoids that)"
         )
     # Rounding to float16 keeps three more bits than to bfloat16, and is not worth a note.
     precise = ["float32", "float16"]
@@ -242,10 +254,12 @@ def _write_export(
     form: str,
     out: Path,
     dtype: str | None = None,
+    as_held: bool = False,
 ) -> None:
     """Write and upload an export; ``fetch`` returns the weights, and gets a scratch folder."""
     screen = console(config.json)
     base = stored_settings.read_base_identity(folder)
+    held_type = config.model.dtype if as_held else None
     if form in ("hf", gguf.MERGED) or (form == "adapter" and _adapter_exports_base(config, folder)):
         base_model.check_base_unchanged(config, folder)
     replaces = functools.partial(matches_any, patterns=publish.MODEL_PATTERNS)
@@ -258,20 +272,7 @@ def _write_export(
         scratch.mkdir()
         weights = fetch(scratch)
         layout = to_layout(weights)
-        if form == "safetensors":
-            write_tensors(layout, weights.items(), temporary / MODEL_FILE)
-        elif form in gguf.FORMS:
-            assert dtype is not None
-            if exporting.needs_hf_converter(config, folder):
-                _merge_and_convert(config, weights, folder, scratch, out, dtype)
-            else:
-                exporting.export_gguf(config, weights, form, folder, temporary, dtype)
-        else:
-            stored_as = getattr(torch, gguf.DTYPES.get(dtype, dtype)) if dtype else None
-            task_of(config).export(config, weights, form, folder, temporary, stored_as)
-            publish.update_base_path(temporary, out)
-        if form == "adapter" and KINDS[config.model.kind] == CAUSAL:
-            write_chat_setup(config, folder, temporary)
+        _write_files(config, weights, folder, form, scratch, out, dtype, as_held)
         shutil.rmtree(scratch)
         usage = model_usage.describe_usage(config, folder, form, temporary)
         publish.write_model_card(
@@ -279,7 +280,7 @@ def _write_export(
             form,
             step,
             temporary,
-            provenance.make_card_metadata(RunInfo.read(folder).run, step, base),
+            provenance.make_card_metadata(RunInfo.read(folder).run, step, base, held_type),
             usage.markdown,
             result.read_explanation(folder, step),
         )
@@ -287,9 +288,9 @@ def _write_export(
     merged = ", merged into their base" if form in ("hf", gguf.MERGED) and config.lora.rank else ""
     content = f"{values:,} values in {len(weights)} tensors{merged}"
     kind = "adapter" if form in ("adapter", gguf.ADAPTER) else "model"
-    say_detail(
-        screen, f"step {step} of {folder}: {content}, in {out}", f"{kind} of step {step}: {out}"
-    )
+    held = f", with the base as held in {held_type}" if as_held else ""
+    short = f"{kind} of step {step}{held}: {out}"
+    say_detail(screen, f"step {step} of {folder}: {content}{held}, in {out}", short)
     _warn_of_lossy_links(config)
     if config.push is not None:
         say(screen, f"uploaded to {publish.push_to_hub(out, config.push)}")
@@ -297,6 +298,37 @@ def _write_export(
         say(screen, f"ask it with the system prompt of its training: {_shorten(usage.system)}")
     if form in gguf.FORMS:
         _print_gguf_commands(screen, form, folder, out)
+
+
+def _write_files(
+    config: Config,
+    weights: Mapping[str, Tensor],
+    folder: Path,
+    form: str,
+    scratch: Path,
+    out: Path,
+    dtype: str | None,
+    as_held: bool,
+) -> None:
+    """Write a model into the folder above ``scratch``, which will be named ``out``."""
+    temporary = scratch.parent
+    if form == "safetensors":
+        write_tensors(to_layout(weights), weights.items(), temporary / MODEL_FILE)
+    elif form in gguf.FORMS:
+        assert dtype is not None
+        if exporting.needs_hf_converter(config, folder):
+            _merge_and_convert(config, weights, folder, scratch, out, dtype, as_held)
+        else:
+            exporting.export_gguf(config, weights, form, folder, temporary, dtype, as_held)
+    else:
+        stored_as = getattr(torch, gguf.DTYPES.get(dtype, dtype)) if dtype else None
+        if as_held:  # Only pretrained models are quantized, so other tasks lack this option.
+            exporting.export_run(config, weights, form, folder, temporary, stored_as, as_held)
+        else:
+            task_of(config).export(config, weights, form, folder, temporary, stored_as)
+        publish.update_base_path(temporary, out)
+    if form == "adapter" and KINDS[config.model.kind] == CAUSAL:
+        write_chat_setup(config, folder, temporary)
 
 
 def _shorten(prompt: str) -> str:
@@ -326,6 +358,7 @@ def _merge_and_convert(
     scratch: Path,
     out: Path,
     dtype: str,
+    as_held: bool,
 ) -> None:
     """Merge a run in ``scratch``, and let llama.cpp's converter write GGUF into the folder above.
 
@@ -334,7 +367,7 @@ def _merge_and_convert(
     merged = scratch / "merged"
     # The converter would round to nearest, which loses small changes in bfloat16.
     stored_as = torch.bfloat16 if dtype == "bf16" else None
-    exporting.export_run(config, weights, "hf", folder, merged, stored_as)
+    exporting.export_run(config, weights, "hf", folder, merged, stored_as, as_held)
     try:
         with waiting(console(config.json), "converting the model with llama.cpp …"):
             exporting.convert_to_gguf(config, folder, merged, scratch.parent, dtype)

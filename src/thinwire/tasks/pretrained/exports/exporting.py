@@ -40,6 +40,7 @@ from thinwire.tasks.pretrained.gguf import hf_converter, llama_quantize
 from thinwire.tasks.pretrained.gguf.families import build_converter
 from thinwire.tasks.pretrained.gguf.modelfile import write_modelfile
 from thinwire.tasks.pretrained.gguf.server_defaults import pin_templates
+from thinwire.tasks.pretrained.gguf.tensors import MergedTensors
 from thinwire.tasks.pretrained.model import (
     Pretrained,
     build_meta_model,
@@ -63,10 +64,12 @@ def export_run(
     folder: Path,
     out: Path,
     dtype: torch.dtype | None = None,
+    as_held: bool = False,
 ) -> None:
     """Write the run in ``folder`` to ``out``, as a model of transformers or an adapter of PEFT.
 
-    A model is written block by block, in ``dtype`` if that is given.
+    A model is written block by block, in ``dtype`` if that is given. With ``as_held``, its base is
+    rounded as in the run.
 
     Raises:
         ConfigError: The run has trained no adapter, or the base that it is merged into is gone.
@@ -83,7 +86,7 @@ def export_run(
         if (folder / BACKUP).exists() and is_local and not is_base_readable(base):
             _print_note("the whole base is not here; name your copy of it to load the adapter")
     else:
-        _write_model(config, weights, folder, out, dtype)
+        _write_model(config, weights, folder, out, dtype, as_held)
 
 
 def check_gguf_exportable(
@@ -131,6 +134,27 @@ def needs_hf_converter(config: Config, folder: Path) -> bool:
     return not gguf.can_export(hf_config.model_type)
 
 
+def check_own_gguf(config: Config, folder: Path) -> None:
+    """Raise ConfigError unless thinwire itself lays a run's GGUF file out, and knows its types."""
+    if KINDS[config.model.kind] != CAUSAL:
+        raise ConfigError(f"GGUF takes pretrained causal language models, not {config.model.kind}")
+    if needs_hf_converter(config, folder):
+        raise ConfigError("only llama.cpp's converter knows the tensors of this family in GGUF")
+    check_gguf_exportable(config, gguf.MERGED, folder)
+
+
+def estimate_gguf_sizes(
+    config: Config, folder: Path, dtypes: Sequence[str], as_held: bool
+) -> list[int]:
+    """Return the bytes of a run's GGUF files. Raises ConfigError unless thinwire writes them."""
+    check_own_gguf(config, folder)
+    from thinwire.tasks.pretrained.gguf.writing import estimate_file_size
+
+    trained = TrainedModel(_rebuild_for_export(config, {}, folder), {}, as_held)
+    merged = MergedTensors(trained, build_converter(trained.skeleton.config))
+    return [estimate_file_size(merged.layout, dtype, merged.list_mxfp4()) for dtype in dtypes]
+
+
 def describe_gguf_export(config: Config) -> str:
     """Return a line on how ``--to gguf`` will write the causal language model of a new run."""
     hf_config = load_hf_config(config)
@@ -150,7 +174,13 @@ def describe_gguf_export(config: Config) -> str:
 
 
 def export_gguf(
-    config: Config, weights: Mapping[str, Tensor], form: str, folder: Path, out: Path, dtype: str
+    config: Config,
+    weights: Mapping[str, Tensor],
+    form: str,
+    folder: Path,
+    out: Path,
+    dtype: str,
+    as_held: bool = False,
 ) -> None:
     """Write the run in ``folder`` to ``out`` for llama.cpp, after ``check_gguf_exportable``.
 
@@ -162,7 +192,7 @@ def export_gguf(
     source = _export_config_source(config, folder)
     if config.lora.rank is not None:  # A run that goes on may delete its checkpoint during a merge.
         weights = dict(weights)
-    trained = TrainedModel(_rebuild_for_export(config, weights, folder), weights)
+    trained = TrainedModel(_rebuild_for_export(config, weights, folder), weights, as_held)
     tokenizer = Tokenizer.of_run(config, folder)
     setup = load_chat_setup(config, folder, tokenizer)
     alpha = float(config.lora.alpha) if form == gguf.ADAPTER else None
@@ -201,9 +231,10 @@ def _write_model(
     folder: Path,
     out: Path,
     dtype: torch.dtype | None,
+    as_held: bool,
 ) -> None:
     source = _export_config_source(config, folder)
-    trained = TrainedModel(_rebuild_for_export(config, weights, folder), weights)
+    trained = TrainedModel(_rebuild_for_export(config, weights, folder), weights, as_held)
     model, original = trained.skeleton, load_hf_config(config, source=source)
     is_whole = model.config.model_type == original.model_type
     is_shrunk = bool(getattr(model.config, LAYOUT, None))
@@ -361,7 +392,7 @@ def _modules_to_save_names(weights: Mapping[str, Tensor]) -> list[str]:
 def _rebuild_for_export(config: Config, weights: Mapping[str, Tensor], folder: Path) -> Pretrained:
     """Return the run's model in one stage, with the layers that ``weights`` has trained whole.
 
-    Its stage is never loaded, so a quantized run is merged into the weights of the base's files.
+    Its stage is never loaded; each tensor is read from the base's files when it is needed.
     """
     saved = ",".join([config.lora.modules_to_save or "", *_modules_to_save_names(weights)])
     lora = dataclasses.replace(config.lora, modules_to_save=saved)

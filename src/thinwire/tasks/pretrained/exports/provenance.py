@@ -29,7 +29,7 @@ from thinwire.utils.digest_cache import CachedDigest
 
 CARD = "README.md"
 #: The entries of a model card's metadata are these names behind ``thinwire_``.
-_RECORDED = ("run", "step", "base_commit", "base_digest")
+_RECORDED = ("run", "step", "base_commit", "base_digest", "merged_into")
 _BLOCK = 1 << 24  # bytes that are hashed between two advances of the bar
 
 
@@ -110,9 +110,14 @@ def check_adapter(adapter: str, source: str) -> None:
     check_base(source, base, f"the adapter {adapter}")
 
 
-def make_card_metadata(run: str, step: int, base: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the entries that the model card of an export records."""
-    values = run, step, base.get("commit"), base.get("digest")
+def make_card_metadata(
+    run: str, step: int, base: Mapping[str, Any], merged_into: str | None = None
+) -> dict[str, Any]:
+    """Return the entries that the model card of an export records.
+
+    ``merged_into`` is the type of a quantized base, if the export has that instead of the original.
+    """
+    values = run, step, base.get("commit"), base.get("digest"), merged_into
     return {f"thinwire_{name}": value for name, value in zip(_RECORDED, values, strict=True)}
 
 

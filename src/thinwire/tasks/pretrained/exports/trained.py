@@ -37,10 +37,14 @@ class TrainedModel:
     Args:
         run: The run's model in one stage, without weights.
         weights: The tensors of the run's checkpoint.
+        as_held: Whether the base is rounded as the run has held it, instead of being the original.
     """
 
-    def __init__(self, run: Pretrained, weights: Mapping[str, Tensor]) -> None:
+    def __init__(
+        self, run: Pretrained, weights: Mapping[str, Tensor], as_held: bool = False
+    ) -> None:
         self._run, self._weights, self._adapted = run, weights, run.base
+        self._as_held = as_held
         self._tensors: dict[str, Tensor] = self._adapted.state_dict(keep_vars=True)
         self.base = run.config.model.source
         self._saved_as = {id(x): name for name, x in run.named_tensors([run.only_stage]).items()}
@@ -115,6 +119,8 @@ class TrainedModel:
 
     def is_stored_in_mxfp4(self, name: str) -> bool:
         """Return whether a tensor of ``skeleton`` has values that its base stores in MXFP4."""
+        if self._as_held and self._peft_names[name] in self._run.holding.quantized:
+            return False
         return not self.is_trained(name) and name in self._mxfp4_names
 
     @functools.cached_property
@@ -240,7 +246,8 @@ class TrainedModel:
         if saved_as is None and _LORA in name:  # PEFT also adapts the experts of frozen blocks.
             return torch.zeros(tensor.shape, dtype=tensor.dtype)
         if saved_as is None:
-            return _cast(self._run.read_base_tensor(name, tensor), tensor.dtype, widens, copies)
+            read = self._run.read_held_tensor if self._as_held else self._run.read_base_tensor
+            return _cast(read(name, tensor), tensor.dtype, widens, copies)
         value = self._weights.get(saved_as)
         if value is None or value.shape != tensor.shape:
             raise ConfigError(

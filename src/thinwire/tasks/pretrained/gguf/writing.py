@@ -96,9 +96,7 @@ def _write_file(
             writer.add_uint32(key, value)
         elif value != []:
             writer.add_key_value(key, value, gguf.GGUFValueType.get_type(value))
-    types = _choose_types(layout, dtype)
-    if requested not in _FLOATS and mxfp4:
-        types |= dict.fromkeys(mxfp4, Type.MXFP4)
+    types = _choose_types(layout, dtype, mxfp4)
     offsets = {}
     end = 0
     for name, tensor in layout.items():
@@ -135,7 +133,9 @@ def _head_name(layout: Mapping[str, Tensor]) -> str:
     return "output.weight" if "output.weight" in layout else "token_embd.weight"
 
 
-def _choose_types(layout: Mapping[str, Tensor], dtype: str) -> dict[str, Type]:
+def _choose_types(
+    layout: Mapping[str, Tensor], dtype: str, mxfp4: Collection[str] = ()
+) -> dict[str, Type]:
     """Return the type of each tensor in a file of ``dtype``."""
     requested = Type[dtype.upper()]
     types = {name: _choose_type(name, tensor, requested) for name, tensor in layout.items()}
@@ -143,6 +143,8 @@ def _choose_types(layout: Mapping[str, Tensor], dtype: str) -> dict[str, Type]:
     if dtype in NARROW_TYPES and head in layout:
         # Its errors go straight into the logits. llama.cpp keeps it in q6_k, or else in q8_0.
         types[head] = _choose_type(head, layout[head], Type.Q8_0)
+    if requested not in _FLOATS:
+        types |= dict.fromkeys(mxfp4, Type.MXFP4)
     return types
 
 
@@ -150,10 +152,12 @@ def _tensor_bytes(tensor: Tensor, kind: Type) -> int:
     return math.prod(gguf.quant_shape_to_byte_shape(tensor.shape, kind))
 
 
-def estimate_file_size(layout: Mapping[str, Tensor], dtype: str) -> int:
+def estimate_file_size(
+    layout: Mapping[str, Tensor], dtype: str, mxfp4: Collection[str] = ()
+) -> int:
     """Return the bytes of a file's tensors; for ``llama-quantize``, that is a generous estimate."""
     if dtype not in MIXED_TYPES:
-        types = _choose_types(layout, dtype)
+        types = _choose_types(layout, dtype, mxfp4)
         return sum(_tensor_bytes(layout[name], kind) for name, kind in types.items())
     total = 0
     # The head, and rows that do not fill blocks of 256 values, get other types up to q8_0.
