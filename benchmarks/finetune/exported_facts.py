@@ -27,8 +27,7 @@ from thinwire.train.jobs.export import open_weights
 from thinwire.train.jobs.result import find_shards
 
 #: The first is the export that ``finetune`` suggests.
-MERGES = [("held", "q8_0"), ("held", "q4_0"), ("original", "q8_0"), ("original", "q4_0")]
-BASE_TYPES = ["q8_0", "q4_0"]  # of the files on which the separate adapter runs
+MERGES = [("held", "q8_0"), ("held", "q4_0"), ("original", "q4_0")]
 MAX_TOKENS = 32
 
 
@@ -82,9 +81,8 @@ def iter_exports(run: Path, scratch: Path) -> Iterator[tuple[str, list[str | Pat
     for base, dtype in MERGES:
         yield f"{base}, {dtype}", ["-m", export(run, scratch / (base + dtype), "gguf", dtype, base)]
     adapter = export(run, scratch / "adapter", "gguf-adapter", "f16")
-    for dtype in BASE_TYPES:
-        model = export(run, scratch / dtype, "gguf", dtype, "alone")
-        yield f"adapter on {dtype}", ["-m", model, "--lora", adapter]
+    model = export(run, scratch / "alone", "gguf", "q8_0", "alone")
+    yield "adapter on q8_0", ["-m", model, "--lora", adapter]
 
 
 def main() -> None:

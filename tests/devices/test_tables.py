@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from tests.devices.common import CLOSE, KIND, losses, on_an_accelerator, on_cuda, thinwire
+from tests.devices.common import CLOSE, KIND, document, losses, on_an_accelerator, on_cuda, thinwire
 from tests.models import todays
 from tests.models.test_tables import TOKENS, count_bytes, model_of
 from thinwire.planning.precision import prepare_stage
@@ -86,5 +86,10 @@ def test_a_run_with_tables_in_ram_resumes_evaluates_answers_and_exports(tmp_path
     ask = ["apple bread", "--tokens=4", "--temperature=0", f"--device={KIND}"]
     answers = [thinwire("generate", name, *ask, cwd=tmp_path)[0] for name in ("plain", "ram")]
     assert answers[0].splitlines()[0] == answers[1].splitlines()[0]
-    thinwire("eval", "ram", f"--device={KIND}", cwd=tmp_path)
+    scoring = ["eval", "ram", "--dtype=q4_0"]
+    found, expected = (
+        document(*scoring, f"--device={kind}", cwd=tmp_path)["scores"][-1] for kind in (KIND, "cpu")
+    )
+    assert found["loss"] == pytest.approx(expected["loss"], abs=3e-2)  # A GPU has 16 bits here.
+    assert found["kl"] == pytest.approx(expected["kl"], rel=0.2)
     thinwire("export", "ram", "--to=hf", cwd=tmp_path)

@@ -14,16 +14,18 @@ from thinwire.cli.finetune_line import join_data_paths
 from thinwire.cli.stored_run import SAMPLES, SPLITS, build_run_parser, extract_settings, parse_count
 from thinwire.config import by_name, resumed_settings, spelling, stored_settings
 from thinwire.config.config import CAUSAL, KINDS, PRETRAINED, WHOLE, Config, ConfigError
-from thinwire.config.requests import AS_TRAINED, OFF, EvalRequest
+from thinwire.config.requests import AS_TRAINED, BASES, OFF, ORIGINAL, EvalRequest
 from thinwire.config.run_info import RunInfo
 from thinwire.launch.local import launcher, processes
 from thinwire.launch.messages import notify
+from thinwire.tasks.pretrained import gguf
 
 _EXAMPLES = """examples:
   thinwire eval runs/one --base                   the tuned model and its base
   thinwire eval runs/one other.jsonl --base       has it forgotten anything?
   thinwire eval runs/one --codec int4 --split test
   thinwire eval runs/one --generate               also exact matches of generated answers
+  thinwire eval runs/one --dtype q4_0             also as its GGUF export would round it
   thinwire eval runs/one --recalibrate            with re-estimated batch norm statistics
   thinwire eval runs/one --nproc 4                across processes, as it was trained
   thinwire eval runs/one --nodes 2                shows the line for the other machine
@@ -71,6 +73,18 @@ def _parse_options(arguments: Sequence[str]) -> dict[str, Any]:
         metavar="CODEC",
         help="off, as-trained, or a spec; may be given several times (default: the first two)",
     )
+    parser.add_argument(
+        "--dtype",
+        action="append",
+        type=str.lower,
+        choices=gguf.TYPE_NAMES,
+        metavar="TYPE",
+        help="also score the model as export --to gguf would round it: q8_0, q5_0, q4_0, f16, bf16 "
+        "or f32; may be given several times",
+    )
+    parser.add_argument(
+        "--merge-into", choices=BASES, help="the base of that export (default original)"
+    )
     parser.add_argument("--split", choices=SPLITS, default="val", help="default val")
     parser.add_argument("--statistics", metavar="FILE", help="a file written by recalibrate")
     parser.add_argument(
@@ -106,6 +120,7 @@ def _build_request(options: dict[str, Any]) -> tuple[dict[str, Any], Path, EvalR
     prompts = parse_count(options.pop("prompts", None), "prompts", _PROMPT_COUNT)
     if not prompts and options.get("generate"):
         prompts = _PROMPT_COUNT
+    dtypes, merge_into = _pop_exports(options)
     folder = Path(options["run"])
     values = extract_settings(options)
     config = resumed_settings.load_to_evaluate(folder, values)
@@ -119,6 +134,8 @@ def _build_request(options: dict[str, Any]) -> tuple[dict[str, Any], Path, EvalR
         generate=prompts,
         base=options.pop("base", False),
         shows_codecs=bool(codecs) or has_links,
+        dtypes=dtypes,
+        merge_into=merge_into,
     )
     if "data.path" not in values and (names := sorted(_DATA_OPTIONS.keys() & values)):
         raise ConfigError(f"--{names[0]} is for other data than the run's own; name a file")
@@ -133,6 +150,8 @@ def _build_request(options: dict[str, Any]) -> tuple[dict[str, Any], Path, EvalR
             "--base: the scores of pairs are a comparison with the reference already; leave it "
             "out, or name a file of ordinary chats"
         )
+    if is_dpo and dtypes:
+        raise ConfigError("--dtype: an export has no reference for pairs; name a file of chats")
     if request.base:
         values["model.path"] = _find_base(config, folder)
     if "data.path" in values:
@@ -142,12 +161,27 @@ def _build_request(options: dict[str, Any]) -> tuple[dict[str, Any], Path, EvalR
             if not request.generate:  # Generated answers are asked for as the export asks.
                 values.setdefault("data.thinking", None)
             values |= processes.run_in_fork(lambda: _treat_file(folder, values))
-    if request.generate and config.model.kind != "causal-lm":
+    if (request.generate or dtypes) and config.model.kind != "causal-lm":
         raise ConfigError(
-            f"--generate needs a pretrained causal language model, but the run has "
-            f"the kind {config.model.kind}"
+            f"{'--dtype' if dtypes else '--generate'} needs a pretrained causal language model, "
+            f"but the run has the kind {config.model.kind}"
         )
     return values, folder, request
+
+
+def _pop_exports(options: dict[str, Any]) -> tuple[tuple[str, ...], str]:
+    """Return the types of the exports that are scored, and their base. Raises ConfigError."""
+    dtypes = tuple(dict.fromkeys(map(gguf.shorten_type, options.pop("dtype", None) or ())))
+    merge_into = options.pop("merge_into", None)
+    if merge_into and not dtypes:
+        raise ConfigError("--merge-into is for an export; name its type, as with --dtype q8_0")
+    for dtype in dtypes:
+        if dtype in gguf.MIXED_TYPES:
+            raise ConfigError(
+                f"--dtype {dtype} can't be scored, since only llama-quantize rounds to it; take "
+                "q8_0, q5_0 or q4_0, or try the exported file in llama.cpp"
+            )
+    return dtypes, merge_into or ORIGINAL
 
 
 def _lacks_pairs(config: Config) -> bool:

@@ -54,7 +54,7 @@ def parse_export_args(
     parser.add_argument(
         "--dtype",
         type=str.lower,  # llama.cpp and the hub write Q4_K_M.
-        choices=[*dict.fromkeys([*gguf.DTYPES, *gguf.DTYPES.values(), *gguf.BELOW_8_BITS])],
+        choices=gguf.TYPE_NAMES,
         metavar="TYPE",
         help="the type of the weights: float32 (f32), bfloat16 (bf16), float16 (f16) or, for GGUF, "
         f"q8_0, q5_0, q4_0 and, if llama.cpp is installed, {', '.join(gguf.MIXED_TYPES)} "

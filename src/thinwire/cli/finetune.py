@@ -226,6 +226,7 @@ def _suggest_gguf(folder: Path, base: Sequence[str], nodes: Sequence[str]) -> It
     ``base`` has the options of a quantized run, and ``nodes`` those of one on several machines.
     """
     from thinwire.tasks.pretrained.exports.exporting import estimate_gguf_sizes
+    from thinwire.train.checkpoint.metrics import SUMMARY
 
     dtypes = ["f16", "q8_0", "q5_0", "q4_0"]
     export = ["thinwire", "export", str(folder), "--to", "gguf"]
@@ -238,7 +239,10 @@ def _suggest_gguf(folder: Path, base: Sequence[str], nodes: Sequence[str]) -> It
     except ConfigError:  # The layout of llama.cpp's converter is unknown, or the export says why.
         yield f"for Ollama and llama.cpp: {shell_line(*export)}"
         return
-    yield f"for Ollama and llama.cpp, in {size}: {shell_line(*export)}"
+    yield f"about {size} for Ollama and llama.cpp: {shell_line(*export)}"
     smaller = listed([f"{dtype} ({size})" for dtype, size in zip(dtypes[1:], sizes, strict=True)])
-    score = shell_line("thinwire", "eval", str(folder), "--dtype", dtypes[-1], *base, *nodes)
+    # Pairs have no ordinary loss, and a run may have held nothing out.
+    is_validated = "val_loss" in json.loads((folder / SUMMARY).read_bytes())
+    data = [] if is_validated and not config.train.dpo else ["CHATS"]
+    score = shell_line("thinwire", "eval", str(folder), *data, "--dtype", dtypes[-1], *base, *nodes)
     yield f"{smaller} may lose what was learned; score one first: {score}"

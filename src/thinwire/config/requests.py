@@ -28,6 +28,7 @@ class EvalRequest:
     generated answers are scored. ``base``: also score the model without the run's weights.
     ``shows_codecs``: whether each codec is scored, or else ``off`` stands for all.
     ``finds_own_data``: whether the ranks check if the named data are the run's own.
+    ``dtypes``: the types of the GGUF exports that are scored too. ``merge_into``: their base.
     """
 
     codecs: tuple[str, ...] = (OFF, AS_TRAINED)
@@ -39,6 +40,8 @@ class EvalRequest:
     base: bool = False
     shows_codecs: bool = True
     finds_own_data: bool = True
+    dtypes: tuple[str, ...] = ()
+    merge_into: str = ORIGINAL
 
 
 @dataclasses.dataclass(frozen=True)

@@ -23,6 +23,7 @@ from thinwire.models.quantized import check_parts, find_quantizable, quantize
 from thinwire.models.stage import ModelStage
 from thinwire.models.stored_weights import plain_name
 from thinwire.models.tables import find_offloadable, table_weights
+from thinwire.utils.weight_formats import MXFP4
 
 
 class Holding:
@@ -75,6 +76,12 @@ class Holding:
         """Return the format of a quantized tensor."""
         return choose_form(self._owners[name], name, self._form)
 
+    def is_rounded(self, name: str) -> bool:
+        """Return whether a tensor may be held with other values than those of its file."""
+        if name in self.quantized:
+            return self.get_form(name) != MXFP4
+        return name in self.vocabulary
+
     def shape(self, name: str) -> torch.Size:
         """Return the shape of a quantized tensor as [..., outputs, inputs]."""
         return (self.tensors[name].mT if self.quantized[name] else self.tensors[name]).shape
@@ -103,7 +110,7 @@ class Holding:
         for index in np.ndindex(weight.shape[:-2]):
             layer = nn.Linear(1, 1, bias=False, device="meta")
             own_parts = parts and {part: x[index] for part, x in parts.items()}
-            quantize(layer, sources[index], self._form, "cpu", own_parts)
+            quantize(layer, sources[index], self.get_form(name), "cpu", own_parts)
             targets[index] = layer.weight
         return held
 

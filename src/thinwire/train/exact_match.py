@@ -85,11 +85,7 @@ def score_exact_match(run: Run, folder: Path, split: str, max_prompts: int) -> d
 def format_result(result: dict[str, Any], base: dict[str, Any], split: str) -> list[str]:
     """Return the lines on a result of ``score_exact_match``, and on the ``base``'s, if any."""
     rows = {" of the tuned model": result, " of the base model": base} if base else {"": result}
-    lines = []
-    for whose, row in rows.items():
-        share = f"{100 * row['exact_match']:.1f} % ± {100 * row['standard_error']:.1f}"
-        counts = f"{row['matches']:,} of {counted(row['prompts'], 'prompt')}"
-        lines.append(f"{split} exact match{whose}: {share} ({counts})")
+    lines = [f"{split} exact match{whose}: {format_share(row)}" for whose, row in rows.items()]
     wrong = next((answer for answer in result["answers"] if not answer["exact"]), None)
     if wrong:
         prompt, answer, expected = (_quote(wrong[key]) for key in ("prompt", "answer", "expected"))
@@ -106,6 +102,12 @@ def format_result(result: dict[str, Any], base: dict[str, Any], split: str) -> l
             "that fit the model's context"
         )
     return lines
+
+
+def format_share(result: dict[str, Any]) -> str:
+    """Return the share of exact matches in a result of ``score_exact_match``."""
+    share = f"{100 * result['exact_match']:.1f} % ± {100 * result['standard_error']:.1f}"
+    return f"{share} ({result['matches']:,} of {counted(result['prompts'], 'prompt')})"
 
 
 def _quote(text: str) -> str:

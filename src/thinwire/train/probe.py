@@ -25,7 +25,7 @@ from thinwire.train.build import Run
 from thinwire.train.link_harm import PROBED_TOKENS
 
 MAX_POSITIONS = 4000
-_SLOW_PASS_S = 3600.0  # A stage may read all its weights from a slow disk for each micro-batch.
+SLOW_PASS_S = 3600.0  # A stage may read all its weights from a slow disk for each micro-batch.
 #: Returns a context in which the stages compute in one of the two ways.
 Way = Callable[[], contextlib.AbstractContextManager[object]]
 #: A batch in the order of its micro-batches, and their shapes.
@@ -96,7 +96,7 @@ def compare_ways(
     for batch, shapes in batches:
         rows = [range(shape[0]) for shape in list_shapes(run, batch, shapes)]
         probe = Probe(run, batch, shapes, ProbePass(rows))
-        probe.finish(lossy, exact, _SLOW_PASS_S)
+        probe.finish(lossy, exact, SLOW_PASS_S)
         if probe.result is None:
             return None
         results.append(probe.result)

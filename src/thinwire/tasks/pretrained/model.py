@@ -645,8 +645,7 @@ class Pretrained(Model):
             value = self.read_base_tensor(name, like)
             return value.bfloat16() if name in holding.vocabulary else value
         with wrap_model_errors(source := self.config.model.source):
-            form = str(self.config.model.dtype)
-            parts = read_received(Files(source), name, holding.shape(name), form)
+            parts = read_received(Files(source), name, holding.shape(name), holding.get_form(name))
         weight = like if parts else self.read_base_tensor(name, like)
         with wrap_model_errors(source):
             return holding.round_weight(name, weight, parts)

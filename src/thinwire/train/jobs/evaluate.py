@@ -41,8 +41,9 @@ from thinwire.train.checkpoint.latest import LatestCheckpoint, find_checkpoint
 from thinwire.train.checkpoint.resume import first_replica_shards, load_weights, read_saved_config
 from thinwire.train.checkpoint.run_folder import RunFolder, open_read_only
 from thinwire.train.evaluation import evaluate, try_float16
-from thinwire.train.jobs import own_file
+from thinwire.train.jobs import export_scores, own_file
 from thinwire.train.place import RankPlace
+from thinwire.train.probe import SLOW_PASS_S, choose_batches, compare_ways
 from thinwire.train.report import overview
 from thinwire.train.report.scores import Evaluation
 from thinwire.utils.console.errors import blame
@@ -83,6 +84,8 @@ def evaluate_run(
         say(screen, f"note: {line}")
     if request.base:
         _check_base(config)
+    if request.dtypes:
+        export_scores.check_request(config, run_folder.folder, request)
     if request.finds_own_data:
         config, data = own_file.prefer_held_out(config, data, run_folder, screen)
     if config.data.is_whole and config.model.kind == "image-classifier":
@@ -108,7 +111,7 @@ def evaluate_run(
     )
     if explanation:
         say(screen, explanation)
-    document = {
+    document: dict[str, Any] = {
         "run": str(run_folder.folder),
         "step": latest.key.step,
         "split": request.split,
@@ -126,6 +129,10 @@ def evaluate_run(
             say(screen, line)
     if scorer.generated_base:
         document["generated_base"] = scorer.generated_base
+    for export in scorer.exports:
+        document["scores"].append(export.to_json())
+        for line in export.format_lines():
+            say(screen, line)
     for line in _list_notes(config, data, request):
         say(screen, line)
     for line in codec_off_warnings(trained, request) if shows_codecs else ():
@@ -139,6 +146,7 @@ class _Scorer:
 
     Attributes:
         tuned: The evaluation of the run's weights with each codec.
+        exports: The scores of the exports that are asked for.
         samples: The number of samples that were scored.
         is_whole: Whether these are all that the data have, apart from a test split.
         has_test: Whether the data have such a split.
@@ -152,6 +160,7 @@ class _Scorer:
     base: Evaluation | None = None
     generated: dict[str, Any] = dataclasses.field(default_factory=dict)
     generated_base: dict[str, Any] = dataclasses.field(default_factory=dict)
+    exports: list[export_scores.ExportScore] = dataclasses.field(default_factory=list)
     samples: int = 0
     is_whole: bool = False
     has_test: bool = False
@@ -188,7 +197,20 @@ class _Scorer:
             if request.recalibrate:
                 _recalibrate_norms(run, self.run_folder, codec, request, self.screen)
             self.tuned[codec] = self._evaluate(run, samples, codec)
+        if is_first:
+            self.exports = [self._score_export(run, samples, dtype) for dtype in request.dtypes]
         run.pipeline.close()
+
+    def _score_export(self, run: Run, samples: Samples, dtype: str) -> export_scores.ExportScore:
+        export = export_scores.simulate(
+            run, self.run_folder.folder, self.latest, dtype, self.request
+        )
+        with export.apply(), run.pipeline.preserve_step_state(SLOW_PASS_S):
+            evaluation = self._evaluate(run, samples, OFF)
+            generated = self._generate(run, samples)
+        with waiting(self.screen, "comparing the export with the run …"), run.annotate_oom():
+            divergence = compare_ways(run, choose_batches(run, samples), export.apply)
+        return export_scores.ExportScore(self.request, dtype, evaluation, divergence, generated)
 
     def _evaluate(self, run: Run, samples: Samples, codec: str) -> Evaluation:
         with waiting(self.screen, "validating …"), run.annotate_oom():

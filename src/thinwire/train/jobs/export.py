@@ -71,8 +71,7 @@ def export_run(
     as_held = merge_into == HELD and config.model.dtype in QUANTIZED
     plugins.load_all(config.plugin)
     if form in gguf.FORMS:
-        short_names = {long: short for short, long in gguf.DTYPES.items()}
-        dtype = short_names.get(dtype, dtype) if dtype else "f16"
+        dtype = gguf.shorten_type(dtype or "f16")
         exporting.check_gguf_exportable(config, form, folder, dtype)
     shards = result.find_shards(folder, step)
     check_destinations(config)

@@ -136,10 +136,8 @@ def needs_hf_converter(config: Config, folder: Path) -> bool:
 
 def check_own_gguf(config: Config, folder: Path) -> None:
     """Raise ConfigError unless thinwire itself lays a run's GGUF file out, and knows its types."""
-    if KINDS[config.model.kind] != CAUSAL:
-        raise ConfigError(f"GGUF takes pretrained causal language models, not {config.model.kind}")
     if needs_hf_converter(config, folder):
-        raise ConfigError("only llama.cpp's converter knows the tensors of this family in GGUF")
+        raise ConfigError(f"thinwire does not write the family of {folder} as GGUF itself")
     check_gguf_exportable(config, gguf.MERGED, folder)
 
 
@@ -150,7 +148,7 @@ def estimate_gguf_sizes(
     check_own_gguf(config, folder)
     from thinwire.tasks.pretrained.gguf.writing import estimate_file_size
 
-    trained = TrainedModel(_rebuild_for_export(config, {}, folder), {}, as_held)
+    trained = open_trained_model(config, {}, folder, as_held)
     merged = MergedTensors(trained, build_converter(trained.skeleton.config))
     return [estimate_file_size(merged.layout, dtype, merged.list_mxfp4()) for dtype in dtypes]
 
@@ -192,7 +190,7 @@ def export_gguf(
     source = _export_config_source(config, folder)
     if config.lora.rank is not None:  # A run that goes on may delete its checkpoint during a merge.
         weights = dict(weights)
-    trained = TrainedModel(_rebuild_for_export(config, weights, folder), weights, as_held)
+    trained = open_trained_model(config, weights, folder, as_held)
     tokenizer = Tokenizer.of_run(config, folder)
     setup = load_chat_setup(config, folder, tokenizer)
     alpha = float(config.lora.alpha) if form == gguf.ADAPTER else None
@@ -234,7 +232,7 @@ def _write_model(
     as_held: bool,
 ) -> None:
     source = _export_config_source(config, folder)
-    trained = TrainedModel(_rebuild_for_export(config, weights, folder), weights, as_held)
+    trained = open_trained_model(config, weights, folder, as_held)
     model, original = trained.skeleton, load_hf_config(config, source=source)
     is_whole = model.config.model_type == original.model_type
     is_shrunk = bool(getattr(model.config, LAYOUT, None))
@@ -376,7 +374,7 @@ def _untrained_new_weights(
     saved = _modules_to_save_names(weights)
     if not (layers := [layer for layer in new_layers if not is_within_layers(layer, saved)]):
         return {}
-    trained = TrainedModel(_rebuild_for_export(config, weights, folder), weights)
+    trained = open_trained_model(config, weights, folder)
     names = {
         f"{layer}.{name}": layer + SAVED_INFIX + name
         for layer in layers
@@ -387,6 +385,13 @@ def _untrained_new_weights(
 
 def _modules_to_save_names(weights: Mapping[str, Tensor]) -> list[str]:
     return sorted({name.partition(SAVED_INFIX)[0] for name in weights if SAVED_INFIX in name})
+
+
+def open_trained_model(
+    config: Config, weights: Mapping[str, Tensor], folder: Path, as_held: bool = False
+) -> TrainedModel:
+    """Return the model of the run in ``folder``, whose tensors are merged when they are read."""
+    return TrainedModel(_rebuild_for_export(config, weights, folder), weights, as_held)
 
 
 def _rebuild_for_export(config: Config, weights: Mapping[str, Tensor], folder: Path) -> Pretrained:

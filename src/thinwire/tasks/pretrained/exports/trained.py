@@ -117,9 +117,13 @@ class TrainedModel:
         is_adapted = ".base_layer." in wrapped or wrapped in self._token_layers
         return is_adapted or id(self._tensors[wrapped]) in self._saved_as
 
+    def is_rounded_in_run(self, name: str) -> bool:
+        """Return whether the run's stages have rounded the base of a tensor of ``skeleton``."""
+        return self._run.holding.is_rounded(self._peft_names[name])
+
     def is_stored_in_mxfp4(self, name: str) -> bool:
         """Return whether a tensor of ``skeleton`` has values that its base stores in MXFP4."""
-        if self._as_held and self._peft_names[name] in self._run.holding.quantized:
+        if self._as_held and self.is_rounded_in_run(name):
             return False
         return not self.is_trained(name) and name in self._mxfp4_names
 

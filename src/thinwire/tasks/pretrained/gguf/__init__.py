@@ -27,6 +27,8 @@ MIXED_TYPES = {
     "q6_k": 7.0,
 }
 BELOW_8_BITS = (*NARROW_TYPES, *MIXED_TYPES)
+#: The values of ``--dtype``.
+TYPE_NAMES = tuple(dict.fromkeys([*DTYPES, *DTYPES.values(), *BELOW_8_BITS]))
 #: The architecture of llama.cpp for each ``model_type`` of transformers.
 ARCHITECTURES = {
     "llama": "llama",
@@ -51,6 +53,11 @@ ARCHITECTURES = {
     "gemma4_unified_text": "gemma4",
     "gpt_oss": "gpt-oss",
 }
+
+
+def shorten_type(dtype: str) -> str:
+    """Return the name that GGUF has for a type, such as f16 for float16."""
+    return next((short for short, long in DTYPES.items() if long == dtype), dtype)
 
 
 def can_export(model_type: str) -> bool:

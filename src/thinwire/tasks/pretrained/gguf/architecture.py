@@ -132,12 +132,17 @@ class GgufConverter(abc.ABC):
         """
         if name.startswith(_TOWERS):
             return
-        layer, kind, targets = self._find_targets(name)
+        layer, _, targets = self._find_targets(name)
         if layer == "token_embd" and self.needs_head and self.config.tie_word_embeddings:
             yield "output.weight", tensor
-        if layer in self.transposed and kind == "weight":
+        if self.is_transposed(name):
             tensor = tensor.mT
         yield from self._convert_rows(layer, targets, self.adjust_columns(layer, tensor))
+
+    def is_transposed(self, name: str) -> bool:
+        """Return whether a tensor of transformers has its inputs as rows."""
+        layer, kind, _ = self._find_targets(name)
+        return layer in self.transposed and kind == "weight"
 
     def convert_factors(self, name: str, a: Tensor, b: Tensor) -> Iterator[tuple[str, Tensor]]:
         """Yield the tensors of a GGUF adapter that adds ``b @ a`` to a tensor of transformers.

@@ -23,7 +23,7 @@ from thinwire.tasks.pretrained.gguf import MIXED_TYPES, NARROW_TYPES, llama_quan
 from thinwire.utils.console.bar import Bar
 
 _CHUNK = 2**20  # The number of values that are converted at once.
-_FLOATS = {Type.F32: torch.float32, Type.F16: torch.float16, Type.BF16: torch.bfloat16}
+FLOATS = {Type.F32: torch.float32, Type.F16: torch.float16, Type.BF16: torch.bfloat16}
 _F16_MAX = torch.finfo(torch.float16).max
 #: The largest magnitudes. A block has 32 integers up to 127, 16 or 8, and one scale in f16.
 _LARGEST = {
@@ -96,7 +96,7 @@ def _write_file(
             writer.add_uint32(key, value)
         elif value != []:
             writer.add_key_value(key, value, gguf.GGUFValueType.get_type(value))
-    types = _choose_types(layout, dtype, mxfp4)
+    types = choose_types(layout, dtype, mxfp4)
     offsets = {}
     end = 0
     for name, tensor in layout.items():
@@ -116,13 +116,13 @@ def _write_file(
         for name, tensor in tensors:
             assert tensor.shape == layout[name].shape, name
             file.seek(start + offsets.pop(name))
-            for chunk in _encode_tensor(name, tensor, types[name], name in trained):
+            for chunk in encode_tensor(name, tensor, types[name], name in trained):
                 bar.advance(file.write(chunk))
             del tensor  # It is freed before the next one is computed.
         file.truncate(start + end)  # This pads the last tensor.
     assert not offsets, [*offsets]
     count = [*types.values()].count(Type.F16)
-    if count and requested not in _FLOATS:
+    if count and requested not in FLOATS:
         reason = f"{dtype} needs rows of 32 × n values"
         return [f"{count} of {len(types)} tensors are f16, since {reason}"]
     return []
@@ -133,7 +133,7 @@ def _head_name(layout: Mapping[str, Tensor]) -> str:
     return "output.weight" if "output.weight" in layout else "token_embd.weight"
 
 
-def _choose_types(
+def choose_types(
     layout: Mapping[str, Tensor], dtype: str, mxfp4: Collection[str] = ()
 ) -> dict[str, Type]:
     """Return the type of each tensor in a file of ``dtype``."""
@@ -143,7 +143,7 @@ def _choose_types(
     if dtype in NARROW_TYPES and head in layout:
         # Its errors go straight into the logits. llama.cpp keeps it in q6_k, or else in q8_0.
         types[head] = _choose_type(head, layout[head], Type.Q8_0)
-    if requested not in _FLOATS:
+    if requested not in FLOATS:
         types |= dict.fromkeys(mxfp4, Type.MXFP4)
     return types
 
@@ -157,11 +157,11 @@ def estimate_file_size(
 ) -> int:
     """Return the bytes of a file's tensors; for ``llama-quantize``, that is a generous estimate."""
     if dtype not in MIXED_TYPES:
-        types = _choose_types(layout, dtype, mxfp4)
+        types = choose_types(layout, dtype, mxfp4)
         return sum(_tensor_bytes(layout[name], kind) for name, kind in types.items())
     total = 0
     # The head, and rows that do not fill blocks of 256 values, get other types up to q8_0.
-    for name, widest in _choose_types(layout, "q8_0").items():
+    for name, widest in choose_types(layout, "q8_0").items():
         tensor = layout[name]
         if widest == Type.Q8_0 and name != _head_name(layout) and tensor.shape[-1] % gguf.QK_K == 0:
             total += math.ceil(tensor.numel() * MIXED_TYPES[dtype] / 8)
@@ -178,7 +178,7 @@ def _choose_type(name: str, tensor: Tensor, requested: Type) -> Type:
     return Type.F16 if tensor.shape[-1] % gguf.GGML_QUANT_SIZES[requested][0] else requested
 
 
-def _encode_tensor(name: str, tensor: Tensor, kind: Type, is_trained: bool) -> Iterator[bytes]:
+def encode_tensor(name: str, tensor: Tensor, kind: Type, is_trained: bool) -> Iterator[bytes]:
     """Yield the bytes of a tensor, a few rows at a time."""
     generator = make_generator(name)
     for matrix in tensor.detach() if tensor.dim() == 3 else [torch.atleast_2d(tensor.detach())]:
@@ -189,8 +189,8 @@ def _encode_tensor(name: str, tensor: Tensor, kind: Type, is_trained: bool) -> I
                 raise ConfigError(f"{name} has values that are {advice}")
             if kind == Type.BF16 and is_trained:
                 rows = round_trained(rows, generator)
-            if kind in _FLOATS:
-                yield rows.to(_FLOATS[kind]).view(torch.uint8).numpy().tobytes()
+            if kind in FLOATS:
+                yield rows.to(FLOATS[kind]).view(torch.uint8).numpy().tobytes()
             elif kind in _LARGEST:
                 yield gguf.quantize(rows.numpy(), kind).tobytes()
             else:
