@@ -35,6 +35,7 @@ def replica(shares, shard=0, others=(), own=False, is_tolerant=False):
     run.place.data_shard = shard
     run.pipeline.eval = scored
     run.evaluate_batch = functools.partial(Run.evaluate_batch, run)
+    run.evaluate_split = functools.partial(Run.evaluate_split, run)
     run.replicas.gather = lambda sums: [sums, *others]
     return run
 

@@ -156,8 +156,7 @@ def build(values: Mapping[str, Any], written: Given = Given()) -> Config:  # noq
         del given["train.optimizer"]
     if given.get("model.path") is not None and "model.kind" not in given:
         given["model.kind"] = detect_kind(get_model_source(given), "data.label" in given)
-    names_codec = written.get("plan.forward", AUTO) not in (AUTO, BY_EPOCHS)
-    if (names_codec or written.get("plan.edges")) and "plan.max_kl" not in written:
+    if KINDS[given.get("model.kind", ModelConfig.kind)] == CAUSAL and _fixes_bits(written):
         given["plan.max_kl"] = None
     top: dict[str, Any] = {}
     for name, value in (_choose_defaults(given) | given).items():
@@ -178,6 +177,13 @@ def build(values: Mapping[str, Any], written: Given = Given()) -> Config:  # noq
         first = next(iter(config.data.weights))
         config = dataclasses.replace(config, data=dataclasses.replace(config.data, path=first))
     return config
+
+
+def _fixes_bits(written: Given) -> bool:
+    """Return whether the user has named a codec for activations, and no bound for its harm."""
+    named = unify_names(written)
+    names_codec = named.get("plan.forward", AUTO) not in (AUTO, BY_EPOCHS)
+    return (names_codec or bool(named.get("plan.edges"))) and "plan.max_kl" not in named
 
 
 def _choose_microbatch_tokens(config: Config, given: Mapping[str, Any]) -> Config:
