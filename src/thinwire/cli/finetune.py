@@ -213,11 +213,12 @@ def _suggest_next_commands(folder: Path) -> Iterator[str]:
     # An adapter has learned on the rounded base, and loses some of that on the original.
     base = ["--merge-into", HELD] if config.model.dtype in QUANTIZED else []
     model_type = json.loads((folder / KEPT / "config.json").read_bytes())["model_type"]
-    if is_causal and (can_export(model_type) or find_converter()):
-        yield from _suggest_gguf(folder, base, nodes)
-    elif config.lora.rank:
+    has_gguf = is_causal and (can_export(model_type) or find_converter())
+    if base or (config.lora.rank and not has_gguf):
         line = shell_line("thinwire", "export", str(folder), *base)
         yield f"for transformers, with the adapter merged: {line}"
+    if has_gguf:
+        yield from _suggest_gguf(folder, base, nodes)
 
 
 def _suggest_gguf(folder: Path, base: Sequence[str], nodes: Sequence[str]) -> Iterator[str]:

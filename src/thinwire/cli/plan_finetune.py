@@ -279,11 +279,14 @@ def _describe_cache(plan: Document) -> Iterator[str]:
     more = plan["more_disk"]
     if not more and plan["best"]["cached_share"] in (0, 1):
         return
-    line = (
-        "cache: not all samples fit. Each machine is taken to have "
-        f"{bytes_text(plan['free_disk_bytes'])} free, like this computer, and the first keeps "
-        f"{bytes_text(plan['export_bytes'])} for the export."
-    )
+    line = "cache: not all samples fit."
+    if not plan["best"]["cached_share"]:
+        line = "cache: too few samples fit, so AQ-SGD is off."
+    if not more or more["bytes"]:  # Otherwise only --ref.disk is too small.
+        line += (
+            f" Each machine is taken to have {bytes_text(plan['free_disk_bytes'])} free, like this "
+            f"computer, and the first keeps {bytes_text(plan['export_bytes'])} for the export."
+        )
     if more:
         means = [f"{bytes_text(nbytes)} more on {name}" for name, nbytes in more["bytes"].items()]
         if more["ref_disk"]:

@@ -36,8 +36,11 @@ def probe_base(run: Run, run_folder: RunFolder, screen: Console, step: int) -> N
         return
     files = Files(config.model.source)
     if any(ranks.gather_json(files.partial is not None)):
-        line = f"the cost of {dtype} is not measured, since --send model sends no original weights"
-        say(screen, f"note: {line}")
+        say(
+            screen,
+            f"note: the cost of {dtype} is not measured, since a machine was sent only quantized "
+            "weights; for that, each needs its own copy of the model",
+        )
         return
     # The run's own model no longer has the names of the quantized tensors.
     originals = StoredWeights(build_meta_model(config), files)

@@ -25,7 +25,7 @@ class LinkHarm:
         visit: The visit of the samples to which the estimate applies, from 0.
         added_bits: The bits that activations get beside their budgets.
         most_added_bits: The most that they have got.
-        is_short: Whether the harm has been above the bound when no bits were left to add.
+        is_short: Whether the harm is above the bound, although no bits are left to add.
     """
 
     total: float = 0.0
@@ -55,6 +55,7 @@ class LinkHarm:
             self.is_short |= is_sure and before >= max_bits
             self.added_bits = min(self._find_bits(bound), max_bits)
         else:
+            self.is_short = False
             self.added_bits = min(self._find_bits(_MARGIN * bound), before)
         self.most_added_bits = max(self.most_added_bits, self.added_bits)
         self.estimate *= 4 ** (before - self.added_bits)
@@ -63,13 +64,14 @@ class LinkHarm:
         """Return the added bits that would do at most this harm. A bit divides it by four."""
         if self.estimate <= 0:
             return 0.0
-        bits = self.added_bits + math.log(self.estimate / harm, 4)
+        bits = self.added_bits + math.log(self.estimate, 4) - math.log(harm, 4)
         return max(0, math.ceil(bits / _BIT_STEP)) * _BIT_STEP
 
     def summarize(self, bound: float | None) -> dict[str, Any]:
         """Return the entry of the run's summary."""
         return {
             "kl": self.total / self.tokens,
+            "last_kl": self.estimate,
             "tokens": self.tokens,
             "bound": bound,
             "most_added_bits": self.most_added_bits,

@@ -141,6 +141,6 @@ def _choose_rows(batch: Batch, shapes: list[Shape], positions: float, step: int)
                 costs.append((prefix + length, targets))
                 prefix = 0
     chosen: list[list[int]] = [[] for _ in shapes]
-    for number, row in sorted(places[: probe.count_probed(costs, positions)]):
+    for number, row in sorted(places[k] for k in probe.choose_probed(costs, positions)):
         chosen[number] = [*(chosen[number] or range(prefixes[number])), row]
     return chosen

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import itertools
 import math
 from collections.abc import Callable, Iterable, Sequence
 
@@ -19,12 +18,14 @@ from thinwire.config.config import CAUSAL, KINDS
 from thinwire.pipeline.chunked_head import ChunkedHead
 from thinwire.pipeline.link.probing import ProbePass
 from thinwire.pipeline.request import SharedShape
+from thinwire.planning.resolve.budgets import is_default_pair
 from thinwire.tasks.batches import IGNORED, Batch, Samples, epoch_order
 from thinwire.tasks.microbatches import Shape, sample_sizes
 from thinwire.train.build import Run
 from thinwire.train.link_harm import PROBED_TOKENS
 
 MAX_POSITIONS = 4000
+_MAX_CANDIDATES = 1000  # samples, among which those that fit are looked for
 SLOW_PASS_S = 3600.0  # A stage may read all its weights from a slow disk for each micro-batch.
 #: Returns a context in which the stages compute in one of the two ways.
 Way = Callable[[], contextlib.AbstractContextManager[object]]
@@ -46,30 +47,30 @@ def can_probe(run: Run) -> bool:
     return KINDS[run.config.model.kind] == CAUSAL and run.tensor_shards is None
 
 
-def count_probed(sizes: Iterable[tuple[int, int]], max_positions: float = MAX_POSITIONS) -> int:
-    """Return how many of some samples a probe takes, given the positions and targets of each."""
-    count = 0
+def choose_probed(
+    sizes: Iterable[tuple[int, int]], max_positions: float = MAX_POSITIONS
+) -> list[int]:
+    """Return the places of the samples that a probe takes, given their positions and targets."""
+    chosen: list[int] = []
     positions = 0
     tokens = 0
-    for own_positions, own_tokens in sizes:
-        positions += own_positions
-        if count and (tokens >= PROBED_TOKENS or positions > max_positions):
+    for place, (own_positions, own_tokens) in enumerate(sizes):
+        if own_tokens and (not chosen or positions + own_positions <= max_positions):
+            chosen.append(place)
+            positions += own_positions
+            tokens += own_tokens
+        if tokens >= PROBED_TOKENS or (chosen and place >= _MAX_CANDIDATES):
             break
-        tokens += own_tokens
-        count += 1
-    return count
+    return chosen
 
 
 def choose_batches(run: Run, samples: Samples) -> list[SplitBatch]:
     """Return the random samples on which weights are compared, as they enter the pipeline."""
-
-    def measure_sample(index: int) -> tuple[int, int]:
-        indices = torch.tensor([index])
-        return samples.count_tokens(indices), samples.count_targets(indices)
-
-    order = epoch_order(len(samples), seed=0, epoch=0).numpy()
-    usable, measured = itertools.tee(int(index) for index in order if measure_sample(index)[1])
-    indices = torch.tensor([*itertools.islice(usable, count_probed(map(measure_sample, measured)))])
+    order = epoch_order(len(samples), seed=0, epoch=0)
+    singles = (order[place : place + 1] for place in range(len(order)))
+    indices = order[
+        choose_probed((samples.count_tokens(x), samples.count_targets(x)) for x in singles)
+    ]
     # Other weights are read again for each micro-batch, so these are as large as in a single stage.
     microbatching = run.microbatching._replace(stages=1)
     batches = []
@@ -89,8 +90,7 @@ def compare_ways(
 ) -> Divergence | None:
     """Return the divergence of the ``lossy`` way from the ``exact`` one (collective in a replica).
 
-    The errors of the links are the same in both, and cancel. The result is None if a pass is not
-    finite.
+    The errors of the links do not count. The result is None if a pass is not finite.
     """
     results = []
     for batch, shapes in batches:
@@ -151,8 +151,12 @@ class Probe:
         pipeline = run.pipeline
         loss = 0.0
         if not self.is_training:
+            # Only small errors of the links cancel, and a codec that the user names may be coarse.
+            plan = run.config.plan
+            is_fine = is_default_pair(plan.forward, plan.backward) and not plan.edges
+            codec = self.first.of_links or is_fine
             with lossy(), pipeline.preserve_step_state(timeout):
-                loss += run.evaluate_split(self.batch, self.shapes, True, self.first).loss_sum
+                loss += run.evaluate_split(self.batch, self.shapes, codec, self.first).loss_sum
         batch, shapes = self._select_rows()
         second = self.first.make_second()
         with exact(), pipeline.preserve_step_state(timeout):

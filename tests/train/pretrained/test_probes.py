@@ -206,7 +206,7 @@ def test_each_bit_is_taken_to_divide_the_harm_by_four():
         harm.add_probe(at_default / 4**harm.added_bits, 500, visit=0)
         harm.choose_bits(0.005, 2.0)
         chosen.append((harm.added_bits, harm.is_short))
-    assert chosen == [(0, 0), (1, 0), (1, 0), (2, 0), (2, 1), (1, 1), (0, 1)]
+    assert chosen == [(0, 0), (1, 0), (1, 0), (2, 0), (2, 1), (1, 0), (0, 0)]
 
 
 def test_small_probes_are_averaged_unless_the_visit_has_changed():
@@ -235,4 +235,17 @@ def test_probes_are_spread_over_a_run(steps, batch, expected):
     ("size", "count"), [((100, 60), 9), ((1000, 10), 4), ((9000, 10), 1), ((900, 800), 1)]
 )
 def test_a_probe_takes_500_tokens_within_4000_positions_or_one_chat(size, count):
-    assert probe.count_probed([size] * 100) == count
+    assert len(probe.choose_probed([size] * 100)) == count
+
+
+def test_a_probe_passes_over_chats_that_are_too_long_or_have_no_answer():
+    assert probe.choose_probed([(50, 0), (20, 4), (4500, 900), (30, 9)]) == [1, 3]
+
+
+@pytest.mark.long
+def test_the_cost_of_the_base_does_not_depend_on_a_coarse_codec(words, tmp_path):
+    words += ["--steps=1", "--model.dtype=int6"]
+    one_process.train(tmp_path / "raw", [*words, "--forward=raw"])
+    one_process.train(tmp_path / "topk", [*words, "--forward=topk:0.05"])
+    raw, coarse = (summary_of(tmp_path / run)["base_divergence"] for run in ("raw", "topk"))
+    assert coarse == raw

@@ -16,6 +16,7 @@ from thinwire.train.checkpoint.latest import LatestCheckpoint
 from thinwire.train.checkpoint.resume import fetch_entries, first_replica_shards
 from thinwire.train.exact_match import format_share
 from thinwire.train.probe import Divergence
+from thinwire.train.report.divergences import LARGE_FOR_WEIGHTS
 from thinwire.train.report.scores import Evaluation
 from thinwire.utils.console.errors import blame
 
@@ -47,6 +48,8 @@ class ExportScore:
         lines = [f"{split} loss {whose}: {self.evaluation}"]
         if self.divergence:
             kl = f"{self.divergence.kl:.4f} a token, over {self.divergence.tokens:,} tokens"
+            if self.divergence.kl > LARGE_FOR_WEIGHTS:
+                kl += "; that is large, so answers will differ, whatever the loss is"
             lines.append(f"its KL divergence from the tuned model: {kl}")
         if self.generated:
             lines.append(f"its exact match: {format_share(self.generated)}")

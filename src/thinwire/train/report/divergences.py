@@ -10,7 +10,7 @@ from thinwire.utils.console.words import counted
 from thinwire.utils.weight_formats import FORMATS
 
 #: This is ten times the default bound of the links.
-_LARGE_FOR_A_BASE = 0.05
+LARGE_FOR_WEIGHTS = 0.05
 #: A probe of few tokens may be off by half, so only so many times the bound gets advice.
 _LARGE_FOR_LINKS = 2
 
@@ -26,7 +26,7 @@ def describe_base_cost(base: Mapping[str, Any]) -> str:
         f"the {base['dtype']} weights cost a KL divergence of {format_kl(base['kl'])} from the "
         f"original ones, on {counted(base['tokens'], 'answer token')}"
     )
-    if base["kl"] > _LARGE_FOR_A_BASE:
+    if base["kl"] > LARGE_FOR_WEIGHTS:
         line += f"; that is large: {_advise_on_base(base['dtype'])}"
     return line
 
@@ -38,8 +38,11 @@ def _advise_on_base(dtype: str) -> str:
 
 def describe_added_bits(kl: float, bound: float, bits: float) -> str:
     """Say why the links get other bits from now on."""
-    side = "above" if kl > bound else "below"
-    change = f"{_format_bits(bits)} more than their budget" if bits else "only their budget again"
+    side = "above"
+    change = f"{_format_bits(bits)} more than their budget"
+    if kl <= bound:
+        side = "below"
+        change = f"only {change}" if bits else "only their budget again"
     return (
         f"the links cost a KL divergence of {format_kl(kl)}, {side} --plan.max-kl {bound:g}, so "
         f"activations get {change}"
@@ -67,11 +70,12 @@ def format_costs(summary: Mapping[str, Any]) -> list[str]:
     if links:
         costs.append(f"links {format_kl(links['kl'])}")
         if links["most_added_bits"]:
-            costs[-1] += f" (with up to {_format_bits(links['most_added_bits'])} more)"
+            added = _format_bits(links["most_added_bits"])
+            costs[-1] += f" ({format_kl(links['last_kl'])} at the end, after up to {added} more)"
         advice += _advise_on_links(links)
     if base:
         costs.append(f"{base['dtype']} weights {format_kl(base['kl'])}")
-        if base["kl"] > _LARGE_FOR_A_BASE:
+        if base["kl"] > LARGE_FOR_WEIGHTS:
             advice.append(f"note: the weights' cost is large: {_advise_on_base(base['dtype'])}")
     if not costs:
         return []
