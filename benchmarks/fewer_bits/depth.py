@@ -27,8 +27,8 @@ from thinwire.tools.study.paired import paired
 
 RESULTS = Path(__file__).parents[1] / "results" / "fewer_bits_depth.jsonl"
 MINILM = "--model.path sentence-transformers/all-MiniLM-L6-v2 --model.kind classifier"
-SMOL = "--model.path HuggingFaceTB/SmolLM2-135M-Instruct --data.pack false"
-GPT2 = "--model.path distilbert/distilgpt2 --data.pack false"
+SMOL = "--model.path HuggingFaceTB/SmolLM2-135M-Instruct --data.pack false --plan.max-kl none"
+GPT2 = "--model.path distilbert/distilgpt2 --data.pack false --plan.max-kl none"
 LORA = "--lora.rank 16 --lora.alpha 32 --lora.targets all-linear"
 #: The only validation is that at the end.
 COMMON = "--train.epochs 3 --train.eval-steps 100000 --link.rate none --threads 1"
