@@ -29,15 +29,23 @@ from thinwire.utils.console.screen import say
 
 #: The share of a run's positions that pass again. They add a little less to its bytes.
 _SHARE = 0.01
+#: The probe of a base sends as much as so many steps of short chats would in a second pass.
+_BASE_STEPS = 2.8
 _LEAST_STEPS = 200  # A shorter run probes as many positions as one of this length.
 _EVERY = 50  # steps
 _LEAST_PROBES = 6  # which is two for each kind of visit in three epochs
 _WARM_STEPS = 10  # in which the links learn their weights and means
 
 
+def _count_affordable_steps(steps: int) -> float:
+    """Return how many steps' positions pass again; with the base, at most twice the share."""
+    share = _SHARE * max(steps, _LEAST_STEPS)
+    return min(share, 2 * share - _BASE_STEPS)
+
+
 def list_probed_steps(steps: int, batch: int) -> range:
     """Return the steps that are probed, in a run whose replicas take ``batch`` samples in each."""
-    samples = _SHARE * max(steps, _LEAST_STEPS) * batch  # A probe takes at least one.
+    samples = _count_affordable_steps(steps) * batch  # A probe takes at least one.
     count = max(1, int(min(max(steps / _EVERY, _LEAST_PROBES), samples)))
     interval = max(_WARM_STEPS, -(-steps // count))
     first = min(steps, max(_WARM_STEPS, interval // 2))
@@ -76,7 +84,7 @@ class LinkProbes:
         samples, shapes = run.microbatching.split_batch(
             load_batch(run, batch), run.samples.training
         )
-        share = _SHARE * max(run.steps, _LEAST_STEPS) / len(self._steps)
+        share = _count_affordable_steps(run.steps) / len(self._steps)
         positions = min(share * samples.num_tokens, probe.MAX_POSITIONS)
         rows = _choose_rows(samples, probe.list_shapes(run, samples, shapes), positions, step)
         if not any(rows):
@@ -140,7 +148,9 @@ def _choose_rows(batch: Batch, shapes: list[Shape], positions: float, step: int)
                 places.append((number, row))
                 costs.append((prefix + length, targets))
                 prefix = 0
+    # The samples behind one that does not fit might need the prefix that was counted with it.
+    count = sum(1 for k, place in enumerate(probe.choose_probed(costs, positions)) if k == place)
     chosen: list[list[int]] = [[] for _ in shapes]
-    for number, row in sorted(places[k] for k in probe.choose_probed(costs, positions)):
+    for number, row in sorted(places[:count]):
         chosen[number] = [*(chosen[number] or range(prefixes[number])), row]
     return chosen

@@ -68,9 +68,8 @@ def choose_batches(run: Run, samples: Samples) -> list[SplitBatch]:
     """Return the random samples on which weights are compared, as they enter the pipeline."""
     order = epoch_order(len(samples), seed=0, epoch=0)
     singles = (order[place : place + 1] for place in range(len(order)))
-    indices = order[
-        choose_probed((samples.count_tokens(x), samples.count_targets(x)) for x in singles)
-    ]
+    sizes = ((samples.count_tokens(index), samples.count_targets(index)) for index in singles)
+    indices = order[choose_probed(sizes)]
     # Other weights are read again for each micro-batch, so these are as large as in a single stage.
     microbatching = run.microbatching._replace(stages=1)
     batches = []

@@ -223,7 +223,7 @@ def test_small_probes_are_averaged_unless_the_visit_has_changed():
     [
         (2, 16, [2]),
         (72, 16, range(10, 73, 12)),
-        (200, 1, [50, 150]),
+        (200, 1, [100]),
         (1000, 16, range(25, 1000, 50)),
     ],
 )
