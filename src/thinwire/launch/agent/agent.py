@@ -18,7 +18,7 @@ from thinwire.launch.agent.versions import MismatchError
 from thinwire.launch.job import Contact, Job
 from thinwire.launch.local.workers import DEBOUNCE_S, Failure, Workers
 from thinwire.launch.messages import Phase, format_aborted, notify, resume_hint, stop_reason
-from thinwire.launch.protocol.conversation import IDLE_TICK_S, TICK_S, RpcEndpoint
+from thinwire.launch.protocol.conversation import IDLE_TICK_S, TICK_S, RpcEndpoint, choose_tick
 from thinwire.network import interfaces
 from thinwire.network.tls.dialling import Caller, RunEnded, WrongKey
 from thinwire.network.tls.key import Key
@@ -57,6 +57,7 @@ class Agent(RpcEndpoint, ABC):
         self.starter_name = ""  # the name of the coordinator's machine, once it has answered
         self.workers: Workers | None = None
         self.has_ranks = False  # that are running
+        self._ranks_began = 0.0
         self.task: asyncio.Task[None] | None = None
         self.result: int | Failure | None = None  # of this machine's ranks
         self.exit_code: int | None = None  # of this machine's command
@@ -100,8 +101,7 @@ class Agent(RpcEndpoint, ABC):
         on_signal = self.handle_signal
         with handle_signals(lambda signum, _: loop.call_soon_threadsafe(on_signal, signum)):
             while self.exit_code is None:
-                is_idle = self.is_quiet and not self.has_ranks
-                await asyncio.sleep(IDLE_TICK_S if is_idle else TICK_S)
+                await self._wait_for_tick()
                 self._check_task(self.task)
                 self.handle_lost_coordinator()
                 self._show_status()
@@ -111,6 +111,12 @@ class Agent(RpcEndpoint, ABC):
             await asyncio.wait([self.task, spawn(self.link.leave(_LEAVE_S))], timeout=2)
             await self.wait_for_workers()
         return self.exit_code
+
+    async def _wait_for_tick(self) -> None:
+        if self.has_ranks:
+            await asyncio.sleep(choose_tick(time.monotonic() - self._ranks_began))
+        else:
+            await asyncio.sleep(IDLE_TICK_S if self.is_quiet else TICK_S)
 
     async def wait_for_workers(self) -> None:
         """Wait for workers that are given time to end."""
@@ -247,11 +253,12 @@ class Agent(RpcEndpoint, ABC):
         self.workers = workers
         self.result = None
         self.has_ranks = True
+        self._ranks_began = time.monotonic()
         self.handle_ranks_started()
         try:
             workers.submit_job(dataclasses.replace(job, first_rank=first_rank, contact=contact))
             while not workers.poll_ended(grace_s=0):
-                await asyncio.sleep(TICK_S)
+                await self._wait_for_tick()
             self.result = workers.collect_result()
         finally:
             if self.result != 0:  # Otherwise they have ended, or wait for another job.

@@ -29,7 +29,7 @@ from thinwire.launch.agent.agent import Agent
 from thinwire.launch.agent.versions import format_other_code, get_versions
 from thinwire.launch.coordinator.records import MachineRecord, State
 from thinwire.launch.pause import Pause
-from thinwire.launch.protocol.conversation import IDLE_TICK_S, SILENT_S, TICK_S
+from thinwire.launch.protocol.conversation import IDLE_TICK_S, SILENT_S, TICK_S, choose_tick
 from thinwire.network.tls import dialling, sockets
 from thinwire.network.tls.door import Door
 from thinwire.network.tls.key import Key
@@ -234,10 +234,15 @@ class Coordinator:
         return result
 
     async def wait_for_tick(self) -> None:
-        """Sleep for a moment, and for longer while no ranks run and no machine says anything."""
-        is_running = any(machine.state is State.RUNNING for machine in self.slots.values())
-        is_idle = not is_running and all(record.is_quiet for record in self.records.values())
-        await asyncio.sleep(IDLE_TICK_S if is_idle else TICK_S)
+        """Sleep for a moment, and for longer while nothing changes."""
+        records = self.records.values()
+        if any(machine.state is State.RUNNING for machine in self.slots.values()):
+            seconds = choose_tick(time.monotonic() - max(record.since for record in records))
+        elif all(record.is_quiet for record in records):
+            seconds = IDLE_TICK_S
+        else:
+            seconds = TICK_S
+        await asyncio.sleep(seconds)
 
     def _set_state(self, state: RunState) -> None:
         if state is not self.state:

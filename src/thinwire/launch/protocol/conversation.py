@@ -29,11 +29,21 @@ from thinwire.utils.disk import patiently
 
 TICK_S = 0.05
 IDLE_TICK_S = 0.5  # while nothing happens, which may last all night
+_SLOWEST_TICK_S = 0.25  # while ranks run
+_TICKS_A_JOB = 50
 SILENT_S = 5.0  # After this long without a sign of life, the other end counts as silent.
 _WINDOW = 4 << 20  # bytes of files under way, behind which other messages wait
 _MESSAGE_BYTES = 1 << 28  # enough to list two million files
 #: A message of an unknown kind, or with wrong values, raises one of these.
 _MALFORMED = (ArithmeticError, AttributeError, LookupError, TypeError, RecursionError)
+
+
+def choose_tick(running_s: float) -> float:
+    """Return the seconds between two looks at ranks that have run for ``running_s``.
+
+    Each look takes the core from a rank, and the end of a long job can wait a little.
+    """
+    return min(max(TICK_S, running_s / _TICKS_A_JOB), _SLOWEST_TICK_S)
 
 
 class FileRequest(NamedTuple):
