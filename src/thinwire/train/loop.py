@@ -205,7 +205,7 @@ def fit(
         upcoming = None if is_last else next_batch
         probe = link_probes.begin_step(step, batch)
         result = train_step(
-            run, step, batch, upcoming, measure, journal.start_optimizer_timer, probe
+            run, step, batch, upcoming, measure, journal.start_optimizer_timer, probe, journal.pause
         )
         bad_steps.end_step(step, batch, result)
 

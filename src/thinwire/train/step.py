@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import itertools
 from collections.abc import Callable
@@ -30,6 +31,7 @@ def train_step(
     measure: bool,
     after_backward: Callable[[], None],
     probe: Probe | None = None,
+    pause: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
 ) -> StepResult:
     """Run the forward and backward pass of a step, and update the weights if all is finite.
 
@@ -41,6 +43,7 @@ def train_step(
         measure: Whether to measure the errors of the codecs.
         after_backward: A function that is called after the backward pass.
         probe: A probe of this step's links, which is finished before the weights change.
+        pause: Returns a context whose time does not count as the step's.
     """
     first_pass = probe.first if probe and probe.is_training else None
     optimizer: Any = run.optimizer
@@ -87,8 +90,8 @@ def train_step(
         return SkippedStep(**vars(result))
     if run.scale.update(result.overflow):  # After an overflow, only the loss scale changes.
         if probe is not None:
-            probe.finish()
-            after_backward()
+            with pause():
+                probe.finish()
         run.stopwatch.begin_step()
         with run.stopwatch.running():
             optimizer.step()

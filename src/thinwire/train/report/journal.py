@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import math
 import statistics
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import MappingProxyType
@@ -146,6 +147,7 @@ class Journal:
 
     #: The metrics of the step that ``loss`` is of.
     metrics: Mapping[str, float] = MappingProxyType({})
+    _paused_s = 0.0  # for the last probe
 
     def __init__(self, run: Run, run_folder: RunFolder, screen: Console, done: int = 0) -> None:
         self.clock = StepTimeTotals()
@@ -242,6 +244,23 @@ class Journal:
 
     def start_optimizer_timer(self) -> None:
         self._stepped = time.perf_counter()
+
+    @contextlib.contextmanager
+    def pause(self) -> Iterator[None]:
+        """Leave this block out of the current step's times, as a validation is."""
+        pipeline = self._run.pipeline
+        timers = pipeline.take_timers()
+        began = time.perf_counter()
+        self._cpu_began -= time.process_time()
+        self._link_s -= self._busy_s() if self._busy_s else 0.0
+        yield
+        pipeline.take_timers()
+        pipeline.timers.add(timers)
+        self._paused_s = time.perf_counter() - began
+        self._began += self._paused_s
+        self._stepped += self._paused_s
+        self._cpu_began += time.process_time()
+        self._link_s += self._busy_s() if self._busy_s else 0.0
 
     def end_step(
         self,
@@ -418,7 +437,7 @@ class Journal:
 
     def record_probe(self, step: int, divergence: Mapping[str, Any]) -> None:
         """Record the harm that the links have done in a step."""
-        self._write_record({"step": step, "probe": divergence})
+        self._write_record({"step": step, "probe": {**divergence, "seconds": self._paused_s}})
 
     def record_depth(self, step: int, depth: int) -> None:
         """Record how many micro-batches the stages run ahead in the steps after this one."""
