@@ -34,6 +34,7 @@ Size = tuple[int, ...]
 Shape = tuple[int, ...]
 
 _NUM_PROBES = 256  # samples whose lengths stand for all
+_NUM_STEPS = 4  # that are simulated in place of all
 _NUM_LONGEST = 64  # A stage hardly holds more micro-batches at once.
 _FIRST_SHARE = 4  # The micro-batches that fill a pipeline may have this fraction of the tokens.
 _MIN_SAVING = 0.1  # of the positions of a step, from which prefixes are shared
@@ -243,6 +244,25 @@ class Microbatching(NamedTuple):
         shares = self.estimate_prefix_saving(extent) > 0
         prefixes = [extent.prefixes[k] if shares else () for k in mixed]
         return self._count_positions([known[k] for k in mixed], prefixes)
+
+    def sample_steps(self, extent: SampleLengths) -> tuple[tuple[int, ...], ...]:
+        """Return the tokens of each micro-batch in some random steps, if their lengths are known.
+
+        Stages wait longer in these than in a typical step, whose lengths are evenly spread. Empty
+        micro-batches make their number one that every schedule can run.
+        """
+        if not extent.lengths:
+            return ()
+        count = _NUM_STEPS * self.share
+        spread = (2 * epoch_order(count, 0, 0) + 1) * len(extent.lengths) // (2 * count)
+        shares = self.estimate_prefix_saving(extent) > 0
+        steps = []
+        for samples in spread.view(_NUM_STEPS, -1).tolist():
+            prefixes = [extent.prefixes[k] if shares else () for k in samples]
+            tokens = self._count_positions([extent.lengths[k] for k in samples], prefixes)
+            empty = [0] * (self.count_schedule_slots(len(tokens)) - len(tokens))
+            steps.append((*tokens, *empty))
+        return tuple(steps)
 
     def estimate_prefix_saving(self, extent: SampleLengths) -> float:
         """Return the share of the positions that shared prefixes save; 0 if it is too small."""

@@ -62,6 +62,7 @@ class Balancer:
         )
         self._need = functools.cache(self._estimate_need)
         self._step_sizes = functools.cache(self._microbatch_tokens)
+        self._steps = functools.cache(lambda batching: batching.sample_steps(work.extent))
         self._saving = functools.cache(
             lambda batching: batching.estimate_prefix_saving(work.extent)
         )
@@ -84,7 +85,8 @@ class Balancer:
             frozen = self.estimate_pass_times(site, rows, range(blocks.start, self._frozen), 0.0)
             forward += (passes - 1) * frozen.forward
         backward = backward_fixed + rows * backward_sample + recompute * forward / passes
-        return StageTimes(forward, backward)
+        repeated = recompute * forward_fixed / passes
+        return StageTimes(forward, backward, (forward_fixed, backward_fixed + repeated))
 
     def optimizer_time(self, site: int, blocks: range) -> float:
         """Return the seconds of the optimizer's step for some blocks."""
@@ -242,6 +244,7 @@ class Balancer:
                     stops,
                     tokens=tokens,
                     sizes=sizes,
+                    steps=self._steps(microbatching),
                     saving=saving,
                     offloads_tables=self._may_offload_tables(layout),
                 )

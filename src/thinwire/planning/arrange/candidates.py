@@ -103,6 +103,7 @@ class Candidate:
         latency_share: The fraction that waits for latency.
         tokens: The size up to which samples share a micro-batch; without it, their number is fixed.
         sizes: The tokens of each micro-batch in a typical step, if they have their own widths.
+        steps: The same for the random steps that are simulated.
         thresholds: With ``recompute``, the size above which each rank uses activation
             checkpointing. If it is empty, they do so for all micro-batches.
         saving: The share of the positions that shared prefixes save.
@@ -128,6 +129,7 @@ class Candidate:
     latency_share: float = 0.0
     tokens: int | None = None
     sizes: tuple[int, ...] = ()
+    steps: tuple[tuple[int, ...], ...] = ()
     thresholds: tuple[int, ...] = ()
     saving: float = 0.0
     offloads_tables: bool = False

@@ -106,8 +106,8 @@ class Search:
         for fitting in promising.values():
             candidates = [x for x in fitting if not self._is_serial_by_chance(x)] or fitting
             candidates.sort(key=self._estimate_step_time)
-            simulated = map(self.simulate_run, candidates[:_SIMULATED])
-            best = min(simulated, key=lambda candidate: candidate.seconds)
+            # Small micro-batches need a greater depth than large ones to show their speed.
+            best = min(candidates[:_SIMULATED], key=lambda x: self._tune_depth(x).seconds)
             ways += self._iter_codec_variants(self._tune_cuts(best))
         return sorted(ways, key=lambda candidate: candidate.seconds)
 
@@ -365,9 +365,7 @@ class Search:
                     ahead=candidate.ahead,
                     rows=self._tied_rows(candidate, rows),
                 )
-                step = simulate(
-                    job.resize_microbatches(candidate.sizes) if candidate.sizes else job
-                )
+                step = simulate(job.resize_microbatches(candidate.steps))
                 seconds = step.seconds
                 sent += sum(step.sent)
             times.append(seconds + max(itertools.starmap(balancer.optimizer_time, stages)))

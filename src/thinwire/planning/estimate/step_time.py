@@ -93,15 +93,15 @@ def count_critical_latencies(config: Config, schedule: str, depth: int | None = 
     return simulate(job).seconds + sums * min(config.parallel.tensor - 1, 2)
 
 
-def estimate_busy_share(config: Config, tokens: Sequence[int]) -> float:
-    """Return the share of a step in which equal stages compute, if their links take no time.
+def estimate_busy_share(config: Config, steps: Sequence[Sequence[int]]) -> float:
+    """Return the share of the time in which equal stages compute, if their links take none.
 
-    The step has micro-batches of so many ``tokens``.
+    The ``steps`` are those of ``Microbatching.sample_steps``.
     """
     stages = config.num_stages
     edges = [EdgeCost(_EMPTY, _EMPTY)] * (stages - 1)
     network = _build_network(config, math.inf, 0.0)
-    job = build_step_spec(config, [StageTimes(0.5, 0.5)] * stages, edges, network, tokens)
+    job = build_step_spec(config, [StageTimes(0.5, 0.5)] * stages, edges, network, steps)
     if job.ahead is None:
         job = choose_depth(job)
     return job.microbatches * stages / config.ranks / simulate(job).seconds
@@ -112,17 +112,19 @@ def build_step_spec(
     compute: Sequence[StageTimes],
     edges: Sequence[EdgeCost],
     network: Network,
-    tokens: Sequence[int] = (),
+    steps: Sequence[Sequence[int]] = (),
 ) -> StepSpec:
     """Build the simulated step of one replica.
 
-    If its micro-batches differ in their ``tokens``, the costs are those of their mean.
+    With the ``steps`` of ``Microbatching.sample_steps``, the costs are those of a mean step,
+    divided by the number of micro-batches in the result.
     """
     microbatching = Microbatching.from_config(config)
+    filled = max(map(len, steps), default=microbatching.num_microbatches)
     job = StepSpec(
         config.pipeline.schedule,
         config.ranks,
-        microbatching.count_schedule_slots(len(tokens) or microbatching.num_microbatches),
+        microbatching.count_schedule_slots(filled),
         compute,
         edges,
         network,
@@ -130,7 +132,7 @@ def build_step_spec(
         in_memory=config.link.transport == "memory",
         ahead=config.pipeline.depth,
     )
-    return job.resize_microbatches(tokens) if tokens else job
+    return job.resize_microbatches(steps)
 
 
 def build_row_cost(shape: Sequence[int], plan: tw.Plan, tokens: float) -> RowCost:

@@ -32,7 +32,7 @@ from thinwire.utils.weight_formats import FORMATS
 _WINDOW_S = 0.8  # for one size of micro-batch in all blocks; several periods of a CPU quota
 _MAX_PASS_S = 0.12  # for a pass of a block, beyond which no larger micro-batch is tried
 _LARGE_BYTES = 300e6  # bytes of weights, beyond which a CPU times only the smallest block
-_SHORT_TOKENS = 16  # tokens, with which a large block is tried first
+_SHORT_TOKENS = 16  # A pass of so many tokens shows the seconds that any pass takes.
 _UNFIT = BlockTiming((1e3, 1e3), (1e3, 1e3))
 
 
@@ -104,9 +104,9 @@ def _time_block(
     # These trials also warm the block up. Each is a number of samples, and the inputs for them.
     tried: list[tuple[float, list[torch.Tensor]]] = []
     is_large = block.weights > _LARGE_BYTES / 8 and device.type == "cpu"
-    begins_short = is_large and model.copy_for_length(_SHORT_TOKENS) is not model
-    for rows, width in _iter_trial_shapes(work, begins_short):
-        load = memory.describe_microbatch(config, model, rows, work.extent.longest, device)
+    has_any_width = model.copy_for_length(_SHORT_TOKENS) is not model
+    for rows, width in _iter_trial_shapes(work, has_any_width, is_large):
+        load = memory.describe_microbatch(config, model, rows, width, device)
         if tried and sum(block.activations(load)) > free:
             break
         narrow = model.copy_for_length(width)
@@ -139,17 +139,24 @@ def _fit_linear_cost(few: float, few_s: float, many: float, many_s: float) -> tu
     return many_s - many * sample_s, sample_s
 
 
-def _iter_trial_shapes(work: ModelWorkload, begins_short: bool) -> Iterator[tuple[int, int]]:
-    """Yield the rows and the width of ever larger micro-batches."""
+def _iter_trial_shapes(
+    work: ModelWorkload, has_any_width: bool, is_slow: bool
+) -> Iterator[tuple[int, int]]:
+    """Yield the rows and the width of ever larger micro-batches, in small steps if ``is_slow``."""
     rows = work.least_rows
-    width = _SHORT_TOKENS if begins_short else work.extent.usual
-    while width < work.extent.usual:
+    widest = work.extent.usual
+    if lengths := work.extent.lengths:
+        # Attention takes longer for a token of a long text, and most tokens are in those.
+        widest = min(sum(length**2 for length in lengths) // sum(lengths), work.extent.longest)
+    width = _SHORT_TOKENS if has_any_width else widest
+    while width < widest:
         yield rows, width
-        width *= 4
-    while rows < work.batch:
-        yield rows, work.extent.usual
+        width = 4 * width if is_slow else widest
+    most = max(rows, work.batch * work.extent.usual // widest) if widest else work.batch
+    while rows < most:
+        yield rows, widest
         rows *= 4
-    yield work.batch, work.extent.usual
+    yield most, widest
 
 
 def _time_optimizer_step(

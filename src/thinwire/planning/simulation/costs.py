@@ -16,14 +16,28 @@ _HEAPS_EXPONENT = 0.65
 
 @dataclass(frozen=True)
 class StageTimes:
-    """The seconds that a stage takes for one micro-batch."""
+    """The seconds that a stage takes for one micro-batch.
+
+    Attributes:
+        fixed: The parts of ``forward`` and ``backward`` that a micro-batch of any size takes.
+    """
 
     forward: float
     backward: float
+    fixed: tuple[float, float] = (0.0, 0.0)
 
     def scale(self, factor: float) -> StageTimes:
         """Return the times on a machine that takes ``factor`` times as long."""
-        return StageTimes(self.forward * factor, self.backward * factor)
+        fixed = self.fixed[0] * factor, self.fixed[1] * factor
+        return StageTimes(self.forward * factor, self.backward * factor, fixed)
+
+    def resize(self, size: float) -> StageTimes:
+        """Return the times of a micro-batch of ``size`` times as many tokens."""
+        if not size:  # An empty one is skipped.
+            return StageTimes(0.0, 0.0)
+        forward = self.fixed[0] + size * (self.forward - self.fixed[0])
+        backward = self.fixed[1] + size * (self.backward - self.fixed[1])
+        return StageTimes(forward, backward, self.fixed)
 
 
 @dataclass(frozen=True)
@@ -178,7 +192,8 @@ class StepSpec:
         syncs_result: Whether ranks exchange the result of each step.
         tied: The bytes of tied parameters' gradients that a replica's two ends exchange.
         ahead: The depth of ``Ahead1F1B``.
-        sizes: The factor on the compute and messages of each micro-batch, if they differ.
+        sizes: For some steps, the size of each micro-batch relative to the one that ``compute``
+            and ``edges`` describe. Without it, all micro-batches are like that one.
         rows: The rows of a tied embedding that are sent instead of its whole gradient.
     """
 
@@ -197,14 +212,17 @@ class StepSpec:
     tied: float = 0.0
     in_memory: bool = False
     ahead: int | None = None
-    sizes: Sequence[float] = ()
+    sizes: Sequence[Sequence[float]] = ()
     rows: RowCost | None = None
 
-    def relative_size(self, microbatch: int) -> float:
-        return self.sizes[microbatch] if self.sizes else 1.0
+    def resize_microbatches(self, steps: Sequence[Sequence[int]]) -> StepSpec:
+        """Return the same mean work in ``steps`` whose micro-batches have so many tokens.
 
-    def resize_microbatches(self, tokens: Sequence[int]) -> StepSpec:
-        """Return the same work in micro-batches of so many tokens; further ones stay empty."""
-        mean = sum(tokens) / self.microbatches
-        sizes = [count / mean for count in tokens]
-        return replace(self, sizes=sizes + [0.0] * (self.microbatches - len(tokens)))
+        The schedule gets room for the step with the most; further micro-batches stay empty.
+        """
+        if not steps:
+            return self
+        mean = sum(map(sum, steps)) / len(steps) / self.microbatches
+        slots = max(self.microbatches, *map(len, steps))
+        sizes = [[count / mean for count in step] + [0.0] * (slots - len(step)) for step in steps]
+        return replace(self, microbatches=slots, sizes=sizes)

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from thinwire.pipeline.ahead_schedule import forwards_ahead
-from thinwire.planning.simulation.costs import EdgeCost, RowCost, StepSpec
+from thinwire.planning.simulation.costs import EdgeCost, RowCost, StageTimes, StepSpec
 from thinwire.planning.simulation.order import (
     FORWARD,
     Action,
@@ -28,7 +28,6 @@ from thinwire.planning.simulation.order import (
 )
 
 _BUFFERED_BYTES = 200e3  # bytes that the kernel buffers before sending
-_STEPS = 2  # only the last one is measured, as the first starts with idle links
 
 
 @dataclass
@@ -45,7 +44,7 @@ class SimulatedStep:
 
 
 def simulate(job: StepSpec) -> SimulatedStep:
-    """Simulate a step of ``job`` in the middle of training.
+    """Simulate a step of ``job`` in the middle of training, or the mean of its unlike steps.
 
     Raises:
         ValueError: The schedule does not support these numbers.
@@ -55,14 +54,18 @@ def simulate(job: StepSpec) -> SimulatedStep:
         job.schedule, job.ranks, len(job.compute), job.microbatches, job.in_memory, job.ahead
     )
     simulator = _Simulator(job, actions)
-    began = ended = 0.0
-    for _ in range(_STEPS):
-        simulator.begin_step()
-        began = ended
+    steps = job.sizes or [[1.0] * job.microbatches]
+    simulator.load_step(steps[0])
+    began = simulator.run_step()  # This one is not measured, as it starts with idle links.
+    simulator.sent = [0.0] * len(simulator.sent)
+    ended = simulator.run_step()
+    for sizes in steps[1:]:
+        simulator.load_step(sizes)
         ended = simulator.run_step()
     windows = {stage: peak for rank in actions for stage, peak in peak_in_flight(rank).items()}
     held = [windows[stage] for stage in range(len(job.compute))]
-    return SimulatedStep(ended - began, simulator.sent, held, simulator.exchange_s)
+    sent = [nbytes / len(steps) for nbytes in simulator.sent]
+    return SimulatedStep((ended - began) / len(steps), sent, held, simulator.exchange_s)
 
 
 # A rank's operations as tuples, for speed: (kind, seconds, transfer).
@@ -74,7 +77,7 @@ class _RowTransfers:
     """The transfers of ``job.rows``, numbered from ``first``: the new rows of each micro-batch,
     and then the gradients of the rows that each one is the last to use."""
 
-    def __init__(self, job: StepSpec, first: int) -> None:
+    def __init__(self, job: StepSpec, sizes: Sequence[float], first: int) -> None:
         self._first = first
         self._count = 0 if job.rows is None else job.microbatches
         self._last_stage = len(job.compute) - 1
@@ -85,7 +88,6 @@ class _RowTransfers:
         self.ends = [(self._last_rank, 0)] * self._count + [(0, self._last_rank)] * self._count
         self.nbytes: list[float] = []
         if job.rows is not None:
-            sizes = [job.relative_size(number) for number in range(self._count)]
             new_rows = _count_new_rows(job.rows, sizes)
             finished_rows = reversed(_count_new_rows(job.rows, sizes[::-1]))
             self.nbytes += [rows * job.rows.row_bytes for rows in new_rows]
@@ -119,7 +121,11 @@ def _count_new_rows(cost: RowCost, sizes: Sequence[float]) -> list[float]:
 
 
 def _iter_operations(
-    actions: Sequence[Action], job: StepSpec, indices: dict[Transfer, int], rows: _RowTransfers
+    actions: Sequence[Action],
+    job: StepSpec,
+    sizes: Sequence[float],
+    indices: dict[Transfer, int],
+    rows: _RowTransfers,
 ) -> Iterator[Operation]:
     """Yield the operations for a rank's actions that take time or transfer data."""
     edges = job.edges
@@ -141,19 +147,19 @@ def _iter_operations(
 
     for action in actions:
         transfer = action.transfer
-        size = job.relative_size(action.microbatch)
+        size = sizes[action.microbatch]
         if transfer is None:
             direction = FORWARD if action.kind is ActionKind.FORWARD else 1
             arriving = needed.get((direction, action.stage, action.microbatch))
             if arriving is not None and action.kind is not ActionKind.BACKWARD_WEIGHT:
                 message = edges[arriving.edge].get_message_cost(direction)
-                if message is not None:
+                if message is not None and size:  # Nobody waits for an empty micro-batch.
                     # A schedule that goes backwards begins beyond the receives that are posted.
                     beyond = action.microbatch + job.window
                     yield from post_until(arriving._replace(microbatch=beyond - 1))
                     yield _RECEIVE, message.decode * size, indices[arriving]
                     yield from post_until(arriving._replace(microbatch=beyond))
-            run = _RUN, _compute_seconds(action, job) * size, 0
+            run = _RUN, _compute_seconds(action, job.compute[action.stage].resize(size)), 0
             yield from (run,) if job.rows is None else rows.surround(action, run)
             continue
         message = edges[transfer.edge].get_message_cost(transfer.direction)
@@ -173,8 +179,7 @@ def _iter_operations(
             yield _SENT, 0.0, index
 
 
-def _compute_seconds(action: Action, job: StepSpec) -> float:
-    compute = job.compute[action.stage]
+def _compute_seconds(action: Action, compute: StageTimes) -> float:
     match action.kind:
         case ActionKind.FORWARD:
             return compute.forward
@@ -204,18 +209,10 @@ class _Simulator:
                 if action.kind is ActionKind.RECEIVE and action.transfer is not None:
                     at = number[action.transfer]
                     ends[at] = ends[at][0], action.stage if job.in_memory else rank
-        rows = _RowTransfers(job, len(number))
-        self.ends = ends + rows.ends
+        self.actions = actions
+        self.numbers = number
+        self.ends = ends + _RowTransfers(job, (), len(number)).ends
         self.count = len(self.ends)
-        self.nbytes = [
-            _transfer_bytes(job.edges, transfer) * job.relative_size(transfer.microbatch)
-            for transfer in number
-        ]
-        self.nbytes += rows.nbytes
-        self.programs = [
-            rows.enclose(rank, _iter_operations(of_rank, job, number, rows))
-            for rank, of_rank in enumerate(actions)
-        ]
         self.preposted = [  # standing receives, posted in the step before
             at
             for transfer, at in number.items()
@@ -229,11 +226,22 @@ class _Simulator:
         # By direction, the time at which the last byte was sent.
         self.last_left: dict[tuple[int, int], float] = {}
         self.now = [0.0] * self.size
+        self.sent = [0.0] * len(hosts)
         self.exchange_s = 0.0
 
-    def begin_step(self) -> None:
+    def load_step(self, sizes: Sequence[float]) -> None:
+        """Let the next steps have micro-batches of these relative sizes."""
+        job = self.job
+        rows = _RowTransfers(job, sizes, len(self.numbers))
+        self.nbytes = [_transfer_bytes(job.edges, x) * sizes[x.microbatch] for x in self.numbers]
+        self.nbytes += rows.nbytes
+        self.programs = [
+            rows.enclose(rank, _iter_operations(of_rank, job, sizes, self.numbers, rows))
+            for rank, of_rank in enumerate(self.actions)
+        ]
+
+    def _begin_step(self) -> None:
         """Start a step: all ranks hear of it from the first of their replica."""
-        self.sent = [0.0] * len(self.up_free)
         total = self.count * self.job.replicas
         self.sent_at = [math.nan] * total  # by transfer; NaN: not yet
         self.known_at = [math.nan] * total  # when the sender knows of the posted receive
@@ -259,6 +267,7 @@ class _Simulator:
 
     def run_step(self) -> float:
         """Run the step on all ranks, and return the time at which the last one finishes."""
+        self._begin_step()
         for rank in range(self.size):
             self._advance_rank(rank)
         while self.queue:

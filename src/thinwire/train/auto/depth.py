@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import math
+from collections.abc import Sequence
 from typing import Any
 
 from thinwire import ranks
@@ -81,11 +82,11 @@ class PipelineDepthTuner:
         """Return the depth for a step that costs the stages as much as the last one."""
         run = self._run
         routes = [(k, k + 1, Route(*stage["route"])) for k, stage in enumerate(stages[:-1])]
-        tokens = []
+        steps: Sequence[Sequence[int]] = ()
         if run.microbatching.has_own_widths:
             extent = estimate_run_lengths(run.config, run.samples.training, run.model)
-            tokens = Microbatching.from_config(run.config, run.model).estimate_step_tokens(extent)
-        job = build_step_spec(run.config, [], [], Network.from_links(len(stages), routes), tokens)
+            steps = Microbatching.from_config(run.config, run.model).sample_steps(extent)
+        job = build_step_spec(run.config, [], [], Network.from_links(len(stages), routes), steps)
         count = job.microbatches
         compute = [StageTimes(1 / 3, 2 / 3).scale(stage["seconds"] / count) for stage in stages]
         edges = [

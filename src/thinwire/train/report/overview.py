@@ -227,7 +227,7 @@ def _idle_stages_note(config: Config, samples: Samples, model: Model) -> str:
     tokens = microbatching.estimate_step_tokens(extent)
     if len(tokens) >= _FILLING * config.num_stages:
         return ""
-    busy = estimate_busy_share(config, tokens)
+    busy = estimate_busy_share(config, microbatching.sample_steps(extent))
     if busy >= _MIN_BUSY_SHARE:
         return ""
     # Each further micro-batch would need its own copy of a shared prefix.
