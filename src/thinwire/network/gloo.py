@@ -14,10 +14,11 @@ import itertools
 import re
 import struct
 import sys
+import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -38,6 +39,8 @@ _MEETING_TAG = 0x7477
 #: that number as its tag, added to one that no channel reaches, so that it can be awaited any time.
 _NUMBER_BIT, _NUMBERS, _BODY = 40, 1 << 24, 1 << 28
 _LINGER_S = 10.0
+_UNUSED_TAG = _BODY - 1
+_WAKING_S = 1.0
 
 
 class _GlooHandle(Handle):
@@ -95,6 +98,9 @@ class GlooTransport(Transport):
         self._abandoned: list[tuple[list[dist.Work], Message]] = []  # gloo may still read them
         self._sends_length_apart = sys.platform in ("darwin", "win32")
         self._numbers = itertools.count()
+        #: The threads that are waiting for a message, with its group and source.
+        self._waiters: dict[threading.Thread, tuple[Any, int]] = {}
+        self._wake_waiters = weakref.finalize(self, _wake_waiters, self._waiters)
         unread = self._pending if self._sends_length_apart else ()
         self._linger = weakref.finalize(self, _linger, unread)
 
@@ -107,8 +113,12 @@ class GlooTransport(Transport):
 
     def wait(self, handle: Handle, timeout: float) -> memoryview:
         assert isinstance(handle, _GlooHandle)
-        with _wrap_errors(f"nothing arrived from {handle.source}", timeout):
-            _wait(handle.work, timeout)
+        self._waiters[threading.current_thread()] = self._group, handle.source
+        try:
+            with _wrap_errors(f"nothing arrived from {handle.source}", timeout):
+                _wait(handle.work, timeout)
+        finally:
+            del self._waiters[threading.current_thread()]
         view = handle.into.view
         (length,) = _LENGTH.unpack_from(view)
         number, length = (
@@ -165,6 +175,7 @@ class GlooTransport(Transport):
         self._linger()
         if self._owned:
             self._owned = False
+            self._wake_waiters()
             self._pending.clear()
             self._abandoned.clear()
             # closes connections and threads, and drops receives that are still posted
@@ -180,6 +191,14 @@ def _linger(pending: Sequence[tuple[list[dist.Work], Message]]) -> None:
         for works, _ in pending:
             for work in works:
                 _wait(work, end - time.monotonic())
+
+
+def _wake_waiters(waiters: Mapping[threading.Thread, tuple[Any, int]]) -> None:
+    """End the waits that a failed step has left, since one that ends during the exit aborts it."""
+    for thread, (group, source) in list(waiters.items()):
+        with contextlib.suppress(RuntimeError):  # A timeout closes all connections of the group.
+            _wait(group.recv([torch.empty(1)], source, _UNUSED_TAG), _MIN_TIMEOUT)
+        thread.join(_WAKING_S)
 
 
 def _make_group(ranks: list[int], deadline: float) -> Any:
