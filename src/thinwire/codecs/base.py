@@ -653,4 +653,6 @@ def saturated(values: Tensor, dtype: torch.dtype) -> Tensor:
     if values.dtype == dtype or dtype.itemsize >= 4:
         return values
     limit = torch.finfo(dtype).max
+    if dtype.itemsize == 2:  # Rounding first gives the same result, with half the memory.
+        return values.to(torch.float32).to(dtype).clamp_(-limit, limit)
     return values.to(torch.float32).clamp(-limit, limit).to(dtype)

@@ -247,6 +247,10 @@ class End(ABC):  # noqa: B024  its two roles are abstract
         return values.contiguous().unbind(), torch.float32
 
     @internal  # noqa: B027  as above
+    def release_transmitted(self, microbatch: int) -> None:
+        """Free what is kept for ``transmitted``, since the micro-batch's gradient is encoded."""
+
+    @internal  # noqa: B027  as above
     def observe_gradient(self, microbatch: int, gradient: Tensor) -> None:
         """Learn from the gradient that has come back for a tensor that this end has sent."""
 

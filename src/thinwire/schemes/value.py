@@ -108,6 +108,9 @@ class _ValueEnd(End):
     def transmitted(self, microbatch: int, width: int) -> Tensor | None:
         return self._transmitted.get(microbatch)
 
+    def release_transmitted(self, microbatch: int) -> None:
+        self._transmitted.pop(microbatch, None)
+
     def _keep(self, microbatch: int, y: Tensor) -> None:
         if self.keeps:
             self._transmitted[microbatch] = to_rows(y).to(torch.float32)

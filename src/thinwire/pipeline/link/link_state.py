@@ -31,6 +31,8 @@ from thinwire.utils.errors import LinkError
 _MIN_RECEIVE = 4096
 #: Added to the channel of a message for which a standing receive may have no room.
 _OVERSIZED = 1 << 29
+#: So many values take about a millisecond to code, ten times as long as a change of threads.
+_LARGE_MESSAGE = 1 << 18
 
 
 @dataclasses.dataclass(frozen=True)
@@ -69,6 +71,8 @@ class LinkEnd(ABC):
         self.plan = StepPlan(0, False, ())
         #: Micro-batches of the step that are not sent, as the receiver still has their values.
         self.resting: frozenset[int] = frozenset()
+        #: Whether the step's messages are worth coding in threads even for a stage on the CPU.
+        self.has_large_messages = False
         self.states: Mapping[int, Sender | Receiver] = {}
         #: Whether the context of an evaluation has all tensors that the scheme needs.
         self._informed = False
@@ -141,6 +145,7 @@ class LinkEnd(ABC):
         self._visits.clear()
         limit_cache(self._most)
         self.resting = frozenset()
+        self.has_large_messages = self._are_messages_large()
         if not plan.train:
             self._informed = all(self._evaluated.takes <= set(m.context) for m in plan.microbatches)
             return
@@ -154,6 +159,14 @@ class LinkEnd(ABC):
                     self.resting = self._skipped_microbatches(state)
                     if self.device.type == "cpu" and self.scaled_by is None:
                         self._foresee(state, visits, shapes, boundary.dtype)
+
+    def _are_messages_large(self) -> bool:
+        """Return whether threads can code the step's messages, and their mean size is worth it."""
+        if self.device.type != "cpu" or not self.transport.waits_in_threads:
+            return False
+        numbers = range(len(self.plan.microbatches))
+        shapes = [self.plan.max_shape(b, k) for b in self.boundaries if b.coded for k in numbers]
+        return sum(map(math.prod, shapes)) >= _LARGE_MESSAGE * len(numbers)
 
     def end_step(self) -> None:
         """Commit the step, which all ranks have completed."""

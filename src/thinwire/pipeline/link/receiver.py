@@ -5,7 +5,8 @@ first ``window`` micro-batches are standing ones: each is posted again as soon a
 for whatever step comes next.
 
 For a stage on an accelerator, the next message is decoded in a thread, so that the device does not
-wait for the host. A stage on a CPU would only share its cores with that thread.
+wait for the host. A stage on the CPU may share its core with that thread, and uses it only for
+large messages.
 """
 
 from __future__ import annotations
@@ -117,7 +118,7 @@ class LinkReceiver(LinkEnd):
         if handle.channel < self.channel + self.window:
             self._stand(handle.channel)
         # A schedule that goes backwards has taken that one already, so the order of decoding stays.
-        if self.decodes_ahead and microbatch + 1 in self._handles:
+        if (self.decodes_ahead or self.has_large_messages) and microbatch + 1 in self._handles:
             self._decode_ahead(microbatch + 1)
         return tensors
 

@@ -1,7 +1,8 @@
 """The sending end of a link, which encodes tensors, frames and sends them, and counts their bytes.
 
 The tensors of an accelerator are copied to the host once. The transport's sender thread waits for
-the copy and encodes it, while the stage goes on computing.
+the copy and encodes it, while the stage goes on computing. It also encodes the large messages of a
+stage on the CPU.
 """
 
 from __future__ import annotations
@@ -147,7 +148,8 @@ class LinkSender(LinkEnd):
                 f"{len(self.boundaries)} were declared in output_args"
             )
         message: Any
-        if self.device.type != "cpu" or all(x is None or x.is_cpu for x in tensors):
+        needs_copy = self.device.type == "cpu" and not all(x is None or x.is_cpu for x in tensors)
+        if not (needs_copy or self.has_large_messages):
             self.wait_for_encoding()
             message, ready = self.encode_message(microbatch, tensors)
         elif self.transport.in_process:  # its receiver is next in this thread anyway
@@ -306,6 +308,8 @@ class LinkSender(LinkEnd):
         if self.scaled_by is not None:
             x = x.to(torch.float32) / self.scaled_by
         sections: list[Section] = state.encode(x, number, visit, out)
+        if state.activations is not None:  # The next message reuses these pages of memory.
+            state.activations.release_transmitted(microbatch)
         max_bytes = self.payload_limit(boundary, self.plan.max_shape(boundary, microbatch))
         fault = fault_of_sections(sections, x.shape, max_bytes)
         if fault is not None:

@@ -299,6 +299,9 @@ class LoopEnd(End):
         """Store the transmitted values ``y`` float32 [rows, n] for the backward link."""
         self.sent_values[microbatch] = y
 
+    def release_transmitted(self, microbatch: int) -> None:
+        self.sent_values.pop(microbatch, None)
+
     def transmitted(self, microbatch: int, width: int) -> Tensor | None:
         if self.store is None:
             return self.sent_values.get(microbatch)

@@ -90,14 +90,17 @@ class _WeightedEnd(LoopEnd):
 
     def end_step(self) -> None:
         super().end_step()
-        state = self._state
-        for _, (ids, values) in sorted(self._samples.items()):
-            state.tokens = self._statistics(values.shape[1])
-            if len(ids):
-                state.tokens.learn(ids, values)
+        samples = [self._samples.pop(number) for number in sorted(self._samples)]
+        if samples:
+            # Tokens of another width start the tables anew.
+            width = samples[-1][1].shape[1]
+            self._state.tokens = self._statistics(width)
+            self._update_weights(self._state.tokens)
+            self._state.learn_tokens([x for x in samples if x[1].shape[1] == width])
+
+    def _update_weights(self, statistics: TokenStatistics) -> None:
         if self._channels is not None:
-            self._statistics(len(self._channels)).channels = self._channels
-        self._samples.clear()
+            statistics.channels = self._channels
 
     def foresee(self, *arguments: Any, **named: Any) -> None:
         """There is no fast path, since the size of a message is not known in advance."""
@@ -210,11 +213,11 @@ class WeightedSender(_WeightedEnd, LoopSender):
         if observation is not None:
             self._observed[microbatch] = observation
 
-    def end_step(self) -> None:
-        super().end_step()
+    def _update_weights(self, statistics: TokenStatistics) -> None:
+        super()._update_weights(statistics)
         observations = [self._observed.pop(number) for number in sorted(self._observed)]
         if observations:
-            self._statistics(len(observations[0].channels)).sensitivity.learn(observations)
+            statistics.sensitivity.learn(observations)
 
     def encode(
         self, x: Tensor, microbatch: int, visit: Visit, out: Tensor | None = None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from concurrent import futures
 
 import numpy as np
 import torch
@@ -23,6 +24,7 @@ SLOTS = 2048
 TAKES = frozenset({"token", "target"})
 _SINK = 8  # times the median of the tokens' largest magnitudes
 _LARGEST = 2.0**100  # A table can't hold much more.
+_MANY_VALUES = 1 << 18  # take milliseconds to learn, which is worth a thread
 
 
 class _GrowingTable(Table):
@@ -122,7 +124,38 @@ class WeightedExpectations(Expectations):
 
     def __init__(self, changes: bool, fits: bool) -> None:
         super().__init__(sources("mean"), changes, fits)
-        self.tokens: TokenStatistics | None = None
+        self._tokens: TokenStatistics | None = None
+        self._learning: futures.Future[None] | None = None
+
+    @property
+    def tokens(self) -> TokenStatistics | None:
+        """The statistics, once they have learned all that they were given."""
+        if self._learning is not None:
+            self._learning.result()
+        return self._tokens
+
+    @tokens.setter
+    def tokens(self, statistics: TokenStatistics | None) -> None:
+        self._tokens = statistics
+        self._learning = None
+
+    def learn_tokens(self, samples: Sequence[tuple[NDArray[np.int64], Tensor]]) -> None:
+        """Learn from a step's ids and values. A thread does so if they are many, since the tables
+        are not needed until the next step's first forward pass has ended."""
+        statistics = self.tokens
+        assert statistics is not None
+
+        def learn() -> None:
+            for ids, values in samples:
+                if len(ids):
+                    statistics.learn(ids, values)
+
+        if sum(values.numel() for _, values in samples) < _MANY_VALUES:
+            learn()
+            return
+        executor = futures.ThreadPoolExecutor(1, "thinwire-tables")
+        self._learning = executor.submit(learn)
+        executor.shutdown(wait=False)
 
     def most_bytes(self, ids: Mapping[str, int], width: int) -> int:
         return super().most_bytes(ids, width) + 8 * SLOTS * width
