@@ -187,6 +187,17 @@ def test_a_call_of_a_mixer_has_at_most_twice_the_positions_of_its_row():
     assert layer.forward is note_shape
 
 
+def test_a_cpu_pads_no_short_text_to_a_far_longer_one():
+    model = build("lfm2")
+    (stage,) = tw.split(model, 1)
+    shapes = []
+    model.model.layers[0].conv.in_proj.register_forward_pre_hook(
+        lambda _, inputs: shapes.append(inputs[0].shape[:2])
+    )
+    stage(torch.ones(3, 200, dtype=torch.int64), lengths=torch.tensor([200, 30, 20]))
+    assert shapes == [(1, 200), (2, 30)]
+
+
 def test_a_model_that_fails_the_trial_says_why_and_runs_text_by_text():
     # ALiBi counts distances in the row, and not by the positions.
     torch.manual_seed(0)

@@ -24,13 +24,19 @@ pytestmark = pytest.mark.skipif(
 )
 
 
+def find_original(source, name):
+    """Return transformers' own function in torch, even if an earlier test has guarded it."""
+    function = getattr(source, name)
+    return (getattr(function, "kernel", None) or find_optional_kernel(function)).fallback
+
+
 def install(monkeypatch, model, name, kernel):
     """Let transformers find ``kernel`` in a package, for the function ``name`` of a model."""
     from transformers.integrations.hub_kernels import use_kernel_func_from_hub_with_fallback
 
     source = inspect.getmodule(type(model))
     monkeypatch.setitem(sys.modules, "fast_kernels", types.SimpleNamespace(kernel=kernel))
-    fallback = find_optional_kernel(getattr(source, name)).fallback
+    fallback = find_original(source, name)
     decorate = use_kernel_func_from_hub_with_fallback("kernel", "fast_kernels")
     monkeypatch.setattr(source, name, decorate(fallback))
 

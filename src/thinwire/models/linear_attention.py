@@ -21,6 +21,7 @@ from torch import Tensor, nn
 
 from thinwire.models._transformers_internals import OptionalKernel, find_optional_kernel
 from thinwire.models.activation_checkpointing import hide_from_checkpointing
+from thinwire.models.plain_kernels import REPLACEMENTS, choose_plain
 from thinwire.utils import devices
 from thinwire.utils._torch_internals import list_tensors, tree_map_only
 from thinwire.utils.console import status_line
@@ -30,6 +31,7 @@ from thinwire.utils.console.words import describe_error
 _LOG = logging.getLogger(__name__)
 _NEED_NVCC = ("causal-conv1d", "mamba-ssm")  # pip builds these from their source.
 _CONVOLUTION = "causal-conv1d"  # It saves little, since torch has a kernel for that too.
+_TEXT_BOUNDS = ("cu_seqlens", "seq_idx")  # With these, a kernel keeps a row's texts apart.
 _TRIED_POSITIONS = 256  # These are several chunks of any kernel.
 _COMPILING_S = 4 * 3600.0  # A trial counts as progress for so long.
 #: The packages whose failure this process has reported.
@@ -41,19 +43,27 @@ class _TriedKernel:
 
     def __init__(self, function: Callable[..., Any], kernel: OptionalKernel) -> None:
         self.kernel = kernel
-        self._function = function
+        self._function = torch.compiler.disable(function)
         self._works: dict[Hashable, bool] = {}
 
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         tensors = list_tensors((args, kwargs))
-        device = tensors[0].device
         trains = torch.is_grad_enabled() and any(x.requires_grad for x in tensors)
+        if self.kernel.is_installed and self._can_run(args, kwargs, trains):
+            return self._function(*args, **kwargs)
+        if any(kwargs.get(name) is not None for name in _TEXT_BOUNDS):
+            return self._function(*args, **kwargs)  # transformers knows whether to refuse these.
+        return choose_plain(self.kernel.fallback, tensors[0].device, trains)(*args, **kwargs)
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _can_run(self, args: Any, kwargs: Any, trains: bool) -> bool:
+        tensors = list_tensors((args, kwargs))
+        device = tensors[0].device
         kind = device, trains, *(x.dtype for x in tensors)
         if kind not in self._works:
             is_accelerator = device.type not in ("cpu", "meta")
             self._works[kind] = is_accelerator and self._passes_trial(args, kwargs, device)
-        return (self._function if self._works[kind] else self.kernel.fallback)(*args, **kwargs)
+        return self._works[kind]
 
     def _passes_trial(self, args: Any, kwargs: Any, device: torch.device) -> bool:
         package = self.kernel.distribution
@@ -111,10 +121,14 @@ def _start_triton() -> None:
 
 
 def guard_kernels(model: nn.Module) -> None:
-    """Let each installed kernel of a model's classes pass a trial first, in this whole process."""
+    """Let the kernels of a model's classes pass a trial first, in this whole process.
+
+    These are the installed ones, and our own replacements for slow functions in plain torch.
+    """
     for source, name, kernel in _find_kernels(model):
         function = getattr(source, name)
-        if kernel.is_installed and not isinstance(function, _TriedKernel):
+        has_choice = kernel.is_installed or kernel.fallback.__name__ in REPLACEMENTS
+        if has_choice and not isinstance(function, _TriedKernel):
             setattr(source, name, _TriedKernel(function, kernel))
 
 

@@ -26,6 +26,8 @@ from thinwire.utils import devices
 MAX_MIXER_FACTOR = 2
 #: A mixer keeps the activations of at most so many times these positions for the backward pass.
 MAX_KEPT_FACTOR = 1.1
+#: On a CPU, one more call of a mixer takes about as long as so many positions.
+_POSITIONS_PER_CALL = 96
 
 
 class _Batch(NamedTuple):
@@ -53,7 +55,10 @@ class WholeTexts:
         # For each token of the rows, its place in the flattened outputs of all batches.
         sources = torch.zeros(self._shape, dtype=torch.int64)
         total = 0
-        for group in _group_by_length(texts.locate_texts(), MAX_MIXER_FACTOR * planned):
+        most = MAX_MIXER_FACTOR * planned
+        # Each call also projects the prefix. On a GPU, it widens weights and launches many kernels.
+        padding = _POSITIONS_PER_CALL + texts.longest_prefix if device.type == "cpu" else most
+        for group in _group_by_length(texts.locate_texts(), most, padding):
             places = pad_sequence(group, batch_first=True)
             numbers = torch.arange(places.numel()).view_as(places)
             # Each copy of a prefix takes the numbers of the first one.
@@ -166,11 +171,12 @@ class WholeTexts:
         return value
 
 
-def _group_by_length(texts: Sequence[Tensor], most: int) -> list[list[Tensor]]:
-    """Divide texts into batches that have at most ``most`` positions with their padding."""
+def _group_by_length(texts: Sequence[Tensor], most: int, padding: int) -> list[list[Tensor]]:
+    """Divide texts into batches of at most ``most`` positions, of which ``padding`` are empty."""
     groups: list[list[Tensor]] = []
     for text in sorted(texts, key=len, reverse=True):
-        if not groups or (len(groups[-1]) + 1) * len(groups[-1][0]) > most:
+        lengths = [*map(len, groups[-1]), len(text)] if groups else []
+        if not groups or len(lengths) * lengths[0] > min(most, sum(lengths) + padding):
             groups.append([])
         groups[-1].append(text)
     return groups
