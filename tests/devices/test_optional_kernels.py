@@ -49,6 +49,7 @@ def test_plain_torch_replaces_a_kernel_that_fails(kernel, device, monkeypatch, c
         output = model(torch.arange(9, device=device)[None], use_cache=False).last_hidden_state
         return [x.cpu() for x in torch.autograd.grad(output.sum(), [*model.parameters()])]
 
+    linear_attention.guard_kernels(model)
     expected = compute_gradients()
     install(monkeypatch, model, NAME, kernel)
     linear_attention.guard_kernels(model)

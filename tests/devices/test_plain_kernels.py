@@ -4,20 +4,34 @@ import functools
 
 import pytest
 import torch
+from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.checkpoint import checkpoint
 from transformers.models.qwen3_5 import modeling_qwen3_5 as source
 
-from tests.devices.test_quantized import Kernels
 from tests.models import todays
 from tests.models.test_linear_attention import find_original
 from thinwire.models.counting.storages import StorageCounter
 from thinwire.models.delta_rule import apply_delta_rule
 from thinwire.models.linear_attention import guard_kernels
 from thinwire.models.plain_kernels import choose_plain, convolve
+from thinwire.utils._torch_internals import list_tensors
 
 RULE = "torch_chunk_gated_delta_rule"
 CPU = torch.device("cpu")
 original_rule = find_original(source, RULE)
+
+
+class Traffic(TorchDispatchMode):
+    """Counts the operators that are no views, and the bytes that they read and write."""
+
+    launches = nbytes = 0
+
+    def __torch_dispatch__(self, op, types, args=(), kwargs=None):
+        result = op(*args, **(kwargs or {}))
+        if not op.is_view:
+            self.launches += 1
+            self.nbytes += sum(x.nbytes for x in list_tensors((args, result)))
+        return result
 
 
 @pytest.fixture
@@ -104,9 +118,9 @@ def test_bytes_and_launches_grow_in_proportion_to_the_length(guarded_rule):
     counts = []
     for length in (128, 1024):
         inputs = [x.to("meta") for x in draw_inputs(length, widths=(128, 128), rows=1)]
-        with Kernels() as kernels, StorageCounter():  # which only makes the meta device faster
+        with StorageCounter(), Traffic() as traffic:  # The first makes the meta device faster.
             train_rule(guarded_rule, inputs, "meta")
-        counts.append(kernels)
+        counts.append(traffic)
     assert counts[1].nbytes <= 8 * counts[0].nbytes
     assert counts[1].launches <= 8 * counts[0].launches
 

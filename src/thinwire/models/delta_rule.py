@@ -69,7 +69,7 @@ def apply_delta_rule(
         mixing = torch.linalg.solve_triangular(
             system, beta.squeeze(-1).diag_embed(), upper=False, left=False, unitriangular=True
         )
-        reading = (mixing * from_start.mT).flatten(2, 3) @ key.squeeze(2)
+        reading = (mixing * -from_start.mT).flatten(2, 3) @ key.squeeze(2)
         if initial_state is None:
             initial_state = value.new_zeros(rows, heads, key_width, width)
         by_head = mixing @ value, reading.view(*value.shape[:-1], -1), key * to_end
@@ -87,7 +87,7 @@ def apply_delta_rule(
 class _Recurrence(torch.autograd.Function):
     """Carries the state from chunk to chunk, and leaves all else to products over all chunks.
 
-    For each chunk, ``update = value - reading @ state``, and the next state is
+    For each chunk, ``update = value + reading @ state``, and the next state is
     ``decay * state + writing.mT @ update``. It returns the state before each chunk, the updates,
     and the last state.
     """
@@ -100,7 +100,7 @@ class _Recurrence(torch.autograd.Function):
         updates = []
         for value, read, write, decay in zip(values, reading, writing.mT, decays, strict=True):
             states.append(state)
-            updates.append(value.baddbmm(read, state, alpha=-1))
+            updates.append(value.baddbmm(read, state))
             state = (decay * state).baddbmm_(write, updates[-1])
         outputs = torch.stack(states), torch.stack(updates)
         ctx.save_for_backward(*outputs, reading, writing, decays)
@@ -115,9 +115,9 @@ class _Recurrence(torch.autograd.Function):
         for d_output, d_update, read, write, decay in reversed([*chunks]):
             d_nexts.append(d_state)
             d_values.append(d_update.baddbmm(write, d_state))
-            d_state = d_output.addcmul(decay, d_state).baddbmm_(read, d_values[-1], alpha=-1)
+            d_state = d_output.addcmul(decay, d_state).baddbmm_(read, d_values[-1])
         d_next = torch.stack(d_nexts[::-1])
         d_value = torch.stack(d_values[::-1])
         del d_nexts, d_values
         d_decays = (d_next * states).sum((-2, -1), keepdim=True)
-        return d_state, d_value, (d_value @ states.mT).neg_(), updates @ d_next.mT, d_decays
+        return d_state, d_value, d_value @ states.mT, updates @ d_next.mT, d_decays

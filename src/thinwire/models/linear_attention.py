@@ -173,7 +173,7 @@ def describe_kernels(model: nn.Module) -> str | None:
         if not installed or _failed.intersection(installed):
             return None
         return f"kernels: the recurrent layers use {' and '.join(installed)}"
-    line = f"kernels: without {' and '.join(missing)}, the recurrent layers are slow"
+    line = f"kernels: without {' and '.join(missing)}, the recurrent layers are slower"
     if platform.system() != "Linux":
         return f"{line}; these kernels need Linux"
     if any(package in _NEED_NVCC for package in missing):

@@ -50,6 +50,11 @@ class Card(NamedTuple):
     device: str = "cuda"
 
     @property
+    def runs_triton(self) -> bool:
+        """Whether it is one of NVIDIA's with a compute capability of at least 7.5."""
+        return self.device == "cuda" and not self.name.startswith(("GTX 10", "P100", "V100", "RX "))
+
+    @property
     def free_bytes(self) -> float:
         """The memory that a run finds free if the card is idle."""
         if self.device == "mps":

@@ -24,6 +24,9 @@ _UNPACKED_BYTES = 4  # A quantized weight is written and read in 16 bits for eac
 #: Plain torch moves so many more bytes for a weight of the formats that have no kernel.
 _MORE_BYTES = {"int6": 10, "int5": 10, MXFP4: 8}
 _UPDATE_BYTES = 28  # that AdamW reads and writes for a parameter
+#: Linear attention in plain torch moves so many bytes for each feature of a token's values, forward
+#: and backward. They are counted with heads of 128, and don't depend on the length.
+_PLAIN_RULE_BYTES = 240, 530
 
 
 class _Matrices(NamedTuple):
@@ -50,7 +53,6 @@ def estimate_block_times(fit: SizedRun, card: Card, dtype: str) -> list[BlockTim
     is_quantized = fit.config.model.dtype in QUANTIZED
     tokens = fit.work.extent.usual
     width = getattr(text_config, "hidden_size", 0)
-    attention = 2 * tokens * width  # Each token attends to half of the others, in two products.
     times = []
     for stage, block in zip(fit.model.stages, fit.work.blocks, strict=True):
         matrices = _count_matrices(stage, count_active_experts(text_config), is_quantized)
@@ -58,6 +60,9 @@ def estimate_block_times(fit: SizedRun, card: Card, dtype: str) -> list[BlockTim
         if stage is fit.model.stages[-1]:
             # The head is multiplied only where there are targets.
             used -= (1 - fit.work.extent.trained) * _count_head(stage, fit.model.vocab_size)
+        linear = sum(getattr(layer, "value_dim", 0) for layer in stage.modules())
+        # Each token attends to half of the others, in two products.
+        attention = 0 if linear else 2 * tokens * width
         forward = 2 * used + attention
         backward = 2 * (used + matrices.trained + attention)
         moved = block.weights - block.tables
@@ -67,6 +72,9 @@ def estimate_block_times(fit: SizedRun, card: Card, dtype: str) -> list[BlockTim
             )
         fixed = matrices.products * _LAUNCH_S + moved / bandwidth
         passes = fit.work.forward_passes if block.has_gradients else 1
+        if not card.runs_triton:  # The time of these bytes is expressed in operations.
+            forward += linear * _PLAIN_RULE_BYTES[0] * flops / bandwidth
+            backward += linear * _PLAIN_RULE_BYTES[1] * flops / bandwidth
         sample = passes * tokens * forward / flops, tokens * backward / flops
         update = _UPDATE_BYTES * block.parameters / bandwidth
         times.append(BlockTiming((passes * fixed, fixed), sample, update))

@@ -53,7 +53,9 @@ _CHUNK = 2048  # records
 _MAX_TEMPLATES = 64  # sets of arguments whose probes are kept
 _PROCESSOR_TEMPLATE = "chat_template.json"
 #: Recurrent layers see a shared token once for each branch. That is about this share of its cost.
-_MIXER_COST = 0.4
+#: A CPU took 0.29 and 0.39 for two chats with the small Qwen3.5 of the benchmarks. Wider models
+#: spend more of their time in matrices, which see the token once.
+_MIXER_COST = 0.3
 
 
 class Mode(NamedTuple):
