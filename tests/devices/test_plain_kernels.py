@@ -180,6 +180,44 @@ def test_another_function_of_the_same_name_is_kept_with_a_note(other, monkeypatc
     assert sum("is not replaced" in line for line in caplog.messages) == 1
 
 
+def draw_scan_inputs(length):
+    x, step, into, out = torch.rand(4, 1, 16, length)
+    return x, step, -torch.rand(16, 16), into, out
+
+
+def draw_kimi_inputs(length):
+    query, key, value, g, beta, _ = draw_inputs(length, heads=(1, 1), widths=(8, 8), rows=1)
+    return query, key / 4, value, g[..., None] * torch.rand(8), beta
+
+
+@pytest.mark.parametrize(
+    ("family", "name", "draw", "options"),
+    [
+        ("jamba", "mamba_selective_scan", draw_scan_inputs, {"return_last_state": True}),
+        (
+            "kimi_linear",
+            "chunk_kimi_delta_attention",
+            draw_kimi_inputs,
+            {"chunk_size": 8, "output_final_state": True},
+        ),
+    ],
+)
+def test_other_loops_keep_their_results_at_a_nearly_linear_cost(
+    family, name, draw, options, device
+):
+    module = pytest.importorskip(f"transformers.models.{family}.modeling_{family}")
+    original = find_original(module, name)
+    ours = functools.partial(choose_plain(original, device, trains=True), **options)
+    nbytes = []
+    for length in (16, 64):
+        inputs = draw(length)
+        with Traffic() as traffic:
+            results = differentiate(ours, inputs, device)
+        nbytes.append(traffic.nbytes)
+        assert_close(results, differentiate(functools.partial(original, **options), inputs))
+    assert nbytes[1] <= 1.1 * 4 * nbytes[0]
+
+
 def test_texts_in_one_row_are_still_refused(guarded_rule):
     with pytest.raises(ValueError, match="packed"):
         guarded_rule(*draw_inputs(8)[:5], cu_seqlens=torch.tensor([0, 4, 8]))

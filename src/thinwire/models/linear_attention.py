@@ -21,7 +21,7 @@ from torch import Tensor, nn
 
 from thinwire.models._transformers_internals import OptionalKernel, find_optional_kernel
 from thinwire.models.activation_checkpointing import hide_from_checkpointing
-from thinwire.models.plain_kernels import REPLACEMENTS, choose_plain
+from thinwire.models.plain_kernels import SLOW_FUNCTIONS, choose_plain
 from thinwire.utils import devices
 from thinwire.utils._torch_internals import list_tensors, tree_map_only
 from thinwire.utils.console import status_line
@@ -127,7 +127,7 @@ def guard_kernels(model: nn.Module) -> None:
     """
     for source, name, kernel in _find_kernels(model):
         function = getattr(source, name)
-        has_choice = kernel.is_installed or kernel.fallback.__name__ in REPLACEMENTS
+        has_choice = kernel.is_installed or kernel.fallback.__name__ in SLOW_FUNCTIONS
         if has_choice and not isinstance(function, _TriedKernel):
             setattr(source, name, _TriedKernel(function, kernel))
 

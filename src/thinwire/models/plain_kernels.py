@@ -18,6 +18,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from thinwire.models.delta_rule import apply_delta_rule
+from thinwire.models.loop_slices import UnbindOnce
 from thinwire.utils._torch_internals import list_tensors
 from thinwire.utils.console.words import describe_error
 
@@ -68,19 +69,29 @@ def _call_convolution(function: _Function, draw: Callable[..., Tensor]) -> Any:
 
 
 #: For the name of a function in transformers, its replacement and the calls of their trial.
-REPLACEMENTS: dict[str, tuple[_Function, _Function]] = {
+_REPLACEMENTS: dict[str, tuple[_Function, _Function]] = {
     "torch_chunk_gated_delta_rule": (apply_delta_rule, _call_delta_rule),
     "causal_conv1d_fn": (convolve, _call_convolution),
 }
+#: These keep their arithmetic, and only take the slices of their loops in a cheaper way.
+_LOOPS = ("mamba_selective_scan", "chunk_kimi_delta_attention")
+SLOW_FUNCTIONS = (*_REPLACEMENTS, *_LOOPS)
 
 
 def choose_plain(original: _Function, device: torch.device, trains: bool) -> _Function:
     """Return the function that computes a torch function of transformers fastest on a device."""
-    replacement, _ = REPLACEMENTS.get(original.__name__, (original, None))
+    if original.__name__ in _LOOPS and trains and not torch.compiler.is_compiling():
+        return functools.partial(_run_loop, original)
+    replacement, _ = _REPLACEMENTS.get(original.__name__, (original, None))
     # We have timed the convolution only on a CPU.
     if replacement is original or (replacement is convolve and device.type != "cpu"):
         return original
     return replacement if _is_replaceable(original, trains) else original
+
+
+def _run_loop(original: _Function, *args: Any, **kwargs: Any) -> Any:
+    with UnbindOnce():
+        return original(*args, **kwargs)
 
 
 @torch.compiler.assume_constant_result  # type: ignore[untyped-decorator]
@@ -104,7 +115,7 @@ def _run_trial(original: _Function, trains: bool) -> bool:
 
 def _compare(original: _Function, trains: bool) -> None:
     """Raise an error unless a function's replacement has its arguments, results and gradients."""
-    replacement, call = REPLACEMENTS[original.__name__]
+    replacement, call = _REPLACEMENTS[original.__name__]
     known = inspect.signature(replacement).parameters
     if unknown := [name for name in inspect.signature(original).parameters if name not in known]:
         raise ValueError(f"it has the unknown argument {unknown[0]}")
