@@ -8,6 +8,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.checkpoint import checkpoint
 from transformers.models.qwen3_5 import modeling_qwen3_5 as source
 
+from tests.devices.common import KIND, on_an_accelerator
 from tests.models import todays
 from tests.models.test_linear_attention import find_original
 from thinwire.models.counting.storages import StorageCounter
@@ -32,6 +33,11 @@ class Traffic(TorchDispatchMode):
             self.launches += 1
             self.nbytes += sum(x.nbytes for x in list_tensors((args, result)))
         return result
+
+
+@pytest.fixture(params=["cpu", pytest.param(KIND, marks=on_an_accelerator, id="accelerator")])
+def device(request):
+    return torch.device(request.param)
 
 
 @pytest.fixture

@@ -8,6 +8,7 @@ from torch.nn.utils.rnn import pad_sequence
 import thinwire as tw
 from tests.models import todays
 from thinwire.models.flattening import mixers
+from thinwire.models.flattening.texts import FlatTexts
 from thinwire.models.flattening.trial import try_flattening
 from thinwire.models.shells import edit_copy
 from thinwire.models.tracing.watched import trace_model
@@ -189,12 +190,12 @@ def test_a_call_of_a_mixer_has_at_most_twice_the_positions_of_its_row():
 
 def test_a_cpu_pads_no_short_text_to_a_far_longer_one():
     model = build("lfm2")
-    (stage,) = tw.split(model, 1)
     shapes = []
-    model.model.layers[0].conv.in_proj.register_forward_pre_hook(
-        lambda _, inputs: shapes.append(inputs[0].shape[:2])
-    )
-    stage(torch.ones(3, 200, dtype=torch.int64), lengths=torch.tensor([200, 30, 20]))
+    layer = model.model.layers[0].conv
+    layer.in_proj.register_forward_pre_hook(lambda _, inputs: shapes.append(inputs[0].shape[:2]))
+    texts = mixers.WholeTexts(FlatTexts([[30, 200, 20]], 250), torch.device("cpu"), planned=512)
+    with texts.apply_to(model, (type(layer),)):
+        layer(torch.zeros(1, 250, model.config.hidden_size))
     assert shapes == [(1, 200), (2, 30)]
 
 

@@ -7,16 +7,18 @@ import dataclasses
 import pytest
 import transformers
 
-from tests.models import saved
+from tests.models import saved, todays
 from tests.test_plan import TIMES
 from thinwire.cli.train import read_arguments
 from thinwire.config import by_name
 from thinwire.config.choices import Recipe
 from thinwire.config.config import ConfigError
 from thinwire.planning.arrange.candidates import Constraints
+from thinwire.planning.arrange.cards import parse_cards
 from thinwire.planning.arrange.fitting import fit_in_nf4, fit_to_memory, set_arithmetic, size_run
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.arrange.sites import Site, Sites
+from thinwire.planning.estimate.card_times import estimate_block_times
 from thinwire.planning.resolve.consistency import complete_config
 from thinwire.tasks.pretrained.adapters import attention_targets
 from thinwire.tasks.pretrained.model import build_meta_model
@@ -146,3 +148,17 @@ def test_an_embedding_stays_in_ram_only_where_that_saves_recomputing_or_a_narrow
     assert closest(less, device="mps")[0].missing
     card = machine(less).replace_all(device="cuda:0")
     assert fit_to_memory(settings, data, card, Constraints(), OPEN).config.model.dtype == "float32"
+
+
+@pytest.mark.long
+def test_linear_attention_takes_longer_on_a_card_without_its_kernels(run, tmp_path) -> None:
+    layers = ["linear_attention", "full_attention"]
+    todays.save("qwen3.5", tmp_path, num_hidden_layers=2, layer_types=layers)
+    settings, data = run
+    model = dataclasses.replace(settings.model, path=str(tmp_path))
+    fit = size_run(dataclasses.replace(settings.draft(), model=model), data, GIVEN)
+    (card,) = parse_cards("3060")
+    fast = estimate_block_times(fit, card, "float32")
+    plain = estimate_block_times(fit, card._replace(device="mps"), "float32")
+    assert sum(plain[0].sample) > sum(fast[0].sample)
+    assert plain[1] == fast[1]

@@ -53,10 +53,11 @@ def convolve(
 
 
 def _call_delta_rule(function: _Function, draw: Callable[..., Tensor]) -> Any:
-    # There are several chunks and a rest. Earlier releases take only equal numbers of heads.
-    query, key, value = (draw(2, 70, 2, width) for width in (4, 4, 6))
-    gates = {"g": -draw(2, 70, 2).abs() / 8, "beta": draw(2, 70, 2).sigmoid()}
-    options = {"initial_state": draw(2, 2, 4, 6), "output_final_state": True}
+    # There are several chunks and a rest, and two heads share each key.
+    query, key = draw(2, 2, 70, 2, 8)
+    value = draw(2, 70, 4, 6)
+    gates = {"g": -draw(2, 70, 4).abs() / 8, "beta": draw(2, 70, 4).sigmoid()}
+    options = {"initial_state": draw(2, 4, 8, 6), "output_final_state": True}
     return (
         function(query, key / 4, value, **gates),
         function(query, key, value, **gates, **options, use_qk_l2norm_in_kernel=True),
