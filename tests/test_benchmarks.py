@@ -1,5 +1,6 @@
 """The scripts keep up with the product, and what they measure with is right."""
 
+import json
 import re
 import subprocess
 import sys
@@ -10,6 +11,7 @@ import pytest
 
 import thinwire as tw
 from benchmarks.data_parallel import adaptive_compression, replicated_pipeline
+from benchmarks.finetune.step_account import account_for_steps
 from benchmarks.quality import drift, measure
 from benchmarks.quality.cases import Case
 from tests.blocks import ROOT
@@ -121,3 +123,28 @@ def test_shaped_hosts_reach_each_other_at_their_rate_and_leave_nothing() -> None
         assert 10e6 < shaped.plain_rate(hosts[0], hosts[2]) < 20e6
     left = subprocess.run(["ip", "netns", "list"], capture_output=True, text=True, check=True)
     assert not any(host.namespace in left.stdout for host in hosts)
+
+
+def test_the_account_of_a_step_gives_each_millisecond_one_use(tmp_path: Path) -> None:
+    spans = {
+        1: [("step 1", 0, 100), ("send", 10, 2), ("receive", 40, 33), ("wait", 40, 30)],
+        2: [("step 1", 0, 100), ("receive", 0, 20), ("wait", 0, 19), ("send", 88, 2)],
+    }
+    spans[1] += [("optimizer", 97, 3)]
+    spans[2] += [("wait", 93, 4), ("optimizer", 97, 3)]
+    events = [
+        {"ph": "X", "pid": pid, "name": name, "ts": 1e3 * at, "dur": 1e3 * ms, "args": {"step": 1}}
+        for pid, of_rank in spans.items()
+        for name, at, ms in of_rank
+    ]
+    (tmp_path / "trace.json").write_text(json.dumps({"traceEvents": events}))
+    assert account_for_steps(tmp_path, [{1: 2.0}, {1: 1.0}], padding=0.1) == {
+        "computing": [54, 63],
+        "padding": [6, 7],
+        "coding": [5, 3],
+        "optimizer": [3, 3],
+        "other threads and processes": [2, 1],
+        "filling and draining": [0, 23],
+        "unequal stages": [7, 0],
+        "long chats on their way": [23, 0],
+    }

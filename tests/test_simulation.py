@@ -213,3 +213,35 @@ def test_a_step_that_would_never_end_is_an_error(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(run, "order", lambda *_: (first[::-1], second))
     with pytest.raises(RuntimeError, match="stuck"):
         step_s("GPipe", 100, microbatches=2)
+
+
+def uneven_job(steps, latency=0.0):
+    """Two stages whose passes take a second, and 0.01 forward and 0.02 backward for a token."""
+    count = len(steps[0])
+    tokens = sum(map(sum, steps)) / len(steps) / count
+    times = StageTimes(1 + 0.01 * tokens, 1 + 0.02 * tokens, fixed=(1.0, 1.0))
+    edges = [EdgeCost(MessageCost(tokens), MessageCost(tokens))]
+    network = Network([Host()] * 2, latency)
+    job = StepSpec("Ahead1F1B", 2, count, [times] * 2, edges, network, ahead=1)
+    return job.resize_microbatches(steps)
+
+
+def test_a_small_microbatch_still_takes_the_fixed_time_of_a_pass() -> None:
+    # The second stage gets the long one last, and the first waits for its gradient.
+    short_forward = 1 + 0.01 * 10
+    long_passes = 2 * (1 + 0.01 * 1000) + 2 * (1 + 0.02 * 1000)
+    assert simulate(uneven_job([[10, 1000]])).seconds == pytest.approx(short_forward + long_passes)
+
+
+def test_empty_microbatches_take_no_time_and_no_round_trip() -> None:
+    plain = simulate(uneven_job([[100, 300]], latency=5.0))
+    padded = simulate(uneven_job([[100, 300, 0, 0, 0, 0]], latency=5.0))
+    assert padded.seconds == pytest.approx(plain.seconds)
+
+
+def test_unlike_steps_take_the_mean_of_their_times_and_bytes() -> None:
+    steps = [[50, 400, 60], [30, 90, 900, 200, 40], [700, 20]]
+    together = simulate(uneven_job(steps))
+    alone = [simulate(uneven_job([step])).seconds for step in steps]
+    assert together.seconds == pytest.approx(sum(alone) / 3)
+    assert together.sent == pytest.approx([sum(map(sum, steps)) / 3] * 2)

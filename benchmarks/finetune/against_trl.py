@@ -95,7 +95,9 @@ def end_step(optimizer, *_):
     positions.clear()
 
 def counted(self, x, *args, **kwargs):
-    if self.training and torch.is_grad_enabled() and not x.is_meta and x.shape[-1] == WIDTH:
+    # A stage may also call the blocks of other stages, which have no weights and compute nothing.
+    is_real = not x.is_meta and next(self.parameters(), None) is not None
+    if is_real and self.training and torch.is_grad_enabled() and x.shape[-1] == WIDTH:
         positions.append(x.shape[:-1].numel())
     return call(self, x, *args, **kwargs)
 

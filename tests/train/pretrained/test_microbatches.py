@@ -300,3 +300,13 @@ def test_an_adapter_gives_the_result_of_peft_and_keeps_no_float32_input(dtype, e
     assert [a.dtype for a, _ in gradients] == [torch.float32] * 2
     for a, b in (outputs, *gradients):
         assert (a - b).norm() <= error * b.norm()
+
+
+@pytest.mark.parametrize("ranks", [2, 3])
+def test_the_simulated_steps_hold_the_lengths_of_the_data_but_differ_as_real_ones_do(ranks):
+    lengths = sorted(drawn(seed=0, count=64))
+    microbatching = Microbatching(16, 16, 1, 256, ranks, ranks, packs=True)
+    steps = microbatching.sample_steps(SampleLengths(lengths=tuple(lengths)))
+    assert sum(map(sum, steps)) == sum(lengths)
+    assert len(set(map(sum, steps))) == 4
+    assert all(len(step) % ranks == 0 for step in steps)

@@ -2,6 +2,7 @@
 
 import json
 import re
+import time
 
 import pytest
 import torch
@@ -19,6 +20,7 @@ from thinwire.train import probe
 from thinwire.train.checkpoint.metrics import read_metrics
 from thinwire.train.link_harm import LinkHarm
 from thinwire.train.link_probes import list_probed_steps
+from thinwire.train.probe import Probe
 
 TINY_BOUND = "--plan.max-kl=1e-12"
 
@@ -249,3 +251,15 @@ def test_the_cost_of_the_base_does_not_depend_on_a_coarse_codec(words, tmp_path)
     one_process.train(tmp_path / "topk", [*words, "--forward=topk:0.05"])
     raw, coarse = (summary_of(tmp_path / run)["base_divergence"] for run in ("raw", "topk"))
     assert coarse == raw
+
+
+def test_the_time_of_a_probe_is_recorded_apart_from_that_of_its_step(words, tmp_path, monkeypatch):
+    hours = []  # that the clock has jumped
+    clock = time.perf_counter
+    monkeypatch.setattr(time, "perf_counter", lambda: clock() + 3600 * sum(hours))
+    finish = Probe.finish
+    monkeypatch.setattr(Probe, "finish", lambda probe: (finish(probe), hours.append(1)))
+    one_process.train(tmp_path / "run", [*words, "--forward=int4", "--steps=1"])
+    (step,) = [record for record in read_metrics(tmp_path / "run") if "step_ms" in record]
+    assert probes_of(tmp_path / "run")[1]["seconds"] > 3600
+    assert max(step["step_ms"], *step["timers_ms"].values()) < 3600e3
