@@ -26,7 +26,7 @@ def finetune(family, folder, cards, layers, options=(), **variables):
         assert len(machine.select("load")) == 1
         assert len(machine.select("step")) == 2
         assert 1 <= machine.estimate / machine.peak <= 1.25
-        assert machine.select("bitsandbytes")
+        assert machine.select("weight kernels")
         assert [entry["has_context"] for entry in machine.select("exit")] == [False]
         for step in machine.select("step"):
             assert any("backward" in name for name in step["attention"]), "no fused attention"

@@ -3,7 +3,7 @@
 The experts that have tokens are sorted by their counts. As many as ``count_batched`` allows are
 widened together. Among these, experts with similar counts form a batch, whose tokens are padded to
 one length for ``torch.bmm``. Neither widened weights nor padded tokens are kept for the backward
-pass.
+pass. The few tokens of generation need no batches.
 """
 
 from __future__ import annotations
@@ -11,14 +11,16 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import math
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from thinwire.models.widening import autocast_input, get_group, widen
+from thinwire.models import weight_kernels
+from thinwire.models.kernel_choice import widen
+from thinwire.models.widening import Parts, autocast_input, get_group
 from thinwire.utils import devices
 
 _VALUES_AT_ONCE = 1 << 26  # 134 MB in bfloat16, or 21 of Qwen3-30B-A3B's gate and up projections
@@ -102,7 +104,7 @@ class Batches:
         ]
 
     def project(
-        self, x: Tensor, stacks: Mapping[str, Tensor], adapters: Sequence[tuple[Tensor, Tensor]]
+        self, x: Tensor, stacks: Parts, adapters: Sequence[tuple[Tensor, Tensor]]
     ) -> Tensor:
         """Project ``x`` [tokens, inputs] to [tokens, outputs].
 
@@ -124,17 +126,16 @@ class Batches:
     def multiply(
         self,
         x: Tensor,
-        stacks: Mapping[str, Tensor],
+        stacks: Parts,
         width: int,
         product: Callable[[_Batch, Tensor, Tensor], Tensor],
     ) -> Tensor:
         """Return [tokens, width], from ``product(batch, padded x, weights)`` of each batch."""
         result = x.new_empty(len(x) + 1, width)  # The last row takes the results of the padding.
-        step = count_batched((len(stacks["codes"]), _count_values(stacks)))
+        step = count_batched((len(stacks.codes), _count_values(stacks)))
         for start in range(0, len(self._experts), step):
             stop = start + step
-            chosen = self._experts[start:stop]
-            wide = widen(**{n: s.index_select(0, chosen) for n, s in stacks.items()}, dtype=x.dtype)
+            wide = widen(stacks, x.dtype, self._experts[start:stop])
             for whole in self._batches:
                 if whole.start < stop and start < whole.stop:
                     batch = whole.narrow(start, stop)
@@ -146,9 +147,27 @@ class Batches:
         return result[:-1]
 
 
-def _count_values(stacks: Mapping[str, Tensor]) -> int:
+class SingleTokens(NamedTuple):
+    """A few tokens, each of which is multiplied with the codes of its ``chosen`` expert."""
+
+    chosen: Tensor
+
+    def project(
+        self, x: Tensor, stacks: Parts, adapters: Sequence[tuple[Tensor, Tensor]]
+    ) -> Tensor:
+        """Project as ``Batches.project`` does, but in any order and without gradients."""
+        x = autocast_input(x)
+        addend = None
+        for factors in adapters:
+            a, b = (factor.index_select(0, self.chosen).to(x.dtype) for factor in factors)
+            change = torch.bmm(torch.bmm(x[:, None], a), b)
+            addend = change if addend is None else addend + change
+        return weight_kernels.multiply(x, stacks, addend, self.chosen)
+
+
+def _count_values(stacks: Parts) -> int:
     """Return the size of one expert's widened matrix."""
-    codes = stacks["codes"]
+    codes = stacks.codes
     return math.prod(codes.shape[1:-1]) * get_group(codes)
 
 
@@ -156,9 +175,7 @@ class _Projection(torch.autograd.Function):
     """Computes ``x @ weight.T + x @ a @ b`` for each expert; the two factors may be absent."""
 
     @staticmethod
-    def forward(
-        ctx: Any, batches: Batches, stacks: Mapping[str, Tensor], x: Tensor, *factors: Tensor
-    ) -> Tensor:
+    def forward(ctx: Any, batches: Batches, stacks: Parts, x: Tensor, *factors: Tensor) -> Tensor:
         ctx.batches = batches
         ctx.stacks = stacks
         ctx.inputs = x.shape[1]
@@ -173,7 +190,7 @@ class _Projection(torch.autograd.Function):
             # The large product comes last. Once it is rounded, a small addition would be lost.
             return torch.bmm(torch.bmm(padded, a), b).baddbmm_(padded, matrices)
 
-        return batches.multiply(x, stacks, stacks["codes"].shape[1], product)
+        return batches.multiply(x, stacks, stacks.codes.shape[1], product)
 
     @staticmethod
     @torch.autograd.function.once_differentiable

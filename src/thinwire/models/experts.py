@@ -20,11 +20,14 @@ from torch import Tensor, nn
 
 from thinwire.models._peft_internals import has_swapped_features, replace_activation
 from thinwire.models._transformers_internals import apply_gate, apply_norm, route_experts
-from thinwire.models.batched_experts import Batches
+from thinwire.models.batched_experts import Batches, SingleTokens
 from thinwire.models.dequantizing import get_method, read_quantization
 from thinwire.models.files import Files
-from thinwire.models.quantized import empty_parts, quantize
+from thinwire.models.kernel_choice import is_direct
+from thinwire.models.quantized import quantize
 from thinwire.models.stored_weights import list_tied_names, plain_name
+from thinwire.models.widening import Parts, autocast_dtype, empty_parts
+from thinwire.utils import devices
 from thinwire.utils._torch_internals import own_parameters
 from thinwire.utils.weight_formats import MXFP4
 
@@ -77,13 +80,26 @@ class QuantizedExperts(nn.ModuleList):
                 setattr(layer, name, stack[expert])
         return self
 
+    @property
+    def stacks(self) -> Parts:
+        """The buffers of all experts."""
+        return Parts(**self._stacks)
+
+    def multiplies_directly(self, x: Tensor) -> bool:
+        """Return whether the tokens ``x`` are to be multiplied with their experts' codes."""
+        return not self.substitute and is_direct(self.stacks, len(x), autocast_dtype(x))
+
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def forward(self, inputs: Sequence[Tensor]) -> Tensor:
         """Project each expert's ``inputs`` [tokens, features], and concatenate the results."""
         matrices = self.substitute and self.substitute()
         if matrices is None and not inputs[0].is_cpu:
-            batches = Batches([len(x) for x in inputs], inputs[0].device)
-            return batches.project(torch.cat([*inputs]), self._stacks, self.adapters)
+            counts = [len(x) for x in inputs]
+            x = torch.cat([*inputs])
+            if self.multiplies_directly(max(inputs, key=len)):
+                chosen = devices.upload(torch.repeat_interleave(torch.tensor(counts)), x.device)
+                return SingleTokens(chosen).project(x, self.stacks, self.adapters)
+            return Batches(counts, x.device).project(x, self.stacks, self.adapters)
         dtype, outputs = inputs[0].dtype, []
         adapters = [(a.to(dtype).unbind(), b.to(dtype).unbind()) for a, b in self.adapters]
         for expert, (layer, x) in enumerate(zip(self, inputs, strict=True)):
@@ -113,11 +129,21 @@ def _run_experts(experts: Any, hidden_states: Tensor, indices: Tensor, weights: 
         indices: The experts of each token, [tokens, top k].
         weights: Their weights, [tokens, top k].
     """
-    chosen, order = indices.flatten().sort(stable=True)
-    others = torch.arange(1, len(experts.down_proj), device=chosen.device)
-    starts = torch.searchsorted(chosen, others).tolist()  # the layer's only wait for the device
-    counts = [end - start for start, end in itertools.pairwise([0, *starts, len(chosen)])]
-    batches = None if chosen.is_cpu else Batches(counts, chosen.device)
+    chosen = indices.flatten()
+    x = hidden_states.repeat_interleave(indices.shape[1], 0)
+    projections = (getattr(experts, name) for name in _PROJECTIONS if hasattr(experts, name))
+    batches: Batches | SingleTokens | None
+    order = None
+    if all(projection.multiplies_directly(hidden_states) for projection in projections):
+        batches = SingleTokens(chosen.long())
+    else:
+        chosen, order = chosen.sort(stable=True)
+        others = torch.arange(1, len(experts.down_proj), device=chosen.device)
+        starts = torch.searchsorted(chosen, others).tolist()  # the layer's only wait for the device
+        counts = [end - start for start, end in itertools.pairwise([0, *starts, len(chosen)])]
+        batches = None if chosen.is_cpu else Batches(counts, chosen.device)
+        # Both selections are permutations, so their gradients are the same in every run on a GPU.
+        x = x.index_select(0, order)
 
     def project(name: str, x: Tensor) -> Tensor:
         projection = getattr(experts, name)
@@ -125,21 +151,20 @@ def _run_experts(experts: Any, hidden_states: Tensor, indices: Tensor, weights: 
         if batches is None or projection.substitute:
             y = projection(x.split(counts))
         else:
-            y = batches.project(x, projection._stacks, projection.adapters)  # noqa: SLF001
+            y = batches.project(x, projection.stacks, projection.adapters)
         if experts.has_bias:
             y = y + getattr(experts, f"{name}_bias").to(y.dtype).index_select(0, chosen)
         return y
 
-    # Both selections are permutations, so their gradients are the same in every run on a GPU too.
-    x = hidden_states.repeat_interleave(indices.shape[1], 0).index_select(0, order)
     if experts.has_gate:
         x = apply_gate(experts, project("gate_up_proj", x))
     else:
         x = experts.act_fn(project("up_proj", x))
     x = project("down_proj", x)
     x = apply_norm(experts, x, chosen)
-    x = x.index_select(0, order.argsort()).view(*indices.shape, -1)
-    return (x * weights[..., None]).sum(1).to(hidden_states.dtype)
+    if order is not None:
+        x = x.index_select(0, order.argsort())
+    return (x.view(*indices.shape, -1) * weights[..., None]).sum(1).to(hidden_states.dtype)
 
 
 @contextlib.contextmanager

@@ -25,7 +25,7 @@ from thinwire.models.files import Files
 from thinwire.models.holding import Holding, read_received
 from thinwire.models.initial_weights import draw, parameters_on_meta
 from thinwire.models.narrow import is_stored_in_bf16, narrow
-from thinwire.models.quantized import GROUPS, empty_parts
+from thinwire.models.quantized import GROUPS
 from thinwire.models.registry import find_adapter
 from thinwire.models.releases import describe_outdated
 from thinwire.models.shrinking.layers import LAYOUT, apply_layout
@@ -34,6 +34,7 @@ from thinwire.models.stored_weights import StoredWeights, untie_as_stored
 from thinwire.models.tables import find_token_tables, keep_in_ram
 from thinwire.models.token_rows import CHANGES
 from thinwire.models.tracing.watched import Watched
+from thinwire.models.widening import empty_parts
 from thinwire.utils import broken_packages, foreign_code, hub_cache
 from thinwire.utils.console.bar import Bar
 

@@ -1,7 +1,8 @@
 """Frozen linear layers as integers of 8, 6 or 5 bits, in QLoRA's NF4 (arXiv 2305.14314) or MXFP4.
 
 A weight is wide only while it is multiplied, in the backward pass too. A CPU widens as many rows at
-a time as its cache holds, and an accelerator widens the whole matrix.
+a time as its cache holds, and an accelerator widens the whole matrix. In generation, a CUDA device
+multiplies a few tokens with the codes directly.
 
 The buffers tell their format; docs/reference/quantization.md has the layouts.
 """
@@ -19,18 +20,21 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from thinwire.models import weight_kernels
 from thinwire.models._transformers_internals import is_transposed
+from thinwire.models.kernel_choice import is_direct, widen
 from thinwire.models.widening import (
     Levels,
+    Parts,
     autocast_input,
+    empty_parts,
     get_group,
     mxfp4_levels,
     nf4_levels,
     read_scales,
-    widen,
 )
 from thinwire.native import nibbles
-from thinwire.utils.weight_formats import COLUMNS_AN_OUTLIER, FORMATS, MXFP4
+from thinwire.utils.weight_formats import FORMATS
 
 #: How many values share a scale, by format.
 GROUPS = {name: form.group for name, form in FORMATS.items()}
@@ -62,7 +66,7 @@ class QuantizedLinear(nn.Module):
     """A layer after ``quantize``.
 
     It has ``codes`` [outputs, groups, …] with their ``scales``. The ``outliers`` are all values of
-    a few ``columns``, in bfloat16.
+    a few ``columns``, in bfloat16. The codes of those columns stand for zero.
     """
 
     codes: Tensor
@@ -98,18 +102,25 @@ class QuantizedLinear(nn.Module):
     def forward(self, x: Tensor, addend: Tensor | None = None) -> Tensor:
         """Apply the layer.
 
-        An accelerator adds the product to ``addend`` [rows, outputs] in place, before it rounds.
+        An accelerator adds the product to ``addend`` [rows, outputs] before it rounds, and may
+        overwrite that.
         """
         if x.is_cpu:
             assert addend is None
             return multiply_rows(x, self)
         x = autocast_input(x)
-        y: Tensor = _WholeProduct.apply(x, self, addend)  # type: ignore[no-untyped-call]
+        parts = self._get_parts()
+        if is_direct(parts, x.shape[:-1].numel(), x.dtype):
+            y = weight_kernels.multiply(x, parts, addend)
+        else:
+            y = _WholeProduct.apply(x, self, addend)  # type: ignore[no-untyped-call]
         return y if self.bias is None else y + self.bias.to(y.dtype)
 
+    def _get_parts(self) -> Parts:
+        return Parts(self.codes, self.scales, self.columns, self.outliers)
+
     def _widen(self, dtype: torch.dtype) -> Tensor:
-        wide = widen(self.codes, self.scales, self.columns, self.outliers, dtype)
-        return wide[:, : self.in_features]
+        return widen(self._get_parts(), dtype)[:, : self.in_features]
 
 
 def _widen_groups(codes: Tensor, scales: Tensor, out: Tensor) -> None:
@@ -192,22 +203,6 @@ def quantize(
     layer.__class__, (layer.out_features, layer.in_features) = QuantizedLinear, weight.shape
     for name, tensor in kept.items():
         layer.register_buffer(name, tensor.to(device, copy=bool(parts)), persistent=False)
-
-
-def empty_parts(shape: Sequence[int], form: str, device: str = "meta") -> dict[str, Tensor]:
-    """Return the buffers for matrices of ``shape``, [..., outputs, inputs], without values."""
-    *stack, outputs, inputs = shape
-    layout = FORMATS["nf4" if form == MXFP4 else form]
-    groups = -(-inputs // layout.group)
-    columns = 0 if form == MXFP4 else inputs // COLUMNS_AN_OUTLIER  # MXFP4 rounds nothing.
-    dtype = torch.int8 if layout.width == 8 else torch.uint8
-    empty = functools.partial(torch.empty, *stack, device=device)
-    return {
-        "codes": empty(outputs, groups, layout.group * layout.width // 8, dtype=dtype),
-        "scales": empty(outputs, groups, 1, dtype=torch.uint8 if form == MXFP4 else torch.bfloat16),
-        "columns": empty(columns, dtype=torch.int64),
-        "outliers": empty(outputs, columns, dtype=torch.bfloat16),
-    }
 
 
 def encode(weight: Tensor, form: str) -> dict[str, Tensor]:

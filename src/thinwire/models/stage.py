@@ -23,6 +23,7 @@ from thinwire.models.files import INDEX
 from thinwire.models.flattening.texts import FlatTexts
 from thinwire.models.flattening.trial import Flattening, try_flattening
 from thinwire.models.heads import build_head
+from thinwire.models.kernel_choice import generating
 from thinwire.models.merging import count_prefix_tokens, merge_tokens
 from thinwire.models.packing import MAX_PADDING, run_apart, run_unpadded, to_tuple
 from thinwire.models.quantized import QuantizedLinear
@@ -148,7 +149,10 @@ class ModelStage(nn.Module):
         if lengths is not None and self.tokens_per_pass is not None:
             # The models that pack are strictly causal, so no valid position sees the padding.
             lengths = None if self.packs else devices.upload(lengths, inputs[0].device)
-        output = run(inputs, lengths, cache)
+        if cache is not None:
+            with generating():
+                return run(inputs, lengths, cache)
+        output = run(inputs, lengths, None)
         if self._merged_tokens and self.stage_index < self.num_stages - 1:
             return merge_tokens(output, self._merged_tokens, count_prefix_tokens(self))
         return output

@@ -1,30 +1,62 @@
 """Widens whole quantized matrices on an accelerator, straight to the dtype of the product.
 
-The values are those of the CPU's float32, rounded once. There are two exceptions for NF4. In
-float16, plain torch rounds the subnormal values twice. The levels of bitsandbytes differ from ours
-in the seventh digit, which does not show in bfloat16.
+The values are those of the CPU's float32, rounded once. Only the subnormal values of NF4 in float16
+are rounded twice. A kernel has to give the same bits; see ``kernel_choice``.
 """
 
 from __future__ import annotations
 
 import functools
 import importlib
-import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from statistics import NormalDist
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from thinwire.native import nibbles
 from thinwire.utils import devices
-from thinwire.utils.console.words import describe_error
+from thinwire.utils.weight_formats import COLUMNS_AN_OUTLIER, FORMATS, MXFP4
 
-_LOG = logging.getLogger(__name__)
 _OUTERMOST = 1 - (1 / 30 + 1 / 32) / 2  # the quantile of the largest level
 _MANTISSA = 0x7F  # these bits of a bfloat16
-_LEVEL_ERROR = 1e-6  # relative; bitsandbytes has computed its levels in float32
+_FORMS = {layout.group * layout.width // 8: name for name, layout in FORMATS.items()}  # by bytes
 Levels = Callable[[], Tensor]  # returns the values of the 16 codes of four bits
+
+
+class Parts(NamedTuple):
+    """The buffers of a ``QuantizedLinear``, or the stacked buffers of several."""
+
+    codes: Tensor
+    scales: Tensor
+    columns: Tensor
+    outliers: Tensor
+
+    def select(self, chosen: Tensor | None) -> Parts:
+        """Return a copy of the chosen matrices of a stack, or without a choice these buffers."""
+        return self if chosen is None else Parts(*(x.index_select(0, chosen) for x in self))
+
+
+def empty_parts(shape: Sequence[int], form: str, device: str = "meta") -> dict[str, Tensor]:
+    """Return the buffers for matrices of ``shape``, [..., outputs, inputs], without values."""
+    *stack, outputs, inputs = shape
+    layout = FORMATS["nf4" if form == MXFP4 else form]
+    groups = -(-inputs // layout.group)
+    columns = 0 if form == MXFP4 else inputs // COLUMNS_AN_OUTLIER  # MXFP4 rounds nothing.
+    dtype = torch.int8 if layout.width == 8 else torch.uint8
+    empty = functools.partial(torch.empty, *stack, device=device)
+    return {
+        "codes": empty(outputs, groups, layout.group * layout.width // 8, dtype=dtype),
+        "scales": empty(outputs, groups, 1, dtype=torch.uint8 if form == MXFP4 else torch.bfloat16),
+        "columns": empty(columns, dtype=torch.int64),
+        "outliers": empty(outputs, columns, dtype=torch.bfloat16),
+    }
+
+
+def find_form(parts: Parts) -> str:
+    """Return the name of the format that some buffers have."""
+    return MXFP4 if parts.scales.dtype == torch.uint8 else _FORMS[parts.codes.shape[-1]]
 
 
 @functools.cache
@@ -68,51 +100,43 @@ def autocast_input(x: Tensor) -> Tensor:
     return x.to(autocast_dtype(x))
 
 
-def widen(
-    codes: Tensor, scales: Tensor, columns: Tensor, outliers: Tensor, dtype: torch.dtype
-) -> Tensor:
-    """Return the matrix of a ``QuantizedLinear``'s buffers, or the matrices of a stack of them.
+def widen_by_torch(parts: Parts, dtype: torch.dtype, chosen: Tensor | None = None) -> Tensor:
+    """Return the matrix of some buffers, or the ``chosen`` matrices of a stack.
 
     The result is [..., outputs, inputs], where the inputs are padded to whole groups.
     """
     if dtype == torch.float64:
-        return widen(codes, scales, columns, outliers, torch.float32).double()
+        return widen_by_torch(parts, torch.float32, chosen).double()
+    codes, scales, columns, outliers = parts.select(chosen)
     if nibbles.has_planes(codes):
         codes = nibbles.join_planes(codes)
     if codes.dtype == torch.int8:
         # The kernel multiplies in float32, and rounds as it writes.
         wide = torch.mul(codes, scales.float(), out=torch.empty_like(codes, dtype=dtype))
-    elif scales.is_floating_point() and _has_bitsandbytes(codes.device, dtype):  # only for NF4
-        wide = _widen_by_bnb(codes, scales, dtype)
     else:
         wide = _widen_by_table(codes, *read_scales(scales), dtype)
-    wide = wide.view(*codes.shape[:-2], -1)
+    return _put_outliers(wide.view(*codes.shape[:-2], -1), columns, outliers)
+
+
+def _put_outliers(wide: Tensor, columns: Tensor, outliers: Tensor) -> Tensor:
     if not columns.numel():
         return wide
     if wide.dim() == 2:
-        return wide.index_copy_(1, columns, outliers.to(dtype))
+        return wide.index_copy_(1, columns, outliers.to(wide.dtype))
     # Each matrix of a stack has its own columns.
     row_starts = torch.arange(0, wide.numel(), wide.shape[-1], device=wide.device)
     places = row_starts.view(len(wide), -1, 1) + columns[:, None]
-    wide.view(-1).index_copy_(0, places.flatten(), outliers.flatten().to(dtype))
+    wide.view(-1).index_copy_(0, places.flatten(), outliers.flatten().to(wide.dtype))
     return wide
-
-
-def _list_mantissas() -> Tensor:
-    """Return all values of bfloat16 from 1 to below 2, as float32 [128, 1, 1]."""
-    return 1 + torch.arange(_MANTISSA + 1, dtype=torch.float32).view(-1, 1, 1) / (_MANTISSA + 1)
-
-
-def _get_products(levels: Levels = nf4_levels) -> Tensor:
-    """Return the two levels of each byte times each mantissa, float32 [128, 256, 2]."""
-    return _list_mantissas() * torch.cartesian_prod(levels(), levels())
 
 
 @functools.cache
 def _make_table(levels: Levels, device: torch.device, dtype: torch.dtype) -> Tensor:
-    """Return the products with each pair as one integer, which one lookup fetches."""
+    """Return the two levels of each byte times each mantissa, each pair as one integer."""
+    mantissas = 1 + torch.arange(_MANTISSA + 1, dtype=torch.float32) / (_MANTISSA + 1)
+    products = mantissas.view(-1, 1, 1) * torch.cartesian_prod(levels(), levels())
     pair = torch.int64 if dtype == torch.float32 else torch.int32
-    return devices.upload(_get_products(levels).to(dtype).view(pair).flatten(), device)
+    return devices.upload(products.to(dtype).view(pair).flatten(), device)
 
 
 def _widen_by_table(codes: Tensor, levels: Levels, scales: Tensor, dtype: torch.dtype) -> Tensor:
@@ -126,7 +150,9 @@ def _widen_by_table(codes: Tensor, levels: Levels, scales: Tensor, dtype: torch.
     return pairs.view(dtype).view(*codes.shape[:-1], -1).mul_(powers)
 
 
-def _widen_by_bnb(codes: Tensor, scales: Tensor, dtype: torch.dtype) -> Tensor:
+def widen_by_bnb(parts: Parts, dtype: torch.dtype, chosen: Tensor | None = None) -> Tensor:
+    """Widen NF4 with bitsandbytes, whose levels differ from ours in the seventh digit."""
+    codes, scales, columns, outliers = parts.select(chosen)
     functional = importlib.import_module("bitsandbytes.functional")
     group = 2 * codes.shape[-1]
     state = functional.QuantState(
@@ -136,35 +162,5 @@ def _widen_by_bnb(codes: Tensor, scales: Tensor, dtype: torch.dtype) -> Tensor:
         blocksize=group,
         quant_type="nf4",
     )
-    wide: Tensor = functional.dequantize_4bit(codes.view(-1, 1), state)
-    return wide
-
-
-@functools.cache
-def _has_bitsandbytes(device: torch.device, dtype: torch.dtype) -> bool:
-    """Return whether bitsandbytes has a kernel for this device that gives our values."""
-    if device.type != "cuda":
-        return False  # For groups of 32 on MPS, it runs torch operators that are slower than ours.
-    try:
-        _check_bitsandbytes(device, dtype)
-    except Exception as error:  # noqa: BLE001  A broken installation can raise anything.
-        _LOG.warning(
-            "note: NF4 is dequantized to %s on %s by torch operators; a working bitsandbytes would "
-            "be faster (pip install 'bitsandbytes>=0.50'). %s",
-            dtype,
-            device,
-            describe_error(error),
-        )
-        return False
-    return True
-
-
-def _check_bitsandbytes(device: torch.device, dtype: torch.dtype) -> None:
-    """Raise ValueError unless bitsandbytes gives our values for each byte and each mantissa."""
-    codes = torch.arange(256).to(torch.uint8).view(16, 16).repeat(_MANTISSA + 1, 1, 1)
-    scales = _list_mantissas().expand(-1, 16, 1).bfloat16()
-    found = _widen_by_bnb(codes.to(device), scales.to(device), dtype).cpu().view(-1)
-    ends = [(_get_products().view(-1) * (1 + e)).to(dtype) for e in (-_LEVEL_ERROR, _LEVEL_ERROR)]
-    is_within = (torch.minimum(*ends) <= found) & (found <= torch.maximum(*ends))
-    if found.dtype != dtype or not is_within.all():
-        raise ValueError("its dequantize_4bit gives other values than thinwire")
+    wide = functional.dequantize_4bit(codes.view(-1, 1), state)
+    return _put_outliers(wide.view(*codes.shape[:-2], -1), columns, outliers)

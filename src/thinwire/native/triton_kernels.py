@@ -7,7 +7,6 @@ is for the status, at the end.
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 from collections.abc import Sequence
 
@@ -18,7 +17,7 @@ from thinwire.native import triton_launch
 from thinwire.native.delta_reference import StorageFormat
 from thinwire.native.reference import IntegerFormat
 from thinwire.native.tensors import with_rows
-from thinwire.native.triton_launch import NO_REFERENCES, References, RowLayout
+from thinwire.native.triton_launch import NO_REFERENCES, References, RowLayout, use_device
 from thinwire.utils._torch_internals import copy_each
 
 _FINE = 2**63 - 1
@@ -47,7 +46,7 @@ def encode(
     x = with_rows(x)
     layout = _layout(x.shape[0], x.shape[1], sizes, fmt, x.device)
     status = _statuses(1, x.device)
-    with _on(x.device):
+    with use_device(x.device):
         triton_launch.encode(x, layout, seeds, out, NO_REFERENCES, status[0])
     return _place(status.tolist()[0], layout, x)
 
@@ -62,7 +61,7 @@ def decode(payload: Tensor, sizes: Sequence[int] | None, fmt: IntegerFormat, y: 
         return True
     layout = _layout(y.shape[0], y.shape[1], sizes, fmt, y.device)
     status = _statuses(1, y.device)
-    with _on(y.device):
+    with use_device(y.device):
         triton_launch.decode(payload, layout, NO_REFERENCES, y, status[0])
     return _valid(status.tolist()[0])
 
@@ -94,7 +93,7 @@ def delta_encode(
     layout = _layout(x.shape[0], x.shape[1], sizes, fmt, x.device)
     numbers = torch.full((12 + layout.rows,), _FINE, dtype=torch.int64, device=x.device)
     status, flags = _parts(numbers)
-    with _on(x.device):
+    with use_device(x.device):
         values = _unpack(before, layout, storage, status[0])
         m = before if values is None else values
         references = _references(m, after if values is None else values, storage, x.device)
@@ -136,7 +135,7 @@ def delta_decode(
         return True
     layout = _layout(rows, n, sizes, fmt, payload.device)
     status = _statuses(3, payload.device)
-    with _on(payload.device):
+    with use_device(payload.device):
         values = _unpack(before, layout, storage, status[0])
         m, to = (before, after) if values is None else (values, values)
         references = _references(m, to, storage, payload.device)
@@ -154,11 +153,6 @@ def _layout(
     rows: int, n: int, sizes: Sequence[int] | None, fmt: IntegerFormat, device: torch.device
 ) -> RowLayout:
     return RowLayout(rows, n, fmt, None if sizes is None else tuple(sizes), device)
-
-
-def _on(device: torch.device) -> contextlib.AbstractContextManager[object]:
-    """Make ``device`` the current one, as launching programs requires."""
-    return torch.cuda.device(device) if device.type == "cuda" else contextlib.nullcontext()
 
 
 def _statuses(count: int, device: torch.device) -> Tensor:

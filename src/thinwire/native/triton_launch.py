@@ -5,6 +5,7 @@ Nothing here waits for the GPU. Errors are left in a status, as ``triton_program
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 import itertools
@@ -166,18 +167,28 @@ def _raw(x: Tensor) -> Tensor:
     return x.view(torch.int16) if x.dtype == torch.bfloat16 else x
 
 
-def launch(name: str, count: int, width: int = _TILE, **arguments: Any) -> None:
-    """Queue ``count`` instances of a program, each of which works on ``width`` values."""
+def launch(
+    name: str, count: int, width: int = _TILE, fuses: bool = False, **arguments: Any
+) -> None:
+    """Queue ``count`` instances of a program, each of which works on ``width`` values.
+
+    Only a program that ``fuses`` may round a product and a sum as one operation.
+    """
     warps = min(8, max(1, width // _BLOCK))
-    program(name)[(count,)](**arguments, num_warps=warps, enable_fp_fusion=False)
+    program(name)[(count,)](**arguments, num_warps=warps, enable_fp_fusion=fuses)
 
 
 @functools.cache
 def program(name: str) -> Any:
     """The Triton program of this name; imports Triton."""
-    from thinwire.native import triton_delta, triton_programs
+    from thinwire.native import triton_delta, triton_programs, triton_weights
 
-    return getattr(triton_delta, name, None) or getattr(triton_programs, name)
+    return (vars(triton_programs) | vars(triton_delta) | vars(triton_weights))[name]
+
+
+def use_device(device: torch.device) -> contextlib.AbstractContextManager[object]:
+    """Make ``device`` the current one, as launching programs requires."""
+    return torch.cuda.device(device) if device.type == "cuda" else contextlib.nullcontext()
 
 
 def encode(

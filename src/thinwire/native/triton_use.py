@@ -5,12 +5,16 @@ They need an NVIDIA GPU, Triton, and the C compiler that Triton needs.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import importlib.metadata
 import importlib.util
+import io
 import logging
 import os
 import shutil
+import warnings
+from collections.abc import Iterator
 
 import torch
 from torch import Tensor
@@ -18,11 +22,14 @@ from torch import Tensor
 from thinwire.native import delta_reference, library, noise, reference, triton_kernels
 from thinwire.native.reference import IntegerFormat
 from thinwire.native.tensors import DTYPES
+from thinwire.utils.console.streams import dropping_stderr
 
 #: Older ones flush subnormals in div_rn and sqrt_rn (triton-lang/triton#8557).
 MINIMUM_TRITON = (3, 6)
 #: The compute capability from which Triton supports NVIDIA's GPUs.
 _OLDEST_GPU = (8, 0)
+#: The kernels of weights also compile for a T4, whose trial then decides.
+_OLDEST_TRIED_GPU = (7, 5)
 #: Positions in a row are int32 in the programs, with room for what is added to them.
 _MOST_VALUES = 2**30
 #: The formats of the default plans: of changes, of gradients on links, and between replicas.
@@ -61,17 +68,56 @@ def interpreted() -> bool:
     return bool(knobs.runtime.interpret)
 
 
-@functools.cache
-def why_not(device: torch.device) -> str:
-    """Explain why a CUDA device cannot be used, after trying a small tensor on it; empty if it
-    can."""
+def _why_unsuited(device: torch.device, oldest: tuple[int, int]) -> str:
     reason = why_missing()
     if reason:
         return reason
     if interpreted():
         return "Triton's interpreter, which TRITON_INTERPRET asks for, takes tensors on the CPU"
-    if torch.cuda.get_device_capability(device) < _OLDEST_GPU:
+    if torch.cuda.get_device_capability(device) < oldest:
         return f"Triton does not support {torch.cuda.get_device_name(device)}"
+    return ""
+
+
+def start_triton() -> None:
+    """Let Triton build its launcher, whose compiler would otherwise fail with many lines."""
+    try:
+        with dropping_stderr():
+            importlib.import_module("triton").runtime.driver.active.get_current_target()
+    except Exception as error:
+        raise RuntimeError(
+            "Triton can't start; it needs a C compiler and Python's headers, which Debian and "
+            "Ubuntu have as gcc and python3-dev"
+        ) from error
+
+
+@contextlib.contextmanager
+def hide_compiler_output() -> Iterator[None]:
+    """Drop warnings, and the whole program that Triton prints if its assembler fails."""
+    with warnings.catch_warnings(action="ignore"), contextlib.redirect_stdout(io.StringIO()):
+        yield
+
+
+def why_no_weight_kernels(device: torch.device) -> str:
+    """Explain why a CUDA device can't try the kernels of quantized weights; empty if it can."""
+    if library.instead() == library.EAGER:
+        return "plain torch is forced"
+    reason = _why_unsuited(device, _OLDEST_TRIED_GPU)
+    if not reason:
+        try:
+            start_triton()
+        except RuntimeError as error:
+            return str(error)
+    return reason
+
+
+@functools.cache
+def why_not(device: torch.device) -> str:
+    """Explain why a CUDA device cannot be used, after trying a small tensor on it; empty if it
+    can."""
+    reason = _why_unsuited(device, _OLDEST_GPU)
+    if reason:
+        return reason
     try:
         return _try(device)
     except Exception as error:  # noqa: BLE001  compilers, headers, drivers: whatever is amiss

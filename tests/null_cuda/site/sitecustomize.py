@@ -68,12 +68,14 @@ def try_device_with_floats(find_fault, name):
     return find_fault(name)
 
 
-@wraps("thinwire.models.widening", "_check_bitsandbytes")
-def accept_any_values(check, device, dtype):
-    try:
-        check(device, dtype)
-    except ValueError:
-        log("bitsandbytes")
+@wraps("thinwire.models.kernel_choice", "compare_kernels")
+def accept_any_values(compare, device, form, dtype):
+    """Take each kernel that can be compiled and launched."""
+    comparisons = compare(device, form, dtype)
+    ran = {name: x._replace(agrees=True, seconds=0) for name, x in comparisons.items()}
+    ran = {name: x for name, x in ran.items() if not x.obstacle}
+    log("weight kernels", names=[*ran])
+    return comparisons | ran
 
 
 @wraps("thinwire.models.quantized", "encode")

@@ -28,10 +28,10 @@ from thinwire.models.experts import (
     quantize_experts,
 )
 from thinwire.models.narrow import vocabulary_matrices
-from thinwire.models.quantized import empty_parts, find_quantizable, quantize
+from thinwire.models.quantized import find_quantizable, quantize
 from thinwire.models.shells import describe_layers, make_shell
 from thinwire.models.tracing.inputs import ModelInputs, get_input_names
-from thinwire.models.widening import widen
+from thinwire.models.widening import Parts, empty_parts, widen_by_torch
 from thinwire.utils._torch_internals import (
     forget_forward_hooks,
     get_children,
@@ -120,7 +120,7 @@ class BlockCounter:
         if form:  # The first widening makes a table, which must not count as a block's.
             for dtype in (torch.float32, torch.bfloat16, torch.float16):
                 for held in {form, *(choose_form(model, name, form) for name in self._experts)}:
-                    widen(**empty_parts((1, 1), held), dtype=dtype)
+                    widen_by_torch(Parts(**empty_parts((1, 1), held)), dtype)
 
     def count(self, inputs: Sequence[Tensor], how: Computation) -> dict[str, list[BlockBytes]]:
         """Return the memory of each call of each block, if ``inputs`` enter the model.

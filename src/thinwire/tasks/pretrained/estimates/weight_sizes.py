@@ -11,9 +11,10 @@ from thinwire.data.rules import switches
 from thinwire.models.columns import take_part, whole_name
 from thinwire.models.experts import choose_form, find_quantizable_experts
 from thinwire.models.narrow import vocabulary_matrices
-from thinwire.models.quantized import empty_parts, find_quantizable
+from thinwire.models.quantized import find_quantizable
 from thinwire.models.stage import ModelStage
 from thinwire.models.tables import find_offloadable, table_weights
+from thinwire.models.widening import empty_parts
 
 
 class WeightSizes:

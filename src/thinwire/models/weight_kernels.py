@@ -1,0 +1,103 @@
+"""Launches the Triton programs for quantized weights, without a wait for the device.
+
+``parts`` are the buffers of a ``QuantizedLinear``, or with ``chosen`` their stacks. Only the
+matrices that ``chosen`` names are then read. Each launch writes only its argument ``out``.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from thinwire.models.widening import Parts, get_group, mxfp4_levels, nf4_levels
+from thinwire.native import triton_launch
+from thinwire.utils import devices
+
+# Four warps take 8 values a thread from each row. Several rows keep enough loads in flight, and
+# share the token's values.
+_WIDTH = 1024
+_WIDENED_ROWS = 4
+_MULTIPLIED_ROWS = 8
+_ALIGNMENT = 16  # bytes
+
+
+def widen(parts: Parts, dtype: torch.dtype, chosen: Tensor | None = None) -> Tensor:
+    """Return the values of ``widening.widen_by_torch``, from one launch."""
+    arguments = _describe_parts(parts, chosen)
+    outputs = arguments["outputs"]
+    inputs = arguments["groups"] * arguments["GROUP"]
+    stack = () if chosen is None else chosen.shape
+    out = parts.codes.new_empty((*stack, outputs, inputs), dtype=dtype)
+    count = -(-outputs // _WIDENED_ROWS) * -(-inputs // _WIDTH) * (len(out) if stack else 1)
+    with triton_launch.use_device(out.device):
+        triton_launch.launch(
+            "widen_weights", count, _WIDTH, out=out, ROWS=_WIDENED_ROWS, **arguments
+        )
+    return out
+
+
+def multiply(
+    x: Tensor, parts: Parts, addend: Tensor | None = None, chosen: Tensor | None = None
+) -> Tensor:
+    """Return ``addend`` plus the product of each row of ``x`` with its matrix, rounded once."""
+    arguments = _describe_parts(parts, chosen)
+    outputs = arguments["outputs"]
+    if missing := -x.shape[-1] % arguments["GROUP"]:
+        x = functional.pad(x, (0, missing))
+    if not x.is_contiguous() or x.data_ptr() % _ALIGNMENT:
+        x = x.clone(memory_format=torch.contiguous_format)
+    out = x.new_empty((*x.shape[:-1], outputs))
+    tokens = out.numel() // outputs
+    with triton_launch.use_device(out.device):
+        triton_launch.launch(
+            "multiply_codes",
+            tokens * -(-outputs // _MULTIPLIED_ROWS),
+            _WIDTH,
+            fuses=True,
+            x=x,
+            addend=_make_empty(x.device, x.dtype) if addend is None else addend.contiguous(),
+            has_addend=int(addend is not None),
+            out=out,
+            tokens=tokens,
+            ROWS=_MULTIPLIED_ROWS,
+            **arguments,
+        )
+    return out
+
+
+def _describe_parts(parts: Parts, chosen: Tensor | None) -> dict[str, Any]:
+    """Return the arguments that both programs have."""
+    codes, scales, columns, outliers = (part.contiguous() for part in parts)
+    group = get_group(codes)
+    outputs, groups, nbytes = codes.shape[-3:]
+    device = codes.device
+    return {
+        "codes": codes,
+        "scales": scales,
+        "columns": columns,
+        "outliers": outliers,
+        "levels": _upload_levels(device, scales.dtype),
+        "chosen": _make_empty(device, torch.int64) if chosen is None else chosen.contiguous(),
+        "is_stack": int(chosen is not None),
+        "outputs": outputs,
+        "groups": groups,
+        "outlier_count": columns.shape[-1],
+        "BITS": 8 * nbytes // group,
+        "GROUP": group,
+        "WIDTH": _WIDTH,
+    }
+
+
+@functools.cache
+def _upload_levels(device: torch.device, scale_dtype: torch.dtype) -> Tensor:
+    return devices.upload(mxfp4_levels() if scale_dtype == torch.uint8 else nf4_levels(), device)
+
+
+@functools.cache
+def _make_empty(device: torch.device, dtype: torch.dtype) -> Tensor:
+    """Return what replaces an absent tensor, since Triton would compile again for None."""
+    return torch.empty(0, dtype=dtype, device=device)
