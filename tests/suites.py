@@ -168,7 +168,7 @@ SUITES = {
     "triton": Suite(
         "the GPU kernels, compiled and in Triton's interpreter",
         "-k triton -m 'not gpu' tests/native/test_triton.py tests/native/test_dispatch.py "
-        "tests/test_selftest.py",
+        "tests/native/test_triton_weights.py tests/test_selftest.py",
         needs="build/triton/installed",
         environment=_path("src", "build/triton"),
         is_light=True,

@@ -112,6 +112,7 @@ def test_two_cards_train_two_stages_and_are_compared_with_trl(capsys):
     assert session.names["passed"] == set(block), "\n".join(block.values())
     assert session.installs == ["install -q .[models] trl>=1.0"]
     assert "All checks have passed on cuda." in block["selftest"]
+    assert re.search(r"^weights +int5 in float16: takes torch; triton: ", block["selftest"], re.M)
     summary = session.read_summary()
     assert [rank["device"] for rank in summary["memory"]] == ["cuda:0", "cuda:1"]
     assert f"val_loss: {summary['val_loss']}" in block["finetune"]

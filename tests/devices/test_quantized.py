@@ -1,7 +1,6 @@
 """Quantized layers on an accelerator: their values, and their budgets of launches and bytes."""
 
 import contextlib
-import sys
 
 import peft
 import pytest
@@ -13,8 +12,7 @@ from torch.utils._pytree import tree_leaves
 
 import thinwire as tw
 from tests.devices.common import KIND, on_an_accelerator, on_cuda, simulated
-from tests.models.test_bitsandbytes_kernel import fake_bitsandbytes
-from thinwire.models import initial_weights, loading, lora, narrow, quantized, widening
+from thinwire.models import initial_weights, kernel_choice, loading, lora, narrow, quantized
 from thinwire.models.counting.blocks import BlockCounter, Computation
 
 pytestmark = on_an_accelerator
@@ -22,11 +20,8 @@ DTYPES = [torch.bfloat16, torch.float16, torch.float32]
 
 
 @pytest.fixture(autouse=True)
-def without_bitsandbytes(monkeypatch):
-    monkeypatch.setitem(sys.modules, "bitsandbytes.functional", None)
-    widening._has_bitsandbytes.cache_clear()
-    yield
-    widening._has_bitsandbytes.cache_clear()
+def without_kernels(monkeypatch):
+    monkeypatch.setattr(kernel_choice, "choose_way", lambda *_: kernel_choice.Way())
 
 
 class Kernels(TorchDispatchMode):
@@ -185,34 +180,3 @@ def test_widening_takes_the_estimated_memory_and_keeps_none(family, form, dtype)
     assert torch.accelerator.memory_allocated() - before < 0.15 * estimate
     logits.sum().backward()
     assert torch.accelerator.max_memory_allocated() - before == pytest.approx(estimate, rel=0.15)
-
-
-@on_cuda
-@pytest.mark.parametrize(
-    ("levels", "calls", "reason"),
-    [
-        (quantized.nf4_levels(), 3, None),
-        (quantized.nf4_levels() * 1.001, 1, "gives other values"),
-        (None, 1, "AttributeError"),
-    ],
-    ids=["right", "wrong", "broken"],
-)
-def test_bitsandbytes_is_checked_once_and_used_if_right(levels, calls, reason, monkeypatch, caplog):
-    module = fake_bitsandbytes(levels)
-    monkeypatch.setitem(sys.modules, "bitsandbytes.functional", module)
-    layer = quantized_layer(640, 8, "nf4")
-    expected = layer.weight.bfloat16()
-    for _ in range(2):
-        assert torch.equal(layer.to(KIND)._widen(torch.bfloat16).cpu(), expected)
-    assert module.calls == calls
-    assert [reason in message for message in caplog.messages] == ([True] if reason else [])
-
-
-@on_cuda
-def test_bitsandbytes_does_not_widen_mxfp4(monkeypatch):
-    module = fake_bitsandbytes(quantized.nf4_levels())
-    monkeypatch.setitem(sys.modules, "bitsandbytes.functional", module)
-    layer = quantized_layer(640, 8, "mxfp4")
-    expected = layer.weight.bfloat16()
-    assert torch.equal(layer.to(KIND)._widen(torch.bfloat16).cpu(), expected)
-    assert module.calls == 0

@@ -36,6 +36,8 @@ def test_selftest_reports_on_the_device(capsys):
     assert names >= {"device", "kernels", "run", "resume", "memory", "codecs", "link"}
     blocks = [check["figures"] for check in report["device"] if check["name"] == "block"]
     assert {block["dtype"] for block in blocks if block} >= {"float32", "int8", "nf4"}
+    formats = [x["figures"]["format"] for x in report["device"] if x["name"] == "weights"]
+    assert formats == ([*DTYPES[2:], "mxfp4"] if KIND == "cuda" else [])
 
 
 @simulated

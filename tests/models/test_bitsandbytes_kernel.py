@@ -7,23 +7,20 @@ import pytest
 import torch
 from torch import nn
 
-from thinwire.models import quantized, widening
+from thinwire.models import kernel_choice, quantized, widening
 
 CPU = torch.device("cpu")
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float32])
-def test_bitsandbytes_passes_the_check_and_gives_the_weight(dtype, monkeypatch):
+def test_bitsandbytes_passes_the_trial_in_bfloat16_and_gives_the_weight():
     pytest.importorskip("bitsandbytes")
-    widening._check_bitsandbytes(CPU, dtype)
-    monkeypatch.setattr(widening, "_has_bitsandbytes", lambda *_: True)
+    assert kernel_choice.compare_kernels(CPU, "nf4", torch.bfloat16)["bitsandbytes"].agrees
     torch.manual_seed(0)
     layer = nn.Linear(650, 70)
     quantized.quantize(layer, torch.randn(70, 650), "nf4")
-    errors = {torch.bfloat16: 0, torch.float16: 2**-10, torch.float32: 1e-6}
-    expected = layer.weight.to(dtype)
-    torch.testing.assert_close(layer._widen(dtype), expected, atol=0, rtol=errors[dtype])
+    found = widening.widen_by_bnb(layer._get_parts(), torch.bfloat16)
+    assert torch.equal(found[:, :650], layer.weight.bfloat16())
 
 
 def fake_bitsandbytes(levels):

@@ -296,11 +296,11 @@ def test_compiled_programs_neither_fuse_nor_flush_nor_round_coarsely(
         assert INEXACT.findall(text) == [], name
 
 
-def ptx(program, arguments, backend: str, capability: int) -> str:
-    """The assembly of a program for these arguments, without floating-point fusion."""
+def ptx(program, arguments, backend: str, capability: int, fuses: bool = False) -> str:
+    """The assembly of a program for these arguments, by default without floating-point fusion."""
     triton = pytest.importorskip("triton")
-    types = {"float32": "*fp32", "float16": "*fp16", "uint8": "*u8"}
-    signature, constants = {}, {}
+    types = {"float32": "*fp32", "float16": "*fp16", "bfloat16": "*bf16", "uint8": "*u8"}
+    signature, constants, aligned = {}, {}, {}
     for parameter in program.params:
         value = arguments[parameter.name]
         special = isinstance(value, int) and value == 1 and not parameter.do_not_specialize
@@ -310,11 +310,13 @@ def ptx(program, arguments, backend: str, capability: int) -> str:
         elif isinstance(value, Tensor):
             name = str(value.dtype).removeprefix("torch.")
             signature[parameter.name] = types.get(name, name.replace("int", "*i"))
+            if not parameter.do_not_specialize and not value.data_ptr() % 16:
+                aligned[parameter.num,] = [["tt.divisibility", 16]]
         else:
             signature[parameter.name] = "i32"
-    source = triton.compiler.ASTSource(fn=program, signature=signature, constexprs=constants)
+    source = triton.compiler.ASTSource(program, signature, constants, aligned)
     target = triton.backends.compiler.GPUTarget(backend, capability, 32)
-    done = triton.compile(source, target=target, options={"enable_fp_fusion": False})
+    done = triton.compile(source, target=target, options={"enable_fp_fusion": fuses})
     text: str = done.asm["ptx"]
     return text
 

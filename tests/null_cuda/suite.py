@@ -26,7 +26,8 @@ def finetune(family, folder, cards, layers, options=(), **variables):
         assert len(machine.select("load")) == 1
         assert len(machine.select("step")) == 2
         assert 1 <= machine.estimate / machine.peak <= 1.25
-        assert machine.select("weight kernels")
+        ran = {name for entry in machine.select("weight kernels") for name in entry["names"]}
+        assert ran == {"bitsandbytes"} if "CC" in variables else ran >= {"triton", "direct"}
         assert [entry["has_context"] for entry in machine.select("exit")] == [False]
         for step in machine.select("step"):
             assert any("backward" in name for name in step["attention"]), "no fused attention"
@@ -59,6 +60,7 @@ def test_without_a_working_compiler_one_line_says_that_plain_torch_takes_over(tm
     variables = {"CC": compiler, "TRITON_CACHE_DIR": tmp_path / "empty"}
     (machine,) = finetune("qwen3.5", tmp_path, [CARD], QWEN_LAYERS, **variables)
     assert machine.output.count("a kernel of flash-linear-attention fails") == 1
+    assert machine.output.count("does without Triton's kernel for dequantizing") == 1
     assert "it needs a C compiler" in machine.output
     assert "the recurrent layers use" not in machine.output
 

@@ -26,7 +26,7 @@ from thinwire.models.files import Files
 from thinwire.models.kernel_choice import is_direct
 from thinwire.models.quantized import quantize
 from thinwire.models.stored_weights import list_tied_names, plain_name
-from thinwire.models.widening import Parts, autocast_dtype, empty_parts
+from thinwire.models.widening import Parts, empty_parts, find_form
 from thinwire.utils import devices
 from thinwire.utils._torch_internals import own_parameters
 from thinwire.utils.weight_formats import MXFP4
@@ -87,7 +87,7 @@ class QuantizedExperts(nn.ModuleList):
 
     def multiplies_directly(self, x: Tensor) -> bool:
         """Return whether the tokens ``x`` are to be multiplied with their experts' codes."""
-        return not self.substitute and is_direct(self.stacks, len(x), autocast_dtype(x))
+        return not self.substitute and is_direct(x, find_form(self.stacks))
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def forward(self, inputs: Sequence[Tensor]) -> Tensor:

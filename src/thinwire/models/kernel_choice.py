@@ -22,13 +22,14 @@ from torch.nn import functional
 from thinwire.models import weight_kernels
 from thinwire.models.widening import (
     Parts,
+    autocast_dtype,
     empty_parts,
     find_form,
     get_group,
     widen_by_bnb,
     widen_by_torch,
 )
-from thinwire.native import triton_use
+from thinwire.native import library, triton_use
 from thinwire.utils import devices
 from thinwire.utils.console import status_line
 from thinwire.utils.console.words import describe_error
@@ -36,13 +37,16 @@ from thinwire.utils.console.words import describe_error
 _LOG = logging.getLogger(__name__)
 TORCH, TRITON, BITSANDBYTES, DIRECT = "torch", "triton", "bitsandbytes", "direct"
 _WIDENERS = {TORCH: widen_by_torch, TRITON: weight_kernels.widen, BITSANDBYTES: widen_by_bnb}
+_KERNELS = {
+    TRITON: "Triton's kernel for dequantizing weights",
+    BITSANDBYTES: "the NF4 kernel of bitsandbytes",
+    DIRECT: "Triton's kernel for generating tokens",
+}
 #: The direct product decodes the codes for each token. By counted instructions, widening once is
 #: faster for more tokens than these.
 _MOST_TOKENS = 8
 _SAMPLE = (2, 67, 4160)  # It is a stack whose rows and columns do not fill the last tile.
-_TIMED_COPIES = (
-    64  # of the sample's rows, which gives a projection of a model with 8 billion weights
-)
+_TIMED_COPIES = 64  # of the sample's rows, which gives about a projection of an 8B model
 _TIMED_CALLS = 5
 _TIMED_ROUNDS = 4
 _COMPILING_S = 600.0  # A trial counts as progress for so long.
@@ -88,17 +92,22 @@ def generating() -> Iterator[None]:
         _is_generating.reset(token)
 
 
-def is_direct(parts: Parts, tokens: int, dtype: torch.dtype) -> bool:
-    """Return whether so many tokens are to be multiplied with these codes directly."""
-    if not _is_generating.get() or torch.is_grad_enabled() or not 0 < tokens <= _MOST_TOKENS:
+def is_direct(x: Tensor, form: str) -> bool:
+    """Return whether the tokens ``x`` [..., inputs] are to be multiplied with the codes."""
+    if not _is_generating.get() or torch.is_grad_enabled():
         return False
-    return choose_way(parts.codes.device, find_form(parts), dtype).is_direct
+    is_few = 0 < x.shape[:-1].numel() <= _MOST_TOKENS
+    return is_few and _get_way(x.device, form, autocast_dtype(x)).is_direct
 
 
 def widen(parts: Parts, dtype: torch.dtype, chosen: Tensor | None = None) -> Tensor:
     """Return the values of ``widen_by_torch``, in the fastest way of their device."""
-    way = choose_way(parts.codes.device, find_form(parts), dtype)
+    way = _get_way(parts.codes.device, find_form(parts), dtype)
     return _WIDENERS[way.widener](parts, dtype, chosen)
+
+
+def _get_way(device: torch.device, form: str, dtype: torch.dtype) -> Way:
+    return Way() if library.instead() == library.EAGER else choose_way(device, form, dtype)
 
 
 @functools.cache
@@ -107,17 +116,16 @@ def choose_way(device: torch.device, form: str, dtype: torch.dtype) -> Way:
     if device.type != "cuda" or dtype == torch.float64:
         return Way()
     comparisons = compare_kernels(device, form, dtype)
-    way = find_way(comparisons)
-    if objection := comparisons[TRITON].objection:
-        _note_once(device, "widens quantized weights", objection)
-    if comparisons[DIRECT].objection not in ("", objection):
-        _note_once(device, "multiplies tokens with codes", comparisons[DIRECT].objection)
-    return way
+    for name, comparison in comparisons.items():
+        is_said = name == DIRECT and comparison.objection == comparisons[TRITON].objection
+        if comparison.objection and not is_said:
+            _note_once(device, name, comparison.objection)
+    return find_way(comparisons)
 
 
 @functools.cache
-def _note_once(device: torch.device, work: str, objection: str) -> None:
-    _LOG.warning("note: %s does without the kernel that %s (%s)", device, work, objection)
+def _note_once(device: torch.device, name: str, objection: str) -> None:
+    _LOG.warning("note: %s does without %s (%s)", device, _KERNELS[name], objection)
 
 
 def find_way(comparisons: dict[str, Comparison]) -> Way:

@@ -1,7 +1,8 @@
 """The frozen embeddings and head of a quantized model, stored in bfloat16.
 
 Under the autocast of their own dtype they compute in it. Otherwise they compute in float32, or the
-head in the dtype of autocast, for which it is converted a slice at a time.
+head in the dtype of autocast, for which it is converted a slice at a time. For the few
+tokens of generation, a kernel converts it while it multiplies.
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from thinwire.models import weight_kernels
+from thinwire.models.kernel_choice import is_direct
 from thinwire.models.quantized import get_scratch, multiply_rows
 from thinwire.models.shells import extend_class
 from thinwire.models.tables import find_token_tables
@@ -96,7 +99,7 @@ class NarrowLinear(nn.Linear):
         if x.is_cpu or x.is_meta:
             return multiply_rows(x.float(), self)
         x = autocast_input(x.float())
-        y: Tensor = _SlicedProduct.apply(x, self.weight)  # type: ignore[no-untyped-call]
+        y = _multiply_narrow(x, self.weight)
         return y if self.bias is None else y + self.bias.to(y.dtype)
 
 
@@ -114,8 +117,14 @@ class WidenedLinear(nn.Linear):
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def forward(self, x: Tensor) -> Tensor:
-        y: Tensor = _SlicedProduct.apply(x.float(), self._stored)  # type: ignore[no-untyped-call]
+        y = _multiply_narrow(x.float(), self._stored)
         return y if self.bias is None else y + self.bias
+
+
+def _multiply_narrow(x: Tensor, weight: Tensor) -> Tensor:
+    if weight.dtype == torch.bfloat16 and is_direct(x, "int8"):
+        return weight_kernels.multiply(autocast_input(x), weight_kernels.wrap_unquantized(weight))
+    return cast(Tensor, _SlicedProduct.apply(x, weight))  # type: ignore[no-untyped-call]
 
 
 class _SlicedProduct(torch.autograd.Function):

@@ -28,6 +28,7 @@ from thinwire.models.widening import (
     Parts,
     autocast_input,
     empty_parts,
+    find_form,
     get_group,
     mxfp4_levels,
     nf4_levels,
@@ -110,7 +111,7 @@ class QuantizedLinear(nn.Module):
             return multiply_rows(x, self)
         x = autocast_input(x)
         parts = self._get_parts()
-        if is_direct(parts, x.shape[:-1].numel(), x.dtype):
+        if is_direct(x, find_form(parts)):
             y = weight_kernels.multiply(x, parts, addend)
         else:
             y = _WholeProduct.apply(x, self, addend)  # type: ignore[no-untyped-call]

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from thinwire.models.widening import Parts, get_group, mxfp4_levels, nf4_levels
+from thinwire.models.widening import Parts, empty_parts, get_group, mxfp4_levels, nf4_levels
 from thinwire.native import triton_launch
 from thinwire.utils import devices
 
@@ -67,6 +67,13 @@ def multiply(
             **arguments,
         )
     return out
+
+
+def wrap_unquantized(weight: Tensor) -> Parts:
+    """Return a matrix in bfloat16 as int8 whose columns are all outliers, for ``multiply``."""
+    no_groups = empty_parts((len(weight), 0), "int8", str(weight.device))
+    columns = torch.arange(weight.shape[1], device=weight.device)
+    return Parts(no_groups["codes"], no_groups["scales"], columns, weight)
 
 
 def _describe_parts(parts: Parts, chosen: Tensor | None) -> dict[str, Any]:

@@ -188,7 +188,7 @@ def program(name: str) -> Any:
 
 def use_device(device: torch.device) -> contextlib.AbstractContextManager[object]:
     """Make ``device`` the current one, as launching programs requires."""
-    return torch.cuda.device(device) if device.type == "cuda" else contextlib.nullcontext()
+    return torch.cuda.device(device.index) if device.type == "cuda" else contextlib.nullcontext()
 
 
 def encode(

@@ -100,8 +100,6 @@ def hide_compiler_output() -> Iterator[None]:
 
 def why_no_weight_kernels(device: torch.device) -> str:
     """Explain why a CUDA device can't try the kernels of quantized weights; empty if it can."""
-    if library.instead() == library.EAGER:
-        return "plain torch is forced"
     reason = _why_unsuited(device, _OLDEST_TRIED_GPU)
     if not reason:
         try:

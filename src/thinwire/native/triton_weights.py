@@ -14,7 +14,6 @@ import triton.language as tl
 
 from thinwire.native.triton_integer import bf16_bits, bits_of, float_of
 
-_OUTLIERS = tl.constexpr(32)  # columns at a time
 _MANTISSA = tl.constexpr(0x007FFFFF)
 _ONE = tl.constexpr(0x3F800000)
 #: No value or alignment of these gets a program of its own, so a trial covers all later launches.
@@ -147,8 +146,8 @@ def widen_weights(
     column = tile * WIDTH + tl.arange(0, WIDTH)
     _store(starts + column[None, :], values, is_row[:, None] & (column < inputs)[None, :])
     tl.debug_barrier()  # Other threads overwrite the outliers, while the tile is in the cache.
-    for start in range(0, outlier_count, _OUTLIERS):
-        k = start + tl.arange(0, _OUTLIERS)
+    for start in range(0, outlier_count, WIDTH // 32):
+        k = start + tl.arange(0, WIDTH // 32)
         place = tl.load(columns + matrix * outlier_count + k, k < outlier_count, other=-1)
         mask = is_row[:, None] & ((place >= 0) & (place // WIDTH == tile))[None, :]
         exact = _load(outliers + row[:, None] * outlier_count + k[None, :], mask)
@@ -177,7 +176,7 @@ def multiply_codes(
     ROWS: tl.constexpr,
     WIDTH: tl.constexpr,
 ):
-    """Write ROWS values of ``out`` [tokens, outputs], for a row of ``x`` [tokens, groups * GROUP].
+    """Write ROWS values of ``out`` [tokens, outputs], for a row of ``x``, which has whole groups.
 
     The programs that read the same codes are neighbours, so all but one find them in the cache.
     """
@@ -185,7 +184,8 @@ def multiply_codes(
     token = tl.program_id(0) % tokens
     block = tl.program_id(0) // tokens
     matrix, row, target, is_row = _find_rows(chosen, is_stack, token, block, outputs, ROWS)
-    x += token.to(tl.int64) * inputs
+    # A matrix that has only outliers has no groups.
+    x += token.to(tl.int64) * tl.maximum(groups, tl.cdiv(outlier_count, GROUP)) * GROUP
     sums = tl.zeros((ROWS, WIDTH // 8), tl.float32)
     for start in range(0, inputs, WIDTH):
         piece = start // 8 + tl.arange(0, WIDTH // 8)
@@ -193,13 +193,12 @@ def multiply_codes(
         column = start + tl.arange(0, WIDTH)
         own = tl.reshape(_load(x + column, column < inputs), (1, WIDTH // 8, 8))
         sums += tl.sum(values * own, 2) * scale
-    total = tl.sum(sums, 1)
-    for start in range(0, outlier_count, _OUTLIERS):  # The codes of these columns are zero.
-        k = start + tl.arange(0, _OUTLIERS)
+    for start in range(0, outlier_count, WIDTH // 8):  # The codes of these columns are zero.
+        k = start + tl.arange(0, WIDTH // 8)[None, :]
         mask = k < outlier_count
         place = tl.load(columns + matrix * outlier_count + k, mask, other=0)
-        exact = _load(outliers + row[:, None] * outlier_count + k[None, :], mask[None, :])
-        total += tl.sum(exact * _load(x + place, mask)[None, :], 1)
+        sums += _load(outliers + row[:, None] * outlier_count + k, mask) * _load(x + place, mask)
+    total = tl.sum(sums, 1)
     if has_addend:
         total += _load(addend + target, is_row)
     _store(out + target, total, is_row)

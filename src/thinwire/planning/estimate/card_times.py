@@ -21,8 +21,8 @@ from thinwire.utils.weight_formats import MXFP4
 PEAK_SHARE = 0.4
 _LAUNCH_S = 1e-4  # that the host needs for a matrix, with the small operations around it
 _UNPACKED_BYTES = 4  # A quantized weight is written and read in 16 bits for each product.
-#: Plain torch moves so many more bytes for a weight of the formats that have no kernel.
-_MORE_BYTES = {"int6": 10, "int5": 10, MXFP4: 8}
+#: On a card without Triton, plain torch moves so many more bytes for a weight of these formats.
+_MORE_BYTES = {"int6": 10, "int5": 10, "nf4": 8, MXFP4: 8}
 _UPDATE_BYTES = 28  # that AdamW reads and writes for a parameter
 #: Linear attention in plain torch moves so many bytes for each feature of a token's values, forward
 #: and backward. They are counted with heads of 128, and don't depend on the length.
@@ -67,9 +67,9 @@ def estimate_block_times(fit: SizedRun, card: Card, dtype: str) -> list[BlockTim
         backward = 2 * (used + matrices.trained + attention)
         moved = block.weights - block.tables
         if is_quantized:
-            moved += _UNPACKED_BYTES * matrices.values + _count_more_bytes(
-                stage, fit.config.model.dtype
-            )
+            moved += _UNPACKED_BYTES * matrices.values
+            if not card.runs_triton:
+                moved += _count_more_bytes(stage, fit.config.model.dtype)
         fixed = matrices.products * _LAUNCH_S + moved / bandwidth
         passes = fit.work.forward_passes if block.has_gradients else 1
         if not card.runs_triton:  # The time of these bytes is expressed in operations.

@@ -18,6 +18,7 @@ import torch
 
 import thinwire as tw
 from thinwire import reference_hashes
+from thinwire.models import kernel_choice
 from thinwire.native import triton_use
 from thinwire.pipeline.single_process import process_group
 from thinwire.planning.measure.coding import BiasStage, product_loss
@@ -25,7 +26,9 @@ from thinwire.planning.resolve import budgets
 from thinwire.tools.selftest.finding import Finding, difference
 from thinwire.utils import devices
 from thinwire.utils.console.words import one_line
+from thinwire.utils.products import find_fastest_dtype
 from thinwire.utils.units import bytes_text
+from thinwire.utils.weight_formats import FORMATS, MXFP4
 
 #: The default plans' codecs and schemes that a CUDA device may be asked to code.
 _SPECS = ("int8", "int4:round=stochastic,symmetric", "delta(int4)")
@@ -58,6 +61,8 @@ def findings(name: str) -> Iterator[Finding]:
     checks = {"kernels": _kernels, "run": _runs, "memory": _memory, "codecs": _codec_times}
     if device.type != "cpu":
         checks |= {"link": _default_link, "block": _block}
+    if device.type == "cuda":
+        checks["weights"] = _weight_kernels
     for subject, check in checks.items():
         try:
             yield from check(device)
@@ -80,6 +85,23 @@ def _kernels(device: torch.device) -> Iterator[Finding]:
         wrong = [*filter(None, (reference_hashes.difference(spec, device) for spec in _SPECS))]
         text = "; ".join(wrong) or f"Triton gives the golden bytes of {', '.join(_SPECS)}"
         yield Finding("kernels", not wrong, text)
+
+
+def _weight_kernels(device: torch.device) -> Iterator[Finding]:
+    """Compare the kernels of each quantized format with plain torch, as a run does."""
+    dtype = find_fastest_dtype(device)
+    for form in (*FORMATS, MXFP4):
+        comparisons = kernel_choice.compare_kernels(device, form, getattr(torch, dtype))
+        way = kernel_choice.find_way(comparisons)
+        text = f"{form} in {dtype}: takes {way.widener}{' and direct' if way.is_direct else ''}"
+        for name, trial in comparisons.items():
+            times = f"{1e3 * trial.seconds:.3f} against {1e3 * trial.other_seconds:.3f} ms"
+            text += f"; {name}: {f'agrees, {times}' if trial.agrees else trial.objection}"
+        kernels = {name: trial._asdict() for name, trial in comparisons.items()}
+        figures = {"format": form, "dtype": dtype, **way._asdict(), "kernels": kernels}
+        # The levels of bitsandbytes are known to differ, but our own kernels must not.
+        own = comparisons[kernel_choice.TRITON], comparisons[kernel_choice.DIRECT]
+        yield Finding("weights", all(trial.agrees is not False for trial in own), text, figures)
 
 
 def _runs(device: torch.device) -> Iterator[Finding]:
