@@ -187,17 +187,17 @@ def multiply_codes(
     # A matrix that has only outliers has no groups.
     x += token.to(tl.int64) * tl.maximum(groups, tl.cdiv(outlier_count, GROUP)) * GROUP
     sums = tl.zeros((ROWS, WIDTH // 8), tl.float32)
+    for start in range(0, outlier_count, WIDTH // 8):  # The codes of these columns are zero.
+        k = start + tl.arange(0, WIDTH // 8)[None, :]
+        mask = k < outlier_count
+        place = tl.load(columns + matrix * outlier_count + k, mask, other=0)
+        sums += _load(outliers + row[:, None] * outlier_count + k, mask) * _load(x + place, mask)
     for start in range(0, inputs, WIDTH):
         piece = start // 8 + tl.arange(0, WIDTH // 8)
         values, scale = _load_pieces(codes, scales, levels, row, piece, groups, BITS, GROUP)
         column = start + tl.arange(0, WIDTH)
         own = tl.reshape(_load(x + column, column < inputs), (1, WIDTH // 8, 8))
         sums += tl.sum(values * own, 2) * scale
-    for start in range(0, outlier_count, WIDTH // 8):  # The codes of these columns are zero.
-        k = start + tl.arange(0, WIDTH // 8)[None, :]
-        mask = k < outlier_count
-        place = tl.load(columns + matrix * outlier_count + k, mask, other=0)
-        sums += _load(outliers + row[:, None] * outlier_count + k, mask) * _load(x + place, mask)
     total = tl.sum(sums, 1)
     if has_addend:
         total += _load(addend + target, is_row)
