@@ -22,10 +22,10 @@ from torch import Tensor, nn
 from thinwire.models._transformers_internals import OptionalKernel, find_optional_kernel
 from thinwire.models.activation_checkpointing import hide_from_checkpointing
 from thinwire.models.plain_kernels import SLOW_FUNCTIONS, choose_plain
+from thinwire.native.triton_use import start_triton
 from thinwire.utils import devices
 from thinwire.utils._torch_internals import list_tensors, tree_map_only
 from thinwire.utils.console import status_line
-from thinwire.utils.console.streams import dropping_stderr
 from thinwire.utils.console.words import describe_error
 
 _LOG = logging.getLogger(__name__)
@@ -74,8 +74,8 @@ class _TriedKernel:
                 status_line.doing(activity, _COMPILING_S),
                 warnings.catch_warnings(action="ignore"),
             ):
-                if package != _CONVOLUTION:  # The others are written in Triton.
-                    _start_triton()
+                if package != _CONVOLUTION and sys.modules.get("triton"):  # The others use it.
+                    start_triton()
                 _run_on_copies(self._function, args, kwargs)
                 devices.synchronize(device)
         except torch.OutOfMemoryError:
@@ -103,21 +103,6 @@ def _run_on_copies(function: Callable[..., Any], args: Any, kwargs: Any) -> None
     if outputs:
         with torch.autocast(outputs[0].device.type, enabled=False):
             torch.autograd.backward(outputs, [*map(torch.ones_like, outputs)])
-
-
-def _start_triton() -> None:
-    """Let Triton build its launcher, whose compiler would otherwise fail with many lines."""
-    triton = sys.modules.get("triton")
-    if triton is None:
-        return
-    try:
-        with dropping_stderr():
-            triton.runtime.driver.active.get_current_target()
-    except Exception as error:
-        raise RuntimeError(
-            "Triton can't start; it needs a C compiler and Python's headers, which Debian and "
-            "Ubuntu have as gcc and python3-dev"
-        ) from error
 
 
 def guard_kernels(model: nn.Module) -> None:
