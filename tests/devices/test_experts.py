@@ -86,7 +86,7 @@ def test_any_routing_gives_each_token_its_own_expert(routing, form, adapters, dt
         weights = [weight + change.T for weight, change in zip(weights, a @ b, strict=True)]
     expected = torch.cat([own @ w.T for own, w in zip(x.split(counts), weights, strict=True)])
     x, *factors = (leaf.to(KIND) for leaf in leaves)
-    experts.to(KIND).adapters = list(zip(factors[::2], factors[1::2], strict=True))
+    experts.to(KIND).adapters = list(zip(factors[::2], factors[1::2], [1] * adapters, strict=True))
     with computing_in(dtype):
         found = experts(x.split(counts)).cpu()
     assert found.dtype == dtype
@@ -102,7 +102,7 @@ def test_a_small_change_of_an_adapter_is_not_rounded_away():
     before = experts(inputs).float()
     change = 1e-4  # a tenth of the spacing of the results
     factors = torch.full((2, 64, 1), 1 / 32), torch.full((2, 1, 64), change)
-    experts.adapters = [tuple(factor.to(KIND) for factor in factors)]
+    experts.adapters = [(*(factor.to(KIND) for factor in factors), 1)]
     assert float((experts(inputs) - before).mean()) == pytest.approx(change, rel=0.15)
 
 

@@ -29,6 +29,8 @@ _VALUES_AT_ONCE = 1 << 26  # 134 MB in bfloat16, or 21 of Qwen3-30B-A3B's gate a
 _ROWS_A_TOKEN = 1.25
 _SPARE_ROWS = 16
 _ALIGNED_ROWS = 8  # cuBLAS is fastest for multiples of 16 bytes.
+#: An adapter as [experts, inputs, rank] and [experts, rank, outputs], and the latter's scaling.
+Factors = tuple[Tensor, Tensor, float]
 
 
 def count_batched(shape: Sequence[int]) -> int:
@@ -103,22 +105,20 @@ class Batches:
             for (start, stop), part in zip(spans, parts, strict=True)
         ]
 
-    def project(
-        self, x: Tensor, stacks: Parts, adapters: Sequence[tuple[Tensor, Tensor]]
-    ) -> Tensor:
+    def project(self, x: Tensor, stacks: Parts, adapters: Sequence[Factors]) -> Tensor:
         """Project ``x`` [tokens, inputs] to [tokens, outputs].
 
         Args:
             x: The tokens, sorted by expert.
             stacks: The stacked buffers of the experts' ``QuantizedLinear`` layers.
-            adapters: Each as [experts, inputs, rank] and [experts, rank, outputs].
+            adapters: The active adapters.
         """
         x = autocast_input(x)
         factors = []
         if adapters:
             # Several adapters add up to one whose rank is the sum of theirs.
-            a = torch.cat([a for a, _ in adapters], 2)
-            b = torch.cat([b for _, b in adapters], 1)
+            a = torch.cat([a for a, _, _ in adapters], 2)
+            b = torch.cat([b * scaling for _, b, scaling in adapters], 1)
             factors = [factor.to(x.dtype).index_select(0, self._experts) for factor in (a, b)]
         y: Tensor = _Projection.apply(self, stacks, x, *factors)  # type: ignore[no-untyped-call]
         return y
@@ -152,15 +152,13 @@ class SingleTokens(NamedTuple):
 
     chosen: Tensor
 
-    def project(
-        self, x: Tensor, stacks: Parts, adapters: Sequence[tuple[Tensor, Tensor]]
-    ) -> Tensor:
+    def project(self, x: Tensor, stacks: Parts, adapters: Sequence[Factors]) -> Tensor:
         """Project as ``Batches.project`` does, but in any order and without gradients."""
         x = autocast_input(x)
         addend = None
-        for factors in adapters:
+        for *factors, scaling in adapters:
             a, b = (factor.index_select(0, self.chosen).to(x.dtype) for factor in factors)
-            change = torch.bmm(torch.bmm(x[:, None], a), b)
+            change = torch.bmm(torch.bmm(x[:, None], a) * scaling, b)
             addend = change if addend is None else addend + change
         return weight_kernels.multiply(x, stacks, addend, self.chosen)
 

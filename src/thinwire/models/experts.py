@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from thinwire.models._peft_internals import has_swapped_features, replace_activation
 from thinwire.models._transformers_internals import apply_gate, apply_norm, route_experts
-from thinwire.models.batched_experts import Batches, SingleTokens
+from thinwire.models.batched_experts import Batches, Factors, SingleTokens
 from thinwire.models.dequantizing import get_method, read_quantization
 from thinwire.models.files import Files
 from thinwire.models.kernel_choice import is_direct
@@ -69,8 +69,8 @@ class QuantizedExperts(nn.ModuleList):
             for name, stack in self._stacks.items():
                 setattr(layer, name, stack[expert].copy_(getattr(layer, name)))
         self.shape, self.is_transposed = weight.shape, is_transposed
-        #: The active adapters, each as [experts, inputs, rank] and [experts, rank, outputs].
-        self.adapters: list[tuple[Tensor, Tensor]] = []
+        #: The active adapters.
+        self.adapters: list[Factors] = []
 
     def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> Self:
         """Move or convert the stacks, as ``to`` asks, so that the buffers remain their views."""
@@ -101,7 +101,10 @@ class QuantizedExperts(nn.ModuleList):
                 return SingleTokens(chosen).project(x, self.stacks, self.adapters)
             return Batches(counts, x.device).project(x, self.stacks, self.adapters)
         dtype, outputs = inputs[0].dtype, []
-        adapters = [(a.to(dtype).unbind(), b.to(dtype).unbind()) for a, b in self.adapters]
+        adapters = [
+            (a.to(dtype).unbind(), (b * scaling).to(dtype).unbind())
+            for a, b, scaling in self.adapters
+        ]
         for expert, (layer, x) in enumerate(zip(self, inputs, strict=True)):
             if len(x):
                 y = layer(x) if matrices is None else x @ matrices[expert].to(x).T
@@ -178,10 +181,10 @@ def _activate_adapters(wrapper: Any, names: Sequence[str]) -> Iterator[None]:
     for name in filter(wrapper.lora_A.__contains__, names):
         a = wrapper.lora_A[name].weight.unflatten(0, (len(projection), -1)).mT
         b = wrapper.lora_B[name].weight.unflatten(1, (-1, len(projection))).permute(2, 1, 0)
-        b = b * wrapper.scaling[name]
+        scaling = wrapper.scaling[name]  # Applying it here would read all experts for each token.
         # Where PEFT assumes the other layout, as in Llama 4, its A is on the side of the outputs.
         is_reversed = projection.is_transposed == has_swapped_features(wrapper)
-        added.append((b.mT, a.mT) if is_reversed else (a, b))
+        added.append(((b * scaling).mT, a.mT, 1.0) if is_reversed else (a, b, scaling))
     projection.adapters = [*before, *added]
     try:
         yield

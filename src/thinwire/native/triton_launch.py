@@ -238,8 +238,8 @@ def _measure_large(
     common = {**source, **layout.rows_arguments, "groups": layout.groups, "GROUP": layout.group}
     lows = scales.new_empty((*shape, parts))
     highs, peaks = torch.empty_like(lows), torch.empty_like(lows, dtype=torch.int32)
-    extremes = {"lows": lows, "highs": highs, "peaks": peaks}
-    tile = {"parts": parts, "TILE": _LARGEST_TILE}
+    extremes: dict[str, Any] = {"lows": lows, "highs": highs, "peaks": peaks}
+    tile: dict[str, Any] = {"parts": parts, "TILE": _LARGEST_TILE}
     launch("part_extremes", total * parts, _LARGEST_TILE, **common, **tile, **extremes)
     lo, hi = lows.amin(2) + 0.0, highs.amax(2) + 0.0
     means, units = torch.zeros_like(scales), torch.ones_like(scales)

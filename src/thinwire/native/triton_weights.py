@@ -17,8 +17,8 @@ from thinwire.native.triton_integer import bf16_bits, bits_of, float_of
 _MANTISSA = tl.constexpr(0x007FFFFF)
 _ONE = tl.constexpr(0x3F800000)
 #: No value or alignment of these gets a program of its own, so a trial covers all later launches.
-_GENERAL = ("codes", "scales", "columns", "outliers", "chosen", "addend")
-_GENERAL += ("outputs", "groups", "outlier_count", "is_stack", "has_addend", "tokens")
+_GENERAL = ["codes", "scales", "columns", "outliers", "chosen", "addend"]
+_GENERAL += ["outputs", "groups", "outlier_count", "is_stack", "has_addend", "tokens"]
 
 
 @triton.jit
