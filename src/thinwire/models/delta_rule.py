@@ -42,7 +42,8 @@ def apply_delta_rule(
     key_heads, key_width = key.shape[2:]
     dtype = query.dtype
     # A chunk's square matrices grow with its size, and the states with the number of chunks.
-    chunks = max(1, math.ceil(length / min(chunk_size, max(32, key_width // 2))))
+    most = 32 if key_width <= 64 else 64
+    chunks = max(1, math.ceil(length / min(chunk_size, most)))
     size = _ALIGNMENT * max(1, math.ceil(length / chunks / _ALIGNMENT))
 
     def split(x: Tensor) -> Tensor:
@@ -69,11 +70,12 @@ def apply_delta_rule(
         mixing = torch.linalg.solve_triangular(
             system, beta.squeeze(-1).diag_embed(), upper=False, left=False, unitriangular=True
         )
+        # The state is read with this sign, since an update leaves out what the state predicts.
         reading = (mixing * -from_start.mT).flatten(2, 3) @ key.squeeze(2)
         if initial_state is None:
             initial_state = value.new_zeros(rows, heads, key_width, width)
         by_head = mixing @ value, reading.view(*value.shape[:-1], -1), key * to_end
-        states, updates, state = _Recurrence.apply(
+        states, updates, state = _Recurrence.apply(  # type: ignore[no-untyped-call]
             initial_state.to(value).flatten(0, 1),
             *(x.flatten(1, 2) for x in (*by_head, from_start[..., -1:, :])),
         )
@@ -119,5 +121,5 @@ class _Recurrence(torch.autograd.Function):
         d_next = torch.stack(d_nexts[::-1])
         d_value = torch.stack(d_values[::-1])
         del d_nexts, d_values
-        d_decays = (d_next * states).sum((-2, -1), keepdim=True)
+        d_decays = d_next.flatten(2).unsqueeze(2) @ states.flatten(2).unsqueeze(2).mT
         return d_state, d_value, d_value @ states.mT, updates @ d_next.mT, d_decays

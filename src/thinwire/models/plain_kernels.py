@@ -132,7 +132,7 @@ def _compare(original: _Function, trains: bool) -> None:
 
         outputs = list_tensors(call(function, draw))
         if trains:
-            outputs += torch.autograd.grad(sum(y.sin().sum() for y in outputs), inputs)
+            outputs += torch.autograd.grad([y.sin().sum() for y in outputs], inputs)
         return outputs
 
     for x, expected in zip(compute(replacement), compute(original), strict=True):
