@@ -9,6 +9,8 @@ import time
 class Proxy:
     """Forwards to ``target``. ``change``: what becomes of bytes on the way."""
 
+    piece = 1 << 16  # the most bytes that it forwards at once
+
     def __init__(self, target, change=lambda data: data, port=0):
         self.target, self.change, self.connections = target, change, 0
         self._open, self._dark_until = set(), 0.0
@@ -47,7 +49,7 @@ class Proxy:
     def _copy(self, source, target):
         with contextlib.suppress(OSError):
             target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            while data := source.recv(1 << 16):
+            while data := source.recv(self.piece):
                 time.sleep(max(0.0, self._dark_until - time.monotonic()))
                 target.sendall(self.change(data))
         _shut(source)

@@ -8,12 +8,13 @@ import os
 import random
 import socket
 import ssl
+import time
 
 import pytest
 
 from tests.network.endpoints import NODES, sealed
 from tests.network.proxy import Proxy
-from thinwire.network.tls import dialling
+from thinwire.network.tls import dialling, link
 from thinwire.network.tls.key import Key
 from thinwire.network.tls.tickets import Way
 from thinwire.utils.ram import resident_memory
@@ -47,6 +48,16 @@ def test_a_capture_shows_nothing_of_a_message(way):
     assert passes(a, b, [b"a tensor" * 1000])
     assert len(seen) > 8000
     assert b"a tensor" not in seen
+
+
+def test_a_message_that_trickles_in_is_complete_without_a_heartbeat(monkeypatch, request):
+    monkeypatch.setattr(link, "_BEAT_S", 1000.0)
+    proxy, a, b = request.getfixturevalue("way")
+    proxy.piece = 1400
+    proxy.change = lambda data: time.sleep(1e-4) or data
+    draw = random.Random(0)
+    for size in (16_384, 32_740, 33_000, 49_152, 66_000, 82_000, 300_000):
+        assert passes(a, b, [draw.randbytes(size)])
 
 
 @pytest.mark.long

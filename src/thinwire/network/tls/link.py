@@ -10,9 +10,11 @@ from __future__ import annotations
 
 import asyncio
 import collections
+import contextlib
 import math
 import socket
 import struct
+import sys
 import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -31,6 +33,7 @@ _HANDSHAKE_BYTES = 1100  # that each end sends before the first record
 _STRIPE, _LANE_BYTES = 16 << 10, 48 << 10  # a record on one of several connections; and under way
 _AHEAD = 1 << 12  # records that may be sent beyond the first one that is not counted
 _AHEAD_BYTES = 1 << 26
+_WAKING_BYTES = 48 << 10  # A socket's buffer holds these from the start.
 _BEAT_S = 0.5
 _STALLED_S = 4.0  # without a byte, after which another connection is tried
 Deliver = Callable[[int, bytearray], None]
@@ -264,6 +267,7 @@ class Link:
             elif connection.has_room:
                 connection.beat()
             connection.silent += _BEAT_S
+            connection.wake_after(1)  # Otherwise a very slow connection would seem silent.
         self.silent += _BEAT_S
 
 
@@ -287,6 +291,7 @@ class Connection(asyncio.Protocol):
         self._link: Link | None = None
         self._buffer, self._received, self._uncounted_bytes = bytearray(), 0, 0
         self.has_room, self.closed, self.silent = True, asyncio.Event(), 0.0
+        self._waking_bytes = 1
         self.is_relayed = plain.is_relayed
         self.congestion, is_far = "", False
         if plain.family in (socket.AF_INET, socket.AF_INET6):
@@ -339,12 +344,14 @@ class Connection(asyncio.Protocol):
         buffer += data
         if self._link is not None:
             self._link.silent = 0.0
+        missing = 0  # of the record that has begun
         try:
             while len(buffer) >= HEAD.size and not self.transport.is_closing():
                 kind, number, confirmed, channel, size = HEAD.unpack_from(buffer)
                 if size > RECORD_BYTES:
                     raise ValueError(f"a record of {size} bytes")
                 if len(buffer) < (end := HEAD.size + size):
+                    missing = end - len(buffer)
                     break
                 content = buffer[HEAD.size : end]
                 del buffer[:end]
@@ -359,6 +366,19 @@ class Connection(asyncio.Protocol):
                 self._link.end(str(error))
         if self._uncounted_bytes >= 4 * RECORD_BYTES and not self.transport.is_closing():
             self.beat()
+        # TLS may have read almost a whole record of its own, which it can't hand over yet.
+        self.wake_after(min(max(missing - _TLS_RECORD, 1), _WAKING_BYTES))
+
+    def wake_after(self, nbytes: int) -> None:
+        """Let the system wake the event loop only when so many bytes have come.
+
+        Waking for each packet takes a tenth of a core at 50 Mbit/s, and the GIL from training.
+        """
+        if nbytes != self._waking_bytes and sys.platform == "linux":
+            self._waking_bytes = nbytes
+            with contextlib.suppress(AttributeError, OSError):  # The socket may be closed.
+                plain = self.transport.get_extra_info("socket")
+                plain.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, nbytes)
 
     def _take(self, link: Link, kind: int, number: int, channel: int, data: bytearray) -> None:
         link.received_bytes += _on_socket(len(data))
