@@ -1,6 +1,7 @@
 """Each card multiplies in its fastest dtype, and leaves float16 if the model overflows."""
 
 import json
+import re
 import signal
 import time
 
@@ -9,13 +10,16 @@ import pytest
 import torch
 import transformers
 from safetensors.torch import load_file, save_file
+from torch.utils._python_dispatch import TorchDispatchMode
 
+import thinwire as tw
 from tests.devices.common import losses, on_an_accelerator, on_cuda, simulated, started, thinwire
 from tests.distributed.test_pretrained import options as llama_on_chats
-from tests.models import saved
+from tests.models import saved, todays
 from thinwire.cli.train import read_arguments
 from thinwire.config.choices import Recipe
 from thinwire.models import lora, quantized
+from thinwire.models.tracing.caches import keeps_cache
 from thinwire.planning import precision
 from thinwire.planning.arithmetic import resolve_arithmetic
 from thinwire.planning.arrange import fitting
@@ -214,3 +218,92 @@ def test_a_run_on_unlike_cards_falls_back_once_and_resumes_to_the_bit(tmp_path):
     assert json.loads(out)["scores"][0]["loss"] == pytest.approx(
         losses(tmp_path / "whole")[-1], 0.02
     )
+
+
+class Casts(TorchDispatchMode):
+    """Records the sizes of the matrices that are cast from float32, and the dtypes of products."""
+
+    def __init__(self):
+        super().__init__()
+        self.sizes = []
+        self.products = set()
+
+    def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
+        result = operator(*args, **(kwargs or {}))
+        if operator._opname == "_to_copy" and args[0].itemsize > result.itemsize:
+            self.sizes.append(result.numel())
+        elif operator._opname in ("mm", "addmm", "addmm_"):
+            self.products.add(str(result.dtype).removeprefix("torch."))
+        return result
+
+
+def load_for_generation(folder, *words, stages=1):
+    words = [f"--model.path={folder}", "--model.kind=causal-lm", "--lora.rank=16", *words]
+    config = read_arguments([*words, f"--pipeline.stages={stages}"])
+    loaded = precision.load_stages(Pretrained(config, 1, ()), range(stages), config, DEVICE)
+    return [stage.eval() for stage in loaded]
+
+
+@pytest.mark.parametrize(
+    ("family", "card", "words"),
+    [
+        ("qwen3", "RTX 3090", ["--model.dtype=int8"]),
+        ("qwen3", "RTX 3090", ["--model.dtype=float32", "--train.precision=bf16"]),
+        ("qwen3", "Tesla T4", [*FASTEST[1:], "--lora.modules-to-save=lm_head"]),
+        ("gemma4", "Tesla T4", ["--model.dtype=int8"]),
+    ],
+)
+def test_a_generated_token_casts_neither_weights_nor_caches(
+    family, card, words, use_card, tmp_path
+):
+    use_card(card)
+    todays.save(family, tmp_path, dtype=torch.bfloat16)
+    (stage,) = load_for_generation(tmp_path, *words)
+    tokens = tw.TextGenerator(stage).tokens(torch.arange(20, 80), 2)
+    next(tokens)
+    with Casts() as seen:
+        next(tokens)
+    assert seen.products == {CARDS[card][1]}
+    # An adapter has 16 * 64 values or more, and 60 keys have 60 * 64. Scales and outliers are small.
+    assert max(seen.sizes) < 16 * 64
+
+
+@pytest.mark.parametrize("card", ["Tesla T4", "GTX 1080"])
+@pytest.mark.parametrize("family", ["qwen3.5", "gemma4"])
+def test_converted_stages_keep_their_caches(family, card, use_card, tmp_path):
+    use_card(card)
+    todays.save(family, tmp_path, dtype=torch.bfloat16)
+    assert all(map(keeps_cache, load_for_generation(tmp_path, *FASTEST[1:], stages=2)))
+
+
+@pytest.mark.parametrize("family", ["qwen3", "gemma4"])
+def test_a_stage_that_overflows_answers_as_transformers_in_float32(
+    family, use_card, tmp_path, caplog
+):
+    use_card("Tesla T4")
+    model = todays.build(family).bfloat16().eval()
+    for name, weight in model.named_parameters():
+        if re.search(r"(?<!encoder)\.layers\.1\.mlp\.(up|down)_proj", name):
+            weight.data *= 2**12
+    model.save_pretrained(tmp_path)
+    prompt = torch.arange(20, 40)
+    expected = model.float().generate(prompt[None], max_new_tokens=5, do_sample=False)[0, 20:]
+    (stage,) = load_for_generation(tmp_path, *FASTEST[1:])
+    precision.allow_lone_fallback(stage)
+    assert keeps_cache(stage)
+    generator = tw.TextGenerator(stage)
+    generator.keep_caches(print)
+    assert [token.id for token in generator.tokens(prompt, 5)] == expected.tolist()
+    assert caplog.text.count("overflows float16, so it falls back to float32") == 1
+
+
+def test_a_run_of_a_cpu_answers_on_unlike_cards_although_it_overflows(tmp_path):
+    words = llama_on_chats(tmp_path, "--lora.rank=2", "--model.dtype=int8", "--train.steps=1")
+    scale_weights(tmp_path, {"mlp.up_proj": 1e5, "mlp.down_proj": 1e5})
+    thinwire("train", *words, "--out=run", cwd=tmp_path)
+    line = ["generate", "run", "a b", "--tokens=4", "--codec=raw", "--temperature=0", "--json"]
+    expected, _ = thinwire(*line, cwd=tmp_path)
+    cards = {"FAKE_GPU_CARDS": "Tesla T4:7.5,GTX 1080:6.1"}
+    out, err = thinwire(*line, "--device=cuda", cwd=tmp_path, more=cards)
+    assert err.count("stage 0 overflows float16") == 1
+    assert json.loads(out)["text"] == json.loads(expected)["text"]

@@ -130,6 +130,7 @@ def load_to_generate(folder: Path, given: dict[str, Any]) -> Config:
     """
     values = read_values(folder)
     values |= _chosen(folder, values)
+    values.pop("train.compile", None)  # Each new length of the cache would be compiled.
     before = by_name.build(values)
     if not given.get("plugin"):  # The run's codecs or its architecture may come from its own.
         given = given | {"plugin": tuple(file for file in before.plugin if Path(file).is_file())}

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from thinwire.models.packing import to_tuple
 from thinwire.models.shells import HandOn, edit_copy, keep_only
 from thinwire.models.stage import ModelStage, Part
+from thinwire.models.widening import autocast_input
 from thinwire.utils._torch_internals import get_children, get_view_base
 
 
@@ -289,7 +290,9 @@ def _make_cache(stage: Any, first: int) -> Any:
         def update(
             self, key_states: Any, value_states: Any, layer_idx: int, *args: Any, **kwargs: Any
         ) -> Any:
-            return super().update(key_states, value_states, layer_idx - first, *args, **kwargs)
+            # A norm leaves the keys in float32, and autocast would cast them all for each token.
+            keys, values = map(autocast_input, (key_states, value_states))
+            return super().update(keys, values, layer_idx - first, *args, **kwargs)
 
     return Cache(config=stage.config)
 

@@ -23,9 +23,11 @@ from torch import Tensor, nn
 
 from thinwire.codecs import Codec, codec
 from thinwire.models.carried_ids import CodecBesideIds
+from thinwire.models.held_casts import HeldCasts
 from thinwire.models.tracing.caches import StageCache
 from thinwire.network import Handle, MemoryTransport, Transport, TransportError
 from thinwire.network.tls.group import make_transport
+from thinwire.utils import devices
 from thinwire.utils.compatibility import Internal, internal
 from thinwire.utils.errors import FrameError, LinkError
 
@@ -84,7 +86,8 @@ class TextGenerator:
     """Generate text token by token with a model whose stages are on several ranks.
 
     Each rank holds one stage, in order, and creates a generator for it. The rank of the first stage
-    calls ``tokens``, and all other ranks call ``serve``.
+    calls ``tokens``, and all other ranks call ``serve``. Under ``torch.autocast``, keys and values
+    are cached in its dtype, and linear layers are cast once for each text.
 
     Args:
         stage: This rank's stage of a causal language model, from ``split`` or ``load``.
@@ -143,6 +146,7 @@ class TextGenerator:
         self._last = stage.num_stages - 1
         tensors = [*stage.parameters(), *stage.buffers()] if isinstance(stage, nn.Module) else []
         self._device = tensors[0].device if tensors else torch.device("cpu")
+        self._casts = HeldCasts(stage, self._device)
         self._own = transport is None
         if transport is None:
             transport = make_transport() if self._last else MemoryTransport()
@@ -393,6 +397,7 @@ class TextGenerator:
     def _begin(self) -> None:
         """Prepare for a text whose first positions, beyond those that are kept, follow."""
         self._position = self.cached_positions
+        self._casts.clear()  # The weights may have changed since the last text.
         if self._history and self.cached_positions:
             inputs = torch.cat(self._history, 1)
             self._history = [inputs[:, : self.cached_positions]]
@@ -405,7 +410,6 @@ class TextGenerator:
             prompt, most = self._lengths
             self._processor = self._processor_for(torch.tensor([self._text[:prompt]]), most)
 
-    @torch.no_grad()
     def _run(self, inputs: Tensor) -> Tensor:
         start = time.perf_counter()
         count = inputs.shape[1]
@@ -414,14 +418,26 @@ class TextGenerator:
             if self._is_stale:  # This costs time, but no traffic.
                 inputs = torch.cat(self._history, 1)
                 self._is_stale = False
-        is_last = self._stage.stage_index == self._last
-        with _keep_last_logits(self._stage) if is_last else contextlib.nullcontext():
-            output = self._stage(inputs.to(self._device), cache=self._cache)
-        wanted = 1 if is_last else count
-        output = output[:, -wanted:].cpu()  # coded and sampled on the host
+        output = self._compute(inputs, count)
+        leave_float16 = getattr(self._stage, "leave_float16", None)
+        # The stage before has sent finite values, so each one recovers without the others.
+        if self._history and leave_float16 and not output.isfinite().all() and leave_float16():
+            self._casts.clear()
+            self._cache = self._stage.new_cache()
+            output = self._compute(torch.cat(self._history, 1), count)
         self._position += count
         self._busy_us += round(1e6 * (time.perf_counter() - start))
         return output
+
+    @torch.no_grad()
+    def _compute(self, inputs: Tensor, count: int) -> Tensor:
+        """Return the stage's last ``count`` outputs, or its last logits, on the host."""
+        is_last = self._stage.stage_index == self._last
+        last_logits = _keep_last_logits(self._stage) if is_last else contextlib.nullcontext()
+        with last_logits, self._casts.use():
+            output = self._stage(devices.upload(inputs, self._device), cache=self._cache)
+        wanted = 1 if is_last else count
+        return output[:, -wanted:].cpu()  # This is the only wait for the device.
 
     def _sample_rows(self, logits: Tensor) -> list[int]:
         return [self._sample_token(row) for row in logits[:, -1].float()]

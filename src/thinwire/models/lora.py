@@ -16,6 +16,7 @@ from peft.utils import ModulesToSaveWrapper
 from torch import Tensor, nn
 from torch.nn import functional
 
+from thinwire.models.held_casts import cast_weight
 from thinwire.models.quantized import QuantizedLinear
 from thinwire.models.widening import autocast_dtype
 from thinwire.utils._torch_internals import has_forward_hooks, own_parameters
@@ -36,8 +37,8 @@ class Linear(lora.Linear):
             summed = self._forward_rounding_once(rows, name)
             return summed.view(*x.shape[:-1], summed.shape[-1])
         result: Tensor = self.base_layer(rows)
-        down = cast(Tensor, self.lora_A[name].weight).to(result.dtype)
-        up = cast(Tensor, self.lora_B[name].weight).to(result.dtype)
+        down = cast_weight(self.lora_A[name].weight, result.dtype)
+        up = cast_weight(self.lora_B[name].weight, result.dtype)
         low = functional.linear(self.lora_dropout[name](rows).to(result.dtype), down)
         # A linear layer does not keep its result for the backward pass, so it can be overwritten.
         result.addmm_(low, up.T, alpha=self.scaling[name])
@@ -52,8 +53,8 @@ class Linear(lora.Linear):
         base: Any = self.base_layer
         is_quantized = isinstance(base, QuantizedLinear)
         dtype = autocast_dtype(rows) if is_quantized else base.weight.dtype
-        down = cast(Tensor, self.lora_A[name].weight).to(dtype)
-        up = cast(Tensor, self.lora_B[name].weight).to(dtype)
+        down = cast_weight(self.lora_A[name].weight, dtype)
+        up = cast_weight(self.lora_B[name].weight, dtype)
         low = functional.linear(self.lora_dropout[name](rows).to(dtype), down) * self.scaling[name]
         if is_quantized:
             return cast(Tensor, base(rows, addend=low @ up.T))
@@ -117,7 +118,8 @@ def _use_casts(dtype: torch.dtype, layer: nn.Module, inputs: Any) -> None:
     for module in layer.modules():
         parameters = own_parameters(module)
         vars(module)["_masters"] = dict(parameters)
-        parameters.update({n: p.to(dtype) for n, p in parameters.items() if p is not None})
+        casts = {n: cast_weight(p, dtype) for n, p in parameters.items() if p is not None}
+        parameters.update(casts)
 
 
 def _use_masters(layer: nn.Module, inputs: Any, output: Any) -> None:

@@ -96,6 +96,9 @@ class ModelStage(nn.Module):
     checkpointing: Internal[Checkpointing | None] = None
     #: Returns the context in which a run lets the stage compute, so that trials do the same.
     autocast: Internal[Callable[[], Any]] = contextlib.nullcontext
+    #: Lets the stage compute in float32 after an overflow of float16, if it may do so by itself.
+    #: It returns whether it has changed.
+    leave_float16: Internal[Callable[[], bool]] = staticmethod(lambda: False)
     #: Arguments that the model gets in the current pass, instead of those of the adapter.
     _arguments: Mapping[str, Any] = {}
     model_part: Internal[Part]

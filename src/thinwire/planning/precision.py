@@ -28,6 +28,14 @@ _MAX_SCALE = 2.0**24
 _GROWTH_INTERVAL = 2000  # steps without an overflow after which the scale is doubled
 
 
+def load_stages(
+    model: Model, indices: Sequence[int], config: Config, device: torch.device
+) -> list[BuiltInStage]:
+    """Build stages on ``device`` in the run's arithmetic, to train, evaluate or generate."""
+    stages = model.build_stages_on(indices, device)
+    return [prepare_stage(stage, config, device, model) for stage in stages]
+
+
 def prepare_stage(
     stage: BuiltInStage, config: Config, device: torch.device, model: Model | None = None
 ) -> BuiltInStage:
@@ -117,6 +125,25 @@ def _cast_hidden(x: Tensor, dtype: torch.dtype) -> Tensor:
     return x.to(dtype) if x.is_floating_point() and x.dim() == 3 else x
 
 
+def allow_lone_fallback(stage: BuiltInStage) -> None:
+    """Let a stage that only generates leave float16 by itself, since no checkpoint records it."""
+
+    def leave_float16() -> bool:
+        if get_arithmetic(stage).dtype != "float16":
+            return False
+        _fall_back(stage)
+        _LOG.warning(
+            "note: stage %d overflows float16, so it falls back to float32", stage.stage_index
+        )
+        return True
+
+    vars(stage)["leave_float16"] = leave_float16
+
+
+def _fall_back(stage: BuiltInStage) -> None:
+    _set_arithmetic(stage, Arithmetic(is_converted=get_arithmetic(stage).is_converted))
+
+
 class Fallback:
     """Lets the stages that have chosen float16 themselves multiply in float32 once it overflows.
 
@@ -148,7 +175,7 @@ class Fallback:
         self.is_pending = False
         self.is_done = True
         for stage in self._stages:
-            _set_arithmetic(stage, Arithmetic(is_converted=get_arithmetic(stage).is_converted))
+            _fall_back(stage)
         if self._is_shown:
             _LOG.warning("note: %s, so the stages in float16 fall back to float32", cause)
         if self._config.parallel.data == 1:  # Other replicas need not be here, and can't wait.

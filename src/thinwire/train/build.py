@@ -469,9 +469,7 @@ def build_stages(config: Config, model: Model, place: RankPlace) -> list[BuiltIn
     """Build this rank's stages on its device. Their weights do not depend on the cuts."""
     indices = list_stages(config, place.pipeline_rank)
     with out_of_memory.annotate_oom(place.device):
-        stages = model.build_stages_on(indices, place.device)
-        for stage in stages:
-            precision.prepare_stage(stage, config, place.device, model)
+        stages = precision.load_stages(model, indices, config, place.device)
         model.reduce_memory(stages)
     tokens = config.recompute_above(place.rank)
     if tokens:

@@ -18,6 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from thinwire.models.widening import autocast_dtype, autocast_input
 from thinwire.utils.training_modes import use_eval_mode
 
 #: Runs a stage on [rows, positions, …], with a cache of the transformers library or with None.
@@ -56,6 +57,10 @@ class _InputCache(StageCache):
 
     def rewind(self, count: int) -> bool:
         return not count
+
+
+class _ProvisionalCache(_InputCache):
+    """Serves a stage that has overflowed float16 in the trial, which is made again later."""
 
 
 class _LayerCache(StageCache):
@@ -102,6 +107,11 @@ def _make_cache_class() -> Any:
 
         past_positions = 0
 
+        def update(self, key_states: Any, value_states: Any, *args: Any, **kwargs: Any) -> Any:
+            # A norm leaves the keys in float32, and autocast would cast them all for each token.
+            keys, values = map(autocast_input, (key_states, value_states))
+            return super().update(keys, values, *args, **kwargs)
+
         def get_seq_length(self, layer_idx: int = 0) -> int:
             if layer_idx:
                 return super().get_seq_length(layer_idx)
@@ -144,14 +154,20 @@ def choose_cache(stage: Any, step: Step, draw_input: Callable[[int, int], Tensor
         return _InputCache()
     if stage not in _TRIED:
         with torch.no_grad(), use_eval_mode(stage):
-            _TRIED[stage] = _try_cache(stage, step, draw_input)
+            continues = _try_cache(stage, step, draw_input)
+        if continues is None:
+            stage.leave_float16()
+            return _ProvisionalCache()
+        _TRIED[stage] = continues
     if _TRIED[stage] is _Continues.NONE:
         return _InputCache()
     return _LayerCache(stage.model_config, _TRIED[stage] is _Continues.SEVERAL)
 
 
-def _try_cache(stage: Any, step: Step, draw_input: Callable[[int, int], Tensor]) -> _Continues:
-    """Compare passes that continue a cache with one pass without it."""
+def _try_cache(
+    stage: Any, step: Step, draw_input: Callable[[int, int], Tensor]
+) -> _Continues | None:
+    """Compare passes that continue a cache with one without it; None if that overflows float16."""
 
     def measure_error(sizes: Sequence[int]) -> float:
         cache = _LayerCache(stage.model_config, takes_several=True)
@@ -164,6 +180,8 @@ def _try_cache(stage: Any, step: Step, draw_input: Callable[[int, int], Tensor])
     try:
         x = draw_input(_ROWS, sum(_ONE_BY_ONE))
         expected = step(x, None)
+        if autocast_dtype(expected) == torch.float16 and not expected.isfinite().all():
+            return None
         resolution = _estimate_rounding(stage, expected)
         rounding = measure_error(_ONE_BY_ONE)
         if rounding <= 2 * math.sqrt(resolution):  # About half of the digits agree.
@@ -195,7 +213,7 @@ def keeps_cache(stage: Any) -> bool:
     Raises:
         ValueError: The stage can't generate at all.
     """
-    return not isinstance(stage.new_cache(), _InputCache)
+    return type(stage.new_cache()) is not _InputCache
 
 
 def describe_missing_cache(stages: Sequence[Any]) -> str | None:

@@ -50,14 +50,20 @@ class _Generator:
 
     def __init__(self, model: Any, sampling: dict[str, Any]) -> None:
         self._model, self._sampling = model.assemble_model().eval(), sampling
+        self._stage = model.only_stage
 
     def tokens(self, prompt: Tensor, most: int, end: Collection[int] = ()) -> Iterator[Token]:
         """Yield up to ``most`` tokens that answer ``prompt``, stopping after one of ``end``."""
-        times = _TokenTimer()
         settings = {"max_new_tokens": most, "max_length": None, **self._sampling}
         settings |= {"eos_token_id": sorted(end)} if end else {}
         prompt = prompt.to(next(self._model.parameters()).device)
-        output = self._model.generate(input_ids=prompt[None], streamer=times, **settings)
+        # The model's own loop would not notice an overflow, so a pass looks for one first.
+        with torch.no_grad():
+            if not self._stage(prompt[None], prompt[None, :1]).isfinite().all():
+                self._stage.leave_float16()
+        times = _TokenTimer()
+        with self._stage.autocast():
+            output = self._model.generate(input_ids=prompt[None], streamer=times, **settings)
         for token, seconds in zip(output[0][1:].tolist(), times.seconds, strict=True):
             yield Token(token, seconds, seconds)
 

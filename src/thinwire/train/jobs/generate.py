@@ -17,6 +17,7 @@ from thinwire.config.config import Config, ConfigError
 from thinwire.config.requests import GenerateRequest
 from thinwire.models import TextGenerator, Token
 from thinwire.models.linear_attention import compile_kernels
+from thinwire.planning import precision
 from thinwire.planning.waiting import wait_for_all_ranks
 from thinwire.tasks.base import GenerationSetup, Reply
 from thinwire.tasks.registry import task_of
@@ -70,7 +71,7 @@ def run_generation(
     )
     if request.base:
         switch_weights(True)
-    if request.converses:
+    if local is None:  # Even a single text is computed again after an overflow.
         generator.keep_caches(switch_weights)
 
     def answer_prompt(prompt: Tensor, show: conversation.Show) -> dict[str, Any]:
@@ -132,7 +133,8 @@ def _load_stage(
         say(console(to_stderr=True), line)
     timeout = config.pipeline.first_deadline
     with wait_for_all_ranks(timeout), out_of_memory.annotate_oom(place.device):
-        (stage,) = generation.model.build_stages_on([place.rank], place.device)
+        (stage,) = precision.load_stages(generation.model, [place.rank], config, place.device)
+        precision.allow_lone_fallback(stage)
         compile_kernels([stage], trains=False)
     tensors = generation.model.named_tensors([stage])
     # Without adapters, the copies would be a second model.
