@@ -221,7 +221,7 @@ def test_a_run_on_unlike_cards_falls_back_once_and_resumes_to_the_bit(tmp_path):
 
 
 class Casts(TorchDispatchMode):
-    """Records the sizes of the matrices that are cast from float32, and the dtypes of products."""
+    """Records the sizes of the tensors that are cast, and the dtypes of products."""
 
     def __init__(self):
         super().__init__()
@@ -230,7 +230,7 @@ class Casts(TorchDispatchMode):
 
     def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
         result = operator(*args, **(kwargs or {}))
-        if operator._opname == "_to_copy" and args[0].itemsize > result.itemsize:
+        if operator._opname == "_to_copy" and args[0].dtype != result.dtype and result.is_cuda:
             self.sizes.append(result.numel())
         elif operator._opname in ("mm", "addmm", "addmm_"):
             self.products.add(str(result.dtype).removeprefix("torch."))
@@ -250,6 +250,7 @@ def load_for_generation(folder, *words, stages=1):
         ("qwen3", "RTX 3090", ["--model.dtype=int8"]),
         ("qwen3", "RTX 3090", ["--model.dtype=float32", "--train.precision=bf16"]),
         ("qwen3", "Tesla T4", [*FASTEST[1:], "--lora.modules-to-save=lm_head"]),
+        ("qwen3", "GTX 1080", FASTEST[1:]),
         ("gemma4", "Tesla T4", ["--model.dtype=int8"]),
     ],
 )
@@ -259,12 +260,13 @@ def test_a_generated_token_casts_neither_weights_nor_caches(
     use_card(card)
     todays.save(family, tmp_path, dtype=torch.bfloat16)
     (stage,) = load_for_generation(tmp_path, *words)
-    tokens = tw.TextGenerator(stage).tokens(torch.arange(20, 80), 2)
+    tokens = tw.TextGenerator(stage).tokens(torch.arange(20, 80), 3)
+    next(tokens)
     next(tokens)
     with Casts() as seen:
         next(tokens)
     assert seen.products == {CARDS[card][1]}
-    # An adapter has 16 * 64 values or more, and 60 keys have 60 * 64. Scales and outliers are small.
+    # An adapter has 16 * 64 values or more, and 60 keys have 60 * 64.
     assert max(seen.sizes) < 16 * 64
 
 

@@ -434,7 +434,9 @@ class TextGenerator:
         """Return the stage's last ``count`` outputs, or its last logits, on the host."""
         is_last = self._stage.stage_index == self._last
         last_logits = _keep_last_logits(self._stage) if is_last else contextlib.nullcontext()
-        with last_logits, self._casts.use():
+        # A prompt needs the memory for its activations.
+        held_casts = self._casts.use() if inputs.shape[1] == 1 else contextlib.nullcontext()
+        with last_logits, held_casts:
             output = self._stage(devices.upload(inputs, self._device), cache=self._cache)
         wanted = 1 if is_last else count
         return output[:, -wanted:].cpu()  # This is the only wait for the device.

@@ -1,6 +1,6 @@
-"""Casts the float32 weights of a stage once for a generated text, and not for each token.
+"""Casts the weights of a stage once for a generated text, and not for each token.
 
-Reading a weight, writing its cast and reading that moves four times the bytes of the cast alone.
+Reading a weight, writing its cast and reading that moves several times the bytes of the cast alone.
 Autocast's own cache ends with each pass, and never has frozen weights.
 """
 
@@ -32,14 +32,13 @@ class HeldCasts:
         self._layers = [x for x in modules if type(x) is nn.Linear and x.weight.itemsize == 4]
         self._device = device
         self._casts: dict[Tensor, Tensor] = {}
-        self._room = 0
+        self._room: int | None = None
         self._has_noted = False
 
     def clear(self) -> None:
-        """Drop the casts; the next ones leave half of the free memory to the text."""
+        """Drop the casts."""
         self._casts = {}
-        memory = devices.memory(self._device)
-        self._room = (memory.free if memory else available_memory() or 0) // 2
+        self._room = None
 
     @contextlib.contextmanager
     def use(self) -> Iterator[None]:
@@ -56,27 +55,37 @@ class HeldCasts:
         for layer in self._layers:
             object.__setattr__(layer, "__class__", kind)  # A module's own way takes milliseconds.
 
-    def cast(self, weight: Tensor, dtype: torch.dtype) -> Tensor:
-        """Return the cast of a weight, and keep it if there is room."""
+    def hold(self, weight: Tensor, dtype: torch.dtype) -> Tensor | None:
+        """Return the cast of a weight, or None if there is no room to keep it."""
         cast = self._casts.get(weight)
         if cast is not None and cast.dtype == dtype:
             return cast
-        cast = weight.to(dtype)
-        if cast.nbytes <= self._room:
-            self._room -= cast.nbytes
-            self._casts[weight] = cast
-        elif not self._has_noted:
+        if self._room is None:  # The cache of the text may grow into the other half.
+            memory = devices.memory(self._device)
+            self._room = (memory.free if memory else available_memory() or 0) // 2
+        nbytes = weight.numel() * dtype.itemsize
+        if nbytes <= self._room:
+            self._room -= nbytes
+            self._casts[weight] = weight.to(dtype)
+            return self._casts[weight]
+        if not self._has_noted:
             self._has_noted = True
             _LOG.warning("note: for lack of memory, some weights are cast again for each token")
-        return cast
+        return None
+
+
+def hold_cast(weight: Tensor, dtype: torch.dtype) -> Tensor | None:
+    """Return a parameter in ``dtype``, if it has that or generation can keep its cast."""
+    if weight.dtype == dtype:
+        return weight
+    held = None if torch.compiler.is_compiling() else _IN_USE.get()
+    return None if held is None else held.hold(weight, dtype)
 
 
 def cast_weight(weight: Any, dtype: torch.dtype) -> Tensor:
     """Return a parameter in ``dtype``."""
-    held = None if torch.compiler.is_compiling() else _IN_USE.get()
-    if held is None or weight.dtype == dtype:
-        return weight.to(dtype)  # type: ignore[no-any-return]
-    return held.cast(weight, dtype)
+    cast = hold_cast(weight, dtype)
+    return weight.to(dtype) if cast is None else cast
 
 
 class _CastLinear(nn.Linear):

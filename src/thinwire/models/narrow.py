@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from thinwire.models import weight_kernels
+from thinwire.models.held_casts import hold_cast
 from thinwire.models.kernel_choice import is_direct
 from thinwire.models.quantized import get_scratch, multiply_rows
 from thinwire.models.shells import extend_class
@@ -133,7 +134,8 @@ class _SlicedProduct(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor) -> Tensor:
         ctx.weight = weight
-        return _multiply_slices(x, weight)
+        held = hold_cast(weight, x.dtype)
+        return _multiply_slices(x, weight) if held is None else functional.linear(x, held)
 
     @staticmethod
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None]:
