@@ -131,6 +131,7 @@ struct Launch {
 
 std::atomic<size_t> used_bytes = kContextBytes;
 std::atomic<long> launches = 0;
+std::atomic<int> waits = 0;
 std::atomic<bool> has_context = false;
 thread_local Launch configured;
 thread_local cudaError_t last_error = cudaSuccess;
@@ -168,6 +169,8 @@ int do_nothing() { return 0; }
 extern "C" {
 
 bool null_cuda_has_context() { return has_context; }
+int null_cuda_launches() { return launches; }
+int null_cuda_waits() { return waits; }
 
 // The card.
 
@@ -281,6 +284,9 @@ cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t) {
 cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, unsigned) {
   return cudaEventRecord(event, stream);
 }
+cudaError_t cudaDeviceSynchronize() { waits++; return cudaSuccess; }
+cudaError_t cudaStreamSynchronize(cudaStream_t) { waits++; return cudaSuccess; }
+cudaError_t cudaEventSynchronize(cudaEvent_t) { waits++; return cudaSuccess; }
 cudaError_t cudaEventElapsedTime(float* ms, cudaEvent_t start, cudaEvent_t end) {
   return answer(ms, kLaunchMs * (1 + *(long*)end - *(long*)start));
 }

@@ -1,7 +1,9 @@
 """A few blocks of today's models, at their published widths, on torch's CUDA build."""
 
+import json
 import os
 import subprocess
+import sys
 
 import pytest
 
@@ -71,3 +73,16 @@ def test_the_card_is_as_large_as_it_says():
     environment = os.environ | with_card(CARD)
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     assert "CUDA out of memory. Tried to allocate 1.88 GiB" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("family", "dtype"), [("qwen3", "int8"), ("qwen3.5", "nf4"), ("gemma4", "int6")]
+)
+def test_a_token_and_widening_move_little_more_than_they_must(family, dtype, tmp_path):
+    command = [sys.executable, "-m", "benchmarks.finetune.card_counts", "--paths=triton"]
+    command += [f"--only={family}", f"--dtypes={dtype}", f"--json={tmp_path / 'counts.json'}"]
+    subprocess.run(command, cwd=PLAIN.parents[1], check=True)
+    (row,) = json.loads((tmp_path / "counts.json").read_text())
+    assert 1 <= row["token_ratio"] <= 1.5
+    assert 1 <= row["widening_ratio"] <= 1.2
+    assert row["token"]["waits"] == 1  # for its logits

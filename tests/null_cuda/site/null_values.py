@@ -43,11 +43,19 @@ def classify(operator):
         return "attends"
     if operator.is_view or "empty" in name or name in ("_unsafe_view", "set_", "resize_"):
         return "ignores"
-    if name in ("index", "index_put_"):
+    if name in ("index", "index_put", "index_put_", "_index_put_impl_"):
         return "indexes"
     if {torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape} & {*operator.tags}:
         return "reads"
     return "computes"
+
+
+def find_kind(operator, args):
+    """Return how a call depends on values; the size of what a mask selects has to be read."""
+    kind = classify(operator)
+    if kind == "indexes" and any(x.dtype == torch.bool for x in list_tensors(args[1])):
+        return "reads"
+    return kind
 
 
 class Values(TorchDispatchMode):
@@ -68,9 +76,7 @@ class Values(TorchDispatchMode):
 
     def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
         kwargs = kwargs or {}
-        kind = classify(operator)
-        if kind == "indexes" and any(x.dtype == torch.bool for x in list_tensors(args[1])):
-            kind = "reads"
+        kind = find_kind(operator, args)
         if kind == "reads" and args[0].is_cuda:
             return self.replace_operator(operator, args, kwargs)
         result = operator(*args, **kwargs)

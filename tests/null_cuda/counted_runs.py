@@ -1,0 +1,186 @@
+"""Counts a training step and a generated token of a few blocks, in a process with a null card."""
+
+import contextlib
+import itertools
+import logging
+from unittest import mock
+
+import torch
+import transformers
+
+from tests.null_cuda.counter import Counter
+from thinwire.config import by_name
+from thinwire.config.choices import RANK
+from thinwire.models import experts, kernel_choice
+from thinwire.models.kernel_choice import Way
+from thinwire.models.routers import count_active_experts
+from thinwire.pipeline.single_process import process_group
+from thinwire.planning import arithmetic
+from thinwire.planning.resolve.resolve import resolve
+from thinwire.tasks.registry import task_of
+from thinwire.train.answering import Answerer
+from thinwire.train.build import build_run
+from thinwire.train.place import RankPlace
+from thinwire.train.step import train_step
+from thinwire.utils import devices
+
+WAYS = {"torch": Way("torch"), "bitsandbytes": Way("bitsandbytes"), "triton": Way("triton", True)}
+CHATS = 2  # in a step, each in a pass of its own
+PROMPT = 512  # tokens
+
+
+def count_weights(model, active_experts):
+    """Return the bytes of the frozen weights with which a token is multiplied."""
+    sizes = {}
+    for name, layer in model.named_modules():
+        if isinstance(layer, torch.nn.Embedding):  # A tied table counts as the head's.
+            continue
+        parent = model.get_submodule(name.rpartition(".")[0])
+        is_expert = isinstance(parent, experts.QuantizedExperts)
+        share = active_experts / len(parent) if is_expert else 1
+        for x in itertools.chain(layer.parameters(recurse=False), layer.buffers(recurse=False)):
+            if not x.requires_grad:
+                sizes[x] = share * x.nbytes
+    return sum(sizes.values())
+
+
+@contextlib.contextmanager
+def open_run(folder, dtype):
+    """Build the run of ``folder/model`` on ``folder/chats.jsonl``, with ``finetune``'s adapters."""
+    settings = {
+        "model.kind": "causal-lm",
+        "model.path": str(folder / "model"),
+        "model.dtype": "nf4" if dtype == "mxfp4" else dtype,
+        "model.context": 2048,
+        "data.path": str(folder / "chats.jsonl"),
+        "data.loss": "all",
+        "data.validation": 0,
+        "lora.rank": RANK,
+        "lora.alpha": 2.0 * RANK,
+        "train.batch": CHATS,
+        "train.recompute": True,
+        "train.precision": "fastest",
+        "pipeline.stages": 1,
+        "plan.forward": "raw",
+        "plan.backward": "raw",
+        "link.rate": "none",
+        "nproc": 1,
+        "device": "cuda",
+    }
+    config = resolve(by_name.build(settings))
+    place = RankPlace(0, 1, devices.activate(torch.device("cuda:0")))
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(process_group())
+        if dtype == "mxfp4":  # The file's experts pass for those of such a checkpoint.
+            stack.enter_context(mock.patch.object(experts, "is_mxfp4", is_expert_projection))
+        run = build_run(config, task_of(config).load_data(config), place, folder / "rank")
+        stack.callback(run.close)
+        yield run
+
+
+def is_expert_projection(model, name):
+    return name.rpartition(".")[2] in experts._PROJECTIONS
+
+
+def count_thinwire(folder, dtype, paths, card):
+    """Yield each of ``paths`` with the counters of a step and of a token."""
+    with (
+        mock.patch.object(kernel_choice, "choose_way", return_value=WAYS[paths[0]]) as choose,
+        mock.patch.object(arithmetic, "find_fastest_dtype", return_value=card.fastest),
+        open_run(folder, dtype) as run,
+    ):
+        (stage,) = run.stages
+        active = count_active_experts(stage.model_config.get_text_config())
+        batch = next(run.iter_batches())
+        for path in paths:
+            choose.return_value = WAYS[path]
+            step = Counter(card)
+            token = Counter(card)
+            # The first step and token make tables, and compile and try kernels.
+            for context in (contextlib.nullcontext(), step.counting()):
+                with context:
+                    train_step(run, 2, batch, batch, False, lambda: None)
+            with Answerer(run).open_generator() as generator:
+                tokens = generator.tokens(torch.arange(PROMPT), 3)
+                next(tokens)
+                next(tokens)
+                with token.counting():
+                    next(tokens)
+                tokens.close()
+            token.counts["weights"] = count_weights(stage, active)
+            yield path, step, token
+
+
+def count_trl(folder, card):
+    """Return the counters of a step of TRL's QLoRA, and of a token of its model's ``generate``."""
+    import datasets
+    import peft
+    import trl
+
+    logging.disable(logging.WARNING)
+    datasets.disable_progress_bars()
+    transformers.logging.disable_progress_bar()
+    device = devices.activate(torch.device("cuda:0"))
+    step = Counter(card)
+    token = Counter(card)
+    counting = contextlib.ExitStack()
+
+    class SecondStep(transformers.TrainerCallback):
+        def on_step_begin(self, args, state, *others, **named):
+            if state.global_step == 1:
+                counting.enter_context(step.counting())
+
+        def on_step_end(self, *args, **named):
+            counting.close()
+
+    class ThirdToken:
+        calls = 0
+
+        def put(self, tokens):  # The first call has the prompt.
+            self.calls += 1
+            counting.close()
+            if self.calls == 3:
+                counting.enter_context(token.counting())
+
+        def end(self):
+            pass
+
+    nf4 = transformers.BitsAndBytesConfig(
+        load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_compute_dtype=torch.bfloat16
+    )
+    settings = trl.SFTConfig(
+        str(folder / "trl"),
+        max_steps=2,
+        per_device_train_batch_size=1,
+        gradient_accumulation_steps=CHATS,
+        train_sampling_strategy="sequential",
+        max_length=None,
+        model_init_kwargs={
+            "dtype": torch.bfloat16,
+            "device_map": 0,
+            "quantization_config": nf4,
+            "use_kernels": False,  # They would be downloaded from the hub.
+        },
+        save_strategy="no",
+        report_to=[],
+        disable_tqdm=True,
+    )
+    layers = r".*(?<!encoder)\.layers\.\d+\..*_?proj(_[a-z]+)?"  # of the language model
+    trainer = trl.SFTTrainer(
+        str(folder / "model"),
+        settings,
+        train_dataset=datasets.Dataset.from_json(str(folder / "chats.jsonl"), cache_dir=folder),
+        processing_class=transformers.AutoTokenizer.from_pretrained(folder / "model"),
+        peft_config=peft.LoraConfig(r=RANK, lora_alpha=2 * RANK, target_modules=layers),
+        callbacks=[SecondStep()],
+    )
+    trainer.remove_callback(transformers.PrinterCallback)
+    trainer.train()
+    model = trainer.model.eval()
+    prompt = torch.arange(PROMPT, device=device)[None]
+    model.generate(
+        input_ids=prompt, max_new_tokens=3, do_sample=False, use_cache=True, streamer=ThirdToken()
+    )
+    scales = [x.quant_state.absmax for x in model.parameters() if hasattr(x, "quant_state")]
+    token.counts["weights"] = count_weights(model, 0) + sum(x.nbytes for x in scales)
+    return step, token
