@@ -2,14 +2,14 @@
 
 The models have their published widths, on torch's CUDA build with a card that computes nothing.
 One period of their layers and two are counted, and the difference is scaled to the whole model. A
-step has two chats of about 1,000 tokens, with activation checkpointing and adapters of rank 16. A
+step has two texts of 1,000 tokens, with activation checkpointing and adapters of rank 16. A
 token follows 512 others. Each way to widen the weights is forced in turn, and TRL's QLoRA with
 bitsandbytes runs beside them, without the hub's kernels. Seconds are estimates from the peak rates
 of a data sheet, which no card reaches.
 
 It needs ``make plain`` and a C++ compiler, but neither a GPU nor a download.
 
-python -m benchmarks.finetune.card_counts --json benchmarks/results/card_counts.json   # 10 minutes
+python -m benchmarks.finetune.card_counts --json benchmarks/results/card_counts.json   # 7 minutes
 python -m benchmarks.finetune.card_counts --only qwen3 --dtypes nf4 --paths triton --largest 5
 """
 
@@ -80,7 +80,7 @@ def count_rows(
             folder = Path(scratch)
             layers = periods * model.period
             runs.save_sparse_model(family, folder / "model", num_hidden_layers=layers)
-            todays.write_chats(folder / "chats.jsonl", counted_runs.CHATS, 0, 980, 980)
+            counted_runs.write_texts(folder)
             if own := [path for path in paths if path != "trl"]:
                 for path, *pair in counted_runs.count_thinwire(folder, dtype, own, card):
                     counters[path].append(pair)
@@ -113,7 +113,7 @@ def format_cells(row: dict[str, Any]) -> list[str]:
         counts = row[work]
         cells += [f"{counts['bytes'] / 1e9:,.1f}", f"{row[ratio]:.2f}" if ratio in row else "–"]
         cells += [f"{counts['flops'] / unit:,.0f}", f"{counts['launches']:,}"]
-        cells += [f"{counts['waits']:,}", f"{counts['estimated_seconds']:.3g}"]
+        cells += [str(counts.get("waits", "–")), f"{counts['estimated_seconds']:.3g}"]
     return cells
 
 

@@ -1,13 +1,17 @@
 """Counts a training step and a generated token of a few blocks, in a process with a null card."""
 
 import contextlib
+import functools
 import itertools
+import json
 import logging
+import random
 from unittest import mock
 
 import torch
 import transformers
 
+from tests.models import todays
 from tests.null_cuda.counter import Counter
 from thinwire.config import by_name
 from thinwire.config.choices import RANK
@@ -25,8 +29,16 @@ from thinwire.train.step import train_step
 from thinwire.utils import devices
 
 WAYS = {"torch": Way("torch"), "bitsandbytes": Way("bitsandbytes"), "triton": Way("triton", True)}
-CHATS = 2  # in a step, each in a pass of its own
+TEXTS = 2  # in a step, each in a pass of its own
+WORDS = 1000  # in a text, each of which is a token
 PROMPT = 512  # tokens
+
+
+def write_texts(folder):
+    """Write plain texts, since thinwire would share the prefix that a chat's template adds."""
+    draw = random.Random(0)
+    texts = [{"text": " ".join(draw.choices(todays.WORDS, k=WORDS))} for _ in range(TEXTS)]
+    (folder / "texts.jsonl").write_text("\n".join(map(json.dumps, texts)))
 
 
 def count_weights(model, active_experts):
@@ -46,18 +58,18 @@ def count_weights(model, active_experts):
 
 @contextlib.contextmanager
 def open_run(folder, dtype):
-    """Build the run of ``folder/model`` on ``folder/chats.jsonl``, with ``finetune``'s adapters."""
+    """Build the run of ``folder/model`` on ``folder/texts.jsonl``, with ``finetune``'s adapters."""
     settings = {
         "model.kind": "causal-lm",
         "model.path": str(folder / "model"),
         "model.dtype": "nf4" if dtype == "mxfp4" else dtype,
         "model.context": 2048,
-        "data.path": str(folder / "chats.jsonl"),
-        "data.loss": "all",
+        "data.path": str(folder / "texts.jsonl"),
+        "data.pack": False,
         "data.validation": 0,
         "lora.rank": RANK,
         "lora.alpha": 2.0 * RANK,
-        "train.batch": CHATS,
+        "train.batch": TEXTS,
         "train.recompute": True,
         "train.precision": "fastest",
         "pipeline.stages": 1,
@@ -133,18 +145,6 @@ def count_trl(folder, card):
         def on_step_end(self, *args, **named):
             counting.close()
 
-    class ThirdToken:
-        calls = 0
-
-        def put(self, tokens):  # The first call has the prompt.
-            self.calls += 1
-            counting.close()
-            if self.calls == 3:
-                counting.enter_context(token.counting())
-
-        def end(self):
-            pass
-
     nf4 = transformers.BitsAndBytesConfig(
         load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_compute_dtype=torch.bfloat16
     )
@@ -152,7 +152,7 @@ def count_trl(folder, card):
         str(folder / "trl"),
         max_steps=2,
         per_device_train_batch_size=1,
-        gradient_accumulation_steps=CHATS,
+        gradient_accumulation_steps=TEXTS,
         train_sampling_strategy="sequential",
         max_length=None,
         model_init_kwargs={
@@ -169,7 +169,7 @@ def count_trl(folder, card):
     trainer = trl.SFTTrainer(
         str(folder / "model"),
         settings,
-        train_dataset=datasets.Dataset.from_json(str(folder / "chats.jsonl"), cache_dir=folder),
+        train_dataset=datasets.Dataset.from_json(str(folder / "texts.jsonl"), cache_dir=folder),
         processing_class=transformers.AutoTokenizer.from_pretrained(folder / "model"),
         peft_config=peft.LoraConfig(r=RANK, lora_alpha=2 * RANK, target_modules=layers),
         callbacks=[SecondStep()],
@@ -178,9 +178,16 @@ def count_trl(folder, card):
     trainer.train()
     model = trainer.model.eval()
     prompt = torch.arange(PROMPT, device=device)[None]
-    model.generate(
-        input_ids=prompt, max_new_tokens=3, do_sample=False, use_cache=True, streamer=ThirdToken()
-    )
+    generate = functools.partial(model.generate, input_ids=prompt, do_sample=False, use_cache=True)
+    generate(max_new_tokens=2)
+    # The loop hands its tokens over late, so only the difference of two texts tells one's work.
+    shorter = Counter(card)
+    for counter, count in ((shorter, 3), (token, 4)):
+        with counter.counting():
+            generate(max_new_tokens=count)
+    token.counts.subtract(shorter.counts)
+    del token.counts["waits"]  # They vary by one from text to text, which scaling would multiply.
+    token.bytes_by_name.subtract(shorter.bytes_by_name)
     scales = [x.quant_state.absmax for x in model.parameters() if hasattr(x, "quant_state")]
     token.counts["weights"] = count_weights(model, 0) + sum(x.nbytes for x in scales)
     return step, token

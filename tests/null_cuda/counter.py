@@ -73,8 +73,9 @@ class Counter(TorchDispatchMode):
     """Adds up the work on a card of the planner, whose data sheet gives each launch its time.
 
     Attributes:
-        counts: ``bytes``, ``flops``, ``launches``, ``waits`` and ``device_s``. Of the bytes,
-            ``widening`` has gone into matrices whose codes and 16-bit values have ``widened``.
+        counts: ``bytes``, ``flops``, ``launches``, ``waits``, ``device_s``, and the embedded
+            ``positions``. Of the bytes, ``widening`` has gone into matrices whose codes and 16-bit
+            values have ``widened``.
         bytes_by_name: The bytes of each operator and kernel.
     """
 
@@ -119,6 +120,8 @@ class Counter(TorchDispatchMode):
             launches = max(1, RUNTIME.null_cuda_launches() - launches)
             flops = count_flops(operator, args, kwargs, result)
             self.add(operator._opname, nbytes, flops, launches)
+            if operator._opname == "embedding":
+                self.counts["positions"] += args[1].numel()
             if kind == "reads":  # The CPU has replaced it, so the runtime has seen no wait.
                 self.counts["waits"] += 1
         return result

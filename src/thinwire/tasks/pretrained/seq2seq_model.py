@@ -11,6 +11,7 @@ from torch import Tensor
 
 from thinwire.config.config import Config
 from thinwire.models import Token
+from thinwire.models.kernel_choice import generating
 from thinwire.tasks.pretrained.generation import PretrainedGeneration
 from thinwire.tasks.pretrained.model import Pretrained
 
@@ -62,7 +63,7 @@ class _Generator:
             if not self._stage(prompt[None], prompt[None, :1]).isfinite().all():
                 self._stage.leave_float16()
         times = _TokenTimer()
-        with self._stage.autocast():
+        with self._stage.autocast(), generating():
             output = self._model.generate(input_ids=prompt[None], streamer=times, **settings)
         for token, seconds in zip(output[0][1:].tolist(), times.seconds, strict=True):
             yield Token(token, seconds, seconds)
