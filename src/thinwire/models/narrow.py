@@ -1,8 +1,8 @@
 """The frozen embeddings and head of a quantized model, stored in bfloat16.
 
 Under the autocast of their own dtype they compute in it. Otherwise they compute in float32, or the
-head in the dtype of autocast, for which it is converted a slice at a time. For the few
-tokens of generation, a kernel converts it while it multiplies.
+head in the dtype of autocast, for which it is converted a slice at a time. For the few tokens of
+generation, a kernel converts it while it multiplies.
 """
 
 from __future__ import annotations

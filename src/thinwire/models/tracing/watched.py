@@ -256,9 +256,8 @@ class Watched(Adapter):
         if begin.inputs:
             ids = torch.randint(words, (rows, positions), generator=draw)
             x = torch.cat([x, to_digits(ids, x.dtype)], dim=2)
-        return x.to(
-            device, getattr(stage, "compute_dtype", entering[0].dtype)
-        )  # if it is converted
+        dtype = getattr(stage, "compute_dtype", entering[0].dtype)  # It may have been converted.
+        return x.to(device, dtype)
 
     def _can_generate(self, cuts: Sequence[Cut | None]) -> bool:
         """Return whether a stage between these cuts can generate: all that crosses them has values
