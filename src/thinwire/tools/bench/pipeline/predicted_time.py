@@ -43,7 +43,7 @@ class PartTimes:
     ) -> None:
         self._real = workload
         self.workload = workload = workload.shrink()
-        self.compute = [StageTimes(*times) for times in compute]
+        self.compute = [StageTimes(forward, backward) for forward, backward in compute]
         hosts = [Host(*link[number % 2]["ways"]) for number in range(workload.hosts)]
         self.network = Network(hosts, link[0]["latency"], sending=link[0]["sending"])
         plain = {plan: MessageCost(share * workload.nbytes) for plan, share in STOCK.items()}
