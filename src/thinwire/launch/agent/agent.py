@@ -18,7 +18,7 @@ from thinwire.launch.agent.versions import MismatchError
 from thinwire.launch.job import Contact, Job
 from thinwire.launch.local.workers import DEBOUNCE_S, Failure, Workers
 from thinwire.launch.messages import Phase, format_aborted, notify, resume_hint, stop_reason
-from thinwire.launch.protocol.conversation import IDLE_TICK_S, TICK_S, RpcEndpoint, choose_tick
+from thinwire.launch.protocol.conversation import IDLE_TICK_S, TICK_S, RpcEndpoint, count_ticks
 from thinwire.network import interfaces
 from thinwire.network.tls.dialling import Caller, RunEnded, WrongKey
 from thinwire.network.tls.key import Key
@@ -114,7 +114,7 @@ class Agent(RpcEndpoint, ABC):
 
     async def _wait_for_tick(self) -> None:
         if self.has_ranks:
-            await asyncio.sleep(choose_tick(time.monotonic() - self._ranks_began))
+            await asyncio.sleep(TICK_S * count_ticks(time.monotonic() - self._ranks_began))
         else:
             await asyncio.sleep(IDLE_TICK_S if self.is_quiet else TICK_S)
 

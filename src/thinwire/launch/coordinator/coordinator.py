@@ -29,7 +29,7 @@ from thinwire.launch.agent.agent import Agent
 from thinwire.launch.agent.versions import format_other_code, get_versions
 from thinwire.launch.coordinator.records import MachineRecord, State
 from thinwire.launch.pause import Pause
-from thinwire.launch.protocol.conversation import IDLE_TICK_S, SILENT_S, TICK_S, choose_tick
+from thinwire.launch.protocol.conversation import IDLE_TICK_S, SILENT_S, TICK_S, count_ticks
 from thinwire.network.tls import dialling, sockets
 from thinwire.network.tls.door import Door
 from thinwire.network.tls.key import Key
@@ -237,7 +237,8 @@ class Coordinator:
         """Sleep for a moment, and for longer while nothing changes."""
         records = self.records.values()
         if any(machine.state is State.RUNNING for machine in self.slots.values()):
-            seconds = choose_tick(time.monotonic() - max(record.since for record in records))
+            changed_at = max(record.since for record in records)
+            seconds = TICK_S * count_ticks(time.monotonic() - changed_at)
         elif all(record.is_quiet for record in records):
             seconds = IDLE_TICK_S
         else:

@@ -29,8 +29,8 @@ from thinwire.utils.disk import patiently
 
 TICK_S = 0.05
 IDLE_TICK_S = 0.5  # while nothing happens, which may last all night
-_SLOWEST_TICK_S = 0.25  # while ranks run
-_TICKS_A_JOB = 50
+_MOST_TICKS = 5  # between two looks at running ranks
+_RUNNING_S_A_TICK = 2.5
 SILENT_S = 5.0  # After this long without a sign of life, the other end counts as silent.
 _WINDOW = 4 << 20  # bytes of files under way, behind which other messages wait
 _MESSAGE_BYTES = 1 << 28  # enough to list two million files
@@ -38,12 +38,12 @@ _MESSAGE_BYTES = 1 << 28  # enough to list two million files
 _MALFORMED = (ArithmeticError, AttributeError, LookupError, TypeError, RecursionError)
 
 
-def choose_tick(running_s: float) -> float:
-    """Return the seconds between two looks at ranks that have run for ``running_s``.
+def count_ticks(running_s: float) -> float:
+    """Return the ticks between two looks at ranks that have run for ``running_s``.
 
     Each look takes the core from a rank, and the end of a long job can wait a little.
     """
-    return min(max(TICK_S, running_s / _TICKS_A_JOB), _SLOWEST_TICK_S)
+    return min(max(running_s / _RUNNING_S_A_TICK, 1), _MOST_TICKS)
 
 
 class FileRequest(NamedTuple):
