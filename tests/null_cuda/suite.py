@@ -62,7 +62,7 @@ def test_without_a_working_compiler_one_line_says_that_plain_torch_takes_over(tm
     variables = {"CC": compiler, "TRITON_CACHE_DIR": tmp_path / "empty"}
     (machine,) = finetune("qwen3.5", tmp_path, [CARD], QWEN_LAYERS, **variables)
     assert machine.output.count("a kernel of flash-linear-attention fails") == 1
-    assert machine.output.count("does without Triton's kernel for dequantizing") == 1
+    assert machine.output.count("does without Triton's kernels for quantized") == 1
     assert "it needs a C compiler" in machine.output
     assert "the recurrent layers use" not in machine.output
 

@@ -116,16 +116,18 @@ def choose_way(device: torch.device, form: str, dtype: torch.dtype) -> Way:
     if device.type != "cuda" or dtype == torch.float64:
         return Way()
     comparisons = compare_kernels(device, form, dtype)
+    kernels = dict(_KERNELS)
+    if comparisons[TRITON].objection == comparisons[DIRECT].objection:  # One note says it.
+        kernels[TRITON] = kernels[DIRECT] = "Triton's kernels for quantized weights"
     for name, comparison in comparisons.items():
-        is_said = name == DIRECT and comparison.objection == comparisons[TRITON].objection
-        if comparison.objection and not is_said:
-            _note_once(device, name, comparison.objection)
+        if comparison.objection:
+            _note_once(device, kernels[name], comparison.objection)
     return find_way(comparisons)
 
 
 @functools.cache
-def _note_once(device: torch.device, name: str, objection: str) -> None:
-    _LOG.warning("note: %s does without %s (%s)", device, _KERNELS[name], objection)
+def _note_once(device: torch.device, kernel: str, objection: str) -> None:
+    _LOG.warning("note: %s does without %s (%s)", device, kernel, objection)
 
 
 def find_way(comparisons: dict[str, Comparison]) -> Way:
@@ -164,6 +166,9 @@ def _attempt(
             return compare(Parts(*(x.to(device) for x in _draw_sample(form))), dtype, widener)
     except torch.OutOfMemoryError:
         raise  # That says nothing about the kernel.
+    except ModuleNotFoundError as error:
+        package = str(error.name).partition(".")[0]
+        return Comparison(f"{package} is not installed: pip install {package}")
     except Exception as error:  # noqa: BLE001  A compiler or a library can raise anything.
         return Comparison(describe_error(error))
 

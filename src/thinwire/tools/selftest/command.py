@@ -22,7 +22,7 @@ def run(arguments: Sequence[str]) -> int:
     parser.add_argument(
         "--device",
         help="also train, resume and time codecs on cuda, cuda:N, mps, xpu, cpu or auto, for a "
-        "report of about two minutes",
+        "report of about three minutes",
     )
     parser.add_json()
     options = parser.read(arguments)
