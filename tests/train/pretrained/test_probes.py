@@ -261,5 +261,5 @@ def test_the_time_of_a_probe_is_recorded_apart_from_that_of_its_step(words, tmp_
     monkeypatch.setattr(Probe, "finish", lambda probe: (finish(probe), hours.append(1)))
     one_process.train(tmp_path / "run", [*words, "--forward=int4", "--steps=1"])
     (step,) = [record for record in read_metrics(tmp_path / "run") if "step_ms" in record]
-    assert probes_of(tmp_path / "run")[1]["seconds"] > 3600
+    assert step["timers_ms"].pop("probe") > 3600e3
     assert max(step["step_ms"], *step["timers_ms"].values()) < 3600e3

@@ -147,7 +147,7 @@ class Journal:
 
     #: The metrics of the step that ``loss`` is of.
     metrics: Mapping[str, float] = MappingProxyType({})
-    _paused_s = 0.0  # for the last probe
+    _paused_s = 0.0  # for a probe in the current step
 
     def __init__(self, run: Run, run_folder: RunFolder, screen: Console, done: int = 0) -> None:
         self.clock = StepTimeTotals()
@@ -241,6 +241,7 @@ class Journal:
         self._link_s = self._busy_s() if self._busy_s else 0.0
         self._began = time.perf_counter()
         self._cpu_began = time.process_time()
+        self._paused_s = 0.0
 
     def start_optimizer_timer(self) -> None:
         self._stepped = time.perf_counter()
@@ -301,6 +302,8 @@ class Journal:
             self.loss = result.loss
             self.metrics = result.metrics
         self._show_progress(step, epoch, result, is_logged)
+        if self._paused_s:
+            timers["probe_s"] = self._paused_s
         record = {
             "step": step,
             "epoch": epoch,
@@ -437,7 +440,7 @@ class Journal:
 
     def record_probe(self, step: int, divergence: Mapping[str, Any]) -> None:
         """Record the harm that the links have done in a step."""
-        self._write_record({"step": step, "probe": {**divergence, "seconds": self._paused_s}})
+        self._write_record({"step": step, "probe": divergence})
 
     def record_depth(self, step: int, depth: int) -> None:
         """Record how many micro-batches the stages run ahead in the steps after this one."""
