@@ -46,6 +46,7 @@ _KERNELS = {
 #: faster for more tokens than these.
 _MOST_TOKENS = 8
 _SAMPLE = (2, 67, 4160)  # It is a stack whose rows and columns do not fill the last tile.
+_CHOSEN = (1, 0, 1)  # matrices of that stack
 _TIMED_COPIES = 64  # of the sample's rows, which gives about a projection of an 8B model
 _TIMED_CALLS = 5
 _TIMED_ROUNDS = 4
@@ -191,7 +192,7 @@ def _draw_sample(form: str) -> Parts:
 
 
 def _compare_widening(stack: Parts, dtype: torch.dtype, widener: str) -> Comparison:
-    chosen = torch.tensor([1, 0, 1], device=stack.codes.device)
+    chosen = devices.upload(torch.tensor(_CHOSEN), stack.codes.device)
     kernel = _WIDENERS[widener]
     found, expected = (f(stack, dtype, chosen).cpu() for f in (kernel, widen_by_torch))
     if not torch.equal(found.view(torch.uint8), expected.view(torch.uint8)):
@@ -202,7 +203,7 @@ def _compare_widening(stack: Parts, dtype: torch.dtype, widener: str) -> Compari
 
 def _compare_product(stack: Parts, dtype: torch.dtype, widener: str) -> Comparison:
     device = stack.codes.device
-    chosen = torch.tensor([1, 0, 1], device=device)
+    chosen = devices.upload(torch.tensor(_CHOSEN), device)
     generator = torch.Generator().manual_seed(0)
     x, addend = (torch.randn(3, n, generator=generator).to(dtype) for n in _SAMPLE[:0:-1])
     weights = widen_by_torch(stack, torch.float32, chosen).cpu()
