@@ -32,13 +32,13 @@ class HeldCasts:
         self._layers = [x for x in modules if type(x) is nn.Linear and x.weight.itemsize == 4]
         self._device = device
         self._casts: dict[Tensor, Tensor] = {}
-        self._room: int | None = None
+        self._free_bytes: int | None = None
         self._has_noted = False
 
     def clear(self) -> None:
         """Drop the casts."""
         self._casts = {}
-        self._room = None
+        self._free_bytes = None
 
     @contextlib.contextmanager
     def use(self) -> Iterator[None]:
@@ -56,16 +56,16 @@ class HeldCasts:
             object.__setattr__(layer, "__class__", kind)  # A module's own way takes milliseconds.
 
     def hold(self, weight: Tensor, dtype: torch.dtype) -> Tensor | None:
-        """Return the cast of a weight, or None if there is no room to keep it."""
+        """Return the cast of a weight, or None if there is no memory to keep it."""
         cast = self._casts.get(weight)
         if cast is not None and cast.dtype == dtype:
             return cast
-        if self._room is None:  # The cache of the text may grow into the other half.
+        if self._free_bytes is None:  # The cache of the text may grow into the other half.
             memory = devices.memory(self._device)
-            self._room = (memory.free if memory else available_memory() or 0) // 2
+            self._free_bytes = (memory.free if memory else available_memory() or 0) // 2
         nbytes = weight.numel() * dtype.itemsize
-        if nbytes <= self._room:
-            self._room -= nbytes
+        if nbytes <= self._free_bytes:
+            self._free_bytes -= nbytes
             self._casts[weight] = weight.to(dtype)
             return self._casts[weight]
         if not self._has_noted:

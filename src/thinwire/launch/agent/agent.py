@@ -56,8 +56,7 @@ class Agent(RpcEndpoint, ABC):
         self.config = Config()
         self.starter_name = ""  # the name of the coordinator's machine, once it has answered
         self.workers: Workers | None = None
-        self.has_ranks = False  # that are running
-        self._ranks_began = 0.0
+        self.ranks_began: float | None = None  # It is None unless ranks are running.
         self.task: asyncio.Task[None] | None = None
         self.result: int | Failure | None = None  # of this machine's ranks
         self.exit_code: int | None = None  # of this machine's command
@@ -113,8 +112,8 @@ class Agent(RpcEndpoint, ABC):
         return self.exit_code
 
     async def _wait_for_tick(self) -> None:
-        if self.has_ranks:
-            await asyncio.sleep(TICK_S * count_ticks(time.monotonic() - self._ranks_began))
+        if self.ranks_began is not None:
+            await asyncio.sleep(TICK_S * count_ticks(time.monotonic() - self.ranks_began))
         else:
             await asyncio.sleep(IDLE_TICK_S if self.is_quiet else TICK_S)
 
@@ -252,8 +251,7 @@ class Agent(RpcEndpoint, ABC):
         first_rank = self.config.get_ranks(int(orders["slot"])).start
         self.workers = workers
         self.result = None
-        self.has_ranks = True
-        self._ranks_began = time.monotonic()
+        self.ranks_began = time.monotonic()
         self.handle_ranks_started()
         try:
             workers.submit_job(dataclasses.replace(job, first_rank=first_rank, contact=contact))
@@ -263,7 +261,7 @@ class Agent(RpcEndpoint, ABC):
         finally:
             if self.result != 0:  # Otherwise they have ended, or wait for another job.
                 workers.abandon()
-            self.has_ranks = False
+            self.ranks_began = None
             self.handle_ranks_ended()
             phase = workers.phase
             if phase is not None and phase.name == "complete":

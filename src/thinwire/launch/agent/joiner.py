@@ -464,7 +464,7 @@ class Joiner(ShardHolder):
             self._send_ready()
 
     def on_save_and_stop(self) -> None:
-        if self.workers is not None and self.has_ranks:
+        if self.workers is not None and self.ranks_began is not None:
             self.workers.save_and_stop()
 
     def on_stop(self, number: int) -> None:

@@ -85,7 +85,6 @@ class _RowTransfers:
         self._ahead = forwards_ahead(
             job.schedule, job.ahead, job.ranks, len(job.compute), self._count
         )
-        self.ends = [(self._last_rank, 0)] * self._count + [(0, self._last_rank)] * self._count
         self.nbytes: list[float] = []
         if job.rows is not None:
             new_rows = _count_new_rows(job.rows, sizes)
@@ -209,9 +208,12 @@ class _Simulator:
                 if action.kind is ActionKind.RECEIVE and action.transfer is not None:
                     at = number[action.transfer]
                     ends[at] = ends[at][0], action.stage if job.in_memory else rank
+        if job.rows is not None:  # These are the ends of the ``_RowTransfers``.
+            ends += [(job.ranks - 1, 0)] * job.microbatches
+            ends += [(0, job.ranks - 1)] * job.microbatches
         self.actions = actions
         self.numbers = number
-        self.ends = ends + _RowTransfers(job, (), len(number)).ends
+        self.ends = ends
         self.count = len(self.ends)
         self.preposted = [  # standing receives, posted in the step before
             at

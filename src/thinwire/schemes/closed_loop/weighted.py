@@ -92,7 +92,7 @@ class _WeightedEnd(LoopEnd):
         super().end_step()
         samples = [self._samples.pop(number) for number in sorted(self._samples)]
         if samples:
-            # Tokens of another width start the tables anew.
+            # Tokens of another width start new tables.
             width = samples[-1][1].shape[1]
             self._state.tokens = self._statistics(width)
             self._update_weights(self._state.tokens)
