@@ -176,15 +176,17 @@ def test_a_full_uplink_holds_back_what_comes_down() -> None:
 
 
 def test_the_depth_follows_the_link_as_far_as_memory_allows() -> None:
-    def depth(rate: float, latency: float, room=None) -> int:
+    def depth(rate: float, latency: float, room=None, margin=0) -> int:
         network = Network([Host(rate * MBIT, rate * MBIT)] * 2, latency)
         edges = [EdgeCost(MessageCost(70e3), MessageCost(70e3))]
         job = StepSpec("Ahead1F1B", 2, 16, [StageTimes(0.006, 0.012)] * 2, edges, network)
-        return choose_depth(job, room).ahead
+        return choose_depth(job, room, margin).ahead
 
     assert 2 == depth(1000, 0) < depth(30, 0) < depth(30, 0.03)
     assert depth(30, 0.03, room=[5, 1]) == 4
     assert depth(30, 0.03, room=[1, 1]) == 2  # what torch's own takes
+    assert depth(1000, 0, margin=2) == 4
+    assert depth(1000, 0, room=[4, 1], margin=2) == 3
 
 
 def test_a_run_that_has_begun_at_depth_one_stays_there_without_memory() -> None:

@@ -273,6 +273,20 @@ def with_trl(
 
 
 @contextlib.contextmanager
+def connect_hosts(bits_a_second: float) -> Iterator[Sequence[Any]]:
+    """Yield two hosts on a shaped link.
+
+    A real link takes no machine's time. The thread that delays the packets therefore gets a third
+    core, or else that of the first stage, which has more idle time than the last.
+    """
+    cores = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, cores - {0, 1} or {0})  # The thread inherits this.
+    with shaped.shaped_hosts(2, bits_a_second, "5kb", ROUND_TRIP_S / 2) as hosts:
+        os.sched_setaffinity(0, cores)
+        yield hosts
+
+
+@contextlib.contextmanager
 def start_finetune(
     folder: Path, options: str, hosts: Sequence[Any], device: torch.device, first_core: int = 0
 ) -> Iterator[Path]:
@@ -473,9 +487,9 @@ def measure_family(family: str, options: argparse.Namespace) -> list[dict[str, A
         write_inputs(folder, options.chats, *options.lengths, options.prompt, family, options.like)
         setting, rate = fastest_trl(folder, device, options.quick, options.trl_rows)
         link = 1.7 * rate * 4 * load_config(folder).get_text_config().hidden_size / BUSY
-        hosts = []
+        hosts: Sequence[Any] = []
         if any(name.startswith("two") for name in options.runs):
-            hosts = stack.enter_context(shaped.shaped_hosts(2, link, "5kb", ROUND_TRIP_S / 2))
+            hosts = stack.enter_context(connect_hosts(link))
         for turn in range(options.turns):
             devices.release_memory(device)
             results["TRL"].append(with_trl(folder, device, setting, warm_up))

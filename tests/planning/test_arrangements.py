@@ -176,3 +176,12 @@ def test_three_machines_take_a_micro_batch_for_each_of_sixteen_samples() -> None
     work = text_work(batch=16, by_tokens=False, extent=SampleLengths(1000, 1000))
     best = pipeline_on(SLOW, SLOW, SLOW, work=work)
     assert (best.schedule, best.microbatches) == ("Ahead1F1B", 16)
+
+
+@pytest.mark.parametrize(("order", "largest"), [((0,), 512), ((0, 1), 1024)])
+def test_a_pipeline_may_have_micro_batches_twice_as_large_as_keep_a_device_busy(order, largest):
+    # A pass costs as much as 50 tokens, which is below a tenth of it from 450 tokens on.
+    site = replace(SLOW, times=[BlockTiming((25, 25), (50, 50))] * 8)
+    work = text_work(batch=64, extent=SampleLengths(100, 100, lengths=(100,)))
+    candidates = Balancer(work, network(site, site), Constraints()).iter_candidates(Layout(order))
+    assert max(candidate.tokens for candidate in candidates) == largest

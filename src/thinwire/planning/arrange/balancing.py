@@ -351,6 +351,8 @@ class Balancer:
                 continue
             idle = [self.estimate_pass_times(site, 0, whole, False) for site in layout.order]
             rows = tokens / extent.usual
+            if layout.ranks > 1:  # Many micro-batches are smaller, to fill and drain the pipeline.
+                rows /= 2
             full = [self.estimate_pass_times(site, rows, whole, False) for site in layout.order]
             if all(
                 empty.forward + empty.backward <= _FIXED_SHARE * (busy.forward + busy.backward)

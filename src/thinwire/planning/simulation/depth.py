@@ -17,11 +17,14 @@ _TOLERANCE = 1.005  # a depth that takes less memory is preferred within this
 _DEPTHS = (USUAL_DEPTH, 3, 4, 5, 6, 8, 12, 16, 24, 32, 64)
 
 
-def choose_depth(job: StepSpec, capacity: Sequence[float] | None = None) -> StepSpec:
+def choose_depth(
+    job: StepSpec, capacity: Sequence[float] | None = None, margin: int = 0
+) -> StepSpec:
     """Return ``job`` at the smallest depth that is about as fast as the best one.
 
     A job without a depth to choose is returned unchanged. ``capacity`` is the number of
-    micro-batches for which each stage has memory.
+    micro-batches for which each stage has memory. Up to ``margin`` is added to the depth, as far as
+    that fits and is as fast.
     """
     if job.schedule != AHEAD or not 1 < job.ranks == len(job.compute):
         return job
@@ -37,4 +40,5 @@ def choose_depth(job: StepSpec, capacity: Sequence[float] | None = None) -> Step
         if depth >= job.microbatches - 1:
             break
     enough = _TOLERANCE * min(seconds.values())
-    return dataclasses.replace(job, ahead=next(d for d, s in seconds.items() if s <= enough))
+    fast = [depth for depth in seconds if seconds[depth] <= enough]
+    return dataclasses.replace(job, ahead=max(depth for depth in fast if depth <= fast[0] + margin))

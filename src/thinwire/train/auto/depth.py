@@ -29,6 +29,8 @@ _PROBE_BYTES = 32 << 10
 _FIRST_CHECK = 2  # The very first step is slow for other reasons.
 _CHECK_EVERY = 50  # steps
 _SPARE = 0.5  # of the free memory may go to more micro-batches; later batches may be longer
+#: Real steps of uneven texts vary more than the few simulated ones, so they get a greater depth.
+_MARGIN = 2
 
 
 class PipelineDepthTuner:
@@ -98,7 +100,8 @@ class PipelineDepthTuner:
             for upper, lower in itertools.pairwise(stages)
         ]
         job = dataclasses.replace(job, compute=compute, edges=edges)
-        depth = choose_depth(job, [stage["room"] for stage in stages]).ahead
+        capacity = [stage["room"] for stage in stages]
+        depth = choose_depth(job, capacity, _MARGIN if steps else 0).ahead
         assert depth is not None
         return depth
 
