@@ -277,7 +277,7 @@ def connect_hosts(bits_a_second: float) -> Iterator[Sequence[Any]]:
     """Yield two hosts on a shaped link.
 
     A real link takes no machine's time. The thread that delays the packets therefore gets a third
-    core, or else that of the first stage, which has more idle time than the last.
+    core, or else that of the first stage, which does not wait while the pipeline fills and drains.
     """
     cores = os.sched_getaffinity(0)
     os.sched_setaffinity(0, cores - {0, 1} or {0})  # The thread inherits this.
