@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 from types import SimpleNamespace
 
@@ -9,18 +10,20 @@ import pytest
 
 from thinwire.config.config import Config, ConfigError
 from thinwire.launch import messages
+from thinwire.launch.failures import Failure
 from thinwire.launch.local import worker
 from thinwire.train import out_of_memory
 from thinwire.train.report import overview
 from thinwire.utils.console import outcome
 from thinwire.utils.console.errors import DoesNotFitError, RunCompleteError
 from thinwire.utils.console.words import Detail, find_details, mark_details
+from thinwire.utils.json_records import parse_record
 
 
 def describe_failure(error):
     """Return the failure as the starting process reads it from a worker's file."""
     failure = worker.make_failure(error, 0, "--model.dim", config=Config())
-    return worker.Failure(*json.loads(json.dumps(failure)))
+    return parse_record(Failure, json.loads(json.dumps(dataclasses.asdict(failure))))
 
 
 def test_the_type_of_a_refusal_says_that_memory_is_lacking():

@@ -22,8 +22,8 @@ from torch.distributed.rendezvous import rendezvous
 
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.requests import GenerateRequest, Request
+from thinwire.launch.failures import Failure
 from thinwire.launch.local import worker
-from thinwire.launch.local.workers import Failure
 from thinwire.launch.messages import notify, print_exit_reason, torchrun_resume_command
 from thinwire.network import interfaces
 from thinwire.planning.resolve import consistency, device

@@ -15,8 +15,9 @@ from typing import Any
 from thinwire.config.config import Config
 from thinwire.launch.agent import versions
 from thinwire.launch.agent.versions import MismatchError
+from thinwire.launch.failures import Failure
 from thinwire.launch.job import Contact, Job
-from thinwire.launch.local.workers import DEBOUNCE_S, Failure, Workers
+from thinwire.launch.local.workers import DEBOUNCE_S, Workers
 from thinwire.launch.messages import Phase, format_aborted, notify, resume_hint, stop_reason
 from thinwire.launch.protocol.conversation import IDLE_TICK_S, TICK_S, RpcEndpoint, count_ticks
 from thinwire.network import interfaces
@@ -276,7 +277,7 @@ class Agent(RpcEndpoint, ABC):
         """Tell the coordinator why this machine's ranks have failed."""
         self.send(
             "failed",
-            failure=failure[:4],
+            failure=dataclasses.astuple(failure)[:4],
             memory=failure.memory,
             cause=failure.cause,
             is_resumable=failure.is_resumable,

@@ -18,8 +18,9 @@ from thinwire.config.requests import ArrangeRequest, from_json
 from thinwire.config.run_info import RunInfo
 from thinwire.launch import preparing
 from thinwire.launch.agent.shard_holder import ShardHolder
+from thinwire.launch.failures import Failure
 from thinwire.launch.job import Job, RunOffer
-from thinwire.launch.local.workers import Failure, Workers
+from thinwire.launch.local.workers import Workers
 from thinwire.launch.messages import Phase, format_stopped, stop_reason
 from thinwire.launch.pause import Pause, can_pause, format_limit, is_recoverable
 from thinwire.launch.protocol.conversation import SILENT_S, FileRequest, safe_join

@@ -8,7 +8,7 @@ from typing import Any
 
 from thinwire.launch.coordinator.coordinator import CAUSE_WAIT_S, GONE_S, Coordinator, Policy, Wait
 from thinwire.launch.coordinator.records import MachineRecord, State
-from thinwire.launch.local.workers import Failure
+from thinwire.launch.failures import Failure
 from thinwire.launch.protocol.conversation import SILENT_S
 from thinwire.network import interfaces
 from thinwire.utils.console.words import counted, listed

@@ -19,7 +19,7 @@ from thinwire.config.run_info import RunInfo
 from thinwire.launch.coordinator import notices
 from thinwire.launch.coordinator.coordinator import CAUSE_WAIT_S, LOG, Policy, RunState, Wait
 from thinwire.launch.coordinator.records import MachineRecord, State
-from thinwire.launch.local.workers import Failure
+from thinwire.launch.failures import Failure
 from thinwire.launch.pause import Pause, format_limit
 from thinwire.launch.protocol.conversation import SILENT_S
 from thinwire.planning.arrange.rearranging import can_grow_to, make_home, make_request

@@ -10,7 +10,7 @@ from typing import Any
 
 from rich.console import Console
 
-from thinwire.launch.local.workers import Failure
+from thinwire.launch.failures import Failure
 from thinwire.launch.messages import has_calm_screen, notify
 from thinwire.launch.protocol.conversation import FileRange, RpcEndpoint
 from thinwire.launch.transfer.sending import StageSender

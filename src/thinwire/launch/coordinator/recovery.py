@@ -30,8 +30,8 @@ from thinwire.launch.coordinator.quorum import Quorum
 from thinwire.launch.coordinator.records import MachineRecord, State
 from thinwire.launch.coordinator.shortage import RestoreTimer, Shortage
 from thinwire.launch.coordinator.totals import TrafficTotals
+from thinwire.launch.failures import Failure
 from thinwire.launch.job import RunOffer
-from thinwire.launch.local.workers import Failure
 from thinwire.launch.messages import stop_reason
 from thinwire.launch.pause import Pause, can_pause, format_limit
 from thinwire.launch.protocol.conversation import SILENT_S

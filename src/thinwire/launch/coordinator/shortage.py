@@ -6,11 +6,12 @@ it. Each trial loads the model, so the times between them grow.
 
 from __future__ import annotations
 
+import dataclasses
 import math
 import time
 from typing import Any
 
-from thinwire.launch.local.workers import Failure
+from thinwire.launch.failures import Failure
 from thinwire.launch.pause import Pause
 
 _FIRST_RETRY_S = 20.0
@@ -47,7 +48,7 @@ class Shortage:
     def record_failure(self, host: str, failure: Failure, relief: dict[str, Any]) -> None:
         """Wait again, and for longer than before."""
         now = time.monotonic()
-        self.failure = failure._replace(reason=f"{host}: {failure.reason}")
+        self.failure = dataclasses.replace(failure, reason=f"{host}: {failure.reason}")
         if failure.memory or failure.is_disk_full:
             self.awaited = f"waiting for {'memory' if failure.memory else 'disk space'} on {host}"
         self.relief = relief

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from thinwire.launch.coordinator.coordinator import RunOver, Wait
 from thinwire.launch.coordinator.records import MachineRecord
 from thinwire.launch.coordinator.recovery import RecoveryPolicy
-from thinwire.launch.local.workers import Failure
+from thinwire.launch.failures import Failure
 
 
 class StoredRunPolicy(RecoveryPolicy):

@@ -28,9 +28,10 @@ from thinwire.config.requests import (
 )
 from thinwire.config.run_info import RunInfo
 from thinwire.launch import messages, preparing
+from thinwire.launch.failures import Failure
 from thinwire.launch.job import Job
 from thinwire.launch.local import processes
-from thinwire.launch.local.workers import Failure, Workers
+from thinwire.launch.local.workers import Workers
 from thinwire.launch.messages import (
     format_aborted,
     notify,
@@ -199,9 +200,10 @@ def _advise_more_machines(failure: Failure, folder: Path) -> Failure:
     """Return a lack of memory with the advice that suits the trained run in ``folder``."""
     trained = stored_settings.read_config(folder)
     nodes = max(2, stored_settings.count_machines(trained))
-    return failure._replace(
+    return dataclasses.replace(
+        failure,
         reason=f"{failure.cause}. You can close other programs that use the memory, or spread the "
-        f"model over several machines with --nodes {nodes}"
+        f"model over several machines with --nodes {nodes}",
     )
 
 

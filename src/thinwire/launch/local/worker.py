@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import logging
 import os
 import signal
@@ -10,7 +11,6 @@ import sys
 import time
 import traceback
 from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +22,7 @@ from thinwire import ranks
 from thinwire.config.config import Config, ConfigError, ResolvedConfig
 from thinwire.config.requests import ArrangeRequest, GenerateRequest, Request
 from thinwire.config.run_info import RunInfo
-from thinwire.launch.local.workers import Failure
+from thinwire.launch.failures import Failure
 from thinwire.launch.messages import (
     Command,
     Phase,
@@ -50,7 +50,7 @@ from thinwire.utils.console.screen import console, set_verbose
 from thinwire.utils.console.words import full_disk_line, is_disk_full, one_line
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclasses.dataclass(frozen=True, kw_only=True)
 class WorkerContext(ProcessInfo):
     """How this process finds the others, and reports to the process that has started it.
 
@@ -98,7 +98,7 @@ def run_guarded(context: WorkerContext, function: Callable[[], None]) -> int:
         )
         if isinstance(error, NotFinite):
             remedy = error.format_remedy(context.resume_command)
-            failure = failure._replace(reason=failure.reason + remedy)
+            failure = dataclasses.replace(failure, reason=failure.reason + remedy)
         if not failure.expected:
             traceback.print_exc()
         context.report_failure(failure)
@@ -144,7 +144,7 @@ def make_failure(
     failure = Failure(1, reason, False, is_lost_link, expected, time.time(), memory, cause)
     is_at_peer = isinstance(error, tw.PeerAborted) and error.kind == tw.NonFiniteError.__name__
     is_not_finite = is_at_peer or isinstance(error, tw.NonFiniteError)
-    return failure._replace(is_not_finite=is_not_finite, is_disk_full=lacks_space)
+    return dataclasses.replace(failure, is_not_finite=is_not_finite, is_disk_full=lacks_space)
 
 
 def _has_checkpoint(folder: Path | None) -> bool:

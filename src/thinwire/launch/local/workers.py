@@ -18,9 +18,10 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from thinwire.config.config import Config
+from thinwire.launch.failures import Failure
 from thinwire.launch.job import Job
 from thinwire.launch.local import processes
 from thinwire.launch.messages import Phase, notify, print_exit_reason
@@ -51,38 +52,6 @@ ARRANGED = "arranged.json"
 SHOWN = "shown"
 TRAINING = "training"  # at which the workers of one machine meet
 _FAILURE_BYTES = 8192
-
-
-class Failure(NamedTuple):
-    """Why a worker has ended early.
-
-    Attributes:
-        code: The exit code of the command.
-        reason: The line to show.
-        killed: Whether it was ended from outside, so that it may succeed another time.
-        consequence: Whether it has only lost another worker.
-        expected: Whether ``reason`` says it all, so that no traceback is shown.
-        time: When it happened, in seconds since the epoch.
-        memory: If memory has run out, whether for the "weights" or in a "pass".
-        cause: If memory has run out, ``reason`` without its advice.
-        is_resumable: False if the command that resumes the run would only fail again.
-        is_not_finite: Whether a loss, a gradient or an activation was not finite.
-        is_disk_full: Whether a file could not be written for lack of space.
-        is_early: Whether it happened before the first step of these workers.
-    """
-
-    code: int
-    reason: str
-    killed: bool = False
-    consequence: bool = False
-    expected: bool = True
-    time: float = 0.0
-    memory: str = ""
-    cause: str = ""
-    is_resumable: bool = True
-    is_not_finite: bool = False
-    is_disk_full: bool = False
-    is_early: bool = False
 
 
 class Workers(contextlib.AbstractContextManager["Workers"]):
@@ -249,7 +218,7 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
             lines = self._stderr_path(index).read_text("utf-8", "replace").splitlines()
             print("\n".join(lines[-_TAIL_LINES:]), file=sys.stderr)
         is_killed = any(failure.killed for failure in failures.values())
-        return failures[index]._replace(killed=is_killed, is_early=self.phase is None)
+        return dataclasses.replace(failures[index], killed=is_killed, is_early=self.phase is None)
 
     def _get_failure(self, local_rank: int, code: Any) -> Failure:
         """Return a worker's report of its failure, or one made from its exit status."""
@@ -273,19 +242,21 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
         failure = Failure(1, reason, killed=True, expected=False, time=time.time())
         if count_oom_kills() <= min(self._oom_kills, default=math.inf):
             reason += ", whose usual cause is a lack of RAM"
-            return failure._replace(reason=reason, cause=reason)
+            return dataclasses.replace(failure, reason=reason, cause=reason)
         reason += ", since the RAM had run out"
         available = available_memory()
         if available is not None:
             reason += f" ({bytes_text(available)} are free without it)"
         memory = out_of_memory.PASS if self.phase else out_of_memory.WEIGHTS
-        return failure._replace(reason=reason, cause=reason, memory=memory if self._trains else "")
+        return dataclasses.replace(
+            failure, reason=reason, cause=reason, memory=memory if self._trains else ""
+        )
 
     def read_failure(self, local_rank: int) -> Failure | None:
         """Return a worker's report of its failure, if it has written a complete one."""
         path = self.scratch / _FAILURE.format(self._first_rank + local_rank)
         try:
-            return Failure(*json.loads(path.read_bytes()))
+            return parse_record(Failure, json.loads(path.read_bytes()))
         except (OSError, ValueError):
             return None
 
@@ -408,7 +379,7 @@ def make_failure_writer(scratch: Path, rank: int) -> Callable[[Failure], None]:
     def write_failure(failure: Failure) -> None:
         try:
             with path.open("r+", encoding="utf-8") as file:
-                file.write(json.dumps(failure))
+                file.write(json.dumps(dataclasses.asdict(failure)))
         except OSError:
             print_exit_reason(f"error: {failure.reason}")
 

@@ -22,9 +22,9 @@ from torch.distributed import distributed_c10d as c10d
 from thinwire.config import plugins
 from thinwire.config.config import Config, ConfigError
 from thinwire.counters import LinkCounters, collect_counters
+from thinwire.launch.failures import Failure
 from thinwire.launch.job import Job
 from thinwire.launch.local import worker
-from thinwire.launch.local.workers import Failure
 from thinwire.launch.protocol.rank_client import RankClient
 from thinwire.launch.script import ddp, entry_point
 from thinwire.launch.script.guard import ScriptGuard
