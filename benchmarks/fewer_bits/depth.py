@@ -8,6 +8,9 @@ TEXTS has a folder for each of ``passages.NOVELS``, which ``benchmarks.quality.t
 writes. Each run is one ``thinwire train`` of three epochs, whose stages exchange real
 messages. The runs of a seed have the same samples in the same order, the same new weights, and no
 dropout. Models are scored with the codec off.
+
+In deep pipelines, MiniLM names the novel of 16 words, and is scored on 1,000 other passages. The
+language models continue passages of 36 words, and are scored on 64 others.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ A weight is wide only while it is multiplied, in the backward pass too. A CPU wi
 a time as its cache holds, and an accelerator widens the whole matrix. In generation, a CUDA device
 multiplies a few tokens with the codes directly.
 
-The buffers tell their format; docs/reference/quantization.md has the layouts.
+The buffers tell their format; ``native/nibbles.py`` has the layout of five and six bits.
 """
 
 from __future__ import annotations

@@ -3,7 +3,8 @@
 A group of 32 codes of five or six bits is int8 without its lowest bits, in two planes. The first 16
 bytes have the highest four bits: those of value ``j`` in the low half of byte ``j``, and of value
 ``j + 16`` in its high half. The other ``n`` = 4 or 8 bytes have the next bits: those of value ``j``
-in field ``j // n`` of byte ``j % n``, counted from the lowest bits.
+in field ``j // n`` of byte ``j % n``, counted from the lowest bits. A weight is its int8 code
+times the bfloat16 scale of its group.
 """
 
 from __future__ import annotations

@@ -4,7 +4,8 @@ transformers computes ``experts * sum(f * p)`` for each micro-batch (Switch Tran
 2101.03961, equations 4 to 6). ``f`` is the share of tokens that each expert is given and ``p`` its
 mean probability, both over the routers of all layers. Only ``p`` has a gradient, so a stage needs
 nothing of the others but their counts. It sends its own after each forward pass, and those of the
-others have arrived when the backward pass of that micro-batch begins.
+others have arrived when the backward pass of that micro-batch begins. That takes about 15 bytes
+for each expert and micro-batch.
 """
 
 from __future__ import annotations

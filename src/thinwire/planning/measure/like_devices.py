@@ -33,6 +33,7 @@ def settle_timings(
     """Return the sites with their times. ``time_all`` is repeated while like devices disagree.
 
     Those that agree get their mean. One that stays slower is planned as slower, within a limit.
+    It is marked as busy, so that its pipeline gets several micro-batches if the batch allows it.
     """
     timings = time_all()
     for _ in range(_REPEATS):
