@@ -16,6 +16,7 @@ from thinwire.data.columns import Wanted
 from thinwire.launch.transfer import inputs
 from thinwire.utils.console.screen import console
 from thinwire.utils.errors import DataError
+from thinwire.utils.hub_requests import is_unreachable
 
 huggingface_hub = pytest.importorskip("huggingface_hub")
 datasets = pytest.importorskip("datasets")
@@ -234,8 +235,9 @@ def test_a_card_decides_without_the_hub_too(hub):
     hub.shutdown()
     hub.server_close()
     assert texts("shop/card") == expected
-    with pytest.raises(DataError, match="can't be reached"):
+    with pytest.raises(DataError, match=r"^the hub \S+ does not answer") as caught:
         texts("shop/card/de")
+    assert is_unreachable(caught.value)
 
 
 def test_a_cache_without_the_card_is_read_by_names_and_says_so(hub):

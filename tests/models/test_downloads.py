@@ -33,6 +33,7 @@ from thinwire.tasks.pretrained.model import build_meta_model
 from thinwire.utils import hub_cache, hub_requests
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console
+from thinwire.utils.console.words import is_disk_full
 from thinwire.utils.signals import handle_signals
 
 MODEL = "somebody/model"
@@ -62,7 +63,7 @@ def beginning(tmp_path):
 def interrupt(hub):
     """Leave the first 1,000 bytes in the cache."""
     hub.drops = [1000, 0, 0]
-    with pytest.raises(HubError, match="can't be reached"):
+    with pytest.raises(HubError, match="does not answer"):
         Files(MODEL).need(WHOLE)
     hub.requests.clear()
 
@@ -232,8 +233,9 @@ def test_room_for_all_shards_is_checked_before_the_first(sharded, monkeypatch):
     size = sum(path.stat().st_size for path in sharded.folder.glob("*.safetensors"))
     room = SimpleNamespace(free=size - 1)
     monkeypatch.setattr(shutil, "disk_usage", lambda folder: room)
-    with pytest.raises(HubError, match=r"has to download .* has room for .* set HF_HOME"):
+    with pytest.raises(HubError, match=r"has to download .* has room for .* set HF_HOME") as caught:
         tw.load(MODEL, 0, 1)
+    assert is_disk_full(caught.value)
     assert not sharded.requests
     room.free = size
     tw.load(MODEL, 0, 1)

@@ -17,10 +17,13 @@ from tests.hubs import serving
 from tests.models import saved
 from thinwire.cli import main
 from thinwire.config.config import ConfigError
+from thinwire.launch.local.worker import make_failure
 from thinwire.models.files import INDEX, WHOLE, Files
 from thinwire.models.hub import HubError
+from thinwire.tasks.pretrained.model import wrap_model_errors
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils.hub_file import HubFile
+from thinwire.utils.hub_requests import is_unreachable
 
 COMMIT = "0123456789abcdef0123456789abcdef01234567"
 #: What the hub answers for models of these names.
@@ -89,6 +92,19 @@ def test_a_model_that_cannot_be_had_is_one_line_that_says_what_to_do(
     with pytest.raises(HubError, match=says) as caught:
         tw.load(model, 0, 2, revision="v0")
     assert "\n" not in str(caught.value)
+    assert is_unreachable(caught.value) == (model == "somebody/down")
+
+
+def test_a_rank_says_that_the_hub_does_not_answer_for_a_model_that_was_there(
+    hub: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    Files("somebody/model").need("config.json")
+    monkeypatch.setitem(REFUSALS, "model", (503, None))
+    with pytest.raises(ConfigError) as caught, wrap_model_errors("somebody/model"):
+        Files("somebody/model").need(WHOLE)
+    failure = make_failure(caught.value, 0, "")
+    assert failure.is_hub_unreachable
+    assert f"does not answer, and {WHOLE} of somebody/model is still needed" in failure.reason
 
 
 def test_a_model_without_the_commit_of_a_run_is_not_asked_for_a_branch(hub: Path) -> None:
@@ -105,8 +121,11 @@ def test_what_the_cache_has_is_enough_without_the_hub(
     Files("somebody/other").find("config.json")
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     assert tw.load("somebody/model", 1, 2).stage_index == 1
-    with pytest.raises(HubError, match=f"{WHOLE} of that id is not in .* HF_HUB_OFFLINE is set"):
+    with pytest.raises(
+        HubError, match=f"{WHOLE} of that id is not in .* HF_HUB_OFFLINE is set"
+    ) as caught:
         tw.load("somebody/other", 0, 2)
+    assert not is_unreachable(caught.value)
 
 
 def test_a_full_disk_is_told_as_that(hub: Path, monkeypatch: pytest.MonkeyPatch) -> None:

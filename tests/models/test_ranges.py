@@ -106,7 +106,7 @@ def test_a_mapped_tensor_is_aligned_wherever_it_lies_in_its_piece(hub, monkeypat
 
 def test_an_interrupted_range_is_resumed(hub):
     hub.drops = [1001, 1001, 0, 0]
-    with pytest.raises(HubError, match="can't be reached"):
+    with pytest.raises(HubError, match="does not answer"):
         fetch(hub, "bc")
     assert fetch(hub, "bc") == 2 * SIZE - 2002
 

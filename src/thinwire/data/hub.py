@@ -12,7 +12,8 @@ from urllib.parse import unquote
 
 from thinwire.data import cards, splits
 from thinwire.data.rules import RULES, switches
-from thinwire.utils.errors import DataError
+from thinwire.utils.errors import DataError, iter_causes
+from thinwire.utils.hub_requests import UnreachableError, may_pass
 
 #: ``OWNER/NAME``, as pandas writes it or not, perhaps with a revision, and with a configuration, a
 #: folder or a pattern of files.
@@ -24,6 +25,10 @@ ENDINGS = (
     *(".csv", ".tsv", ".json", ".jsonl", ".ndjson", ".parquet", ".arrow", ".txt", ".xlsx"),
     *(".zip", ".tar", ".tgz", ".gz", ".zst", ".bz2", ".xz"),
 )
+
+
+class _UnreachableDataError(DataError, UnreachableError):
+    """A data set can't be fetched until the hub answers again."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -92,7 +97,21 @@ def fetch(
         raise DataError(f"there is no {path} here, and no data set of that id on {hub}") from None
     except Exception as error:  # noqa: BLE001  also what the client's own HTTP library raises
         reason = " ".join(f"{type(error).__name__}: {error}".split())
-        raise DataError(f"there is no {path} here, and {hub} can't be reached ({reason})") from None
+        line = f"there is no {path} here, and {hub} can't be reached ({reason})"
+        if not any(map(may_pass, iter_causes(error))):
+            raise DataError(line) from None
+        if _is_in_cache(name):  # So no folder was meant.
+            line = f"the hub {hub} does not answer, and files of {name} are still needed ({reason})"
+        raise _UnreachableDataError(line) from None
+
+
+def _is_in_cache(name: str) -> bool:
+    """Return whether the cache has any part of a data set."""
+    from huggingface_hub import constants
+    from huggingface_hub.file_download import repo_folder_name
+
+    folder = repo_folder_name(repo_id=name, repo_type="dataset")
+    return Path(constants.HF_HUB_CACHE, folder).is_dir()
 
 
 class _Repository:

@@ -16,11 +16,13 @@ from safetensors import SafetensorError
 from thinwire.models.ranged_file import RangedFile, read_header
 from thinwire.utils import hub_cache
 from thinwire.utils.console import wrapping
-from thinwire.utils.console.words import FULL_DISK
-from thinwire.utils.hub_file import Damaged, HubFile, NoRanges, download_files
+from thinwire.utils.console.errors import NoSpaceError
+from thinwire.utils.console.words import is_disk_full
+from thinwire.utils.hub_file import Damaged, HubFile, NoRanges, download_files, model_folder
 from thinwire.utils.hub_ranges import Span, merge_spans
 from thinwire.utils.hub_requests import (
     RATE_LIMITED,
+    UnreachableError,
     ask_briefly,
     get_status,
     is_cdn_refusal,
@@ -37,6 +39,10 @@ _MAKE_ROOM = "make some, or set HF_HOME to a folder on another disk"
 
 class HubError(OSError):
     """A file of a model can't be fetched. The message is one line with the cause and a remedy."""
+
+
+class _UnreachableHubError(HubError, UnreachableError):
+    """A file of a model can't be fetched until the hub answers again."""
 
 
 def fetch(model: str, name: str, revision: str | None = None) -> Path | None:
@@ -108,10 +114,12 @@ def explain_errors(model: str, name: str, revision: str | None) -> Iterator[None
         yield
     except (NoRanges, SafetensorError):
         raise
-    except LocalEntryNotFoundError as error:
-        raise HubError(_describe_error(model, name, revision, error.__cause__ or error)) from None
     except Exception as error:  # noqa: BLE001  also what the client's own HTTP library raises
-        raise HubError(_describe_error(model, name, revision, error)) from None
+        cause: BaseException = error
+        if isinstance(error, LocalEntryNotFoundError):
+            cause = error.__cause__ or error
+        kind = _UnreachableHubError if may_pass(cause) else HubError
+        raise kind(_describe_error(model, name, revision, cause)) from None
 
 
 def open_remote(model: str, name: str, revision: str | None = None) -> RangedFile | None:
@@ -167,7 +175,7 @@ def _check_space(model: str, size: int) -> None:
         raise HubError(
             f"this machine has to download {bytes_text(size)} of {model}, but {cache} has room "
             f"for {bytes_text(free)}; {_MAKE_ROOM}"
-        )
+        ) from NoSpaceError(str(cache))
 
 
 def has(model: str, name: str, revision: str | None = None) -> bool:
@@ -200,7 +208,7 @@ def _describe_error(model: str, name: str, revision: str | None, error: BaseExce
         if hub_cache.is_commit(revision):  # A run that has pinned it takes no branch instead.
             return f"{model} has no commit {revision}; name the id or a folder of that model"
         return f"{model} has no revision '{revision}'; name a branch, tag or commit that it has"
-    if _is_disk_full(error):
+    if is_disk_full(error):
         return f"the disk is full: there is no room for {name} of {model} in {cache}; {_MAKE_ROOM}"
     if isinstance(error, PermissionError):
         return f"{cache} can't be written to; set HF_HOME to a folder that can"
@@ -211,6 +219,8 @@ def _describe_error(model: str, name: str, revision: str | None, error: BaseExce
     if isinstance(error, errors.OfflineModeIsEnabled | errors.LocalEntryNotFoundError):
         return f"{lacking}, and HF_HUB_OFFLINE is set; unset it, or {copied}"
     text = " ".join(f"{type(error).__name__}: {error}".split())
+    if may_pass(error) and model_folder(model).is_dir():  # So no folder was meant.
+        return f"the hub {hub} does not answer, and {name} of {model} is still needed ({text})"
     return f"{lacking}, and {hub} can't be reached ({text}); try again with a network, or {copied}"
 
 
@@ -231,8 +241,3 @@ def describe_missing(model: str, name: str) -> str:
         f"there is no folder {model}, and no {name} for that id on {constants.ENDPOINT}{spelled}; "
         f"for a private model {_LOGIN}"
     )
-
-
-def _is_disk_full(error: BaseException) -> bool:
-    # An error from the hub's native code has no number, but it quotes the system's text.
-    return getattr(error, "errno", None) in FULL_DISK or "No space left" in str(error)

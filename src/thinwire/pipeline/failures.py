@@ -61,7 +61,8 @@ class Failures:
                     abort(kind, self.reason)
             self._transport.drain(_DRAIN_SECONDS)
             if origin is not error:
-                raise origin from error
+                # It keeps its own cause, since ``error`` only wraps it, or follows from it.
+                raise origin from origin.__cause__
             raise
 
 

@@ -14,8 +14,8 @@ import torch.distributed as dist
 from thinwire import ranks
 from thinwire.utils.background import Background
 from thinwire.utils.console import status_line
-from thinwire.utils.console.words import printable
-from thinwire.utils.errors import LinkError
+from thinwire.utils.console.words import describe_error, printable
+from thinwire.utils.errors import LinkError, find_origin
 
 _EVERY_S = 1.0
 
@@ -33,13 +33,13 @@ def wait_for_all_ranks(timeout: float) -> Iterator[None]:
         yield
         return
     ended = threading.Event()
-    failed = threading.Event()
+    reasons: list[str] = []  # why this rank has failed
     status_line.report(status_line.STATE.text)
-    exchange = Background(lambda: _exchange_progress(ended, failed, timeout))
+    exchange = Background(lambda: _exchange_progress(ended, reasons, timeout))
     try:
         yield
-    except Exception:
-        failed.set()
+    except Exception as error:
+        reasons.append(describe_error(find_origin(error)))
         ended.set()
         with contextlib.suppress(LinkError):  # This rank's own error says more.
             exchange.result()
@@ -49,13 +49,13 @@ def wait_for_all_ranks(timeout: float) -> Iterator[None]:
         exchange.result()
 
 
-def _exchange_progress(ended: threading.Event, failed: threading.Event, timeout: float) -> None:
+def _exchange_progress(ended: threading.Event, reasons: list[str], timeout: float) -> None:
     """Exchange this rank's progress with the other ranks, until all have finished."""
     try:
         while True:
             # A rank that has ended goes straight on, and waits in the exchange for the others.
             has_ended = ended.wait(_EVERY_S)
-            status: dict[str, Any] = {"failed": True} if failed.is_set() else {}
+            status: dict[str, Any] = {"failed": reasons[0]} if reasons else {}
             if not has_ended:
                 idle = round(time.monotonic() - status_line.STATE.moved)
                 host = socket.gethostname()
@@ -77,7 +77,8 @@ def _exchange_progress(ended: threading.Event, failed: threading.Event, timeout:
 def _describe_progress_or_raise(rank: int, progress: dict[str, Any], timeout: float) -> str:
     """Return a line on a rank's progress. Raises LinkError if it has failed or is stalled."""
     if "failed" in progress:
-        raise LinkError(f"rank {rank} has failed before the first step")
+        reason = printable(str(progress["failed"]))[:300]
+        raise LinkError(f"rank {rank} has failed before the first step: {reason}")
     who = f"process {rank} on {printable(str(progress['host']))[:64]}"
     text = printable(str(progress["text"]))[:200]
     if float(progress["idle"]) > timeout:

@@ -17,6 +17,7 @@ from thinwire.pipeline.ahead_schedule import AHEAD
 from thinwire.utils import devices
 from thinwire.utils.console.errors import DoesNotFitError
 from thinwire.utils.console.words import listed
+from thinwire.utils.errors import iter_causes
 from thinwire.utils.units import bytes_text
 
 #: torch's allocator for RAM raises a plain RuntimeError, so only its text tells.
@@ -42,14 +43,11 @@ class _Account:
 
 def find_oom_error(error: BaseException | None) -> BaseException | None:
     """Return the failed allocation among an error and its causes; None if there is none."""
-    seen = set()  # A pipeline raises the cause of an error from that error, which makes a cycle.
-    while error is not None and id(error) not in seen:
-        seen.add(id(error))
-        if _is_cpu_oom(error) or isinstance(error, torch.OutOfMemoryError):
-            return error
-        if type(error).__module__ in ("builtins", "torch") and _ON_DEVICE.search(str(error)):
-            return error
-        error = error.__cause__ or error.__context__
+    for cause in iter_causes(error):
+        if _is_cpu_oom(cause) or isinstance(cause, torch.OutOfMemoryError):
+            return cause
+        if type(cause).__module__ in ("builtins", "torch") and _ON_DEVICE.search(str(cause)):
+            return cause
     return None
 
 

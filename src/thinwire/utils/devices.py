@@ -49,6 +49,10 @@ _CACHE_GROWTH = 1.5
 _CACHE_STEPS = 100
 
 
+class MissingDeviceError(ValueError):
+    """This machine has no such accelerator, or its driver does not find it at present."""
+
+
 def kind_of(name: str) -> str:
     """Return the device type that a name such as ``cuda:1`` or ``auto`` means on this machine."""
     if name != "auto":
@@ -105,13 +109,13 @@ def choose(name: str, local_rank: int = 0) -> torch.device:
         raise ValueError("it has failed its trial")
     if kind != (found := kind_of("auto")):
         if kind == "cuda" and not list_left_out() and nvidia.why_unseen():
-            raise ValueError(nvidia.why_unseen())
+            raise MissingDeviceError(nvidia.why_unseen())
         missing = f"this torch ({torch.__version__}) finds no {kind.upper()} device"
-        raise ValueError(f"{missing}; use --device {found}")
+        raise MissingDeviceError(f"{missing}; use --device {found}")
     count = torch.accelerator.device_count()
     if index and int(index) >= count:
         existing = f"{kind}:0" + (f" to {kind}:{count - 1}" if count > 1 else "")
-        raise ValueError(f"this machine has only {existing}")
+        raise MissingDeviceError(f"this machine has only {existing}")
     if index:
         return torch.device(kind, int(index))
     usable = _list_usable(kind)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 
 class SpecError(ValueError):
     """Raised when the spec string of a codec, a scheme or a plan is invalid.
@@ -50,22 +52,47 @@ class DataError(ValueError):
     """A file that the user can correct, or a choice to be made about it; the text is one line."""
 
 
+def iter_causes(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an error and those that have led to it, also if ``from None`` hides them."""
+    seen = set()  # A pipeline raises the cause of an error again, which makes a cycle.
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        yield error
+        error = error.__cause__ or error.__context__
+
+
 def is_caused_by(error: BaseException | None, kind: type[BaseException]) -> bool:
-    """Return whether ``error`` is of this kind, or was raised while such an error was handled."""
-    while error is not None and not isinstance(error, kind):
-        error = error.__context__
-    return error is not None
+    """Return whether ``error`` is of this kind, or was raised because of such an error."""
+    return any(isinstance(cause, kind) for cause in iter_causes(error))
+
+
+def find_origin(error: BaseException) -> BaseException:
+    """Return the error to name: the innermost cause, unless one of ours explains that.
+
+    torch's schedules wrap the error of a pass in one that only lists its tensors.
+    """
+    for cause in iter_causes(error):
+        is_ours = type(cause).__module__.startswith("thinwire.")
+        if is_ours or isinstance(cause, ValueError | OSError) or cause.__cause__ is None:
+            return cause
+    return error
+
+
+def is_not_finite(error: BaseException) -> bool:
+    """Return whether an error says that a value is not finite, on this rank or on another."""
+    is_at_peer = isinstance(error, PeerAborted) and error.kind == NonFiniteError.__name__
+    return is_at_peer or isinstance(error, NonFiniteError)
 
 
 def get_reason(error: BaseException, rank: int) -> tuple[str, str]:
-    """Return (kind, text) of an error for the other ranks: ours unchanged, others by their first
-    cause."""
-    if isinstance(error, PeerAborted):
-        return error.kind, str(error)
-    if isinstance(error, LinkError | NonFiniteError):
-        return type(error).__name__, str(error)
-    first = error
-    while first.__cause__ is not None:
-        first = first.__cause__
-    kind = type(first).__name__
-    return kind, f"a stage of rank {rank} failed with {kind}: {' '.join(str(first).split())}"
+    """Return the class name and the text with which other ranks are told of an error."""
+    origin = find_origin(error)
+    if isinstance(origin, PeerAborted):
+        return origin.kind, str(origin)
+    if isinstance(origin, NonFiniteError):  # The others do not know its subclasses.
+        return NonFiniteError.__name__, str(origin)
+    kind = type(origin).__name__
+    if isinstance(origin, LinkError):
+        return kind, str(origin)
+    text = str(origin).strip().partition("\n")[0]  # CUDA's errors go on with hints for debugging.
+    return kind, f"a stage of rank {rank} failed with {kind}: {text}"

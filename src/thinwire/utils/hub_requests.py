@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 from thinwire.utils.console import status_line, wrapping
 from thinwire.utils.console.bar import clock_text
+from thinwire.utils.errors import is_caused_by
 
 T = TypeVar("T")
 #: The pauses between requests that bring nothing new. Together they outlast a router's restart.
@@ -25,6 +26,10 @@ RATE_LIMITED = 429
 #: The time and the error of each hub's last failure, by its address.
 _FAILURES: dict[str, tuple[float, Exception]] = {}
 _announced_end = 0.0  # of the last rate limit, which the threads of a download all meet
+
+
+class UnreachableError(Exception):
+    """The base of the errors which say that the hub does not answer, is down, or stays busy."""
 
 
 class Retries:
@@ -126,6 +131,14 @@ def may_pass(error: BaseException) -> bool:
     # The client uses httpx or httpx2, depending on its release.
     is_of_transport = any(kind.__name__ == "TransportError" for kind in type(error).__mro__)
     return is_of_transport or type(error) is ConnectionError
+
+
+def is_unreachable(error: BaseException) -> bool:
+    """Return whether any error comes from a hub that can't be reached, and may pass with that.
+
+    Unlike ``may_pass``, this is not only for the errors of a request to the hub.
+    """
+    return is_caused_by(error, UnreachableError)
 
 
 def is_cdn_refusal(error: Any) -> bool:

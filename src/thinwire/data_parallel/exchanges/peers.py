@@ -22,7 +22,7 @@ from thinwire.frame import Direction, Kind, Place, Section
 from thinwire.network import Transport
 from thinwire.network.transport import ConnectionLost, Handle, TransportError
 from thinwire.utils.compatibility import Internal
-from thinwire.utils.errors import FrameError, LinkError, PeerAborted
+from thinwire.utils.errors import FrameError, LinkError, PeerAborted, find_origin
 
 T = TypeVar("T")
 _SETUP = 0
@@ -182,8 +182,10 @@ class Peers:
         try:
             yield
         except BaseException as error:
-            kind = error.kind if isinstance(error, PeerAborted) else type(error).__name__
-            self.abort(kind, f"rank {self.rank}: {error}")
+            origin = find_origin(error)
+            kind = origin.kind if isinstance(origin, PeerAborted) else type(origin).__name__
+            text = str(origin).strip().partition("\n")[0]
+            self.abort(kind, f"rank {self.rank}: {text}")
             raise
 
     def abort(self, kind: str, why: str) -> None:

@@ -39,15 +39,17 @@ from thinwire.train import data_ranks, out_of_memory
 from thinwire.train.bad_steps import NotFinite
 from thinwire.train.checkpoint.metrics import replace_non_finite
 from thinwire.train.checkpoint.stop import Stopped
+from thinwire.train.device_errors import explain_device_error
 from thinwire.train.jobs.arrange import Decision, choose_arrangement
 from thinwire.train.jobs.execute import execute_job
 from thinwire.train.jobs.start import ProcessInfo
 from thinwire.train.place import Coordinator, RankPlace
-from thinwire.utils import devices
+from thinwire.utils import devices, hub_requests
 from thinwire.utils.console import outcome, status_line
-from thinwire.utils.console.errors import NoSpaceError, RunCompleteError
+from thinwire.utils.console.errors import RunCompleteError
 from thinwire.utils.console.screen import console, set_verbose
-from thinwire.utils.console.words import full_disk_line, is_disk_full, one_line
+from thinwire.utils.console.words import describe_error, full_disk_line, is_disk_full, one_line
+from thinwire.utils.errors import find_origin, is_not_finite
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -115,36 +117,32 @@ def make_failure(
     config: Config | None = None,
 ) -> Failure:
     """Describe an error for the starting process, with the line to show to the user."""
-    is_lost_link = isinstance(error, tw.LinkError | TransportError)
-    is_known = isinstance(error, ValueError | tw.EngineError | OSError | torch.OutOfMemoryError)
-    expected = is_lost_link or is_known
-    text = full_disk_line(error, folder) or one_line(error)
+    origin = find_origin(error)
     memory_line = out_of_memory.explain_oom(error, memory_options, config, _has_checkpoint(folder))
-    memory = "" if config is None else out_of_memory.classify_oom(error)
-    if memory_line is not None:
-        expected = True
-        text = memory_line
+    device_line = explain_device_error(error)
+    is_lost_link = isinstance(origin, tw.LinkError | TransportError) and device_line is None
+    lacks_space = is_disk_full(error) and not is_lost_link  # A link quotes the other rank's error.
+    line = memory_line or device_line or full_disk_line(origin, folder)
+    is_known = isinstance(error, ValueError | tw.EngineError | OSError)
+    expected = is_lost_link or is_known or line is not None
+    text = line or (one_line(origin) if expected else describe_error(origin))
     cause = out_of_memory.oom_line_without_advice(error)
-    lacks_space = isinstance(error, NoSpaceError) or (is_disk_full(error) and not is_lost_link)
-    if isinstance(error, ConfigError):
-        is_resumable = not isinstance(error, RunCompleteError)
-        return Failure(
-            2,
-            text,
-            time=time.time(),
-            memory=memory,
-            cause=cause,
-            is_resumable=is_resumable,
-            is_disk_full=lacks_space,
-        )
-    kind = "" if expected else f"{type(error).__name__}: "
-    reason = f"rank {rank}: {kind}{text}"
-    if cause:
-        cause = f"rank {rank}: {cause}"
-    failure = Failure(1, reason, False, is_lost_link, expected, time.time(), memory, cause)
-    is_at_peer = isinstance(error, tw.PeerAborted) and error.kind == tw.NonFiniteError.__name__
-    is_not_finite = is_at_peer or isinstance(error, tw.NonFiniteError)
-    return dataclasses.replace(failure, is_not_finite=is_not_finite, is_disk_full=lacks_space)
+    is_refusal = isinstance(error, ConfigError)
+    prefix = "" if is_refusal else f"rank {rank}: "
+    return Failure(
+        code=2 if is_refusal else 1,
+        reason=prefix + text,
+        consequence=is_lost_link,
+        expected=expected,
+        time=time.time(),
+        memory="" if config is None else out_of_memory.classify_oom(error),
+        cause=cause and prefix + cause,
+        is_resumable=not isinstance(error, RunCompleteError),
+        is_not_finite=is_not_finite(origin),
+        is_disk_full=lacks_space,
+        is_device_error=device_line is not None,
+        is_hub_unreachable=hub_requests.is_unreachable(error),
+    )
 
 
 def _has_checkpoint(folder: Path | None) -> bool:

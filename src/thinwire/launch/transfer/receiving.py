@@ -18,6 +18,7 @@ from rich.console import Console
 from thinwire.config.config import ConfigError
 from thinwire.launch.protocol.conversation import TICK_S, FileRequest, RpcEndpoint, partial_size
 from thinwire.utils.console.bar import Bar
+from thinwire.utils.console.errors import NoSpaceError
 from thinwire.utils.console.screen import say
 from thinwire.utils.console.words import counted
 from thinwire.utils.disk import patiently
@@ -109,7 +110,8 @@ def check_disk_space(folder: Path, nbytes: int) -> None:
     """Raise OSError unless the disk of ``folder`` has room for a transfer of ``nbytes``."""
     free = shutil.disk_usage(folder).free
     if nbytes > free:
-        raise OSError(f"it has {bytes_text(nbytes)}, and the disk has room for {bytes_text(free)}")
+        line = f"it has {bytes_text(nbytes)}, and the disk has room for {bytes_text(free)}"
+        raise OSError(line) from NoSpaceError(str(folder))
 
 
 def _digest_path(path: Path) -> Path:

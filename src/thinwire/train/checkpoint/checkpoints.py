@@ -220,6 +220,7 @@ class Checkpoints:
 
         # Phase 1: this rank completes its shard, and all ranks tell each other how that went.
         problem = None
+        cause = None
         nbytes = 0
         try:
             if isinstance(work, Exception):
@@ -227,13 +228,14 @@ class Checkpoints:
             nbytes = work.result().nbytes
         except (OSError, SafetensorError) as error:
             problem = f"can't write the checkpoint of step {step} to {self._rank_folder}: {error}"
+            cause = error
         folders = self._managed_folders()
         intact = (shard for folder in folders for shard in checkpoint_part.iter_shards(folder))
         shards = [shard for shard in intact if shard.manifest["run"] == self._run_folder.run_id]
         keys = [(shard.manifest["rank"], checkpoint_key(shard)) for shard in shards]
         reports = ranks.gather_json({"problem": problem, "bytes": nbytes, "held": keys})
         if problem is not None:
-            raise OSError(problem)
+            raise OSError(problem) from cause
         for rank, report in enumerate(reports):
             if report["problem"] is not None:
                 raise tw.LinkError(f"rank {rank}: {report['problem']}")

@@ -12,7 +12,7 @@ from safetensors import SafetensorError
 
 from thinwire.config.config import ConfigError
 from thinwire.utils.console.errors import NoSpaceError
-from thinwire.utils.console.words import FULL_DISK
+from thinwire.utils.console.words import is_disk_full
 from thinwire.utils.disk import patiently
 
 
@@ -79,16 +79,11 @@ def atomic_folder(out: Path, is_outdated: Callable[[str], bool] | None = None) -
             patiently(temporary.rename, out)
     except (OSError, SafetensorError) as error:
         reason = getattr(error, "strerror", None) or str(error)
-        if _is_disk_full(reason):
+        if is_disk_full(error):
             raise NoSpaceError(f"--out {out}: {reason}") from None
         raise ConfigError(f"--out {out}: {reason}") from None
     finally:
         discard_temporary(out)
-
-
-def _is_disk_full(reason: str) -> bool:
-    # The errors of safetensors have no number, but they quote the system's text.
-    return any(os.strerror(number) in reason for number in FULL_DISK)
 
 
 def _replace_folder(out: Path, new: Path, is_outdated: Callable[[str], bool]) -> None:

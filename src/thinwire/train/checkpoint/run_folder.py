@@ -237,12 +237,13 @@ def _prepare_rank_folder(run_folder: RunFolder, rank: int) -> None:
 
 def _call_and_share_error(rank: int, action: Callable[[], None]) -> None:
     """Call ``action``, and raise the first ConfigError of any rank on all ranks (collective)."""
-    problem = None
     try:
         action()
     except ConfigError as error:
-        problem = f"rank {rank}: {error}"
-    _raise_first_error(ranks.gather_json(problem))
+        # Raised here, the shared error keeps this rank's cause, such as a full disk.
+        _raise_first_error(ranks.gather_json(f"rank {rank}: {error}"))
+    else:
+        _raise_first_error(ranks.gather_json(None))
 
 
 def _raise_first_error(problems: list[str | None]) -> None:

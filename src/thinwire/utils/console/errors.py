@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 from collections.abc import Iterator
 
 from thinwire.utils.console.words import one_line, printable
@@ -41,7 +42,9 @@ class UnknownOptionError(ConfigError):
 
 
 class NoSpaceError(ConfigError):
-    """Raised when the disk has no room for an export, or for a resumed run."""
+    """Raised when the disk has too little space for an export, a download or a resumed run."""
+
+    errno = errno.ENOSPC  # as in the system's own error, so that ``is_disk_full`` knows it
 
 
 @contextlib.contextmanager

@@ -10,6 +10,8 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
+from thinwire.utils.errors import iter_causes
+
 FULL_DISK = (errno.ENOSPC, errno.EDQUOT)
 
 
@@ -51,8 +53,13 @@ def listed(items: Sequence[str]) -> str:
 
 
 def is_disk_full(error: BaseException) -> bool:
-    """Return whether an error comes from a full disk. Libraries pass on only the system's text."""
-    return any(os.strerror(number) in str(error) for number in FULL_DISK)
+    """Return whether an error, or one of its causes, comes from a full disk."""
+    return any(
+        # Libraries pass on only the system's text.
+        getattr(cause, "errno", None) == number or os.strerror(number) in str(cause)
+        for cause in iter_causes(error)
+        for number in FULL_DISK
+    )
 
 
 def full_disk_line(error: BaseException, folder: object = None) -> str | None:
