@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,9 +15,11 @@ from thinwire.launch.local import processes
 from thinwire.launch.messages import Phase, format_aborted, print_exit_reason, resume_hint
 from thinwire.train.checkpoint.metrics import SUMMARY
 from thinwire.utils.console import outcome
-from thinwire.utils.console.screen import console, waiting
-from thinwire.utils.console.words import shell_line
+from thinwire.utils.console.screen import console, say, waiting
+from thinwire.utils.console.words import is_disk_full, shell_line
 from thinwire.utils.signals import handle_signals, run_cleanups
+
+_RETRY_S = 20.0  # between attempts to export to a full disk
 
 
 def finish_export(
@@ -68,6 +71,29 @@ def finish_export(
     if config.json:
         outcome.print_result(json.loads((folder / SUMMARY).read_bytes()))
     return True
+
+
+def export_patiently(config: Config, folder: Path) -> None:
+    """Export a complete run; one that can pause waits for disk space, up to its limit for that."""
+    from thinwire.train.jobs import export
+
+    limit_s = config.pipeline.pause_limit if (config.machines or 1) > 1 else 0
+    screen = console(config.json)
+    since = None
+    while True:
+        try:
+            export.export_local_copy(config, folder)
+            return
+        except (ConfigError, OSError) as error:
+            left_s = limit_s if since is None else since + limit_s - time.time()
+            if left_s <= 0 or not is_disk_full(error):
+                raise
+            if since is None:
+                since = time.time()
+                start = time.strftime("%H:%M")
+                say(screen, f"thinwire: paused since {start}; waiting for disk space: {error}")
+        with waiting(screen, "waiting for disk space …"):
+            time.sleep(min(_RETRY_S, left_s))
 
 
 @contextlib.contextmanager

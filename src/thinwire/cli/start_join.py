@@ -13,7 +13,7 @@ from typing import Any
 
 from thinwire.cli import relay
 from thinwire.cli.arguments import load_settings, parse_settings, split_operands
-from thinwire.cli.finishing import finish_export, hint_resume_on_abort
+from thinwire.cli.finishing import export_patiently, finish_export, hint_resume_on_abort
 from thinwire.cli.settings_help import START_HELP
 from thinwire.config import by_name, resumed_settings, spelling, stored_settings
 from thinwire.config.address import MeetingPoint, parse, parse_listen
@@ -369,7 +369,6 @@ def _get_relay_token(options: Mapping[str, str], address: str | None, resume: Pa
 def _report_and_export(config: Config, folder: Path, command: str) -> None:
     """Show the summary of a complete run, and export it from the copy on this machine."""
     from thinwire.train.checkpoint.metrics import SUMMARY
-    from thinwire.train.jobs import export
     from thinwire.train.report import overview
 
     with hint_resume_on_abort(folder, command):
@@ -378,7 +377,7 @@ def _report_and_export(config: Config, folder: Path, command: str) -> None:
         overview.write_report(folder, screen)
         overview.print_results(screen, summary, folder)
         if config.export_to is not None and config.checkpoint.copy:
-            export.export_local_copy(config, folder)
+            export_patiently(config, folder)
     if config.json:
         outcome.print_result(summary)
 

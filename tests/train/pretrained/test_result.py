@@ -1,5 +1,6 @@
 """Exit code 0 means that the export has the run's result, and fits the run's base."""
 
+import contextlib
 import errno
 import functools
 import json
@@ -8,6 +9,7 @@ import shlex
 import shutil
 import signal
 import weakref
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -16,9 +18,9 @@ from safetensors.torch import load_file
 
 from tests import forks
 from tests.train.pretrained.finetuning import finetune, prepare, summary_of
-from thinwire.cli import main
+from thinwire.cli import finishing, main
 from thinwire.cli.export import run as export
-from thinwire.config import resumed_settings, spelling
+from thinwire.config import by_name, resumed_settings, spelling
 from thinwire.config.config import ConfigError
 from thinwire.tasks.pretrained.exports import provenance
 from thinwire.train.jobs import publish
@@ -111,6 +113,29 @@ def test_an_export_to_a_full_disk_names_commands_that_deliver_it(
     assert error.endswith("finish it with: thinwire finetune --resume .")
     assert main(shlex.split(error.split("with: thinwire ")[1].partition(";")[0])) == 0
     assert step_in(run / "FOLDER", run) == 4
+
+
+@pytest.mark.parametrize(
+    ("machines", "limit_s", "full_s", "is_exported"),
+    [(2, 100, 50, True), (2, 100, 101, False), (2, 0, 1, False), (1, 100, 1, False)],
+)
+@pytest.mark.usefixtures("export_due")
+def test_a_run_that_can_pause_waits_for_disk_space_to_export(
+    machines, limit_s, full_s, is_exported, run, monkeypatch, capsys
+):
+    waits = []
+    usage = shutil.disk_usage(run)
+    full = usage._replace(free=0)
+    clock = SimpleNamespace(time=lambda: sum(waits), sleep=waits.append, strftime=str)
+    monkeypatch.chdir(run)
+    monkeypatch.setattr(finishing, "time", clock)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: full if sum(waits) < full_s else usage)
+    stored = spelling.read_toml(run / spelling.CONFIG_FILE)
+    config = by_name.build(stored | {"machines": machines, "pipeline.pause_limit": limit_s})
+    with contextlib.nullcontext() if is_exported else pytest.raises(ConfigError, match="no room"):
+        finishing.export_patiently(config, run)
+    assert (run / "adapter").exists() == is_exported
+    assert capsys.readouterr().out.count("waiting for disk space") == (machines > 1 and limit_s > 0)
 
 
 def resume_until_signal(number):
