@@ -28,6 +28,8 @@ from tests.distributed.runs import (
     text_in,
 )
 from thinwire.train.checkpoint import checkpoint_part
+from thinwire.train.checkpoint.metrics import read_metrics
+from thinwire.utils.units import bytes_text
 
 NOISY = "int3:round=stochastic"
 CASES = {  # each has some settings that may well be combined, since whole runs take seconds
@@ -267,6 +269,12 @@ def test_other_stages_begin_with_the_same_weights_wherever_they_are(
     assert {one.how for one in found} == {"complete"}, found
     steps = [record["step"] for record in records(Path(machines[0])) if "loss" in record]
     assert steps == list(range(1, len(steps) + 1))
+    # The counters begin again, but the progress line goes on from the bytes that it had shown.
+    manifest = checkpoint_part.read_shard(folder / "rank-0/step-00000005").manifest
+    earlier = manifest["journal"]["sent"]
+    *_, last = (record for record in read_metrics(Path(machines[0])) if "traffic" in record)
+    assert earlier > 0
+    assert f"{bytes_text(earlier + last['traffic']['sent_bytes'])} sent" in found[0].shown
 
 
 def test_another_forward_scheme_drops_the_references_and_says_so(

@@ -71,6 +71,8 @@ _MANIFEST: dict[str, Any] = {
             dict.fromkeys(("applied", "sound", "skipped", "in_a_row"), whole) | {"ceiling": number}
         ),
         "unvalidated": Sometimes(whole),
+        "sent": Sometimes(whole),
+        "sent_before": Sometimes(whole),
         "best": Sometimes({"step": whole, "loss": number, "stale": whole}),
         "clock": dict.fromkeys(_CLOCK, number)
         | {"steps": whole, "tokens": whole, "exchange_s": Sometimes(number)}

@@ -368,6 +368,7 @@ def _restore_by_name(
         f"{replicas}: {effects}"
     )
     state = dict(metadata["journal"])
+    state["sent_before"] = state.get("sent", 0)  # The progress line goes on counting from there.
     if step < run.steps:  # its times were measured on other processes
         state["clock"] = {}
     return ResumedProgress(step, state), [line]

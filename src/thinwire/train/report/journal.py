@@ -148,6 +148,8 @@ class Journal:
     #: The metrics of the step that ``loss`` is of.
     metrics: Mapping[str, float] = MappingProxyType({})
     _paused_s = 0.0  # for a probe in the current step
+    _sent = 0  # bytes of the whole run, when the links' counters were last read
+    _sent_before = 0  # those of them from earlier arrangements, which the counters lack
 
     def __init__(self, run: Run, run_folder: RunFolder, screen: Console, done: int = 0) -> None:
         self.clock = StepTimeTotals()
@@ -293,7 +295,9 @@ class Journal:
         self.clock.processed += processed
         if is_logged:
             self._traffic = gather_traffic(self._run)
-            self._timeline.step_bytes = self._traffic.total["sent_bytes"] / self.clock.steps
+            counted_bytes = self._traffic.total["sent_bytes"]
+            self._timeline.step_bytes = counted_bytes / self.clock.steps
+            self._sent = self._sent_before + counted_bytes * self._run.place.tensor_size
         self._timeline.add_step(step, before, self.clock.seconds_by_activity(), is_last)
         self.compute_s = timers["compute_s"]
         self.exchange_s = timers["exchange_s"]
@@ -467,6 +471,8 @@ class Journal:
             "loss": self.loss if math.isfinite(self.loss) else None,
             "health": vars(self.health),
             "clock": self.clock.seconds_by_activity() | counts,
+            "sent": self._sent,
+            "sent_before": self._sent_before,
         }
         if self.metrics:
             state["metrics"] = {n: x for n, x in self.metrics.items() if math.isfinite(x)}
@@ -490,6 +496,8 @@ class Journal:
         if "health" in state:  # Older runs lack it.
             self.health = _Health(**state["health"])
         self.metrics = state.get("metrics", {})
+        self._sent = state.get("sent", 0)
+        self._sent_before = state.get("sent_before", 0)
         self.best = Best(**state.get("best", {}))
         self.link_harm = LinkHarm(**state.get("link_harm", {}))
         self.is_unvalidated = state.get("unvalidated") == self.step
@@ -508,7 +516,7 @@ class Journal:
             loss=result.loss,
             per_s=(self.clock.processed - processed) / (self.clock.step_s - seconds),
             unit=self._unit,
-            sent=self._traffic.total["sent_bytes"] * self._run.place.tensor_size,
+            sent=self._sent,
             left_s=(self._steps - step) * statistics.fmean(recent) / 1e3,
             replicas=self._run.place.replicas,
             metrics=format_metrics(result.metrics),
