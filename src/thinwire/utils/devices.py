@@ -144,14 +144,20 @@ def activate(device: torch.device) -> torch.device:
 
 def describe(device: torch.device) -> str:
     """Return a device with its product name, if torch knows it: ``cuda:0 (NVIDIA L4)``."""
-    name = getattr(torch.get_device_module(device), "get_device_name", None)
-    return str(device) if name is None else f"{device} ({name(device)})"
+    name = _look_up_name(device)
+    return f"{device} ({name})" if name else str(device)
+
+
+def _look_up_name(device: torch.device) -> str:
+    """Return the product name that torch has for a device, or else ""."""
+    get_name = getattr(torch.get_device_module(device), "get_device_name", None)
+    return "" if get_name is None else str(get_name(device))
 
 
 def product_name(device: torch.device) -> str:
     """Return the name under which a GPU or the CPU is sold, as far as it is known."""
-    if name := getattr(torch.get_device_module(device), "get_device_name", None):
-        return str(name(device))
+    if name := _look_up_name(device):
+        return name
     with contextlib.suppress(OSError):
         for line in Path("/proc/cpuinfo").read_text().splitlines():
             key, _, value = line.partition(":")

@@ -16,7 +16,7 @@ from thinwire.pipeline.engine import check_microbatches
 from thinwire.planning.arrange.candidates import Candidate, Constraints, Layout
 from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.estimate import memory
-from thinwire.planning.estimate.work import ModelWorkload
+from thinwire.planning.estimate.work import BlockTiming, ModelWorkload
 from thinwire.planning.resolve.placement import V_SCHEDULE
 from thinwire.planning.resolve.replication import V_SHAPED
 from thinwire.planning.simulation.costs import StageTimes
@@ -38,10 +38,9 @@ def _cumulative_times(site: Site, blocks: int) -> Sequence[Sequence[float]]:
     """Return running sums over the blocks for each of the five numbers in a ``BlockTiming``."""
     if not site.times:  # Before they are timed, all blocks are alike.
         return [list(range(blocks + 1))] * 5
-    rows = [(*timing.fixed, *timing.sample, timing.update) for timing in site.times]
     return [
         [0.0, *itertools.accumulate(seconds / site.speed for seconds in column)]
-        for column in zip(*rows, strict=True)
+        for column in BlockTiming.transpose(site.times)
     ]
 
 

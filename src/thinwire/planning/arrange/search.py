@@ -52,7 +52,7 @@ class Search:
         gradients: The exchange between replicas; None tries several.
         fixed: The choices that are made already.
         costs: The coding costs, if they have been measured.
-        room: The room for the references of the default budgets; None has no limit.
+        room: The space for the references of the default budgets; None has no limit.
     """
 
     def __init__(

@@ -1,6 +1,6 @@
-"""Estimates which share of the references of AQ-SGD the machines of a run have room for.
+"""Estimates which share of the references of AQ-SGD the machines of a run have space for.
 
-All ends of links get the same capacity, which is that of the machine with the least room. The
+All ends of links get the same capacity, which is that of the machine with the least space. The
 planner and the run itself find it by the same arithmetic.
 """
 
@@ -73,7 +73,7 @@ def estimate_export_bytes(model: Model) -> float:
 
 @dataclasses.dataclass(frozen=True)
 class CacheRoom:
-    """The room for the references of a run. Its methods take all ranks, in their order.
+    """The space for the references of a run. Its methods take all ranks, in their order.
 
     Attributes:
         need: The references of all samples at one end of a link.
@@ -92,7 +92,7 @@ class CacheRoom:
     def for_run(
         cls, config: Config, model: Model, samples: Samples, spaces: Sequence[FreeSpace]
     ) -> CacheRoom:
-        """Return the room of a run with these training samples, on machines with ``spaces``."""
+        """Return the space of a run with these training samples, on machines with ``spaces``."""
         need = storage.estimate_default_storage(config, model, 1, len(samples))
         return cls(
             config,

@@ -40,7 +40,7 @@ from thinwire.utils.units import bytes_text as bytes_text
 #: kept, and one of a checkpoint whose saving was interrupted.
 COPIES = 4
 RAM_SHARE = 0.4  # of the free RAM is taken unasked, since the model may be still to come
-#: The bytes of references are estimates, so a store is bounded unless it has twice that room.
+#: The bytes of references are estimates, so a store is bounded unless it has twice that space.
 _AMPLE = 2
 _DAY = 86400
 _LARGE_TABLES = 100_000_000  # bytes
@@ -324,7 +324,7 @@ def describe_references(
     is_spilled = _spilled_share(need, storage) > 0
     if not is_spilled and not config.checkpoint.every:
         text += f"{limit}. They are {memory}; they go to disk only with a checkpoint"
-        # References matter to the user where they wear a disk, or lack room.
+        # References matter to the user where they wear a disk, or lack space.
         return Detail(text) if cached >= 1 else text
     location = _describe_location(config, storage, is_spilled, memory)
     step_s = step_time.min_step_seconds(config, model, cached, stages, device)
@@ -394,7 +394,7 @@ def describe_disk_writes(summary: Mapping[str, Any]) -> str:
 
 
 def full_cache_warning(summary: Mapping[str, Any]) -> str | None:
-    """Return a warning if some samples could not be stored; None if there was always room."""
+    """Return a warning if some samples could not be stored; None if there was always space."""
     plan = summary["config"]["plan"]
     if summary["config"]["data"]["augment"] != "none" and not summary["config"]["data"]["variants"]:
         return None  # nothing that was sent could have been of use again

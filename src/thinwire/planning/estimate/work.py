@@ -58,10 +58,15 @@ class BlockTiming(NamedTuple):
         )
 
     @staticmethod
+    def transpose(timings: Sequence[BlockTiming]) -> list[tuple[float, ...]]:
+        """Return, for each of the five numbers of a timing, its values in all ``timings``."""
+        rows = [(*timing.fixed, *timing.sample, timing.update) for timing in timings]
+        return list(zip(*rows, strict=True))
+
+    @staticmethod
     def average(timings: Sequence[BlockTiming]) -> BlockTiming:
         """Return the mean of several timings of a block."""
-        rows = [(*timing.fixed, *timing.sample, timing.update) for timing in timings]
-        means = [statistics.fmean(column) for column in zip(*rows, strict=True)]
+        means = [statistics.fmean(column) for column in BlockTiming.transpose(timings)]
         return BlockTiming((means[0], means[1]), (means[2], means[3]), means[4])
 
 

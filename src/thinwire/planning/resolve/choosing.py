@@ -146,7 +146,7 @@ def _count_epochs_and_visits(config: Config, training: Samples) -> tuple[float, 
 
 
 def gains_from_caching(config: Config, model: Model, training: Samples) -> bool:
-    """Return whether a run with a budget of bits gains from AQ-SGD, if it has the room."""
+    """Return whether a run with a budget of bits gains from AQ-SGD, if it has the space."""
     # With dropout, a change is mostly noise, for which the budgets of later visits are too small.
     return not model.is_stochastic and _count_epochs_and_visits(config, training)[1] >= _MIN_VISITS
 

@@ -218,7 +218,7 @@ class StepSpec:
     def resize_microbatches(self, steps: Sequence[Sequence[int]]) -> StepSpec:
         """Return the same mean work in ``steps`` whose micro-batches have so many tokens.
 
-        The schedule gets room for the step with the most; further micro-batches stay empty.
+        The schedule is built for the step with the most; further micro-batches stay empty.
         """
         if not steps:
             return self
