@@ -14,7 +14,7 @@ from thinwire.cli.arguments import parse_settings, read_settings_file
 from thinwire.cli.finetune_line import add_model_and_data, make_recipe, split_model_and_data
 from thinwire.cli.finishing import finish_export
 from thinwire.cli.settings_help import FINETUNE_HELP
-from thinwire.config import by_name, resumed_settings, spelling, stored_settings
+from thinwire.config import by_name, kept_data, resumed_settings, spelling, stored_settings
 from thinwire.config.choices import Arrangement, compose
 from thinwire.config.config import CAUSAL, KINDS, QUANTIZED, ConfigError
 from thinwire.config.given import Given
@@ -96,6 +96,8 @@ def _start_new_run(given: Given, options: dict[str, str], nodes: int, scratch: P
     layout = start_join.find_layout_setting(given)
     mode = options.get("arrange", "none" if layout else "auto")
     given = start_join.add_arrange_option(given, mode)
+    data_settings = {name: value for name, value in given.items() if name.startswith("data.")}
+    kept_data.keep_data(by_name.build(data_settings).data, scratch)
     recipe = make_recipe(given, scratch, nodes, trains=True)
     if mode == "none":  # Otherwise the reasons are shown together with those for the arrangement.
         from thinwire.train.report.opening import show_preset

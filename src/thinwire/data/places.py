@@ -6,7 +6,7 @@ import os
 import re
 from collections import defaultdict
 from collections.abc import Sequence
-from pathlib import PurePosixPath
+from pathlib import Path, PurePosixPath
 
 from thinwire.data.rules import RULES, switches
 from thinwire.data.splits import Part, assign_splits, find_split
@@ -19,6 +19,11 @@ _TOPIC = re.compile(r"(development|testing|evaluation)\.txt", re.IGNORECASE)
 def use_slashes(path: str) -> str:
     """``path`` as it was typed, but with slashes on Windows too, as the names of files have."""
     return path.replace(os.sep, "/")
+
+
+def make_absolute(path: str | Path) -> str:
+    """Return a path without ``..``. Links stay, since a file is known by the name it is read by."""
+    return use_slashes(os.path.abspath(path))  # noqa: PTH100
 
 
 def split_below(name: str, path: str) -> tuple[str, ...]:

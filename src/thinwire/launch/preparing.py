@@ -19,7 +19,6 @@ from thinwire.config.requests import (
     Request,
 )
 from thinwire.config.run_info import RunInfo
-from thinwire.data import files
 from thinwire.launch.local import processes
 from thinwire.launch.messages import notify
 from thinwire.planning.resolve import consistency, device, spec_checks
@@ -28,7 +27,7 @@ from thinwire.planning.resolve.resolve import Launcher, resolve
 from thinwire.tasks.base import Data, Undivided, share_models
 from thinwire.utils import broken_packages
 from thinwire.utils.console.screen import console, waiting
-from thinwire.utils.errors import DataError, is_caused_by
+from thinwire.utils.errors import is_caused_by
 
 if TYPE_CHECKING:
     from thinwire.train.jobs.arrange import Decision
@@ -114,6 +113,7 @@ def resolve_plan(
     from thinwire.planning.estimate import memory
     from thinwire.planning.resolve.choosing import choose_defaults
     from thinwire.tasks.registry import task_of
+    from thinwire.train.checkpoint import run_data
     from thinwire.train.report import overview
 
     lines: list[str] = []
@@ -128,29 +128,15 @@ def resolve_plan(
             task_of(config).check_weights(config)
     except ConfigError as error:
         if resume_dir is not None:
-            _check_data_paths(config)
+            run_data.check_data_paths(config)
         if estimate and is_caused_by(error, NoWeights):
             raise ConfigError(f"{error}; by its configuration, {estimate}") from None
         raise
+    if resume_dir is not None:
+        run_data.check_data_unchanged(config, data, resume_dir)
     for line in lines:
         overview.make_line_printer(config, quiet=not is_first)(line)
     return config
-
-
-def _check_data_paths(config: Config) -> None:
-    """Raise ConfigError, with the option that mends it, if the data of a resumed run is gone."""
-    data = config.data
-    paths = [("--data.path", data.path), ("--data.validation", data.validation_path)]
-    if data.mix:
-        paths += [("--data.mix", path) for path in data.weights]
-    for option, path in paths:
-        try:
-            if path is not None:
-                files.check(path)
-        except DataError as error:
-            raise ConfigError(
-                f"{error}; if the data has moved, resume with {option} and its new place"
-            ) from None
 
 
 def finalize_arrangement(

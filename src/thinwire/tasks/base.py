@@ -8,14 +8,17 @@ here imports torch before data are read.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
+from thinwire.config import kept_data
 from thinwire.config.config import BY_REPLICAS, ConfigError
 from thinwire.data.rules import switches
+from thinwire.data.table import LeftOut
 from thinwire.tasks import cuts
 from thinwire.utils.console.words import printable
 
@@ -30,7 +33,6 @@ if TYPE_CHECKING:
 
     import thinwire as tw
     from thinwire.config.config import Config
-    from thinwire.data.table import LeftOut
     from thinwire.tasks.batches import Splits
     from thinwire.tasks.stage import BuiltInStage
 
@@ -84,6 +86,15 @@ class Data(ABC):
     @abstractmethod
     def statistics(self) -> dict[str, Any]:
         """The JSON values that a summary lists beside the source and the digest."""
+
+    def rename_files(self, rename: Callable[[str], str]) -> Data:
+        """Return the same data, with ``rename`` applied to each text that a report shows."""
+        return dataclasses.replace(  # type: ignore[type-var]  # All subclasses are dataclasses.
+            self,
+            source=rename(self.source),
+            notes=[type(note)(rename(note)) for note in self.notes],  # A note may be a Detail.
+            left_out=[LeftOut(rename(x.what), rename(x.why), x.count) for x in self.left_out],
+        )
 
 
 class TiedParameter(NamedTuple):
@@ -561,13 +572,23 @@ class Task(ABC):
 
     # These methods need torch.
 
-    @abstractmethod
     def load_data(self, config: Config, cache_dir: Path | None = None) -> Data:
-        """Read and check the data.
+        """Read and check the data, from the run's copy if the files have changed.
 
         ``cache_dir`` is a folder that all processes of this machine share while they run. A process
         finds the data there that another one has read.
         """
+        kept = kept_data.find_replacement(config.data, cache_dir)
+        if kept is None:
+            data = self.read_data(config, cache_dir)
+            kept = kept_data.find_replacement(config.data, cache_dir)  # They may just have changed.
+            if kept is None:
+                return data
+        return self.read_data(kept.redirect(config), cache_dir).rename_files(kept.restore_paths)
+
+    @abstractmethod
+    def read_data(self, config: Config, cache_dir: Path | None) -> Data:
+        """Read and check the files that the settings name, for ``load_data``."""
 
     def serialize_data_outline(self, data: Data) -> bytes:
         """Return the description of the data that is sent to ranks that do not read them."""

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from thinwire.config import by_name, plugins
+from thinwire.config import by_name, kept_data, plugins
 from thinwire.config.address import MeetingPoint, find_address, is_here, parse
 from thinwire.config.config import Config, ConfigError, ResolvedConfig
 from thinwire.config.requests import DoctorRequest, Request, as_json
@@ -203,14 +203,14 @@ class _PeerAgent(Agent):
             self.task = sockets.spawn(self._start_ranks(orders))
 
     async def _start_ranks(self, orders: dict[str, Any]) -> None:
-        from thinwire.train.checkpoint import run_folder
+        from thinwire.train.checkpoint import run_data, run_folder
 
         _, folder, request, workers, _ = self._job
         is_new = folder is None and request is None
-        created = None
         if is_new and not orders["slot"]:  # The ranks of the others make theirs by its name.
-            created = run_folder.create_new_run_folder(self.config)
-            folder = created
+            folder = run_folder.create_new_run_folder(self.config)
+        if request is None and folder is not None:
+            kept_data.store_kept_data(workers.scratch, folder)
         job = Job(
             by_name.to_values(self.config),
             request=as_json(request),
@@ -220,8 +220,8 @@ class _PeerAgent(Agent):
         try:
             await self.run_workers(workers, orders, job)
         finally:
-            if created is not None and self.result != 0:
-                run_folder.clear_if_unstarted(created)
+            if request is None and folder is not None:
+                run_data.tidy_run_folder(folder, self.result != 0, is_new)
 
     def on_end(self, code: int, line: str) -> None:
         hint = (

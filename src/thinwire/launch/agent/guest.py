@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path, PureWindowsPath
 from typing import TYPE_CHECKING, Any
 
-from thinwire.config import by_name, plugins
+from thinwire.config import by_name, kept_data, plugins
 from thinwire.config.address import find_address
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.run_info import RunInfo
@@ -94,7 +94,7 @@ class Guest(Agent):
         elif not offer.is_generation:
             self.wake_lock.acquire()
 
-    async def prepare_machine(self) -> None:
+    async def prepare_machine(self, scratch: Path) -> None:
         """Get the run's files, try the device, and claim a run folder."""
         names = _list_code(self.offer)
         if names:
@@ -102,7 +102,14 @@ class Guest(Agent):
         if not self.offer.is_generation:  # A chat may stay open for days.
             self.wake_lock.acquire()
         self.received.mark_in_use()
-        self._set_up_device(await self._localize_config())
+        # A machine that returns to a run has a copy of its own files, which may have changed.
+        data = [source for source in self.offer.sources if source.setting.startswith("data.")]
+        contents = [(source.split, source.suffix, *source.roots.values()) for source in data]
+        identity = repr((self.offer.run, self.offer.is_stored_job, contents))
+        paths = kept_data.recall_joined_paths(scratch, identity)
+        self._set_up_device(await self._localize_config(paths))
+        if self.offer.run and not (self.offer.is_stored_job or self.received.data_folders()):
+            kept_data.keep_joined_data(self.config.data, scratch, identity)
         await self._check_model()
         self._set_up_folder()
 
@@ -176,11 +183,12 @@ class Guest(Agent):
             if any(shard.manifest["run"] == self.offer.run for shard in iter_shards(folder))
         ]
 
-    async def _localize_config(self) -> Config:
+    async def _localize_config(self, kept_paths: Mapping[str, Any]) -> Config:
         """Find or fetch the run's files, and return the settings that name them here."""
         offer = self.offer
         values = {n: x for n, x in offer.settings.items() if n not in _STARTER_ONLY}
-        sources = offer.sources
+        values |= kept_paths
+        sources = [source for source in offer.sources if source.setting not in kept_paths]
         paths = await inputs.localize_inputs(sources, self.overrides, self, console(True), values)
         values |= {**self.overrides, **paths}
         self.stages_dir = inputs.stage_folder(sources, values.get("model.path"))

@@ -349,7 +349,7 @@ class Joiner(ShardHolder):
         if greeting["is_held"]:  # No slot is free, so this machine may not need the run's files.
             await self._admitted.wait()
         if not self.is_starter:
-            await self.prepare_machine()
+            await self.prepare_machine(self._scratch)
         self._send_ready()
 
     def on_admitted(self) -> None:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from thinwire.config import by_name
+from thinwire.config import by_name, kept_data
 from thinwire.config.address import PORT, MeetingPoint, find_address, is_here, parse, parse_listen
 from thinwire.config.choices import Arrangement
 from thinwire.config.config import KINDS, PRETRAINED, Config, ConfigError, ResolvedConfig
@@ -162,6 +162,8 @@ def _prepare_run(config: Config, request: StartRequest, key: Key, fields: dict[s
     folder = request.resume or run_folder.create_new_run_folder(offer.config)
     _write_secret(folder / _KEY_FILE, key.text)
     _save_connection_options(folder, request)
+    assert request.scratch is not None
+    kept_data.store_kept_data(request.scratch, folder)
     if request.arrange_job:
         # The folder's settings are only those with which machines are measured.
         metrics.write_config(folder, config)  # Its paths are absolute, for a resume from elsewhere.
@@ -253,7 +255,7 @@ def _report_traffic_and_result(
     """Show or store the traffic of a run that has ended, and return its result."""
     from thinwire.launch.coordinator.scripts import ScriptPolicy
     from thinwire.launch.script import closing
-    from thinwire.train.checkpoint import run_folder
+    from thinwire.train.checkpoint import run_data
 
     config = coordinator.config
     if isinstance(coordinator.policy, ScriptPolicy) and not code:
@@ -262,8 +264,7 @@ def _report_traffic_and_result(
     if setup.folder is None:
         return Result(code)
     _save_traffic(setup.folder, setup.totals.bytes_by_kind, coordinator)
-    if code and request.resume is None:
-        run_folder.clear_if_unstarted(setup.folder)
+    run_data.tidy_run_folder(setup.folder, code != 0, request.resume is None)
     if code or not coordinator.has_result:
         return Result(code)
     return Result(code, (config, setup.folder))
@@ -503,8 +504,12 @@ def _build_offer(
 def _collect_inputs(config: Config, request: StartRequest) -> dict[str, Any]:
     """Read the data and list the files; returns fields of ``RunOffer``, the ``stages`` that are
     sent, and the ``download`` that can begin at once."""
+    from thinwire.train.checkpoint import run_data
+
     scratch = request.scratch
     assert scratch is not None
+    if not (request.script or request.is_doctor or request.stored_job):
+        run_data.keep_run_data(config, scratch, request.resume)
     if request.arrange_job:
         config = preparing.check_inputs(config, scratch)
     elif not (request.script or request.stored_job):

@@ -20,6 +20,7 @@ from typing import Any
 from thinwire.config import by_name
 from thinwire.config.choices import Arrangement
 from thinwire.config.given import Given
+from thinwire.config.kept_data import locate_copies
 from thinwire.config.requests import ArrangeRequest, from_json
 from thinwire.config.run_info import RunInfo
 from thinwire.launch.coordinator import coordinator, notices
@@ -86,7 +87,7 @@ class RecoveryPolicy(Policy):
         if isinstance(from_json(setup.offer.request), ArrangeRequest):
             self.state = RunState.ARRANGING
         sources = setup.offer.sources
-        self._files = inputs.offered_files(sources)
+        self._files = locate_copies(inputs.offered_files(sources), setup.folder)
         self._kinds = {
             name: _KINDS.get(source.setting.partition(".")[0], "code")
             for source in sources

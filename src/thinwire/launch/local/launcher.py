@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.config import by_name, stored_settings
+from thinwire.config import by_name, kept_data, stored_settings
 from thinwire.config.config import Config, ResolvedConfig
 from thinwire.config.field import Role
 from thinwire.config.requests import (
@@ -111,11 +111,15 @@ def _launch_workers(
     # The workers start before the data is read: tokenizers and downloads leave threads behind, with
     # which this process could not fork, and workers that are not forked can import meanwhile.
     with Workers(config, modules, config.parallel.keep_going) as workers:
+        scratch = scratch or workers.scratch
+        if request is None or isinstance(request, ArrangeRequest):
+            from thinwire.train.checkpoint.run_data import keep_run_data
+
+            keep_run_data(config, scratch, folder)
         if config.address is not None:
             from thinwire.launch.agent import by_address
 
             return by_address.launch(config, folder, request, workers, argv)
-        scratch = scratch or workers.scratch
         if isinstance(request, ArrangeRequest):
             job = Job(by_name.to_values(config), request=as_json(request), scratch=str(scratch))
             code = _report_result(workers, _supervise_job(workers, job))
@@ -145,15 +149,17 @@ def _run_job(
     command: str,
 ) -> int:
     from thinwire.train import out_of_memory
-    from thinwire.train.checkpoint import run_folder
+    from thinwire.train.checkpoint import run_data, run_folder
 
     if request in (None, DoctorRequest()):
         config = preparing.resolve_plan(config, scratch, folder)
     is_new = folder is None and request is None
     if is_new:
         folder = run_folder.create_new_run_folder(config)
-    if request is None and folder is not None and stored_settings.read_command(folder) != command:
-        RunInfo.record_launch(folder, command=command)
+    if request is None and folder is not None:
+        kept_data.store_kept_data(scratch, folder)
+        if stored_settings.read_command(folder) != command:
+            RunInfo.record_launch(folder, command=command)
     # A later arrangement has to keep what a resume gives.
     if request is None and not is_new and folder and by_name.select(config.given, Role.ARRANGEMENT):
         given, home = add_resume(folder, config, config.given)
@@ -185,8 +191,8 @@ def _run_job(
     if isinstance(result, Failure) and result.cause and _has_nodes_option(request) and folder:
         result = _advise_more_machines(result, folder)
     code = _report_result(workers, result)
-    if code and is_new and folder is not None:
-        run_folder.clear_if_unstarted(folder)
+    if request is None and folder is not None:
+        run_data.tidy_run_folder(folder, code != 0, is_new)
     return code
 
 

@@ -13,11 +13,11 @@ from typing import Any
 import xxhash
 from rich.console import Console
 
-from thinwire.config import by_name, plugins
+from thinwire.config import by_name, kept_data, plugins
 from thinwire.config.config import Config, ConfigError
 from thinwire.data import cards, hub
 from thinwire.data.files import Entry, expand_glob, list_data_files, parse_path, split_list
-from thinwire.data.places import use_slashes
+from thinwire.data.places import make_absolute, use_slashes
 from thinwire.data.rules import switches
 from thinwire.launch.job import Source
 from thinwire.launch.local import processes
@@ -47,6 +47,10 @@ def list_sources(
 
     ``shared`` is the folder in which the data may have been read already.
     """
+    # If the data have changed, the run's copy is listed, but under the user's own paths.
+    kept = kept_data.find_replacement(config.data, shared)
+    config = kept.redirect(config) if kept else config
+    restore = kept.restore_paths if kept else str
     sources = []
     # Each of these has a setting, its path and the suffix that follows the path.
     named: list[tuple[str, str | None, str]] = []
@@ -68,7 +72,7 @@ def list_sources(
             data += [("data.mix", path, f":{weight}") for path, weight in weights.items()]
     paths = [path for _, path, _ in data if path is not None]
     if all(map(os.path.isfile, paths)):  # A file that is named alone is read, or refused.
-        read = sorted(map(_absolute_path, paths))
+        read = sorted(map(make_absolute, paths))
     else:
         read = _list_data_files(config, shared)
     for setting, path, suffix in named + data:
@@ -83,13 +87,13 @@ def list_sources(
             text = use_slashes(entry.place)
             source = Source(
                 setting,
-                text,
+                restore(text),
                 suffix,
-                roots=listed,
+                roots={restore(root): marks for root, marks in listed.items()},
                 is_id=not _expand_paths(entry.place),
                 is_sent=is_sent and bool(listed),
-                relative=_relativize_paths(text),
-                patterns=_matching_patterns(text, listed),
+                relative=_relativize_paths(restore(text)),
+                patterns=[*map(restore, _matching_patterns(text, listed))],
                 entry=number,
                 split=entry.suffix,
                 sent_split=sent_split,
@@ -139,18 +143,13 @@ def _list_data_files(config: Config, shared: Path | None = None) -> list[str]:
     """Return the sorted absolute paths of the data files that a run reads."""
     from thinwire.tasks.sources import list_data_files
 
-    return sorted({*map(_absolute_path, list_data_files(config, shared))})
-
-
-def _absolute_path(path: str | Path) -> str:
-    """Return a path without ``..``. Links stay, since a file is sent by the name it is read by."""
-    return use_slashes(os.path.abspath(path))  # noqa: PTH100
+    return sorted({*map(make_absolute, list_data_files(config, shared))})
 
 
 def _names_under_root(paths: list[str], root: Path) -> list[str]:
     """Return those sorted ``paths`` that are below ``root``, relative to it; "." is the root."""
     is_folder = root.is_dir()
-    start = _absolute_path(root).rstrip("/") + "/" if is_folder else _absolute_path(root)
+    start = make_absolute(root).rstrip("/") + "/" if is_folder else make_absolute(root)
     first = bisect.bisect_left(paths, start)
     if not is_folder:
         return ["."] if paths[first : first + 1] == [start] else []
@@ -185,7 +184,7 @@ def _list_entry_files(
                 entry_files = [*fetched.files]
                 if fetched.splits is not None:
                     entry_files.append(cards.CARD)
-                paths = {_absolute_path(fetched.folder / name) for name in entry_files}
+                paths = {make_absolute(fetched.folder / name) for name in entry_files}
                 read = sorted({*read} & paths)
         names = {root: _names_under_root(read, root) for root in roots}
     listings = {}
@@ -312,7 +311,7 @@ def describe_sent_files(sources: Sequence[Source], is_brief: bool = False) -> It
         sizes = kinds.get(source.setting.partition(".")[0], kinds["code"])
         for root, files in source.roots.items():
             for name, (size, _) in files.items():
-                sizes[_absolute_path(Path(root, name))] = size
+                sizes[make_absolute(Path(root, name))] = size
     for kind, sizes in kinds.items():
         if not sizes:
             continue
@@ -359,7 +358,7 @@ async def localize_inputs(
         read, fault = _try_list_data_files(values)
         for number, source in enumerate(sources):
             # If the data can't be read here, any further file may be the cause.
-            extra = [path for path in unknown[number] if fault or _absolute_path(path) in read]
+            extra = [path for path in unknown[number] if fault or make_absolute(path) in read]
             if extra:
                 problem = fault or f"{extra[0]} is here, but not on the starting machine"
                 places[number] = await _fetch_or_raise(source, problem, overrides, starter, screen)

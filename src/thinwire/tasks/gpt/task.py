@@ -94,7 +94,7 @@ class GptTask(Task):
     def suggest_more_compute(self, config: Config) -> str:
         return f"--model.layers {2 * config.model.layers}"
 
-    def load_data(self, config: Config, cache_dir: Path | None = None) -> Data:
+    def read_data(self, config: Config, cache_dir: Path | None) -> Data:
         from thinwire.tasks.gpt import text
 
         return text.load_text(config.data, config.model.context, cache_dir)

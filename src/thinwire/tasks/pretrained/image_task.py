@@ -25,7 +25,7 @@ class ImageClassifier(TextClassifier):
     uses_outline = False
     memory_options = "--train.batch"
 
-    def load_data(self, config: Config, cache_dir: Path | None = None) -> Data:
+    def read_data(self, config: Config, cache_dir: Path | None) -> Data:
         from thinwire.models.tracing.inputs import make_example
         from thinwire.tasks.pretrained.image_model import preprocess_images, read_image_size
         from thinwire.tasks.pretrained.model import load_hf_config

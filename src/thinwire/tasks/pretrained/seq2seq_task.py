@@ -19,7 +19,7 @@ class Seq2Seq(CausalTask):
     path_help = "a table with columns for question and answer, as .jsonl, .csv or .parquet"
     context, uses_outline = frozenset(), False
 
-    def load_data(self, config: Config, cache_dir: Path | None = None) -> Data:
+    def read_data(self, config: Config, cache_dir: Path | None) -> Data:
         from thinwire.tasks.pretrained import pairs
         from thinwire.tasks.pretrained.model import build_meta_model
 

@@ -104,7 +104,7 @@ class CausalTask(Task):
     def suggest_more_compute(self, config: Config) -> str:
         return f"--train.batch {2 * config.train.batch}"
 
-    def load_data(self, config: Config, cache_dir: Path | None = None) -> Data:
+    def read_data(self, config: Config, cache_dir: Path | None) -> Data:
         return self.load_texts(config, cache_dir, None)
 
     def load_texts(

@@ -87,7 +87,7 @@ class VisionTask(Task):
         # a later cut: fewer values cross it
         return f"--model.kind {deeper}" if deeper else "--pipeline.cuts layer3"
 
-    def load_data(self, config: Config, cache_dir: Path | None = None) -> Data:
+    def read_data(self, config: Config, cache_dir: Path | None) -> Data:
         from thinwire.tasks.vision import images
 
         data = images.load_images(config.data)

@@ -17,6 +17,7 @@ from typing import Any
 from thinwire import ranks
 from thinwire.config import by_name
 from thinwire.config.config import Config, ConfigError, PlanConfig
+from thinwire.config.kept_data import KEPT_DATA
 from thinwire.config.run_info import RUN_FILE, RunInfo
 from thinwire.config.spelling import CONFIG_FILE
 from thinwire.config.stored_settings import KEPT
@@ -130,7 +131,8 @@ def clear_if_unstarted(folder: Path) -> None:
     """Empty the folder of a run that has ended before its first step, so that the same command can
     be typed again."""
     paths = [*folder.iterdir()]
-    if {path.name for path in paths} <= {RUN_FILE, LOG_FILE, CONFIG_FILE, KEPT, "key", TOKEN_FILE}:
+    prepared = {RUN_FILE, LOG_FILE, CONFIG_FILE, KEPT, KEPT_DATA, "key", TOKEN_FILE}
+    if {path.name for path in paths} <= prepared:
         for path in paths:
             if path.is_dir():
                 shutil.rmtree(path)

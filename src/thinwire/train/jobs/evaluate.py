@@ -39,6 +39,7 @@ from thinwire.train import exact_match, statistics
 from thinwire.train.build import Run, build_run
 from thinwire.train.checkpoint.latest import LatestCheckpoint, find_checkpoint
 from thinwire.train.checkpoint.resume import first_replica_shards, load_weights, read_saved_config
+from thinwire.train.checkpoint.run_data import describe_data_change
 from thinwire.train.checkpoint.run_folder import RunFolder, open_read_only
 from thinwire.train.evaluation import evaluate, try_float16
 from thinwire.train.jobs import export_scores, own_file
@@ -88,6 +89,7 @@ def evaluate_run(
         export_scores.check_request(config, run_folder.folder, request)
     if request.finds_own_data:
         config, data = own_file.prefer_held_out(config, data, run_folder, screen)
+    _note_changed_data(config, data, run_folder.folder, request, screen)
     if config.data.is_whole and config.model.kind == "image-classifier":
         _check_classes(data, run_folder.folder, screen)
 
@@ -225,6 +227,17 @@ class _Scorer:
             return exact_match.score_exact_match(
                 run, self.run_folder.folder, self.request.split, self.request.generate
             )
+
+
+def _note_changed_data(
+    config: Config, data: Data, folder: Path, request: EvalRequest, screen: Console
+) -> None:
+    """Say if the run's file has changed, so that other samples are held out than in training."""
+    if config.data.is_whole or request.save:  # Other data are meant, or may be.
+        return
+    change = describe_data_change(config, data, folder)
+    if change:
+        say(screen, f"note: {change}, so the run may have been trained on the scored samples")
 
 
 def _check_base(config: Config) -> None:
