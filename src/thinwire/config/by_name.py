@@ -159,14 +159,16 @@ def build(values: Mapping[str, Any], written: Given = Given()) -> Config:  # noq
     if KINDS[given.get("model.kind", ModelConfig.kind)] == CAUSAL and _fixes_bits(written):
         given["plan.max_kl"] = None
     top: dict[str, Any] = {}
+    sections: dict[str, dict[str, Any]] = {}
     for name, value in (_choose_defaults(given) | given).items():
         if "." in name:
             *_, section, field = name.split(".")
-            top[section] = dataclasses.replace(
-                top.get(section, getattr(Config(), section)), **{field: value}
-            )
+            sections.setdefault(section, {})[field] = value
         else:
             top[name] = value
+    defaults = Config()
+    for section, fields in sections.items():
+        top[section] = dataclasses.replace(getattr(defaults, section), **fields)
     config = _fill_auto_defaults(Config(**top, given=written))
     if "pipeline.microbatches" not in given:
         config = _fit_microbatches(config)
