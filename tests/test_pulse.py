@@ -1,5 +1,6 @@
 """A screen that stands still says what the run is doing."""
 
+import os
 import sys
 import time
 
@@ -18,6 +19,14 @@ def shown(tmp_path, monkeypatch):
     with (tmp_path / "out").open("w") as file:
         monkeypatch.setattr(sys, "__stdout__", file)
         yield tmp_path / "out"
+
+
+def test_a_forked_worker_does_not_keep_the_alert_that_its_parent_takes_back(shown):
+    status_line.alert("laptop is silent")
+    child = os.fork()
+    if not child:
+        os._exit(len(status_line.STATE.alert))
+    assert os.waitpid(child, 0) == (child, 0)
 
 
 def test_a_still_screen_gets_the_progress_of_the_innermost_work(shown):

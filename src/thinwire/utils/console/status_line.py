@@ -66,6 +66,9 @@ _WORKING = threading.Lock()
 
 def _reset_after_fork() -> None:
     STATE.thread = None
+    # These stay the parent's, which publishes them. A copy would never be taken back.
+    STATE.alert = ""
+    STATE.remark = ""
     _WORKING.release()
 
 
