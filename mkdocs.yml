@@ -79,8 +79,7 @@ nav:
       - reference/machines.md
       - reference/transfers.md
       - reference/networks.md
-      - reference/rearranging.md
-      - reference/fault-tolerance.md
+      - reference/recovery.md
       - reference/devices.md
       - reference/memory.md
       - reference/planning.md

@@ -36,6 +36,8 @@ from thinwire.train.checkpoint.metrics import read_metrics
 KEY = "k7qzt2mwb5xhd3rfy6cnp4ja"
 STEPS = 60
 LAYOUTS = {"2 stages": [], "4 stages": ["--nproc=2"], "2 replicas": ["--parallel.data=2"]}
+#: With these, a new machine replaces a killed one after 6 s, and the run does not go on alone.
+SOON_REPLACED = ("--pipeline.deadline=12", "--parallel.rearrange=false")
 
 
 class Cluster(contextlib.ExitStack):
@@ -52,7 +54,8 @@ class Cluster(contextlib.ExitStack):
     def typed(self, machine, *words, **environment):
         (home := self.folder / machine).mkdir(parents=True, exist_ok=True)
         words = _with(words, f"--link.ports={self.port}")
-        process = forks.thinwire(*words, cwd=home, more={"THINWIRE_KEY": KEY} | environment)
+        more = {"THINWIRE_KEY": KEY} | forks.with_own_cache(home) | environment
+        process = forks.thinwire(*words, cwd=home, more=more)
         self.started.append(self.enter_context(process))
         return process
 
@@ -193,7 +196,9 @@ def trial(folder, layout, fault=None, seed=0):
     draw, how = random.Random(seed), "went on"
     words = [*LAYOUTS[layout], f"--steps={STEPS}", f"--checkpoint.every={draw.choice((3, 7))}"]
     with Cluster(folder) as cluster:
-        words += [f"--pipeline.deadline={6 if fault in BEYOND_TIMEOUT else 60}"]
+        # A killed machine keeps its slot for half the timeout.
+        timeout = 12 if fault == "machine replaced" else 60
+        words += [f"--pipeline.deadline={6 if fault in BEYOND_TIMEOUT else timeout}"]
         words += [f"--pipeline.pause-limit={0 if fault == 'no pauses' else 120}"]
         # The tiny model would go on with one machine, and so with other losses.
         words += ["--parallel.rearrange=false"]

@@ -7,6 +7,7 @@ there is, and which hub is asked, so each such environment has a server of its o
 from __future__ import annotations
 
 import gc
+import hashlib
 import os
 import runpy
 import signal
@@ -39,6 +40,17 @@ def with_device(kind: str, memory: float = 16e9) -> dict[str, str]:
         "FAKE_GPU_BYTES": str(memory),
         "PYTHONPATH": os.pathsep.join([str(_SIMULATOR), *sys.path]),
     }
+
+
+def with_own_cache(home: Path) -> dict[str, str]:
+    """Return the environment variables of a machine that works in ``home``, and shares no cache.
+
+    With a shared one, ``join`` would find the run folders of the other machines.
+    """
+    name = hashlib.sha256(os.fsencode(home)).hexdigest()[:16]
+    # Tests compare the files in ``home``. Outside pytest, nothing would delete another place.
+    parent = Path(os.environ.get("THINWIRE_CACHE") or home.parent)
+    return {"THINWIRE_CACHE": str(parent / f"cache-{name}")}
 
 
 def start(process: BaseProcess, environment: Mapping[str, str]) -> None:

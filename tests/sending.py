@@ -13,7 +13,7 @@ import signal
 import tempfile
 from pathlib import Path
 
-from tests.chaos import Cluster
+from tests.chaos import SOON_REPLACED, Cluster
 from tests.models import saved
 from thinwire.cli.train import read_arguments
 from thinwire.planning.resolve import consistency
@@ -97,7 +97,7 @@ def killed(folder, model):
 
 def replaced(folder, model):
     """Let a new machine stand in for a lost one, in full fine-tuning."""
-    words = "--steps=12", "--checkpoint.every=2"
+    words = "--steps=12", "--checkpoint.every=2", *SOON_REPLACED
     with Machines(folder, model, *words) as cluster:
         first, second = cluster.begin(*cluster.words, "--out=run", "--send=model"), cluster.join()
         cluster.until((cluster.run / "copy").exists)

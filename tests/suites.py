@@ -158,6 +158,9 @@ SUITES = {
         parts=4,
         is_light=True,
     ),
+    "nights": Suite(
+        "the coordinator in 500 simulated nights", f"{BOTH_CORES} tests/nights/suite.py"
+    ),
     "chaos": Suite(
         "runs that are killed, stopped and cut off",
         "tests/machines/faults.py",

@@ -21,7 +21,7 @@ import pytest
 import torch
 
 from tests.decisions.cases import CASES, RELEASED
-from tests.machines import test_decisions as scripted
+from tests.machines import scripted
 from tests.models import saved, todays
 from tests.released import store
 from tests.released.test_runs import ARCHIVES
@@ -31,10 +31,9 @@ from thinwire.config.address import MeetingPoint
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.run_info import RunInfo
 from thinwire.launch.agent import meeting
-from thinwire.launch.coordinator import coordinator, rearranging, recovery
+from thinwire.launch.coordinator.collector import CheckpointCollector
 from thinwire.launch.job import Job
 from thinwire.launch.local import launcher, processes, rank, worker, workers
-from thinwire.launch.protocol import conversation
 from thinwire.pipeline.single_process import process_group
 from thinwire.planning.arrange import sites
 from thinwire.planning.estimate import work
@@ -136,7 +135,6 @@ class Recorder:
         self.scratch = scratch
         self.lines = []
         self.settings = by_name.to_values(Config())
-        self.clock = scripted.Clock()
         self.is_unmet = False
         self.arrangement = {}
 
@@ -216,15 +214,10 @@ class Recorder:
             self.note(setup.offer.settings)
         if request.stored_job or self.is_unmet:
             raise Over
-
-        def make_policy(run):
-            return meeting._make_policy(run, setup, request)
-
-        run = scripted.Run(Path(tempfile.mkdtemp(dir=self.scratch)), self.clock)
-        run.own.phase_name = "training"
-        run.coordinator = coordinator.Coordinator(config, run.own, make_policy)
-        run._leading = run.loop.create_task(run.coordinator.serve())
-        with contextlib.closing(run):
+        with scripted.Loop() as clock:
+            run = scripted.Run(Path(tempfile.mkdtemp(dir=self.scratch)), clock)
+            run.own.phase_name = "training"
+            run.serve_setup(setup)
             machines = run.machines("desk", *map(str, range(1, request.nodes)))
             self.await_training(run, machines, setup)
             while self.events[:1] in (["lose"], ["gain"]):
@@ -241,8 +234,8 @@ class Recorder:
         for _ in range(12):
             is_saving = self.get_order(desk) == "save_and_stop"
             for machine in machines:
-                if self.get_order(machine) in ("halt", "stages"):
-                    machine.says("ready", parts=[])
+                if self.get_order(machine) in ("halt", "stages", "copy"):
+                    machine.gets_ready()
                 elif is_saving:
                     machine.says("ended", code=130)
             job = [{"request": setup.offer.request}, *desk.heard("arranged")][-1]
@@ -250,10 +243,9 @@ class Recorder:
                 settings = job.get("settings", setup.offer.settings)
                 self.measure(run, machines, Job(settings, request=job["request"]))
             run.wait(10 * scripted.TIMEOUT)
-            run.wait()
         machines[:] = [machine for machine in machines if not machine.ending]
         if self.get_order(desk) == "go":
-            self.note_training(by_name.to_values(run.coordinator.config), setup.folder)
+            self.note_training(by_name.to_values(run.coordinator.roster.config), setup.folder)
         else:
             self.lines.append(f"  no training: {desk.ending or desk.lines[-1]}")
 
@@ -268,11 +260,11 @@ class Recorder:
 
     @staticmethod
     def get_order(machine):
-        orders = ("go", "halt", "stages", "save_and_stop", "end")
-        return next((kind for kind, _ in reversed(machine._messages) if kind in orders), None)
+        orders = ("go", "halt", "stages", "copy", "save_and_stop", "end")
+        return next((kind for kind, _ in reversed(machine.messages) if kind in orders), None)
 
     def replace_machines(self, patch):
-        """Let the commands meet this object instead of processes, sockets, devices and clocks."""
+        """Let the commands meet this object instead of processes, sockets and devices."""
         idle = SimpleNamespace(scratch=self.scratch, start=lambda *_: None, signal=None)
         patch.setattr(launcher, "Workers", lambda *_: contextlib.nullcontext(idle))
         patch.setattr(launcher, "_supervise_job", self.supervise_job)
@@ -285,13 +277,7 @@ class Recorder:
         patch.setattr(reachable, "find_reachable_step", lambda x, *_: RunInfo.read(x).committed)
         patch.setattr(work, "measure_coding", lambda *args: count_bytes(*args[:3]))
         patch.setattr(timing, "time_blocks", time_blocks)
-        patch.setattr(conversation, "Link", scripted.Wire)
-        patch.setattr(recovery.RecoveryPolicy, "_copy_last_checkpoint", lambda _: asyncio.sleep(0))
-        patch.setattr(coordinator, "TICK_S", 0)
-        patch.setattr(coordinator, "IDLE_TICK_S", 0)
-        patch.setattr(socket, "gethostname", lambda: "desk")
-        for module in (*scripted.TIMED, rearranging):
-            patch.setattr(module, "time", self.clock)
+        patch.setattr(CheckpointCollector, "copy_last_checkpoint", lambda *_: asyncio.sleep(0))
         if self.kinds[0] != "cpu":
             card = SimpleNamespace(major=CARDS[self.kinds[0]][0])
             patch.setattr(torch.cuda, "get_device_properties", lambda device: card)

@@ -19,7 +19,7 @@ def break_cards(monkeypatch):
     cuda = torch.device("cuda")
     monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda check_available: cuda)
     monkeypatch.setattr(torch.accelerator, "device_count", lambda: 3)
-    monkeypatch.setattr(device, "_working", set())
+    monkeypatch.setattr(device, "_working", {})
 
     def set_trial(*indices):
         trial = f"import sys; sys.exit('no kernel' if int(sys.argv[1][-1]) in {indices} else 0)"

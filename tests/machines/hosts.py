@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.forks import Fork, command
+from tests.forks import Fork, command, with_own_cache
 from thinwire.tools.bench.pipeline import shaped
 
 _NET, _MOUNTS, _NAMES = 0x40000000, 0x00020000, 0x04000000
@@ -41,7 +41,7 @@ class Host:
         """A process that does anything else."""
         hosts = self.folder.with_name(f"{self.name}.hosts")
         inside = partial(be_on, self.port.namespace, self.name, hosts, run)
-        self.started.append(Fork(inside, self.folder, env))
+        self.started.append(Fork(inside, self.folder, with_own_cache(self.folder) | (env or {})))
         return self.started[-1]
 
     def end(self) -> None:

@@ -7,6 +7,7 @@ import pytest
 from thinwire.config.address import MeetingPoint, parse
 from thinwire.config.config import ConfigError
 from thinwire.launch.coordinator.no_recovery import assign_slots
+from thinwire.train.checkpoint.reachable import ShardId
 
 
 @pytest.mark.parametrize(
@@ -22,7 +23,7 @@ def test_a_resumed_run_gives_each_machine_its_former_ranks(
     parts: tuple[tuple[int, ...], ...], order: str
 ) -> None:
     machines = [
-        SimpleNamespace(host=name, shards={(rank, 0) for rank in own})
+        SimpleNamespace(host=name, shards={ShardId(rank, 0, "") for rank in own})
         for name, own in zip("abc", parts, strict=True)
     ]
     assert "".join(machine.host for machine in assign_slots(machines, 2)) == order

@@ -7,47 +7,17 @@ import socket
 from functools import partial
 
 import pytest
-import torch
-from safetensors.torch import load_file, save_file
+from safetensors.torch import load_file
 
 from tests import forks
 from tests.chaos import Cluster
+from tests.machines.scripted import write_shards
 from tests.machines.test_chat import FINETUNE, QUESTIONS, chat, expected_turns, prepare, turns_of
 from tests.machines.test_copies import Machine
 from thinwire.config.run_info import RunInfo
 from thinwire.launch.transfer import backup
-from thinwire.pipeline.state import fresh
 from thinwire.train.checkpoint import checkpoint_part
-from thinwire.train.checkpoint.manifest import software_versions
 from thinwire.train.jobs import result
-
-CLOCK = ("step_s", "cpu_s", "compute_s", "codec_s", "wait_s", "link_s", "steps", "tokens")
-
-
-def write_shards(folder, step, run="id"):
-    """Write a checkpoint of two ranks, whose weights have the step as their value."""
-
-    def write_files(rank, temporary):
-        save_file({f"w{rank}": torch.full([9], step)}, temporary / "model.safetensors")
-        (temporary / "optimizer.safetensors").write_text("moments")
-        counts = dict.fromkeys(("world_size", "num_stages", "steps_per_epoch", "threads"), 2)
-        return counts | {
-            "run": run,
-            "attempt": "a",
-            "rank": rank,
-            "stages": [rank],
-            "steps": 9,
-            "text": "",
-            "config": "",
-            "versions": software_versions(),
-            "pipeline": fresh(step),
-            "weights": {"names": [f"w{rank}"], "numbers": {}},
-            "journal": {"tokens": 0, "loss": None, "clock": dict.fromkeys(CLOCK, 0)},
-        }
-
-    for rank in range(2):
-        (folder / f"rank-{rank}").mkdir(parents=True, exist_ok=True)
-        checkpoint_part.begin_write(folder / f"rank-{rank}", step, partial(write_files, rank))()
 
 
 def send(source, target, step, more=None, facts=None):

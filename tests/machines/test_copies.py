@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from tests import forks
-from tests.chaos import Cluster
+from tests.chaos import SOON_REPLACED, Cluster
 from tests.distributed.runs import TINY, Ending, run, text_in
 from thinwire.config import by_name
 from thinwire.config.run_info import RunInfo
@@ -47,15 +47,16 @@ class Wire:
 
 
 class Machine(RpcEndpoint):
-    """Offers the parts in ``folder`` to the conversation ``hub``."""
+    """Offers the shards of a ``rank`` in ``folder`` to the conversation ``hub``."""
 
-    def __init__(self, folder, rate):
+    def __init__(self, folder, rate, rank=0):
         super().__init__()
+        self._rank = rank
         self._folder, self.hub = folder, RpcEndpoint()
         self.link, self.hub.link = Wire(self.hub, rate), Wire(self, rate)
 
-    def on_files(self, step, ranks):
-        paths = self._folder.glob(f"rank-{ranks[0]}/*/*")
+    def on_files(self, step, attempt):
+        paths = self._folder.glob(f"rank-{self._rank}/*/*")
         self.offered = {path.relative_to(self._folder).as_posix(): path for path in paths}
         return {name: path.stat().st_size for name, path in self.offered.items()}
 
@@ -78,7 +79,7 @@ def copied(folder, setting, rate):
     (step,) = checkpoint_part.step_folders(folder / "rank-1")
 
     async def renew():
-        machines = Machine(folder, 1e9), Machine(folder, rate)
+        machines = Machine(folder, 1e9), Machine(folder, rate, rank=1)
         config = by_name.build({"checkpoint.copy_references": setting, "nproc": 1})
         await copies.CheckpointCopy(folder, config).refresh(
             step, [machine.hub for machine in machines]
@@ -142,7 +143,7 @@ def finished(undisturbed, tmp_path):
 @pytest.mark.parametrize(("machine", "is_exact"), [("second", True), ("third", False)])
 def test_only_a_stand_in_loses_references_and_says_so(undisturbed, tmp_path, machine, is_exact):
     with Cluster(tmp_path) as cluster:
-        first, second = cluster.train(*WORDS), cluster.join()
+        first, second = cluster.train(*WORDS, *SOON_REPLACED), cluster.join()
         cluster.until((cluster.run / "copy").exists)
         os.killpg(second.pid, signal.SIGKILL)
         cluster.completes(first, cluster.join(machine))
@@ -180,9 +181,10 @@ def test_a_complete_run_trains_longer_when_the_same_machine_joins(finished):
 
 @pytest.mark.long
 def test_without_that_machine_one_line_says_what_is_missing(finished):
-    machines = finished.start("--resume=run", "--steps=82"), finished.join("third")
+    first = finished.start("--resume=run", "--steps=82", "--pipeline.deadline=12")
+    machines = first, finished.join("third")
     assert [machine.wait(60) for machine in machines] == [2, 2], finished.shown()
-    assert "optimizer state of rank-1 is missing" in machines[0].err.read_text().splitlines()[-1]
+    assert "optimizer state of rank-1 is missing" in first.err.read_text().splitlines()[-1]
 
 
 @pytest.mark.long

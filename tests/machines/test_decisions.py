@@ -1,206 +1,40 @@
 """The decisions of the coordinator and its agents when machines arrive, fail and leave.
 
-The coordinators are the real ones. The tests write the messages of the other ends, and set the
-clock, so there are no sockets and no waiting.
+The tests write the messages of the other ends and set the clock, as ``scripted`` describes.
 """
 
-import asyncio
-import dataclasses
 import datetime
 import json
 import signal
-import time
 from types import SimpleNamespace
 
 import pytest
 import torch.distributed as dist
 
+from tests.machines import scripted
+from tests.machines.scripted import HERE, NO_PAUSE, TIMEOUT, codes_of_leaving, slots_of
 from thinwire.config import by_name
 from thinwire.config.choices import Arrangement, Recipe
 from thinwire.config.config import ConfigError
 from thinwire.config.given import Given
 from thinwire.config.requests import ArrangeRequest, as_json
 from thinwire.config.run_info import RunInfo
-from thinwire.launch import pause, torchrun
-from thinwire.launch.agent import agent, by_address, joiner, meeting
-from thinwire.launch.coordinator import (
-    arrivals,
-    coordinator,
-    log,
-    no_recovery,
-    quorum,
-    records,
-    recovery,
-    scripts,
-    shortage,
-)
-from thinwire.launch.coordinator.totals import TrafficTotals
+from thinwire.launch import torchrun
+from thinwire.launch.agent import by_address, meeting
+from thinwire.launch.coordinator import log, phases
 from thinwire.launch.job import RunOffer
-from thinwire.launch.protocol import conversation
 from thinwire.network import interfaces
 from thinwire.network.tls.dialling import WrongKey
 from thinwire.train.checkpoint import metrics
 from thinwire.utils.disk import write_json
 from thinwire.utils.errors import LinkError
 
-TIMEOUT = 60
-HERE = "127.0.0.1"
-NO_PAUSE = {"pipeline.pause_limit": 0}
+clock = scripted.clock
+run = scripted.run
+new_joiner = scripted.new_joiner
+
 ELASTIC = {"machines": 3, "parallel.data": 3, "parallel.elastic": True}
-#: These modules read the clock.
-TIMED = (arrivals, records, coordinator, joiner, quorum, recovery, no_recovery, scripts, shortage)
-TIMED += (pause, torchrun)
-
-
-class Clock:
-    """Replaces the module ``time``."""
-
-    def __init__(self):
-        self.now = 1000.0
-
-    def monotonic(self):
-        return self.now
-
-    localtime = staticmethod(time.gmtime)
-    strftime = staticmethod(time.strftime)
-    time = monotonic
-
-    def sleep(self, seconds):
-        self.now += seconds
-
-
-class Wire:
-    """Replaces a link; the test is its other end."""
-
-    def __init__(self, name, deliver):
-        self.name = name
-        self.connection = True
-        self.ended = ""
-        self.down = self.silent = 0.0
-        self.sent_bytes = self.received_bytes = self.resent_bytes = 0
-        self._deliver = deliver
-        self._messages = []
-
-    def send(self, channel, data):
-        if not self.ended:
-            self._messages.append(json.loads(data))
-
-    def end(self, why="it has left"):
-        self.ended = why
-        self.connection = None
-
-    async def leave(self, patience):
-        self.end()
-
-    def says(self, kind, **values):
-        self._deliver(0, json.dumps([kind, values]))
-
-    def fails(self, why, code=1, killed=False, consequence=False):
-        self.says("failed", failure=[code, why, killed, consequence])
-
-    def heard(self, kind):
-        return [values for other, values in self._messages if other == kind]
-
-    @property
-    def lines(self):
-        return [message["line"] for message in self.heard("say")]
-
-    @property
-    def ending(self):
-        """The exit code and the last line, or None while the machine is in the run."""
-        return next(((end["code"], end["line"]) for end in self.heard("end")), None)
-
-
-class Run:
-    """A coordinator on the machine ``desk``, in an event loop that runs only during ``wait``."""
-
-    def __init__(self, folder, clock):
-        self.folder = folder
-        self.clock = clock
-        self.loop = asyncio.new_event_loop()
-        self.own = SimpleNamespace(
-            link=Wire(b"desk", None), phase_name=None, relay=None, on_say=print
-        )
-        RunInfo.create(folder)
-
-    def start(self, settings=None, kind=recovery.RecoveryPolicy, nodes=2, request=None, **choices):
-        defaults = {"machines": 2, "nproc": 1, "checkpoint.copy": False}
-        config = by_name.build(defaults | {"pipeline.deadline": TIMEOUT} | (settings or {}))
-        self.totals = TrafficTotals(RunInfo.read(self.folder).sockets)
-        offer = RunOffer(by_name.to_values(config), run="id", again="AGAIN", request=request)
-        setup = recovery.Setup(offer, nodes, self.folder, self.totals, "AGAIN ON {}".format)
-        setup = dataclasses.replace(setup, **choices)
-        given = ({}, "LINE") if kind is no_recovery.NoRestartPolicy else (setup,)
-        self.coordinator = coordinator.Coordinator(config, self.own, lambda run: kind(run, *given))
-        self._leading = self.loop.create_task(self.coordinator.serve())
-
-    def wait(self, seconds=0.0):
-        self.clock.sleep(seconds)
-        for _ in range(4):
-            self.loop.run_until_complete(asyncio.sleep(0))
-        if self._leading.done():
-            self._leading.result()
-
-    def machine(self, host, parts=(), slot=0):
-        wire = self.coordinator._get_or_add_link(host.encode(), (HERE, HERE))
-        wire.says("machine", host=host)
-        wire.says("ready", parts=parts, slot=slot)
-        self.wait()
-        return wire
-
-    def machines(self, *hosts):
-        return [self.machine(host) for host in hosts]
-
-    def rank(self, machine, step=None):
-        """Start the one rank of a machine; with a ``step`` it asks to be admitted."""
-        orders = machine.heard("go")[-1]
-        name = f"rank of {machine.name.decode()}"
-        wire = self.coordinator._get_or_add_link(
-            f"{name} {orders['attempt']}".encode(), (HERE, HERE)
-        )
-        card = [name, HERE, 1]
-        wire.says("rank", attempt=orders["attempt"], rank=orders["slot"], card=card, store=0)
-        if step is not None:
-            wire.says("knock", step=step)
-        self.wait()
-        return wire
-
-    def kill_a_rank(self, victim, machines):
-        """Report a killed rank, after which all machines get ready again."""
-        victim.fails("rank 1 was killed", killed=True)
-        self.wait()
-        for machine in machines:
-            machine.says("ready", parts=[])
-        self.wait()
-
-    def close(self):
-        for task in asyncio.all_tasks(self.loop):
-            task.cancel()
-        self.loop.run_until_complete(asyncio.sleep(0))
-        self.loop.close()
-
-
-@pytest.fixture
-def clock(monkeypatch):
-    clock = Clock()
-    for module in TIMED:
-        monkeypatch.setattr(module, "time", clock)
-    return clock
-
-
-@pytest.fixture
-def run(tmp_path, clock, monkeypatch):
-    monkeypatch.setattr(conversation, "Link", Wire)
-    monkeypatch.setattr(coordinator, "TICK_S", 0)
-    monkeypatch.setattr(coordinator, "IDLE_TICK_S", 0)
-    monkeypatch.setattr(coordinator.socket, "gethostname", lambda: "desk")
-    run = Run(tmp_path, clock)
-    yield run
-    run.close()
-
-
-def slots_of(machine):
-    return [orders["slot"] for orders in machine.heard("go")]
+ARRANGE = as_json(ArrangeRequest(Given(), Recipe(), Arrangement()))
 
 
 def roster_after(step, rank):
@@ -234,23 +68,25 @@ def test_a_long_wait_for_machines_is_mentioned_once(run):
 def test_machines_get_the_ranks_of_their_newest_checkpoints(run):
     run.start({"machines": 3}, nodes=3)
     run.machine("desk")
-    cloud = run.machine("cloud", parts=[[1, 4], [2, 8]])
-    laptop = run.machine("laptop", parts=[[1, 8]])
+    cloud = run.machine("cloud", [(1, 4), (2, 8)])
+    laptop = run.machine("laptop", [(1, 8)])
     assert (slots_of(laptop), slots_of(cloud)) == ([1], [2])
 
 
 def test_a_machine_too_many_is_turned_away(run):
-    run.start()
+    run.start({"parallel.rearrange": False})
     desk, _, cloud = run.machines("desk", "laptop", "cloud")
     assert cloud.ending is None  # It may have come for a machine whose loss does not show yet.
     run.wait(11)
-    assert cloud.ending == (2, "error: the run has its 2 machines")
+    code, line = cloud.ending
+    assert (code, line.partition(",")[0]) == (2, "error: the run has its 2 machines")
     assert desk.ending is None
 
 
 def test_the_others_learn_where_the_result_is_once_all_have_ended(run):
     run.start()
     desk, laptop = run.machines("desk", "laptop")
+    run.own.phase_name = "complete"
     desk.says("ended", code=0)
     run.wait()
     assert laptop.ending is None
@@ -279,7 +115,9 @@ def test_a_rank_is_started_again_three_times_for_each_checkpoint(run):
             run.kill_a_rank(laptop, machines)
     assert desk.ending is None
     run.kill_a_rank(laptop, machines)
-    line = "error: laptop: rank 1 was killed; go on from step 8 on desk with: AGAIN"
+    line = (
+        "error: laptop: rank 1 was killed (after 3 restarts); go on from step 8 on desk with: AGAIN"
+    )
     assert desk.ending == laptop.ending == (1, line)
 
 
@@ -294,20 +132,46 @@ def test_a_field_of_a_failure_decides_whether_resuming_is_suggested(run, why, is
     run.start()
     desk, laptop = run.machines("desk", "laptop")
     RunInfo.update(run.folder, committed=4)
-    laptop.says("failed", failure=[2, why, False, False], is_resumable=is_resumable)
-    run.wait()
+    laptop.fails(why, code=2, is_resumable=is_resumable)
+    run.wait(2)
     assert desk.ending == (2, f"error: laptop: {why}{remedy}")
 
 
-@pytest.mark.parametrize("kind", [recovery.RecoveryPolicy, scripts.ScriptPolicy])
-def test_the_cause_of_a_failure_is_shown_though_its_consequence_is_reported_first(run, kind):
-    run.start(kind=kind)
+@pytest.mark.parametrize("start", [scripted.Run.start, scripted.Run.start_script])
+def test_the_cause_of_a_failure_is_shown_though_its_consequence_is_reported_first(run, start):
+    start(run)
     desk, laptop = run.machines("desk", "laptop")
     desk.fails("rank 1 is gone", consequence=True)
     run.wait(1)
     laptop.fails("the data has no column text", code=2)
-    run.wait()
+    run.wait(2)
     assert desk.ending == laptop.ending == (2, "error: laptop: the data has no column text")
+
+
+def test_a_cause_that_is_stuck_behind_a_file_is_waited_for(run):
+    run.start(NO_PAUSE)
+    desk, laptop = run.machines("desk", "laptop")
+    laptop.is_congested = True
+    desk.fails("rank 1 is gone", consequence=True)
+    run.wait(30)
+    laptop.fails("ZeroDivisionError")
+    run.wait()
+    assert desk.ending == (1, "error: laptop: ZeroDivisionError")
+
+
+def test_any_failure_after_a_step_is_retried_three_times_for_the_whole_run(run):
+    run.start()
+    desk, laptop = machines = run.machines("desk", "laptop")
+    RunInfo.update(run.folder, committed=4)
+    for victim in 2 * machines:
+        assert desk.ending is None
+        victim.fails("ZeroDivisionError")
+        run.wait()
+        run.get_ready(*machines)
+    line = (
+        "error: laptop: ZeroDivisionError (after 3 restarts); go on from step 4 on desk with: AGAIN"
+    )
+    assert desk.ending == laptop.ending == (1, line)
 
 
 def test_a_lost_machine_ends_the_run_after_the_timeout(run):
@@ -323,17 +187,40 @@ def test_a_lost_machine_ends_the_run_after_the_timeout(run):
 
 
 def test_only_a_machine_with_the_checkpoint_replaces_the_lost_one(run):
-    run.start()
+    run.start({"parallel.rearrange": False})
     desk, laptop = run.machines("desk", "laptop")
+    scripted.write_shards(run.folder, 4, ranks=[0])
     RunInfo.update(run.folder, committed=4)
     laptop.end()
     run.wait()
-    desk.says("ready", parts=[[0, 4]])
+    run.get_ready(desk)
+    run.wait(1)
     code, line = run.machine("empty").ending
     assert (code, "alone has its checkpoint" in line) == (2, True)
-    cloud = run.machine("cloud", parts=[[1, 4]])
+    cloud = run.machine("cloud", [(1, 4)])
     run.wait(2 * TIMEOUT)
     assert (slots_of(desk), slots_of(cloud), desk.ending) == ([0, 0], [1], None)
+
+
+@pytest.mark.parametrize(("seconds", "slots"), [(TIMEOUT / 2 - 1, []), (TIMEOUT / 2 + 1, [1])])
+def test_a_new_join_replaces_a_silent_machine_after_half_the_timeout(run, seconds, slots):
+    run.start()
+    desk, laptop = run.machines("desk", "laptop")
+    laptop.silent = laptop.down = seconds
+    cloud = run.machine("cloud")
+    desk.gets_ready()
+    run.wait()
+    assert slots_of(cloud) == slots
+
+
+def test_machines_that_return_in_another_order_keep_their_slots(run):
+    run.start({"machines": 3}, nodes=3)
+    desk, *others = run.machines("desk", "laptop", "cloud")
+    for machine in others:
+        machine.end()
+    run.wait()
+    run.get_ready(desk)
+    assert [slots_of(machine) for machine in run.machines("cloud", "laptop")] == [[2], [1]]
 
 
 def test_a_silent_machine_is_named_and_ends_the_run_after_the_timeout(run):
@@ -381,20 +268,20 @@ def test_a_run_with_a_relay_says_once_how_two_machines_are_connected(run, is_rel
 
 
 def test_machines_train_in_the_order_that_arranging_has_chosen(run):
-    run.start(
-        {"machines": 3}, nodes=3, request=as_json(ArrangeRequest(Given(), Recipe(), Arrangement()))
-    )
+    run.start({"machines": 3}, nodes=3, offer={"request": ARRANGE})
     desk, laptop, cloud = machines = run.machines("desk", "laptop", "cloud")
-    assert run.coordinator.state is coordinator.RunState.ARRANGING
+    assert isinstance(run.coordinator.phase, phases.Measuring)
     settings = {"machines": 2, "nproc": 1, "checkpoint.copy": False}
     run.own.arrangement = {"settings": settings, "order": [0, 2], "stages": None}
     for machine in machines:
         machine.says("ended", code=0)
     run.wait()
+    run.get_ready(desk, cloud)
     assert (laptop.ending[0], slots_of(desk), slots_of(cloud)) == (0, [0, 0], [2, 1])
-    assert cloud.heard("arranged") == [{"settings": settings, "again": "AGAIN ON 2", "step": None}]
+    (job,) = cloud.heard("arranged")
+    assert job == {"settings": settings, "again": "AGAIN ON 2", "request": None}
     assert not cloud.heard("go")[-1]["resumed"]
-    assert run.coordinator.state is coordinator.RunState.RUNNING
+    assert isinstance(run.coordinator.phase, phases.Running)
 
 
 def test_the_log_has_the_states_and_the_decisions(run):
@@ -408,7 +295,8 @@ def test_the_log_has_the_states_and_the_decisions(run):
     expected = [
         "GATHERING -> RUNNING",
         "laptop: rank 1 was killed; it is started again",
-        "attempt 2: laptop (rank 1) starts its ranks",
+        "attempt 2: laptop starts the ranks [1]",
+        "GATHERING -> RUNNING",
         "exit code 1: error: desk: out of memory",
         "RUNNING -> ENDED",
     ]
@@ -433,9 +321,7 @@ def test_a_resumed_run_counts_on_from_the_bytes_of_a_run_without_a_result(run):
     for _ in range(2):
         run.start()
         desk, laptop = send_1230_bytes(run)
-        for machine in (desk, laptop):
-            machine.says("ended", code=130)
-        run.wait()
+        run.stop([desk, laptop], desk)
         assert not run.coordinator.has_result
         meeting._save_traffic(run.folder, run.totals.bytes_by_kind, run.coordinator)
     assert RunInfo.read(run.folder).sockets == {
@@ -450,6 +336,7 @@ def test_the_summary_of_a_complete_run_explains_all_bytes_of_the_sockets(run):
     run.start()
     for machine in send_1230_bytes(run):
         machine.says("ended", code=0)
+    run.own.phase_name = "complete"
     run.wait()
     meeting._save_traffic(run.folder, run.totals.bytes_by_kind, run.coordinator)
     traffic = json.loads((run.folder / metrics.SUMMARY).read_text())["traffic"]
@@ -461,9 +348,9 @@ def test_the_summary_of_a_complete_run_explains_all_bytes_of_the_sockets(run):
 # Elastic training.
 
 
-def two_replicas(run, kind=recovery.RecoveryPolicy):
+def two_replicas(run, start=scripted.Run.start):
     """Begin elastic training with two of three replicas; returns the machines and the ranks."""
-    run.start(ELASTIC, kind)
+    start(run, ELASTIC)
     machines = run.machines("desk", "laptop")
     return machines, [run.rank(machine, step=0) for machine in machines]
 
@@ -477,6 +364,33 @@ def test_the_replica_that_has_trained_longest_leads_a_new_group(run):
     members = [[1, ["rank of laptop"]], [0, ["rank of desk"]]]
     roster = {"members": members, "generation": 1, "is_first": True}
     assert behind.heard("admitted") == ahead.heard("admitted") == [roster]
+
+
+def test_replicas_form_a_group_if_arranging_has_made_the_run_elastic(run):
+    run.start(offer={"request": ARRANGE})
+    machines = run.machines("desk", "laptop")
+    settings = ELASTIC | {"machines": 2, "nproc": 1, "parallel.data": 2}
+    run.own.arrangement = {"settings": settings, "order": [0, 1], "stages": None}
+    for machine in machines:
+        machine.says("ended", code=0)
+    run.wait()
+    run.get_ready(*machines)
+    ranks = [run.rank(machine, step=0) for machine in machines]
+    assert all(rank.heard("admitted") for rank in ranks)
+
+
+def test_the_only_replica_waits_for_a_copy_that_takes_longer_than_the_timeout(run):
+    scripted.write_shards(run.folder / "copy", 4)
+    run.start(ELASTIC | {"machines": 4, "parallel.data": 2})
+    desk = run.machine("desk", [(0, 4)])
+    laptop = run.machine("laptop", [(1, 4)])
+    RunInfo.update(run.folder, committed=4)
+    laptop.end()
+    run.wait()
+    run.get_ready(desk)
+    assert run.machine("cloud").heard("copy")
+    run.wait(TIMEOUT + 1)
+    assert desk.ending is None
 
 
 def test_all_members_admit_a_new_replica_after_the_same_step(run):
@@ -543,7 +457,7 @@ def test_a_returning_machine_gets_its_former_replica_slot(run):
 
 def test_another_replica_has_the_result_if_the_first_one_fails(run):
     (desk, laptop), _ = two_replicas(run)
-    desk.fails("out of memory")
+    desk.fails("out of memory", memory="pass")
     run.wait()
     assert laptop.lines[-1] == "desk: out of memory; the others go on"
     assert run.own.stop_others(signal.SIGINT)
@@ -571,7 +485,7 @@ def test_a_new_machine_does_not_begin_the_run_again_from_an_older_step(run):
 
 
 def test_a_script_without_local_steps_ends_when_a_machine_leaves(run):
-    run.start(kind=scripts.ScriptPolicy)
+    run.start_script()
     desk, laptop = run.machines("desk", "laptop")
     laptop.end()
     run.wait()
@@ -581,7 +495,7 @@ def test_a_script_without_local_steps_ends_when_a_machine_leaves(run):
 
 
 def test_a_script_is_complete_when_it_has_ended_on_all_machines(run):
-    run.start(kind=scripts.ScriptPolicy)
+    run.start_script()
     desk, laptop = run.machines("desk", "laptop")
     desk.says("ended", code=0)
     run.wait(TIMEOUT)
@@ -593,7 +507,7 @@ def test_a_script_is_complete_when_it_has_ended_on_all_machines(run):
 
 @pytest.mark.parametrize(("failing", "code"), [(0, 1), (1, 0)])
 def test_an_elastic_script_fails_only_for_an_error_on_rank_0(run, failing, code):
-    machines, _ = two_replicas(run, scripts.ScriptPolicy)
+    machines, _ = two_replicas(run, scripted.Run.start_script)
     machines.pop(failing).fails("ZeroDivisionError")
     run.wait()
     machines[0].says("ended", code=0)
@@ -601,11 +515,50 @@ def test_an_elastic_script_fails_only_for_an_error_on_rank_0(run, failing, code)
     assert machines[0].ending[0] == code
 
 
+def test_a_script_that_has_ended_without_closing_its_link_is_not_taken_for_frozen(run):
+    run.start_script()
+    desk, laptop = run.machines("desk", "laptop")
+    rank = run.rank(laptop)
+    laptop.says("ended", code=0)
+    rank.silent = TIMEOUT + 1  # Rank 0 is still saving.
+    run.wait()
+    assert desk.ending is None
+
+
+# Jobs that only read a stored run, such as ``eval`` and ``chat``.
+
+
+def test_a_job_without_a_run_folder_ends_when_a_machine_leaves(run):
+    run.start(folder=None)
+    desk, laptop = run.machines("desk", "laptop")
+    laptop.end()
+    run.wait()
+    assert desk.ending == (1, "error: laptop (rank 1) has left; type the same lines again")
+
+
+def test_a_job_that_has_shown_its_result_succeeds_whatever_the_others_report(run):
+    run.start(folder=None)
+    desk, laptop = run.machines("desk", "laptop")
+    desk.says("ended", code=0)
+    laptop.fails("rank 0 is gone", consequence=True)
+    run.wait(3)
+    assert desk.ending == (0, "")
+
+
+def test_a_new_join_ends_a_job_that_waits_for_a_killed_machine(run):
+    run.start(folder=None)
+    desk, laptop = run.machines("desk", "laptop")
+    laptop.silent = laptop.down = 6
+    run.machine("laptop")
+    run.wait(11)
+    assert desk.ending == (1, "error: laptop (rank 1) has left; type the same lines again")
+
+
 # The same line on each machine.
 
 
 def test_the_same_line_starts_the_ranks_once_it_is_typed_everywhere(run):
-    run.start({"machines": 3}, no_recovery.NoRestartPolicy)
+    run.start_by_address({"machines": 3})
     laptop, desk = run.machines("laptop", "desk")
     assert laptop.lines == ["desk and laptop wait for 1 more machine; type there: LINE"]
     cloud, surplus = run.machines("cloud", "surplus")
@@ -615,7 +568,7 @@ def test_the_same_line_starts_the_ranks_once_it_is_typed_everywhere(run):
 
 
 def test_a_mistake_in_the_same_line_ends_the_machines_that_wait(run):
-    run.start({"machines": 3}, no_recovery.NoRestartPolicy)
+    run.start_by_address({"machines": 3})
     desk, laptop = run.machines("desk", "laptop")
     laptop.says("leaving", code=2, why="run.toml is missing", is_mismatch=False)
     run.wait(2)
@@ -623,7 +576,7 @@ def test_a_mistake_in_the_same_line_ends_the_machines_that_wait(run):
 
 
 def test_a_lost_connection_is_blamed_on_the_machine_that_is_silent(run):
-    run.start(kind=no_recovery.NoRestartPolicy)
+    run.start_by_address()
     desk, laptop = run.machines("desk", "laptop")
     desk.fails("the connection is gone", consequence=True)
     run.wait(1)
@@ -634,7 +587,7 @@ def test_a_lost_connection_is_blamed_on_the_machine_that_is_silent(run):
 
 
 def test_a_port_that_cannot_be_reached_is_named_with_its_machine(run):
-    run.start(kind=no_recovery.NoRestartPolicy)
+    run.start_by_address()
     desk, laptop = run.machines("desk", "laptop")
     run.rank(desk)
     run.rank(laptop).says("unreachable", name="rank of desk", why="timed out")
@@ -644,9 +597,17 @@ def test_a_port_that_cannot_be_reached_is_named_with_its_machine(run):
     assert line.startswith(f"error: laptop can't reach desk at {HERE} port 1 (timed out); open")
 
 
+def test_a_stop_is_explained_though_rank_0_is_on_another_machine(run):
+    run.start_by_address()
+    desk = run.machine("desk", [(1, 0)])
+    run.machine("laptop", [(0, 0)]).says("stopping", number=signal.SIGINT)
+    run.wait()
+    assert desk.lines[-1] == "laptop (rank 0) stops the run, since Ctrl-C was pressed there"
+
+
 @pytest.mark.parametrize(("keep_going", "code"), [(True, 0), (False, 1)])
 def test_the_same_line_outlasts_a_failed_machine_only_with_keep_going(run, keep_going, code):
-    run.start({"parallel.data": 2, "parallel.keep_going": keep_going}, no_recovery.NoRestartPolicy)
+    run.start_by_address({"parallel.data": 2, "parallel.keep_going": keep_going})
     desk, laptop = run.machines("desk", "laptop")
     run.own.phase_name = "training"
     laptop.fails("rank 1 was killed", code=137, killed=True)
@@ -657,28 +618,6 @@ def test_the_same_line_outlasts_a_failed_machine_only_with_keep_going(run, keep_
 
 
 # A machine that joins.
-
-
-@pytest.fixture
-def caller(clock, monkeypatch):
-    """Replaces the part of a machine that dials; ``error`` is the outcome of its last attempt."""
-    caller = SimpleNamespace(address=(HERE, 1), error=None, has_relay=False)
-    monkeypatch.setattr(agent, "Caller", lambda *_: caller)
-    monkeypatch.setattr(conversation, "Link", Wire)
-    return caller
-
-
-@pytest.fixture
-def new_joiner(caller):
-    def new(error=None, own=None):
-        caller.error = error
-        return joiner.Joiner(caller.address, None, own or {}, None)
-
-    return new
-
-
-def codes_of_leaving(machine):
-    return [farewell["code"] for farewell in machine.link.heard("leaving")]
 
 
 def test_a_wrong_key_ends_the_join_at_once(new_joiner, capsys):
@@ -692,11 +631,11 @@ def test_a_join_waits_for_a_closed_port_until_the_first_timeout(new_joiner, cloc
     machine = new_joiner(ConnectionRefusedError(), NO_PAUSE)
     machine.link.connection = None
     for _ in range(round(by_name.build({}).pipeline.first_deadline)):
-        clock.sleep(1)
+        clock.now += 1
         machine.handle_lost_coordinator()
     assert capsys.readouterr().err.count("is the port open?") == 1
     assert codes_of_leaving(machine) == []
-    clock.sleep(1)
+    clock.now += 1
     machine.handle_lost_coordinator()
     assert codes_of_leaving(machine) == [1]
 
@@ -716,27 +655,12 @@ def test_a_machine_waits_for_a_silent_coordinator_unless_its_port_is_closed(
     assert "type there: AGAIN, then join again here" in capsys.readouterr().err
 
 
-def test_a_joining_machine_leaves_the_folders_of_other_runs_alone(
-    new_joiner, tmp_path, monkeypatch
-):
-    monkeypatch.chdir(tmp_path)
-    taken = tmp_path / "runs/tiny-joined"
-    taken.mkdir(parents=True)
-    RunInfo.create(taken, "other")
-    with pytest.raises(ConfigError, match="has other files"):
-        new_joiner(own={"out": str(taken)})._claim_run_folder("tiny", "ours")
-    machine = new_joiner()
-    folder = machine._claim_run_folder("tiny", "ours")
-    machine.release_folder()
-    assert folder.name == "tiny-joined-1"
-    assert [RunInfo.read(one).run for one in (taken, folder)] == ["other", "ours"]
-
-
-def test_machines_with_the_same_line_name_each_setting_that_differs(caller):
+def test_machines_with_the_same_line_name_each_setting_that_differs(new_joiner, monkeypatch):
     here = {"settings": {"train.steps": "4", "model.dim": "32"}, "plugins": ""}
     there = {"settings": {"train.steps": "8", "model.dim": "32", "seed": "1"}, "plugins": "ab"}
     job = by_address._Job(by_name.build({}), None, "no training", None, is_first=False)
-    peer = by_address._PeerAgent(caller.address, None, "LINE", here, job)
+    monkeypatch.setattr(by_address, "Environment", lambda: new_joiner().environment)
+    peer = by_address._PeerAgent((HERE, 1), None, "LINE", here, job)
     differences = peer._find_mismatches(there | {"host": "desk", "name": "laptop"})
     assert [line.partition(";")[0] for line in differences] == [
         "seed is 1 on desk and not given on laptop",
@@ -779,6 +703,7 @@ def test_the_line_that_resumes_a_run_repeats_how_the_machines_meet():
 def ranks(clock, monkeypatch):
     """Two ranks that share a store."""
     store = dist.HashStore()
+    monkeypatch.setattr(torchrun, "time", SimpleNamespace(monotonic=clock.time, sleep=clock.wait))
     monkeypatch.setattr(torchrun, "rendezvous", lambda _, rank, size: iter([(store, rank, size)]))
     monkeypatch.setattr(interfaces, "address_towards", lambda host: HERE)
     monkeypatch.setenv("MASTER_ADDR", HERE)
@@ -804,12 +729,9 @@ PRETRAINED = {"model.kind": "causal-lm", "model.path": "base", "lora.rank": 8}
 
 
 def runs_out(run, victim, machines, memory):
-    why = "rank 1: no room. Close other programs"
-    victim.says("failed", failure=[1, why, False, False], memory=memory, cause="rank 1: no room")
+    victim.fails("rank 1: no room. Close other programs", memory=memory, cause="rank 1: no room")
     run.wait()
-    for machine in machines:
-        machine.says("ready", parts=[])
-    run.wait()
+    run.get_ready(*machines)
 
 
 def test_all_machines_go_on_with_less_memory_until_no_way_is_left(run):
@@ -829,10 +751,12 @@ def test_a_replacement_that_is_too_small_is_turned_away_and_the_run_waits_on(run
     desk, laptop = run.machines("desk", "laptop")
     laptop.end()
     run.wait()
-    desk.says("ready", parts=[])
+    run.get_ready(desk)
+    run.wait(1)
     tiny = run.machine("tiny")
     runs_out(run, tiny, [desk, tiny], "pass")
     runs_out(run, tiny, [desk], "weights")
     assert tiny.ending[1].endswith("tiny: rank 1: no room; that machine is too small for the run")
     assert desk.ending is None
+    run.wait(1)
     assert run.machine("large").heard("go")[-1]["relief"] == {}

@@ -14,12 +14,11 @@ import pytest
 
 from tests.chaos import Cluster
 from tests.distributed.runs import TINY, text_in
-from tests.machines.test_decisions import clock, run  # noqa: F401  fixtures
+from tests.machines.scripted import clock, new_joiner, run  # noqa: F401  fixtures
 from tests.machines.test_inputs import CHATS, machines, rows, write  # noqa: F401
 from thinwire.config import by_name, plugins
 from thinwire.config.config import Config, ConfigError
 from thinwire.launch.agent import leftovers, versions
-from thinwire.launch.agent.joiner import Joiner
 from thinwire.launch.job import RunOffer, Source
 from thinwire.models.loading import load_config
 from thinwire.utils import foreign_code
@@ -135,10 +134,9 @@ def source(setting, name):
         ({}, ["here.py"], "here.py"),
     ],
 )
-def test_code_is_refused_by_the_greeting_alone(no_code, run, fields, plugin, name):
+def test_code_is_refused_by_the_greeting_alone(no_code, new_joiner, fields, plugin, name):
     offer = RunOffer(by_name.to_values(Config()) | {"plugin": plugin}, **fields)
-    with mock.patch("thinwire.launch.agent.agent.Caller"):
-        machine = Joiner(("127.0.0.1", 1), None, {}, None)
+    machine = new_joiner()
     with pytest.raises(ConfigError, match=rf"has code \({name}\), which --no-code refuses"):
         machine.check_greeting(dataclasses.asdict(offer) | {"host": "desk", "is_held": False})
 
@@ -181,12 +179,15 @@ def installed(monkeypatch):
     monkeypatch.setattr(versions, "identify_own", lambda: OURS)
 
 
-def compare(theirs, version=None):
-    greeting = {"versions": versions.get_versions(), "host": "desk", "name": "laptop"}
-    greeting |= {"time": versions.time.time()} | ({"code": [*theirs]} if theirs else {})
-    if version:
-        greeting["versions"]["thinwire"] = version
-    return [*versions.compare_greeting(greeting, lambda name, *_: f"{name} differs")]
+def compare(theirs, **fields):
+    """Return the notes of ``laptop`` on a greeting of ``desk``, which has the code ``theirs``."""
+    greeting = {"versions": versions.get_versions(), "host": "desk", "name": "laptop", "time": 0}
+    greeting |= ({"code": [*theirs]} if theirs else {}) | fields
+    return [*versions.compare_greeting(greeting, 0, lambda name, *_: f"{name} differs")]
+
+
+def with_thinwire(version):
+    return versions.get_versions() | {"thinwire": version}
 
 
 def test_two_commits_with_the_same_source_get_no_warning(installed):
@@ -207,9 +208,27 @@ def test_the_warning_says_which_code_is_older_if_that_is_known(installed, theirs
     assert clause in warning
 
 
-def test_a_release_that_does_not_describe_its_code_is_refused_as_the_older(installed):
-    with pytest.raises(versions.MismatchError, match="desk has the older one; install the same"):
-        compare(None, "0.1.0")
+@pytest.mark.parametrize(
+    ("theirs", "fields", "older"),
+    [
+        (None, {"versions": with_thinwire("0.1.0")}, "desk"),
+        # The protocol decides, whatever the dates of the commits are.
+        (OLDER._replace(time=1_900_000_000), {"versions": with_thinwire("0.1.0+3")}, "desk"),
+        (OLDER, {"releases": with_thinwire("0.1.0+1000")}, "laptop"),
+    ],
+    ids=["no protocol", "protocol 3", "a later protocol"],
+)
+def test_another_protocol_is_refused_with_the_name_of_the_older_machine(
+    installed, theirs, fields, older
+):
+    with pytest.raises(versions.MismatchError, match=f"; {older} has the older one; install the"):
+        compare(theirs, **fields)
+
+
+def test_a_machine_of_protocol_3_reads_that_the_starter_is_newer(run):
+    greeting = versions.describe_self(run.own.environment)
+    # Such a machine shows only this entry, after its own version.
+    assert greeting["versions"]["thinwire"] == f"the newer {greeting['releases']['thinwire']}"
 
 
 @pytest.mark.parametrize(("theirs", "is_named"), [(OLDER, True), (OURS, False)])
@@ -217,6 +236,7 @@ def test_other_code_is_told_here_and_named_by_a_failure(run, installed, capsys, 
     run.start()
     desk, laptop = run.machines("desk", "laptop")
     laptop.says("code", fields=theirs)
+    run.wait()
     assert ("laptop has the older one" in capsys.readouterr().out) == is_named
     laptop.fails("rank 1 was given other sample_ids")
     run.wait()
@@ -226,8 +246,7 @@ def test_other_code_is_told_here_and_named_by_a_failure(run, installed, capsys, 
 
 def test_a_refusal_is_shown_even_before_the_starting_machine_is_ready(run, capsys):
     run.start()
-    laptop = run.coordinator._get_or_add_link(b"laptop", ("127.0.0.1", "127.0.0.1"))
-    laptop.says("machine", host="laptop")
+    laptop = run.connect("laptop")
     laptop.says("leaving", code=2, why="it differs", is_mismatch=True)
     laptop.end()
     run.wait()

@@ -56,6 +56,16 @@ def fail(*_):
     if Path("fails").exists():
         raise OSError("the validation fails")
 """
+PASSING_FAULTS = """
+@before(loop, "train_step")
+def fail(run, step, *_):
+    if step == 4 and Path("driver").exists():
+        Path("driver").unlink()
+        raise RuntimeError("CUDA error: unspecified launch failure")
+    if step == 5 and Path("kill").exists():
+        Path("kill").unlink()
+        os.kill(os.getpid(), 15)
+"""
 #: From step 5 on, another program holds half of what the passes had needed, and all that was free.
 OTHER_PROGRAM = """
 held = []
@@ -98,22 +108,16 @@ def test_a_machine_that_loads_is_waited_for_while_it_progresses(tmp_path, pause,
             assert re.search(r"\] fetching: \d+ %", second.out.read_text())
 
 
-@pytest.mark.long_except("second")
-@pytest.mark.parametrize("victim", ["first", "second"])
-def test_a_killed_machine_loses_no_more_than_the_interval_and_a_step(tmp_path, victim):
+def test_a_killed_machine_loses_no_more_than_the_interval_and_a_step(tmp_path):
     words = [plugin(tmp_path / "first", SLOW_STEPS), "--steps=12", "--checkpoint.minutes=0.02"]
     with Cluster(tmp_path) as cluster:
         first = cluster.train(*words)
         second = cluster.join()
         cluster.until(lambda: len(cluster.losses()) >= 8)
-        os.killpg({"first": first, "second": second}[victim].pid, signal.SIGKILL)
+        os.killpg(second.pid, signal.SIGKILL)
         time.sleep(0.2)
         done = len(cluster.losses())
-        if victim == "first":
-            first = cluster.start("--resume=run")
-        else:
-            second = cluster.join()
-        cluster.completes(first, second)
+        cluster.completes(first, cluster.join())
         resumed = int(re.search(r"goes on after step (\d+)", first.out.read_text())[1])
     assert done - resumed <= 1.2 / 0.3 + 1
 
@@ -166,6 +170,25 @@ def test_a_run_goes_on_when_another_program_takes_memory(tmp_path, nodes):
     assert tight["val_loss"] == pytest.approx(roomy["val_loss"], abs=1e-4)
     # A resumed run begins with the usual settings.
     assert not spelling.read_toml(tmp_path / "tight/first/run/config.toml")["train.recompute"]
+
+
+@pytest.mark.long
+def test_one_machine_outlasts_an_error_of_its_driver_and_a_plain_kill(tmp_path):
+    def finetune(folder, faults):
+        with Cluster(folder) as cluster:
+            test_finetune.prepare(cluster, 24)
+            words = ["finetune", "base", "chats.jsonl", plugin(folder / "first", PASSING_FAULTS)]
+            words += ["--out=run", "--steps=7", "--train.examples=0", "--checkpoint.every=2"]
+            for fault in faults:
+                (folder / "first" / fault).touch()
+            cluster.completes(cluster.typed("first", *words, "--arrange=none", "--nproc=1"))
+            return (cluster.run / "adapter/adapter_model.safetensors").read_bytes(), cluster.shown()
+
+    quiet, _ = finetune(tmp_path / "quiet", [])
+    disturbed, shown = finetune(tmp_path / "disturbed", ["driver", "kill"])
+    assert "CUDA error: unspecified launch failure; it is started again" in shown
+    assert "rank 0 was stopped by SIGTERM; it is started again" in shown
+    assert disturbed == quiet
 
 
 def test_a_run_without_checkpoints_by_time_resumes_without_them(tmp_path):

@@ -1,6 +1,6 @@
 """A run pauses for a fault that can pass, and goes on by itself.
 
-The decisions are tested as in ``test_decisions``, without sockets and with a clock of their own.
+The decisions are tested with ``scripted``, without sockets and with a clock of their own.
 """
 
 import errno
@@ -16,8 +16,8 @@ import pytest
 from tests import forks
 from tests.chaos import Cluster
 from tests.distributed.runs import TINY, text_in
-from tests.machines import test_decisions
-from tests.machines.test_decisions import NO_PAUSE, TIMEOUT, codes_of_leaving, slots_of
+from tests.machines import scripted
+from tests.machines.scripted import NO_PAUSE, TIMEOUT, codes_of_leaving, slots_of
 from thinwire.cli.join import join
 from thinwire.config import by_name
 from thinwire.config.config import ConfigError
@@ -28,13 +28,12 @@ from thinwire.launch.local import workers
 from thinwire.network.tls.dialling import NoThinwire, RunEnded, WrongKey
 from thinwire.utils import ram
 
-clock = test_decisions.clock
-run = test_decisions.run
-caller = test_decisions.caller
-new_joiner = test_decisions.new_joiner
+clock = scripted.clock
+run = scripted.run
+new_joiner = scripted.new_joiner
 
 LIMIT = 1000
-LIMITED = {"pipeline.pause_limit": LIMIT}
+LIMITED = {"pipeline.pause_limit": LIMIT, "parallel.rearrange": False}
 PRETRAINED = {"model.kind": "causal-lm", "model.path": "base"}  # It has ways to save memory.
 RESUME = "; go on from step 4 on desk with: AGAIN"
 
@@ -53,12 +52,6 @@ def stay_awake(run, seconds):
         run.wait(10)
 
 
-def get_ready(run, *machines):
-    for machine in machines:
-        machine.says("ready", parts=[[slots_of(machine)[-1], 4]])
-    run.wait()
-
-
 def awaited(machine):
     return ["", *(message["awaited"] for message in machine.heard("pause"))][-1]
 
@@ -69,9 +62,9 @@ def relief(machine):
 
 def run_out_of_memory(run, machines, **fields):
     fields = {"memory": "pass", "cause": "no room", **fields}
-    machines[1].says("failed", failure=[1, "no room", False, False], **fields)
+    machines[1].fails("no room", **fields)
     run.wait()
-    get_ready(run, *machines)
+    run.get_ready(*machines)
 
 
 def exhaust_memory(run, machines):
@@ -90,14 +83,14 @@ def test_a_machine_that_is_silent_beyond_the_timeout_is_waited_for(run):
     desk, laptop = train(run)
     laptop.silent = TIMEOUT + 1
     run.wait()
-    get_ready(run, desk)
+    run.get_ready(desk)
     assert (awaited(desk), len(desk.heard("halt"))) == (
         "waiting for laptop (rank 1) to come back",
         1,
     )
     assert laptop.ending is None  # Its command stays, and dials again.
     stay_awake(run, LIMIT - 10)
-    back = run.machine("laptop", parts=[[1, 4]])
+    back = run.machine("laptop", [(1, 4)])
     assert (slots_of(desk), slots_of(back), awaited(desk)) == ([0, 0], [1], "")
 
 
@@ -108,7 +101,7 @@ def test_a_pause_ends_the_run_after_the_limit(run):
     stay_awake(run, LIMIT)
     assert desk.ending is None
     run.wait(1)
-    assert desk.ending == (1, f"error: laptop (rank 1) has not come back within 1000 s{RESUME}")
+    assert desk.ending == (1, f"error: laptop (rank 1) has not come back within 16.7 min{RESUME}")
 
 
 @pytest.mark.parametrize(("returns", "code"), [(True, None), (False, 1)])
@@ -119,7 +112,7 @@ def test_a_starter_that_has_slept_past_the_limit_waits_only_a_moment(run, return
     run.wait(10 * LIMIT)
     run.wait(10)
     if returns:
-        run.machine("laptop", parts=[[1, 4]])
+        run.machine("laptop", [(1, 4)])
     stay_awake(run, 60)
     assert (desk.ending and desk.ending[0]) == code
 
@@ -130,7 +123,7 @@ def test_ranks_that_time_out_before_the_coordinator_do_not_end_the_run(run):
     desk.fails("no message from rank 1", consequence=True)
     run.wait(3)
     laptop.silent = 0
-    get_ready(run, desk, laptop)
+    run.get_ready(desk, laptop)
     assert (desk.ending, slots_of(laptop)) == (None, [1, 1])
 
 
@@ -140,8 +133,8 @@ def test_a_timeout_that_repeats_itself_ends_the_run(run):
         assert desk.ending is None
         desk.fails("no message from rank 1", consequence=True)
         run.wait(3)
-        get_ready(run, *machines)
-    assert desk.ending == (1, f"error: desk: no message from rank 1{RESUME}")
+        run.get_ready(*machines)
+    assert desk.ending == (1, f"error: desk: no message from rank 1 (after 3 restarts){RESUME}")
 
 
 def test_a_run_does_not_wait_for_its_first_machines_beyond_the_limit(run):
@@ -153,22 +146,22 @@ def test_a_run_does_not_wait_for_its_first_machines_beyond_the_limit(run):
     assert desk.ending[0] == 1
 
 
-def stop(run, machines, *stopping):
-    for machine in stopping:
-        machine.says("stopping", number=signal.SIGINT)
-    for machine in machines:
-        machine.says("ended", code=130)
-    run.wait()
-    run.wait()
+def test_a_machine_gets_its_stages_while_the_run_is_paused_for_another(run):
+    stages = {"folder": "model", "partial": [], "slots": [{}] * 3}
+    run.start(LIMITED | {"machines": 3}, nodes=3, stages=stages)
+    desk = run.machine("desk")
+    stay_awake(run, LIMIT - 10)
+    assert awaited(desk)
+    assert run.machine("laptop").heard("stages")
 
 
 def test_a_joining_machine_that_is_stopped_only_pauses_the_run(run):
     desk, laptop = machines = train(run)
-    stop(run, machines, laptop)
+    run.stop(machines, laptop)
     line = "stopped at step 4, which is saved; the same line brings this machine back"
     assert (desk.ending, laptop.ending) == (None, (130, line))
-    get_ready(run, desk)
-    assert slots_of(run.machine("laptop", parts=[[1, 4]])) == [1]
+    run.get_ready(desk)
+    assert slots_of(run.machine("laptop", [(1, 4)])) == [1]
 
 
 def test_a_second_ctrl_c_just_after_the_save_still_only_pauses_the_run(run):
@@ -185,7 +178,7 @@ def test_a_machine_that_is_lost_while_another_pauses_the_run_is_waited_for(run):
     run.start(LIMITED | {"machines": 3}, nodes=3)
     desk, laptop, cloud = run.machines("desk", "laptop", "cloud")
     cloud.end()
-    stop(run, [desk, laptop], laptop)
+    run.stop([desk, laptop], laptop)
     run.wait()
     assert "cloud (rank 2)" in awaited(desk)
 
@@ -193,15 +186,14 @@ def test_a_machine_that_is_lost_while_another_pauses_the_run_is_waited_for(run):
 @pytest.mark.parametrize(("settings", "stopping"), [({}, [0]), ({}, [0, 1]), (NO_PAUSE, [1])])
 def test_any_other_stop_ends_the_run(run, settings, stopping):
     machines = train(run, settings)
-    stop(run, machines, *(machines[slot] for slot in stopping))
+    run.stop(machines, *(machines[slot] for slot in stopping))
     assert [(m.ending[0], len(m.heard("stopped"))) for m in machines] == [(130, 1)] * 2
 
 
-def test_ranks_that_have_saved_on_request_are_started_again(run):
+def test_ranks_that_have_saved_though_no_user_has_asked_are_started_again(run):
     desk, _ = machines = train(run)
-    assert run.coordinator.policy.save_and_halt()
-    stop(run, machines)
-    get_ready(run, *machines)
+    run.stop(machines)
+    run.get_ready(*machines)
     assert (slots_of(desk), desk.ending, desk.heard("stopped")) == ([0, 0], None, [])
 
 
@@ -241,8 +233,8 @@ def test_a_machine_that_returns_with_its_memory_still_taken_is_not_turned_away(r
     desk, laptop = train(run)
     laptop.end()
     run.wait()
-    get_ready(run, desk)
-    back = run.machine("laptop", parts=[[1, 4]])
+    run.get_ready(desk)
+    back = run.machine("laptop", [(1, 4)])
     exhaust_memory(run, [desk, back])
     assert (back.ending, awaited(back)) == (None, "waiting for memory on laptop")
 
@@ -261,23 +253,23 @@ def test_lowered_settings_are_restored_after_a_checkpoint_and_ever_more_rarely(r
             RunInfo.update(run.folder, committed=step)
             run.wait(30)
         waits.append(30 * (step - began))
-        get_ready(run, *machines)
+        run.get_ready(*machines)
         assert relief(desk) == {}
-    assert waits == [60, 180]
+    assert waits == [60, 120]
 
 
 @pytest.mark.parametrize("slot", [0, 1])
 def test_a_full_disk_is_waited_out(run, slot):
     desk, _ = machines = train(run)
-    machines[slot].says("failed", failure=[1, "no space", False, False], is_disk_full=True)
+    machines[slot].fails("no space", is_disk_full=True)
     run.wait()
-    get_ready(run, *machines)
+    run.get_ready(*machines)
     line = f"waiting for disk space on {['desk', 'laptop'][slot]}"
     assert [awaited(machine) for machine in machines] == [line, line]
     run.wait(20)
-    machines[slot].says("failed", failure=[2, "too little room", False, False], is_early=True)
-    run.wait()
-    get_ready(run, *machines)
+    machines[slot].fails("too little room", code=2, is_early=True)
+    run.wait(2)
+    run.get_ready(*machines)
     assert awaited(desk) == line
     run.wait(40)
     assert (slots_of(desk), desk.ending) == ([0, 0, 0], None)
@@ -285,14 +277,24 @@ def test_a_full_disk_is_waited_out(run, slot):
 
 def test_another_error_in_a_shortage_is_shown_once_on_a_calm_screen(run):
     desk, laptop = machines = train(run)
-    laptop.says("failed", failure=[1, "no space", False, False], is_disk_full=True)
+    laptop.fails("no space", is_disk_full=True)
     for _ in range(3):
-        run.wait()
-        get_ready(run, *machines)
+        run.wait(2)
+        run.get_ready(*machines)
         run.wait(100)
-        laptop.says("failed", failure=[2, "there is no base", False, False], is_early=True)
+        laptop.fails("there is no base", code=2, is_early=True)
     shown = [message["line"] for message in desk.heard("say") if not message["is_detail"]]
     assert shown == ["laptop: no space", "laptop: there is no base"]
+
+
+def test_a_device_that_keeps_failing_is_waited_for(run):
+    desk, laptop = machines = train(run)
+    for _ in range(4):
+        assert awaited(desk) == ""
+        laptop.fails("CUDA error: unknown error", is_device_error=True)
+        run.wait()
+        run.get_ready(*machines)
+    assert (awaited(desk), desk.ending) == ("waiting for the device on laptop", None)
 
 
 def test_a_killed_rank_is_named_on_a_calm_screen_and_keeps_its_settings(run):
@@ -332,7 +334,7 @@ def greeted(machine, settings=None, **offer):
 
 def keep_dialling(machine, clock, seconds):
     for _ in range(seconds // 10):
-        clock.sleep(10)
+        clock.now += 10
         machine.handle_lost_coordinator()
 
 
@@ -371,11 +373,12 @@ def test_a_join_waits_for_a_starter_that_is_gone_until_the_limit(new_joiner, clo
     machine = new_joiner(ConnectionRefusedError())
     machine.link.connection = None
     machine.absence = earlier.next_absence
+    since = time.strftime("%H:%M", time.localtime(clock.now))
     keep_dialling(machine, clock, LIMIT)
     assert machine.exit_code is None
     keep_dialling(machine, clock, 10)
     assert machine.exit_code == 1
-    assert capsys.readouterr().err.count("paused since 00:16; waiting for desk to answer") == 1
+    assert capsys.readouterr().err.count(f"paused since {since}; waiting for desk to answer") == 1
 
 
 def test_a_join_that_is_typed_first_waits_for_twelve_hours(new_joiner, clock):
@@ -394,6 +397,29 @@ def test_a_joining_machine_may_have_a_shorter_limit_than_the_run(new_joiner, clo
     assert machine.exit_code is None
     keep_dialling(machine, clock, 10)
     assert machine.exit_code == 1
+
+
+def test_a_join_waits_for_disk_space_while_it_prepares(run, new_joiner, monkeypatch, capsys):
+    def refuse(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.chdir(run.folder)
+    run.start({"device": "cpu"}, offer={"folder": "run"})
+    starter = run.connect("laptop")
+    starter.says("question", number=1, about="machine", values={"host": "laptop"})
+    machine = new_joiner()
+    serving = run.clock.create_task(machine.serve())
+    with monkeypatch.context() as full:
+        full.setattr(os, "mkdir", refuse)
+        run.wait()
+        machine.link.says("answer", **starter.heard("answer")[0])
+        stay_awake(run, 60)
+    assert (machine.link.heard("lacking")[-1], serving.done()) == ({"lack": "disk space"}, False)
+    assert capsys.readouterr().err.count("; this machine waits for disk space") == 1
+    assert not machine.link.heard("ready")
+    run.wait(60)
+    (ready,) = machine.link.heard("ready")
+    assert ready["folder_id"] == RunInfo.read(run.folder / "runs/run-joined").folder_id != ""
 
 
 @pytest.mark.parametrize("option", ["--pipeline.pause-limit=-1", "--pipeline.pause_limit=nan"])

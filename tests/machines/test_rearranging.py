@@ -19,7 +19,7 @@ from tests import forks
 from tests.chaos import Cluster
 from tests.distributed.runs import TINY, text_in
 from tests.forks import with_device
-from tests.machines.test_decisions import TIMEOUT, clock, run  # noqa: F401  They are fixtures.
+from tests.machines.scripted import TIMEOUT, clock, run, write_shards  # noqa: F401  fixtures
 from tests.machines.test_finetune import layout, prepare
 from tests.released.store import losses_of
 from tests.released.test_runs import ARCHIVES, LOSSES
@@ -28,9 +28,9 @@ from thinwire.config.choices import Arrangement, compose
 from thinwire.config.config import ConfigError
 from thinwire.config.given import Given
 from thinwire.config.requests import from_json
-from thinwire.config.run_info import RunInfo
+from thinwire.config.run_info import Owner, Placement, RunInfo
 from thinwire.launch.agent import meeting
-from thinwire.launch.coordinator import rearranging
+from thinwire.launch.coordinator.phases import Running
 from thinwire.planning.arrange.rearranging import make_home, make_request, read_given
 from thinwire.planning.resolve.choosing import build_sampler
 from thinwire.tasks.registry import task_of
@@ -87,9 +87,8 @@ def test_a_damaged_layout_is_that_of_the_settings(stored, tmp_path):
 
 
 @pytest.fixture
-def trio(run, clock, monkeypatch):
+def trio(run):
     """Start a run on three machines, whose layout was given unless another one is passed."""
-    monkeypatch.setattr(rearranging, "time", clock)
     run.own.phase_name = "training"
 
     def start(given=None, **settings):
@@ -105,16 +104,10 @@ def trio(run, clock, monkeypatch):
     return start
 
 
-def get_ready(run, *machines):
-    for machine in machines:
-        machine.says("ready", parts=[])
-    run.wait()
-
-
 def lose(run, lost, *others, seconds=TIMEOUT + 1):
     lost.end()
     run.wait()
-    get_ready(run, *others)
+    run.get_ready(*others)
     run.wait(seconds)
 
 
@@ -136,14 +129,12 @@ def arrange(run, *machines, order=None):
     for machine in machines:
         machine.says("ended", code=0)
     run.wait()
+    run.get_ready(*machines)
 
 
 def save_and_stop(run, *machines):
-    for machine in machines:
-        machine.says("ended", code=130)
-    run.wait()
-    run.wait()
-    get_ready(run, *machines)
+    run.stop(machines)
+    run.get_ready(*machines)
 
 
 def last_slots(*machines):
@@ -162,7 +153,7 @@ def test_a_given_layout_shrinks_after_the_timeout_and_grows_back(run, trio):
     arrange(run, desk, cloud)
     assert last_slots(desk, cloud) == [0, 1]
 
-    laptop = run.machine("laptop again")
+    laptop = run.machine("laptop")
     save_and_stop(run, desk, cloud)
     assert requests_of(laptop)[-1].arrangement.cuts == "2,3"
     arrange(run, desk, laptop, cloud)
@@ -174,12 +165,12 @@ def test_machines_that_are_too_small_are_measured_once_and_wait(run, trio):
     desk, laptop, cloud = trio()
     lose(run, laptop, desk, cloud)
     desk.fails("the run does not fit", code=2)
-    run.wait()
-    get_ready(run, desk, cloud)
+    run.wait(2)
+    run.get_ready(desk, cloud)
     run.wait(10 * TIMEOUT)
-    assert "the run stays paused until laptop (rank 1) is back: the run does not fit" in cloud.lines
+    assert "the run stays paused for laptop (rank 1): the run does not fit" in cloud.lines
     assert len(requests_of(desk)) == 1
-    laptop = run.machine("laptop again")
+    laptop = run.machine("laptop")
     assert last_slots(desk, laptop, cloud) == [0, 1, 2]
     assert cloud.heard("arranged")[-1]["settings"]["pipeline.cuts"] == "2,3"
 
@@ -187,8 +178,8 @@ def test_machines_that_are_too_small_are_measured_once_and_wait(run, trio):
 def test_a_machine_that_returns_during_the_measuring_gets_its_place(run, trio):
     desk, laptop, cloud = trio()
     lose(run, laptop, desk, cloud)
-    laptop = run.machine("laptop again")
-    get_ready(run, desk, cloud)
+    laptop = run.machine("laptop")
+    run.get_ready(desk, cloud)
     assert last_slots(desk, laptop, cloud) == [0, 1, 2]
     assert RunInfo.read(run.folder).home is None
 
@@ -199,13 +190,14 @@ def test_a_run_waits_as_long_as_the_steps_take_that_it_would_lose(run, trio):
     (run.folder / metrics.METRICS).write_text("".join(f"{json.dumps(x)}\n" for x in records))
     RunInfo.update(run.folder, committed=6)
     lose(run, laptop, desk, cloud)
-    assert "the run would begin again and lose 10 min of training" in desk.lines[-1]
+    assert desk.lines[-1].startswith("the run waits 10 min for laptop (rank 1)")
+    assert desk.lines[-1].endswith("it would begin again, and lose that much training")
     run.wait(500)
     assert not requests_of(desk)
     run.wait(50)
     arrange(run, desk, cloud)
     assert any("step 6 is only on a missing machine" in line for line in desk.lines)
-    assert cloud.heard("arranged")[-1]["step"] == 0
+    assert cloud.heard("go")[-1]["step"] == 0
 
 
 def test_each_absence_is_weighed_anew(run, trio):
@@ -214,7 +206,7 @@ def test_each_absence_is_weighed_anew(run, trio):
     (run.folder / metrics.METRICS).write_text("".join(f"{json.dumps(x)}\n" for x in records))
     RunInfo.update(run.folder, committed=6)
     lose(run, laptop, desk, cloud)
-    laptop = run.machine("laptop again", parts=[[1, 6]])
+    laptop = run.machine("laptop", [(1, 6)])
     RunInfo.update(run.folder, committed=60)
     lose(run, laptop, desk, cloud, seconds=5000)
     assert not requests_of(desk)
@@ -240,15 +232,13 @@ def test_a_full_disk_keeps_a_run_paused_that_would_go_on_with_fewer(run, trio, m
     monkeypatch.setattr(run_info, "write_json", refuse)
     arrange(run, desk, cloud)
     assert (desk.ending, "No space left" in desk.lines[-1]) == (None, True)
-    get_ready(run, desk, cloud)
-    laptop = run.machine("laptop again")
+    laptop = run.machine("laptop")
     assert last_slots(desk, laptop, cloud) == [0, 1, 2]
 
 
 def test_a_late_machine_is_told_the_way_before_it_gets_any_file(run, trio):
     trio()
-    late = run.coordinator._get_or_add_link(b"late", ("", ""))
-    late.says("machine", host="late")
+    late = run.connect("late")
     run.wait(11)
     code, line = late.ending
     assert (code, line.endswith("type there: AGAIN ON 4")) == (2, True)
@@ -267,7 +257,6 @@ def test_a_late_machine_that_is_no_gain_leaves_the_run_as_it_was(run, trio):
     save_and_stop(run, *machines)
     assert requests_of(late)[-1].again.steps_left == 100
     arrange(run, *machines, late, order=[])
-    get_ready(run, *machines)
     code, line = late.ending
     assert (code, "not make the run faster" in line) == (0, True)
     assert line.endswith("AGAIN ON 4 --arrange all")
@@ -293,11 +282,58 @@ def test_a_run_that_uses_all_machines_puts_no_newcomer_on_trial(run, trio):
 def test_a_stop_of_the_user_ends_a_run_that_saves_for_a_newcomer(run, trio):
     machines = trio(MEASURED)
     late = run.machine("late")
-    machines[0].says("stopping", number=signal.SIGINT)
-    for machine in machines:
-        machine.says("ended", code=130)
-    run.wait()
+    run.stop(machines, machines[0])
     assert (machines[0].ending[0], late.ending[0]) == (130, 130)
+
+
+@pytest.mark.parametrize(("given", "is_measured"), [(MEASURED, True), (None, False)])
+def test_all_screens_say_that_a_machine_is_back_with_another_device(run, trio, given, is_measured):
+    desk, laptop, cloud = trio(given)
+    lose(run, laptop, desk, cloud, seconds=1)
+    laptop = run.machine("laptop", device="cuda (L4)")
+    line = "laptop computes on cuda (L4), but its part of the run was arranged for the CPU"
+    for machine in (desk, laptop, cloud):
+        assert machine.heard("say").count({"line": line, "is_detail": False}) == 1
+        assert bool(requests_of(machine)) == is_measured
+    if is_measured:
+        arrange(run, desk, laptop, cloud)
+        assert RunInfo.read(run.folder).placement.owners[1].device == "cuda (L4)"
+    assert isinstance(run.coordinator.phase, Running)
+
+
+def test_a_resumed_run_goes_on_alone_after_the_timeout(run):
+    write_shards(run.folder, 4)
+    RunInfo.update(run.folder, committed=4, steps=100)
+    owners = [Owner(f"folder on {host}", host, "the CPU") for host in ("desk", "laptop")]
+    stored = {"given": MEASURED, "placement": Placement(1, 0, owners)}
+    run.start({"pipeline.stages": 2}, offer={"resumed": True}, **stored)
+    desk = run.machine("desk", [(0, 4)])
+    run.wait(TIMEOUT - 1)
+    assert not requests_of(desk)
+    run.wait(2)
+    assert desk.lines[-1] == "laptop (rank 1) has not come back; trying to go on with desk"
+    arrange(run, desk)
+    orders = desk.heard("go")[-1]
+    assert (orders["step"], orders["resumed"]) == (4, True)
+    assert RunInfo.read(run.folder).placement == Placement(2, 4, owners[:1])
+
+
+def test_an_arrangement_that_is_refused_at_its_first_start_is_undone(run, trio):
+    machines = trio(MEASURED)
+    before = RunInfo.read(run.folder).placement
+    late = run.machine("late")
+    save_and_stop(run, *machines)
+    arrange(run, *machines, late)
+    assert last_slots(*machines, late) == [0, 1, 2, 3]
+    late.fails("its stage does not fit", code=2, is_early=True)
+    run.wait(2)
+    run.get_ready(*machines)
+    line = "error: the run can't be arranged with this machine: late: its stage does not fit"
+    assert (late.ending, machines[0].ending) == ((1, line), None)
+    assert machines[1].heard("arranged")[-1]["settings"]["pipeline.cuts"] == "2,3"
+    assert [len(machine.heard("go")) for machine in machines] == [4, 4, 4]
+    assert RunInfo.read(run.folder).placement == before
+    assert spelling.read_toml(run.folder / "config.toml")["machines"] == 3
 
 
 @pytest.mark.parametrize(
@@ -404,6 +440,26 @@ def test_the_best_model_outlasts_another_arrangement(before, after, joins, tmp_p
         resumed = cluster.start("--resume=run", *after)
         cluster.completes(resumed, *([cluster.join()] if joins else []))
     assert 0 < RunInfo.read(cluster.run).best < stopped_at
+    lowest = min(x.get("val_loss_codec", math.inf) for x in metrics.read_metrics(cluster.run))
+    shown = forks.done("eval", "run", "--json", cwd=cluster.run.parent).stdout
+    assert json.loads(shown)["scores"][0]["loss"] == pytest.approx(lowest, abs=1e-4)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+def test_the_best_model_outlasts_the_machine_that_has_saved_a_half_of_it(tmp_path):
+    (tmp_path / "text").write_text("abcd" * 1350 + "".join(random.Random(0).choices("abcd", k=600)))
+    words = [*TINY, f"--data.path={tmp_path / 'text'}", "--data.validation=0.1", "--out=run"]
+    words += ["--steps=60", "--train.lr=0.02", "--train.eval-steps=4", "--forward=raw"]
+    words += ["--checkpoint.every=4", "--link.latency=40ms", "--pipeline.deadline=8"]
+    with Cluster(tmp_path) as cluster:
+        first = cluster.start(*words, "--train.load-best-model-at-end=true")
+        second = cluster.join()
+        # The friend's disk is lost after a later checkpoint has replaced the best one in the copy.
+        cluster.until(lambda: any(cluster.run.glob("copy/rank-1/step-000000[2-4]?")), 150)
+        os.killpg(second.pid, signal.SIGKILL)
+        cluster.completes(first)
+    assert 0 < RunInfo.read(cluster.run).best < 20
     lowest = min(x.get("val_loss_codec", math.inf) for x in metrics.read_metrics(cluster.run))
     shown = forks.done("eval", "run", "--json", cwd=cluster.run.parent).stdout
     assert json.loads(shown)["scores"][0]["loss"] == pytest.approx(lowest, abs=1e-4)

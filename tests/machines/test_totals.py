@@ -13,12 +13,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.chaos import Cluster
+from tests.machines import scripted
 from tests.machines.test_copies import Machine
 from tests.models import saved
-from thinwire.launch.coordinator.records import MachineRecord
-from thinwire.launch.coordinator.totals import TrafficTotals, extend_traffic
 from thinwire.launch.protocol.conversation import FileRequest
 from thinwire.launch.transfer import blocks
+
+clock = scripted.clock
+run = scripted.run
 
 
 @given(
@@ -82,16 +84,15 @@ def test_the_total_is_that_of_the_sockets(tmp_path):
     assert (folder / "tuned/model.safetensors").is_file()
 
 
-def test_a_rank_that_dials_again_after_leaving_keeps_its_bytes():
-    async def total():
-        totals = TrafficTotals({})
-        left, again = (MachineRecord(b"one name", ("", ""), dict) for _ in range(2))
-        left.on_links(sent=42_000, resent=0, paths={})
-        for guest in (left, again):
-            totals.update_counts(guest, is_remote=True)
-        return extend_traffic({"kinds": []}, totals.bytes_by_kind, "overhead")["sent_bytes"]
-
-    assert asyncio.run(total()) == 42_000
+def test_a_rank_that_dials_again_after_leaving_keeps_its_bytes(run):
+    run.start()
+    _, laptop = run.machines("desk", "laptop")
+    left = run.rank(laptop)
+    left.says("links", sent=42_000, resent=0, paths={})
+    left.end()
+    run.wait()
+    assert run.rank(laptop) is not left
+    assert run.totals.bytes_by_kind["all"] == [42_000, 42_000]
 
 
 @pytest.mark.long

@@ -61,7 +61,8 @@ class Site:
     def run(self, function, **environment):
         """Start a process on this host."""
         there = partial(be_on, self.space, self.name, self.folder.with_suffix(".hosts"), function)
-        self.started.append(self.net.enter_context(forks.Fork(there, self.folder, environment)))
+        more = forks.with_own_cache(self.folder) | environment
+        self.started.append(self.net.enter_context(forks.Fork(there, self.folder, more)))
         return self.started[-1]
 
     def typed(self, *words, **environment):

@@ -236,6 +236,7 @@ def read_losses(path):
 
 def main(out):
     with tempfile.TemporaryDirectory() as name, Pool() as pool:
+        os.environ["THINWIRE_CACHE"] = name  # The machines' caches stay out of the archive.
         folder = Path(name, "stored")
         folder.mkdir()
         write_data(folder)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 from types import SimpleNamespace
 
 import pytest
@@ -134,10 +135,11 @@ def test_a_full_disk_is_known_in_an_error_that_all_ranks_share(monkeypatch):
     assert not describe(tw.LinkError(f"rank 0: {os.strerror(errno.ENOSPC)}")).is_disk_full
 
 
-def test_a_transfer_that_does_not_fit_counts_as_a_full_disk(tmp_path):
+@pytest.mark.parametrize("excess", [0, 1])
+def test_a_disk_counts_as_full_unless_it_is_too_small_for_a_transfer(tmp_path, excess):
     with pytest.raises(OSError, match="and the disk has room for") as caught:
-        receiving.check_disk_space(tmp_path, 1 << 62)
-    assert is_disk_full(caught.value)
+        receiving.check_disk_space(tmp_path, shutil.disk_usage(tmp_path).total + excess)
+    assert is_disk_full(caught.value) == (not excess)
 
 
 @pytest.mark.parametrize("error", [TransportError("no answer"), ConnectionError("no answer")])

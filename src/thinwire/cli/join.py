@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import argparse
+import tempfile
 from collections.abc import Sequence
 from typing import Any
 
 from thinwire.cli.start_join import split_script_args
 from thinwire.config import by_name, spelling
 from thinwire.utils import foreign_code
+from thinwire.utils.console.errors import blame
 from thinwire.utils.console.parser import Parser
 
 #: Machines may differ in these, but a joining one gets them from the starting one.
@@ -53,6 +55,8 @@ def join(arguments: Sequence[str]) -> int:
     }
     if options.no_code:
         foreign_code.refuse()
+    with blame("can't write a temporary file", OSError):  # The imports below need that.
+        tempfile.gettempdir()
     from thinwire.launch.agent import joining  # which imports torch
 
     return joining.join_run(options.host, options.key, values, script_args)

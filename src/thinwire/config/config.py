@@ -675,8 +675,8 @@ class PipelineConfig:
     )
     pause_limit: float = setting(
         12 * 3600.0,
-        "With --nodes, how long a paused run waits for a machine, disk space or memory before it "
-        "ends, in seconds or with a unit, such as 30min or 12h. With 0 it never pauses",
+        "How long a paused run of finetune or start waits for what it lacks before it ends, in "
+        "seconds or with a unit, such as 30min or 12h. With 0 it never pauses",
         bounds=NOT_NEGATIVE,
         per_machine=True,
     )
@@ -873,6 +873,10 @@ class Config:
     def draft(self) -> Config:
         """Return a plain ``Config`` with the same values, from which variants can be derived."""
         return Config(**vars(self))
+
+    def replace_data(self, data: DataConfig) -> Config:
+        """Return a plain ``Config`` that reads other data."""
+        return dataclasses.replace(self.draft(), data=data)
 
     @property
     def has_bf16_vocab(self) -> bool:

@@ -81,7 +81,7 @@ class KeptData:
             mix=tuple(f"{moved[path]}:{weight}" for path, _, weight in mix),
             validation=moved[data.validation_path] if data.validation_path else data.validation,
         )
-        return dataclasses.replace(config.draft(), data=data)
+        return config.replace_data(data)
 
     def is_intact(self) -> bool:
         """Return whether all files have their copies, which a power cut may have truncated."""

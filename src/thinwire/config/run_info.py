@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import json
 import secrets
 from collections.abc import Mapping, Sequence
@@ -18,6 +19,33 @@ from thinwire.utils.disk import patiently, write_json
 from thinwire.utils.json_records import get_field_types, parse_value
 
 RUN_FILE = "run.json"
+
+
+@dataclasses.dataclass(frozen=True)
+class Owner:
+    """The machine of a slot: the id of its run folder and its name.
+
+    ``device`` describes the devices for which the slot was arranged, perhaps another machine's.
+    """
+
+    id: str
+    host: str
+    device: str
+
+
+@dataclasses.dataclass(frozen=True)
+class Placement:
+    """The machines for which a run of ``start`` is arranged.
+
+    Attributes:
+        number: How often the run has been arranged.
+        after_step: The checkpoints up to this step were written by an earlier arrangement.
+        owners: The machine of each slot; none before the first start.
+    """
+
+    number: int = 0
+    after_step: int = 0
+    owners: Sequence[Owner] = ()
 
 
 @dataclasses.dataclass(frozen=True)
@@ -50,6 +78,8 @@ class RunInfo(_RunState):
     command: str | None = None
     given: Given | None = None
     home: Arrangement | None = None
+    placement: Placement = Placement()
+    folder_id: str = ""
     arrange: Any = None
     #: Releases up to 3cc7fdf6 have stored this instead of ``given`` and ``home``.
     layout: Mapping[str, Any] | None = None
@@ -79,14 +109,8 @@ class RunInfo(_RunState):
         Raises:
             ConfigError: The file can't be read or, if ``is_strict``, a run could not go on with it.
         """
-        stored = _read_entries(folder)
-        values = {}
-        for name, kind in get_field_types(RunInfo).items():
-            with contextlib.suppress(KeyError, TypeError):
-                values[name] = parse_value(kind, stored[name])
-        info = cls(**values)
-        damaged = (stored.keys() - values) & get_field_types(_RunState).keys()
-        if is_strict and (damaged or not info._is_plausible()):
+        info, is_intact = _parse_info(_read_file(folder), folder)
+        if is_strict and not is_intact:
             raise ConfigError(f"{folder / RUN_FILE} is damaged")
         return info
 
@@ -105,7 +129,7 @@ class RunInfo(_RunState):
     @staticmethod
     def update(folder: Path, **entries: Any) -> None:
         """Replace some entries, and keep all others, also unknown ones. Raises OSError."""
-        _write_entries(folder, _read_entries(folder), entries)
+        _write_entries(folder, _parse_entries(_read_file(folder), folder), entries)
 
     @classmethod
     def record_launch(cls, folder: Path, **entries: Any) -> None:
@@ -119,22 +143,38 @@ class RunInfo(_RunState):
         except OSError as error:
             raise ConfigError(f"can't write {folder / RUN_FILE}: {error.strerror}") from None
 
-    def _is_plausible(self) -> bool:
-        has_paths = all("\0" not in path for path in self.parts)
-        has_pairs = all(len(counts) == 2 for counts in self.sockets.values())
-        has_threads = self.threads is None or self.threads > 0
-        return bool(self.run) and has_paths and has_pairs and has_threads
+
+@functools.lru_cache(maxsize=8)  # A coordinator reads the same file several times a second.
+def _parse_info(content: bytes, folder: Path) -> tuple[RunInfo, bool]:
+    """Return the intact entries of a file, and whether a run can go on with them."""
+    stored = _parse_entries(content, folder)
+    values = {}
+    for name, kind in get_field_types(RunInfo).items():
+        with contextlib.suppress(KeyError, TypeError):
+            values[name] = parse_value(kind, stored[name])
+    info = RunInfo(**values)
+    damaged = (stored.keys() - values) & get_field_types(_RunState).keys()
+    has_paths = all("\0" not in path for path in info.parts)
+    has_pairs = all(len(counts) == 2 for counts in info.sockets.values())
+    has_threads = info.threads is None or info.threads > 0
+    return info, bool(info.run) and has_paths and has_pairs and has_threads and not damaged
 
 
-def _read_entries(folder: Path) -> dict[str, Any]:
+def _read_file(folder: Path) -> bytes:
     try:
-        content = patiently((folder / RUN_FILE).read_bytes)
-        # A number that is not finite could not be written again.
-        return {**json.loads(content, parse_constant=lambda word: None)}
+        return patiently((folder / RUN_FILE).read_bytes)
     except FileNotFoundError:
         raise ConfigError(f"{folder} is no run folder: it has no {RUN_FILE}") from None
     except OSError as error:
         raise ConfigError(f"can't read {folder / RUN_FILE}: {error.strerror}") from None
+    except ValueError:
+        raise ConfigError(f"{folder / RUN_FILE} is damaged") from None
+
+
+def _parse_entries(content: bytes, folder: Path) -> dict[str, Any]:
+    try:
+        # A number that is not finite could not be written again.
+        return {**json.loads(content, parse_constant=lambda word: None)}
     except (ValueError, TypeError, RecursionError):
         raise ConfigError(f"{folder / RUN_FILE} is damaged") from None
 

@@ -88,15 +88,25 @@ class RunOffer:
         """The configuration that ``settings`` describe."""
         return by_name.build(self.settings)
 
-    @property
+    @functools.cached_property
     def is_stored_job(self) -> bool:
         """Whether the job only reads a trained run, as ``eval``, ``generate`` and ``chat`` do."""
         return isinstance(from_json(self.request), StoredRunRequest)
 
-    @property
+    @functools.cached_property
     def is_generation(self) -> bool:
         """Whether the job is that of ``generate`` or ``chat``."""
         return isinstance(from_json(self.request), GenerateRequest)
+
+    @property
+    def is_recoverable(self) -> bool:
+        """Whether the job is training in which all machines return to one checkpoint together."""
+        return self.run is not None and not self.is_stored_job and not self.config.parallel.elastic
+
+    @property
+    def can_pause(self) -> bool:
+        """Whether the job waits out a fault, instead of ending."""
+        return self.is_recoverable and self.config.pipeline.pause_limit > 0
 
 
 @dataclasses.dataclass(frozen=True)

@@ -1,59 +1,63 @@
-"""What the starting machine and a joining one both know about a paused run."""
+"""The waits of a run, as the starting machine and a joining one both keep them."""
 
 from __future__ import annotations
 
+import dataclasses
 import time
-
-from thinwire.config.config import Config
-from thinwire.launch.job import RunOffer
+from collections.abc import Callable
 
 _SLEEP_S = 30.0  # between two looks at the clock, which means that the machine has slept
 _WAKING_S = 30.0  # for a machine that has slept to find its network and the others
 
 
-def is_recoverable(offer: RunOffer, config: Config) -> bool:
-    """Return whether a job is training in which all machines return to one checkpoint together."""
-    return offer.run is not None and not offer.is_stored_job and not config.parallel.elastic
-
-
-def can_pause(offer: RunOffer, config: Config) -> bool:
-    """Return whether a job waits out a fault, instead of ending."""
-    return is_recoverable(offer, config) and config.pipeline.pause_limit > 0
-
-
 class Pause:
     """A wait by the wall clock, which unlike the monotonic one goes on while a machine sleeps.
 
-    Attributes:
-        since: When it began, in seconds since the epoch.
+    Args:
+        clock: Returns the seconds since the epoch.
+        elapsed_s: How long the wait has lasted already.
     """
 
-    def __init__(self, elapsed_s: float = 0.0) -> None:
-        self._checked_at = time.time()
+    def __init__(self, clock: Callable[[], float], elapsed_s: float = 0.0) -> None:
+        self._clock = clock
+        self._checked_at = clock()
         self._woke_at = 0.0
-        self.since = self._checked_at - elapsed_s
+        self._since = self._checked_at - elapsed_s
 
     @property
     def elapsed_s(self) -> float:
-        return time.time() - self.since
+        return self._clock() - self._since
 
     def check_expired(self, limit_s: float) -> bool:
         """Return whether the limit has passed. A machine that has just woken gets a last chance."""
-        now = time.time()
+        now = self._clock()
         if now > self._checked_at + _SLEEP_S:
             self._woke_at = now
         self._checked_at = now
-        return now > self.since + limit_s and now > self._woke_at + _WAKING_S
+        return now > self._since + limit_s and now > self._woke_at + _WAKING_S
 
     def format_start(self) -> str:
         """Return the local time of day at which the wait began."""
-        return time.strftime("%H:%M", time.localtime(self.since))
+        return time.strftime("%H:%M", time.localtime(self._since))
 
     def format_line(self, awaited: str) -> str:
         """Return the line that says what the run waits for, and since when."""
         return f"paused since {self.format_start()}; {awaited}"
 
 
-def format_limit(seconds: float) -> str:
-    """Format a time in hours if it has any, and else in seconds."""
-    return f"{seconds / 3600:.3g} h" if seconds >= 3600 else f"{seconds:g} s"
+@dataclasses.dataclass
+class Backoff:
+    """Spaces the trials of something that may fail again, ever further up to ``last_s``.
+
+    Attributes:
+        due_at: When the next trial may begin.
+    """
+
+    delay_s: float
+    last_s: float
+    due_at: float = 0.0
+
+    def postpone(self, now: float, least_s: float = 0.0) -> None:
+        """Put the next trial off by the present delay, and double that."""
+        self.due_at = now + min(max(self.delay_s, least_s), self.last_s)
+        self.delay_s = min(2 * self.delay_s, self.last_s)

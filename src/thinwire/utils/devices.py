@@ -25,6 +25,7 @@ from torch import Tensor
 from thinwire.utils import nvidia
 from thinwire.utils._torch_internals import set_allocator_settings
 from thinwire.utils.ram import available_memory
+from thinwire.utils.units import bytes_text
 
 _LOG = logging.getLogger(__name__)
 CPU = torch.device("cpu")
@@ -164,6 +165,13 @@ def product_name(device: torch.device) -> str:
             if key.strip() == "model name":
                 return value.strip()
     return platform.processor() or platform.machine()
+
+
+def describe_card(device: torch.device) -> str:
+    """Return an accelerator's name and memory, as in ``NVIDIA L4 with 24 GB``."""
+    nbytes = capacity(device)
+    # A driver takes a little more or less of the memory from one release to the next.
+    return product_name(device) + (f" with {bytes_text(float(f'{nbytes:.2g}'))}" if nbytes else "")
 
 
 def has_bf16(device: torch.device) -> bool:

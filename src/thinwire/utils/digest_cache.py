@@ -74,14 +74,15 @@ class CachedDigest:
 
     def _file(self) -> Path:
         places = [str(path.resolve()) for path in self._paths]
-        return _folder() / "digests" / _short((self._kind, places))
+        return find_cache_folder() / "digests" / _short((self._kind, places))
 
     def _text(self, digest: str) -> str:
         """Return an entry, whose second word no longer fits if it or one of the files changes."""
         return f"{digest} {_short((digest, self._kind, self.stamp))}\n"
 
 
-def _folder() -> Path:
+def find_cache_folder() -> Path:
+    """Return the folder in which thinwire remembers things for this user."""
     if os.environ.get("THINWIRE_CACHE"):
         return Path(os.environ["THINWIRE_CACHE"])
     caches = os.environ.get("XDG_CACHE_HOME")

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import math
-import socket
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -14,21 +12,21 @@ from typing import Any
 
 from thinwire.config.config import Config
 from thinwire.launch.agent import versions
+from thinwire.launch.agent.environment import Environment
 from thinwire.launch.agent.versions import MismatchError
 from thinwire.launch.failures import Failure
 from thinwire.launch.job import Contact, Job
 from thinwire.launch.local.workers import DEBOUNCE_S, Workers
-from thinwire.launch.messages import Phase, format_aborted, notify, resume_hint, stop_reason
-from thinwire.launch.protocol.conversation import IDLE_TICK_S, TICK_S, RpcEndpoint, count_ticks
+from thinwire.launch.messages import Phase, format_aborted, resume_hint, stop_reason
+from thinwire.launch.protocol.conversation import RpcEndpoint, choose_tick, read_clock
 from thinwire.network import interfaces
-from thinwire.network.tls.dialling import Caller, RunEnded, WrongKey
+from thinwire.network.tls.dialling import RunEnded, WrongKey
 from thinwire.network.tls.key import Key
 from thinwire.network.tls.sockets import Address, spawn
 from thinwire.utils import installation
 from thinwire.utils.console import outcome, status_line
 from thinwire.utils.console.screen import console
 from thinwire.utils.console.words import Detail, full_disk_line, one_line, printable
-from thinwire.utils.signals import handle_signals
 
 _LEAVE_S = 1.0
 
@@ -37,6 +35,7 @@ class Agent(RpcEndpoint, ABC):
     """This machine's side of the conversation with the coordinator.
 
     Args:
+        environment: This machine.
         address: The address of the coordinator, or of its relay.
         key: The run's key, or None if it has none.
         source: The IP address to dial from, or "" for any.
@@ -48,11 +47,14 @@ class Agent(RpcEndpoint, ABC):
         arrangement: On the coordinator's machine, the choice of its ranks once they have arranged.
     """
 
-    def __init__(self, address: Address, key: Key | None, source: str = "") -> None:
-        super().__init__()
+    def __init__(
+        self, environment: Environment, address: Address, key: Key | None, source: str = ""
+    ) -> None:
+        super().__init__(environment.make_link())
+        self.environment = environment
         self._key = key
         self._source = source
-        self.caller = Caller(self.link, address, key or Key.public(), source)
+        self.caller = environment.dial(self.link, address, key, source)
         self.folder = Path()
         self.config = Config()
         self.starter_name = ""  # the name of the coordinator's machine, once it has answered
@@ -99,7 +101,7 @@ class Agent(RpcEndpoint, ABC):
         self.task = spawn(self.handshake())
         # The loop has no signal handlers of its own on Windows.
         on_signal = self.handle_signal
-        with handle_signals(lambda signum, _: loop.call_soon_threadsafe(on_signal, signum)):
+        with self.environment.handle_signals(lambda n: loop.call_soon_threadsafe(on_signal, n)):
             while self.exit_code is None:
                 await self._wait_for_tick()
                 self._check_task(self.task)
@@ -113,10 +115,7 @@ class Agent(RpcEndpoint, ABC):
         return self.exit_code
 
     async def _wait_for_tick(self) -> None:
-        if self.ranks_began is not None:
-            await asyncio.sleep(TICK_S * count_ticks(time.monotonic() - self.ranks_began))
-        else:
-            await asyncio.sleep(IDLE_TICK_S if self.is_quiet else TICK_S)
+        await asyncio.sleep(choose_tick(self.ranks_began, self.is_quiet))
 
     async def wait_for_workers(self) -> None:
         """Wait for workers that are given time to end."""
@@ -145,8 +144,9 @@ class Agent(RpcEndpoint, ABC):
 
     async def fetch_greeting(self) -> dict[str, Any]:
         """Return the coordinator's greeting. Raises ConfigError if its thinwire version differs."""
-        offer: dict[str, Any] = await self.request("machine", host=socket.gethostname())
-        for note in versions.compare_greeting(offer, self.format_value_mismatch):
+        offer: dict[str, Any] = await self.request("machine", host=self.environment.host)
+        now = self.environment.read_wall_clock()
+        for note in versions.compare_greeting(offer, now, self.format_value_mismatch):
             self.on_say(note)
         # This is not part of the first message, which every version must understand to be refused.
         self.send("code", fields=installation.identify_own())
@@ -194,21 +194,24 @@ class Agent(RpcEndpoint, ABC):
             return True
         is_first = self._asked_others_at == math.inf and not (workers and workers.signal)
         if is_first and self.stop_others(signum):
-            self._asked_others_at = time.monotonic()
-        return 0 <= time.monotonic() - self._asked_others_at < DEBOUNCE_S
+            self._asked_others_at = read_clock()
+        return 0 <= read_clock() - self._asked_others_at < DEBOUNCE_S
 
     def on_say(self, line: str, is_detail: bool = False) -> None:
         if line != self.last_line and self.exit_code is None:
             self.last_line = line
-            notify(Detail(printable(line)) if is_detail else printable(line))
+            self.environment.show(Detail(printable(line)) if is_detail else printable(line))
+
+    def on_ping(self) -> None:
+        self.send("pong")
 
     def on_status(self, awaited: str, alert: str) -> None:
         """Show in the transient line what the run waits for, and whom it has lost."""
         self._awaited = printable(awaited)
         self._alert = printable(alert)
 
-    def on_status_remark(self, text: str) -> None:
-        status_line.remark(printable(text))
+    def on_status_remark(self, remark: str) -> None:
+        status_line.remark(printable(remark))
 
     def status_texts(self) -> tuple[str, str]:
         """Return this machine's activity, and the reason if the run stands still."""
@@ -252,7 +255,8 @@ class Agent(RpcEndpoint, ABC):
         first_rank = self.config.get_ranks(int(orders["slot"])).start
         self.workers = workers
         self.result = None
-        self.ranks_began = time.monotonic()
+        self._completion = None
+        self.ranks_began = read_clock()
         self.handle_ranks_started()
         try:
             workers.submit_job(dataclasses.replace(job, first_rank=first_rank, contact=contact))
@@ -275,15 +279,7 @@ class Agent(RpcEndpoint, ABC):
 
     def report_failure(self, failure: Failure) -> None:
         """Tell the coordinator why this machine's ranks have failed."""
-        self.send(
-            "failed",
-            failure=dataclasses.astuple(failure)[:4],
-            memory=failure.memory,
-            cause=failure.cause,
-            is_resumable=failure.is_resumable,
-            is_disk_full=failure.is_disk_full,
-            is_early=failure.is_early,
-        )
+        self.send("failed", failure=dataclasses.asdict(failure))
 
     def rank_address(self, reached_at: str) -> str:
         """Return the address of this machine's ranks, given the one that others dialled."""

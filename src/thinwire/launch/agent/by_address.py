@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import socket
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -22,6 +21,7 @@ from thinwire.config.config import Config, ConfigError, ResolvedConfig
 from thinwire.config.requests import DoctorRequest, Request, as_json
 from thinwire.launch import preparing
 from thinwire.launch.agent.agent import Agent
+from thinwire.launch.agent.environment import Environment
 from thinwire.launch.agent.versions import MismatchError
 from thinwire.launch.coordinator.coordinator import Coordinator
 from thinwire.launch.coordinator.no_recovery import GONE, NoRestartPolicy
@@ -123,7 +123,7 @@ class _PeerAgent(Agent):
         offer: Mapping[str, Any],
         job: _Job,
     ) -> None:
-        super().__init__(address, None)
+        super().__init__(Environment(), address, None)
         self._point = point
         self._command_line = command
         self._expected = offer
@@ -177,7 +177,7 @@ class _PeerAgent(Agent):
         while not self._reading.ended(0):
             await asyncio.sleep(TICK_S)
         self.config = self._reading.result()
-        self.send("ready", parts=[[rank, 0] for rank in self._checkpointed_ranks()])
+        self.send("ready", shards=[[rank, 0, ""] for rank in self._checkpointed_ranks()])
 
     def _find_mismatches(self, offer: Mapping[str, Any]) -> Iterator[str]:
         ours = self._expected["settings"]
@@ -268,11 +268,11 @@ class _ErrorReporter(Agent):
     """A machine that only tells the coordinator of its ``fault``, which it has shown already."""
 
     def __init__(self, address: sockets.Address, fault: str) -> None:
-        super().__init__(address, None)
+        super().__init__(Environment(), address, None)
         self._fault = fault
 
     async def handshake(self) -> None:
-        await self.request("machine", host=socket.gethostname())
+        await self.request("machine", host=self.environment.host)
         self.leave_run(2, self._fault)
 
     def handle_lost_coordinator(self) -> None:

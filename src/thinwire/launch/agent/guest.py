@@ -5,42 +5,44 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import itertools
-from collections.abc import Iterator, Mapping, Sequence
+import os
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from pathlib import Path, PureWindowsPath
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from thinwire.config import by_name, kept_data, plugins
+from thinwire.config import by_name, kept_data
 from thinwire.config.address import find_address
 from thinwire.config.config import Config, ConfigError
-from thinwire.config.run_info import RunInfo
-from thinwire.launch import preparing
+from thinwire.data.files import expand_glob
 from thinwire.launch.agent import leftovers, versions
 from thinwire.launch.agent.agent import Agent
+from thinwire.launch.agent.environment import Environment
 from thinwire.launch.job import RunOffer
-from thinwire.launch.local import processes
-from thinwire.launch.protocol.conversation import TICK_S, safe_join
+from thinwire.launch.pause import Backoff, Pause
+from thinwire.launch.protocol.conversation import TICK_S, read_clock, safe_join
 from thinwire.launch.script import code, entry_point, placing
 from thinwire.launch.transfer import inputs, receiving
 from thinwire.network.tls.key import Key
 from thinwire.network.tls.sockets import Address
 from thinwire.planning.resolve import device
-from thinwire.planning.resolve.machine import check_machine
-from thinwire.utils import foreign_code
+from thinwire.train.checkpoint.joined_folder import JoinedFolders
+from thinwire.utils import foreign_code, hub_requests
 from thinwire.utils.awake import WakeLock
 from thinwire.utils.background import Background
 from thinwire.utils.console import status_line
 from thinwire.utils.console.screen import console
+from thinwire.utils.console.words import full_disk_line, is_disk_full, one_line
 from thinwire.utils.json_records import parse_record
 from thinwire.utils.units import bytes_text
 
 if TYPE_CHECKING:
     from thinwire.utils.lock import FolderLock
 
-_CLAIM = ".joined"
+T = TypeVar("T")
 _MAX_NAMED = 3  # files of code
 #: The settings that a joining machine does not take over.
 _STARTER_ONLY = ("out", "checkpoint.dir", "link.interface", "link.ports", "json", "verbose")
+_PATHS = ("data.path", "data.validation", "model.path", "checkpoint.dir")
 
 
 class Guest(Agent):
@@ -52,11 +54,13 @@ class Guest(Agent):
         offer: The run, once the coordinator has greeted this machine.
         stages_dir: The folder that receives this machine's stages, if they are sent.
         received: The run's inputs that this machine may have been sent.
+        moved_to: The working folder, if it is no longer the one in which the command was typed.
         wake_lock: Is held from the greeting on, but in a pause only on the starting machine.
     """
 
     def __init__(
         self,
+        environment: Environment,
         address: Address,
         key: Key,
         overrides: Mapping[str, Any],
@@ -64,7 +68,7 @@ class Guest(Agent):
         arguments: Sequence[str],
     ) -> None:
         source = "" if folder else find_address(overrides.get("link.interface"))
-        super().__init__(address, key, source)
+        super().__init__(environment, address, key, source)
         self.overrides = overrides
         self.is_starter = folder is not None
         self.folder = folder or Path()
@@ -73,7 +77,13 @@ class Guest(Agent):
         self._arguments = arguments
         self.wake_lock = WakeLock()
         self._claim: FolderLock | None = None
+        self.moved_to = Path()
         self.received = leftovers.ReceivedInputs()
+
+    @property
+    def limit_s(self) -> float:
+        """How long this machine waits in a pause, by its own setting or else the run's."""
+        return float(self.overrides.get("pipeline.pause_limit", self.config.pipeline.pause_limit))
 
     def check_greeting(self, greeting: Mapping[str, Any]) -> None:
         """Raise ConfigError if this machine can't take part in the run that it is offered."""
@@ -101,17 +111,64 @@ class Guest(Agent):
             self.on_say(f"this machine runs code from {self.starter_name} ({_format_names(names)})")
         if not self.offer.is_generation:  # A chat may stay open for days.
             self.wake_lock.acquire()
+        preferred = self._return_to_earlier_folder()
         self.received.mark_in_use()
         # A machine that returns to a run has a copy of its own files, which may have changed.
         data = [source for source in self.offer.sources if source.setting.startswith("data.")]
         contents = [(source.split, source.suffix, *source.roots.values()) for source in data]
         identity = repr((self.offer.run, self.offer.is_stored_job, contents))
         paths = kept_data.recall_joined_paths(scratch, identity)
-        self._set_up_device(await self._localize_config(paths))
+        self._set_up_device(await self.wait_out(lambda: self._localize_config(paths)))
         if self.offer.run and not (self.offer.is_stored_job or self.received.data_folders()):
             kept_data.keep_joined_data(self.config.data, scratch, identity)
-        await self._check_model()
-        self._set_up_folder()
+        await self.wait_out(self._check_model)
+        await self.wait_out(lambda: self._set_up_folder(preferred))
+
+    async def wait_out(self, action: Callable[[], Awaitable[T]]) -> T:
+        """Repeat an action while it lacks disk space or the hub, if the run can pause."""
+        pause = Pause(self.environment.read_wall_clock)
+        trials = Backoff(5, 60)
+        while True:
+            try:
+                return await action()
+            except (OSError, ValueError) as error:
+                is_full = is_disk_full(error)
+                may_pass = is_full or hub_requests.is_unreachable(error)
+                if not (may_pass and self.offer.can_pause) or pause.check_expired(self.limit_s):
+                    raise
+                lack = "disk space" if is_full else "the hub"
+                if not trials.due_at:
+                    line = full_disk_line(error, self.folder.absolute()) or one_line(error)
+                    self.on_say(f"{line}; this machine waits for {lack}")
+            self.send("lacking", lack=lack)
+            trials.postpone(read_clock())
+            await asyncio.sleep(trials.due_at - read_clock())
+            hub_requests.forget_failures()
+
+    def _return_to_earlier_folder(self) -> Path | None:
+        """Work where this machine has joined the run before, and return its run folder there."""
+        if self.offer.run is None or self.overrides.get("out"):
+            return None
+        place = self._list_folders(self.offer.run).find_earlier()
+        if place is None:
+            return None
+        if place.working_folder != str(Path.cwd()):  # The received files are there too.
+            # A path that means nothing here is one of the same line as before.
+            typed = {name: Path(self.overrides[name]) for name in self.overrides.keys() & _PATHS}
+            paths = {
+                name: str(path.absolute())
+                for name, path in typed.items()
+                if path.exists() or expand_glob(str(path))
+            }
+            self.overrides = {**self.overrides, **paths}
+            os.chdir(place.working_folder)
+            self.moved_to = Path(place.working_folder)
+            line = f"this machine goes on in {self.moved_to}, where it has joined before"
+            self.on_say(f"{line}; --out names a new folder instead")
+        return Path(place.folder)
+
+    def _list_folders(self, run_id: str) -> JoinedFolders:
+        return JoinedFolders(self.environment.cache, self.environment.host, run_id)
 
     async def receive_stages(self, slot: int, sizes: dict[str, int], partial: list[Any]) -> None:
         """Fetch the weights of a slot, unless this machine has the whole model."""
@@ -141,7 +198,9 @@ class Guest(Agent):
         with contextlib.suppress(OSError):  # Nothing here may turn the run's end into a failure.
             if code:
                 data = self.received.data_folders()
-                lines = leftovers.describe_leftovers(data, [], " with the run's data")
+                lines = leftovers.describe_leftovers(
+                    data, [], " with the run's data", self.moved_to
+                )
             else:
                 lines = self._tidy_disk()
             for line in lines:
@@ -169,7 +228,9 @@ class Guest(Agent):
         model = self.config.model
         if self.workers is not None and model.path and not Path(model.path).exists():
             yield from leftovers.describe_cached_model(Files(model.source).source)
-        yield from leftovers.describe_leftovers(self.received.folders(), own, purpose)
+        yield from leftovers.describe_leftovers(
+            self.received.folders(), own, purpose, self.moved_to
+        )
 
     def _list_own_shard_folders(self, root: Path) -> list[Path]:
         """Return the folders of this run's ranks in ``checkpoint.dir``, which may have others."""
@@ -217,7 +278,7 @@ class Guest(Agent):
         trains = not self.offer.script
         is_chosen = "device" in self.overrides
         with status_line.doing("loading torch, and trying the device …"):
-            self.config = preload_and_check(config, trains, is_chosen)
+            self.config = self.environment.check_installation(config, trains, is_chosen)
         if self.config.device != config.device:
             self.on_say(f"note: there is no usable {config.device} here; --device auto is used")
         line = device.unused_gpu_note(self.config.device, is_chosen) if trains else None
@@ -246,28 +307,15 @@ class Guest(Agent):
             await asyncio.sleep(TICK_S)
         checking.result()
 
-    def _set_up_folder(self) -> None:
+    async def _set_up_folder(self, preferred: Path | None) -> None:
         if self.offer.run is None:
             return
-        self.folder = self._claim_run_folder(self.offer.folder, self.offer.run)
+        default = safe_join(Path("runs"), f"{self.offer.folder}-joined")
+        folders = self._list_folders(self.offer.run)
+        folder, self._claim = folders.claim(default, preferred, self.overrides.get("out"))
+        self.folder = self.moved_to / folder
         line = f"ready on {device.select_device(self.config.device)}, with the folder {self.folder}"
         self.on_say(line, is_detail=True)
-
-    def _claim_run_folder(self, name: str, run_id: str) -> Path:
-        """Lock and return the run's existing or new folder. Machines on one disk get one each."""
-        from thinwire.utils.lock import FolderInUseError, FolderLock
-
-        defaults = (safe_join(Path("runs"), f"{name}-joined{-k or ''}") for k in itertools.count())
-        for folder in [Path(self.overrides["out"])] if self.overrides.get("out") else defaults:
-            with contextlib.suppress(ConfigError, FolderInUseError):
-                is_new = not folder.exists() or {p.name for p in folder.iterdir()} <= {_CLAIM}
-                if is_new or RunInfo.read(folder).run == run_id:
-                    (folder / _CLAIM).mkdir(parents=True, exist_ok=True)
-                    self._claim = FolderLock(folder / _CLAIM)
-                    if is_new:
-                        RunInfo.create(folder, run_id)
-                    return folder
-        raise ConfigError(f"--out {folder} has other files, or is in use; name a new folder")
 
 
 def _list_code(offer: RunOffer) -> list[str]:
@@ -283,38 +331,3 @@ def _list_code(offer: RunOffer) -> list[str]:
 def _format_names(names: Sequence[str]) -> str:
     rest = f" and {len(names) - _MAX_NAMED:,} more" if len(names) > _MAX_NAMED else ""
     return ", ".join(names[:_MAX_NAMED]) + rest
-
-
-def preload_and_check(config: Config, trains: bool, keep_device: bool = True) -> Config:
-    """Import the modules that the ranks need, and check this machine, its device and its codecs.
-
-    Return the settings. Without ``keep_device``, a missing or failing device becomes ``auto``.
-    """
-    processes.preload_modules(["numpy", "thinwire.launch.local.rank"])
-    if processes.can_fork():  # Otherwise the workers have to import the rest by themselves.
-        processes.preload_modules(preparing.modules_to_preload(config))
-    import torch
-
-    from thinwire import reference_hashes
-    from thinwire.pipeline import engine
-    from thinwire.planning.simulation.trial import check_backend
-
-    torch.set_num_threads(1)  # or this process could not fork
-    preparing.warn_broken_packages()
-    if not trains:  # A script chooses its devices by itself.
-        preparing.check_installation("cpu")
-    elif keep_device or config.device == "cpu":
-        preparing.check_installation(config.device)
-    else:
-        preparing.check_installation("auto")
-    if not keep_device:
-        config = dataclasses.replace(config, device=device.device_or_auto(config.device))
-    if trains:
-        plugins.load_all(config.plugin, quiet=True)
-        check_machine(config)
-    if not engine.is_tested():
-        processes.run_in_fork(check_backend)
-    difference = reference_hashes.first_difference()
-    if difference:
-        raise ConfigError(f"{difference}; see thinwire selftest")
-    return config

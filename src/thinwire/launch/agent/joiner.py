@@ -7,23 +7,21 @@ import contextlib
 import dataclasses
 import ipaddress
 import os
-import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from thinwire.config import by_name
-from thinwire.config.config import ConfigError
 from thinwire.config.requests import ArrangeRequest, from_json
 from thinwire.config.run_info import RunInfo
-from thinwire.launch import preparing
+from thinwire.launch.agent.environment import Environment
 from thinwire.launch.agent.shard_holder import ShardHolder
 from thinwire.launch.failures import Failure
 from thinwire.launch.job import Job, RunOffer
 from thinwire.launch.local.workers import Workers
 from thinwire.launch.messages import Phase, format_stopped, stop_reason
-from thinwire.launch.pause import Pause, can_pause, format_limit, is_recoverable
-from thinwire.launch.protocol.conversation import SILENT_S, FileRequest, safe_join
+from thinwire.launch.pause import Pause
+from thinwire.launch.protocol.conversation import SILENT_S, FileRequest, read_clock, safe_join
 from thinwire.launch.script.workers import ScriptWorkers
 from thinwire.launch.transfer import receiving
 from thinwire.network import interfaces
@@ -31,8 +29,10 @@ from thinwire.network.tls.dialling import NoRun, NoThinwire, WrongKey
 from thinwire.network.tls.key import Key
 from thinwire.network.tls.node import QUIET_S
 from thinwire.network.tls.sockets import Address, reason, spawn
+from thinwire.planning.arrange.report import format_duration
 from thinwire.train.checkpoint.stop import Stopped
 from thinwire.utils.console import status_line
+from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console
 from thinwire.utils.console.words import full_disk_line, printable
 from thinwire.utils.json_records import parse_record
@@ -60,6 +60,7 @@ class Joiner(ShardHolder):
     """Takes settings, code and files from a coordinator that has the run's key.
 
     Args:
+        environment: This machine.
         address: The address of the coordinator, or of its relay.
         key: The run's key.
         overrides: The settings that this machine has chosen for itself.
@@ -68,12 +69,13 @@ class Joiner(ShardHolder):
         arguments: Further arguments for the run's script on this machine.
 
     Attributes:
-        absence: Set by the caller if this machine has taken part before.
+        absence: Set if this machine has lost a coordinator before.
         next_absence: Set if ``serve`` has ended only so that a new ``Joiner`` dials again.
     """
 
     def __init__(
         self,
+        environment: Environment,
         address: Address,
         key: Key,
         overrides: Mapping[str, Any],
@@ -81,10 +83,10 @@ class Joiner(ShardHolder):
         folder: Path | None = None,
         arguments: Sequence[str] = (),
     ) -> None:
-        super().__init__(address, key, overrides, folder, arguments)
+        super().__init__(environment, address, key, overrides, folder, arguments)
         self._scratch = scratch
         self._admitted = asyncio.Event()
-        self._began = time.monotonic()
+        self._began = read_clock()
         self._reasons: set[str] = set()  # for which the coordinator has not answered
         #: The workers that have arranged the run, and are to train it.
         self._idle_workers: Workers | None = None
@@ -92,12 +94,20 @@ class Joiner(ShardHolder):
         self._has_trained = False
         self.absence: Absence | None = None
         self.next_absence: Absence | None = None
-        self._pause = Pause()  # At first, this is the wait for the coordinator's greeting.
+        self._pause = Pause(
+            self.environment.read_wall_clock
+        )  # At first, this is the wait for the coordinator's greeting.
         self._pause_line = ""
         self._is_terminal = console(to_stderr=True).is_interactive
         self._awaited_in_pause = ""  # as the coordinator has said it
-        self._own_limit_s: float | None = overrides.get("pipeline.pause_limit")
         self._stopped: Stopped | None = None  # until it is known whether the run only pauses
+
+    def succeed(self, previous: Joiner) -> None:
+        """Take over from the ``Joiner`` that has lost the last coordinator."""
+        self.absence = previous.next_absence
+        self.overrides = previous.overrides
+        self.moved_to = previous.moved_to
+        self.received = previous.received  # It names them if no coordinator comes back.
 
     async def serve(self) -> int:
         try:
@@ -114,12 +124,6 @@ class Joiner(ShardHolder):
         return f"{self.offer.again}  # type it on {self.starter_name}; then join again here"
 
     @property
-    def _can_pause(self) -> bool:
-        """Whether the run waits out a fault, as far as the starting machine decides that."""
-        limit_s = self.offer.settings.get("pipeline.pause_limit", 0)
-        return is_recoverable(self.offer, self.config) and limit_s > 0
-
-    @property
     def _stop_signal(self) -> int | None:
         """The signal with which this machine's user has asked its ranks to save and stop."""
         return self.workers.signal if self.workers else None
@@ -131,11 +135,11 @@ class Joiner(ShardHolder):
         super().handle_signal(signum)
 
     def leave_on_signal(self, signum: int, phase: Phase | None) -> None:
-        if self._can_pause and not self.is_starter:
+        if self.offer.can_pause and not self.is_starter:
             hint = "; the same line brings this machine back"
             self.leave_run(128 + signum, stop_reason(signum), hint=hint)
             return
-        if phase is None and self.is_starter and is_recoverable(self.offer, self.config):
+        if phase is None and self.is_starter and self.offer.is_recoverable:
             phase = Phase("training", self.folder)  # A paused run has no workers that know it.
         super().leave_on_signal(signum, phase)
 
@@ -167,34 +171,31 @@ class Joiner(ShardHolder):
             self._handle_silent_coordinator()
         elif self._awaited_in_pause:
             self._show_pause(self._pause.format_line(self._awaited_in_pause))
-            if self._own_limit_s is not None and self._pause.check_expired(self._own_limit_s):
-                self.leave_run(1, f"this machine has waited for {format_limit(self._own_limit_s)}")
-
-    @property
-    def _limit_s(self) -> float:
-        return self.config.pipeline.pause_limit if self._own_limit_s is None else self._own_limit_s
+            # At the run's own limit, the coordinator ends it.
+            if "pipeline.pause_limit" in self.overrides and self._pause.check_expired(self.limit_s):
+                self.leave_run(1, f"this machine has waited for {format_duration(self.limit_s)}")
 
     @property
     def _timeout_s(self) -> float:
         """How long to wait for a coordinator that is expected, even without pauses."""
-        return max(self._limit_s, self.config.pipeline.first_deadline)
+        return max(self.limit_s, self.config.pipeline.first_deadline)
 
     def _handle_connect_failure(self) -> None:
         """Say why the coordinator has not greeted this machine yet, and give up in the end."""
         error = self.caller.error
         target = "{} port {}".format(*self.caller.address)
-        limit_s = self._limit_s or self._timeout_s
+        limit_s = self.limit_s or self._timeout_s
         if isinstance(error, WrongKey):
             self.leave_run(2, f"{target}: {error}; type the line that thinwire start has shown")
         elif self._pause.check_expired(limit_s) and not self.link.connection:
-            self.leave_run(1, f"{target} has not answered for {format_limit(limit_s)}")
+            self.leave_run(1, f"{target} has not answered for {format_duration(limit_s)}")
         elif error is not None and reason(error) not in self._reasons:
             self._reasons.add(reason(error))
             self.on_say(f"waiting for {target} ({reason(error)}): {self._connection_advice(error)}")
-        elif error is None and time.monotonic() > self._began + QUIET_S:
+        elif error is None and read_clock() > self._began + QUIET_S:
             line = f"waiting for {target}, which answers, to send the run's settings"
             self.on_say(line, is_detail=True)
-        if error is not None and time.monotonic() > self._began + QUIET_S:
+        if error is not None and read_clock() > self._began + QUIET_S:
             self._show_pause(f"waiting since {self._pause.format_start()} for {target} to answer")
 
     def _wait_for_return(self, absence: Absence) -> None:
@@ -205,7 +206,7 @@ class Joiner(ShardHolder):
             self.leave_run(1, f"{name} now has a run with another key; type the line that it shows")
         elif absence.pause.check_expired(absence.limit_s) and not self.link.connection:
             line = f"{name}, which started the run, has not come back"
-            limit = format_limit(absence.limit_s)
+            limit = format_duration(absence.limit_s)
             self.leave_run(1, f"{line} within {limit}; {hint}, then join again here")
         elif not absence.is_expected or absence.pause.elapsed_s > QUIET_S:
             if not self._pause_line:
@@ -223,7 +224,7 @@ class Joiner(ShardHolder):
         timeout = self.config.pipeline.deadline
         name = self.starter_name
         hint = f"type there: {self.offer.again}"
-        returns = is_recoverable(self.offer, self.config) and not self.is_starter
+        returns = self.offer.is_recoverable and not self.is_starter
         # A port that refuses connections may be that of a router or a tunnel which restarts.
         is_gone = self._has_other_key() if returns else self.is_coordinator_gone()
         is_over = self.link.silent > timeout
@@ -235,8 +236,8 @@ class Joiner(ShardHolder):
             self.on_end(code, "")
         elif returns and self.link.ended:  # It has been restarted, or has given this machine up.
             self._dial_again(self._timeout_s, is_expected=True)
-        elif returns and is_over and self._limit_s:
-            self._dial_again(self._limit_s, is_expected=False)
+        elif returns and is_over and self.limit_s:
+            self._dial_again(self.limit_s, is_expected=False)
         elif is_gone or is_over:
             line = f"{name}, which started the run, is gone or has given this machine up"
             self.leave_run(1, f"{line}; if it is gone, {hint}, then join again here")
@@ -252,7 +253,7 @@ class Joiner(ShardHolder):
 
     def _format_silence(self, name: str) -> str:
         timeout = self.config.pipeline.deadline
-        if can_pause(self.offer, self.config):
+        if self.offer.can_pause:
             return f"{name} is silent; the run pauses after {timeout:g} s"
         return f"{name} is silent; waiting up to {timeout:g} s"
 
@@ -263,14 +264,18 @@ class Joiner(ShardHolder):
             return
         if self.exit_code is not None:
             return
-        pause = self._pause if self._pause_line and not is_expected else Pause()
+        pause = (
+            self._pause
+            if self._pause_line and not is_expected
+            else Pause(self.environment.read_wall_clock)
+        )
         name = self.starter_name or self.caller.address[0]
         absence = Absence(name, self.offer.again, pause, limit_s, is_expected)
         self.next_absence = absence if self.starter_name else self.absence or absence
         self.exit_code = 0
 
     def handle_task_error(self, error: ValueError | OSError) -> None:
-        may_return = not self.starter_name or is_recoverable(self.offer, self.config)
+        may_return = not self.starter_name or self.offer.is_recoverable
         if self.is_starter or not (self.link.ended and may_return):
             super().handle_task_error(error)  # Otherwise it has failed since the link has ended.
 
@@ -279,7 +284,7 @@ class Joiner(ShardHolder):
     def on_pause(self, awaited: str, elapsed_s: float) -> None:
         """Show what the paused run waits for, or with an empty text that it goes on."""
         self._awaited_in_pause = printable(awaited)
-        self._pause = Pause(float(elapsed_s))
+        self._pause = Pause(self.environment.read_wall_clock, float(elapsed_s))
         self._pause_line = ""
         if awaited:
             self._show_pause(self._pause.format_line(self._awaited_in_pause))
@@ -356,83 +361,64 @@ class Joiner(ShardHolder):
         self._admitted.set()
 
     def _send_ready(self) -> None:
+        info = RunInfo.read(self.folder) if self.offer.run else RunInfo()
+        slot = receiving.read_last_slot(self.stages_dir) if self.stages_dir else 0
+        self.send(
+            "ready",
+            shards=[*self.list_shards()],
+            slot=slot or info.slot,
+            folder_id=info.folder_id,
+            device=self.environment.describe_devices(self.config).text if self.offer.run else "",
+        )
 
-        slot = receiving.read_last_slot(self.stages_dir) if self.stages_dir else None
-        if not slot and self.offer.run:
-            slot = RunInfo.read(self.folder).slot
-        self.send("ready", parts=[[*part] for part in self.resumable_shards()], slot=slot or 0)
-
-    def on_arranged(
-        self,
-        settings: dict[str, Any],
-        again: str,
-        request: dict[str, Any] | None = None,
-        step: int | None = None,
-    ) -> None:
-        """Take the settings of the next job, beside this machine's own.
-
-        The job is training unless there is a ``request``. It may go back to an earlier ``step``.
-        """
-
-        if step is not None and not self.is_starter:
-            with contextlib.suppress(OSError, ConfigError):  # The ranks report a full disk.
-                RunInfo.update(self.folder, committed=int(step))
+    def on_arranged(self, settings: dict[str, Any], again: str, request: Any) -> None:
+        """Take the settings of the next job, which is training unless there is a ``request``."""
         local = {s.name: s.get_value(self.config) for s in by_name.iter_settings() if s.per_machine}
         self.config = by_name.build(settings | local)
-        self.offer = dataclasses.replace(self.offer, request=request, again=again)
+        self.offer = dataclasses.replace(
+            self.offer, settings=settings, request=request, again=again
+        )
 
     def on_stages(self, slot: int, sizes: dict[str, int], partial: list[Any]) -> None:
-        self.task = spawn(self._fetch_stages(slot, sizes, partial))
+        self.task = spawn(self._fetch(lambda: self.receive_stages(slot, sizes, partial)))
 
-    async def _fetch_stages(self, slot: int, sizes: dict[str, int], partial: list[Any]) -> None:
-        await self.receive_stages(slot, sizes, partial)
+    def on_copy(self, sizes: dict[str, int]) -> None:
+        root = self.checkpoint_dir
+        files = {name: FileRequest(safe_join(root, name), size) for name, size in sizes.items()}
+
+        async def fetch_shards() -> None:
+            with Bar("fetching the checkpoint", sum(sizes.values()), console(True)) as bar:
+                await self.fetch(files, bar.advance)
+
+        self.task = spawn(self._fetch(fetch_shards))
+
+    async def _fetch(self, action: Callable[[], Awaitable[None]]) -> None:
+        await self.wait_out(action)
         self._send_ready()
 
-    def on_go(self, copies: dict[str, int], resumed: bool, **orders: Any) -> None:
+    def on_go(self, **orders: Any) -> None:
         self.on_pause("", 0.0)
-        self.task = spawn(self._try_ranks(copies, resumed, orders))
+        self.task = spawn(self._try_ranks(orders))
 
-    async def _try_ranks(
-        self, copies: dict[str, int], resumed: bool, orders: dict[str, Any]
-    ) -> None:
+    async def _try_ranks(self, orders: dict[str, Any]) -> None:
         """Run this machine's ranks. A disk that is full even for their start is their failure."""
         try:
-            await self._start_ranks(copies, resumed, orders)
+            await self._start_ranks(orders)
         except OSError as error:
             line = full_disk_line(error, self.folder.absolute())
-            if line is None or not self._can_pause:
+            if line is None or not self.offer.can_pause:
                 raise
             self.report_failure(Failure(2, line, is_disk_full=True, is_early=True))
 
-    async def _start_ranks(
-        self, copies: dict[str, int], resumed: bool, orders: dict[str, Any]
-    ) -> None:
-        """Run this machine's ranks, after fetching the ``copies`` of their checkpoint."""
-        from thinwire.train import out_of_memory
-
-        root = self.checkpoint_dir
-        await self.fetch({n: FileRequest(safe_join(root, n), size) for n, size in copies.items()})
+    async def _start_ranks(self, orders: dict[str, Any]) -> None:
         slot = int(orders["slot"])
         if self.config.parallel.elastic and self.offer.run:
             RunInfo.update(self.folder, slot=slot)  # for the same data shard next time
-        command = self.format_resume_command(self.folder)
-        job = Job(
-            by_name.to_values(self.config) | orders["relief"],
-            request=self.offer.request,
-            folder=str(self.folder),
-            resumed=resumed,
-            scratch=str(self._scratch),
-            offer=dataclasses.replace(self.offer, settings={}, sources=(), again=command),
-            interruption=printable(orders["interruption"]),
-            usual_settings=out_of_memory.find_usual_settings(self.config, orders["relief"]),
-            defers_stop=is_recoverable(self.offer, self.config),
-            opens=not self._has_trained,
-        )
-        if self.offer.script:
-            workers: Workers = ScriptWorkers(self.config, slot)
-        else:
-            modules = preparing.modules_to_preload(self.config)
-            workers = self._idle_workers or Workers(self.config, modules, machine=slot)
+        if "step" in orders and RunInfo.read(self.folder).committed > orders["step"]:
+            RunInfo.update(self.folder, committed=int(orders["step"]))  # The run has gone back.
+        job = self._make_job(orders)
+        is_script = bool(self.offer.script)
+        workers = self._idle_workers or self.environment.start_workers(self.config, slot, is_script)
         with contextlib.ExitStack() as closing:
             closing.enter_context(workers)
             if workers is self._idle_workers:
@@ -450,6 +436,27 @@ class Joiner(ShardHolder):
                 self._idle_workers = workers
                 closing.pop_all()
 
+    def _make_job(self, orders: dict[str, Any]) -> Job:
+        from thinwire.train import out_of_memory
+
+        changes = {**orders.get("relief", {})}
+        if self.offer.is_recoverable and self.config.device == "auto":
+            # A GPU may vanish in a sleep. The ranks then have to fail, and not take the CPU.
+            changes["device"] = self.environment.describe_devices(self.config).kind
+        command = self.format_resume_command(self.folder)
+        return Job(
+            by_name.to_values(self.config) | changes,
+            request=self.offer.request,
+            folder=str(self.folder),
+            resumed=bool(orders["resumed"]),
+            scratch=str(self._scratch),
+            offer=dataclasses.replace(self.offer, settings={}, sources=(), again=command),
+            interruption=printable(orders.get("interruption", "")),
+            usual_settings=out_of_memory.find_usual_settings(self.config, changes),
+            defers_stop=self.offer.is_recoverable,
+            opens=not self._has_trained,
+        )
+
     def on_halt(self) -> None:
         self.task = spawn(self._halt_ranks(self.task))
 
@@ -459,7 +466,8 @@ class Joiner(ShardHolder):
             await asyncio.wait([task])
         self.result = None
         self._stopped = None
-        if self._stop_signal and self._can_pause:  # The ranks have failed before they could save.
+        # The ranks have failed before they could save.
+        if self._stop_signal and self.offer.is_recoverable:
             self.leave_on_signal(self._stop_signal, None)
         else:
             self._send_ready()

@@ -14,8 +14,8 @@ from thinwire.config import by_name
 from thinwire.config.address import parse
 from thinwire.config.config import ConfigError
 from thinwire.config.quantities import get_ports
-from thinwire.launch.agent.joiner import Absence, Joiner
-from thinwire.launch.agent.leftovers import ReceivedInputs
+from thinwire.launch.agent.environment import Environment
+from thinwire.launch.agent.joiner import Joiner
 from thinwire.launch.local.scratch import scratch_folder
 from thinwire.launch.messages import show_activity
 from thinwire.network.tls import sockets
@@ -42,24 +42,22 @@ def join_run(
     point.look_up("join")  # which refuses a name that is not known
     key = parse_or_generate_key(key_text or os.environ.get(KEY) or _prompt_for_key())
 
-    absence: Absence | None = None
-    received = ReceivedInputs()
+    joiner: Joiner | None = None
 
     async def run_joiner(scratch: Path) -> int:
-        nonlocal absence, received
-        joiner = Joiner((point.host, point.port), key, overrides, scratch, None, arguments)
-        joiner.absence = absence
-        joiner.received = received  # It names them if no coordinator comes back.
-        code = await joiner.serve()
-        received = joiner.received
-        absence = joiner.next_absence
-        return code
+        nonlocal joiner
+        previous = joiner
+        meeting = point.host, point.port
+        joiner = Joiner(Environment(), meeting, key, overrides, scratch, None, arguments)
+        if previous is not None:
+            joiner.succeed(previous)
+        return await joiner.serve()
 
     is_verbose = bool(overrides.get("verbose"))
     with scratch_folder() as scratch, show_activity(False, "joining", is_verbose):
         while True:  # Each coordinator gets an event loop, whose end leaves nothing of it behind.
             code = sockets.run(run_joiner(scratch))
-            if absence is None:
+            if joiner is None or joiner.next_absence is None:
                 return code
             time.sleep(_REDIAL_S)
 

@@ -108,7 +108,7 @@ def _remove_empty_parents(path: Path) -> None:
 
 
 def describe_leftovers(
-    received: Sequence[Path], own: Sequence[Path], purpose: str
+    received: Sequence[Path], own: Sequence[Path], purpose: str, moved_to: Path = Path()
 ) -> Iterator[str]:
     """Yield the lines on the folders that stay, with their sizes and the command that deletes them.
 
@@ -116,6 +116,7 @@ def describe_leftovers(
         received: The folders below ``RECEIVED``.
         own: The folders that this machine's ranks have written.
         purpose: What the folders are still good for, with a blank before it.
+        moved_to: The working folder, as seen from the user's terminal.
     """
     shared = [folder for folder in received if _is_in_use(folder)]
     if shared:
@@ -123,7 +124,7 @@ def describe_leftovers(
     unused = [folder for folder in received if folder not in shared]
     if unused and {*RECEIVED.iterdir()} == {*unused}:
         unused = [RECEIVED]
-    folders = [*own, *unused]
+    folders = [moved_to / folder for folder in (*own, *unused)]
     if folders:
         command = ["cmd", "/c", "rmdir", "/s", "/q"] if sys.platform == "win32" else ["rm", "-r"]
         yield (

@@ -10,7 +10,6 @@ import json
 import os
 import shlex
 import socket
-import time
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -31,14 +30,14 @@ from thinwire.config.requests import (
 )
 from thinwire.config.run_info import RunInfo
 from thinwire.launch import preparing
-from thinwire.launch.agent.guest import preload_and_check
+from thinwire.launch.agent.environment import Environment, preload_and_check
 from thinwire.launch.agent.joiner import Joiner
 from thinwire.launch.agent.joining import KEY, parse_or_generate_key
-from thinwire.launch.coordinator.coordinator import Coordinator, Policy, RunState
 from thinwire.launch.job import RunOffer
 from thinwire.launch.local import processes
 from thinwire.launch.local.scratch import scratch_folder
 from thinwire.launch.messages import has_calm_screen, notify
+from thinwire.launch.protocol.conversation import read_clock
 from thinwire.launch.script import checks, entry_point
 from thinwire.launch.transfer import inputs, prefetch
 from thinwire.network import interfaces
@@ -56,7 +55,8 @@ from thinwire.utils.disk import write_json
 from thinwire.utils.json_records import parse_record
 
 if TYPE_CHECKING:
-    from thinwire.launch.coordinator.recovery import Setup
+    from thinwire.launch.coordinator.coordinator import Coordinator, Policy
+    from thinwire.launch.coordinator.start import Setup
 
 _KEY_FILE = "key"  # in the run folder
 _RELAY_S = 9.0  # for a relay to come up, or to forget this run's earlier coordinator
@@ -137,7 +137,7 @@ def start_run(config: Config, request: StartRequest, check: Callable[[Config], N
         request = dataclasses.replace(request, scratch=request.scratch or scratch)
         fields = processes.run_in_fork(lambda: _collect_inputs(config, request))
         download = fields.pop("download")
-        setup = _prepare_run(config, request, key, fields)
+        setup = prepare_run(config, request, key, fields)
         config = setup.offer.config
         for line in inputs.describe_sent_files(setup.offer.sources, has_calm_screen()):
             notify(line)
@@ -147,9 +147,9 @@ def start_run(config: Config, request: StartRequest, check: Callable[[Config], N
     return _report_traffic_and_result(code, coordinator, setup, request)
 
 
-def _prepare_run(config: Config, request: StartRequest, key: Key, fields: dict[str, Any]) -> Setup:
+def prepare_run(config: Config, request: StartRequest, key: Key, fields: dict[str, Any]) -> Setup:
     """Make the run's offer of its inputs' ``fields``, and its folder if it needs a new one."""
-    from thinwire.launch.coordinator.recovery import Setup
+    from thinwire.launch.coordinator.start import Setup
     from thinwire.launch.coordinator.totals import TrafficTotals
     from thinwire.train.checkpoint import metrics, run_folder
 
@@ -188,7 +188,14 @@ def _prepare_run(config: Config, request: StartRequest, key: Key, fields: dict[s
         home = make_home(offer.config)
     RunInfo.record_launch(folder, given=given, home=home)
     setup = Setup(offer, request.nodes, folder, totals, resume_command, stages, given, home)
-    return dataclasses.replace(setup, address_hint=_format_address_hint(request))
+    placement = record.placement
+    # Another layout has other slots, and a run on one machine has not recorded its own.
+    has_other_slots = len(placement.owners) != offer.config.machines
+    if has_other_slots or request.arrange_job or request.rearranging is Rearranging.LAID_OUT:
+        placement = dataclasses.replace(placement, owners=())
+    typed = request.given if request.measures_again else None
+    hint = _format_address_hint(request)
+    return dataclasses.replace(setup, placement=placement, typed=typed, address_hint=hint)
 
 
 def _run_coordinator(
@@ -204,6 +211,7 @@ def _run_coordinator(
 
     ``download`` is the result of ``plan_prefetch``.
     """
+    from thinwire.launch.coordinator.coordinator import Coordinator
     from thinwire.launch.coordinator.log import log_to_folder
 
     host, port, *_ = listener.getsockname()
@@ -212,8 +220,9 @@ def _run_coordinator(
 
     async def serve() -> int:
         assert request.scratch is not None
-        agent = Joiner(address, key, {}, request.scratch, setup.folder or request.resume or Path())
-        coordinator = Coordinator(config, agent, lambda run: _make_policy(run, setup, request))
+        folder = setup.folder or request.resume or Path()
+        agent = Joiner(Environment(), address, key, {}, request.scratch, folder)
+        coordinator = Coordinator(config, agent, lambda run: make_policy(run, setup))
         coordinators.append(coordinator)
         door = coordinator.listen(listener, key)
         if request.via:
@@ -221,9 +230,7 @@ def _run_coordinator(
             report = _make_relay_reporter(point)
             sockets.spawn(dialling.listen_via(agent.relay, request.token, key, door.accept, report))
         if download is not None:
-            sockets.spawn(
-                prefetch.prefetch(lambda: coordinator.state is RunState.GATHERING, *download)
-            )
+            sockets.spawn(prefetch.prefetch(lambda: not coordinator.attempts, *download))
         code, _ = await asyncio.gather(agent.serve(), coordinator.serve())
         return code
 
@@ -231,22 +238,19 @@ def _run_coordinator(
         return sockets.run(serve()), coordinators[0]
 
 
-def _make_policy(run: Coordinator, setup: Setup, request: StartRequest) -> Policy:
-    from thinwire.launch.coordinator.rearranging import ResumingPolicy
-    from thinwire.launch.coordinator.recovery import RecoveryPolicy
-    from thinwire.launch.coordinator.scripts import ScriptPolicy
-    from thinwire.launch.coordinator.stored_run import GenerationPolicy, StoredRunPolicy
+def make_policy(run: Coordinator, setup: Setup) -> Policy:
+    """Return the policy that suits a job."""
+    from thinwire.launch.coordinator import elastic, scripts, start, training
 
-    if request.script:
-        return ScriptPolicy(run, setup)
-    if isinstance(request.stored_job, GenerateRequest):
-        return GenerationPolicy(run, setup)
-    if request.stored_job:
-        return StoredRunPolicy(run, setup)
-    stored = RecoveryPolicy(run, setup)
-    if not request.measures_again:
-        return stored
-    return ResumingPolicy(stored, request.given, request.given.arrange != "auto")
+    offer = setup.offer
+    is_elastic = offer.config.parallel.elastic
+    if offer.script:
+        return (scripts.ElasticScriptPolicy if is_elastic else scripts.PlainScriptPolicy)(
+            run, setup
+        )
+    if setup.folder is None:
+        return (start.GenerationPolicy if offer.is_generation else start.StartPolicy)(run, setup)
+    return (elastic.ElasticTrainingPolicy if is_elastic else training.TrainingPolicy)(run, setup)
 
 
 def _report_traffic_and_result(
@@ -257,10 +261,9 @@ def _report_traffic_and_result(
     from thinwire.launch.script import closing
     from thinwire.train.checkpoint import run_data
 
-    config = coordinator.config
+    config = coordinator.roster.config
     if isinstance(coordinator.policy, ScriptPolicy) and not code:
-        seconds = time.monotonic() - coordinator.policy.began
-        closing.report_script_run(config, request.script, setup.totals, seconds)
+        closing.report_script_run(config, request.script, setup.totals, coordinator.policy.seconds)
     if setup.folder is None:
         return Result(code)
     _save_traffic(setup.folder, setup.totals.bytes_by_kind, coordinator)
@@ -333,7 +336,7 @@ def _save_traffic(folder: Path, sums: dict[str, list[int]], coordinator: Coordin
         RunInfo.update(folder, sockets=sums)
         if coordinator.has_result:
             summary = json.loads((folder / metrics.SUMMARY).read_bytes())
-            is_elastic = coordinator.config.parallel.elastic
+            is_elastic = coordinator.roster.config.parallel.elastic
             rest = "other replicas and overhead" if is_elastic else "other overhead"
             summary["traffic"] = extend_traffic(summary["traffic"], sums, rest)
             write_json(folder / metrics.SUMMARY, summary)
@@ -341,13 +344,13 @@ def _save_traffic(folder: Path, sums: dict[str, list[int]], coordinator: Coordin
 
 async def _check_relay(point: MeetingPoint, token: str, key: Key) -> int:
     """Raise ConfigError unless the relay takes the run within a few seconds."""
-    end = time.monotonic() + _RELAY_S
+    end = read_clock() + _RELAY_S
     while True:
         try:
             (await dialling.register((point.host, point.port), token, key, Way.TRIAL)).close()
             return 0
         except OSError as error:
-            if isinstance(error, dialling.WrongKey) or time.monotonic() > end:
+            if isinstance(error, dialling.WrongKey) or read_clock() > end:
                 raise ConfigError(f"--via: {_format_relay_error(point, error)}") from None
         await asyncio.sleep(0.2)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from thinwire.launch.agent.guest import Guest
 from thinwire.network.tls.sockets import spawn
@@ -13,18 +13,22 @@ from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console
 from thinwire.utils.console.words import one_line, shell_line
 
+if TYPE_CHECKING:
+    from thinwire.train.checkpoint.reachable import ShardId
+
 
 class ShardHolder(Guest):
     """The part of ``Joiner`` that knows the checkpoint shards on this machine."""
 
     _receiving: asyncio.Task[None] | None = None  # a backup
 
-    def resumable_shards(self) -> dict[tuple[int, int], Path]:
-        """Return the folders of the checkpoints here that can be trained from, by rank and step."""
+    def list_shards(self) -> dict[ShardId, Path]:
+        """Return the folders of the run's checkpoint shards here that can be trained from."""
         from thinwire.train.checkpoint import checkpoint_part
+        from thinwire.train.checkpoint.reachable import ShardId
 
         return {
-            (rank, shard.manifest["step"]): shard.folder
+            ShardId(rank, shard.manifest["step"], shard.manifest["attempt"]): shard.folder
             for rank, folder in checkpoint_part.rank_folders(self.checkpoint_dir).items()
             for shard in checkpoint_part.iter_shards(folder)
             if shard.manifest["run"] == self.offer.run
@@ -35,28 +39,30 @@ class ShardHolder(Guest):
     def checkpoint_dir(self) -> Path:
         return Path(self.config.checkpoint.dir or self.folder)
 
-    def on_files(self, step: int, ranks: list[int]) -> dict[str, int]:
-        """Offer these ranks' checkpoint shards and references, and hold them until ``on_release``.
+    def on_files(self, step: int, attempt: str) -> dict[str, int]:
+        """Offer the shards here of a checkpoint, and their references, until ``on_release``.
 
-        Return the size of each file, or an empty dict if a shard is gone.
+        Return the size of each file.
         """
-        from thinwire.train.checkpoint import checkpoint_part
+        from thinwire.train.checkpoint.checkpoint_part import HELD
 
-        with contextlib.suppress(KeyError, OSError):
-            files: list[Path] = []
-            for rank in map(int, ranks):
-                folder = checkpoint_part.rank_folder(self.checkpoint_dir, rank)
-                (folder / checkpoint_part.HELD.format(int(step))).touch()
-                files += self.resumable_shards()[rank, step].rglob("*")
-                files += folder.glob("*/*.rows")
-            root = self.checkpoint_dir
-            self.offered = {p.relative_to(root).as_posix(): p for p in files if p.is_file()}
-            return {name: path.stat().st_size for name, path in self.offered.items()}
-        return {}
+        sizes: dict[str, int] = {}
+        for shard, folder in self.list_shards().items():
+            if (shard.step, shard.attempt) != (step, attempt):
+                continue
+            with contextlib.suppress(OSError):  # On a full disk, no rank saves or deletes a shard.
+                (folder.parent / HELD.format(shard.step)).touch()
+            with contextlib.suppress(OSError):  # The shard has just been deleted.
+                paths = filter(Path.is_file, [*folder.rglob("*"), *folder.parent.glob("*/*.rows")])
+                files = {path.relative_to(self.checkpoint_dir).as_posix(): path for path in paths}
+                sizes |= {name: path.stat().st_size for name, path in files.items()}
+                self.offered |= files
+        return sizes
 
     def on_release(self) -> None:
         from thinwire.train.checkpoint.checkpoint_part import HELD
 
+        self.offered = {}
         for mark in self.checkpoint_dir.glob(f"rank-*/{HELD.format('*')}"):
             mark.unlink(missing_ok=True)
 

@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-import time
+import functools
 from collections.abc import Callable, Iterator, Mapping
 from importlib import metadata
 from typing import Any
 
 import thinwire
 from thinwire.config.config import ConfigError
+from thinwire.launch.agent.environment import Environment
 from thinwire.utils.installation import Installation, identify_own
 
 _CLOCK_S = 60.0
 #: Raise it when the messages between machines change, since the release number may stay the same.
-_PROTOCOL = 7
+_PROTOCOL = 8
 
 
+@functools.cache
 def get_versions() -> dict[str, str]:
     """Return the installed versions. That of torch may differ, as each gives the golden bytes."""
     return {
@@ -24,12 +26,27 @@ def get_versions() -> dict[str, str]:
     }
 
 
+def describe_self(environment: Environment) -> dict[str, Any]:
+    """Return the part of a coordinator's greeting that ``compare_greeting`` reads."""
+    versions = get_versions()
+    return {
+        "host": environment.host,
+        "time": environment.read_wall_clock(),
+        "code": identify_own(),
+        "releases": versions,
+        # Only protocols up to 7 read this. They show it as it is, so it tells them to update.
+        "versions": versions | {"thinwire": f"the newer {versions['thinwire']}"},
+    }
+
+
 class MismatchError(ConfigError):
     """Raised for a difference between two machines, with a message that names both."""
 
 
 def compare_greeting(
-    greeting: Mapping[str, Any], format_mismatch: Callable[[str, str, str, Mapping[str, Any]], str]
+    greeting: Mapping[str, Any],
+    now: float,
+    format_mismatch: Callable[[str, str, str, Mapping[str, Any]], str],
 ) -> Iterator[str]:
     """Yield a note on each difference from the coordinator's machine.
 
@@ -37,7 +54,7 @@ def compare_greeting(
         MismatchError: The two installations can't work together.
     """
     for name, ours in get_versions().items():
-        theirs = greeting["versions"][name]
+        theirs = greeting.get("releases", greeting["versions"])[name]
         if ours != theirs:
             difference = format_mismatch(name, ours, theirs, greeting)
             if name != "torch":
@@ -46,7 +63,7 @@ def compare_greeting(
     warning = format_other_code(Installation.from_json(greeting["code"]), greeting["host"])
     if warning:
         yield warning
-    ahead = time.time() - greeting["time"]
+    ahead = now - greeting["time"]
     if abs(ahead) > _CLOCK_S:
         yield (
             f"note: this clock is {ahead / 60:+.0f} minutes from that of {greeting['host']}; the "
@@ -54,10 +71,10 @@ def compare_greeting(
         )
 
 
-def format_other_code(theirs: Installation, host: str) -> str:
+def format_other_code(theirs: Installation | None, host: str) -> str:
     """Return a warning if the machine ``host`` has other code than this one, or else ""."""
     ours = identify_own()
-    if ours.digest == theirs.digest:
+    if theirs is None or ours.digest == theirs.digest:
         return ""
     older = _format_older(_compare_dates(ours, theirs), "this machine", host)
     return (
@@ -68,10 +85,10 @@ def format_other_code(theirs: Installation, host: str) -> str:
 
 def format_older(greeting: Mapping[str, Any]) -> str:
     """Return a clause that names the machine with the older thinwire, if that is known."""
-    if "code" in greeting:
+    theirs = greeting.get("releases", greeting["versions"])["thinwire"].rpartition("+")[2]
+    order = _PROTOCOL - (int(theirs) if theirs.isdecimal() else 0)
+    if not order:
         order = _compare_dates(identify_own(), Installation.from_json(greeting["code"]))
-    else:
-        order = 1  # Only versions before protocol 3 do not describe their code.
     return _format_older(order, greeting.get("name", "this machine"), greeting["host"])
 
 

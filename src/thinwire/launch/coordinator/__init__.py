@@ -1,6 +1,7 @@
 """The coordinator, to which the machines and ranks of a run connect.
 
-``coordinator`` has the protocol and its states. Its policies for lost machines are ``recovery`` for
-``thinwire start``, ``scripts`` for a user's script, and ``no_recovery`` for ``--address``.
-``collector`` fetches checkpoints and the result, and ``quorum`` admits elastic replicas.
+``coordinator`` has the protocol, and takes a run through its ``phases``. The ``roster`` has the
+``records`` of its machines and ranks, and their slots. One policy decides for the whole run:
+``training``, ``elastic``, ``scripts``, or for other jobs ``start``, on which those build.
+``no_recovery`` is the policy of ``--address``. ``collector`` fetches checkpoints and the result.
 """

@@ -6,8 +6,9 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.config.run_info import RunInfo
-from thinwire.launch.coordinator.coordinator import LOG, Coordinator
-from thinwire.launch.coordinator.records import MachineRecord
+from thinwire.launch.coordinator.coordinator import Coordinator
+from thinwire.launch.coordinator.log import LOG
+from thinwire.launch.coordinator.records import Machine
 from thinwire.launch.transfer.backup import count_replica_shards, list_backup_files
 from thinwire.launch.transfer.pace import TransferPace
 from thinwire.train.checkpoint.checkpoint_part import DamagedError
@@ -33,17 +34,17 @@ class BackupSender:
     def __init__(self, run: Coordinator, folder: Path) -> None:
         self._run = run
         self._folder = folder
-        self._is_adapter = run.config.lora.rank is not None
-        self._is_enabled = run.config.checkpoint.copy_adapter
-        self._announced: MachineRecord | None = None
+        self._is_adapter = run.roster.config.lora.rank is not None
+        self._is_enabled = run.roster.config.checkpoint.copy_adapter
+        self._announced: Machine | None = None
         self._problem = ""
         self.step = 0
-        self.pace = TransferPace(run.config.checkpoint.minutes)
+        self.pace = TransferPace(run.roster.config.checkpoint.minutes)
 
     @property
-    def machine(self) -> MachineRecord | None:
+    def machine(self) -> Machine | None:
         """The machine that gets the backup, if any does."""
-        return self._run.slots.get(_SLOT) if self._is_enabled else None
+        return self._run.roster.slots.get(_SLOT) if self._is_enabled else None
 
     def announce_adapter(self) -> None:
         """Say where an adapter goes. Whether other weights do is known only with their size."""
@@ -76,9 +77,7 @@ class BackupSender:
             self._run.agent.on_say(f"note: {machine.host} has no backup of step {step}: {problem}")
         self._problem = problem
 
-    async def _transfer(
-        self, machine: MachineRecord, step: int, parent: Path, is_last: bool
-    ) -> str:
+    async def _transfer(self, machine: Machine, step: int, parent: Path, is_last: bool) -> str:
         """Return why the machine has not taken the backup, or ""."""
         size = count_replica_shards(parent, step)
         files = list_backup_files(self._folder, parent, step, size)
@@ -108,8 +107,7 @@ class BackupSender:
         run_info = RunInfo.read(self._folder)
         base = run_info.base
         facts: dict[str, Any] = {"base": {k: base[k] for k in ("commit", "digest") if k in base}}
-        if (
-            run_info.system is not None and not self._run.config.data.own
-        ):  # It is a part of the data.
+        # The system prompt is a part of the data.
+        if run_info.system is not None and not self._run.roster.config.data.own:
             facts["system"] = run_info.system
         return facts

@@ -10,10 +10,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from thinwire.launch.agent.versions import get_versions
-from thinwire.launch.coordinator.coordinator import LOG
 from thinwire.train.checkpoint.run_folder import LOG_FILE
 from thinwire.utils.console.words import shell_line
 from thinwire.utils.installation import identify_own
+
+#: Has the coordinator's decisions. ``thinwire start`` writes them into the run folder.
+LOG = logging.getLogger("thinwire.coordinator")
 
 
 class _FileHandler(logging.Handler):

@@ -6,11 +6,11 @@ it. So a ``ReplicaGroup`` never splits into parts that each believe the other to
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from thinwire.launch.coordinator.records import MachineRecord
+from thinwire.launch.coordinator.records import Rank
+from thinwire.launch.protocol.conversation import read_clock
 
 _FIRST_TIMEOUT_S = 6.0  # until the length of a round is known
 _MIN_TIMEOUT_S = 0.1
@@ -28,10 +28,10 @@ class Quorum:
         members: The ranks of each replica that trains, the oldest member first.
     """
 
-    def __init__(self, num_slots: int, get_ranks: Callable[[int], Sequence[MachineRecord]]) -> None:
+    def __init__(self, num_slots: int, get_ranks: Callable[[int], Sequence[Rank]]) -> None:
         self._slots = range(num_slots)
         self._get_ranks = get_ranks
-        self.members: dict[int, Sequence[MachineRecord]] = {}
+        self.members: dict[int, Sequence[Rank]] = {}
         self.generation = 0
         self._answers: dict[int, dict[str, Any] | None] = {}
         self._round_began = 0.0
@@ -57,14 +57,14 @@ class Quorum:
         """Form a new group of the replicas that wait, led by the one that has trained longest."""
         waiting = self.waiting_replicas()
         self._answers = {}
-        self._round_began = time.monotonic()
+        self._round_began = read_clock()
         self._round_s = 0.0
         self._admit_replicas(sorted(waiting, key=lambda slot: -waiting[slot]), is_first=True)
 
     def decide_roster(self, step: int) -> dict[str, Any] | None:
         """Return the group after ``step`` if replicas join then. The first call decides it."""
         if step not in self._answers:
-            now = time.monotonic()
+            now = read_clock()
             self._round_s = now - self._round_began
             self._round_began = now
             self._answers = dict([*self._answers.items()][-_MAX_ANSWERS:])
@@ -90,7 +90,7 @@ class Quorum:
         A member is overdue if a round should have ended, and one of its ranks has had no connection
         for half a round. It is overdue too if another member has timed out waiting for it.
         """
-        is_due = time.monotonic() > self._round_began + self._round_s and not self.is_over
+        is_due = read_clock() > self._round_began + self._round_s and not self.is_over
         timeout = max(self._round_s / 2, _MIN_TIMEOUT_S) if self._round_s else _FIRST_TIMEOUT_S
         for slot, ranks in [*self.members.items()]:  # The caller may evict a member meanwhile.
             others = [rank for k, group in self.members.items() if k != slot for rank in group]
@@ -111,6 +111,6 @@ class Quorum:
             rank.link.end("it was left out")
 
 
-def _is_awaiting_admission(rank: MachineRecord) -> bool:
+def _is_awaiting_admission(rank: Rank) -> bool:
     """Return whether a rank has asked to be admitted, knows the others, and is connected."""
     return rank.join_step is not None and rank.is_introduced and bool(rank.link.connection)

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from thinwire.launch.coordinator.records import MachineRecord
+from thinwire.launch.coordinator.records import Peer
+from thinwire.launch.coordinator.roster import Roster
 
 _ALL = "all"
 _RESENT = "sent again"
@@ -21,20 +22,22 @@ class TrafficTotals:
     def __init__(self, earlier: Mapping[str, list[int]]) -> None:
         # The key is not the name of the link: a rank that has just left may dial once more, and
         # the empty counters of that new record would replace all that the rank has sent.
-        self._counts: dict[MachineRecord | None, Mapping[str, list[int]]] = {None: earlier}
+        self._counts: dict[Peer | None, Mapping[str, list[int]]] = {None: earlier}
 
-    def update_counts(self, record: MachineRecord, is_remote: bool) -> None:
-        """Store the counters of a machine or a rank.
+    def update_counts(self, roster: Roster) -> None:
+        """Store the counters of all machines and ranks."""
+        for machine in roster.records:
+            if not roster.is_local(machine):
+                self._store(machine, (0, 0), is_remote=True)
+        for rank in roster.ranks:
+            self._store(rank, rank.sent_to_ranks, rank.rank not in roster.config.get_ranks(0))
 
-        Its link to the coordinator counts only if it ``is_remote``.
-        """
-        sent, resent = record.sent_to_ranks
-        if is_remote:
-            sent += record.link.sent_bytes + record.link.received_bytes
-            resent += record.link.resent_bytes
-        # Only a rank has a card. Its kinds are its traffic to other ranks, which always counts.
-        kinds = record.transferred if is_remote or record.card else {}
-        self._counts[record] = {**kinds, _RESENT: [resent, resent], _ALL: [sent, sent]}
+    def _store(self, peer: Peer, sent_to_ranks: tuple[int, int], is_remote: bool) -> None:
+        sent, resent = sent_to_ranks
+        if is_remote:  # Otherwise its link to the coordinator stays on this machine.
+            sent += peer.link.sent_bytes + peer.link.received_bytes
+            resent += peer.link.resent_bytes
+        self._counts[peer] = {**peer.transferred, _RESENT: [resent, resent], _ALL: [sent, sent]}
 
     @property
     def bytes_by_kind(self) -> dict[str, list[int]]:

@@ -13,7 +13,7 @@ import os
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from thinwire.config import by_name, kept_data, stored_settings
 from thinwire.config.config import Config, ResolvedConfig
@@ -28,12 +28,14 @@ from thinwire.config.requests import (
 )
 from thinwire.config.run_info import RunInfo
 from thinwire.launch import messages, preparing
-from thinwire.launch.failures import Failure
+from thinwire.launch.failures import Failure, Remedy
 from thinwire.launch.job import Job
 from thinwire.launch.local import processes
 from thinwire.launch.local.workers import Workers
 from thinwire.launch.messages import (
+    Phase,
     format_aborted,
+    format_stopped,
     notify,
     print_exit_reason,
     resume_command,
@@ -41,6 +43,7 @@ from thinwire.launch.messages import (
 )
 from thinwire.planning.arrange.rearranging import add_resume
 from thinwire.planning.resolve.resolve import resolve
+from thinwire.utils import hub_requests
 from thinwire.utils.awake import WakeLock
 from thinwire.utils.console import outcome, status_line
 from thinwire.utils.console.screen import console, waiting
@@ -48,8 +51,12 @@ from thinwire.utils.console.streams import lasting
 from thinwire.utils.console.words import Detail
 from thinwire.utils.signals import handle_signals
 
+if TYPE_CHECKING:
+    from thinwire.launch.recovery import Shortage
+
 _GRACE_S = 8.0  # a dead peer is noticed in under a second, a silent one after its deadline
 _POLL_S = 0.05
+_PAUSE_POLL_S = 0.5
 
 
 def is_torchrun() -> bool:
@@ -148,7 +155,6 @@ def _run_job(
     scratch: Path,
     command: str,
 ) -> int:
-    from thinwire.train import out_of_memory
     from thinwire.train.checkpoint import run_data, run_folder
 
     if request in (None, DoctorRequest()):
@@ -171,22 +177,9 @@ def _run_job(
         resumed=not is_new,
         scratch=str(scratch),
     )
-    result = _supervise_job(workers, job)
-    overrides: dict[str, Any] = {}
-    while changes := _oom_overrides(workers, job, result):
-        assert isinstance(result, Failure)
-        line = out_of_memory.format_oom_retry(result.cause, changes)
-        notify(line if result.killed else Detail(line))
-        overrides |= changes
-        job = dataclasses.replace(
-            job,
-            settings={**job.settings, **changes},
-            resumed=True,
-            interruption=out_of_memory.format_oom_interruption("this machine", overrides),
-            usual_settings=out_of_memory.find_usual_settings(config, overrides),
-            opens=workers.phase is None,
-        )
-        workers.restart(config, config.parallel.keep_going)
+    if request is None and folder is not None and not config.compare:
+        result = _train_and_recover(workers, job, folder, retries=command == "finetune")
+    else:
         result = _supervise_job(workers, job)
     if isinstance(result, Failure) and result.cause and _has_nodes_option(request) and folder:
         result = _advise_more_machines(result, folder)
@@ -213,16 +206,69 @@ def _advise_more_machines(failure: Failure, folder: Path) -> Failure:
     )
 
 
-def _oom_overrides(workers: Workers, job: Job, result: int | Failure) -> dict[str, Any]:
-    """Return the settings to change before a job is retried after running out of memory, if any."""
+def _train_and_recover(workers: Workers, job: Job, folder: Path, retries: bool) -> int | Failure:
+    """Let the workers train. Unless the run ``retries`` failures, it only lowers its memory."""
+    from thinwire.launch.recovery import Recovery
+    from thinwire.planning.resolve.device import select_device
     from thinwire.train import out_of_memory
 
-    if not isinstance(result, Failure) or result.memory != out_of_memory.PASS:
-        return {}
     config = job.config
-    phase = workers.phase
-    is_over = workers.signal or (phase is not None and phase.name == "complete")
-    return {} if is_over or config.compare else out_of_memory.next_memory_saving(config)
+    settings = job.settings
+    limit_s = config.pipeline.pause_limit if retries else 0
+    recovery = Recovery(folder, limit_s > 0, time.time)
+    job = dataclasses.replace(job, defers_stop=retries)
+    # A GPU may vanish in a sleep. The next workers then have to fail, and not take the CPU.
+    device = {"device": select_device("auto").type} if config.device == "auto" else {}
+    while isinstance(result := _supervise_job(workers, job), Failure):
+        phase = workers.phase
+        if workers.signal or (phase is not None and phase.name == "complete"):
+            break
+        remedy, line = recovery.handle(result, "this machine", settings, time.monotonic())
+        if remedy is Remedy.END:
+            return dataclasses.replace(result, reason=line)
+        if not retries and remedy is not Remedy.LOWER_MEMORY:
+            break
+        notify(line)
+        if remedy is Remedy.PAUSE and recovery.shortage:
+            if recovery.shortage.pause.check_expired(limit_s):
+                break
+            code = _wait_out(recovery.shortage, limit_s, folder)
+            if code:
+                return code
+        changes = {**device, **recovery.relief}
+        job = dataclasses.replace(
+            job,
+            settings={**settings, **changes},
+            resumed=True,
+            interruption=recovery.interruption,
+            usual_settings=out_of_memory.find_usual_settings(config, changes),
+            opens=phase is None,
+        )
+        workers.restart(config, config.parallel.keep_going)
+    stopped = workers.stopped
+    if stopped is not None and isinstance(result, int) and result > 128:
+        signum = workers.signal or result - 128
+        print_exit_reason(format_stopped(signum, stopped, resume_command(folder)))
+    return result
+
+
+def _wait_out(shortage: Shortage, limit_s: float, folder: Path) -> int:
+    """Pause until the next trial, which is the last at the limit; returns the code of a signal."""
+    signals: list[int] = []
+    line = shortage.pause.format_line(shortage.awaited)
+    notify(Detail(line))
+    status_line.alert(line)
+    with handle_signals(lambda signum, _: signals.append(signum)), status_line.doing(line):
+        while not signals and time.monotonic() < shortage.trials.due_at:
+            if shortage.pause.check_expired(limit_s):
+                break
+            time.sleep(_PAUSE_POLL_S)
+    status_line.alert("")
+    hub_requests.forget_failures()  # The next workers would inherit them.
+    if not signals:
+        return 0
+    print_exit_reason(format_aborted(signals[0], Phase("training", folder), resume_command))
+    return 128 + signals[0]
 
 
 class _Aborted(BaseException):

@@ -101,6 +101,8 @@ def run_guarded(context: WorkerContext, function: Callable[[], None]) -> int:
         if isinstance(error, NotFinite):
             remedy = error.format_remedy(context.resume_command)
             failure = dataclasses.replace(failure, reason=failure.reason + remedy)
+        if failure.reason in context.interruption:  # The last start has shown the traceback.
+            failure = dataclasses.replace(failure, expected=True)
         if not failure.expected:
             traceback.print_exc()
         context.report_failure(failure)

@@ -38,6 +38,7 @@ from thinwire.utils.units import bytes_text
 #: Signals within so many seconds are one: timeout(1) signals a process and then its group.
 DEBOUNCE_S = 0.25
 _TAIL_LINES = 40
+_TERMINATED = 128 + signal.SIGTERM
 _STOP_S = 3.0
 _OOM_KILLS_S = 30.0  # between two readings of the kernel's counter
 #: The files in the workers' temporary folder.
@@ -79,6 +80,7 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
         self.scratch = Path(self._folder.name)
         self.processes: list[processes.Process] = []
         self._first_rank = 0
+        self._earlier_phase: Phase | None = None  # of the workers that these replace
         self._trains = False
         self._oom_kills = collections.deque[int](maxlen=2)  # the last readings of that counter
         self._oom_kills_at = 0.0
@@ -105,7 +107,10 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
 
     def restart(self, config: Config, may_lose_replicas: bool) -> None:
         """Replace workers that have failed and have been stopped."""
-        (self.scratch / TRAINING).unlink(missing_ok=True)
+        self._earlier_phase = self.phase
+        reports = self.scratch.glob(_FAILURE.format("*"))
+        for path in (*(self.scratch / name for name in (TRAINING, _PHASE, _STOPPED)), *reports):
+            path.unlink(missing_ok=True)
         self._give_up_at = math.inf
         self.start(config, may_lose_replicas)
 
@@ -151,6 +156,9 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
     @property
     def phase(self) -> Phase | None:
         """How far the run has come, or None before its first step."""
+        return self._read_phase() or self._earlier_phase
+
+    def _read_phase(self) -> Phase | None:
         try:
             record = json.loads(patiently((self.scratch / _PHASE).read_bytes))
         except FileNotFoundError:
@@ -177,7 +185,7 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
             self.signaled_at = time.monotonic()
             return True
         running = [process for process in self.processes if process.poll() is None]
-        phase = self.phase
+        phase = self._read_phase()
         if self.signal or not running or phase is None or phase.name != "training":
             return False
         self.signal = signum
@@ -200,7 +208,7 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
         # The kernel may have killed other programs hours ago, which says nothing about a worker.
         if time.monotonic() > self._oom_kills_at + _OOM_KILLS_S:
             self._read_oom_kills()
-        if any(map(_has_failed, codes)) and not (self._may_lose and self.phase):
+        if any(map(_has_failed, codes)) and not (self._may_lose and self._read_phase()):
             self._give_up_at = min(self._give_up_at, time.monotonic() + grace_s)
         return None not in codes or time.monotonic() >= self._give_up_at
 
@@ -211,14 +219,20 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
         failures = {
             n: self._get_failure(n, code) for n, code in enumerate(codes) if _has_failed(code)
         }
+        if _TERMINATED in codes and self.stopped and not self.signal:
+            # Only the rank has got the signal, so nobody has asked the run to end.
+            reason = f"rank {self._first_rank + codes.index(_TERMINATED)} was stopped by SIGTERM"
+            return Failure(1, reason, killed=True)
         if not failures or (self._may_lose and clean_codes):
             return max(clean_codes)
-        index = min(failures, key=lambda n: (failures[n].consequence, failures[n].time))
+        index = min(failures, key=lambda n: (failures[n].distance, failures[n].time))
         if not failures[index].expected and self._stderr_path(index).exists():
             lines = self._stderr_path(index).read_text("utf-8", "replace").splitlines()
             print("\n".join(lines[-_TAIL_LINES:]), file=sys.stderr)
         is_killed = any(failure.killed for failure in failures.values())
-        return dataclasses.replace(failures[index], killed=is_killed, is_early=self.phase is None)
+        return dataclasses.replace(
+            failures[index], killed=is_killed, is_early=not self._read_phase()
+        )
 
     def _get_failure(self, local_rank: int, code: Any) -> Failure:
         """Return a worker's report of its failure, or one made from its exit status."""
@@ -247,7 +261,7 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
         available = available_memory()
         if available is not None:
             reason += f" ({bytes_text(available)} are free without it)"
-        memory = out_of_memory.PASS if self.phase else out_of_memory.WEIGHTS
+        memory = out_of_memory.PASS if self._read_phase() else out_of_memory.WEIGHTS
         return dataclasses.replace(
             failure, reason=reason, cause=reason, memory=memory if self._trains else ""
         )

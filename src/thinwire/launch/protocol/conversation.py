@@ -16,7 +16,6 @@ import itertools
 import json
 import os
 import secrets
-import time
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -38,12 +37,25 @@ _MESSAGE_BYTES = 1 << 28  # enough to list two million files
 _MALFORMED = (ArithmeticError, AttributeError, LookupError, TypeError, RecursionError)
 
 
-def count_ticks(running_s: float) -> float:
-    """Return the ticks between two looks at ranks that have run for ``running_s``.
+def read_clock() -> float:
+    """Return the monotonic time. It is the event loop's, so whoever runs the loop supplies it."""
+    return asyncio.get_running_loop().time()
+
+
+def make_link(name: bytes | None = None) -> Link:
+    """Return a link, by default with a new name, for an ``RpcEndpoint`` to take over."""
+    return Link(name or secrets.token_bytes(16), lambda channel, data: None)
+
+
+def choose_tick(ranks_began: float | None, is_quiet: bool) -> float:
+    """Return the seconds until the next look at a run.
 
     Each look takes the core from a rank, and the end of a long job can wait a little.
     """
-    return min(max(running_s / _RUNNING_S_A_TICK, 1), _MOST_TICKS)
+    if ranks_began is None:
+        return IDLE_TICK_S if is_quiet else TICK_S
+    ticks = min((read_clock() - ranks_began) / _RUNNING_S_A_TICK, _MOST_TICKS)
+    return TICK_S * max(ticks, 1)
 
 
 class FileRequest(NamedTuple):
@@ -69,11 +81,12 @@ class RpcEndpoint:
         offered: The files that the other end may fetch, by name.
     """
 
-    def __init__(self, name: bytes | None = None) -> None:
-        self.link = Link(name or secrets.token_bytes(16), self._handle_message)
+    def __init__(self, link: Link | None = None) -> None:
+        self.link = link or make_link()
+        self.link.deliver = self._handle_message
         self.link.most_bytes = _MESSAGE_BYTES
         self.offered: dict[str, Path] = {}
-        self._heard_at = time.monotonic()
+        self._heard_at = read_clock()
         self._numbers = itertools.count(1)  # A number may name a channel, and 0 is taken.
         self._answers: dict[int, Any] = {}
         self._answered = asyncio.Event()
@@ -83,7 +96,7 @@ class RpcEndpoint:
     @property
     def is_quiet(self) -> bool:
         """Whether nothing but heartbeats has come for a while."""
-        return time.monotonic() > self._heard_at + SILENT_S
+        return read_clock() > self._heard_at + SILENT_S
 
     def send(self, kind: str, **values: Any) -> None:
         """Call a method of the other end, without waiting for it."""
@@ -152,7 +165,7 @@ class RpcEndpoint:
         return self._answers.pop(number)
 
     def _handle_message(self, channel: int, data: bytearray) -> None:
-        self._heard_at = time.monotonic()
+        self._heard_at = read_clock()
         if channel in self._downloads:
             try:
                 self._downloads[channel].send(data)

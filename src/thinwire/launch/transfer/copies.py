@@ -6,17 +6,24 @@ import asyncio
 import contextlib
 import re
 import shutil
-import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from thinwire.config.config import Config
-from thinwire.launch.protocol.conversation import TICK_S, FileRequest, RpcEndpoint, safe_join
+from thinwire.launch.protocol.conversation import (
+    TICK_S,
+    FileRequest,
+    RpcEndpoint,
+    read_clock,
+    safe_join,
+)
 from thinwire.launch.transfer.pace import TransferPace
 from thinwire.launch.transfer.receiving import check_disk_space
-from thinwire.train.checkpoint import checkpoint_part
+from thinwire.store.flush import flush
+from thinwire.train.checkpoint import checkpoint_part, copied
 from thinwire.train.checkpoint.checkpoint_part import CopyLevel
+from thinwire.train.checkpoint.latest import shards_per_replica
 from thinwire.train.checkpoint.weights import MODEL_FILE
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console
@@ -26,15 +33,25 @@ _REFERENCES_S = 60.0  # the longest that references may take under ``auto``
 _DISK_FACTOR = 4  # the free space that they need then, in multiples of their size
 _GRACE_S = 5.0  # for a transfer to get under way, before its pace is judged
 
-Sizes = Mapping[RpcEndpoint, Mapping[str, int]]  # of files, by machine and name
+Sizes = dict[RpcEndpoint, dict[str, int]]  # of files, by machine and name; this machine is first
+
+
+class _Offer(NamedTuple):
+    """The files that the machines hold of one checkpoint, whose ``replica`` they have whole."""
+
+    sizes: Sizes
+    ranks: Sequence[int]
+    replica: range
+    is_complete: bool
 
 
 class CheckpointCopy:
-    """Keeps one copy of a checkpoint in ``folder/copy``.
+    """Keeps one copy of a checkpoint in ``folder/copy``, and the weights of best models.
 
     Attributes:
         step: The step of the copy, or 0 if there is none.
-        saved_at: When that step was saved, by ``time.time``.
+        attempt: The attempt that has saved it.
+        saved_at: When it was saved, in seconds since the epoch.
         pace: Says when the next copy may begin.
         shard_root: The folder of this machine's own shards.
         copy_dir: The folder of the copy's shards.
@@ -42,19 +59,27 @@ class CheckpointCopy:
 
     def __init__(self, folder: Path, config: Config) -> None:
         self.shard_root = folder
-        self._ranks = config.get_ranks
         self._references = config.checkpoint.copy_references
-        self._replica_size = config.processes // config.parallel.data
+        self._keeps_best = config.train.keeps_best and not config.parallel.elastic
         self.copy_dir = folder / checkpoint_part.COPY
         self._staging = folder / ".copy"  # It replaces the last copy only once it is complete.
-        self.step = max(checkpoint_part.step_folders(self.copy_dir / "rank-0"), default=0)
-        self.saved_at = self._read_save_time()
+        self.best = copied.BestCopies(folder)
         self.pace = TransferPace(config.checkpoint.minutes)
+        self._read_copy()
 
-    def _read_save_time(self) -> float:
-        """Return the time of this machine's weights in the copy, which a hard link has kept."""
+    def _read_copy(self) -> None:
+        step = max(checkpoint_part.step_folders(self.copy_dir / "rank-0"), default=0)
+        shard = copied.find_first_shard(self.copy_dir, step)
+        self.step = step if shard else 0
+        self.attempt = shard.manifest["attempt"] if shard else ""
+        self._best_step = copied.get_best_step(shard)
+        # A hard link has kept the time of this machine's weights.
         files = self.copy_dir.glob(f"rank-0/step-*/{MODEL_FILE}")
-        return max((path.stat().st_mtime for path in files), default=time.time())
+        self.saved_at = max((path.stat().st_mtime for path in files), default=0.0)
+
+    def has_model(self, step: int) -> bool:
+        """Return whether the weights of ``step`` have been copied."""
+        return step == self.step or step in self.best.folders
 
     async def refresh(
         self,
@@ -62,51 +87,96 @@ class CheckpointCopy:
         machines: Sequence[RpcEndpoint],
         foreground: bool = False,
         is_result: bool = False,
-    ) -> None:
-        """Copy a checkpoint unless it has been deleted.
+        best: int = 0,
+    ) -> bool:
+        """Copy a checkpoint after its best model, and return whether the machines still had it.
 
         Args:
-            step: The step of the checkpoint.
-            machines: All machines in the order of their ranks, this one first.
+            step: The step of the checkpoint, or 0 for the best model alone.
+            machines: The machines that have its shards, this one first.
             foreground: Whether training is over, so the copy takes the whole link and shows a bar.
             is_result: Whether the run is complete, so that the weights of one replica suffice.
+            best: The step of the newest best model, or 0.
 
         Raises:
             OSError: If a file can't be fetched or written.
             DamagedError: If a manifest is damaged.
         """
+        # A checkpoint that was saved before its validation names the best model before that.
+        bests = {best, copied.get_best_step(copied.find_first_shard(self.shard_root, step))}
+        lacking = sorted(bests - {0, *self.best.folders}) if self._keeps_best else []
+        pacing = self.pace.measure(lambda: sum(m.link.received_bytes for m in machines[1:]))
         try:
-            shutil.rmtree(self._staging, ignore_errors=True)
-            with self.pace.measure(lambda: sum(m.link.received_bytes for m in machines[1:])):
-                if not await self._fill_staging(step, machines, foreground, is_result):
-                    return
+            with pacing if step else contextlib.nullcontext():
+                # All are held first, since training deletes them in the course of a transfer.
+                offer = await self._hold(step, machines)
+                offers = {x: await self._hold(x, machines) for x in lacking if not is_result}
+                added = [await self._add_best(x, offers[x], foreground) for x in offers]
+                # The next checkpoint has replaced that best model, and is copied instead.
+                saved = checkpoint_part.step_folders(self.shard_root / "rank-0")
+                is_outdated = not all(added) and step < max(saved, default=0)
+                if offer is None or is_outdated or not (is_result or offer.is_complete):
+                    return False
+                await self._stage(offer, foreground, is_result, is_best=False)
             shutil.rmtree(self.copy_dir, ignore_errors=True)
             patiently(self._staging.rename, self.copy_dir)
-            self.step = step
-            self.saved_at = self._read_save_time()
+            self._read_copy()
+            return True
         finally:
             for machine in machines:
                 machine.send("release")
             shutil.rmtree(self._staging, ignore_errors=True)
+            # The run may still return to the copy, and then needs the best model of that time.
+            self.best.keep_only([self._best_step, max(self.best.folders, default=0)])
 
-    async def _fill_staging(
-        self, step: int, machines: Sequence[RpcEndpoint], foreground: bool, is_result: bool
-    ) -> bool:
-        """Gather the next copy; returns False if a machine has deleted that checkpoint."""
-        requests = (
-            machine.request("files", step=step, ranks=[*self._ranks(slot)])
-            for slot, machine in enumerate(machines)
-        )
-        answers = await asyncio.gather(*requests)
-        if not all(answers):
-            return False
-        sizes = dict(zip(machines, map(_validate_sizes, answers), strict=True))
-        local = machines[0]
-        self._link_local_files(sizes[local])
-        contents = await self._choose_contents(sizes, local, is_result, foreground)
-        await self._fetch_missing(_select_files(sizes, contents), foreground)
-        self._trim_shards(contents)
-        return True
+    async def _hold(self, step: int, machines: Sequence[RpcEndpoint]) -> _Offer | None:
+        """Let the machines keep their shards of a step; returns None if no replica is whole."""
+        own = copied.find_first_shard(self.shard_root, step)
+        if own is None:
+            return None
+        attempt = own.manifest["attempt"]
+        requests = (machine.request("files", step=step, attempt=attempt) for machine in machines)
+        answers = map(_validate_sizes, await asyncio.gather(*requests))
+        ranks = range(own.manifest["world_size"])
+        held: list[int] = []
+        sizes: Sizes = {}
+        for machine, files in zip(machines, answers, strict=True):
+            # Two machines have the same shard if one was sent it, or if they share a disk.
+            new = [rank for rank in ranks if rank not in held and _select_rank(files, rank)]
+            sizes[machine] = {n: x for rank in new for n, x in _select_rank(files, rank).items()}
+            held += new
+        size = shards_per_replica(own)
+        for first in ranks[::size]:
+            if {*ranks[first : first + size]} <= {*held}:
+                return _Offer(sizes, held, ranks[first : first + size], len(held) == len(ranks))
+        return None
+
+    async def _add_best(self, step: int, offer: _Offer | None, foreground: bool) -> bool:
+        """Keep the weights of a best model, and return whether they were still to be had."""
+        if step == self.step:
+            shutil.rmtree(self._staging, ignore_errors=True)
+            self.best.add_from_copy(step, self.copy_dir, self._staging)
+        elif offer is not None:
+            await self._stage(offer, foreground, is_result=False, is_best=True)
+            self.best.add(step, self._staging)
+        return step in self.best.folders
+
+    async def _stage(self, offer: _Offer, foreground: bool, is_result: bool, is_best: bool) -> None:
+        """Gather the next copy, and flush it to the disk."""
+        shutil.rmtree(self._staging, ignore_errors=True)
+        self._link_local_files(next(iter(offer.sizes.values())))
+        contents = dict.fromkeys(offer.replica, CopyLevel.WEIGHTS)
+        if not is_best and self._references == "always":
+            contents = dict.fromkeys(offer.ranks, CopyLevel.WHOLE)
+        elif is_result:
+            contents = dict.fromkeys(offer.ranks, CopyLevel.COUNTERS) | contents
+        elif not is_best:
+            contents = dict.fromkeys(offer.ranks, await self._try_references(offer, foreground))
+        await self._fetch_missing(_select_files(offer.sizes, contents), foreground)
+        copied.trim_shards(self._staging, contents)
+        for path in [*self._staging.rglob("*"), self._staging]:
+            flush(path)
+            await asyncio.sleep(0)
 
     def _link_local_files(self, sizes: dict[str, int]) -> None:
         """Add this machine's files to the next copy as hard links, and drop them from ``sizes``.
@@ -123,40 +193,20 @@ class CheckpointCopy:
                 path.hardlink_to(self.shard_root / name)
                 del sizes[name]
 
-    def _trim_shards(self, contents: Mapping[int, CopyLevel]) -> None:
-        """Reduce each rank's shard in the next copy to the content that was chosen for it."""
-        for rank, content in contents.items():
-            folder = checkpoint_part.rank_folder(self._staging, rank)
-            for shard in checkpoint_part.step_folders(folder).values():
-                checkpoint_part.trim_copy(shard, content)
-            if content < CopyLevel.WHOLE:
-                shutil.rmtree(folder / checkpoint_part.REFERENCES, ignore_errors=True)
-
-    async def _choose_contents(
-        self, sizes: Sizes, local: RpcEndpoint, is_result: bool, foreground: bool
-    ) -> dict[int, CopyLevel]:
-        """Decide how much of each rank's shard is copied.
+    async def _try_references(self, offer: _Offer, foreground: bool) -> CopyLevel:
+        """Return how much of each shard is copied during training.
 
         Under ``auto`` this fetches the other machines' references, since their transfer is the
         measurement of the link.
         """
-        ranks = range(self._ranks(len(sizes) - 1).stop)
-        if self._references == "always":
-            return dict.fromkeys(ranks, CopyLevel.WHOLE)
-        if is_result:
-            size = self._replica_size
-            return {
-                rank: CopyLevel.WEIGHTS if rank < size else CopyLevel.COUNTERS for rank in ranks
-            }
-        references = {
-            m: _reference_file_sizes(files) for m, files in sizes.items() if m is not local
-        }
+        references = {m: _reference_file_sizes(files) for m, files in offer.sizes.items()}
         # Training needs the disk more, and its own references may still grow.
-        nbytes = sum(sum(_reference_file_sizes(files).values()) for files in sizes.values())
-        has_room = _DISK_FACTOR * nbytes <= shutil.disk_usage(self.shard_root).free
-        is_auto = self._references == "auto" and has_room
-        fetched = is_auto and await self._fetch_missing(references, foreground, timed=True)
-        return dict.fromkeys(ranks, CopyLevel.WHOLE if fetched else CopyLevel.TRAINING)
+        nbytes = sum(sum(files.values()) for files in references.values())
+        has_space = _DISK_FACTOR * nbytes <= shutil.disk_usage(self.shard_root).free
+        remote = dict([*references.items()][1:])
+        is_auto = self._references == "auto" and has_space
+        fetched = is_auto and await self._fetch_missing(remote, foreground, timed=True)
+        return CopyLevel.WHOLE if fetched else CopyLevel.TRAINING
 
     async def _fetch_missing(self, sizes: Sizes, foreground: bool, timed: bool = False) -> bool:
         """Fetch those files that are not here yet, and return whether all have come.
@@ -166,7 +216,7 @@ class CheckpointCopy:
         missing = {machine: self._missing_files(files) for machine, files in sizes.items()}
         total = sum(file.size for files in missing.values() for file in files.values())
         check_disk_space(self.shard_root, total)
-        began = time.monotonic()
+        began = read_clock()
         done = 0
 
         def count_bytes(count: int) -> None:
@@ -183,7 +233,7 @@ class CheckpointCopy:
                 pending = {*fetches}
                 while pending:
                     allowance = (_REFERENCES_S - _GRACE_S) * min(1, done / max(1, total))
-                    if timed and time.monotonic() > began + _GRACE_S + allowance:
+                    if timed and read_clock() > began + _GRACE_S + allowance:
                         return False
                     ended, pending = await asyncio.wait(pending, timeout=TICK_S)
                     await asyncio.gather(*ended)  # This raises the error of a failed fetch.
@@ -203,42 +253,26 @@ class CheckpointCopy:
         return missing
 
     def _previous_path(self, name: str) -> Path:
-        """Return the file of the last copy that corresponds to one of the next."""
-        return safe_join(self.copy_dir, re.sub(r"/step-\d+/", f"/step-{self.step:08d}/", name))
+        """Return the file here that most likely has the blocks of one of the next copy."""
+        same = (safe_join(folder, name) for folder in self.best.folders.values())
+        last = safe_join(self.copy_dir, re.sub(r"/step-\d+/", f"/step-{self.step:08d}/", name))
+        return next(filter(Path.exists, same), last)
 
-    def slot_files(self, slot: int) -> dict[str, Path]:
-        """Return the files of a machine by name, in the order in which to send them."""
-        paths = [
-            path
-            for rank in self._ranks(slot)
-            for path in (self.copy_dir / f"rank-{rank}").rglob("*")
-            if path.is_file()
-        ]
+    def list_files(self, ranks: Iterable[int]) -> dict[str, Path]:
+        """Return the files of these ranks by name, in the order in which to send them."""
+        folders = (checkpoint_part.rank_folder(self.copy_dir, rank) for rank in ranks)
+        paths = [path for folder in folders for path in folder.rglob("*") if path.is_file()]
         # Manifests come last, since a shard counts as complete once it has one.
         paths.sort(key=lambda path: path.name == checkpoint_part.MANIFEST)
         return {path.relative_to(self.copy_dir).as_posix(): path for path in paths}
 
-    def move_into_place(self) -> None:
-        """Put the copy among this machine's own shards, as a run on one machine has them."""
-        for shard in [*self.copy_dir.glob("rank-*/*")]:
-            target = self.shard_root / shard.relative_to(self.copy_dir)
-            if (shard / checkpoint_part.MANIFEST).exists() and not _is_intact_shard(target, shard):
-                shutil.rmtree(target, ignore_errors=True)
-            if not target.exists():
-                target.parent.mkdir(exist_ok=True)
-                patiently(shard.rename, target)
+    def move_into_place(self, step: int) -> None:
+        """Put the copy of the result among this machine's own shards, and delete the others."""
+        source = self.copy_dir if step == self.step else self.best.folders[step]
+        copied.move_into_place(source, self.shard_root)
+        self.step = step
+        self.best.keep_only([])
         shutil.rmtree(self.copy_dir, ignore_errors=True)
-
-
-def _is_intact_shard(folder: Path, copy: Path) -> bool:
-    """Return whether ``folder`` has an intact shard of the same checkpoint as ``copy``."""
-    try:
-        shard = checkpoint_part.read_shard(folder)
-        checkpoint_part.verify_files(shard)
-        copied = checkpoint_part.read_shard(copy)
-        return bool(shard.manifest["attempt"] == copied.manifest["attempt"])
-    except checkpoint_part.DamagedError:
-        return False
 
 
 def _validate_sizes(sizes: Any) -> dict[str, int]:
@@ -255,14 +289,18 @@ def _reference_file_sizes(files: Mapping[str, int]) -> dict[str, int]:
     }
 
 
+def _select_rank(files: Mapping[str, int], rank: int) -> dict[str, int]:
+    return {name: size for name, size in files.items() if name.startswith(f"rank-{rank}/")}
+
+
 def _select_files(sizes: Sizes, contents: Mapping[int, CopyLevel]) -> Sizes:
     """Return the files that belong to the ``contents`` of their ranks."""
     return {
         machine: {
             name: size
             for rank, content in contents.items()
-            for name, size in files.items()
-            if name.startswith(f"rank-{rank}/") and CopyLevel.from_file_name(name) <= content
+            for name, size in _select_rank(files, rank).items()
+            if CopyLevel.from_file_name(name) <= content
         }
         for machine, files in sizes.items()
     }

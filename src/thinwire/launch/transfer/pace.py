@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections.abc import Callable, Iterator
+
+from thinwire.launch.protocol.conversation import read_clock
 
 #: Transfers get a twentieth of the bandwidth, or up to a quarter if they would miss checkpoints.
 _USUAL_SHARE = 1 / 20
@@ -38,12 +39,12 @@ class TransferPace:
     @property
     def is_due(self) -> bool:
         """Whether the next transfer may begin."""
-        return time.monotonic() >= self._due_at
+        return read_clock() >= self._due_at
 
     @contextlib.contextmanager
     def measure(self, count_bytes: Callable[[], int]) -> Iterator[None]:
         """Pace the transfer in this block; ``count_bytes`` returns the total of its links."""
-        began = time.monotonic()
+        began = read_clock()
         before = count_bytes()
         self._rate = max(_MIN_RATE, self._rate / 2)  # The link may have become slower.
         window = began, before
@@ -51,7 +52,7 @@ class TransferPace:
         def end_window() -> None:
             nonlocal window
             since, earlier = window
-            window = time.monotonic(), count_bytes()
+            window = read_clock(), count_bytes()
             self._rate = max(self._rate, (window[1] - earlier) / max(window[0] - since, _WINDOW_S))
 
         async def watch_rate() -> None:
@@ -65,14 +66,14 @@ class TransferPace:
         finally:
             watching.cancel()
             end_window()
-            ended = time.monotonic()
+            ended = read_clock()
             seconds = min((count_bytes() - before) / self._rate, ended - began)
             rested_at = ended + min(ended - began, _REST_S)
             self._due_at = max(began + compute_period(seconds, self._interval_s), rested_at)
 
     def postpone(self) -> None:
         """Keep a transfer that has failed from being repeated at once."""
-        self._due_at = max(self._due_at, time.monotonic() + _RETRY_S)
+        self._due_at = max(self._due_at, read_clock() + _RETRY_S)
 
 
 def compute_period(seconds: float, interval_s: float) -> float:

@@ -108,10 +108,11 @@ async def _fetch_files(
 
 def check_disk_space(folder: Path, nbytes: int) -> None:
     """Raise OSError unless the disk of ``folder`` has room for a transfer of ``nbytes``."""
-    free = shutil.disk_usage(folder).free
+    total, _, free = shutil.disk_usage(folder)
     if nbytes > free:
         line = f"it has {bytes_text(nbytes)}, and the disk has room for {bytes_text(free)}"
-        raise OSError(line) from NoSpaceError(str(folder))
+        # A disk that is too small is not worth waiting for.
+        raise OSError(line) from NoSpaceError(str(folder)) if nbytes <= total else None
 
 
 def _digest_path(path: Path) -> Path:

@@ -10,7 +10,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from thinwire.config.config import ConfigError
 from thinwire.utils.console.errors import blame
@@ -26,11 +26,20 @@ import os, sys
 from thinwire.utils import devices
 fault = devices.find_fault(sys.argv[1]) or ""
 print(fault, file=sys.stderr, flush=True)
+if not fault:
+    print(devices.describe_card(devices.choose(sys.argv[1])), flush=True)
 os._exit(bool(fault))
 """
 _TRIAL_S = 180
-#: The devices that have passed. They are not tried again, since other programs may fill them later.
-_working: set[torch.device] = set()
+#: The cards that have passed. They are not tried again, since other programs may fill them later.
+_working: dict[torch.device, str] = {}
+
+
+class Description(NamedTuple):
+    """The type of a machine's devices, and a text that is the same for machines that are alike."""
+
+    kind: str
+    text: str
 
 
 def check_device_name(name: str) -> None:
@@ -76,7 +85,6 @@ def probe_device(name: str) -> list[str]:
     if len(faults) == len(offered) and name != "auto":
         causes = "; ".join(dict.fromkeys(faults.values()))
         raise ConfigError(f"--device {name} does not work here, unlike --device cpu: {causes}")
-    _working.update(device for device in untried if device not in faults)
     for device in faults:
         devices.leave_out(device)
     return [
@@ -85,8 +93,19 @@ def probe_device(name: str) -> list[str]:
     ]
 
 
+def describe_devices(name: str) -> Description:
+    """Describe the devices of this name, once ``probe_device`` has tried them."""
+    from thinwire.utils import devices
+
+    kind = select_device(name).type
+    if kind == "cpu":
+        return Description(kind, "the CPU")
+    cards = ", ".join(_working.get(device, "untried") for device in devices.choose_all(name))
+    return Description(kind, f"{kind} ({cards})")
+
+
 def _try_devices(untried: Sequence[torch.device]) -> dict[torch.device, str]:
-    """Try the devices at once, and return what is wrong with those that fail.
+    """Try the devices at once, note those that work, and return what is wrong with the others.
 
     Each has a process of its own, which it may crash. This process would also hold some of a GPU's
     memory for the whole run.
@@ -97,18 +116,20 @@ def _try_devices(untried: Sequence[torch.device]) -> dict[torch.device, str]:
         for device in untried:
             command = [sys.executable, "-P", "-c", _TRIAL, str(device)]
             trials[device] = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE
+                command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE
             )
             cleanup.callback(trials[device].kill)
         for device, trial in trials.items():
             try:
-                _, output = trial.communicate(timeout=_TRIAL_S)
+                card, output = trial.communicate(timeout=_TRIAL_S)
             except subprocess.TimeoutExpired:
                 faults[device] = f"it gives no answer within {_TRIAL_S} s"
                 continue
             if trial.returncode:
                 lines = output.decode(errors="replace").strip().splitlines()
                 faults[device] = lines[-1] if lines else f"the exit code is {trial.returncode}"
+            else:  # A library may have printed before it.
+                _working[device] = card.decode(errors="replace").strip().rpartition("\n")[2]
     return faults
 
 

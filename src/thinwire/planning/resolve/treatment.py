@@ -204,7 +204,7 @@ def _read_with_loss(
     count: Callable[[Sequence[Record]], int] = len,
 ) -> Records:
     data = dataclasses.replace(config.data, loss=loss)
-    return texts.read_records(dataclasses.replace(config.draft(), data=data), None, scratch, count)
+    return texts.read_records(config.replace_data(data), None, scratch, count)
 
 
 def _describe_records(records: RecordList | StoredRecords, loss: str) -> str:

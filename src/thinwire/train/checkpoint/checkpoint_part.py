@@ -33,6 +33,7 @@ FORMAT = 1  # of the manifest
 MANIFEST = "manifest.json"
 REFERENCES = "references"  # in a rank's folder: rows that its shards name
 COPY = "copy"  # beside the ranks' folders: all shards of one step, on the machine of thinwire start
+BEST_COPY = "best-copy"  # beside them too: in a folder for each step, the weights of best models
 HELD = ".held-{}"  # in a rank's folder: the shard of this step is being copied
 _STEP = re.compile(r"step-(\d{8,})")
 _RANK = re.compile(r"rank-(\d+)")
@@ -93,6 +94,11 @@ def rank_folders(parent: Path) -> dict[int, Path]:
 def step_folders(rank_path: Path) -> dict[int, Path]:
     """Return the shards in a rank's folder by step, oldest first, including damaged ones."""
     return _list_numbered(rank_path, _STEP)
+
+
+def list_best_copies(parent: Path) -> dict[int, Path]:
+    """Return the copies of best models by step. Each is a folder with the folders of its ranks."""
+    return step_folders(parent / BEST_COPY)
 
 
 def _list_numbered(parent: Path, pattern: re.Pattern[str]) -> dict[int, Path]:
@@ -216,6 +222,7 @@ def _remove_files(folder: Path, manifest: dict[str, Any], names: list[str]) -> N
 def count_saved_bytes(parent: Path) -> int:
     """Return the disk space that the shards, references and copies in ``parent`` take."""
     folders = [*rank_folders(parent).values(), parent / COPY, parent / f".{COPY}", parent / BACKUP]
+    folders.append(parent / BEST_COPY)
     sizes = {}
     for folder in folders:
         for directory, _, names in os.walk(folder):

@@ -82,7 +82,7 @@ def find_checkpoint(
     back behind a result of which only the weights are here. ``with_backup`` includes the backup on
     a machine that has joined, which a run in progress may replace at any time.
     """
-    visible = scan_shards(run_folder, with_backup)
+    visible = scan_shards(run_folder, with_backup, with_best=fits is None)
     run_info = RunInfo.read(run_folder.folder)
     usable = visible.filter_by_copy_level(CopyLevel.TRAINING) if fits else visible
     results = [key for key, shards in visible.shards.items() if shards != usable.shards[key]]
@@ -221,14 +221,19 @@ def shards_per_replica(shard: checkpoint_part.Shard) -> int:
     return max(1, int(shard.manifest["world_size"] // replicas))
 
 
-def scan_shards(run_folder: RunFolder, with_backup: bool = False) -> _VisibleShards:
+def scan_shards(
+    run_folder: RunFolder, with_backup: bool = False, with_best: bool = False
+) -> _VisibleShards:
     """List the shards of this run on this machine, by their manifests alone; of two copies of
-    a shard, the fuller one."""
+    a shard, the fuller one. The copies of best models are left out unless ``with_best``, since
+    training would take their bare weights for a result that it must not go back behind."""
     shards: dict[Key, dict[int, checkpoint_part.Shard]] = {}
     damaged = []
     parents = [run_folder.shard_root / checkpoint_part.COPY, *run_folder.all_shard_roots()]
     if with_backup:
         parents.append(run_folder.folder / BACKUP)
+    if with_best:
+        parents[:0] = checkpoint_part.list_best_copies(run_folder.shard_root).values()
     for folder in _iter_step_folders(parents):
         try:
             shard = checkpoint_part.read_shard(folder)

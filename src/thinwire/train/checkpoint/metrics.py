@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.config.config import Config, ConfigError
+from thinwire.config.run_info import RunInfo
 from thinwire.config.spelling import CONFIG_FILE, to_toml
 from thinwire.data import files
 from thinwire.utils.disk import write_atomically
@@ -131,6 +132,12 @@ def read_metrics(folder: Path, name: str = METRICS) -> list[dict[str, Any]]:
         with contextlib.suppress(ValueError, RecursionError):  # The process ended while writing it.
             records.append(json.loads(line))
     return [record for record in records if _is_valid_record(record)]
+
+
+def has_taken_step(folder: Path) -> bool:
+    """Return whether the run in ``folder`` has taken a step."""
+    is_saved = RunInfo.read_if_any(folder).committed > 0
+    return is_saved or any("loss" in record for record in read_metrics(folder))
 
 
 def _is_valid_record(record: Any) -> bool:

@@ -118,6 +118,7 @@ def _scan_checkpoints(folder: Path) -> tuple[dict[int, list[Shard]], dict[int, s
     run_info = RunInfo.read(folder)
     parents = dict.fromkeys([folder, *map(Path, run_info.parts)])
     copies = [parent / checkpoint_part.COPY for parent in parents]
+    copies += [x for parent in parents for x in checkpoint_part.list_best_copies(parent).values()]
     states, intact = verify_local_shards([folder / BACKUP, *copies, *parents], run_info.run)
     by_key: dict[Key, dict[int, Shard]] = {}
     for shard in intact:
