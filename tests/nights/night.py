@@ -555,6 +555,8 @@ class Night(logging.Handler):
         lacks_memory = (
             host.overstates or not command.has_gpu or (is_new and (is_smaller or has_game))
         )
+        # A resume that measures trusts its machines, and turns away a newcomer in their place.
+        lacks_memory |= starter.measures and any(other.overstates for other in self.hosts)
         has_run_ended = starter.coordinator and isinstance(starter.coordinator.phase, Ended)
         return is_too_many or lacks_memory or (has_run_ended and self._is_excused(starter))
 

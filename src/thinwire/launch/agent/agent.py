@@ -17,7 +17,7 @@ from thinwire.launch.agent.versions import MismatchError
 from thinwire.launch.failures import Failure
 from thinwire.launch.job import Contact, Job
 from thinwire.launch.local.workers import DEBOUNCE_S, Workers
-from thinwire.launch.messages import Phase, format_aborted, resume_hint, stop_reason
+from thinwire.launch.messages import Phase, format_aborted, stop_reason
 from thinwire.launch.protocol.conversation import RpcEndpoint, choose_tick, read_clock
 from thinwire.network import interfaces
 from thinwire.network.tls.dialling import RunEnded, WrongKey
@@ -178,12 +178,11 @@ class Agent(RpcEndpoint, ABC):
 
     def leave_on_signal(self, signum: int, phase: Phase | None) -> None:
         """Leave the run without saving, and say how to resume it."""
-        if phase is not None and phase.name == "training":
-            # The coordinator tells the others itself how to resume.
-            hint = resume_hint(phase, self.format_resume_command)
-            self.leave_run(128 + signum, stop_reason(signum), hint=hint)
-        else:
-            self.leave_run(128 + signum, format_aborted(signum, phase, self.format_resume_command))
+        line = format_aborted(signum, phase, self.format_resume_command)
+        # The coordinator tells the others itself how to resume.
+        is_resumable = phase is not None and phase.name in ("training", "closing")
+        reason = stop_reason(signum) if is_resumable else line
+        self.leave_run(128 + signum, reason, hint=line.removeprefix(reason))
 
     def request_stop(self, signum: int) -> bool:
         """Ask the run to save and stop after a signal, and return whether it does so."""
