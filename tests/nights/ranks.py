@@ -355,7 +355,8 @@ class Group:
             RunInfo.update(workers.folder, committed=step, best=self.best)
         for shard in shards:
             saved = shard.manifest["step"]
-            is_held = (shard.folder.parent / checkpoint_part.HELD.format(saved)).exists()
+            mark = shard.folder.parent / checkpoint_part.HELD.format(saved)
+            is_held = mark.exists() and saved <= step
             if (
                 (saved, shard.manifest["attempt"]) not in kept
                 and saved != self.best

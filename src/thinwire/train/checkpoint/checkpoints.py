@@ -283,7 +283,9 @@ class Checkpoints:
         kept_keys = keys[-NUM_KEPT:]
         for key in map(checkpoint_key, shards):
             is_being_copied = (self._rank_folder / checkpoint_part.HELD.format(key.step)).exists()
-            if is_being_copied:
+            # The run has gone back from a later step, whose best model is deleted here.
+            is_abandoned = bool(keys) and key.step > keys[-1].step
+            if is_being_copied and not is_abandoned:
                 kept_keys.append(key)
         kept_folders = {shard.folder for shard in shards if checkpoint_key(shard) in kept_keys}
         all_folders = {shard.folder for shard in shards}
