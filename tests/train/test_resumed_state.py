@@ -123,6 +123,19 @@ def test_a_shard_with_half_a_manifest_is_passed_over(copy):
     assert last_shard(copy).manifest["step"] == 2
 
 
+def test_a_shard_that_is_being_copied_stays_unless_the_run_has_gone_back_from_it(copy):
+    shard = last_shard(copy)
+    later = shutil.copytree(shard.folder, shard.folder.with_name("step-00000009"))
+    manifest = {**shard.manifest, "step": 9, "world_size": 2}  # Its other part is missing.
+    document = {"manifest": manifest, "xxh3": checkpoint_part._hash_manifest(manifest)}
+    (later / "manifest.json").write_text(json.dumps(document))
+    assert last_shard(copy).folder == later
+    for step in (2, 9):
+        (copy / "rank-0" / checkpoint_part.HELD.format(step)).touch()
+    assert train(copy, [], resumed=True).how == "complete"
+    assert sorted(checkpoint_part.step_folders(copy / "rank-0")) == [2, 4, 5]
+
+
 def test_records_after_the_checkpoint_are_dropped_on_a_resume(tmp_path):
     lines = [json.dumps({"step": step}) for step in (1, 2, 3)]
     (tmp_path / "metrics.jsonl").write_text("\n".join([*lines, '{"step": 4, "lo']))
