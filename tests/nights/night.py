@@ -523,6 +523,7 @@ class Night(logging.Handler):
         host = command.computer
         starter = self.hosts[0].command
         self.note(f"{host.name} exits with {code}")
+        self._has_left_out |= command is not starter and not code
         if command is starter and not code:
             self._check_result()
         elif command.is_stopped or (starter.is_stopped and code):
@@ -534,8 +535,6 @@ class Night(logging.Handler):
             command.is_stopped = True
             self._failures = 0
             self._after(TIMEOUT_S, self._type, host)
-        elif not code:
-            self._has_left_out = True
 
     def _is_excused(self, command):
         """Return whether the manual says that this command ends with an error."""
