@@ -182,7 +182,7 @@ class StartPolicy(Policy):
 
     def handle_own_exit(self, machine: Machine, code: int, reason: str) -> None:
         """End the run, since the command on this machine is ending."""
-        has_hint = self.run.agent.phase_name in ("closing", "complete")  # Then its reason has one.
+        has_hint = self.run.agent.phase_name == "complete"  # Then its reason has one.
         self.run.fail(1, f"{machine.host}: {reason}", is_resumable=not has_hint)
 
     def watch_machine(self, slot: int, machine: Machine) -> None:
