@@ -51,6 +51,16 @@ def test_each_dtype_is_measured_beside_its_estimate():
             assert finding.figures["peak"] == pytest.approx(finding.figures["estimate"], rel=0.3)
 
 
+@simulated
+def test_no_block_stays_on_the_device(monkeypatch):
+    monkeypatch.setattr(block, "DTYPES", ["float32"])
+    devices.release_memory(DEVICE)
+    before = devices.memory(DEVICE).used
+    (finding,) = block.block_findings(DEVICE)
+    devices.release_memory(DEVICE)
+    assert devices.memory(DEVICE).used - before < finding.figures["estimate"] / 10
+
+
 def test_a_device_that_widens_weights_wrongly_fails(monkeypatch):
     own = quantized.widen
     monkeypatch.setattr(quantized, "widen", lambda *args: 1.1 * own(*args))

@@ -295,6 +295,8 @@ class Pretrained(Model):
             stage.flattening = self._flattening
         self.can_pack = self.is_by_position and all(stage.packs for stage in self.stages)
         self._shorter: dict[int, Pretrained] = {}
+        # A cache of the class would keep the weights of a discarded model on their device.
+        self._cached_trace = functools.lru_cache(maxsize=16)(type(self)._trace)
         noises = config.model.dropout, config.lora.dropout, config.train.neftune_noise_alpha
         self.is_stochastic = any(noises)
         # Each copy of a prefix would draw its own noise.
@@ -594,9 +596,11 @@ class Pretrained(Model):
     def has_gradients(self, edge: int) -> bool:
         return any(x.requires_grad for x in self.trace_outputs(1)[edge])
 
-    @functools.lru_cache(maxsize=16)  # noqa: B019  a run has one model
     def trace_outputs(self, rows: int) -> list[tuple[Tensor, ...]]:
         """Return the outputs of each stage."""
+        return self._cached_trace(self, rows)
+
+    def _trace(self, rows: int) -> list[tuple[Tensor, ...]]:
         return [*self.stages[-1].trace_boundaries(self.all_meta_inputs(rows))][1:]
 
     def named_tensors(self, stages: Sequence[Any]) -> dict[str, Tensor]:

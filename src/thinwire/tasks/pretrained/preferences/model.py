@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import functools
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -145,8 +144,7 @@ class PreferenceModel(Pretrained):
             outputs = reference.add_differences(outputs)
         return reference.add_differences(inputs), outputs
 
-    @functools.lru_cache(maxsize=16)  # noqa: B019  a run has one model
-    def trace_outputs(self, rows: int) -> list[tuple[Tensor, ...]]:
+    def _trace(self, rows: int) -> list[tuple[Tensor, ...]]:
         """Trace a single text, since a whole row may have more positions than the model takes."""
         text = torch.empty(rows, -(-self.context // 2), dtype=torch.int64, device="meta")
         _, *outputs = self.stages[-1].trace_boundaries([text])
