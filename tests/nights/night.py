@@ -33,6 +33,7 @@ from thinwire.planning.resolve.device import Description
 from thinwire.train.checkpoint import metrics
 from thinwire.train.checkpoint.checkpoint_part import CopyLevel
 from thinwire.train.jobs import result
+from thinwire.utils.console.errors import ConfigError
 
 #: The layers that the machines hold with which a run begins; the first one starts it.
 CARDS = [
@@ -150,9 +151,12 @@ class Command(Environment):
             rearranging=rearranging,
         )
         fields = {"settings": by_name.to_values(config), "has_own_head": None}
-        setup = meeting.prepare_run(
-            config, request, _KEY, fields | {"stages": night.plan_stages(nodes)}
-        )
+        fields["stages"] = night.plan_stages(nodes)
+        try:
+            setup = meeting.prepare_run(config, request, _KEY, fields)
+        except ConfigError as error:
+            self.show(f"error: {error}")
+            return 2
         self.agent = Joiner(self, _ADDRESS, _KEY, {}, scratch, folder)
         policy = functools.partial(meeting.make_policy, setup=setup)
         self.coordinator = Coordinator(setup.offer.config, self.agent, policy)
@@ -506,16 +510,21 @@ class Night(logging.Handler):
                 self.fail("a pause has no workers")
 
     def _check_slots(self, run):
-        number = run.policy.setup.placement.number
+        placement = run.policy.setup.placement
+        now = run.environment.loop.time()
         for slot, machine in run.roster.slots.items():
-            earlier_number, earlier = self._slots.get(slot, (None, None))
-            self._slots[slot] = number, machine
-            if earlier_number != number or earlier.id == machine.id or not run.attempts:
+            number, earlier, heard_at = self._slots.get(slot, (None, None, None))
+            self._slots[slot] = placement.number, machine, now - machine.link.silent
+            if number != placement.number or earlier.id == machine.id or not run.attempts:
                 continue
             has_left = earlier.exit_cause or earlier.state.name == "DISMISSED"
-            silent_s = earlier.link.silent
-            is_fresh = machine.connected_at > run.environment.loop.time() - silent_s - 2
-            if 0 < silent_s < TIMEOUT_S and not (has_left or is_fresh):
+            is_set_aside = earlier in run.roster.list_outsiders()
+            is_fresh = machine.connected_at > heard_at - 2
+            # A replacement owns its slot only once its ranks have been started.
+            is_owner = placement.owners and placement.owners[slot].id == machine.id
+            if now - heard_at < TIMEOUT_S and not (
+                has_left or is_set_aside or is_fresh or is_owner
+            ):
                 self.fail("a slot stays its owner's until the timeout, unless a join replaces it")
 
     def check_exit(self, command, code):
@@ -541,6 +550,8 @@ class Night(logging.Handler):
         host = command.computer
         starter = self.hosts[0].command
         others = self.hosts[len(self.cards) :]
+        if command is starter and command.coordinator is None:
+            return host.disk_full > self.world.now  # No run begins on a full disk.
         if command is starter:
             # Machines that are measured on a resume may be too small, or lack its checkpoint.
             is_refused = command.measures and (bool(others) or self._has_lost_gpu)
@@ -554,8 +565,6 @@ class Night(logging.Handler):
         lacks_memory = (
             host.overstates or not command.has_gpu or (is_new and (is_smaller or has_game))
         )
-        # A resume that measures trusts its machines, and turns away a newcomer in their place.
-        lacks_memory |= starter.measures and any(other.overstates for other in self.hosts)
         has_run_ended = starter.coordinator and isinstance(starter.coordinator.phase, Ended)
         return is_too_many or lacks_memory or (has_run_ended and self._is_excused(starter))
 

@@ -56,6 +56,7 @@ class Measuring:
         machines: Those that are measured, in the order of their ranks.
         homes: Their places in the layout that the user has given.
         newcomers: Those of them without which the run goes on if no arrangement is found.
+        is_returning: Whether the newcomers have trained for the run before.
         change: The words for what changes; the first arrangement has none.
         paused: The pause that goes on if no arrangement is found.
     """
@@ -64,6 +65,7 @@ class Measuring:
     machines: Sequence[Machine]
     homes: Sequence[int] = ()
     newcomers: Sequence[Machine] = ()
+    is_returning: bool = False
     change: str = ""
     paused: Paused | None = None
 

@@ -170,9 +170,8 @@ class StartPolicy(Policy):
             if cause and is_outside and machine.state is State.BUSY:
                 line = f"{machine.host} is not in the run: {cause.reason}"
                 run.announce(line)
-                if (
-                    0 not in roster.slots
-                ):  # A join that was typed first may be faster than this one.
+                # A join that was typed first may be faster than this machine's own agent.
+                if 0 not in roster.slots:
                     run.agent.on_say(line)
         for slot in filter(self.is_watched, [*roster.slots]):
             self.watch_machine(slot, roster.slots[slot])

@@ -268,13 +268,14 @@ class TrainingPolicy(AdmissionPolicy):
 
     def _plan_intake(self, newcomers: list[Machine]) -> Measuring:
         """Put a newcomer on trial, unless the user has asked for it by a layout or for all."""
+        is_returning = bool(newcomers[0].shards)
         trial: dict[str, Any] = {}
         if not self.setup.home.processes and self.setup.given.arrange != "all":
             trial["steps_left"] = max(1, self.info.steps - self.info.committed)
-            trial["is_returning"] = bool(newcomers[0].shards)
+            trial["is_returning"] = is_returning
         change = f"the run takes in {listed([machine.host for machine in newcomers])}"
         plan = self._plan(self.roster.slots, newcomers, change, **trial)
-        return dataclasses.replace(plan, newcomers=newcomers)
+        return dataclasses.replace(plan, newcomers=newcomers, is_returning=is_returning)
 
     def _measure(self, phase: Measuring) -> Phase:
         machines = phase.machines
@@ -374,7 +375,8 @@ class TrainingPolicy(AdmissionPolicy):
         self._earlier = earlier if self.is_arranged and not self.is_complete else None
         # Measuring only estimates the memory that a machine needs.
         proven = [machine for machine in roster.slots.values() if not self.is_stranger(machine)]
-        self.strangers = {m: step for m in machines if self.is_arranged and m not in proven}
+        has_begun = self.is_arranged or self.setup.offer.resumed
+        self.strangers = {m: step for m in machines if has_begun and m not in proven}
         self._leave_measuring(phase)
         self.install(setup, dict(enumerate(machines)), {})
         for machine in {*phase.machines} - {*machines}:
@@ -396,6 +398,11 @@ class TrainingPolicy(AdmissionPolicy):
         self.install(earlier.setup, earlier.slots, earlier.vacancies)
         with contextlib.suppress(OSError):  # The ranks report a full disk.
             measuring.store_setup(earlier.setup, committed=earlier.saved_step)
+        # Another program may be using the memory, unless the device itself is too small.
+        if earlier.measuring.is_returning and failure.memory and failure.code != 2:
+            self.run.announce(f"{failure.cause}; the run tries that machine again later")
+            self.recovery.interruption = failure.cause
+            return self._leave_measuring(earlier.measuring)
         return self._give_up_measuring(earlier.measuring, failure)
 
     # Running.
