@@ -296,7 +296,7 @@ class Pretrained(Model):
         self.can_pack = self.is_by_position and all(stage.packs for stage in self.stages)
         self._shorter: dict[int, Pretrained] = {}
         # A cache of the class would keep the weights of a discarded model on their device.
-        self._cached_trace = functools.lru_cache(maxsize=16)(type(self)._trace)
+        self._cached_trace = functools.lru_cache(maxsize=16)(type(self).trace_stages)
         noises = config.model.dropout, config.lora.dropout, config.train.neftune_noise_alpha
         self.is_stochastic = any(noises)
         # Each copy of a prefix would draw its own noise.
@@ -600,7 +600,8 @@ class Pretrained(Model):
         """Return the outputs of each stage."""
         return self._cached_trace(self, rows)
 
-    def _trace(self, rows: int) -> list[tuple[Tensor, ...]]:
+    def trace_stages(self, rows: int) -> list[tuple[Tensor, ...]]:
+        """Run the stages on the meta device. ``trace_outputs`` remembers the results."""
         return [*self.stages[-1].trace_boundaries(self.all_meta_inputs(rows))][1:]
 
     def named_tensors(self, stages: Sequence[Any]) -> dict[str, Tensor]:

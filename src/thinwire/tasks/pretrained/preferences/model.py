@@ -144,7 +144,7 @@ class PreferenceModel(Pretrained):
             outputs = reference.add_differences(outputs)
         return reference.add_differences(inputs), outputs
 
-    def _trace(self, rows: int) -> list[tuple[Tensor, ...]]:
+    def trace_stages(self, rows: int) -> list[tuple[Tensor, ...]]:
         """Trace a single text, since a whole row may have more positions than the model takes."""
         text = torch.empty(rows, -(-self.context // 2), dtype=torch.int64, device="meta")
         _, *outputs = self.stages[-1].trace_boundaries([text])
