@@ -336,6 +336,24 @@ def test_an_arrangement_that_is_refused_at_its_first_start_is_undone(run, trio):
     assert spelling.read_toml(run.folder / "config.toml")["machines"] == 3
 
 
+def test_a_returning_machine_whose_memory_is_in_use_is_tried_again_later(run, trio):
+    machines = trio(MEASURED)
+    back = run.machine("back", [(3, 2)])
+    save_and_stop(run, *machines)
+    arrange(run, *machines, back)
+    back.fails("out of memory", memory="weights", cause="out of memory", is_early=True)
+    run.wait(2)
+    run.get_ready(*machines, back)
+    for machine in (*machines, back):
+        assert "back: out of memory; the run tries that machine again later" in machine.lines
+    assert isinstance(run.coordinator.phase, Running)
+    assert (back.ending, run.coordinator.roster.size) == (None, 3)
+    run.wait(2 * TIMEOUT)
+    save_and_stop(run, *machines)
+    arrange(run, *machines, back)
+    assert run.coordinator.roster.size == 4
+
+
 @pytest.mark.parametrize(
     ("address", "is_borrowed"), [("203.0.113.7:29600", True), ("127.0.0.1", False), ("desk", False)]
 )

@@ -94,9 +94,8 @@ class Joiner(ShardHolder):
         self._has_trained = False
         self.absence: Absence | None = None
         self.next_absence: Absence | None = None
-        self._pause = Pause(
-            self.environment.read_wall_clock
-        )  # At first, this is the wait for the coordinator's greeting.
+        # At first, this is the wait for the coordinator's greeting.
+        self._pause = Pause(environment.read_wall_clock)
         self._pause_line = ""
         self._is_terminal = console(to_stderr=True).is_interactive
         self._awaited_in_pause = ""  # as the coordinator has said it
@@ -264,11 +263,8 @@ class Joiner(ShardHolder):
             return
         if self.exit_code is not None:
             return
-        pause = (
-            self._pause
-            if self._pause_line and not is_expected
-            else Pause(self.environment.read_wall_clock)
-        )
+        is_paused = bool(self._pause_line) and not is_expected
+        pause = self._pause if is_paused else Pause(self.environment.read_wall_clock)
         name = self.starter_name or self.caller.address[0]
         absence = Absence(name, self.offer.again, pause, limit_s, is_expected)
         self.next_absence = absence if self.starter_name else self.absence or absence

@@ -400,7 +400,8 @@ class TrainingPolicy(AdmissionPolicy):
             measuring.store_setup(earlier.setup, committed=earlier.saved_step)
         # Another program may be using the memory, unless the device itself is too small.
         if earlier.measuring.is_returning and failure.memory and failure.code != 2:
-            self.run.announce(f"{failure.cause}; the run tries that machine again later")
+            line = f"{failure.cause}; the run tries that machine again later"
+            self.run.announce(line, earlier.measuring.machines)
             self.recovery.interruption = failure.cause
             return self._leave_measuring(earlier.measuring)
         return self._give_up_measuring(earlier.measuring, failure)
