@@ -28,7 +28,7 @@ from thinwire.config.config import Config, ConfigError
 from thinwire.launch.agent import versions
 from thinwire.launch.agent.agent import Agent
 from thinwire.launch.coordinator.log import LOG
-from thinwire.launch.coordinator.phases import Ended, Gathering, Paused, Phase
+from thinwire.launch.coordinator.phases import Ended, Fetching, Gathering, Paused, Phase, Saving
 from thinwire.launch.coordinator.records import Attempt, Machine, Peer, Rank, State
 from thinwire.launch.coordinator.roster import GONE_S, Roster
 from thinwire.launch.failures import Failure
@@ -236,6 +236,9 @@ class Coordinator:
             LOG.info("%s -> %s", type(self.phase).__name__.upper(), type(phase).__name__.upper())
         if isinstance(phase, Paused) and phase.awaited != getattr(self.phase, "awaited", ""):
             LOG.info("paused: %s", phase.awaited)
+        task = self.phase.task if isinstance(self.phase, Saving | Fetching) else None
+        if task is not None and phase is not self.phase:
+            task.cancel()  # If it has failed, this also keeps asyncio from showing a traceback.
         self.phase = phase
         if self.policy.successor is not None:
             self.policy = self.policy.successor

@@ -80,10 +80,10 @@ class Running:
 
 @dataclasses.dataclass
 class Saving:
-    """The ranks of ``machines`` save a checkpoint and end. The task ``copying`` then fetches it."""
+    """The ranks of ``machines`` save a checkpoint and end. Then ``task`` copies it."""
 
     machines: Sequence[Machine]
-    copying: asyncio.Task[None] | None = None
+    task: asyncio.Task[None] | None = None
 
 
 @dataclasses.dataclass

@@ -479,17 +479,17 @@ class TrainingPolicy(AdmissionPolicy):
         local = machines[0]
         stopping = [machine for machine in machines if machine.stop_signal]
         is_final = local in stopping or (bool(stopping) and not self.can_pause)
-        if phase.copying is None:
+        if phase.task is None:
             # Once the step is saved, no failure or loss may undo a user's wish to stop.
             after = None if stopping and local.attempt.code else self._handle_interruption(phase)
             if after or not local.attempt.code or any(m.is_working for m in machines):
                 return after or phase
             for machine in machines if is_final else ():
                 machine.send("stopped")
-            phase.copying = spawn(self.collector.copy_last_checkpoint(machines))
-        if not phase.copying.done():
+            phase.task = spawn(self.collector.copy_last_checkpoint(machines))
+        if not phase.task.done():
             return phase
-        phase.copying.result()
+        phase.task.result()
         if is_final:
             return self.end_with(local)
         for machine in stopping:
@@ -518,7 +518,6 @@ class TrainingPolicy(AdmissionPolicy):
 
     def _fetch(self, phase: Fetching) -> Phase:
         if self.list_missing() and self.can_pause:
-            phase.task.cancel()
             return self._halt([*self.roster.slots.values()])
         if not phase.task.done():
             return phase
