@@ -336,6 +336,29 @@ def test_an_arrangement_that_is_refused_at_its_first_start_is_undone(run, trio):
     assert spelling.read_toml(run.folder / "config.toml")["machines"] == 3
 
 
+@pytest.mark.parametrize("rearranges", [False, True])
+def test_a_resume_that_has_chosen_too_small_a_machine_can_go_on(run, rearranges):
+    write_shards(run.folder, 4)
+    owners = [Owner(f"folder on {host}", host, "the CPU") for host in ("desk", "laptop")]
+    before = Placement(1, 0, owners)
+    RunInfo.update(run.folder, committed=4, steps=100, placement=before)
+    stored = {"given": MEASURED, "typed": Given(arrange="all"), "placement": before}
+    settings = {"pipeline.stages": 2, "parallel.rearrange": rearranges}
+    run.start(settings, nodes=3, offer={"resumed": True}, **stored)
+    desk = run.machine("desk", [(0, 4)])
+    laptop = run.machine("laptop", [(1, 4)])
+    tiny = run.machine("tiny")
+    arrange(run, desk, laptop, tiny)
+    tiny.fails("it does not fit", code=2, memory="weights", cause="it does not fit", is_early=True)
+    run.wait(2)
+    if rearranges:  # The others go on without it after the timeout.
+        assert (tiny.ending[0], laptop.ending, desk.ending) == (1, None, None)
+    else:
+        assert desk.ending == (2, "error: tiny: it does not fit")
+        assert RunInfo.read(run.folder).placement == before
+        assert spelling.read_toml(run.folder / "config.toml")["machines"] == 2
+
+
 def test_a_returning_machine_whose_memory_is_in_use_is_tried_again_later(run, trio):
     machines = trio(MEASURED)
     back = run.machine("back", [(3, 2)])

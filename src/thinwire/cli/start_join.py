@@ -398,9 +398,8 @@ def _load_resume_config(
 ) -> Config:
     stored = by_name.build(saved)
     values = {**typed, "machines": nodes, "address": JOINED}
-    if (
-        change is Rearranging.MEASURED
-    ):  # Until then, the run has the settings of its earlier machines.
+    # Until it is measured, the run has the settings of its earlier machines.
+    if change is Rearranging.MEASURED:
         values = by_name.select(values, ~FOR_NEXT) | {"machines": stored.machines or 1}
     if values.setdefault("parallel.elastic", _was_elastic(stored)) and stored.machines:
         replicas = (saved | values)["parallel.data"]  # of whose slots some may stay free

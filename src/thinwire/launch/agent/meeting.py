@@ -245,9 +245,8 @@ def make_policy(run: Coordinator, setup: Setup) -> Policy:
     offer = setup.offer
     is_elastic = offer.config.parallel.elastic
     if offer.script:
-        return (scripts.ElasticScriptPolicy if is_elastic else scripts.PlainScriptPolicy)(
-            run, setup
-        )
+        kind = scripts.ElasticScriptPolicy if is_elastic else scripts.PlainScriptPolicy
+        return kind(run, setup)
     if setup.folder is None:
         return (start.GenerationPolicy if offer.is_generation else start.StartPolicy)(run, setup)
     return (elastic.ElasticTrainingPolicy if is_elastic else training.TrainingPolicy)(run, setup)

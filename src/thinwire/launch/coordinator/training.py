@@ -372,11 +372,13 @@ class TrainingPolicy(AdmissionPolicy):
         if self.is_complete:  # A part of the result has been lost, so the last steps are repeated.
             (self.folder / metrics.SUMMARY).unlink(missing_ok=True)
         earlier = _Earlier(self.setup, roster.slots, roster.vacancies, saved, phase)
-        self._earlier = earlier if self.is_arranged and not self.is_complete else None
+        is_first = self.setup.offer.request is not None
+        self._earlier = None if is_first or self.is_complete else earlier
         # Measuring only estimates the memory that a machine needs.
         proven = [machine for machine in roster.slots.values() if not self.is_stranger(machine)]
-        has_begun = self.is_arranged or self.setup.offer.resumed
-        self.strangers = {m: step for m in machines if has_begun and m not in proven}
+        # A run that could not go on without a machine that is too small ends instead.
+        can_do_without = self.is_arranged or (self.setup.offer.resumed and self.is_flexible)
+        self.strangers = {m: step for m in machines if can_do_without and m not in proven}
         self._leave_measuring(phase)
         self.install(setup, dict(enumerate(machines)), {})
         for machine in {*phase.machines} - {*machines}:
