@@ -248,7 +248,9 @@ class AdmissionPolicy(StartPolicy):
         )
         owners = self.setup.placement.owners if self.is_arranged else ()
         is_alike = not owners or owners[slot].device == machine.device
-        is_known = is_alike and (has_newest or self._find_owned_slot(machine) == slot)
+        # An owner without any shard has come too late for the last checkpoint.
+        has_trained = self._find_owned_slot(machine) == slot and (machine.shards or not step)
+        is_known = is_alike and (has_newest or has_trained)
         if not is_known and (self.run.attempts or self.setup.offer.resumed):
             self.strangers[machine] = step
         super().fill_slot(slot, machine)

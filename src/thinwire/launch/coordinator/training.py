@@ -330,8 +330,8 @@ class TrainingPolicy(AdmissionPolicy):
                 phase.paused.go_on_at = read_clock() + self.timeout
         return self._leave_measuring(phase)
 
-    def _give_up_measuring(self, phase: Measuring, failure: Failure) -> Phase:
-        """Keep the present arrangement, since no other suits these machines."""
+    def _give_up_measuring(self, phase: Measuring, failure: Failure, code: int = 1) -> Phase:
+        """Keep the present arrangement, since no other suits; newcomers end with ``code``."""
         self.recovery.forget_failures()
         if any(machine in self.roster.slots.values() for machine in phase.newcomers):
             hosts = listed([machine.host for machine in phase.newcomers])
@@ -341,7 +341,7 @@ class TrainingPolicy(AdmissionPolicy):
             return self._halt(phase.machines)
         if phase.newcomers:
             reason = f"the run can't be arranged with this machine: {failure.reason}"
-            return self._turn_away(phase, 1, reason)
+            return self._turn_away(phase, code, reason)
         if phase.paused is None:
             self.run.fail(failure.code, failure.reason, self.setup.typed is None)
         self._stay_paused(phase.paused, failure.reason)
@@ -394,7 +394,7 @@ class TrainingPolicy(AdmissionPolicy):
             self.successor = ElasticTrainingPolicy(self.run, setup)
         return Gathering()
 
-    def _undo_arrangement(self, earlier: _Earlier, failure: Failure) -> Phase:
+    def _undo_arrangement(self, earlier: _Earlier, machine: Machine, failure: Failure) -> Phase:
         self._earlier = None
         self._halt([*self.roster.slots.values()])
         self.install(earlier.setup, earlier.slots, earlier.vacancies)
@@ -406,7 +406,9 @@ class TrainingPolicy(AdmissionPolicy):
             self.run.announce(line, earlier.measuring.machines)
             self.recovery.interruption = failure.cause
             return self._leave_measuring(earlier.measuring)
-        return self._give_up_measuring(earlier.measuring, failure)
+        # A newcomer has not failed if another machine is refused its new part.
+        code = 1 if machine in earlier.measuring.newcomers else 0
+        return self._give_up_measuring(earlier.measuring, failure, code)
 
     # Running.
 
@@ -448,7 +450,7 @@ class TrainingPolicy(AdmissionPolicy):
         is_refusal = remedy is Remedy.END and failure.is_early and failure.code == 2
         is_too_small = remedy is Remedy.TURN_AWAY
         if earlier and (is_refusal or (is_too_small and machine in earlier.measuring.newcomers)):
-            return self._undo_arrangement(earlier, failure)
+            return self._undo_arrangement(earlier, machine, failure)
         if remedy is Remedy.END:
             self.run.fail(failure.code, line, failure.is_resumable)
         if is_too_small:
