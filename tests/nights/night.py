@@ -463,7 +463,9 @@ class Night(logging.Handler):
     def note_checkpoint(self, step, attempt):
         self.note(f"  step {step} is saved")
         self._last_checkpoint = step, attempt
-        self._failures = 0
+        # A GPU that has gone while the step was saved has yet to use its restarts.
+        is_failing = any(h.no_gpu > self.world.now and h.command.has_gpu for h in self.hosts)
+        self._failures = MAX_RESTARTS if is_failing else 0
         if step == self._first_fault_step:
             self._first_fault_step = None
             self._plan_faults()
