@@ -552,18 +552,19 @@ class Night(logging.Handler):
         host = command.computer
         starter = self.hosts[0].command
         others = self.hosts[len(self.cards) :]
+        has_changed = self._has_lost_gpu or any(other.is_gone for other in self.hosts)
         if command is starter and command.coordinator is None:
             return host.disk_full > self.world.now  # No run begins on a full disk.
         if command is starter:
             # Machines that are measured on a resume may be too small, or lack its checkpoint.
-            is_refused = command.measures and (bool(others) or self._has_lost_gpu)
+            is_refused = command.measures and (bool(others) or has_changed)
             return self._failures > MAX_RESTARTS or not command.has_gpu or is_refused
         has_spare = bool(others) or self._has_left_out
         is_too_many = has_spare and (self.given.arrange == "none" or not self._is_flexible)
         # A new machine is turned away if its memory does not suffice, for whatever reason.
         is_smaller = host.card < max(other.card for other in self.hosts)
         has_game = host.game > self.world.now - TIMEOUT_S
-        is_new = host in others or self._has_lost_gpu or any(other.is_gone for other in self.hosts)
+        is_new = host in others or has_changed
         lacks_memory = (
             host.overstates or not command.has_gpu or (is_new and (is_smaller or has_game))
         )
