@@ -160,8 +160,11 @@ def test_a_cause_that_is_stuck_behind_a_file_is_waited_for(run):
     run.start(NO_PAUSE)
     desk, laptop = run.machines("desk", "laptop")
     laptop.is_congested = True
+    rank = run.rank(desk)
     desk.fails("rank 1 is gone", consequence=True)
-    run.wait(30)
+    rank.silent = TIMEOUT + 1
+    run.wait(TIMEOUT + 1)
+    assert not any("silent" in line for line in desk.lines)
     laptop.fails("ZeroDivisionError")
     run.wait()
     assert desk.ending == (1, "error: laptop: ZeroDivisionError")

@@ -224,6 +224,7 @@ class Night(logging.Handler):
         self._events = []
         self._order = itertools.count()
         self._last_checkpoint = 0, ""
+        self._savers = set()  # the names of the machines that have saved it
         self._failures = 0  # that may have used a restart since the last checkpoint
         self._calm_at = 0.0
         self._slots = {}
@@ -460,9 +461,10 @@ class Night(logging.Handler):
 
     # Invariants.
 
-    def note_checkpoint(self, step, attempt):
+    def note_checkpoint(self, step, attempt, group):
         self.note(f"  step {step} is saved")
         self._last_checkpoint = step, attempt
+        self._savers = {workers.host.name for workers in group.ranks}
         # A GPU that has gone while the step was saved has yet to use its restarts.
         is_failing = any(h.no_gpu > self.world.now and h.command.has_gpu for h in self.hosts)
         self._failures = MAX_RESTARTS if is_failing else 0
@@ -552,19 +554,19 @@ class Night(logging.Handler):
         host = command.computer
         starter = self.hosts[0].command
         others = self.hosts[len(self.cards) :]
-        has_changed = self._has_lost_gpu or any(other.is_gone for other in self.hosts)
         if command is starter and command.coordinator is None:
             return host.disk_full > self.world.now  # No run begins on a full disk.
         if command is starter:
-            # Machines that are measured on a resume may be too small, or lack its checkpoint.
-            is_refused = command.measures and (bool(others) or has_changed)
+            # Other machines than before may be too small for a resume, or lack its checkpoint.
+            present = {machine.host for machine in command.coordinator.roster.slots.values()}
+            is_refused = command.measures and (present != self._savers or self._has_lost_gpu)
             return self._failures > MAX_RESTARTS or not command.has_gpu or is_refused
         has_spare = bool(others) or self._has_left_out
         is_too_many = has_spare and (self.given.arrange == "none" or not self._is_flexible)
         # A new machine is turned away if its memory does not suffice, for whatever reason.
         is_smaller = host.card < max(other.card for other in self.hosts)
         has_game = host.game > self.world.now - TIMEOUT_S
-        is_new = host in others or has_changed
+        is_new = host in others or self._has_lost_gpu or any(other.is_gone for other in self.hosts)
         lacks_memory = (
             host.overstates or not command.has_gpu or (is_new and (is_smaller or has_game))
         )

@@ -338,7 +338,7 @@ class Group:
         """Write a checkpoint, and delete all but the last two, the best, and those being copied."""
         yield from self._write_shards(step)
         self._record(step)
-        self.night.note_checkpoint(step, self.attempt)
+        self.night.note_checkpoint(step, self.attempt, self)
         shards = [
             shard
             for workers in self.ranks

@@ -319,6 +319,7 @@ class Coordinator:
             is_final = not failure.distance or is_last
             if is_final or (has_waited and all(m.poll_heard_out() for m in machines)):
                 return machine, failure.add_host(machine.host)
+            return None  # The ranks that have failed are silent too, however long this takes.
         timeout = self.roster.config.pipeline.deadline
         for machine in (m for m in machines if m.state is State.RUNNING):
             for rank in machine.live_ranks:
@@ -333,7 +334,7 @@ class Coordinator:
         """Announce when the machine of a slot or one of its ranks falls silent, or is back."""
         machine = self.roster.slots[slot]
         watched: list[Peer] = [machine]
-        if machine.link.silent < GONE_S and not machine.is_silent:
+        if machine.link.silent < GONE_S and not (machine.is_silent or machine.attempt.failure):
             watched += machine.live_ranks
         for peer in watched:
             if peer.is_silent == (peer.link.silent > SILENT_S):
