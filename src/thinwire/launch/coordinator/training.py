@@ -533,5 +533,6 @@ class TrainingPolicy(AdmissionPolicy):
             if remedy is Remedy.END:
                 self.run.fail(failure.code, failure.reason)
             self.run.announce(line)
-            return Gathering()
+            # A rank that is frozen would hold its device during the pause.
+            return self._halt([m for m in self.roster.slots.values() if m.state is State.RUNNING])
         return phase.end
