@@ -560,6 +560,9 @@ class Night(logging.Handler):
             # Other machines than before may be too small for a resume, or lack its checkpoint.
             present = {machine.host for machine in command.coordinator.roster.slots.values()}
             is_refused = command.measures and (present != self._savers or self._has_lost_gpu)
+            # A machine that had its files already meets its full disk only with its ranks.
+            is_full = any(other.disk_full > self.world.now - 10 for other in self.hosts[1:])
+            is_refused |= is_full and not metrics.has_taken_step(self.folder)
             return self._failures > MAX_RESTARTS or not command.has_gpu or is_refused
         has_spare = bool(others) or self._has_left_out
         is_too_many = has_spare and (self.given.arrange == "none" or not self._is_flexible)
