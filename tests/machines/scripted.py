@@ -18,6 +18,9 @@ from safetensors.torch import save_file
 
 from tests.nights.world import Timer
 from thinwire.config import by_name
+from thinwire.config.choices import Arrangement, Recipe
+from thinwire.config.given import Given
+from thinwire.config.requests import ArrangeRequest, as_json
 from thinwire.config.run_info import RunInfo
 from thinwire.launch.agent import meeting
 from thinwire.launch.agent.environment import Environment
@@ -35,6 +38,7 @@ from thinwire.train.checkpoint.manifest import software_versions
 TIMEOUT = 60
 HERE = "127.0.0.1"
 NO_PAUSE = {"pipeline.pause_limit": 0}
+ARRANGE = as_json(ArrangeRequest(Given(), Recipe(), Arrangement()))
 _ATTEMPT = "a"  # that has saved all shards
 _CLOCK = ("step_s", "cpu_s", "compute_s", "codec_s", "wait_s", "link_s", "steps", "tokens")
 

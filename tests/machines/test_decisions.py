@@ -12,12 +12,9 @@ import pytest
 import torch.distributed as dist
 
 from tests.machines import scripted
-from tests.machines.scripted import HERE, NO_PAUSE, TIMEOUT, codes_of_leaving, slots_of
+from tests.machines.scripted import ARRANGE, HERE, NO_PAUSE, TIMEOUT, codes_of_leaving, slots_of
 from thinwire.config import by_name
-from thinwire.config.choices import Arrangement, Recipe
 from thinwire.config.config import ConfigError
-from thinwire.config.given import Given
-from thinwire.config.requests import ArrangeRequest, as_json
 from thinwire.config.run_info import RunInfo
 from thinwire.launch import torchrun
 from thinwire.launch.agent import by_address, meeting
@@ -32,8 +29,6 @@ from thinwire.utils.errors import LinkError
 clock = scripted.clock
 run = scripted.run
 new_joiner = scripted.new_joiner
-
-ARRANGE = as_json(ArrangeRequest(Given(), Recipe(), Arrangement()))
 
 
 # A run of ``thinwire start``.

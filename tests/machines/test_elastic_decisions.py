@@ -5,17 +5,13 @@ import signal
 import pytest
 
 from tests.machines import scripted
-from tests.machines.scripted import TIMEOUT, slots_of
-from thinwire.config.choices import Arrangement, Recipe
-from thinwire.config.given import Given
-from thinwire.config.requests import ArrangeRequest, as_json
+from tests.machines.scripted import ARRANGE, TIMEOUT, slots_of
 from thinwire.config.run_info import RunInfo
 
 clock = scripted.clock
 run = scripted.run
 
 ELASTIC = {"machines": 3, "parallel.data": 3, "parallel.elastic": True}
-ARRANGE = as_json(ArrangeRequest(Given(), Recipe(), Arrangement()))
 
 
 def roster_after(step, rank):
