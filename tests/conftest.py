@@ -141,7 +141,8 @@ def pool() -> Iterator[Pool]:
 
 @pytest.fixture(scope="session", autouse=True)
 def _own_cache(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """Keep the digests of the tests' files out of the user's home."""
+    """Keep the digests of the tests' files out of the user's home, and its pairs out of them."""
+    os.environ["XDG_CONFIG_HOME"] = str(tmp_path_factory.mktemp("config"))
     os.environ["THINWIRE_CACHE"] = str(tmp_path_factory.mktemp("cache"))
 
 

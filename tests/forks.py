@@ -50,7 +50,8 @@ def with_own_cache(home: Path) -> dict[str, str]:
     name = hashlib.sha256(os.fsencode(home)).hexdigest()[:16]
     # Tests compare the files in ``home``. Outside pytest, nothing would delete another place.
     parent = Path(os.environ.get("THINWIRE_CACHE") or home.parent)
-    return {"THINWIRE_CACHE": str(parent / f"cache-{name}")}
+    cache = parent / f"cache-{name}"
+    return {"THINWIRE_CACHE": str(cache), "XDG_CONFIG_HOME": str(cache / "config")}
 
 
 def start(process: BaseProcess, environment: Mapping[str, str]) -> None:

@@ -147,6 +147,10 @@ COMMANDS = {
         "thinwire.cli.join:join",
         starts_ranks=True,
     ),
+    "pairs": Command(
+        "list the machines that are paired with this one, or revoke one",
+        "thinwire.cli.pairs:run",
+    ),
     "relay": Command(
         "let machines meet that have no open port, on any public host",
         "thinwire.cli.relay:run",
@@ -159,6 +163,11 @@ COMMANDS = {
     "chat": Command(
         "talk to the model of a run, on one machine or several",
         "thinwire.cli.chat:run",
+        starts_ranks=True,
+    ),
+    "serve": Command(
+        "answer programs with the model of a run, by OpenAI's protocol",
+        "thinwire.cli.serve:run",
         starts_ranks=True,
     ),
     "generate": Command(
@@ -218,8 +227,8 @@ COMMANDS = {
 }
 #: The commands as ``thinwire --help`` lists them.
 _GROUPS = {
-    "to fine-tune a model": ("plan", "data", "finetune", "join", "relay"),
-    "to judge and use the result": ("report", "eval", "chat", "generate", "export"),
+    "to fine-tune a model": ("plan", "data", "finetune", "join", "pairs", "relay"),
+    "to judge and use the result": ("report", "eval", "chat", "serve", "generate", "export"),
     "to watch and diagnose": ("watch", "inspect", "selftest", "doctor"),
     "to train with your own settings or script": ("train", "start", "convert"),
     "to study compression": ("bench", "study", "check", "compensate", "recalibrate", "shrink"),
@@ -231,6 +240,9 @@ _INSTEAD = {
     "finetune": ("sft", "tune", "lora"),
     "finetune --resume RUN": ("resume", "continue"),
     "export": ("merge", "quantize", "push"),
+    "join HOST --stay": ("pair", "stay"),
+    "pairs --revoke NAME": ("unpair", "revoke"),
+    "serve": ("server", "api"),
     "plan": ("estimate",),
     "inspect": ("status",),
     "--help": ("help",),

@@ -55,7 +55,7 @@ def run(arguments: Sequence[str]) -> int:
         request = dataclasses.replace(request, finds_own_data=False)
         load_config = functools.partial(_load_joined_config, folder, request)
         return start_join.coordinate_stored_job(
-            folder, request, nodes, values, network, load_config
+            folder, request, nodes, values, network, load_config, "eval"
         )
 
 

@@ -55,7 +55,7 @@ _COMMON = (
     *("out", "train.epochs", "train.batch", "train.lr", "lora.rank", "model.context"),
     *("train.dpo", "model.dtype", "address", "device", "verbose"),
 )
-_NETWORK_OPTIONS = ("send", "via", "listen")
+_NETWORK_OPTIONS = ("send", "via", "listen", "with")
 
 
 def finetune(arguments: Sequence[str]) -> int:
@@ -135,7 +135,7 @@ def _resume_run(folder: Path, given: Given, options: dict[str, str]) -> int:
     # A run that others could join may begin with one machine: in elastic training, or if its
     # arrangement has left the others out. The line that it prints still says how to meet.
     was_joinable = RunInfo.read_if_any(folder).meeting is not None
-    has_address = bool(settings.get("address")) or "via" in options or "listen" in options
+    has_address = bool(settings.get("address")) or bool(options.keys() & {"via", "listen", "with"})
     # One that has gone on without the others takes them back.
     has_shrunk = stored.get("machines") == 1 and "parallel.sampling" in stored
     is_open = has_address or has_shrunk or settings.get("parallel.elastic")

@@ -5,9 +5,9 @@ from __future__ import annotations
 import dataclasses
 import functools
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from thinwire.cli import several_machines, start_join
 from thinwire.cli.stored_run import build_run_parser, extract_settings
@@ -16,6 +16,9 @@ from thinwire.config.config import CAUSAL, KINDS, Config, ConfigError
 from thinwire.config.requests import OFF, GenerateRequest
 from thinwire.launch.local import launcher
 from thinwire.utils.console.parser import Parser
+
+if TYPE_CHECKING:
+    from thinwire.launch.agent.meeting import LastMeeting
 
 _EXAMPLES = """examples:
   thinwire generate runs/one "The import statement"
@@ -46,7 +49,7 @@ def _parse_options(arguments: Sequence[str]) -> dict[str, Any]:
 def build_parser(
     command: str, description: str, examples: str, defaults: GenerateRequest
 ) -> Parser:
-    """Return a parser with the options that ``generate`` and ``chat`` share."""
+    """Return a parser with the options that ``generate``, ``chat`` and ``serve`` share."""
     nproc = "processes to start, each with a stage (default: as in training)"
     parser = build_run_parser(command, description, examples, nproc)
     system = 'the system prompt, or "" for none (default: that of most training chats)'
@@ -55,7 +58,8 @@ def build_parser(
         system += "; it implies --chat"
         codec = "as in evaluation, but int8 instead of entropy"
     parser.add_argument("--system", metavar="TEXT", help=system)
-    parser.add_argument("--base", action="store_true", help="answer without the run's adapters")
+    if not defaults.serves:  # There, each request names its model.
+        parser.add_argument("--base", action="store_true", help="answer without the run's adapters")
     for name, kind, meaning in (
         ("tokens", int, "maximum number of new tokens"),
         ("temperature", float, "sampling temperature; 0 always takes the most likely token"),
@@ -96,25 +100,47 @@ def _load_config(folder: Path, values: dict[str, Any], request: GenerateRequest)
     return config
 
 
+class GenerationJob(NamedTuple):
+    """The work of a command. ``launch`` does it on all machines, and returns the exit code."""
+
+    config: Config
+    folder: Path
+    request: GenerateRequest
+    launch: Callable[[LastMeeting | None], int]
+
+
 def launch_generation(
-    options: dict[str, Any], defaults: GenerateRequest, words: Sequence[str]
+    options: dict[str, Any],
+    defaults: GenerateRequest,
+    words: Sequence[str],
+    run_job: Callable[[GenerationJob], int] = lambda job: job.launch(None),
 ) -> int:
     """Generate on this machine, or with those that join it; returns the exit code."""
+    return run_job(_make_job(options, defaults, words))
+
+
+def _make_job(
+    options: dict[str, Any], defaults: GenerateRequest, words: Sequence[str]
+) -> GenerationJob:
     network = several_machines.pop_options(options)
     values, folder, request = _build_request(options, defaults)
     load_config = functools.partial(_load_config, folder, request=request)
     if request.converses:
         values.setdefault("link.rate", "none")  # Nobody wants to talk over an emulated link.
     nodes = several_machines.count_nodes(folder, network, request.converses and "address" in values)
-    if nodes > 1:
-        return start_join.coordinate_stored_job(
-            folder, request, nodes, values, network, load_config
-        )
-    if request.converses:  # Further processes are of use only for further GPUs.
+    if nodes == 1 and request.converses:  # Further processes are of use only for further GPUs.
         stored = stored_settings.read_config(folder)
         ranks = min(stored.ranks, len(stored.get_ranks(0)))
         values.setdefault("nproc", 1 if stored.device == "cpu" else ranks)
-    return launcher.launch(load_config(values), folder, request, words)
+
+    def launch(last: LastMeeting | None) -> int:
+        if nodes == 1:
+            return launcher.launch(load_config(values), folder, request, words)
+        return start_join.coordinate_stored_job(
+            folder, request, nodes, values, network, load_config, words[0], last
+        )
+
+    return GenerationJob(load_config(values), folder, request, launch)
 
 
 def _validate_request(request: GenerateRequest) -> None:

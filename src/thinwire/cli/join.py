@@ -1,22 +1,40 @@
-"""``thinwire join``: take part in the run that another machine has started."""
+"""``thinwire join``: take part in the run that another machine has started, or stay for all."""
 
 from __future__ import annotations
 
 import argparse
+import contextlib
+import os
 import tempfile
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 from thinwire.cli.start_join import split_script_args
 from thinwire.config import by_name, spelling
-from thinwire.utils import foreign_code
+from thinwire.config.address import MeetingPoint, find_address, parse
+from thinwire.config.config import ConfigError
+from thinwire.config.quantities import get_ports
+from thinwire.launch.agent import keys
+from thinwire.launch.pairing import pairs, staying
+from thinwire.network.tls.key import KEY_VARIABLE
+from thinwire.planning.resolve import consistency
+from thinwire.utils import confinement, foreign_code
 from thinwire.utils.console.errors import blame
-from thinwire.utils.console.parser import Parser
+from thinwire.utils.console.parser import Parser, within
 
 #: Machines may differ in these, but a joining one gets them from the starting one.
 _RECEIVED = ("address", "data.mix", "json", "plugin")
+_SCHEMA = {s.name: s for s in by_name.iter_settings() if s.per_machine and s.name not in _RECEIVED}
+#: These apply before the run's settings come.
+_EARLY_SETTINGS = ("link.ports", "pipeline.pause_limit")
+_PATHS = ("data.path", "data.validation", "model.path", "checkpoint.dir")
+_KEEP_RUNS = 3
+_KEEP_DAYS = 14.0
 _EXAMPLES = """examples:
   thinwire join office:29500 --key KEY             as the first machine has shown it
+  thinwire join office --key KEY --stay            pair, and serve its later commands too
+  thinwire join office --stay                      the same after a restart
   thinwire join office --key KEY --device cuda:1   with one of this machine's GPUs
   thinwire join office --key KEY -- --data mine    with further options for a script
 """
@@ -24,39 +42,136 @@ _EXAMPLES = """examples:
 
 def join(arguments: Sequence[str]) -> int:
     """Run ``thinwire join`` with these arguments, and return its exit code."""
+    words, script_args = split_script_args(arguments)
+    options = _build_parser().read(words)
+    texts = {name: text for name, text in vars(options).items() if name in _SCHEMA}
+    values = {name: spelling.from_text(_SCHEMA[name], text) for name, text in texts.items()}
+    _check_stay_options(options, script_args)
+    with blame("can't write a temporary file", OSError):  # The imports below need that.
+        tempfile.gettempdir()
+    point = parse(options.host, "join", may_be_here=True)
+    early = by_name.build({name: values[name] for name in _EARLY_SETTINGS if name in values})
+    get_ports(early.link)
+    consistency.check_bounds(early)
+    if options.stay:
+        return _stay(options, point, texts)
+    point.look_up("join")  # which refuses a name that is not known
+    key = keys.read_typed_key(options.key)
+    if options.no_code:
+        foreign_code.refuse()
+    from thinwire.launch.agent import joining  # which imports torch
+
+    if not options.job:
+        return joining.join_run(point, key, values, script_args)
+    from thinwire.launch.pairing.job import JobJoiner
+
+    _confine(options.allow_folder or ())
+    return joining.join_run(point, key, values, kind=JobJoiner)
+
+
+def _build_parser() -> Parser:
     parser = Parser(
         "thinwire join",
         "Take part in the run of the machine where thinwire finetune or start was typed.\n"
         "Its plugins, or its script, are run here: join only whom you trust, or add --no-code.",
         epilog=_EXAMPLES,
     )
-    parser.add_argument("host", metavar="HOST", help="the name or address of that machine")
-    parser.add_argument("--key", help="the run's key (default: THINWIRE_KEY, or else a prompt)")
-    parser.add_argument(
+    add = parser.add_argument
+    add("host", metavar="HOST", help="the name or address of that machine")
+    add("--key", help="the run's key (default: THINWIRE_KEY, or else a prompt)")
+    add(
         "--no-code",
         action="store_true",
         help="refuse a run that has a script, plugins, or a model that names code on the hub",
     )
-    schema = {
-        s.name: s for s in by_name.iter_settings() if s.per_machine and s.name not in _RECEIVED
-    }
-    for name, setting in schema.items():
+    add(
+        "--stay",
+        action="store_true",
+        help="pair with that machine, and serve its commands one after the other, without code "
+        "and only with the files below this folder",
+    )
+    add("--allow-code", action="store_true", help="with --stay, run its scripts and plugins")
+    add("--allow-folder", action="append", metavar="PATH", help="with --stay, let it use these too")
+    add(
+        "--keep-runs",
+        type=within(0, 10_000),
+        metavar="N",
+        help=f"with --stay, keep the folders of this many finished runs (default {_KEEP_RUNS})",
+    )
+    add(
+        "--keep-days",
+        type=within(0.0, 10_000.0),
+        metavar="DAYS",
+        help=f"with --stay, keep those of an unfinished run this long (default {_KEEP_DAYS:g})",
+    )
+    add("--job", action="store_true", help=argparse.SUPPRESS)  # of a staying process's child
+    for name, setting in _SCHEMA.items():
         kwargs: dict[str, Any] = {"metavar": "VALUE"}
         if name == "verbose":
             kwargs = {"action": "store_const", "const": "true"}
         flags = dict.fromkeys([f"--{name.replace('_', '-')}", f"--{name}"])  # as start takes both
-        parser.add_argument(
-            *flags, dest=name, default=argparse.SUPPRESS, help=setting.help, **kwargs
-        )
-    words, script_args = split_script_args(arguments)
-    options = parser.read(words)
-    values = {
-        n: spelling.from_text(schema[n], text) for n, text in vars(options).items() if n in schema
-    }
-    if options.no_code:
-        foreign_code.refuse()
-    with blame("can't write a temporary file", OSError):  # The imports below need that.
-        tempfile.gettempdir()
-    from thinwire.launch.agent import joining  # which imports torch
+        add(*flags, dest=name, default=argparse.SUPPRESS, help=setting.help, **kwargs)
+    return parser
 
-    return joining.join_run(options.host, options.key, values, script_args)
+
+def _check_stay_options(options: argparse.Namespace, script_args: Sequence[str]) -> None:
+    if not (options.stay or options.job):
+        for name in ("allow_code", "allow_folder", "keep_runs", "keep_days"):
+            value = getattr(options, name)
+            if value is not None and value is not False:
+                raise ConfigError(f"--{name.replace('_', '-')} is for --stay")
+    elif options.allow_code and options.no_code:
+        raise ConfigError("--allow-code and --no-code exclude each other; give one")
+    elif "out" in options:
+        raise ConfigError("--out is for one run; type join --stay in the folder that is to be used")
+    elif script_args:
+        raise ConfigError("the words after -- are for one script, so they don't go with --stay")
+
+
+def _stay(options: argparse.Namespace, point: MeetingPoint, texts: dict[str, str]) -> int:
+    key = None
+    if staying.find_pair(point) is None:
+        point.look_up("join")  # A paired machine may start before its network does.
+        key = keys.read_typed_key(options.key, f"this machine is not paired with {point.typed}")
+    elif options.key or os.environ.get(KEY_VARIABLE):
+        key = keys.read_typed_key(options.key)
+
+    # Paths that the owner types are allowed, and keep their meaning in the work folder.
+    allowed = [Path(text).expanduser().absolute() for text in options.allow_folder or ()]
+    for folder in allowed:
+        if not folder.exists():
+            raise ConfigError(f"--allow-folder: there is no {folder}")
+    for name in texts.keys() & _PATHS:
+        path = Path(texts[name]).expanduser().absolute()
+        if path.exists() or name == "checkpoint.dir":
+            texts[name] = str(path)
+            allowed.append(path)
+
+    is_verbose = texts.pop("verbose", None) is not None
+    words = ["join", point.typed, "--job", *(f"--allow-folder={folder}" for folder in allowed)]
+    words += [f"--{name}={text}" for name, text in texts.items()]
+    if is_verbose:
+        words.append("--verbose")
+    if not options.allow_code:
+        words.append("--no-code")
+        os.environ["PYTHONSAFEPATH"] = "1"  # Python would import modules from the work folder.
+    request = staying.StayRequest(
+        point,
+        find_address(texts.get("link.interface")),
+        words,
+        _KEEP_RUNS if options.keep_runs is None else options.keep_runs,
+        _KEEP_DAYS if options.keep_days is None else options.keep_days,
+        is_verbose,
+    )
+    staying.enter_work_folder()
+    return staying.stay(request, key)
+
+
+def _confine(folders: Sequence[str]) -> None:
+    """Limit a job to the work folder, its temporary folder, the model cache and ``folders``."""
+    allowed = [Path.cwd(), Path(tempfile.gettempdir()), *map(Path, folders)]
+    with contextlib.suppress(ImportError):  # The built-in models need no hub.
+        from huggingface_hub import constants
+
+        allowed.append(Path(constants.HF_HUB_CACHE))
+    confinement.confine(allowed, pairs.get_folder())

@@ -19,6 +19,7 @@ _OPTIONS = {
     "meet this one as in training",
     "via": start_join.OPTIONS["via"],
     "listen": start_join.OPTIONS["listen"],
+    "with": start_join.OPTIONS["with"],
 }
 
 
@@ -55,5 +56,6 @@ def count_nodes(folder: Path, options: Mapping[str, str], has_address: bool = Fa
     default = max(2, stored_settings.count_machines(stored)) if is_for_several else 1
     nodes = start_join.parse_nodes(options.get("nodes", str(default)))
     if nodes == 1 and is_for_several:
-        raise ConfigError("--via, --address and --listen are for several machines; raise --nodes")
+        option = min(options.keys() - {"nodes"}, default="address")
+        raise ConfigError(f"--{option} is for several machines; raise --nodes")
     return nodes

@@ -9,7 +9,7 @@ import json
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from thinwire.cli import relay
 from thinwire.cli.arguments import load_settings, parse_settings, split_operands
@@ -33,6 +33,9 @@ from thinwire.utils.console.errors import UnknownOptionError
 from thinwire.utils.console.screen import console
 from thinwire.utils.console.streams import lasting
 
+if TYPE_CHECKING:
+    from thinwire.launch.agent import meeting
+
 _EXAMPLES = """examples:
   thinwire start run.toml --nodes 2                 shows the line to type on the other machine
   thinwire start run.toml --arrange auto            for machines that are unlike
@@ -50,6 +53,8 @@ OPTIONS = {
     "a script's folder, and code,PATH also a hidden or ignored PATH in it",
     "via": "the HOST:PORT of a relay, if the others can't reach this machine; see thinwire relay",
     "listen": "the [IP:]PORT to listen at, if it is not the port of --address",
+    "with": "the paired machines to wait for, with commas between their names, or none (default: "
+    "those of the run, and then the ones that were paired last); see thinwire pairs",
     "arrange": "auto: measure the machines, and choose replicas or a pipeline, the cuts, "
     "micro-batches and codecs; all: the same, but use every machine, even if fewer are faster; "
     "none (the default): take the settings as they are",
@@ -291,6 +296,7 @@ def coordinate_run(
         command=command,
         rearranging=change,
         given=given,
+        paired=options.get("with"),
     )
     # A script's screen is its own.
     activity = show_activity(config.json, "starting", config.verbose)
@@ -309,6 +315,8 @@ def coordinate_stored_job(
     values: Mapping[str, Any],
     options: Mapping[str, str],
     load_config: Callable[[dict[str, Any]], Config],
+    command: str,
+    last: meeting.LastMeeting | None = None,
 ) -> int:
     """Let other machines join, to evaluate or generate with a run; returns the exit code.
 
@@ -317,8 +325,10 @@ def coordinate_stored_job(
         job: What the ranks are to do.
         nodes: The number of machines, this one included.
         values: The settings that have been given.
-        options: Those of ``via`` and ``listen`` that have been given.
+        options: Those of ``via``, ``listen`` and ``with`` that have been given.
         load_config: Returns the job's settings, given those that replace the stored ones.
+        command: The name that was typed.
+        last: What a server keeps from one call to the next.
     """
     from thinwire.launch.agent import meeting  # which imports torch
 
@@ -339,7 +349,10 @@ def coordinate_stored_job(
         listen=options.get("listen"),
         via=options.get("via"),
         token=_get_relay_token(options, address, folder),
+        command=command,
         stored_job=job,
+        paired=options.get("with"),
+        last=last or meeting.LastMeeting(),
     )
     with show_activity(True, "starting", is_verbose=False):  # stdout has only the results.
         check = functools.partial(preparing.check_setup, request=job)
@@ -358,7 +371,7 @@ def _get_relay_token(options: Mapping[str, str], address: str | None, resume: Pa
         raise ConfigError("with --via, the others dial the relay; leave --address and --listen out")
     if not via.strip():
         raise ConfigError("--via needs the relay's HOST:PORT")
-    if not token and resume is not None:
+    if not token:
         token = meeting.load_relay_token(resume, via)
     if not token:
         raise ConfigError(f"--via needs the relay's token; type {relay.TOKEN}=… before the command")

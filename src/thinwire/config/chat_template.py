@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.config.config import Config, ConfigError
+from thinwire.utils import confinement
 
 _LARGEST = 1 << 22  # bytes; a tokenizer_config.json with all its added tokens has up to 1 MB
 #: What transformers' ``apply_chat_template`` takes for itself, and the words of Jinja's syntax.
@@ -103,6 +104,7 @@ def read_file(path: Path, option: str) -> str:
 
 def _read_text(path: Path, option: str) -> str:
     """Return the text of a file without its byte order mark, and with Unix line ends."""
+    confinement.check(path)
     try:
         if not path.is_file():
             raise ConfigError(f"{option}: there is no file '{path}' with a Jinja template")

@@ -55,6 +55,7 @@ class GenerateRequest:
         system: The system prompt; "" is none. For a message, None is that of the training data.
         base: Whether the base model answers, without the adapters.
         converses: Whether the messages come from stdin, one after the other, instead of ``prompt``.
+        serves: Whether they come from the HTTP server of ``thinwire serve`` instead of stdin.
     """
 
     prompt: str
@@ -67,6 +68,7 @@ class GenerateRequest:
     system: str | None = None
     base: bool = False
     converses: bool = False
+    serves: bool = False
 
 
 @dataclasses.dataclass(frozen=True)

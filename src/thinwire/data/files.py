@@ -31,7 +31,7 @@ from thinwire.data import cards, hub
 from thinwire.data.rules import RULES, switches
 from thinwire.data.splits import Part
 from thinwire.data.table import LeftOut
-from thinwire.utils import disk
+from thinwire.utils import confinement, disk
 from thinwire.utils.errors import DataError
 
 MOST_NESTED = 3  # archives and compressions around a file
@@ -304,6 +304,7 @@ def _is_there(part: str) -> bool:
 def _expand(entry: Entry, left_out: LeftOver, rules: int, validating: bool) -> Iterator[File]:
     """Yield the files on disk that an entry stands for, archives among them."""
     part, path = entry.place, Path(entry.place).expanduser()
+    confinement.check(path)
     if switches(rules).reads_cards and path.is_dir() and (entry.suffix or cards.has_splits(path)):
         found = cards.find_splits(part, path, entry.config)
         yield from _iter_splits(path.as_posix(), path, found, entry, left_out, validating)
@@ -361,6 +362,7 @@ def expand_glob(pattern: str) -> list[Path]:
 
 
 def _make_file(path: Path, name: str, named: bool = False) -> File:
+    confinement.check(path)  # A card or a link may lead anywhere.
     origin = os.path.realpath(path)
     sources = frozenset([str(path)])
     return File(name, lambda: path.open("rb"), path, named, origin=origin, sources=sources)

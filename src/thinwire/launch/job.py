@@ -98,6 +98,12 @@ class RunOffer:
         """Whether the job is that of ``generate`` or ``chat``."""
         return isinstance(from_json(self.request), GenerateRequest)
 
+    @functools.cached_property
+    def is_server(self) -> bool:
+        """Whether the job is that of ``serve``, which begins again after any failure."""
+        request = from_json(self.request)
+        return isinstance(request, GenerateRequest) and request.serves
+
     @property
     def is_recoverable(self) -> bool:
         """Whether the job is training in which all machines return to one checkpoint together."""

@@ -209,3 +209,12 @@ def to_saved(model: Any, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
 def is_transposed(layer: Any) -> bool:
     """Return whether it is the linear layer of GPT-2, whose weight is [inputs, outputs]."""
     return type(layer).__name__ == "Conv1D" and hasattr(layer, "nf")
+
+
+def find_response_template(tokenizer: Any, config: Any) -> Any:
+    """Return the template by which ``transformers serve`` parses a model's replies, or None."""
+    try:
+        from transformers.cli.serving.utils import get_response_template
+    except ImportError:  # Then only the tokenizer's own is known.
+        return getattr(tokenizer, "response_template", None)
+    return get_response_template(tokenizer, config)

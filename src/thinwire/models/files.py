@@ -17,7 +17,7 @@ from safetensors import SafetensorError, safe_open
 from thinwire.models import hub
 from thinwire.models.hub import HubError, describe_missing, fetch, has
 from thinwire.models.ranged_file import RangedFile
-from thinwire.utils import hub_cache
+from thinwire.utils import confinement, hub_cache
 
 WHOLE, INDEX = "model.safetensors", "model.safetensors.index.json"
 SHRUNK = "shrunk.safetensors"  # which transformers must not find: it would make up other layers
@@ -57,6 +57,7 @@ class Files:
     """
 
     def __init__(self, source: str | Path, revision: str | None = None) -> None:
+        confinement.check(source)
         self.source, self.revision = str(source), revision
         self._is_folder = Path(source).is_dir()
         self._fetched: dict[str, Path | None] = {}  # The hub is not asked again for each tensor.

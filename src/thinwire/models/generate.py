@@ -36,12 +36,14 @@ _VERSION = 1
 _OPENING = struct.Struct("<II")  # positions of the prompt, width of a hidden state
 _DTYPES = torch.float32, torch.float64, torch.float16, torch.bfloat16
 _ROWS = struct.Struct("<I")  # follows in an opening of several texts
+_SAMPLING = struct.Struct("<ddQ")  # temperature, top_p, seed
 _LONGEST, _WIDEST, _MOST_ROWS = 1 << 24, 1 << 20, 1 << 12
 _CHANNEL = 0
+_TINY = torch.finfo(torch.float32).tiny
 
 
 class _Kind(enum.IntEnum):
-    OPENING, VALUES, TOKEN, END, CLOSE, TEXT, VARIANT = range(7)
+    OPENING, VALUES, TOKEN, END, CLOSE, TEXT, VARIANT, SAMPLING = range(8)
 
 
 #: Takes the tokens so far [1, positions] and the logits [1, vocabulary], and returns other logits.
@@ -182,6 +184,14 @@ class TextGenerator:
         self._take_variant(variant)
         self._history = []
 
+    @internal
+    def set_sampling(self, temperature: float, top_p: float, seed: int) -> None:
+        """Let the last stage sample by these values, between two texts."""
+        self._send_on(_Kind.SAMPLING, _SAMPLING.pack(temperature, top_p, seed))
+        self._temperature = temperature
+        self._top_p = top_p
+        self._random.manual_seed(seed)
+
     # The first stage's rank.
 
     def tokens(
@@ -321,7 +331,7 @@ class TextGenerator:
         """
         before = self._stage.stage_index - 1
         while True:
-            size = _HEADER.size + _OPENING.size + _ROWS.size
+            size = _HEADER.size + max(_OPENING.size + _ROWS.size, _SAMPLING.size)
             handle = self._transport.post_receive(before, _CHANNEL, size)
             message = self._receive(handle, before, patient=True)
             if message.kind is _Kind.CLOSE:
@@ -331,6 +341,8 @@ class TextGenerator:
                 self._follow(message, before)
             elif message.kind is _Kind.VARIANT:
                 self.switch_weights(message.position)
+            elif message.kind is _Kind.SAMPLING:
+                self.set_sampling(*_parse_sampling(message.payload, before))
 
     def _follow(self, opening: _Message, before: int) -> None:
         """Serve one batch of texts, from its opening to its end."""
@@ -451,9 +463,10 @@ class TextGenerator:
             last = self._processor(torch.tensor([self._text]), last[None])[0]
         if self._temperature == 0:
             return int(last.argmax())
-        likely = (last - last.max()) / self._temperature  # the largest is 0, however cold it is
+        # In float32, a tiny temperature or top_p would be 0, and leave no token.
+        likely = (last - last.max()) / max(self._temperature, _TINY)  # The largest is 0.
         chances, order = likely.softmax(-1).sort(descending=True)
-        chances[chances.cumsum(-1) - chances >= self._top_p] = 0
+        chances[chances.cumsum(-1) - chances >= max(self._top_p, _TINY)] = 0
         return int(order[torch.multinomial(chances, 1, generator=self._random)])
 
     def _send_hidden(self, hidden: Tensor) -> None:
@@ -543,6 +556,14 @@ def _find_rope_switches(stage: TextStage) -> set[int]:
         for found in (rope, *rope.values())  # some have parameters for each type of layer
         if isinstance(found, dict) and found.get("rope_type") == "longrope"
     }
+
+
+def _parse_sampling(payload: memoryview | bytes, source: int) -> tuple[float, float, int]:
+    if len(payload) == _SAMPLING.size:
+        temperature, top_p, seed = _SAMPLING.unpack(payload)
+        if temperature >= 0 and 0 < top_p <= 1:
+            return temperature, top_p, seed
+    raise FrameError(f"stage {source} has sent no valid temperature and top_p")
 
 
 def _parse_message(data: bytes, source: int) -> _Message:

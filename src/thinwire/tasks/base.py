@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     import thinwire as tw
     from thinwire.config.config import Config
     from thinwire.tasks.batches import Splits
+    from thinwire.tasks.pretrained.chats.tool_calls import ToolCallReader
     from thinwire.tasks.stage import BuiltInStage
 
 
@@ -478,9 +479,18 @@ class GenerationSetup(ABC):
         With ``as_message``, the text is a user's message to an assistant.
         """
 
-    def encode_chat(self, messages: Sequence[dict[str, str]]) -> Tensor:
-        """Return the tokens after which the assistant answers ``messages``. Raises ConfigError."""
+    def encode_chat(self, messages: Sequence[dict[str, Any]]) -> Tensor:
+        """Return the tokens after which the assistant answers ``messages``. Raises ConfigError.
+
+        The first message may have the chat's ``tools``, and arguments for the template.
+        """
         raise ConfigError("this model has no chat template; try it with thinwire generate")
+
+    def read_tool_calls(
+        self, prompt: Sequence[int], tools: Sequence[Mapping[str, Any]]
+    ) -> ToolCallReader | None:
+        """Return the reader of the reply to a prompt with tools, or None if there is none."""
+        return None
 
     def find_system_prompt(self) -> str | None:
         """Return the system prompt of the training chats, "" for none, or None if it is unknown."""

@@ -21,6 +21,7 @@ from thinwire.data.images.image_files import (
 )
 from thinwire.data.rules import RULES, rules_for_added_data, switches
 from thinwire.data.splits import Part, are_twins, assign_splits, find_split
+from thinwire.utils import confinement
 from thinwire.utils.disk import by_name
 from thinwire.utils.errors import DataError
 
@@ -50,6 +51,7 @@ def find(
     column with the classes, if a table has them. ``rules`` and ``validating`` are as in
     ``files.find``. Raises a one-line DataError if the classes can't be determined.
     """
+    confinement.check(path)
     rules = 1 if first else rules
     root = files.get_roots(path, rules)
     if Path(path).is_dir() and (images := arrays.find(Path(path))):

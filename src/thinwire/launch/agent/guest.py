@@ -26,7 +26,7 @@ from thinwire.network.tls.key import Key
 from thinwire.network.tls.sockets import Address
 from thinwire.planning.resolve import device
 from thinwire.train.checkpoint.joined_folder import JoinedFolders
-from thinwire.utils import foreign_code, hub_requests
+from thinwire.utils import confinement, foreign_code, hub_requests
 from thinwire.utils.awake import WakeLock
 from thinwire.utils.background import Background
 from thinwire.utils.console import status_line
@@ -256,6 +256,7 @@ class Guest(Agent):
         script = values.pop("script", None)
         folder = values.pop("code", None)
         config = by_name.build(values | {"out": None})
+        confinement.check(None if offer.script else config.model.path)
         if offer.script:
             name, *args = offer.script
             for source in sources:

@@ -71,7 +71,10 @@ class Joiner(ShardHolder):
     Attributes:
         absence: Set if this machine has lost a coordinator before.
         next_absence: Set if ``serve`` has ended only so that a new ``Joiner`` dials again.
+        redials: Whether this command makes that new ``Joiner``, and does not end instead.
     """
+
+    redials = True
 
     def __init__(
         self,
@@ -179,11 +182,16 @@ class Joiner(ShardHolder):
         """How long to wait for a coordinator that is expected, even without pauses."""
         return max(self.limit_s, self.config.pipeline.first_deadline)
 
+    @property
+    def greeting_timeout_s(self) -> float:
+        """How long to wait for the first coordinator."""
+        return self.limit_s or self._timeout_s
+
     def _handle_connect_failure(self) -> None:
         """Say why the coordinator has not greeted this machine yet, and give up in the end."""
         error = self.caller.error
         target = "{} port {}".format(*self.caller.address)
-        limit_s = self.limit_s or self._timeout_s
+        limit_s = self.greeting_timeout_s
         if isinstance(error, WrongKey):
             self.leave_run(2, f"{target}: {error}; type the line that thinwire start has shown")
         elif self._pause.check_expired(limit_s) and not self.link.connection:
@@ -380,6 +388,8 @@ class Joiner(ShardHolder):
 
     def on_copy(self, sizes: dict[str, int]) -> None:
         root = self.checkpoint_dir
+        if root == Path():
+            raise ValueError("it sends a checkpoint to a machine without a run folder")
         files = {name: FileRequest(safe_join(root, name), size) for name, size in sizes.items()}
 
         async def fetch_shards() -> None:
@@ -412,7 +422,7 @@ class Joiner(ShardHolder):
             RunInfo.update(self.folder, slot=slot)  # for the same data shard next time
         if "step" in orders and RunInfo.read(self.folder).committed > orders["step"]:
             RunInfo.update(self.folder, committed=int(orders["step"]))  # The run has gone back.
-        job = self._make_job(orders)
+        job = self.make_job(orders)
         is_script = bool(self.offer.script)
         workers = self._idle_workers or self.environment.start_workers(self.config, slot, is_script)
         with contextlib.ExitStack() as closing:
@@ -432,7 +442,8 @@ class Joiner(ShardHolder):
                 self._idle_workers = workers
                 closing.pop_all()
 
-    def _make_job(self, orders: dict[str, Any]) -> Job:
+    def make_job(self, orders: dict[str, Any]) -> Job:
+        """Return the work of this machine's workers, by the orders of the coordinator."""
         from thinwire.train import out_of_memory
 
         changes = {**orders.get("relief", {})}

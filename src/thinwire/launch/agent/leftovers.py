@@ -17,6 +17,7 @@ from pathlib import Path
 from thinwire.launch.job import Source
 from thinwire.launch.protocol.conversation import partial_path
 from thinwire.launch.transfer.inputs import RECEIVED, download_dir, expected_files
+from thinwire.train.checkpoint.joined_folder import CLAIM
 from thinwire.utils.console.words import listed, shell_line
 from thinwire.utils.lock import LOCK_FILE, FolderInUseError, FolderLock, is_held
 from thinwire.utils.units import bytes_text
@@ -61,7 +62,7 @@ class ReceivedInputs:
             with contextlib.suppress(OSError, FolderInUseError):
                 lock = FolderLock(folder)
                 try:
-                    if _is_in_use(folder):
+                    if is_in_use(folder):
                         continue
                     for path in _list_files(source):
                         size = path.stat().st_size
@@ -90,9 +91,9 @@ def _list_files(source: Source) -> list[Path]:
     return [path for path in (*paths, *map(partial_path, paths)) if path.is_file()]
 
 
-def _is_in_use(folder: Path) -> bool:
-    """Return whether a running command has marked a folder."""
-    return any(map(is_held, _MARKS.glob(f"{folder.name}-*")))
+def is_in_use(folder: Path) -> bool:
+    """Return whether a running command uses a folder of received files, or a run folder."""
+    return any(map(is_held, [*_MARKS.glob(f"{folder.name}-*"), folder / CLAIM]))
 
 
 def _remove_mark(mark: Path) -> None:
@@ -118,7 +119,7 @@ def describe_leftovers(
         purpose: What the folders are still good for, with a blank before it.
         moved_to: The working folder, as seen from the user's terminal.
     """
-    shared = [folder for folder in received if _is_in_use(folder)]
+    shared = [folder for folder in received if is_in_use(folder)]
     if shared:
         yield f"another command here still uses {_format_sizes(shared)}"
     unused = [folder for folder in received if folder not in shared]

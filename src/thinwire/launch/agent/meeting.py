@@ -10,7 +10,7 @@ import json
 import os
 import shlex
 import socket
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -30,19 +30,21 @@ from thinwire.config.requests import (
 )
 from thinwire.config.run_info import RunInfo
 from thinwire.launch import preparing
+from thinwire.launch.agent import keys
 from thinwire.launch.agent.environment import Environment, preload_and_check
 from thinwire.launch.agent.joiner import Joiner
-from thinwire.launch.agent.joining import KEY, parse_or_generate_key
 from thinwire.launch.job import RunOffer
 from thinwire.launch.local import processes
 from thinwire.launch.local.scratch import scratch_folder
 from thinwire.launch.messages import has_calm_screen, notify
-from thinwire.launch.protocol.conversation import read_clock
+from thinwire.launch.pairing import pairs, reception
+from thinwire.launch.pairing.pairs import Pair
+from thinwire.launch.protocol.conversation import SILENT_S, read_clock
 from thinwire.launch.script import checks, entry_point
 from thinwire.launch.transfer import inputs, prefetch
 from thinwire.network import interfaces
 from thinwire.network.tls import dialling, sockets
-from thinwire.network.tls.key import Key, is_weak
+from thinwire.network.tls.key import Key
 from thinwire.network.tls.tickets import Way
 from thinwire.planning.arrange.rearranging import Rearranging, add_resume, make_home
 from thinwire.planning.resolve import consistency, device
@@ -50,16 +52,29 @@ from thinwire.planning.resolve.resolve import Launcher, resolve
 from thinwire.tasks.base import share_models
 from thinwire.utils.console.screen import console, waiting
 from thinwire.utils.console.streams import lasting
-from thinwire.utils.console.words import counted, shell_line
+from thinwire.utils.console.words import counted, listed, shell_line
 from thinwire.utils.disk import write_json
 from thinwire.utils.json_records import parse_record
 
 if TYPE_CHECKING:
     from thinwire.launch.coordinator.coordinator import Coordinator, Policy
+    from thinwire.launch.coordinator.roster import Roster
     from thinwire.launch.coordinator.start import Setup
 
-_KEY_FILE = "key"  # in the run folder
 _RELAY_S = 9.0  # for a relay to come up, or to forget this run's earlier coordinator
+
+
+@dataclasses.dataclass
+class LastMeeting:
+    """The key and the machines of a server, which calls ``start_run`` again after a failure."""
+
+    key: Key | None = None
+    roster: Roster | None = None
+
+    def find_lost_machine(self) -> str:
+        """Return the name of a machine that has left or is silent, or else ""."""
+        machines = self.roster.slots.values() if self.roster else ()
+        return next((m.host for m in machines if m.link.ended or m.link.silent > SILENT_S), "")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -81,6 +96,8 @@ class StartRequest:
         stored_job: The job of ``eval``, ``generate`` or ``chat`` with the run in ``resume``.
         rearranging: Whether and how the run in ``resume`` is arranged again.
         given: What the user has written for this command.
+        paired: The value of ``--with``, which names paired machines.
+        last: Is updated with the key and the machines, and gives its key to a later start.
     """
 
     nodes: int
@@ -98,6 +115,8 @@ class StartRequest:
     stored_job: StoredRunRequest | None = None
     rearranging: Rearranging = Rearranging.NO
     given: Given = dataclasses.field(default_factory=Given)
+    paired: str | None = None
+    last: LastMeeting = dataclasses.field(default_factory=LastMeeting)
 
     @property
     def measures_again(self) -> bool:
@@ -119,8 +138,11 @@ def start_run(config: Config, request: StartRequest, check: Callable[[Config], N
     The caller shows the summary of a complete run, since its traffic is known only at the end.
     ``check`` is called with the resolved settings. Raises ConfigError.
     """
-    has_no_key = request.stored_job and request.resume and not (request.resume / _KEY_FILE).exists()
-    key = _load_or_create_key(None if has_no_key else request.resume)
+    invited = _choose_pairs(request)
+    if invited and not (request.address or request.listen or request.via):
+        request = _meet_as_paired(request, invited[0])
+    key = _choose_key(request)
+    request.last.key = key
     listener, point = _open_listener(config, request)
     consistency.check_out_folder(config.out)
     if request.via:
@@ -142,9 +164,54 @@ def start_run(config: Config, request: StartRequest, check: Callable[[Config], N
         for line in inputs.describe_sent_files(setup.offer.sources, has_calm_screen()):
             notify(line)
         port = listener.getsockname()[1]
-        _print_join_command(request, point, port, key, bool(config.parallel.elastic))
-        code, coordinator = _run_coordinator(config, setup, request, listener, point, key, download)
+        meeting = _describe_meeting(request, port)
+        _print_awaited(request, invited, meeting, point, port, key)
+        if config.parallel.elastic:
+            notify("training is elastic: replicas may leave and join, and the others go on")
+        desk = reception.Reception(key, invited, _format_title(request, setup), meeting)
+        code, coordinator = _run_coordinator(setup, request, listener, point, key, desk, download)
     return _report_traffic_and_result(code, coordinator, setup, request)
+
+
+def _choose_pairs(request: StartRequest) -> list[Pair]:
+    owners = RunInfo.read_if_any(request.resume).placement.owners if request.resume else ()
+    hosts = [pairs.clean_name(owner.host) for owner in owners[1:]]
+    trains_on = request.resume is not None and request.stored_job is None
+    return reception.choose_pairs(request.paired, request.nodes - 1, hosts, trains_on)
+
+
+def _meet_as_paired(request: StartRequest, pair: Pair) -> StartRequest:
+    """Return the request with the address or the relay that a paired machine dials."""
+    address, listen, via, token = map(pair.meeting.get, ("address", "listen", "via", "token"))
+    token = request.token or token or ""
+    return dataclasses.replace(request, address=address, listen=listen, via=via, token=token)
+
+
+def _describe_meeting(request: StartRequest, port: int) -> dict[str, str]:
+    """Return the ``Pair.meeting`` of a command that listens at ``port``."""
+    if request.via:
+        relay = parse(request.via.lower(), "--via", may_be_here=True)
+        return {"via": relay.typed, "token": request.token}
+    address = {"address": request.address} if request.address else {}
+    return {"listen": (request.listen or str(port)).strip(), **address}
+
+
+def _choose_key(request: StartRequest) -> Key:
+    if request.last.key is not None and not pairs.is_key_revoked(request.last.key):
+        return request.last.key
+    folder = request.resume
+    # Run folders get shared, so their key opens no later job of a machine that has pairs.
+    if request.stored_job and folder:
+        has_key = (folder / keys.KEY_FILE).exists()
+        folder = folder if has_key and not reception.list_staying() else None
+    return keys.load_or_create_key(folder)
+
+
+def _format_title(request: StartRequest, setup: Setup) -> str:
+    """Return the words by which a staying machine names this command."""
+    script = [entry_point.display_name(name) for name in request.script[:1]]
+    subject = ["doctor"] if request.is_doctor else script or [setup.offer.folder]
+    return " ".join([request.command, *subject])
 
 
 def prepare_run(config: Config, request: StartRequest, key: Key, fields: dict[str, Any]) -> Setup:
@@ -160,7 +227,7 @@ def prepare_run(config: Config, request: StartRequest, key: Key, fields: dict[st
     if request.script or request.is_doctor or request.stored_job:
         return Setup(offer, request.nodes, None, TrafficTotals({}), lambda _: offer.again, stages)
     folder = request.resume or run_folder.create_new_run_folder(offer.config)
-    _write_secret(folder / _KEY_FILE, key.text)
+    _write_secret(folder / keys.KEY_FILE, key.text)
     _save_connection_options(folder, request)
     assert request.scratch is not None
     kept_data.store_kept_data(request.scratch, folder)
@@ -199,12 +266,12 @@ def prepare_run(config: Config, request: StartRequest, key: Key, fields: dict[st
 
 
 def _run_coordinator(
-    config: Config,
     setup: Setup,
     request: StartRequest,
     listener: socket.socket,
     point: MeetingPoint,
     key: Key,
+    desk: reception.Reception,
     download: list[Any] | None,
 ) -> tuple[int, Coordinator]:
     """Run the coordinator and this machine's agent; returns the exit code and the coordinator.
@@ -222,9 +289,11 @@ def _run_coordinator(
         assert request.scratch is not None
         folder = setup.folder or request.resume or Path()
         agent = Joiner(Environment(), address, key, {}, request.scratch, folder)
-        coordinator = Coordinator(config, agent, lambda run: make_policy(run, setup))
+        coordinator = Coordinator(setup.offer.config, agent, lambda run: make_policy(run, setup))
         coordinators.append(coordinator)
+        request.last.roster = coordinator.roster
         door = coordinator.listen(listener, key)
+        desk.open(door)
         if request.via:
             agent.relay = point.host, point.port
             report = _make_relay_reporter(point)
@@ -285,12 +354,28 @@ def _resolve_config(config: Config, request: StartRequest) -> Config:
     return config
 
 
-def _print_join_command(
-    request: StartRequest, point: MeetingPoint, port: int, key: Key, is_elastic: bool
+def _print_awaited(
+    request: StartRequest,
+    invited: Sequence[Pair],
+    meeting: Mapping[str, str],
+    point: MeetingPoint,
+    port: int,
+    key: Key,
 ) -> None:
-    """Show the line for the other machines, and what may keep them from reaching ``port``."""
-    others = counted(request.nodes - 1, "other machine") if request.nodes > 1 else "others"
-    notify(f"type on {others}: thinwire join {shlex.quote(point.typed)} --key {key.text}")
+    """Name the paired machines, and show the line for others and what may keep them away."""
+    coming = [pair.name for pair in invited if reception.can_reach(pair, meeting)]
+    for pair in invited:
+        if pair.name not in coming:
+            notify(f"note: {pair.name} is paired, but dials {pair.address}, and will not find this")
+    command = f"thinwire join {shlex.quote(point.typed)} --key {key.text}"
+    missing = request.nodes - 1 - len(coming)
+    if coming and missing <= 0:
+        notify(f"waiting for {listed(coming)}; a machine that is not paired can type: {command}")
+        return
+    if coming:
+        notify(f"waiting for {listed(coming)}")
+    others = counted(missing, "other machine") if missing else "others"
+    notify(f"type on {others}: {command}")
     line = None if request.via else _reachability_warning(point, port, request)
     if line:
         notify(f"note: {line}")
@@ -299,8 +384,6 @@ def _print_join_command(
             f"note: if the address {point.host} changes, as that of a router may, the others have "
             "to join at the new one; a name from dynamic DNS avoids that, as does --via"
         )
-    if is_elastic:
-        notify("training is elastic: replicas may leave and join, and the others go on")
 
 
 def _has_borrowed_address(request: StartRequest) -> bool:
@@ -406,18 +489,6 @@ def _reachability_warning(point: MeetingPoint, port: int, request: StartRequest)
     )
 
 
-def _load_or_create_key(resume_dir: Path | None) -> Key:
-    """Return the key that the environment names, or that of a resumed run, or a new one."""
-    text = os.environ.get(KEY) or None
-    if text is not None and is_weak(parse_or_generate_key(text).text):
-        raise ConfigError(f"{KEY} is easy to guess; leave it out to get a random key")
-    if text is None and resume_dir is not None:
-        with contextlib.suppress(OSError, ValueError):
-            return Key((resume_dir / _KEY_FILE).read_text("ascii"))
-        notify(f"note: there is no key in {resume_dir / _KEY_FILE}, so the run gets a new one")
-    return parse_or_generate_key(text)
-
-
 def _save_connection_options(folder: Path, request: StartRequest) -> None:
     """Save how the machines connect, so that a resumed run needs neither options nor the token."""
     from thinwire.train.checkpoint import run_folder
@@ -430,16 +501,18 @@ def _save_connection_options(folder: Path, request: StartRequest) -> None:
         _write_secret(folder / run_folder.TOKEN_FILE, json.dumps(secret))
 
 
-def load_relay_token(folder: Path, via: str) -> str:
-    """Return the token that the run in ``folder`` has kept for the relay ``via``, or else ""."""
+def load_relay_token(folder: Path | None, via: str) -> str:
+    """Return the token that the run in ``folder`` or a pair has kept for a relay, or else ""."""
     from thinwire.train.checkpoint import run_folder
 
     relay = _normalize_relay(via)
-    try:
-        secret = json.loads((folder / run_folder.TOKEN_FILE).read_bytes())
-        return str(secret["token"]) if secret["relay"] == relay else ""
-    except (OSError, ValueError, LookupError, TypeError, RecursionError):
-        return ""
+    if folder is not None:
+        with contextlib.suppress(OSError, ValueError, LookupError, TypeError, RecursionError):
+            secret = json.loads((folder / run_folder.TOKEN_FILE).read_bytes())
+            if secret["relay"] == relay:
+                return str(secret["token"])
+    meetings = (pair.meeting for pair in reception.list_staying() if "via" in pair.meeting)
+    return next((m.get("token", "") for m in meetings if _normalize_relay(m["via"]) == relay), "")
 
 
 def _normalize_relay(via: str) -> str:

@@ -212,7 +212,8 @@ class StartPolicy(Policy):
         """Go on without the machine of a slot, or end the run."""
         if not self.is_dispensable(slot):
             name = self.roster.format_name(slot)
-            self.run.fail(1, f"{name} has left; type the same lines again")
+            hint = "" if self.setup.offer.is_server else "; type the same lines again"
+            self.run.fail(1, f"{name} has left{hint}")
         self.vacate_slot(slot, reason, has_left)
 
     def vacate_slot(self, slot: int, reason: str, has_left: bool) -> None:
@@ -308,7 +309,8 @@ class GenerationPolicy(StartPolicy):
     """Lets the user of ``generate`` or ``chat`` take any time to type, and leave with Ctrl-C."""
 
     def handle_own_exit(self, machine: Machine, code: int, reason: str) -> None:
-        if code == 128 + signal.SIGINT and 0 in self.roster.slots:
+        is_meant = code == 128 + signal.SIGINT or (code > 128 and self.setup.offer.is_server)
+        if is_meant and 0 in self.roster.slots:
             raise RunOver(0, self.format_completion(machine))
         super().handle_own_exit(machine, code, reason)
 
@@ -317,4 +319,5 @@ class GenerationPolicy(StartPolicy):
         return (wait for wait in super().iter_waits() if wait.progress >= 0 or not wait.machine)
 
     def format_completion(self, result: Machine) -> str:
-        return f"the conversation on {result.host} has ended"
+        subject = "server" if self.setup.offer.is_server else "conversation"
+        return f"the {subject} on {result.host} has ended"

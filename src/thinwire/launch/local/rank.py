@@ -54,7 +54,8 @@ def run_rank(
         report_failure = workers.make_failure_writer(worker_dir, rank)
         return script.run_rank(job, rank, attach_stop, report_failure)
     request = from_json(job.request)
-    is_chat = isinstance(request, GenerateRequest) and request.converses  # It needs its reader.
+    # A chat needs its reader.
+    is_chat = isinstance(request, GenerateRequest) and request.converses and not request.serves
     with erase_on_output(), contextlib.nullcontext() if is_chat else lasting():
         return _run_builtin_job(job, worker_dir, local_rank, attach_stop)
 

@@ -24,6 +24,7 @@ from thinwire.launch.local import processes
 from thinwire.launch.protocol.conversation import RpcEndpoint, safe_join
 from thinwire.launch.script import code, entry_point
 from thinwire.launch.transfer.receiving import ExpectedFile, receive_files
+from thinwire.utils import confinement
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import say_detail
 from thinwire.utils.console.words import counted, printable
@@ -197,6 +198,9 @@ def _list_entry_files(
 def _expand_paths(text: str) -> list[Path]:
     """Return the paths that ``text`` stands for, or none if one of its parts matches nothing."""
     literal = Path(text).expanduser()
+    # The other machine must not even learn which files are outside the work folder.
+    if not all(map(confinement.is_allowed, _split_patterns(text))):
+        return []
     if os.path.exists(literal):  # noqa: PTH110  a long list is no name of a file
         return [literal]
     matches = [*map(_expand_pattern, _split_patterns(text))]
@@ -444,7 +448,8 @@ async def _find_difference(source: Source, text: str, screen: Console) -> str | 
     """Return how the files that ``text`` names here differ from a source, or None if they don't."""
     roots = _expand_paths(text)
     if not roots:
-        return f"there is no {text} here"
+        is_allowed = confinement.is_allowed(text)
+        return f"there is no {text} here" if is_allowed else confinement.format_refusal(text)
     if len(roots) < len(source.roots):
         return f"{text} stands for {len(roots)} files here, not {len(source.roots)}"
     for root, files in await _match_roots(source, text, screen):
@@ -460,6 +465,8 @@ async def _compare_files(root: Path, files: Mapping[str, list[Any]], screen: Con
     paths = {name: safe_join(root, name) for name in files}
     with Bar(f"checking {root.name}", _total_size(paths.values()), screen) as bar:
         for name, path in paths.items():
+            if not confinement.is_allowed(path):
+                return confinement.format_refusal(path)
             if not path.is_file():
                 return f"{root / name} is missing here"
             if [path.stat().st_size, await _hash_file(path, bar)] != files[name]:

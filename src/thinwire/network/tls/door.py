@@ -8,7 +8,7 @@ import contextlib
 import socket
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 from thinwire.network.tls import sockets, tickets
@@ -115,6 +115,9 @@ class Door(Port):
         key: The run's key.
         enter: Is given each connection that is meant for this process, and the name of its link.
         name: The name of this rank. Another one may have the same private address and port.
+
+    Attributes:
+        serve_pair: Answers staying machines, which have keys of their own. None refuses them.
     """
 
     def __init__(
@@ -126,10 +129,13 @@ class Door(Port):
     ) -> None:
         super().__init__(listener)
         self._key, self._enter, self._name = key, enter, name
+        self.serve_pair: Callable[[Socket, Claim], Awaitable[None]] | None = None
 
     async def serve_caller(self, plain: Socket, claim: Claim) -> None:
         ticket = claim.ticket
-        if not claim.is_proven(self._key.secret):
+        if ticket.name == tickets.PAIRING and self.serve_pair is not None:
+            await self.serve_pair(plain, claim)
+        elif not claim.is_proven(self._key.secret):
             plain.send(Reply.NO)
         elif ticket.way in (Way.CALLING, Way.ANSWERING):
             await self.join_callers(plain, ticket)

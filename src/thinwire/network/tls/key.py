@@ -13,6 +13,7 @@ from pathlib import Path
 
 from thinwire.network.tls.tickets import derive
 
+KEY_VARIABLE = "THINWIRE_KEY"
 _LETTERS = 24  # of five bits each
 _DISTINCT = 10  # letters at least; a random key has fewer once in millions
 

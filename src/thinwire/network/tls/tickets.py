@@ -22,6 +22,8 @@ from thinwire.network.tls.sockets import Address, Socket, exactly
 #: As long as the ticket of earlier releases, so that either side refuses the other at once.
 GREETING = b"thinwire2".ljust(42, b"\0")
 NAME_BYTES = 16
+#: A caller with this name in its ticket wants no link, but is a staying machine that asks for work.
+PAIRING = b"pairing".ljust(NAME_BYTES, b"\0")
 _TICKET = struct.Struct("<B16s16s")
 PLACE = struct.Struct("<16sH")  # an IP address as IPv6, and a port
 

@@ -33,6 +33,7 @@ from thinwire.data.table import Contents, LeftOut, count_causes
 from thinwire.tasks import batches, reading
 from thinwire.tasks.base import Data
 from thinwire.tasks.batches import IGNORED, Batch
+from thinwire.utils import confinement
 from thinwire.utils.console.errors import blame
 from thinwire.utils.disk import by_name
 from thinwire.utils.errors import DataError
@@ -268,6 +269,7 @@ def read_documents(path: str | None) -> tuple[dict[str, bytes], dict[str, int]]:
     """Return the UTF-8 files of ``--data.path`` by name, and counts of skipped files by reason."""
     if path is None:
         return _read_built_in_text(), {}
+    confinement.check(path)
     root = Path(path)
     try:
         if not root.is_dir():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import warnings
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -14,13 +14,14 @@ from torch import Tensor
 
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.stored_settings import has_learned_answers
-from thinwire.data.conversations import USER
+from thinwire.data.conversations import TEMPLATE_ARGUMENTS, USER
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
 from thinwire.tasks.base import GenerationSetup, Reply
 from thinwire.tasks.pretrained.chats import chat_setup
 from thinwire.tasks.pretrained.chats.rendering import TemplateError
 from thinwire.tasks.pretrained.chats.replies import ReplyParser
+from thinwire.tasks.pretrained.chats.tool_calls import ToolCallReader
 from thinwire.tasks.pretrained.exports.exporting import config_source
 from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.tasks.pretrained.tokens import Tokenizer
@@ -115,12 +116,21 @@ class PretrainedGeneration(GenerationSetup):
             raise ConfigError("--chat: the model's tokenizer has no chat template")
         return self.encode_chat([{"role": USER, "content": text}])
 
-    def encode_chat(self, messages: Sequence[dict[str, str]]) -> Tensor:
+    def encode_chat(self, messages: Sequence[dict[str, Any]]) -> Tensor:
         if not self._hf_tokenizer.chat_template:
             return super().encode_chat(messages)
+        template = self._tokenizer.get_prompt_template(messages[0].get(TEMPLATE_ARGUMENTS, {}))
         with blame("the model can't be asked this", TemplateError):
-            text = self._tokenizer.template.render(messages, prompt=True)
+            text = template.render(messages, prompt=True)
+        for tool in messages[0].get("tools", ()):
+            if tool["function"]["name"] not in text:
+                raise ConfigError("the model's chat template leaves out 'tools'")
         return torch.tensor(self._tokenizer.encode_verbatim(text), dtype=torch.int64)
+
+    def read_tool_calls(
+        self, prompt: Sequence[int], tools: Sequence[Mapping[str, Any]]
+    ) -> ToolCallReader | None:
+        return ToolCallReader.create(self._hf_tokenizer, self._hf_model.config, prompt, tools)
 
     def decode(self, tokens: Sequence[int]) -> str:
         text: str = self._hf_tokenizer.decode(list(tokens), skip_special_tokens=True)

@@ -191,6 +191,13 @@ class Tokenizer:
         """The template for chats without tools."""
         return self._template_with(self.arguments)
 
+    def get_prompt_template(self, arguments: Mapping[str, Any]) -> ChatTemplate:
+        """Return ``template`` with further arguments, those of a request. Raises ConfigError."""
+        chat_template.check_argument_names(arguments, TEMPLATE_ARGUMENTS)
+        if arguments and self.thinking is not None and self.thinking.is_known:
+            self.thinking.check_switch(arguments, TEMPLATE_ARGUMENTS)
+        return self._template_with(self.arguments | dict(arguments))
+
     def _template_with(self, arguments: Mapping[str, Any], tools: bool = False) -> ChatTemplate:
         return self._cached_template(json.dumps(arguments), tools)
 

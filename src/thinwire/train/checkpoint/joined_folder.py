@@ -13,12 +13,13 @@ import xxhash
 
 from thinwire.config.config import ConfigError
 from thinwire.config.run_info import RunInfo
+from thinwire.utils import confinement
 from thinwire.utils.console.words import is_disk_full
 from thinwire.utils.disk import write_json
 from thinwire.utils.json_records import parse_record
 from thinwire.utils.lock import FolderInUseError, FolderLock, is_held
 
-_CLAIM = ".joined"
+CLAIM = ".joined"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -31,8 +32,10 @@ class Place:
 
 def _is_worth_returning_to(folder: Path) -> bool:
     """Return False if the user seems to have left the folder because it can't be written."""
+    if confinement.is_confined():  # A staying machine does not leave its work folder.
+        return False
     try:
-        write_json(folder / _CLAIM / "trial.json", {})
+        write_json(folder / CLAIM / "trial.json", {})
     except OSError as error:
         # A new folder on the same disk would have no more room, and no checkpoints.
         return is_disk_full(error) and folder.stat().st_dev == Path.cwd().stat().st_dev
@@ -58,7 +61,7 @@ class JoinedFolders:
             with contextlib.suppress(OSError, ValueError, TypeError, RecursionError):
                 place = parse_record(Place, json.loads(note.read_bytes()))
                 folder = Path(place.working_folder).resolve(strict=True) / place.folder
-                if RunInfo.read(folder).run == self._run_id and not is_held(folder / _CLAIM):
+                if RunInfo.read(folder).run == self._run_id and not is_held(folder / CLAIM):
                     is_here = place.working_folder == str(Path.cwd())
                     if is_here or _is_worth_returning_to(folder):
                         places[place] = is_here, note.stat().st_mtime
@@ -81,11 +84,11 @@ class JoinedFolders:
         numbered = (Path(f"{default}{-k or ''}") for k in itertools.count())
         for folder in [Path(out)] if out else itertools.chain(filter(None, [preferred]), numbered):
             with contextlib.suppress(ConfigError, FolderInUseError):
-                is_new = not folder.exists() or {p.name for p in folder.iterdir()} <= {_CLAIM}
+                is_new = not folder.exists() or {p.name for p in folder.iterdir()} <= {CLAIM}
                 if is_new or RunInfo.read(folder).run == self._run_id:
-                    (folder / _CLAIM).mkdir(parents=True, exist_ok=True)
+                    (folder / CLAIM).mkdir(parents=True, exist_ok=True)
                     with contextlib.ExitStack() as unless_noted:
-                        lock = FolderLock(folder / _CLAIM)
+                        lock = FolderLock(folder / CLAIM)
                         unless_noted.callback(lock.release)
                         self._identify(folder, is_new)
                         unless_noted.pop_all()

@@ -28,7 +28,7 @@ from thinwire.train.checkpoint import weights
 from thinwire.train.checkpoint.latest import find_checkpoint
 from thinwire.train.checkpoint.resume import fetch_entries, first_replica_shards
 from thinwire.train.checkpoint.run_folder import RunFolder
-from thinwire.train.jobs import conversation, result
+from thinwire.train.jobs import conversation, result, serve
 from thinwire.train.jobs.start import ProcessInfo
 from thinwire.train.place import RankPlace
 from thinwire.utils.console import status_line
@@ -85,7 +85,9 @@ def run_generation(
     else:
         for note in generation.notes:
             say(screen, f"note: {note}")
-        if request.converses:
+        if request.serves:
+            serve.answer_orders(generator, has_base=config.lora.rank is not None)
+        elif request.converses:
             model = conversation.ChatModel(
                 generation.encode_chat, answer_prompt, generator.switch_weights
             )

@@ -1,0 +1,64 @@
+"""Finds the key of a run: one that is typed, one that a run folder has, or a new one."""
+
+from __future__ import annotations
+
+import contextlib
+import getpass
+import os
+import sys
+from pathlib import Path
+
+from thinwire.launch.messages import notify
+from thinwire.launch.pairing import pairs
+from thinwire.network.tls.key import KEY_VARIABLE, Key, is_weak
+from thinwire.utils.console.errors import ConfigError
+
+KEY_FILE = "key"  # in the run folder
+
+
+def read_typed_key(text: str | None, reason: str = "") -> Key:
+    """Return the key of ``--key`` or of the environment, or ask for one.
+
+    Raises:
+        ConfigError: That is no key. If there is none at all, the error begins with ``reason``.
+    """
+    text = text or os.environ.get(KEY_VARIABLE) or _prompt_for_key()
+    if reason and not text:
+        raise ConfigError(f"{reason}; add the --key that a command there shows")
+    return _parse_or_generate_key(text)
+
+
+def load_or_create_key(folder: Path | None) -> Key:
+    """Return the key that the environment names, or that of the run in ``folder``, or a new one."""
+    text = os.environ.get(KEY_VARIABLE) or None
+    if text is not None and is_weak(_parse_or_generate_key(text).text):
+        raise ConfigError(f"{KEY_VARIABLE} is easy to guess; leave it out to get a random key")
+    if text is None and folder is not None:
+        reason = f"there is no key in {folder / KEY_FILE}"
+        with contextlib.suppress(OSError, ValueError):
+            key = Key((folder / KEY_FILE).read_text("ascii"))
+            if not pairs.is_key_revoked(key):
+                return key
+            reason = "a revoked machine knows its key"
+        notify(f"note: {reason}, so the run gets a new one")
+    key = _parse_or_generate_key(text)
+    if pairs.is_key_revoked(key):
+        raise ConfigError(f"a revoked machine knows {KEY_VARIABLE}; change it, or leave it out")
+    return key
+
+
+def _prompt_for_key() -> str:
+    try:
+        return getpass.getpass("Paste the key: ") if sys.stdin.isatty() else input()
+    except (EOFError, ValueError):
+        return ""
+
+
+def _parse_or_generate_key(text: str | None) -> Key:
+    """Return the key with this text, or else a new one. Raises ConfigError."""
+    try:
+        return Key(text)
+    except ValueError as error:
+        raise ConfigError(f"--key: {error}") from None
+    except OSError as error:
+        raise ConfigError(f"can't write a temporary file: {error}") from None

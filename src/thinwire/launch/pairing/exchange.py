@@ -1,0 +1,106 @@
+"""The question of a staying machine and its answer, each one line of JSON over TLS.
+
+The staying machine dials with the pair's key, or with the run's key in order to be paired.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import json
+from collections.abc import AsyncIterator, Callable
+from typing import Any, TypeVar
+
+from thinwire.network.tls import dialling
+from thinwire.network.tls.key import Key
+from thinwire.network.tls.sockets import ANSWER_S, Address, Socket
+from thinwire.network.tls.tickets import PAIRING, Way
+from thinwire.utils.json_records import parse_record
+
+T = TypeVar("T")
+
+
+@dataclasses.dataclass(frozen=True)
+class Question:
+    """The id and the name of a machine that asks for work, and the address that it has dialled."""
+
+    machine_id: str
+    name: str
+    address: str
+
+
+@dataclasses.dataclass(frozen=True)
+class Answer:
+    """What a command tells a staying machine.
+
+    Attributes:
+        name: The name of the command's machine.
+        key: The run's key, or "" if the command does not want that machine.
+        job: An id that each command has for itself.
+        title: A few words on the command.
+        secret: The key of a new pair, if the question has come with the run's key.
+        refusal: Why there is no new pair, in that case.
+    """
+
+    name: str
+    key: str = ""
+    job: str = ""
+    title: str = ""
+    secret: str = ""
+    refusal: str = ""
+
+
+class NoAnswerError(OSError):
+    """The other machine has accepted the key, but has not answered the question."""
+
+
+async def ask(address: Address, key: Key, question: Question, source: str) -> Answer:
+    """Return the answer of the command at ``address``. Raises OSError."""
+    plain = await dialling.dial(address, key, PAIRING, Way.DIRECT, source)
+    try:
+        async with _encrypt(plain, key, is_caller=True) as (reader, writer):
+            _write_record(writer, question)
+            return await _read_record(reader, Answer)
+    except OSError as error:
+        raise NoAnswerError from error
+
+
+async def answer(plain: Socket, key: Key, reply: Callable[[Question], Answer]) -> None:
+    """Answer a caller whose ticket has been accepted. Raises OSError."""
+    async with _encrypt(plain, key, is_caller=False) as (reader, writer):
+        _write_record(writer, reply(await _read_record(reader, Question)))
+        await reader.read(1)  # The caller hangs up once it has the answer.
+
+
+@contextlib.asynccontextmanager
+async def _encrypt(
+    plain: Socket, key: Key, is_caller: bool
+) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.WriteTransport]]:
+    loop = asyncio.get_running_loop()
+    reader = asyncio.StreamReader()  # It refuses a line of more than 64 kB.
+    protocol = asyncio.StreamReaderProtocol(reader)
+    async with asyncio.timeout(2 * ANSWER_S):
+        if is_caller:
+            transport, _ = await loop.create_connection(
+                lambda: protocol, sock=plain, ssl=key.caller, server_hostname=""
+            )
+        else:
+            transport, _ = await loop.connect_accepted_socket(
+                lambda: protocol, plain, ssl=key.answerer
+            )
+        try:
+            yield reader, transport
+        finally:
+            transport.abort()
+
+
+def _write_record(writer: asyncio.WriteTransport, record: Any) -> None:
+    writer.write(json.dumps(dataclasses.asdict(record)).encode() + b"\n")
+
+
+async def _read_record(reader: asyncio.StreamReader, kind: type[T]) -> T:
+    try:
+        return parse_record(kind, json.loads(await reader.readline()))
+    except (ValueError, TypeError, RecursionError):
+        raise OSError("its message is not understood") from None

@@ -1,0 +1,263 @@
+"""The HTTP server: ``/v1/models`` and ``/v1/chat/completions``, as OpenAI has them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import json
+import logging
+import random
+import secrets
+import socket
+import threading
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from typing import Any
+
+from aiohttp import http, web
+
+from thinwire.config.config import ConfigError
+from thinwire.config.requests import GenerateRequest
+from thinwire.launch.messages import notify
+from thinwire.launch.serving.answer import Answer
+from thinwire.launch.serving.engine import Engine
+from thinwire.launch.serving.request import ApiError, ChatRequest, parse_request, refuse
+from thinwire.network.tls import sockets
+from thinwire.tasks.base import GenerationSetup
+from thinwire.train.jobs.serve import Order
+from thinwire.utils.console.words import counted, describe_error, printable
+
+_MAX_BODY = 4 << 20  # bytes
+#: A prompt with more characters for each token of the context is refused before it is tokenized.
+_MAX_TOKEN_CHARS = 32
+_CLIENT_S = 30.0  # for a client to send its body, or to take the next piece of a stream
+_RETRY_S = 5
+_BASE = "base"
+_Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+
+@dataclasses.dataclass(frozen=True)
+class Served:
+    """A model, and the defaults of the requests to it.
+
+    Attributes:
+        name: The id of the tuned model.
+        generation: Its tokenizer and its chat template.
+        defaults: The options of the command, with the system prompt that it has chosen.
+        api_key: The key that requests need, or "" on loopback without one.
+    """
+
+    name: str
+    generation: GenerationSetup
+    defaults: GenerateRequest
+    api_key: str
+
+
+class Server:
+    """Answers the connections of a listening socket, in a thread of its own."""
+
+    def __init__(self, served: Served, engine: Engine) -> None:
+        self._served = served
+        self._engine = engine
+        self._seeds = random.Random(served.defaults.seed)
+        self._created = int(time.time())
+
+    @property
+    def model_names(self) -> list[str]:
+        """The ids of the tuned model and, if it is loaded, of its base."""
+        name = self._served.name
+        base = f"{_BASE}-model" if name == _BASE else _BASE
+        return [name, base] if self._engine.has_base else [name]
+
+    def start(self, listener: socket.socket) -> None:
+        """Begin to answer. The thread ends with the process."""
+        loop = sockets.new_loop()
+        loop.run_until_complete(self._open(listener))
+        threading.Thread(target=loop.run_forever, name="thinwire-server", daemon=True).start()
+
+    async def _open(self, listener: socket.socket) -> None:
+        await self._engine.listen()
+        application = web.Application(middlewares=[self._guard], client_max_size=_MAX_BODY)
+        application.router.add_get("/v1/models", self._list_models)
+        application.router.add_get("/v1/models/{name:.+}", self._show_model)
+        application.router.add_post("/v1/chat/completions", self._complete)
+        # The library would log a traceback for each client that speaks no HTTP.
+        logging.getLogger("aiohttp.server").disabled = True
+        runner = web.AppRunner(application, access_log=None, handler_cancellation=True)
+        await runner.setup()
+        await web.SockSite(runner, listener).start()
+
+    @web.middleware
+    async def _guard(self, request: web.Request, handler: _Handler) -> web.StreamResponse:
+        """Check who asks, and give every error OpenAI's form."""
+        try:
+            self._check_caller(request)
+            return await handler(request)
+        except ApiError as refusal:
+            error = refusal
+        except web.HTTPException as refusal:  # of the router
+            message = "This server has GET /v1/models and POST /v1/chat/completions."
+            error = ApiError(refusal.status, message, code="unknown_url")
+        except Exception as fault:  # noqa: BLE001  The next request may work.
+            error = ApiError(500, f"The server has failed: {describe_error(fault)}.")
+        if error.status != 503:  # Clients repeat these, and the screen has the cause.
+            _log(f"refused with {error.status}: {error}")
+        headers = {"Retry-After": str(_RETRY_S)} if error.status in (429, 503) else None
+        return web.json_response(error.to_json(), status=error.status, headers=headers)
+
+    def _check_caller(self, request: web.Request) -> None:
+        api_key = self._served.api_key
+        if api_key:
+            scheme, _, given = request.headers.get("Authorization", "").partition(" ")
+            typed = given.strip().encode(errors="replace")
+            if scheme.lower() != "bearer" or not secrets.compare_digest(typed, api_key.encode()):
+                raise ApiError(401, "The API key is missing or wrong.", code="invalid_api_key")
+            return
+        # Browsers name a page's origin. A page may also point its own host name at this machine.
+        host = request.host.lower()
+        name = host[1:].partition("]")[0] if host.startswith("[") else host.partition(":")[0]
+        if "Origin" in request.headers or not (name == "localhost" or sockets.is_loopback(name)):
+            message = "Without an API key, this server answers no web page, and only at localhost."
+            raise ApiError(403, message, code="foreign_origin")
+
+    def _describe_model(self, name: str) -> dict[str, Any]:
+        model = {"id": name, "object": "model", "created": self._created, "owned_by": "thinwire"}
+        return model | {"max_model_len": self._served.generation.max_length}
+
+    def _find_model(self, name: str | None) -> str:
+        self._engine.check_available()
+        names = self.model_names
+        if name and name not in names:
+            message = f"There is no model '{name[:80]}'; this server has {' and '.join(names)}."
+            raise ApiError(404, message, "model", "model_not_found")
+        return name or names[0]
+
+    async def _list_models(self, request: web.Request) -> web.Response:
+        self._engine.check_available()
+        models = [*map(self._describe_model, self.model_names)]
+        return web.json_response({"object": "list", "data": models})
+
+    async def _show_model(self, request: web.Request) -> web.Response:
+        return web.json_response(self._describe_model(self._find_model(request.match_info["name"])))
+
+    async def _complete(self, request: web.Request) -> web.StreamResponse:
+        answer = self._begin_answer(parse_request(await _read_body(request)))
+        async with contextlib.aclosing(self._generate(answer)) as deltas:
+            if answer.request.stream:
+                return await _stream(request, answer, deltas)
+            async for _ in deltas:
+                pass
+        return web.json_response(answer.format_completion())
+
+    def _begin_answer(self, chat: ChatRequest) -> Answer:
+        """Make the order for a request. All refusals come here, before it waits in the queue."""
+        name = self._find_model(chat.model)
+        generation = self._served.generation
+        defaults = self._served.defaults
+        prompt = self._encode(chat)
+        reader = generation.read_tool_calls(prompt, chat.tools) if chat.tools else None
+        if chat.tools and reader is None:
+            raise refuse(
+                "tools", "is not supported, as transformers can't parse this model's calls"
+            )
+        temperature = defaults.temperature if chat.temperature is None else chat.temperature
+        top_p = defaults.top_p if chat.top_p is None else chat.top_p
+        order = Order(
+            prompt=prompt,
+            max_tokens=min(chat.max_tokens or defaults.tokens, generation.max_length - len(prompt)),
+            ends=[*generation.stop_tokens(as_message=True)],
+            temperature=temperature if top_p else 0.0,  # No mass leaves the most likely token.
+            top_p=top_p or 1.0,
+            seed=(self._seeds.getrandbits(63) if chat.seed is None else chat.seed) % 2**63,
+            is_base=name != self._served.name,
+        )
+        return Answer(generation, chat, name, order, reader)
+
+    def _encode(self, chat: ChatRequest) -> list[int]:
+        generation = self._served.generation
+        messages = chat.make_chat(self._served.defaults.system or "")
+        characters = sum(len(message["content"]) for message in messages)
+        size = f"{characters:,} characters"
+        if characters <= _MAX_TOKEN_CHARS * generation.max_length:
+            try:
+                prompt: list[int] = generation.encode_chat(messages).tolist()
+            except ConfigError as error:
+                raise refuse("messages", f"can't be made into a prompt: {error}") from None
+            if not prompt:
+                raise refuse("messages", "give an empty prompt")
+            if len(prompt) < generation.max_length:
+                return prompt
+            size = f"{len(prompt):,} tokens"
+        context = f"The model's context has {generation.max_length:,} tokens, answer included"
+        message = f"{context}, but 'messages' have {size}."
+        raise ApiError(400, message, "messages", "context_length_exceeded")
+
+    async def _generate(self, answer: Answer) -> AsyncGenerator[dict[str, Any], None]:
+        """Yield what each token adds to an answer. Closing this stops the ranks."""
+        first_at = 0.0
+        try:
+            async with contextlib.aclosing(self._engine.generate(answer.order)) as tokens:
+                async for token, answer.cached_tokens in tokens:
+                    first_at = first_at or time.monotonic()
+                    yield answer.add_token(token)
+                    if answer.finish_reason:
+                        return
+        finally:
+            if answer.tokens:
+                _log(_format_outcome(answer, time.monotonic() - first_at))
+
+
+async def _read_body(request: web.Request) -> bytes:
+    if request.content_type != "application/json":  # A form of any web page could send the others.
+        raise ApiError(400, "The header Content-Type must be application/json.")
+    too_large = ApiError(413, f"The body has more than {_MAX_BODY >> 20} MiB.")
+    if (request.content_length or 0) > _MAX_BODY:
+        raise too_large
+    try:
+        return await asyncio.wait_for(request.read(), _CLIENT_S)
+    except web.HTTPRequestEntityTooLarge:
+        raise too_large from None
+    except TimeoutError:
+        raise ApiError(408, f"The body has not arrived within {_CLIENT_S:g} s.") from None
+    except (web.RequestPayloadError, http.HttpProcessingError):
+        raise ApiError(400, "The body can't be decoded.") from None
+
+
+async def _stream(
+    request: web.Request, answer: Answer, deltas: AsyncGenerator[dict[str, Any], None]
+) -> web.StreamResponse:
+    """Send an answer as server-sent events. Until its first token, an error has its own status."""
+    headers = {"Content-Type": "text/event-stream", "Cache-Control": "no-cache"}
+    response = web.StreamResponse(headers=headers)
+
+    async def send(*events: str) -> None:
+        await response.prepare(request)
+        async with asyncio.timeout(_CLIENT_S):  # The others in the queue wait for this client.
+            await response.write("".join(f"data: {event}\n\n" for event in events).encode())
+
+    with contextlib.suppress(OSError):  # The client has hung up, or reads nothing.
+        try:
+            async for delta in deltas:
+                chunks = answer.format_chunks(delta)
+                if chunks:
+                    await send(*map(json.dumps, chunks))
+            await send("[DONE]")
+        except ApiError as error:
+            if not response.prepared:
+                raise
+            await send(json.dumps(error.to_json()))
+    return response
+
+
+def _format_outcome(answer: Answer, seconds: float) -> str:
+    prompt = f"{counted(len(answer.order.prompt), 'token')} ({answer.cached_tokens:,} cached)"
+    line = f"{answer.name}: a prompt of {prompt}, and an answer of {len(answer.tokens):,}"
+    if len(answer.tokens) > 1 and seconds:
+        line += f" at {(len(answer.tokens) - 1) / seconds:,.1f} a second"
+    return f"{line}; {answer.finish_reason or 'broken off'}"
+
+
+def _log(line: str) -> None:
+    with contextlib.suppress(OSError):  # Nobody reads the log any more.
+        notify(printable(line))

@@ -1,0 +1,75 @@
+"""The first rank's side of ``thinwire serve``: it takes prompts from the server, and sends tokens.
+
+The server runs in the process that has started this rank, and listens on loopback. Each message is
+a line of JSON. The rank begins with the secret from its environment, and whether it has the base
+model too. It answers each ``Order`` with one ``[number, token, cached positions]`` for each token.
+Any later order ends that answer.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import os
+import queue
+import socket
+import threading
+from collections.abc import Sequence
+
+import torch
+
+from thinwire.models import TextGenerator
+from thinwire.utils.json_records import parse_record
+
+#: Has the server's port and its secret. Unlike the job, it does not reach other machines.
+SERVER_VARIABLE = "_THINWIRE_SERVER"
+
+
+@dataclasses.dataclass(frozen=True)
+class Order:
+    """Asks for up to ``max_tokens`` after ``prompt``. Without a prompt, it only ends an answer."""
+
+    number: int = 0
+    prompt: Sequence[int] = ()
+    max_tokens: int = 0
+    ends: Sequence[int] = ()
+    temperature: float = 0.0
+    top_p: float = 1.0
+    seed: int = 0
+    is_base: bool = False
+
+
+def answer_orders(generator: TextGenerator, has_base: bool) -> None:
+    """Generate for the server until that closes the connection."""
+    port, secret = os.environ[SERVER_VARIABLE].split()
+    orders = queue.SimpleQueue[Order | None]()
+    with socket.create_connection(("127.0.0.1", int(port))) as server:
+        server.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        threading.Thread(target=_read_orders, args=(server, orders), daemon=True).start()
+        _send(server, secret, has_base)
+        is_base = False
+        for order in iter(orders.get, None):
+            if not order.prompt:
+                continue
+            if order.is_base != is_base:
+                is_base = order.is_base
+                generator.switch_weights(is_base)
+            generator.set_sampling(order.temperature, order.top_p, order.seed)
+            tokens = generator.tokens(torch.tensor(order.prompt), order.max_tokens, order.ends)
+            with contextlib.closing(tokens):
+                for token in tokens:
+                    _send(server, order.number, token.id, generator.cached_positions)
+                    if not orders.empty():
+                        break
+
+
+def _read_orders(server: socket.socket, orders: queue.SimpleQueue[Order | None]) -> None:
+    with contextlib.suppress(OSError), server.makefile("rb") as lines:
+        for line in lines:
+            orders.put(parse_record(Order, json.loads(line)))
+    orders.put(None)
+
+
+def _send(server: socket.socket, *values: object) -> None:
+    server.sendall(json.dumps(values).encode() + b"\n")
