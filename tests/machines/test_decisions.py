@@ -17,7 +17,7 @@ from thinwire.config import by_name
 from thinwire.config.config import ConfigError
 from thinwire.config.run_info import RunInfo
 from thinwire.launch import torchrun
-from thinwire.launch.agent import by_address, meeting
+from thinwire.launch.agent import by_address, keys, meeting
 from thinwire.launch.coordinator import log, phases
 from thinwire.launch.job import RunOffer
 from thinwire.network import interfaces
@@ -542,10 +542,10 @@ def test_the_loss_and_the_return_of_a_relay_are_each_said_once(capsys):
 
 
 def test_a_resumed_run_has_the_key_that_only_its_owner_can_read(tmp_path, monkeypatch):
-    monkeypatch.delenv(meeting.KEY, raising=False)
-    key = meeting._load_or_create_key(None)
+    monkeypatch.delenv("THINWIRE_KEY", raising=False)
+    key = keys.load_or_create_key(None)
     meeting._write_secret(tmp_path / "key", key.text)
-    assert meeting._load_or_create_key(tmp_path).text == key.text
+    assert keys.load_or_create_key(tmp_path).text == key.text
     assert (tmp_path / "key").stat().st_mode & 0o777 == 0o600
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import json
 import os
 import re
@@ -20,7 +21,9 @@ from thinwire.utils.console.errors import ConfigError, blame
 from thinwire.utils.disk import patiently
 from thinwire.utils.json_records import parse_record
 
+MAX_PAIRS = 64
 _MAX_NAME = 64
+_load_key = functools.lru_cache(MAX_PAIRS)(Key)  # Making a certificate takes milliseconds.
 
 
 @dataclasses.dataclass(frozen=True)
@@ -52,6 +55,10 @@ class Pair:
     def path(self) -> Path:
         return get_folder() / f"{self.id}.json"
 
+    @property
+    def key(self) -> Key:
+        return _load_key(self.secret)
+
 
 def get_folder() -> Path:
     """Return the folder of this user's pairs."""
@@ -81,7 +88,7 @@ def list_pairs() -> list[Pair]:
 def _read_pair(path: Path) -> Pair:
     pair = parse_record(Pair, json.loads(path.read_bytes()))
     parse(pair.address, may_be_here=True)
-    Key(pair.secret)
+    _load_key(pair.secret)
     return dataclasses.replace(pair, id=path.stem)
 
 

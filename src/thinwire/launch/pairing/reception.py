@@ -15,7 +15,7 @@ from thinwire.config.address import parse
 from thinwire.launch.messages import notify
 from thinwire.launch.pairing import exchange, pairs
 from thinwire.launch.pairing.exchange import Answer, Question
-from thinwire.launch.pairing.pairs import Pair
+from thinwire.launch.pairing.pairs import MAX_PAIRS, Pair
 from thinwire.network.tls import dialling
 from thinwire.network.tls.door import Door
 from thinwire.network.tls.key import Key
@@ -24,7 +24,6 @@ from thinwire.network.tls.tickets import Claim, Reply, Way
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.words import shell_line
 
-_MAX_PAIRS = 64
 _RELAY_S = 2.0  # between two attempts to take a pair's place at the relay
 
 
@@ -100,7 +99,7 @@ class Reception:
         if "via" not in self._meeting:
             return
         point = parse(self._meeting["via"], may_be_here=True)
-        registration = (point.host, point.port), self._meeting["token"], Key(pair.secret)
+        registration = (point.host, point.port), self._meeting["token"], pair.key
         while True:  # An earlier command of this machine keeps the paired one until it ends.
             with contextlib.suppress(OSError):
                 (await dialling.register(*registration, Way.TRIAL)).close()
@@ -112,7 +111,7 @@ class Reception:
     async def _serve_caller(self, plain: Socket, claim: Claim) -> None:
         # The files are read for each caller, so that a revoked pair is refused at once.
         for pair in (None, *list_staying()):
-            key = self._key if pair is None else _load_key(pair.secret)
+            key = self._key if pair is None else pair.key
             if claim.is_proven(key.secret):
                 plain.send(Reply.YES)
                 reply = functools.partial(self._reply, pair)
@@ -137,10 +136,10 @@ class Reception:
             raise ConfigError("a revoked machine knows this key; pair during the next command")
         pair_id = f"with-{pairs.clean_name(question.machine_id)}"
         taken = {pair.name.lower() for pair in list_staying() if pair.id != pair_id}
-        if len(taken) >= _MAX_PAIRS:
-            raise ConfigError(f"it has {_MAX_PAIRS} pairs already")
+        if len(taken) >= MAX_PAIRS:
+            raise ConfigError(f"it has {MAX_PAIRS} pairs already")
         host = pairs.clean_name(question.name)
-        numbered = (f"{host}-{number}" for number in range(2, _MAX_PAIRS + 2))
+        numbered = (f"{host}-{number}" for number in range(2, MAX_PAIRS + 2))
         name = next(name for name in (host, *numbered) if name.lower() not in taken)
         address = parse(question.address, may_be_here=True).typed
         pair = Pair(pair_id, name, False, Key().text, address, time.time(), meeting=self._meeting)
@@ -153,6 +152,3 @@ class Reception:
             f"key; undo that with: {shell_line('thinwire', 'pairs', '--revoke', name)}"
         )
         return pair
-
-
-_load_key = functools.lru_cache(_MAX_PAIRS)(Key)  # Making its certificate takes milliseconds.

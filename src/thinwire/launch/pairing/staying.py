@@ -131,7 +131,6 @@ class _Staying:
             pair = await self._pair(key)
         assert pair is not None
         _say(f"staying for {pair.name}, with the work folder {Path.cwd()}; Ctrl-C ends that")
-        pair_key = Key(pair.secret)
         last_job = ""
         retries: Backoff | None = None  # of the last job, if this machine may join it again
         tidied_at = -_TIDY_S
@@ -140,7 +139,7 @@ class _Staying:
             if now > tidied_at + _TIDY_S:
                 self._delete_old_folders()
                 tidied_at = now
-            answer = await self._find_job(pair, pair_key)
+            answer = await self._find_job(pair)
             may_retry = retries is not None and now >= retries.due_at
             if answer is None or (answer.job == last_job and not may_retry):
                 await asyncio.sleep(_POLL_S)
@@ -183,10 +182,10 @@ class _Staying:
         _say(f"paired with {name}; after a restart, this needs no key: {line}")
         return pair
 
-    async def _find_job(self, pair: Pair, key: Key) -> Answer | None:
+    async def _find_job(self, pair: Pair) -> Answer | None:
         """Return the answer of a command that wants this machine, if there is one."""
         try:
-            answer = await self._ask(key)
+            answer = await self._ask(pair.key)
         except OSError as error:  # Usually no command runs, and its port is closed.
             # The refusal comes before the encryption, so it is no reason to forget the pair.
             if isinstance(error, WrongKey) and not isinstance(error, NoThinwire):
