@@ -28,6 +28,7 @@ nav:
       - guide/install.md
       - guide/two-machines.md
       - guide/two-homes.md
+      - guide/pair.md
       - guide/rented-gpu.md
       - guide/mac-and-windows.md
       - guide/own-script.md
@@ -88,6 +89,7 @@ nav:
       - reference/reports.md
       - reference/evaluation.md
       - reference/chat.md
+      - reference/serve.md
       - reference/export.md
       - reference/gguf.md
       - reference/scripts.md

@@ -10,6 +10,8 @@ import os
 import re
 import shlex
 import shutil
+import signal
+import time
 from pathlib import Path
 
 import gguf
@@ -20,6 +22,7 @@ from tokenizers import pre_tokenizers
 
 from tests.blocks import ROOT
 from tests.machines.hosts import hosts
+from tests.machines.staying import post_question
 from tests.models import todays
 from tests.plain_install import PLAIN, become, find_foreign_lines
 
@@ -40,24 +43,40 @@ def save_tiny_model(folder):
 
 def type_line(host, environment, line):
     """Start a line in a shell whose ``thinwire`` is that of this environment."""
-    script = f"echo Hello | {shlex.quote(str(environment))}/bin/{line}"  # ``chat`` reads this.
+    # ``chat`` reads this input.
+    script = f"exec {shlex.quote(str(environment))}/bin/{line} <<END\nHello\nEND"
     return host.run(functools.partial(become, ["/bin/sh", "-c", script]))
 
 
+def ask_server(server, office):
+    """Wait until the server is ready, and let it answer one request."""
+    end = time.monotonic() + TIMEOUT_S
+    while "http://" not in server.out.read_text():
+        assert server.poll() is None, server.err.read_text()
+        assert time.monotonic() < end
+        time.sleep(0.2)
+    answer, _ = office.run(post_question).communicate(TIMEOUT_S)
+    assert json.loads(answer)[0] == 200
+
+
 def run_line(line, office, other):
-    """Run a line, and the line for ``join`` if it prints one; return the first one's stdout."""
-    processes = [type_line(office, PLAIN, line)]
-    if "--nodes 2" in line:
+    """Run a line, and for the first with ``--nodes`` the README's ``join``; return its stdout."""
+    process = type_line(office, PLAIN, line)
+    if "--nodes 2" in line and not other.started:
         office.shows("--key", TIMEOUT_S)
         join = re.search(r"thinwire join \S+ --key \S+", office.shown)
-        processes.append(type_line(other, JOINER, join[0]))
-    for process in processes:
-        code = process.wait(TIMEOUT_S)
-        output = process.out.read_text() + process.err.read_text()
-        print(f"$ {line}\n{output}")
-        assert code == 0
-        assert find_foreign_lines(output) == []
-    return processes[0].out.read_text()
+        (options,) = re.findall(r"^thinwire join office --key KEY(.*)$", CODE, re.M)
+        type_line(other, JOINER, join[0] + options)
+    is_server = line.startswith("thinwire serve")
+    if is_server:
+        ask_server(process, office)
+        process.send_signal(signal.SIGINT)
+    code = process.wait(TIMEOUT_S)
+    output = process.out.read_text() + process.err.read_text()
+    print(f"$ {line}\n{output}")
+    assert code == (130 if is_server else 0)
+    assert find_foreign_lines(output) == []
+    return process.out.read_text()
 
 
 def test_the_environment_is_made_by_the_install_line():
@@ -80,6 +99,8 @@ def test_the_lines_lead_from_chats_to_a_model(tmp_path):
             if line.startswith("thinwire chat") and not MODEL:
                 line += " --tokens 8"  # A random model never ends its answer.
             assert run_line(line.replace("Qwen/Qwen3-8B", model), office, home)
+        for log in home.folder.glob("thinwire-jobs/*.log"):
+            assert find_foreign_lines(log.read_text()) == []
     run = office.folder / "runs/two"
     assert len(json.loads((run / "summary.json").read_text())["memory"]) == 2
     base = transformers.AutoModelForCausalLM.from_pretrained(MODEL or office.folder / model)

@@ -153,7 +153,7 @@ SUITES = {
     ),
     "networks": Suite(
         "start and join behind routers; it needs root and nftables",
-        "tests/machines/networks.py",
+        "tests/machines/networks.py tests/machines/staying.py",
         turns=ODD,
         parts=4,
         is_light=True,
