@@ -33,13 +33,13 @@ def prepare(folder, **changes):
     (folder / "chats.jsonl").write_text("\n".join(map(json.dumps, rows)))
 
 
-def chat(lines, *words):
+def chat(lines, *words, model="run"):
     """Run the command in a fork, with these lines on its stdin."""
     read, write = os.pipe()
     os.write(write, "\r\n".join(lines).encode())
     os.close(write)
     os.dup2(read, 0)
-    return forks.command(("chat", "run", f"--tokens={TOKENS}", "--json", *words))
+    return forks.command(("chat", model, f"--tokens={TOKENS}", "--json", *words))
 
 
 def greedy(model, prompt, **options):

@@ -236,6 +236,7 @@ _GROUPS = {
 #: What to type instead of words that look like commands, but are none.
 _INSTEAD = {
     "report": ("compare", "diff", "list", "ls", "runs"),
+    "chat": ("run", "ask", "talk"),
     "eval": ("evaluate", "score", "test", "validate"),
     "finetune": ("sft", "tune", "lora"),
     "finetune --resume RUN": ("resume", "continue"),

@@ -14,6 +14,7 @@ from thinwire.config.by_name import Setting
 from thinwire.config.config import ConfigError
 from thinwire.config.given import Given
 from thinwire.config.model_kind import pin_commit
+from thinwire.config.run_exports import find_run
 from thinwire.config.traffic import unify_names
 from thinwire.utils.console.errors import UnknownOptionError
 from thinwire.utils.console.parser import Parser
@@ -105,6 +106,8 @@ def parse_settings(
     options = parser.read(_join_option_values(arguments, schema, extras))
     parsed = vars(options)
     extra_values = {name: parsed.pop(name) for name in extras if name in parsed}
+    if extra_values.get("resume"):
+        extra_values["resume"] = str(find_run(Path(extra_values["resume"])))
     path = parsed.pop("config", parsed.pop("file", None))
     values: dict[str, Any] = {}
     for name, value in parsed.items():

@@ -17,6 +17,7 @@ _EXAMPLES = """examples:
   thinwire chat runs/one
   thinwire chat runs/one --system "Answer in French."
   thinwire chat runs/one --nodes 2      shows the line for the other machine
+  thinwire chat Qwen/Qwen3-8B           a base model
 """
 _DEFAULTS = GenerateRequest("", tokens=1024, chat=True, converses=True)
 

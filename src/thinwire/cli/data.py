@@ -10,15 +10,17 @@ from typing import Any
 
 from thinwire.cli.arguments import load_settings, parse_settings, read_settings_file, split_operands
 from thinwire.cli.settings_help import FINETUNE_HELP
-from thinwire.config import foreign
+from thinwire.config import by_name, foreign, run_exports, stored_settings
 from thinwire.config.choices import compose
 from thinwire.config.config import Config
 from thinwire.config.requests import Reason
+from thinwire.config.run_info import RUN_FILE
+from thinwire.config.spelling import CONFIG_FILE
 
 _USAGE = "thinwire data [MODEL] DATA [options]"
 _DESCRIPTION = (
     "Show how DATA is read, and its first samples. With MODEL, show them as\n"
-    "thinwire finetune MODEL DATA trains them. A file of settings may stand for both.\n"
+    "thinwire finetune MODEL DATA trains them. A run or its settings may stand for both.\n"
     "The defaults below are those with MODEL; without it, those of thinwire train apply."
 )
 _EXAMPLES = """examples:
@@ -39,9 +41,16 @@ def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire data`` with these arguments, and return its exit code."""
     from thinwire.train.jobs.preview import preview_data  # which imports numpy
 
-    if len(split_operands(arguments, 2, ())[0]) < 2:
-        return preview_data(parse_data_args(arguments))
-    return preview_data(*_parse_several_operands(arguments))
+    operands, rest = split_operands(arguments, 2, ())
+    if len(operands) == 2:
+        return preview_data(*_parse_several_operands(arguments))
+    for named in map(Path, operands):
+        folder = run_exports.find_owner(named) or named
+        if all(run_exports.has_file(folder, name) for name in (RUN_FILE, CONFIG_FILE)):
+            config = by_name.build(stored_settings.read_values(folder) | _parse(rest)[1])
+            is_finetune = stored_settings.read_command(folder) == "finetune"
+            return preview_data(config, [] if is_finetune else None)
+    return preview_data(parse_data_args(arguments))
 
 
 def _parse_several_operands(arguments: Sequence[str]) -> tuple[Config, list[str] | None]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 from collections.abc import Sequence
@@ -11,6 +12,7 @@ from typing import Any
 from thinwire.cli import several_machines, start_join
 from thinwire.cli.arguments import settings_by_name
 from thinwire.cli.finetune_line import join_data_paths
+from thinwire.cli.stand_in import open_as_run
 from thinwire.cli.stored_run import SAMPLES, SPLITS, build_run_parser, extract_settings, parse_count
 from thinwire.config import by_name, resumed_settings, spelling, stored_settings
 from thinwire.config.config import CAUSAL, KINDS, PRETRAINED, WHOLE, Config, ConfigError
@@ -43,8 +45,9 @@ _DATA_OPTIONS = {
 def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire eval`` with these arguments, and return its exit code."""
     words = ["eval", *arguments]
-    with several_machines.share_errors_unless_joined(words):
+    with several_machines.share_errors_unless_joined(words), contextlib.ExitStack() as stack:
         options = _parse_options(arguments)
+        options["run"] = stack.enter_context(open_as_run(options["run"], options, scores=True))
         network = several_machines.pop_options(options)
         values, folder, request = _build_request(options)
         nodes = several_machines.count_nodes(folder, network)

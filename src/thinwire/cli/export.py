@@ -7,8 +7,9 @@ from pathlib import Path
 
 from thinwire.cli.arguments import show_torch_loading
 from thinwire.cli.stored_run import get_setting_help
-from thinwire.config import resumed_settings
+from thinwire.config import resumed_settings, run_exports
 from thinwire.config.config import PUSH_HELP, Config
+from thinwire.config.model_kind import read_model_json
 from thinwire.config.requests import BASES
 from thinwire.tasks.pretrained import gguf
 from thinwire.train.checkpoint.new_folder import require_new_path
@@ -74,8 +75,24 @@ def parse_export_args(
     parser.add_argument("--model.path", dest="model", help=get_setting_help("model.path"))
     parser.add_argument("--push", metavar="REPOSITORY", help=PUSH_HELP)
     options = parser.read(arguments)
-    folder = Path(options.run)
-    out = require_new_path(options.out, folder / f"export-{options.to}")
+    named = Path(options.run)
+    folder = run_exports.find_run(named)
+    if options.step is None and folder != named and not run_exports.is_result(named, folder):
+        options.step = run_exports.read_card_metadata(named)["step"]
+    out = require_new_path(options.out, _name_export(folder, options.to, options.dtype))
     overrides = {} if options.model is None else {"model.path": options.model}
     config = resumed_settings.load_to_evaluate(folder, overrides | {"push": options.push})
     return config, folder, options.to, out, options.dtype, options.step, options.merge_into
+
+
+def _name_export(folder: Path, form: str, dtype: str | None) -> Path:
+    """Return the default folder of an export. Beside one of another type, it names its own."""
+    first = folder / f"export-{form}"
+    if form in gguf.FORMS:
+        dtype = gguf.shorten_type(dtype or "f16")
+        is_other = not any(first.glob(f"*-{dtype}.gguf"))
+    else:
+        dtype = gguf.shorten_type(dtype or "f32")
+        stored = read_model_json(str(first)).get("dtype") if first.is_dir() else None
+        is_other = stored not in (None, gguf.DTYPES.get(dtype))
+    return folder / f"{first.name}-{dtype}" if first.exists() and is_other else first

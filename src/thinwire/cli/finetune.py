@@ -33,14 +33,14 @@ from thinwire.utils.units import bytes_text
 _USAGE = "thinwire finetune MODEL DATA [options]"
 _DESCRIPTION = (
     "Fine-tune MODEL, a folder or an id on the Hugging Face hub, on DATA, such as a\n"
-    "file of chats. MODEL may be a LoRA adapter, which is then trained further.\n"
+    "file of chats. MODEL may be a run or a LoRA adapter, which is trained further.\n"
     "The command takes all options of thinwire train and thinwire start."
 )
 _EXAMPLES = """examples:
   thinwire finetune HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl
   thinwire finetune Qwen/Qwen3-8B chats.jsonl --nodes 2   shows the line for the other machine
-  thinwire finetune runs/one/adapter more.jsonl
-  thinwire finetune runs/one/adapter pairs.jsonl --dpo
+  thinwire finetune runs/one more.jsonl
+  thinwire finetune runs/one pairs.jsonl --dpo
   thinwire finetune --resume runs/one
 """
 _OPTIONS = start_join.OPTIONS | {
@@ -188,7 +188,8 @@ def _suggest_other_step(folder: Path, is_adapter: bool) -> Iterator[str]:
     if step == summary["steps"] and others:
         step = others[-1]
     if step not in others:  # Of a pipeline over several machines, only the result is fetched.
-        yield "to let validation choose the step, train with --train.load-best-model-at-end"
+        if step != summary["steps"]:
+            yield f"step {step} is not here; --train.load-best-model-at-end would have kept it"
         return
     kind = ["--to", "adapter"] if is_adapter else []
     options = [*kind, "--step", str(step), "--out", str(folder / f"step-{step}")]

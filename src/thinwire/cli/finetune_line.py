@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.cli.arguments import merge_settings, settings_by_name, split_operands
-from thinwire.config import adapter_config, foreign
+from thinwire.config import adapter_config, foreign, run_exports
 from thinwire.config.choices import RANK, Recipe, compose
 from thinwire.config.config import CAUSAL, KINDS, ConfigError
 from thinwire.config.given import Given
@@ -93,6 +93,8 @@ def add_model_and_data(
             "HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl"
         )
     paths = dict(zip(names, positional, strict=True))
+    if "model.path" in paths:
+        paths["model.path"] = run_exports.find_model(paths["model.path"])
     if "model.path" in paths and adapter_config.is_adapter(paths["model.path"]):
         paths["lora.adapter"] = paths.pop("model.path")  # --model.path may name its base.
     given = merge_settings(settings, typed | paths)

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from thinwire.cli import several_machines, start_join
+from thinwire.cli.stand_in import open_as_run
 from thinwire.cli.stored_run import build_run_parser, extract_settings
 from thinwire.config import resumed_settings, stored_settings
 from thinwire.config.config import CAUSAL, KINDS, Config, ConfigError
@@ -94,7 +95,7 @@ def _load_config(folder: Path, values: dict[str, Any], request: GenerateRequest)
         raise ConfigError(f"--base is for adapters, but {folder} has trained all weights")
     if request.converses and KINDS[config.model.kind] != CAUSAL:
         raise ConfigError(
-            f"thinwire chat is for pretrained causal language models, but {folder} has trained a "
+            f"thinwire chat is for pretrained causal language models, but this one is a "
             f"{config.model.kind}; use thinwire generate or thinwire eval"
         )
     return config
@@ -116,7 +117,8 @@ def launch_generation(
     run_job: Callable[[GenerationJob], int] = lambda job: job.launch(None),
 ) -> int:
     """Generate on this machine, or with those that join it; returns the exit code."""
-    return run_job(_make_job(options, defaults, words))
+    with open_as_run(options["run"], options) as folder:
+        return run_job(_make_job(options | {"run": folder}, defaults, words))
 
 
 def _make_job(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from thinwire.config.run_exports import find_run
 from thinwire.launch.messages import resume_command
 from thinwire.utils.console.parser import Parser
 
@@ -24,6 +25,7 @@ def run(arguments: Sequence[str]) -> int:
     parser.add_argument("run", metavar="RUN", help="the folder of a run")
     parser.add_json()
     options = parser.read(arguments)
+    folder = find_run(Path(options.run))
     from thinwire.train.jobs.inspect import inspect_run  # which imports torch
 
-    return inspect_run(Path(options.run), options.json, resume_command)
+    return inspect_run(folder, options.json, resume_command)

@@ -32,6 +32,7 @@ def parse_recalibrate_args(arguments: Sequence[str]) -> tuple[Config, Path, Eval
         "Re-estimate a run's batch normalization statistics for a codec that it was not trained "
         "with, and save them in its folder.",
         _EXAMPLES,
+        takes_models=False,
     )
     parser.add_argument("--codec", default=OFF, metavar="CODEC", help="default off")
     parser.add_argument("--samples", default=str(SAMPLES), help=f"default {SAMPLES}")

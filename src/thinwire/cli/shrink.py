@@ -8,6 +8,7 @@ from pathlib import Path
 from thinwire.cli.arguments import parse_settings, show_torch_loading
 from thinwire.cli.settings_help import SettingsHelp
 from thinwire.config.config import ConfigError
+from thinwire.config.run_exports import find_run, has_file
 from thinwire.train.checkpoint.new_folder import require_new_path
 
 _EXAMPLES = """examples:
@@ -50,6 +51,8 @@ def run(arguments: Sequence[str]) -> int:
     )
     if source is None:
         raise ConfigError("name a run's folder or a pretrained model, as thinwire shrink runs/one")
+    if has_file(Path(source), "adapter_config.json"):  # A whole model is shrunk as it is.
+        source = str(find_run(Path(source), needs_result=True))
     try:
         budget = float(options.get("budget", 0.5))
     except ValueError:

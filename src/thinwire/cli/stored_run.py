@@ -12,6 +12,7 @@ from typing import Any
 from thinwire.cli.arguments import settings_by_name
 from thinwire.config import resumed_settings, spelling
 from thinwire.config.config import PLUGIN_HELP, Config, ConfigError
+from thinwire.config.run_exports import find_run
 from thinwire.utils.console.parser import Parser
 
 SPLITS = ("val", "test")
@@ -27,15 +28,17 @@ def build_run_parser(
     description: str,
     epilog: str,
     nproc_help: str = "processes to start, each with its stages (default: all stages in one)",
+    takes_models: bool = True,
 ) -> Parser:
-    """Build the parser of a command that starts ranks for a stored run."""
+    """Build the parser of a command that starts ranks for a stored run, or also for a model."""
     prog = f"thinwire {command}"
     parser = Parser(prog, description, epilog=epilog, argument_default=argparse.SUPPRESS)
-    parser.add_argument("run", metavar="RUN", help="the folder of a run")
+    others = ", an adapter or a model" if takes_models else ""
+    parser.add_argument("run", metavar="RUN", help=f"the folder of a run{others}")
     parser.add_json()
     parser.add_argument("--nproc", metavar="VALUE", help=nproc_help)
     parser.add_argument("--plugin", action="append", metavar="FILE", help=PLUGIN_HELP)
-    for name in _SETTINGS:
+    for name in (*_SETTINGS, "model.dtype") if takes_models else _SETTINGS:
         parser.add_argument(f"--{name}", dest=name, metavar="VALUE", help=get_setting_help(name))
     return parser
 
@@ -45,13 +48,14 @@ def get_setting_help(name: str) -> str:
     overrides = {
         "data.path": "The data to use instead of the run's, or the new place of the run's data",
         "model.path": "The new place of the run's base model, if it has moved",
+        "model.dtype": "The type of a model without a run, such as nf4 (default: one that fits)",
     }
     return overrides.get(name) or settings_by_name()[name].help
 
 
 def load_run_config(options: dict[str, Any]) -> tuple[Config, Path]:
     """Return the settings with which a run is evaluated, and its folder; changes ``options``."""
-    folder = Path(options.pop("run"))
+    folder = find_run(Path(options.pop("run")), needs_result=True)
     return resumed_settings.load_to_evaluate(folder, extract_settings(options)), folder
 
 

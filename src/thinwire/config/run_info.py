@@ -19,6 +19,8 @@ from thinwire.utils.disk import patiently, write_json
 from thinwire.utils.json_records import get_field_types, parse_value
 
 RUN_FILE = "run.json"
+#: The id of a temporary folder that stands in for a run, so that a mere model can be used.
+STAND_IN = "stand-in"
 
 
 @dataclasses.dataclass(frozen=True)

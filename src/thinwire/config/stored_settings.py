@@ -38,7 +38,10 @@ def read_values(folder: Path, option: str = "") -> dict[str, Any]:
 
 def _read_file(folder: Path, option: str = "") -> dict[str, Any]:
     if not (folder / spelling.CONFIG_FILE).is_file():
-        raise ConfigError(f"{option}{folder} is not a run folder: it has no {spelling.CONFIG_FILE}")
+        raise ConfigError(
+            f"{option}{folder} is not a run folder: it has no {spelling.CONFIG_FILE}; name the "
+            "--out folder of a run"
+        )
     values = spelling.read_toml(folder / spelling.CONFIG_FILE)
     return complete_old_settings(values)
 

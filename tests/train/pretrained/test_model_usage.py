@@ -9,7 +9,7 @@ import transformers
 from tests.models import todays
 from tests.train.pretrained.exported_runs import export, train_on_chats
 from tests.train.pretrained.gguf_runs import Run, save_base
-from thinwire.tasks.pretrained.exports.provenance import read_card_metadata
+from thinwire.config.run_exports import read_card_metadata
 from thinwire.train.jobs.model_usage import describe_usage
 
 pytestmark = pytest.mark.long

@@ -12,7 +12,7 @@ from pathlib import Path
 import xxhash
 
 from thinwire.config.config import ConfigError
-from thinwire.config.run_info import RunInfo
+from thinwire.config.run_info import STAND_IN, RunInfo
 from thinwire.utils import confinement
 from thinwire.utils.console.words import is_disk_full
 from thinwire.utils.disk import write_json
@@ -69,7 +69,7 @@ class JoinedFolders:
 
     def claim(
         self, default: Path, preferred: Path | None, out: str | None
-    ) -> tuple[Path, FolderLock]:
+    ) -> tuple[Path, FolderLock | None]:
         """Lock and return the run's existing or new folder. Machines on one disk get one each.
 
         Args:
@@ -81,6 +81,11 @@ class JoinedFolders:
             ConfigError: The named folder can't be used.
             OSError: The folder can't be written.
         """
+        if self._run_id == STAND_IN:  # Its jobs write nothing, so they share a folder in the cache.
+            self._notes.mkdir(parents=True, exist_ok=True)
+            if not RunInfo.read_if_any(self._notes).run:
+                RunInfo.create(self._notes, STAND_IN)
+            return self._notes, None
         numbered = (Path(f"{default}{-k or ''}") for k in itertools.count())
         for folder in [Path(out)] if out else itertools.chain(filter(None, [preferred]), numbered):
             with contextlib.suppress(ConfigError, FolderInUseError):

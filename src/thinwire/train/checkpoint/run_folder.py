@@ -18,7 +18,7 @@ from thinwire import ranks
 from thinwire.config import by_name
 from thinwire.config.config import Config, ConfigError, PlanConfig
 from thinwire.config.kept_data import KEPT_DATA
-from thinwire.config.run_info import RUN_FILE, RunInfo
+from thinwire.config.run_info import RUN_FILE, STAND_IN, RunInfo
 from thinwire.config.spelling import CONFIG_FILE
 from thinwire.config.stored_settings import KEPT
 from thinwire.planning.resolve import consistency
@@ -48,6 +48,11 @@ class RunFolder:
     has_taken_over: bool = False
     #: These are stored instead of settings that were lowered, so that a resumed run tries them.
     usual_settings: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+
+    @property
+    def is_stand_in(self) -> bool:
+        """Whether there is no run and no checkpoint, but only a model and perhaps an adapter."""
+        return self.run_id == STAND_IN
 
     def update_info(self, **values: Any) -> None:
         """Update ``run.json`` on this machine."""

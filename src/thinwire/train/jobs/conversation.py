@@ -29,6 +29,7 @@ Show = Callable[[str, str], bool]
 Answer = Callable[[Tensor, Show], dict[str, Any]]
 
 _QUOTES = '"""'
+_WITHOUT_TEXT = ("bye", "exit", "quit", "base", "tuned", "clear", "again", "help", "?")
 _SHOWN_CHARS = 200  # characters of the system prompt
 _HELP = f"""/base, /tuned   let the base model answer, or the fine-tuned one
 /again          answer the last message again
@@ -183,7 +184,12 @@ class Conversation:
             self._model.encode(build_messages(text, "Hello"))  # Some templates refuse it.
             self._system = text
             say(self._screen, "The system prompt is set." if text else "There is no system prompt.")
-        elif text:
+        elif command == "set":  # as in Ollama
+            raise ConfigError(
+                "there is no command /set; /system TEXT sets the system prompt, and sampling is "
+                "set at the start, as with thinwire chat RUN --temperature 0.7"
+            )
+        elif text and command in _WITHOUT_TEXT:
             raise ConfigError(f"/{command} takes no text; to send this line, put it in {_QUOTES}")
         elif command in ("bye", "exit", "quit"):
             raise EOFError
@@ -199,11 +205,13 @@ class Conversation:
         elif command in ("help", "?"):
             say(self._screen, _HELP)
         else:
-            raise ConfigError(f"there is no command /{command}; /help lists them")
+            raise ConfigError(
+                f"there is no command /{command}; /help lists them, and {_QUOTES} sends any line"
+            )
 
     def _switch_base_or_tuned(self, is_base: bool) -> None:
         if is_base and self._config.lora.rank is None:
-            raise ConfigError("this run has trained all weights, so its base model is not loaded")
+            raise ConfigError("/base is for adapters; this model has none, so no base is loaded")
         if is_base != self._is_base:
             self._model.switch(is_base)
             self._is_base = is_base

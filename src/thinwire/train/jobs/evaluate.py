@@ -42,6 +42,7 @@ from thinwire.train.checkpoint.resume import first_replica_shards, load_weights,
 from thinwire.train.checkpoint.run_data import describe_data_change
 from thinwire.train.checkpoint.run_folder import RunFolder, open_read_only
 from thinwire.train.evaluation import evaluate, try_float16
+from thinwire.train.first_weights import load_initial_adapter
 from thinwire.train.jobs import export_scores, own_file
 from thinwire.train.place import RankPlace
 from thinwire.train.probe import SLOW_PASS_S, choose_batches, compare_ways
@@ -52,6 +53,7 @@ from thinwire.utils.console.screen import console, say, waiting
 from thinwire.utils.console.words import Detail, counted, listed
 
 STATISTICS = "statistics-{}.safetensors"
+_CODEC_LABELS = {OFF: " without compression", AS_TRAINED: " with activations sent as in training"}
 _MAX_REASONS = 10  # for leaving data out, that are shown
 
 
@@ -77,9 +79,8 @@ def evaluate_run(
     Raises ConfigError on all ranks if there is no complete checkpoint, no such split, or nothing to
     recalibrate.
     """
-    trained = config.plan
     latest, lines = find_checkpoint(run_folder, place.rank, place.world_size, with_backup=True)
-    if latest is None:
+    if latest is None and not run_folder.is_stand_in:
         raise ConfigError(f"{run_folder.folder} has no complete checkpoint to evaluate")
     for line in lines:
         say(screen, f"note: {line}")
@@ -87,7 +88,7 @@ def evaluate_run(
         _check_base(config)
     if request.dtypes:
         export_scores.check_request(config, run_folder.folder, request)
-    if request.finds_own_data:
+    if request.finds_own_data and latest:
         config, data = own_file.prefer_held_out(config, data, run_folder, screen)
     _note_changed_data(config, data, run_folder.folder, request, screen)
     if config.data.is_whole and config.model.kind == "image-classifier":
@@ -96,16 +97,17 @@ def evaluate_run(
     shows_codecs = request.shows_codecs
     scorer = _Scorer(run_folder, latest, request, screen)
     codecs = request.codecs if shows_codecs else (OFF,)
-    for plan, group in _group_codecs(trained, codecs, request.base).items():
+    for plan, group in _group_codecs(config.plan, codecs, request.base).items():
         scorer.score_plan(
             ResolvedConfig.freeze(config, plan=plan, ref=RefConfig()), data, place, group
         )
 
-    say(screen, f"step {latest.key.step} is scored on {_describe_samples(scorer, config, data)}")
+    subject = f"step {latest.key.step}" if latest else config.lora.adapter or config.model.path
+    say(screen, f"{subject} is scored on {_describe_samples(scorer, config, data)}")
     is_causal = KINDS[config.model.kind] == CAUSAL and not config.train.dpo
     if is_causal:
         say(screen, f"the loss counts {_describe_counted(config, data)}")
-    scores = _report_scores(scorer, trained, shows_codecs)
+    scores = _report_scores(scorer, config, shows_codecs)
     # Other data than the run's own are held out as well, since it was not trained on them.
     first = next(iter(scorer.tuned.values()))
     explanation = task_of(config).explain_scores(
@@ -114,8 +116,8 @@ def evaluate_run(
     if explanation:
         say(screen, explanation)
     document: dict[str, Any] = {
-        "run": str(run_folder.folder),
-        "step": latest.key.step,
+        "run": str(run_folder.folder) if latest else subject,
+        "step": latest.key.step if latest else None,
         "split": request.split,
         "samples": scorer.samples,
         "recalibrated": bool(request.recalibrate or request.statistics),
@@ -137,7 +139,7 @@ def evaluate_run(
             say(screen, line)
     for line in _list_notes(config, data, request):
         say(screen, line)
-    for line in codec_off_warnings(trained, request) if shows_codecs else ():
+    for line in codec_off_warnings(config.plan, request) if shows_codecs else ():
         say(screen, f"note: {line}")
     return document
 
@@ -155,7 +157,7 @@ class _Scorer:
     """
 
     run_folder: RunFolder
-    latest: LatestCheckpoint
+    latest: LatestCheckpoint | None
     request: EvalRequest
     screen: Console
     tuned: dict[str, Evaluation] = dataclasses.field(default_factory=dict)
@@ -188,10 +190,13 @@ class _Scorer:
             self.generated_base = self._generate(run, samples)
             self.base = self._evaluate(run, samples, OFF)
 
-        load_weights(run, self.run_folder, self.latest)
+        if self.latest:
+            load_weights(run, self.run_folder, self.latest)
+        elif config.lora.adapter:
+            load_initial_adapter(run)
         if request.statistics is not None:
             _load_batch_norm_stats(run, Path(request.statistics))
-        for line in _load_predictors(run, self.run_folder, self.latest):
+        for line in _load_predictors(run, self.run_folder, self.latest) if self.latest else ():
             say(self.screen, f"note: {line}")
         if is_first:
             self.generated = self._generate(run, samples)
@@ -204,6 +209,7 @@ class _Scorer:
         run.pipeline.close()
 
     def _score_export(self, run: Run, samples: Samples, dtype: str) -> export_scores.ExportScore:
+        assert self.latest is not None
         export = export_scores.simulate(
             run, self.run_folder.folder, self.latest, dtype, self.request
         )
@@ -302,21 +308,22 @@ def _describe_counted(config: Config, data: Data) -> str:
     return f"only {answers}, and any plain texts"
 
 
-def _report_scores(
-    scorer: _Scorer, trained: PlanConfig, shows_codecs: bool
-) -> list[dict[str, Any]]:
+def _report_scores(scorer: _Scorer, config: Config, shows_codecs: bool) -> list[dict[str, Any]]:
     """Print the losses, the base's last, and return them as JSON values."""
     request = scorer.request
+    trained = config.plan
+    model = "tuned" if scorer.latest or config.lora.adapter else "base"
     scores = []
     for codec in request.codecs:
         plan = forward_text(build_eval_plan(trained, codec))
         evaluation = scorer.tuned[codec if shows_codecs else OFF]
-        scores.append({"model": "tuned", "codec": codec, "plan": plan, **evaluation.scores})
+        scores.append({"model": model, "codec": codec, "plan": plan, **evaluation.scores})
         label = f"{request.split} loss"
         if request.base:
             label += " of the tuned model"
         if shows_codecs:
-            label += f" with codec {codec}" + ("" if codec in (OFF, plan) else f" ({plan})")
+            label += _CODEC_LABELS.get(codec, f" with codec {codec}")
+            label += "" if codec in (OFF, plan) else f" ({plan})"
         if shows_codecs or codec == OFF:
             say(scorer.screen, f"{label}{_describe_batch_norm_source(request)}: {evaluation}")
     if scorer.base is not None:

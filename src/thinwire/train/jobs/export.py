@@ -20,6 +20,7 @@ from thinwire.config import by_name, plugins, resumed_settings, spelling, stored
 from thinwire.config.config import CAUSAL, KINDS, QUANTIZED, VISION, Config, ConfigError
 from thinwire.config.plans import OFF, forward_text
 from thinwire.config.requests import HELD
+from thinwire.config.run_exports import read_card_metadata
 from thinwire.config.run_info import RunInfo
 from thinwire.models.files import Files
 from thinwire.models.tensor_files import TensorFiles, check_space, to_layout, write_tensors
@@ -148,7 +149,7 @@ def _is_export_of_run(out: Path, folder: Path) -> bool:
         return False
     if stored_settings.is_early_export(out):
         return out.resolve().parent == folder.resolve()
-    return bool(provenance.read_card_metadata(out).get("run") == RunInfo.read(folder).run)
+    return bool(read_card_metadata(out).get("run") == RunInfo.read(folder).run)
 
 
 def is_export_current(config: Config, folder: Path) -> bool:
@@ -156,7 +157,7 @@ def is_export_current(config: Config, folder: Path) -> bool:
     out = Path(str(config.export_to))
     if not (_is_export_of_run(out, folder) and any(out.glob("*.safetensors"))):
         return False
-    return provenance.read_card_metadata(out).get("step") == result.result_step(folder)
+    return read_card_metadata(out).get("step") == result.result_step(folder)
 
 
 def gather_and_export(config: Config, place: RankPlace, run_folder: RunFolder) -> None:

@@ -13,7 +13,7 @@ from torch import Tensor
 
 import thinwire as tw
 from thinwire.codecs.budget import BudgetCodec
-from thinwire.config.config import Config, ConfigError
+from thinwire.config.config import Config, ConfigError, LoraConfig, ResolvedConfig
 from thinwire.config.requests import GenerateRequest
 from thinwire.models import TextGenerator, Token
 from thinwire.models.linear_attention import compile_kernels
@@ -28,6 +28,7 @@ from thinwire.train.checkpoint import weights
 from thinwire.train.checkpoint.latest import find_checkpoint
 from thinwire.train.checkpoint.resume import fetch_entries, first_replica_shards
 from thinwire.train.checkpoint.run_folder import RunFolder
+from thinwire.train.first_weights import fetch_adapter
 from thinwire.train.jobs import conversation, result, serve
 from thinwire.train.jobs.start import ProcessInfo
 from thinwire.train.place import RankPlace
@@ -54,6 +55,8 @@ def run_generation(
     with pulse, waiting(screen, "loading the model …"):
         module, switch_weights = _load_stage(config, place, run_folder, generation, request)
     transport, _, _ = build_transports(config, place)
+    if run_folder.is_stand_in and not config.lora.adapter:  # There is no base to switch to.
+        config = ResolvedConfig.freeze(config, lora=LoraConfig())
     forward = config.plan.forward
     codec = request.codec or _choose_codec(forward, request.converses)
     local = generation.make_local_generator(request.temperature, request.top_p, request.seed)
@@ -126,11 +129,11 @@ def _load_stage(
         The stage, and a function that loads the base weights for 1, and the trained ones for 0.
     """
     latest, skipped = find_checkpoint(run_folder, place.rank, place.world_size, with_backup=True)
-    if latest is None:
+    if latest is None and not run_folder.is_stand_in:
         raise ConfigError(f"{run_folder.folder} has no complete checkpoint to generate with")
-    if place.rank == 0 and result.is_joined(run_folder.folder):
+    if latest and place.rank == 0 and result.is_joined(run_folder.folder):
         say(console(to_stderr=True), result.describe_step(run_folder.folder, latest.key.step))
-    elif skipped and place.rank == 0:
+    elif latest and skipped and place.rank == 0:
         line = f"note: the model is that of step {latest.key.step}, since {'; '.join(skipped)}"
         say(console(to_stderr=True), line)
     timeout = config.pipeline.first_deadline
@@ -148,8 +151,11 @@ def _load_stage(
         return {n: weights.Entry(x.detach().to("cpu", copy=True), {}) for n, x in tensors.items()}
 
     base = copy_weights()  # Adapters begin with values that change nothing.
-    entries = fetch_entries(tensors, first_replica_shards(latest), place.rank, with_state=False)
-    weights.copy_values(entries, tensors)
+    if latest:
+        entries = fetch_entries(tensors, first_replica_shards(latest), place.rank, with_state=False)
+        weights.copy_values(entries, tensors)
+    elif config.lora.adapter:
+        weights.copy_values(fetch_adapter(config, tensors, place.rank), tensors)
     tuned = copy_weights()
     return stage.eval(), lambda is_base: weights.copy_values(base if is_base else tuned, tensors)
 

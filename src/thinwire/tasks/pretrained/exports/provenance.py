@@ -1,4 +1,4 @@
-"""Identifies the base of a run, and reads which run, step and base an export comes from.
+"""Identifies the base of a run, and records which run, step and base an export comes from.
 
 An adapter fits only the weights that it was trained on. A model on the hub is identified by its
 commit, and a folder by a digest of its tensors, which does not depend on the files that hold them.
@@ -6,9 +6,7 @@ commit, and a folder by a digest of its tensors, which does not depend on the fi
 
 from __future__ import annotations
 
-import contextlib
 import functools
-import json
 import re
 import sys
 from collections.abc import Mapping
@@ -20,16 +18,13 @@ import xxhash
 from torch import Tensor
 
 from thinwire.config.config import ConfigError
-from thinwire.config.model_kind import read_model_file
+from thinwire.config.run_exports import RECORDED, read_card_metadata
 from thinwire.models.files import Files, read
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.errors import blame
 from thinwire.utils.console.words import printable
 from thinwire.utils.digest_cache import CachedDigest
 
-CARD = "README.md"
-#: The entries of a model card's metadata are these names behind ``thinwire_``.
-_RECORDED = ("run", "step", "base_commit", "base_digest", "merged_into")
 _BLOCK = 1 << 24  # bytes that are hashed between two advances of the bar
 
 
@@ -118,15 +113,4 @@ def make_card_metadata(
     ``merged_into`` is the type of a quantized base, if the export has that instead of the original.
     """
     values = run, step, base.get("commit"), base.get("digest"), merged_into
-    return {f"thinwire_{name}": value for name, value in zip(_RECORDED, values, strict=True)}
-
-
-def read_card_metadata(source: str | Path) -> dict[str, Any]:
-    """Return the entries of ``make_card_metadata`` that an export has, without their prefix."""
-    # The text behind the metadata may quote any system prompt.
-    card = (read_model_file(str(source), CARD) or "").partition("\n---\n")[0]
-    record = {}
-    for name, text in re.findall(rf"^thinwire_({'|'.join(_RECORDED)}): (.{{1,80}})$", card, re.M):
-        with contextlib.suppress(ValueError):
-            record[name] = json.loads(text)
-    return record
+    return {f"thinwire_{name}": value for name, value in zip(RECORDED, values, strict=True)}

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from thinwire.config.run_exports import find_run
 from thinwire.config.run_info import RUN_FILE, RunInfo
 from thinwire.train.report.divergences import format_kl
 from thinwire.train.report.metric_names import is_share, read_scores
@@ -30,7 +31,7 @@ class Runs:
     """
 
     def __init__(self, folders: Sequence[Path]) -> None:
-        self._folders = folders
+        self._folders = [*map(find_run, folders)]
         self._histories: dict[Path, History] = {}
         self.skipped: list[str] = []
 
