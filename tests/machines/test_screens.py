@@ -37,13 +37,13 @@ def hold_answer(*_):
 VARYING = {
     r"(?m)^(epoch \S+ +)?(step \S+) .* loss .* tokens/s .* left.*": r"\2 BAR",
     r"(?m)^ *(prompt:|expected:|before:|after:|sending) .*(\n {8}.*)*": r"\1 …",
-    r"(?m)^over compressed links, .*(\n  .*)*\n": "",
+    r"(?m)^that is the model's own loss; .*(\n  .*)*\n": "",
     r"(?m)^(the model is that of the last step, \d+);.*(\n  .*)*": r"\1 …",
-    r"(?m)^(for step \d+ instead|to let validation choose).*(\n  .*)*": "ANOTHER STEP",
+    r"(?m)^(for step \d+ instead|step \d+ is not here).*(\n  .*)*\n": "",
     r"(?m)^note: (with \d+ micro|started on).*(\n  .*)*\n": "",
     r"(?<=warm\n)\S*\n": "TOKEN\n",
     r"(this machine keeps) [^:]*:": r"\1 …",  # Its sizes decide where the row breaks.
-    r"(?m)^traffic: .*": "traffic: …",
+    r"(?m)^traffic: .*(\n  .*)*": "traffic: …",
     r"(?m)^\[\d+:\d\d\]": "[CLOCK]",
     r"(?m)^(model +base in) \w+": r"\1 DTYPE",
     r"(?m)(B +)[\d, -]+(?= +bfloat16$)": r"\1LAYERS",

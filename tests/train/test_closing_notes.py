@@ -1,7 +1,11 @@
 """The numbers in the notes and sentences at the end of a run."""
 
+import json
+
 import pytest
 
+from thinwire.cli import finetune
+from thinwire.config.run_info import RunInfo
 from thinwire.train.report import details, overview
 
 #: The summary of a run about which there is nothing to note.
@@ -75,8 +79,23 @@ def test_a_second_validation_loss_of_the_result_is_explained():
     summary = {"val_loss": 1.0, "val_loss_codec": 1.001, "val_loss_before": 2.0}
     assert overview.format_results(summary) == [
         "validation loss 1.0000 after training, 2.0000 before",
-        "over compressed links, as during the run, it is 1.0010",
+        "that is the model's own loss; with compression it is 1.0010",
     ]
+
+
+def test_traffic_beside_the_steps_is_named_where_it_is_large():
+    sent = {"activations": 5e6, "control messages": 1e6, "checkpoint copies": 44e6}
+    kinds = [{"kind": k, "sent_bytes": n, "uncompressed_bytes": n} for k, n in sent.items()]
+    line = overview._describe_traffic({"sent_bytes": 50e6, "kinds": kinds})
+    assert line == "50 MB in all; checkpoint copies 44 MB; training steps 5 MB"
+
+
+@pytest.mark.parametrize(("lowest", "count"), [(6, 0), (4, 1)])
+def test_keeping_the_best_step_is_advised_only_if_it_was_not_the_last(tmp_path, lowest, count):
+    RunInfo.create(tmp_path)
+    summary = {"steps": 6, "lowest_validation": {"step": lowest}}
+    (tmp_path / "summary.json").write_text(json.dumps(summary))
+    assert len([*finetune._suggest_other_step(tmp_path, True)]) == count
 
 
 def test_the_hit_rate_is_that_of_the_worst_link_with_a_cache():

@@ -189,7 +189,7 @@ def _search_and_print_plan(
     report.print_results(screen, machines, candidates, best, shell_line(*repeated), search.work)
     needs = listed([bytes_text(need.total) for need in search.balancer.rank_memory(best)])
     dtype = changes.get("model.dtype", config.model.dtype)
-    say(screen, f"It needs about {needs} of memory beside the libraries, with {dtype} weights.")
+    say(screen, f"With {dtype} weights it needs about {needs} of memory, plus PyTorch's own.")
     if in_nf4:
         say(screen, report.compare_with_nf4(best.seconds, in_nf4.seconds))
     if config.lora.rank is not None and len(machines.sites) > 1:

@@ -203,7 +203,7 @@ def _describe_result(plan: Document) -> Iterator[str]:
         f"{bytes_text(device['needs'])} of {bytes_text(device['has'])} on {device['name']}"
         for device in chosen["devices"]
     ]
-    yield f"It fits, with {chosen['weights']}, and beside the libraries needs {listed(needs)}."
+    yield f"It fits, with {chosen['weights']}. Not counting PyTorch, it needs {listed(needs)}."
     for way in plan["alone"]:
         yield f"On {way['machines'][0]} alone, training takes {describe_time(way)}."
     count = len(plan["machines"])

@@ -47,10 +47,10 @@ class PrefixSharing(NamedTuple):
     saving: float = 0.0
 
     def __str__(self) -> str:
-        shared = f"{max(map(len, self.prefixes)):,} shared tokens"
+        shared = f"{max(map(len, self.prefixes)):,} opening tokens"
         if len(self.prefixes) > 1:
             shared = f"up to {shared}"
-        return f"{shared} run once a micro-batch, {100 * self.saving:.0f} % less work"
+        return f"samples share {shared}, which saves {100 * self.saving:.0f} % of the work"
 
 
 class Microbatching(NamedTuple):

@@ -222,7 +222,7 @@ class Guest(Agent):
             if (self.folder / SUMMARY).exists():
                 purpose = " with the trained model"
             elif self.workers is not None:
-                purpose = " for chat and for training longer"
+                purpose = " to save downloads" if self.config.checkpoint.copy else " for the run"
         if self._claim is not None and self.config.checkpoint.dir:
             own += self._list_own_shard_folders(Path(self.config.checkpoint.dir))
         model = self.config.model

@@ -342,8 +342,8 @@ class Joiner(ShardHolder):
 
     def _connection_advice(self, error: OSError) -> str:
         if isinstance(error, NoRun):
-            return "does thinwire start --via run, and is this the key that it has shown?"
-        advice = "does thinwire start run there, and is the port open?"
+            return "does thinwire finetune or start run with --via, and has it shown this key?"
+        advice = "does thinwire finetune or start run there, and is the port open?"
         if interfaces.is_private(self.caller.address[0]):
             advice += " That address is private, so only machines in its network reach it."
         return f"{advice} Behind a router, it needs a forwarded port, or a relay and --via"

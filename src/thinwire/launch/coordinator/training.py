@@ -195,7 +195,8 @@ class TrainingPolicy(AdmissionPolicy):
             if read_clock() >= max(phase.go_on_at, shortage.trials.due_at if shortage else 0):
                 missing = self.format_missing()
                 hosts = listed([machine.host for machine in (*members, *others)])
-                self.run.announce(f"{missing} has not come back; trying to go on with {hosts}")
+                verb = "has" if len(self.list_missing()) == 1 else "have"
+                self.run.announce(f"{missing} {verb} not come back; trying to go on with {hosts}")
                 plan = self._plan(self.roster.slots, others, f"the run goes on without {missing}")
                 return dataclasses.replace(plan, paused=phase)
         if phase.pause.check_expired(self.roster.config.pipeline.pause_limit):

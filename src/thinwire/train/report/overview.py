@@ -47,6 +47,7 @@ _MAX_LEFT_OUT = 20
 _MAX_CHARS = 300  # characters of a prompt or an answer
 _MAX_CHARS_CALM = 130  # which fill two rows
 _STEP_KINDS = ("activations", "gradients", "between replicas")
+_LARGE_SHARE = 0.05  # of all traffic, from which a kind of it is named
 _FEW_STEPS = 20  # With fewer, a model hardly changes.
 _MAX_NOTES = 8  # on how files were read; thinwire data has all
 
@@ -308,7 +309,12 @@ def _describe_traffic(total: Mapping[str, Any]) -> str:
     steps = {name: sum(row[name] for row in rows) for name in ("sent_bytes", "uncompressed_bytes")}
     if not 0 < 2 * steps["sent_bytes"] < total["sent_bytes"]:
         return _format_bytes_saved(total)
-    return f"{bytes_text(total['sent_bytes'])}; in the steps {_format_bytes_saved(steps)}"
+    others = [row for row in total["kinds"] if row["kind"] not in _STEP_KINDS]
+    others.sort(key=lambda row: row["sent_bytes"], reverse=True)
+    large = [row for row in others if row["sent_bytes"] >= _LARGE_SHARE * total["sent_bytes"]]
+    parts = [f"{row['kind']} {bytes_text(row['sent_bytes'])}" for row in large]
+    parts.append(f"training steps {_format_bytes_saved(steps)}")
+    return f"{bytes_text(total['sent_bytes'])} in all; {'; '.join(parts)}"
 
 
 def _format_bytes_saved(total: Mapping[str, Any]) -> str:
@@ -365,7 +371,7 @@ def format_results(summary: Mapping[str, Any]) -> list[str]:
                 continue
             lines.append(f"{name} loss {exact} after training, {before:.4f} before")
             if suffix:  # The validations during the run have shown that other loss.
-                lines.append(f"over compressed links, as during the run, it is {coded}")
+                lines.append(f"that is the model's own loss; with compression it is {coded}")
     if "explanation" in summary:
         lines.append(summary["explanation"])
     return lines

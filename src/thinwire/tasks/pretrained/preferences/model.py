@@ -55,7 +55,7 @@ class PreferenceModel(Pretrained):
             )
         self.context = 2 * context
         self._longest_text = context
-        self.side_tensor = SideTensor("the reference model's difference", self._choose_difference)
+        self.side_tensor = SideTensor("DPO's reference activations", self._choose_difference)
         # A row has a prefix of its own, so it can't continue one of the micro-batch too.
         self.shares_prompts = self.shares_prefixes
         self.shares_prefixes = False
