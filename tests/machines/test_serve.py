@@ -58,6 +58,7 @@ class Endpoint:
             base_url=f"http://127.0.0.1:{self.port}/v1",
             api_key=key,
             max_retries=0,
+            timeout=30,
             http_client=openai.DefaultHttpxClient(trust_env=False),
         )
 
@@ -186,7 +187,8 @@ def check_calls(server):
     question = [{"role": "system", "content": "Call."}, *HELLO]
     prompt = render(question, add_generation_prompt=True)
     whole = render([*question, {"role": "assistant", "content": "", "tool_calls": calls}])
-    say(server, whole[len(os.path.commonprefix([prompt, whole])) :])  # noqa: RUF071
+    shared = re.sub("<[^>]*$", "", os.path.commonprefix([prompt, whole]))  # noqa: RUF071
+    say(server, whole.removeprefix(shared) + server.tokenizer.eos_token)
     for choice in (
         server.collect(question, tools=TOOLS),
         server.create(question, tools=TOOLS).choices[0],
@@ -212,7 +214,7 @@ def test_calls_of_tools_are_parsed_and_a_damaged_one_stays_text(qwen):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("family", ["qwen3_5", "gemma4"])
+@pytest.mark.parametrize("family", ["qwen3.5", "gemma4"])
 def test_the_calls_of_other_families_are_parsed(tmp_path, family):
     with scripted_server(tmp_path, family) as server:
         check_calls(server)

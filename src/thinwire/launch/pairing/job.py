@@ -10,6 +10,7 @@ from typing import Any
 import xxhash
 
 from thinwire.config.config import Config, ConfigError
+from thinwire.config.run_info import STAND_IN
 from thinwire.launch.agent.joiner import Joiner
 from thinwire.launch.job import Job
 from thinwire.launch.pairing import folders
@@ -55,7 +56,9 @@ class JobJoiner(Joiner):
         # Without copies, the starting machine lacks this machine's part of the result.
         if self.folder != Path() and offer.config.checkpoint.copy:
             used.append(self.folder)
-        name = xxhash.xxh3_64_hexdigest(ascii(offer.run or sorted(used)).encode())
+        # Scripts and models without a run are told apart by their files.
+        identity = offer.sources if offer.run in (None, STAND_IN) else offer.run
+        name = xxhash.xxh3_64_hexdigest(ascii(identity).encode())
         trains = offer.run is not None and not offer.is_stored_job
         folders.record_use(name, used, not has_ended if trains else None)
 
