@@ -77,7 +77,7 @@ def test_a_run_is_what_its_summary_says(processes: int, pool: Pool, tmp_path: Pa
         assert document["step"] == summary["steps"]
         assert "val loss with activations sent as in training (topk:0.2/int8)" in shown
         assert "is a part of what it computes" in shown
-    assert sorted(path for path in Path(folder).rglob("*")) == before
+    assert {*Path(folder).rglob("*")} == {*before, Path(folder, "scores.jsonl")}
 
 
 @pytest.mark.long

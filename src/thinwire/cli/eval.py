@@ -5,26 +5,38 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
+import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.cli import several_machines, start_join
+from thinwire.cli import eval_runs, several_machines, start_join
 from thinwire.cli.arguments import settings_by_name
 from thinwire.cli.finetune_line import join_data_paths
 from thinwire.cli.stand_in import open_as_run
 from thinwire.cli.stored_run import SAMPLES, SPLITS, build_run_parser, extract_settings, parse_count
-from thinwire.config import by_name, resumed_settings, spelling, stored_settings
-from thinwire.config.config import CAUSAL, KINDS, PRETRAINED, WHOLE, Config, ConfigError
-from thinwire.config.requests import AS_TRAINED, BASES, OFF, ORIGINAL, EvalRequest
+from thinwire.config import (
+    by_name,
+    held_out,
+    kept_data,
+    resumed_settings,
+    spelling,
+    stored_settings,
+)
+from thinwire.config.config import CAUSAL, KINDS, PRETRAINED, WHOLE, Config, ConfigError, DataConfig
+from thinwire.config.requests import AS_TRAINED, BASES, OFF, ORIGINAL, EvalRequest, OtherRun
 from thinwire.config.run_info import RunInfo
+from thinwire.data import files as data_files
 from thinwire.launch.local import launcher, processes
+from thinwire.launch.local.scratch import scratch_folder
 from thinwire.launch.messages import notify
 from thinwire.tasks.pretrained import gguf
+from thinwire.utils.console.errors import blame
+from thinwire.utils.json_records import parse_record
 
 _EXAMPLES = """examples:
   thinwire eval runs/one --base                   the tuned model and its base
-  thinwire eval runs/one other.jsonl --base       has it forgotten anything?
+  thinwire eval runs/ other.jsonl --base          which runs have forgotten?
   thinwire eval runs/one --codec int4 --split test
   thinwire eval runs/one --generate               also exact matches of generated answers
   thinwire eval runs/one --dtype q4_0             also as its GGUF export would round it
@@ -33,6 +45,7 @@ _EXAMPLES = """examples:
   thinwire eval runs/one --nodes 2                shows the line for the other machine
 """
 _PROMPT_COUNT = 200
+_PROCESS_OPTIONS = ("nproc", "machines", "address")
 #: The settings that say how other data than the run's own are read.
 _DATA_OPTIONS = {
     "data.loss": "the tokens of DATA that count: all, assistant or completion (default: as in "
@@ -47,10 +60,15 @@ def run(arguments: Sequence[str]) -> int:
     words = ["eval", *arguments]
     with several_machines.share_errors_unless_joined(words), contextlib.ExitStack() as stack:
         options = _parse_options(arguments)
-        options["run"] = stack.enter_context(open_as_run(options["run"], options, scores=True))
+        operands = [options["run"], *options.get("files", ())]
+        sources, options["files"] = eval_runs.split_runs_and_data(operands)
+        runs = [stack.enter_context(open_as_run(x, options, scores=True)) for x in sources]
         network = several_machines.pop_options(options)
-        values, folder, request = _build_request(options)
-        nodes = several_machines.count_nodes(folder, network)
+        nodes = max(several_machines.count_nodes(folder, network) for folder in runs)
+        eval_runs.check_alike(runs, is_joined=nodes > 1)
+        if nodes > 1:
+            runs = eval_runs.put_joined_first(runs)
+        values, folder, request = _build_requests(runs, options, nodes)
         if nodes == 1:
             config = resumed_settings.load_to_evaluate(folder, values)
             return launcher.launch(config, folder, request, words)
@@ -63,10 +81,10 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def _parse_options(arguments: Sequence[str]) -> dict[str, Any]:
-    summary = "Score a trained run on its held-out data or on another file, and beside its base."
+    summary = "Score trained runs on their held-out data or on another file, and beside their base."
     parser = build_run_parser("eval", summary, _EXAMPLES)
-    parser.usage = "thinwire eval RUN [DATA ...] [options]"
-    other = "other data, all of which are scored (default: the run's held-out data)"
+    parser.usage = "thinwire eval RUN [RUN ...] [DATA ...] [options]"
+    other = "more runs, and data to score whole (default: the held-out data)"
     # With nargs="*", argparse would refuse them after an option.
     parser.add_argument("files", nargs="+", metavar="DATA", help=other).required = False
     parser.add_argument("--base", action="store_true", help="also score the base model")
@@ -111,6 +129,40 @@ def _parse_options(arguments: Sequence[str]) -> dict[str, Any]:
     return vars(parser.read(arguments))
 
 
+def _build_requests(
+    runs: Sequence[Path], options: dict[str, Any], nodes: int
+) -> tuple[dict[str, Any], Path, EvalRequest]:
+    """Return ``_build_request`` for the first run, with the others in its request."""
+    first, *others = runs
+    if not others:
+        return _build_request(options | {"run": first})
+    # The processes of the first run also compute the others.
+    plugins = [file for run in others for file in stored_settings.read_config(run).plugin]
+    plugins = [*dict.fromkeys([*filter(os.path.isfile, plugins), *options.get("plugin", ())])]
+    with blame(str(first), ConfigError):
+        values, folder, request = _build_request(options | {"run": first, "plugin": plugins})
+    prepared = processes.run_in_fork(lambda: [_prepare_other(x, options, nodes) for x in others])
+    records = tuple(parse_record(OtherRun, fields) for fields in prepared)
+    return values, folder, dataclasses.replace(request, others=records)
+
+
+def _prepare_other(folder: Path, options: dict[str, Any], nodes: int) -> dict[str, Any]:
+    """Return the fields of an ``OtherRun``, whose settings are those for one process."""
+    from thinwire.planning.resolve.resolve import resolve
+    from thinwire.train.jobs.evaluate import prepare_evaluation
+
+    options = {name: x for name, x in options.items() if name not in _PROCESS_OPTIONS}
+    with blame(str(folder), ConfigError):
+        values, _, request = _build_request(options | {"run": folder})
+        config: Config = resolve(resumed_settings.load_to_evaluate(folder, values))
+        if nodes > 1:
+            with scratch_folder() as scratch:
+                config = resolve(_load_joined_config(folder, request, values))
+                config = prepare_evaluation(config, folder, scratch)
+    other = OtherRun(str(folder), RunInfo.read(folder).run, by_name.to_values(config), request)
+    return dataclasses.asdict(other)
+
+
 def _build_request(options: dict[str, Any]) -> tuple[dict[str, Any], Path, EvalRequest]:
     """Return the settings that replace those of the run, its folder, and the request."""
     if files := options.pop("files", None):
@@ -142,8 +194,12 @@ def _build_request(options: dict[str, Any]) -> tuple[dict[str, Any], Path, EvalR
     )
     if "data.path" not in values and (names := sorted(_DATA_OPTIONS.keys() & values)):
         raise ConfigError(f"--{names[0]} is for other data than the run's own; name a file")
+    trained = stored_settings.read_config(folder)
+    request = _name_data(request, config.data, trained.data, "data.path" in values)
+    kept = _select_held_out(folder, trained, request)
+    is_other = "data.path" in values and not kept
     is_dpo = config.train.dpo
-    if is_dpo and "data.path" in values and processes.run_in_fork(lambda: _lacks_pairs(config)):
+    if is_dpo and is_other and processes.run_in_fork(lambda: _lacks_pairs(config)):
         is_dpo = False
         defaults = {name: settings_by_name()[name].default for name in by_name.DPO_SETTINGS}
         values |= defaults | {"train.dpo": False}
@@ -157,19 +213,60 @@ def _build_request(options: dict[str, Any]) -> tuple[dict[str, Any], Path, EvalR
         raise ConfigError("--dtype: an export has no reference for pairs; name a file of chats")
     if request.base:
         values["model.path"] = _find_base(config, folder)
-    if "data.path" in values:
-        values["data.validation"] = WHOLE
-        if KINDS[config.model.kind] == CAUSAL and not is_dpo:
-            values["data.long_texts"] = "split"  # No token of a long text is left out.
-            if not request.generate:  # Generated answers are asked for as the export asks.
-                values.setdefault("data.thinking", None)
-            values |= processes.run_in_fork(lambda: _treat_file(folder, values))
+    values |= _select_whole(folder, config, values, request, is_dpo) if is_other else kept
     if (request.generate or dtypes) and config.model.kind != "causal-lm":
         raise ConfigError(
             f"{'--dtype' if dtypes else '--generate'} needs a pretrained causal language model, "
             f"but the run has the kind {config.model.kind}"
         )
     return values, folder, request
+
+
+def _select_held_out(folder: Path, trained: Config, request: EvalRequest) -> dict[str, Any]:
+    """Return the settings that read a run's copy of its held-out samples, if that is needed."""
+    # A test split and the training samples are not kept.
+    may_be_kept = request.is_own_file and request.split == "val" and not request.recalibrate
+    if not (may_be_kept and held_out.replaces_files(trained.data, folder)):
+        return {}
+    return {
+        "data.path": str(folder / held_out.HELD_OUT),
+        "data.validation": DataConfig().validation,  # instead of a file that may be gone
+        "data.rules": trained.data.rules,
+        "data.turns": trained.data.turns,
+        "train.quick": trained.train.quick,
+    }
+
+
+def _select_whole(
+    folder: Path, config: Config, given: dict[str, Any], request: EvalRequest, is_dpo: bool
+) -> dict[str, Any]:
+    """Return the settings that score all of other data than the run's own."""
+    values = given | {"data.validation": WHOLE}
+    if KINDS[config.model.kind] == CAUSAL and not is_dpo:
+        values["data.long_texts"] = "split"  # No token of a long text is left out.
+        if not request.generate:  # Generated answers are asked for as the export asks.
+            values.setdefault("data.thinking", None)
+        values |= processes.run_in_fork(lambda: _treat_file(folder, values))
+    return values
+
+
+def _name_data(
+    request: EvalRequest, data: DataConfig, trained: DataConfig, is_named: bool
+) -> EvalRequest:
+    """Return the request with the name and the digest of the data that it scores."""
+    if not is_named:
+        name = kept_data.shorten_path(
+            ",".join(kept_data.list_paths(trained)) if trained.path else ""
+        )
+        return dataclasses.replace(request, data_name=name or "its data", is_own_file=True)
+    path = str(data.path)
+    stamps = kept_data.stamp_files(dataclasses.replace(data, validation=WHOLE))
+    return dataclasses.replace(
+        request,
+        data_name=path,
+        data_sha256=held_out.hash_files(stamps),
+        is_own_file=data_files.is_same(path, trained.path),
+    )
 
 
 def _pop_exports(options: dict[str, Any]) -> tuple[tuple[str, ...], str]:

@@ -42,7 +42,7 @@ def open_as_run(source: str, options: Mapping[str, Any], scores: bool = False) -
         options: All options of the command, as they were parsed.
         scores: Whether the command is ``eval``.
     """
-    run = _find_run(source)
+    run = find_exact_run(source)
     if run is not None:
         if "model.dtype" in options:
             raise ConfigError(f"{run} keeps the type of its training; leave --model.dtype out")
@@ -65,7 +65,7 @@ def open_as_run(source: str, options: Mapping[str, Any], scores: bool = False) -
         yield folder
 
 
-def _find_run(source: str) -> Path | None:
+def find_exact_run(source: str) -> Path | None:
     """Return the run that gives the answers of ``source``; None if that has to be loaded itself."""
     folder = Path(source)
     if run_exports.has_file(folder, spelling.CONFIG_FILE, RUN_FILE):
@@ -99,7 +99,7 @@ def _derive_settings(source: str, options: Mapping[str, Any], scores: bool) -> d
             f"{source} is not a run folder, nor a model or an adapter; name one, as "
             f"{runs[-1] if runs else 'runs/one or OWNER/NAME'}"
         )
-    if scores and not options.keys() & {"files", "data.path"}:
+    if scores and not (options["files"] or "data.path" in options):
         raise ConfigError(f"{source} has no held-out data; name a file to score after it")
     if scores and "dtype" in options:
         raise ConfigError(f"--dtype scores the export of a run, but {source} is none; name a run")
@@ -130,7 +130,7 @@ def _choose_dtype(values: Mapping[str, Any], options: Mapping[str, Any]) -> dict
     Each machine gets an equal share of the model, and is taken to have this one's memory.
     """
     config = by_name.build(values)
-    is_joined = bool(options.keys() & {"via", "listen", "address"})
+    is_joined = bool(options.keys() & {"via", "listen", "address", "with"})
     nodes = start_join.parse_nodes(options.get("nodes", "2" if is_joined else "1"))
     nproc = extract_settings(dict(options)).get("nproc") or 1
     processes.preload_modules(["numpy"])  # without its threads, so that this process can fork

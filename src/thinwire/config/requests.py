@@ -29,6 +29,9 @@ class EvalRequest:
     ``shows_codecs``: whether each codec is scored, or else ``off`` stands for all.
     ``finds_own_data``: whether the ranks check if the named data are the run's own.
     ``dtypes``: the types of the GGUF exports that are scored too. ``merge_into``: their base.
+    ``data_name``, ``data_sha256``: the data's path and the digest of their files, under which the
+    scores are stored; without a name they are not. ``is_own_file``: whether the run was trained
+    on that path. ``others``: the runs that are scored after this one.
     """
 
     codecs: tuple[str, ...] = (OFF, AS_TRAINED)
@@ -42,6 +45,20 @@ class EvalRequest:
     finds_own_data: bool = True
     dtypes: tuple[str, ...] = ()
     merge_into: str = ORIGINAL
+    data_name: str = ""
+    data_sha256: str = ""
+    is_own_file: bool = False
+    others: tuple[OtherRun, ...] = ()
+
+
+@dataclasses.dataclass(frozen=True)
+class OtherRun:
+    """A further run to evaluate: its folder, its id, its resolved settings and its request."""
+
+    folder: str
+    run: str
+    settings: Mapping[str, Any]
+    request: EvalRequest
 
 
 @dataclasses.dataclass(frozen=True)

@@ -98,6 +98,8 @@ class RunInfo(_RunState):
     base_divergence: Mapping[str, Any] = field(default_factory=dict)
     compensated: str | None = None
     scores: Mapping[str, Any] = field(default_factory=dict)
+    started: float | None = None
+    records: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def result_step(self) -> int:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import bz2
 import contextlib
 import dataclasses
+import filecmp
 import functools
 import glob
 import gzip
@@ -387,6 +388,18 @@ def _walk(root: Path, left_out: LeftOver) -> Iterator[File]:
             left_out.add(path.as_posix(), why)
         elif path.is_file():
             yield _make_file(path, path.as_posix())
+
+
+def is_same(path: str, other: str | None) -> bool:
+    """Return whether two paths name the same files or folder, or files with the same bytes."""
+    try:
+        return other is not None and (
+            to_absolute(path) == other
+            or Path(path).samefile(other)
+            or filecmp.cmp(path, other, shallow=False)
+        )
+    except OSError:
+        return False
 
 
 def list_data_files(root: Path) -> list[Path]:

@@ -259,6 +259,7 @@ class TextGenerator:
 
     def _iter_steps(self, texts: Tensor, most: int) -> Generator[tuple[list[int], int], None, None]:
         """Yield the next token of each row, and the microseconds that ranks were computing."""
+        self._free_sent_messages()
         switches = _find_rope_switches(self._stage)
         self._rows, self._lengths, self._position = len(texts), (texts.shape[1], most), 0
         texts = texts.cpu()
@@ -338,6 +339,7 @@ class TextGenerator:
                 self._send_on(_Kind.CLOSE)
                 return
             if message.kind is _Kind.OPENING:
+                self._free_sent_messages()
                 self._follow(message, before)
             elif message.kind is _Kind.VARIANT:
                 self.switch_weights(message.position)
@@ -405,6 +407,13 @@ class TextGenerator:
         return self._transport.post_receive(before, _CHANNEL, _HEADER.size + most)
 
     # Both.
+
+    def _free_sent_messages(self) -> None:
+        """Flush the messages of the last text, whose buffers a transport may keep until then."""
+        try:
+            self._transport.flush(self._deadline)
+        except TransportError as error:
+            raise LinkError(f"stage {self._stage.stage_index}: {error}") from error
 
     def _begin(self) -> None:
         """Prepare for a text whose first positions, beyond those that are kept, follow."""

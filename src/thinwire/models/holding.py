@@ -76,6 +76,18 @@ class Holding:
         """Return the format of a quantized tensor."""
         return choose_form(self._owners[name], name, self._form)
 
+    def identify(self, name: str) -> tuple[object, ...]:
+        """Return a key that a tensor has in all stages that hold it alike, with any adapters."""
+        form = self.get_form(name) if name in self.quantized else self.tensors[name].dtype
+        return name.replace(".base_layer", ""), form
+
+    def get_parts(self, name: str) -> Mapping[str, Tensor]:
+        """Return the buffers of a tensor that has been quantized, as ``quantize`` takes them."""
+        if name in self._experts:
+            experts: Any = self._owners[name].get_submodule(name)
+            return dict(experts.stacks._asdict())
+        return dict(self._get_layer(name).named_buffers(recurse=False))
+
     def is_rounded(self, name: str) -> bool:
         """Return whether a tensor may be held with other values than those of its file."""
         if name in self.quantized:

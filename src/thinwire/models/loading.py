@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import logging
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, overload
 
@@ -44,6 +46,8 @@ _SPREAD = 0.02  # of new weights, where the configuration has no initializer_ran
 #: For other implementations of attention or experts, transformers may download code from the hub.
 _BUILT_IN = ("eager", "sdpa", "flex_attention", "batched_mm", "grouped_mm")
 Prepare = Callable[[Any], Any]
+#: Within ``reuse_frozen_weights``, the tensors or quantized buffers of the last stages.
+_SPARE: ContextVar[dict[object, Any] | None] = ContextVar("spare_weights", default=None)
 
 
 @overload
@@ -223,6 +227,43 @@ def allocate(stages: Sequence[ModelStage]) -> None:
     _fill(stages, {name: torch.zeros(t.shape, dtype=t.dtype) for name, t in tensors.items()})
 
 
+@contextlib.contextmanager
+def reuse_frozen_weights() -> Iterator[None]:
+    """Let ``materialise`` take over the frozen weights of the stages that it has loaded last.
+
+    All stages must be of one base, but may have any adapters. The earlier ones are not to be used
+    any more.
+    """
+    token = _SPARE.set({})
+    try:
+        yield
+    finally:
+        _SPARE.reset(token)
+
+
+def _take_spare(holding: Holding, keys: Mapping[str, object], device: Any) -> dict[str, Tensor]:
+    """Fill quantized layers from the spare weights, and return the other tensors that they have."""
+    spare = _SPARE.get() or {}
+    taken = {}
+    for name in (name for name, key in keys.items() if key in spare):
+        weight = spare.pop(keys[name])
+        if name in holding.quantized:
+            holding.quantize(name, holding.tensors.pop(name), device, weight)
+        elif weight.dtype == holding.tensors[name].dtype:  # A stage may have converted it in place.
+            taken[name] = weight.detach()
+    spare.clear()  # The rest would take the memory of the tensors that are read instead.
+    return taken
+
+
+def _leave_spare(stages: Sequence[ModelStage], holding: Holding, keys: Mapping[str, Any]) -> None:
+    spare = _SPARE.get()
+    if spare is None:
+        return
+    weights: dict[str, Any] = {n: x for stage in stages for n, x in stage.named_parameters()}
+    weights |= {name: holding.get_parts(name) for name in holding.quantized.keys() - weights}
+    spare.update({key: weights[name] for name, key in keys.items() if name in weights})
+
+
 def materialise(
     stages: Sequence[ModelStage],
     model: Any,
@@ -247,14 +288,19 @@ def materialise(
     """
     stored = StoredWeights(model, files)
     holding = Holding(stages, model, form, with_experts, narrows, narrows_tables, offloads)
-    tensors, read_tensors = holding.tensors, {}
+    tensors = holding.tensors
+    keys = {
+        n: holding.identify(n) for n, x in tensors.items() if n in stored and not x.requires_grad
+    }
+    read_tensors = _take_spare(holding, keys, device)
     stored.fetch(tensors)
-    for name in holding.quantized:
+    for name in filter(tensors.__contains__, holding.quantized):
         if parts := read_received(files, name, holding.shape(name), holding.get_form(name)):
             holding.quantize(name, tensors.pop(name), device, parts)
     received = dict(model.named_parameters()) if files.partial else {}
     what = f"loading and quantizing to {form}" if form else "loading the weights"
-    for name, x in _read_with_bar(what, stored, tensors, holding.narrow):
+    unread = {name: tensor for name, tensor in tensors.items() if name not in read_tensors}
+    for name, x in _read_with_bar(what, stored, unread, holding.narrow):
         if name in received and not x.is_floating_point():
             raise ValueError(f"{files.source}: {name} was received as {x.dtype}, not as floats")
         if name in holding.quantized and x.shape == tensors[name].shape:
@@ -279,6 +325,7 @@ def materialise(
             )
         read_tensors[name] = read_tensors[name].to(holding.get_device(name, device), tensor.dtype)
     _place(stages, read_tensors, holding, device)
+    _leave_spare(stages, holding, keys)
     if form and with_experts and (wide := list_wide_experts(stages)):
         _LOG.warning("note: these experts are not quantized to %s: %s", form, ", ".join(wide))
 

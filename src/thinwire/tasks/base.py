@@ -77,6 +77,10 @@ class Data(ABC):
     thinking: str | None = None
     #: The names of the classes, in the order of the model's outputs.
     class_names: Sequence[str] = ()
+    #: The numbers of all ``chats``, ``pairs`` or ``texts``, and of those that are ``held_out``.
+    records: Mapping[str, int] | None = None
+    #: The held-out records as JSON, if the run is to keep them.
+    held_out: str = ""
 
     @property
     def description(self) -> str:

@@ -34,6 +34,7 @@ from thinwire.train.bad_steps import BadSteps
 from thinwire.train.base_probe import probe_base
 from thinwire.train.build import Run
 from thinwire.train.checkpoint.checkpoints import Checkpoints
+from thinwire.train.checkpoint.run_data import record_data
 from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.train.checkpoint.stop import Stop, Stopped
 from thinwire.train.conclusion import finish_run
@@ -107,6 +108,14 @@ def train(
     return summary
 
 
+def _record_inputs(run: Run, run_folder: RunFolder) -> None:
+    """Keep what later commands need of the model's files and of the data."""
+    if run_folder.local_rank == 0:
+        run.task.save_base_files(run.config, run.data, run_folder.folder)
+    if run.place.rank == 0:
+        record_data(run.config, run.data, run_folder.folder)
+
+
 def _build_and_train(
     requested: ResolvedConfig,
     data: Data,
@@ -134,8 +143,7 @@ def _build_and_train(
 
     # The settings are stored as they were requested, so that a resumed run chooses its plan anew.
     run_folder.record_settings(requested, steps=run.steps, plan=config.plan)
-    if run_folder.local_rank == 0:
-        run.task.save_base_files(config, data, run_folder.folder)
+    _record_inputs(run, run_folder)
     journal = Journal(run, run_folder, screen, progress.step)
     progress.restore_journal(journal)
     if planner is not None:

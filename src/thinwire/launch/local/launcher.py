@@ -170,6 +170,8 @@ def _run_job(
     if request is None and not is_new and folder and by_name.select(config.given, Role.ARRANGEMENT):
         given, home = add_resume(folder, config, config.given)
         RunInfo.record_launch(folder, given=given, home=home)
+    elif request is None and not is_new and folder and (earlier := RunInfo.read(folder).given):
+        RunInfo.record_launch(folder, given=earlier.add(config.given))  # Reports show these.
     job = Job(
         by_name.to_values(config),
         request=as_json(request),

@@ -39,7 +39,8 @@ def to_bytes(texts: Texts, with_tokens: bool = False) -> bytes:
             tensors |= {f"{name}.{key}": t for key, t in entries.items() if t is not None}
     metadata = {name: getattr(texts, name) for name in _METADATA}
     metadata["details"] = find_details(texts.notes)
-    metadata |= {} if with_tokens else {"prompts": (), "expected": (), "system": ""}
+    if not with_tokens:
+        metadata |= {"prompts": (), "expected": (), "system": "", "held_out": ""}
     return save(tensors, metadata={"texts": json.dumps(metadata, default=vars)})
 
 

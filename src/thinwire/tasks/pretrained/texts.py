@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 
+from thinwire.config import held_out
 from thinwire.config.config import CAUSAL, KINDS, SEQ2SEQ, Config, ConfigError
 from thinwire.data import labels, large, leaks
 from thinwire.data.conversations import ASSISTANT, find_completion, is_pair
@@ -90,6 +91,8 @@ class Texts(Data):
     thinking: str | None = None
     arguments: Mapping[str, Any] | None = None
     has_pairs: bool = False
+    records: Mapping[str, int] | None = None
+    held_out: str = ""
 
     @property
     def class_names(self) -> Sequence[str]:  # type: ignore[override]
@@ -214,7 +217,16 @@ def load_texts(
         asking.thinking,
         asking.arguments,
         config.train.dpo,
+        _count_records(config, dataset, len(validation or ())),
+        "" if data.is_whole else held_out.serialize_records(validation or ()),
     )
+
+
+def _count_records(config: Config, dataset: Records, num_held_out: int) -> dict[str, int]:
+    """Return the value of ``Data.records``."""
+    noun = "texts" if dataset.train.are_texts else "chats"
+    total = len(dataset.train) + len(dataset.validation or ())
+    return {"pairs" if config.train.dpo else noun: total, "held_out": num_held_out}
 
 
 def _explain_empty(builder: SplitBuilder, purpose: str, train: Sequence[Record]) -> ConfigError:
@@ -390,6 +402,9 @@ def read_records(
     ``count`` is the result of ``make_sample_counter``; only the training records depend on it.
     """
     data, request = config.data, reading.make_hf_data_request(config, model_classes)
+    if Path(request.path).name == held_out.HELD_OUT:
+        records, _ = held_out.read_records(Path(request.path))
+        return Records(records, records)
     try:
         if data.mix:
             splits = (KINDS[config.model.kind] == CAUSAL and data.pack) or splits_texts(config)
@@ -487,8 +502,8 @@ def _split_records(
     if is_causal and switches(data.rules).splits_documents and not is_alone:
         heads, tails, others = hold_out_ends(train, data.held_out)
         if heads and len(others) >= _MIN_TEXTS:
-            others, held_out = split_validation(others, data.held_out, data.seed)
-            tails += held_out
+            others, whole_texts = split_validation(others, data.held_out, data.seed)
+            tails += whole_texts
         if tails:
             return [*heads, *others], tails
     if len(train) < _MIN_TEXTS and not is_by_text:

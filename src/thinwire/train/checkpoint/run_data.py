@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
-from thinwire.config import kept_data, stored_settings
+from thinwire.config import held_out, kept_data, stored_settings
 from thinwire.config.config import Config, ConfigError, DataConfig
 from thinwire.config.run_info import RunInfo
 from thinwire.data import files
@@ -24,6 +24,17 @@ def keep_run_data(config: Config, scratch: Path, folder: Path | None) -> None:
         with contextlib.suppress(OSError):  # Then there is no room for a new copy either.
             kept_data.use_stored_data(scratch, folder)
     kept_data.keep_data(config.data, scratch)
+
+
+def record_data(config: Config, data: Data, folder: Path) -> None:
+    """Note the size of a run's data, and keep the held-out samples for ``thinwire eval``."""
+    info = RunInfo.read(folder)
+    # A machine that has joined keeps no data. With own data, this machine knows only a part.
+    if data.records is None or info.folder_id or config.data.own:
+        return
+    RunInfo.update(folder, records=data.records)
+    if data.held_out and not (folder / held_out.HELD_OUT).exists():
+        held_out.store_records(data.held_out, config.data, folder)
 
 
 def check_data_paths(config: Config) -> None:

@@ -10,6 +10,7 @@ import contextlib
 import dataclasses
 import secrets
 import shutil
+import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from typing import Any
 from thinwire import ranks
 from thinwire.config import by_name
 from thinwire.config.config import Config, ConfigError, PlanConfig
+from thinwire.config.held_out import HELD_OUT
 from thinwire.config.kept_data import KEPT_DATA
 from thinwire.config.run_info import RUN_FILE, STAND_IN, RunInfo
 from thinwire.config.spelling import CONFIG_FILE
@@ -125,7 +127,7 @@ def create_new_run_folder(config: Config) -> Path:
     """Create the folder of a new run, on the machine of rank 0. Raises ConfigError."""
     folder = metrics.create_run_folder(config)
     try:
-        RunInfo.create(folder, given=config.given)
+        RunInfo.create(folder, given=config.given, started=time.time())
     except OSError as error:
         clear_if_unstarted(folder)
         raise ConfigError(f"can't make the run folder {folder}: {error.strerror}") from None
@@ -136,7 +138,7 @@ def clear_if_unstarted(folder: Path) -> None:
     """Empty the folder of a run that has ended before its first step, so that the same command can
     be typed again."""
     paths = [*folder.iterdir()]
-    prepared = {RUN_FILE, LOG_FILE, CONFIG_FILE, KEPT, KEPT_DATA, "key", TOKEN_FILE}
+    prepared = {RUN_FILE, LOG_FILE, CONFIG_FILE, KEPT, KEPT_DATA, HELD_OUT, "key", TOKEN_FILE}
     if {path.name for path in paths} <= prepared:
         for path in paths:
             if path.is_dir():

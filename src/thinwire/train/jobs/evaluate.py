@@ -1,15 +1,17 @@
 """``thinwire eval`` and ``recalibrate``: evaluate a trained run with any codec on its links.
 
-Weights are read from the newest complete checkpoint; the run itself is not changed.
+Weights are read from the newest complete checkpoint; the run's folder only gains the scores.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+import torch
 from rich.console import Console
 from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
@@ -25,6 +27,7 @@ from thinwire.config.config import (
     RefConfig,
     ResolvedConfig,
 )
+from thinwire.config.held_out import HELD_OUT
 from thinwire.config.plans import forward_text, read_edges, write_edges
 from thinwire.config.requests import AS_TRAINED, OFF, EvalRequest
 from thinwire.config.stored_settings import read_classes
@@ -38,6 +41,7 @@ from thinwire.tasks.registry import task_of
 from thinwire.train import exact_match, statistics
 from thinwire.train.build import Run, build_run
 from thinwire.train.checkpoint.latest import LatestCheckpoint, find_checkpoint
+from thinwire.train.checkpoint.metrics import replace_non_finite
 from thinwire.train.checkpoint.resume import first_replica_shards, load_weights, read_saved_config
 from thinwire.train.checkpoint.run_data import describe_data_change
 from thinwire.train.checkpoint.run_folder import RunFolder, open_read_only
@@ -46,7 +50,7 @@ from thinwire.train.first_weights import load_initial_adapter
 from thinwire.train.jobs import export_scores, own_file
 from thinwire.train.place import RankPlace
 from thinwire.train.probe import SLOW_PASS_S, choose_batches, compare_ways
-from thinwire.train.report import overview
+from thinwire.train.report import overview, stored_scores
 from thinwire.train.report.scores import Evaluation
 from thinwire.utils.console.errors import blame
 from thinwire.utils.console.screen import console, say, waiting
@@ -54,7 +58,10 @@ from thinwire.utils.console.words import Detail, counted, listed
 
 STATISTICS = "statistics-{}.safetensors"
 _CODEC_LABELS = {OFF: " without compression", AS_TRAINED: " with activations sent as in training"}
+_CHUNK = 256  # samples whose targets are counted at a time
 _MAX_REASONS = 10  # for leaving data out, that are shown
+#: The evaluations and the generated answers of a base, by what decides them.
+BaseScores = dict[object, tuple[Evaluation, dict[str, Any]]]
 
 
 def prepare_evaluation(config: Config, folder: Path, scratch: Path) -> Config:
@@ -73,8 +80,11 @@ def evaluate_run(
     run_folder: RunFolder,
     request: EvalRequest,
     screen: Console,
+    bases: BaseScores | None = None,
 ) -> dict[str, Any]:
-    """Evaluate and print the results; returns them as JSON values on all ranks.
+    """Evaluate, and print and store the results; returns them as JSON values on all ranks.
+
+    ``bases`` has the scores of the base from earlier runs, and gains this run's.
 
     Raises ConfigError on all ranks if there is no complete checkpoint, no such split, or nothing to
     recalibrate.
@@ -90,36 +100,56 @@ def evaluate_run(
         export_scores.check_request(config, run_folder.folder, request)
     if request.finds_own_data and latest:
         config, data = own_file.prefer_held_out(config, data, run_folder, screen)
-    _note_changed_data(config, data, run_folder.folder, request, screen)
+    # Only the first rank shows and stores the scores, and is sure to have the run's own folder.
+    is_first = place.rank == 0
+    has_changed = is_first and _note_changed_data(config, data, run_folder.folder, request, screen)
     if config.data.is_whole and config.model.kind == "image-classifier":
         _check_classes(data, run_folder.folder, screen)
 
-    shows_codecs = request.shows_codecs
-    scorer = _Scorer(run_folder, latest, request, screen)
-    codecs = request.codecs if shows_codecs else (OFF,)
+    scorer = _Scorer(run_folder, latest, request, screen, {} if bases is None else bases)
+    codecs = request.codecs if request.shows_codecs else (OFF,)
     for plan, group in _group_codecs(config.plan, codecs, request.base).items():
         scorer.score_plan(
             ResolvedConfig.freeze(config, plan=plan, ref=RefConfig()), data, place, group
         )
 
+    document = _report_results(scorer, config, data, has_changed)
+    if is_first and request.data_name and latest:
+        try:
+            scores = _list_stored_scores(scorer, config, data, has_changed, latest.key.step)
+            stored_scores.append_scores(run_folder.folder, scores)
+        except OSError as error:
+            say(screen, f"note: the scores are not stored in {run_folder.folder}: {error.strerror}")
+    return document
+
+
+def _report_results(
+    scorer: _Scorer, config: Config, data: Data, has_changed: bool
+) -> dict[str, Any]:
+    """Print all that a run has scored, and return it as JSON values."""
+    screen = scorer.screen
+    request = scorer.request
+    latest = scorer.latest
     subject = f"step {latest.key.step}" if latest else config.lora.adapter or config.model.path
-    say(screen, f"{subject} is scored on {_describe_samples(scorer, config, data)}")
+    say(screen, f"{subject} is scored on {_describe_samples(scorer, config, data, has_changed)}")
     is_causal = KINDS[config.model.kind] == CAUSAL and not config.train.dpo
     if is_causal:
         say(screen, f"the loss counts {_describe_counted(config, data)}")
-    scores = _report_scores(scorer, config, shows_codecs)
+    scores = _report_scores(scorer, config, request.shows_codecs)
     # Other data than the run's own are held out as well, since it was not trained on them.
     first = next(iter(scorer.tuned.values()))
     explanation = task_of(config).explain_scores(
         scorer.tuned.get(OFF, first).scores, scorer.samples
     )
-    if explanation:
+    may_be_trained = _may_be_trained(config, request, has_changed)
+    if explanation and not may_be_trained:
         say(screen, explanation)
     document: dict[str, Any] = {
-        "run": str(run_folder.folder) if latest else subject,
+        "run": str(scorer.run_folder.folder) if latest else subject,
         "step": latest.key.step if latest else None,
         "split": request.split,
         "samples": scorer.samples,
+        "may_be_trained": may_be_trained,
         "recalibrated": bool(request.recalibrate or request.statistics),
         "scores": [{"split": request.split, **entry} for entry in scores],
     }
@@ -139,7 +169,7 @@ def evaluate_run(
             say(screen, line)
     for line in _list_notes(config, data, request):
         say(screen, line)
-    for line in codec_off_warnings(config.plan, request) if shows_codecs else ():
+    for line in codec_off_warnings(config.plan, request) if request.shows_codecs else ():
         say(screen, f"note: {line}")
     return document
 
@@ -152,6 +182,7 @@ class _Scorer:
         tuned: The evaluation of the run's weights with each codec.
         exports: The scores of the exports that are asked for.
         samples: The number of samples that were scored.
+        targets: The number of their tokens or labels that count.
         is_whole: Whether these are all that the data have, apart from a test split.
         has_test: Whether the data have such a split.
     """
@@ -160,12 +191,14 @@ class _Scorer:
     latest: LatestCheckpoint | None
     request: EvalRequest
     screen: Console
+    bases: BaseScores
     tuned: dict[str, Evaluation] = dataclasses.field(default_factory=dict)
     base: Evaluation | None = None
     generated: dict[str, Any] = dataclasses.field(default_factory=dict)
     generated_base: dict[str, Any] = dataclasses.field(default_factory=dict)
     exports: list[export_scores.ExportScore] = dataclasses.field(default_factory=list)
     samples: int = 0
+    targets: int = 0
     is_whole: bool = False
     has_test: bool = False
 
@@ -182,13 +215,19 @@ class _Scorer:
             raise ConfigError(f"the data have no {request.split} split; leave --split out")
         is_first = not self.samples
         self.samples = len(samples)
+        chunks = torch.arange(len(samples)).split(_CHUNK)
+        self.targets = sum(samples.count_targets(chunk) for chunk in chunks if len(chunk))
         # A folder may have a validation split of its own.
         is_as_long = len(samples) == len(run.samples.training) and request.split == "val"
         self.is_whole = config.data.is_whole and is_as_long
         self.has_test = bool(len(run.samples.eval_splits.get("test", ())))
         if request.base and is_first:  # Until the checkpoint is loaded, the model is the base.
-            self.generated_base = self._generate(run, samples)
-            self.base = self._evaluate(run, samples, OFF)
+            train = config.train
+            key = data.sha256, len(samples), config.model.dtype, train.precision, train.seed
+            if key not in self.bases:
+                generated = self._generate(run, samples)
+                self.bases[key] = self._evaluate(run, samples, OFF), generated
+            self.base, self.generated_base = self.bases[key]
 
         if self.latest:
             load_weights(run, self.run_folder, self.latest)
@@ -237,13 +276,67 @@ class _Scorer:
 
 def _note_changed_data(
     config: Config, data: Data, folder: Path, request: EvalRequest, screen: Console
-) -> None:
-    """Say if the run's file has changed, so that other samples are held out than in training."""
+) -> bool:
+    """Say and return if other samples are split off than in training, since a file has changed."""
     if config.data.is_whole or request.save:  # Other data are meant, or may be.
-        return
+        return False
+    if Path(data.source).name == HELD_OUT:
+        line = f"{request.data_name} has changed or is gone since the run was trained"
+        say(screen, f"note: {line}, so the run's copy of its held-out samples is scored")
+        return False
     change = describe_data_change(config, data, folder)
     if change:
         say(screen, f"note: {change}, so the run may have been trained on the scored samples")
+    return change is not None
+
+
+def _may_be_trained(config: Config, request: EvalRequest, has_changed: bool) -> bool:
+    """Return whether the scored samples come from the run's own file, but were not held out."""
+    return has_changed or (request.is_own_file and config.data.is_whole)
+
+
+def _list_stored_scores(
+    scorer: _Scorer, config: Config, data: Data, has_changed: bool, step: int
+) -> list[stored_scores.Score]:
+    """Return the scores for the run's reports. Whatever makes one special is its ``variant``."""
+    request = scorer.request
+    common = []
+    if _may_be_trained(config, request, has_changed):
+        common.append("maybe trained on")
+    elif not config.data.is_whole:
+        common.append(stored_scores.HELD_OUT)
+    if request.split != "val":
+        common.append(f"{request.split} split")
+    if request.recalibrate or request.statistics:
+        common.append("recalibrated")
+    # The digest of the files does not tell which of their samples a run has held out.
+    digest = (config.data.is_whole and request.data_sha256) or data.sha256
+
+    def make_score(variant: str, value: float, base: float | None = None) -> stored_scores.Score:
+        name = ", ".join(filter(None, [*common, variant]))
+        counts = scorer.samples, scorer.targets
+        values = replace_non_finite([value, base])
+        return stored_scores.Score(
+            request.data_name, digest, *counts, name, step, time.time(), *values
+        )
+
+    scores = []
+    for codec, evaluation in scorer.tuned.items():
+        if codec == AS_TRAINED and OFF in scorer.tuned:  # It would double the report's columns.
+            continue
+        variants = [] if codec == OFF else [f"codec {codec}"]
+        if config.train.dpo and config.data.is_whole:  # Its own validation has no other loss.
+            variants.append("DPO loss")
+        base = scorer.base.loss if scorer.base else None
+        scores.append(make_score(", ".join(variants), evaluation.loss, base))
+    for export in scorer.exports:
+        variant = f"{export.dtype} export on the {request.merge_into} base"
+        scores.append(make_score(variant, export.evaluation.loss))
+    if scorer.generated:
+        variant = f"exact match of {scorer.generated['prompts']}"
+        share = scorer.generated["exact_match"]
+        scores.append(make_score(variant, share, scorer.generated_base.get("exact_match")))
+    return scores
 
 
 def _check_base(config: Config) -> None:
@@ -282,12 +375,14 @@ def _group_codecs(
     return groups
 
 
-def _describe_samples(scorer: _Scorer, config: Config, data: Data) -> str:
+def _describe_samples(scorer: _Scorer, config: Config, data: Data, has_changed: bool) -> str:
     """Return how many samples were scored, and where they are from."""
     source = data.source
     if scorer.request.split == "val":
         source = config.data.validation_path or source
     samples = counted(scorer.samples, "sample")
+    if has_changed:
+        return f"{samples} of {source}"
     if not config.data.is_whole:
         return f"{counted(scorer.samples, 'held-out sample')} of {source}"
     if not scorer.is_whole:

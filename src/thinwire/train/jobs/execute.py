@@ -19,7 +19,7 @@ from thinwire.train.checkpoint import base_model, run_folder
 from thinwire.train.checkpoint.stop import Stopped
 from thinwire.train.jobs import compare, export
 from thinwire.train.jobs.doctor import run_doctor
-from thinwire.train.jobs.evaluate import evaluate_run
+from thinwire.train.jobs.evaluate_several import evaluate_runs
 from thinwire.train.jobs.generate import run_generation
 from thinwire.train.jobs.start import ProcessInfo
 from thinwire.train.loop import train
@@ -54,7 +54,7 @@ def execute_job(
         if isinstance(request, GenerateRequest):
             result = run_generation(config, place, stored, request, process)
         else:
-            result = evaluate_run(config, data, place, stored, request, screen)
+            result = evaluate_runs(config, data, place, stored, request, screen)
     return None if screen.quiet or process.leaves_summary or mirrors else result
 
 

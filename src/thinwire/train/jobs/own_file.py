@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import dataclasses
-import filecmp
-from pathlib import Path
 
 from rich.console import Console
 
 from thinwire import ranks
 from thinwire.config import by_name, stored_settings
 from thinwire.config.config import Config, ConfigError, ResolvedConfig
+from thinwire.data import files
 from thinwire.tasks.base import Data
 from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint.latest import scan_shards
+from thinwire.train.checkpoint.run_data import describe_data_change
 from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.utils.console.screen import say
 
@@ -31,7 +31,8 @@ def prefer_held_out(
     if own[0].data.validation == 0:
         say(screen, f"note: the run has held nothing out, so it was trained on {data.source}")
         return config, data
-    say(screen, f"note: {data.source} has the run's own data, so the held-out ones are scored")
+    if describe_data_change(*own, run_folder.folder) is None:  # The scores' notes name a change.
+        say(screen, f"note: {data.source} has the run's own data, so the held-out ones are scored")
     return own
 
 
@@ -40,7 +41,7 @@ def _load_as_trained(config: Config, run_folder: RunFolder) -> tuple[Config, Dat
     trained = by_name.build(stored_settings.read_values(run_folder.folder))
     if trained.data.own and not config.data.own:  # Other machines may get only the named file.
         return None
-    is_copy = _is_same_file(str(config.data.path), trained.data.path)
+    is_copy = files.is_same(str(config.data.path), trained.data.path)
     path = trained.data.path if is_copy else config.data.path
     train = dataclasses.replace(
         config.train, samples=trained.train.samples, quick=trained.train.quick
@@ -62,13 +63,3 @@ def _load_as_trained(config: Config, run_folder: RunFolder) -> tuple[Config, Dat
     if data is None or not all(is_read for is_read, _ in answers):
         return None
     return (config, data) if any(is_own for _, is_own in answers) else None
-
-
-def _is_same_file(path: str, other: str | None) -> bool:
-    """Return whether two paths name the same file or folder, or files with the same bytes."""
-    try:
-        return other is not None and (
-            Path(path).samefile(other) or filecmp.cmp(path, other, shallow=False)
-        )
-    except OSError:
-        return False

@@ -1,0 +1,110 @@
+"""``thinwire eval RUN RUN …``: scores runs of one base in turn, in the same processes."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import gc
+from pathlib import Path
+from typing import Any
+
+from rich.console import Console
+
+from thinwire import ranks
+from thinwire.config import by_name
+from thinwire.config.config import ConfigError, ResolvedConfig
+from thinwire.config.requests import EvalRequest, OtherRun
+from thinwire.models.loading import reuse_frozen_weights
+from thinwire.tasks.base import Data
+from thinwire.tasks.registry import task_of
+from thinwire.train.checkpoint import base_model
+from thinwire.train.checkpoint.run_folder import RunFolder
+from thinwire.train.jobs.evaluate import BaseScores, evaluate_run
+from thinwire.train.place import RankPlace
+from thinwire.train.report.page.comparison import format_runs
+from thinwire.train.report.page.content import Runs
+from thinwire.utils.console.screen import say, waiting
+
+#: These suit a run's own data, and do not decide which process has which layers.
+_OWN_PIPELINE = ("microbatches", "microbatch_tokens", "share_prefix")
+
+
+def evaluate_runs(
+    first: ResolvedConfig,
+    data: Data,
+    place: RankPlace,
+    run_folder: RunFolder,
+    request: EvalRequest,
+    screen: Console,
+) -> dict[str, Any]:
+    """Do ``evaluate_run`` for a run and for the ``others`` of its request (collective)."""
+    if not request.others:
+        return evaluate_run(first, data, place, run_folder, request, screen)
+    # Under --address alone, each machine has typed the same line, and has all runs.
+    is_joined = bool(first.machines) and first.address is None
+    if is_joined and first.pipeline.cuts is None:
+        # A machine has only its own layers, and other adapters could move the even cuts.
+        model = task_of(first).build_model(first, data)
+        ends = [model.block_range(stage).stop for stage in range(first.num_stages - 1)]
+        pipeline = dataclasses.replace(first.pipeline, cuts=",".join(map(str, ends)))
+        first = ResolvedConfig.freeze(first, pipeline=pipeline)
+    bases: BaseScores = {}
+    with reuse_frozen_weights():
+        say(screen, f"{run_folder.folder}:")
+        documents = [evaluate_run(first, data, place, run_folder, request, screen, bases)]
+        for other in request.others:
+            gc.collect()  # The stages of the last run are in reference cycles.
+            say(screen, f"\n{other.folder}:")
+            config = _fit_to_processes(other, first, place)
+            # A machine that has joined opens no folder of the other runs. It finds none of their
+            # shards in its own, so the starting machine supplies them.
+            stored = dataclasses.replace(run_folder, run_id=other.run)
+            if not is_joined or first.get_machine(place.rank) == 0:
+                folder = Path(other.folder)
+                stored = dataclasses.replace(stored, folder=folder, shard_root=folder)
+            if place.rank == 0:
+                base_model.check_base_unchanged(config, stored.folder)
+            with waiting(screen, "reading the data …"):
+                data = _send_data(config, place) if is_joined else task_of(config).load_data(config)
+            job = dataclasses.replace(other.request, finds_own_data=not is_joined)
+            documents.append(evaluate_run(config, data, place, stored, job, screen, bases))
+    if place.rank == 0:
+        with contextlib.suppress(ConfigError):  # The scores have been shown.
+            runs = Runs([Path(document["run"]) for document in documents]).read_all()
+            say(screen, "\n".join(["", *format_runs(runs)]))
+    return {"runs": documents}
+
+
+def _fit_to_processes(other: OtherRun, first: ResolvedConfig, place: RankPlace) -> ResolvedConfig:
+    """Return the settings of another run with the processes and the machine of the ``first``."""
+    config = by_name.build(other.settings)
+    if place.world_size == 1:
+        return ResolvedConfig.freeze(config)
+    names = ("nproc", "nprocs", "machines", "address", "device", "threads", "plugin")
+    changes = {name: getattr(first, name) for name in (*names, "link", "parallel", "checkpoint")}
+    own = {name: getattr(config.pipeline, name) for name in _OWN_PIPELINE}
+    changes["pipeline"] = dataclasses.replace(first.pipeline, **own)
+    if config.num_stages != first.num_stages:  # Its edges are links between other stages.
+        changes["plan"] = dataclasses.replace(config.plan, edges=None)
+    if first.machines:
+        source = {name: getattr(first.model, name) for name in ("path", "revision", "commit")}
+        changes["model"] = dataclasses.replace(config.model, **source)
+    return ResolvedConfig.freeze(config, **changes)
+
+
+def _send_data(config: ResolvedConfig, place: RankPlace) -> Data:
+    """Read texts on the first rank, and give their tokens to the others (collective)."""
+    from thinwire.tasks.pretrained import outline
+    from thinwire.tasks.pretrained.parts import TextSplit
+    from thinwire.tasks.pretrained.texts import Texts
+
+    if place.rank:
+        return outline.from_bytes(ranks.receive_bytes(0))
+    data = task_of(config).load_data(config)
+    assert isinstance(data, Texts)
+    if not isinstance(data.train, TextSplit):  # A large split stays on disk, and is not scored.
+        data = dataclasses.replace(data, train=data.validation)
+    message = outline.to_bytes(data, with_tokens=True)
+    for rank in range(1, place.world_size):
+        ranks.send_bytes(message, rank)
+    return outline.from_bytes(message)
