@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import os
 import time
@@ -12,6 +13,7 @@ from typing import Any
 
 from thinwire.config.run_exports import find_run
 from thinwire.config.run_info import RUN_FILE, RunInfo
+from thinwire.train.report import stored_scores
 from thinwire.train.report.divergences import format_kl
 from thinwire.train.report.metric_names import is_share, read_scores
 from thinwire.train.report.page.comparison import add_comparison
@@ -21,13 +23,16 @@ from thinwire.utils.console.errors import ConfigError, blame
 
 _DIRECTIONS = {"forward": "{0} → {1}, activations", "backward": "{1} → {0}, gradients"}
 _SUFFIX_LABELS = {"_before": " before training", "": "", "_codec": ", compressed links"}
+#: A run that continues an adapter has these from it, unless they are typed.
+_OF_ADAPTER = ("lora.", "model.path", "model.kind", "model.commit", "model.revision")
+_OF_ADAPTER_DATA = ("data.classes", "data.chat_template", "data.system", "data.thinking")
 
 
 class Runs:
     """A list of run folders; any other folder stands for the runs inside it.
 
     Attributes:
-        skipped: Why folders inside those were left out at the last reading.
+        skipped: Why folders inside those, or scores, were left out at the last reading.
     """
 
     def __init__(self, folders: Sequence[Path]) -> None:
@@ -36,7 +41,7 @@ class Runs:
         self.skipped: list[str] = []
 
     def read_all(self) -> list[dict[str, Any]]:
-        """Return each run as it stands now. Raises ConfigError."""
+        """Return each run as it stands now, the oldest first. Raises ConfigError."""
         self.skipped = []
         runs = (run for parent in self._folders for run in self._find_runs(parent))
         folders = [*dict.fromkeys(run.absolute() for run in runs)]
@@ -44,6 +49,10 @@ class Runs:
         pages = [
             self._read_run(folder) | {"name": str(folder.relative_to(common))} for folder in folders
         ]
+        pages.sort(key=lambda page: page["started"])
+        for page in pages:
+            if not page.pop("has_intact_scores"):
+                self.skipped.append(f"damaged lines of {page['name']}/{stored_scores.SCORES}")
         add_comparison(pages)
         return pages
 
@@ -122,7 +131,17 @@ def _build_page_data(folder: Path, history: History) -> dict[str, Any]:
     if not any(kind["sent_bytes"] for kind in kinds):
         kinds = []
     scores = [(f"{s['loss']:.4f}", f"loss, {name}") for name, s in run_info.scores.items()]
+    stored, is_intact = stored_scores.read_scores(folder)
+    # Earlier releases did not record the start, but some files are written only then.
+    started = run_info.started or min(path.lstat().st_mtime for path in folder.glob("[!.]*"))
     return {
+        "started": started,
+        "step": run_info.result_step,
+        "continues": _find_parent(settings),
+        "records": run_info.records,
+        "options": _list_options(run_info),
+        "scores": [*map(dataclasses.asdict, stored)],
+        "has_intact_scores": is_intact,
         "state": _describe_status(folder, history, run_info, summary),
         "val_loss": metrics.get("val_loss", metrics.get("val_loss_codec")),
         "headline": [*_headline_figures(metrics), *scores],
@@ -151,6 +170,27 @@ def _build_page_data(folder: Path, history: History) -> dict[str, Any]:
         "versions": metrics.get("versions", {}),
         "summary": summary,
     }
+
+
+def _find_parent(settings: Mapping[str, str]) -> str:
+    """Return the name of the run or the adapter that a run has trained further, or else ""."""
+    adapter = settings.get("lora.adapter", "")
+    source = Path(adapter or settings.get("model.path", ""))
+    # The folder of that run may have moved.
+    is_in_run = source.name in ("adapter", "export") or os.path.isfile(source.parent / RUN_FILE)  # noqa: PTH113
+    return source.parent.name if source.is_absolute() and is_in_run else adapter
+
+
+def _list_options(run_info: RunInfo) -> dict[str, str] | None:
+    """Return the settings that the user has written, or None if the run has not recorded them."""
+    given = run_info.given
+    if given is None:
+        return None
+    if given.get("lora.adapter"):
+        derived = [name for name in given if name.startswith((*_OF_ADAPTER, *_OF_ADAPTER_DATA))]
+        given = given.drop({*derived} - {*given.typed})
+    options = dict(_flatten_settings({n: "none" if x is None else x for n, x in given.items()}))
+    return options | ({} if given.arrange in ("none", "auto") else {"arrange": given.arrange})
 
 
 def _machine_rows(run_info: RunInfo, summary: Mapping[str, Any]) -> Iterator[list[str]]:
@@ -203,7 +243,7 @@ def _describe_status(
         steps = summary["steps"]
         best = summary.get("best_step")
         how = "stopped early" if steps < summary.get("planned_steps", 0) else "complete"
-        suffix = f"; the model is that of step {best:,}" if best else ""
+        suffix = f"; the model is that of step {best:,}" if best and best != steps else ""
         return f"{how}: {steps:,} steps in {clock_text(summary['train_s'])}{suffix}"
     if not history.points and run_info.compensated:
         return f"trained with {run_info.compensated} in another folder, and compensated"

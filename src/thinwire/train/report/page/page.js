@@ -1,5 +1,5 @@
 // Draws the runs that page/content.py describes. Texts only ever become text nodes.
-const COLOURS = ["#2f7de1", "#e8833a", "#2aa876", "#b860c9", "#d1495b", "#8a7b2f", "#18a3b8", "#7b8794"];
+const COLOURS = ["#2f7de1", "#e8833a", "#2aa876", "#b860c9", "#d1495b", "#8a7b2f", "#18a3b8", "#7b8794", "#5b4bd6", "#d6b300"];
 const PARTS = { compute: "#2f7de1", codec: "#e8833a", waiting: "#8f9bab", other: "#8f9bab55" };
 const POLL_MS = 3000;
 const main = document.querySelector("main");
@@ -127,15 +127,37 @@ function overview(run) {
   return card(named(run), element("p", "", run.state), element("div", "figures", run.headline.map(figure)));
 }
 
+// A row for each run.
 function comparison() {
   const { runs } = data;
-  if (runs.length < 2) return null;
-  const names = Object.keys(runs[0].differences);
-  const head = ["", ...runs.map((run) => named(run, shortName(run)))];
-  const rows = names.map((name) => [name, ...runs.map((run) => run.differences[name])]);
-  rows.push(["validation loss", ...runs.map((run) => run.val_loss?.toFixed(4) ?? "–")]);
+  if (runs.length < 2 && !runs[0].scores.length) return null;
+  const titles = Object.keys(runs[0].cells);
+  const rows = runs.map((run) => [named(run), ...titles.map((title) => run.cells[title])]);
   const verdicts = runs.filter((run) => run.verdict).map((run) => element("p", "", run.verdict));
-  return card(names.length ? "Settings that differ" : "The settings of training are the same", table(head, rows), verdicts);
+  return card("Scores, and options that differ", element("div", "scrolls", table(["run", ...titles], rows, "runs")), verdicts);
+}
+
+// A card for each prompt, with the answers of all runs that were asked it.
+function exampleCards() {
+  const byPrompt = new Map();
+  for (const run of data.runs) {
+    for (const [prompt, expected, before, after, split] of run.examples) {
+      byPrompt.set(prompt, [...(byPrompt.get(prompt) ?? []), { run, expected, before, after, split }]);
+    }
+  }
+  const row = (label, text) => [element("dt", "", label), element("dd", "", text)];
+  // Runs mostly share these texts, so each is shown once.
+  const shared = (answers, field, label) =>
+    [...new Set(answers.map((answer) => answer[field]))].flatMap((text, k) => {
+      const names = answers.filter((answer) => answer[field] === text).map(({ run }) => run.name);
+      return row(k ? `${label}, for ${names.join(", ")}` : label, text);
+    });
+  return [...byPrompt].map(([prompt, answers]) => {
+    const tuned = answers.flatMap(({ run, after, split }) =>
+      row([nameAmong(run) || "after training", split === "training" && " (trained on it)"], after));
+    const rows = [...shared(answers, "expected", "expected"), ...shared(answers, "before", "before training"), ...tuned];
+    return element("div", "card example", element("h3", "", prompt), element("dl", "", rows));
+  });
 }
 
 function trafficCards(run) {
@@ -175,7 +197,7 @@ function sections() {
       lossChart("By bytes sent", (run) => run.sent, { kB: 1e3, MB: 1e6, GB: 1e9 }),
       lossChart("By time in steps", (run) => run.points, { seconds: 1, minutes: 60, hours: 3600 }),
     ]),
-    ...section("Examples", "Answers to some prompts of the data.", runs.map(textCard("examples", ["prompt", "expected", "before training", "after training", "from"], "texts"))),
+    ...section("Examples", "Answers to some prompts of the data.", exampleCards()),
     ...section("Machines", "A device is busy while it computes.", runs.map(machineCard)),
     ...section("Interruptions", "", runs.map(textCard("interruptions", ["resumed after step", "at", "cause"], "prose"))),
     ...section("Where a step's time went", "Milliseconds, by step. The wire works beside the rest; “other” is mostly waiting for the step to end elsewhere.", runs.map(timeCard)),

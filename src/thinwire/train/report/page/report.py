@@ -17,6 +17,10 @@ from thinwire.utils.console.parser import Parser
 from thinwire.utils.console.words import printable
 
 REPORT = "report.html"
+_JSON_FIELDS = (
+    *("name", "started", "state", "step", "continues", "records", "options", "differences"),
+    *("val_loss", "scores", "verdict"),
+)
 _EXAMPLES = """examples:
   thinwire report runs/                              lists and compares all runs there
   thinwire report runs/one                           writes report.html
@@ -75,6 +79,7 @@ def run(arguments: Sequence[str]) -> int:
         "runs", nargs="+", type=Path, metavar="RUN", help="the folder of a run, or a folder of runs"
     )
     parser.add_argument("-o", "--out", type=Path, default=REPORT, help=f"default {REPORT}")
+    parser.add_json()
     options = parser.read(arguments)
     out = options.out / REPORT if options.out.is_dir() else options.out
     if out.is_file() and out.suffix.lower() not in (".html", ".htm"):
@@ -84,6 +89,10 @@ def run(arguments: Sequence[str]) -> int:
     _write_page(runs, out)
     for reason in reader.skipped:
         print(printable(f"left out: {reason}"), file=sys.stderr)
+    if options.json:
+        compared = [{name: run[name] for name in _JSON_FIELDS} for run in runs]
+        print(json.dumps({"page": str(out), "runs": compared}, indent=2))
+        return 0
     # A script that names runs reads the page's path, and nothing else, from the output.
     are_named = all((folder / "config.toml").is_file() for folder in options.runs)
     if len(runs) > 1 or not are_named:
