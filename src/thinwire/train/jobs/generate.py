@@ -98,11 +98,7 @@ def run_generation(
             chat = conversation.Conversation(config, request, model, marker)
             document = chat.run_loop(conversation.choose_system_prompt(request, generation))
         else:
-            respond = _answer_message if request.chat else _continue_text
-            document = respond(generation, request, answer_prompt, config.json)
-            document["prompt"] = request.prompt
-            if not config.json:
-                say(console(to_stderr=False), f"\n{_format_timing(document)}")
+            document = _answer_once(generation, request, answer_prompt, config.json)
     generator.close()
     transport.close()
     return document
@@ -158,6 +154,17 @@ def _load_stage(
         weights.copy_values(fetch_adapter(config, tensors, place.rank), tensors)
     tuned = copy_weights()
     return stage.eval(), lambda is_base: weights.copy_values(base if is_base else tuned, tensors)
+
+
+def _answer_once(
+    generation: GenerationSetup, request: GenerateRequest, answer: conversation.Answer, quiet: bool
+) -> dict[str, Any]:
+    """Answer the prompt of ``thinwire generate``, and show how long that has taken."""
+    respond = _answer_message if request.chat else _continue_text
+    document = respond(generation, request, answer, quiet)
+    if not quiet:
+        say(console(to_stderr=False), f"\n{_format_timing(document)}")
+    return document | {"prompt": request.prompt}
 
 
 def _answer_message(
