@@ -75,7 +75,8 @@ def test_the_first_help_lists_each_command_once_and_begins_with_fine_tuning(caps
 
 def test_the_first_help_shows_lines_of_the_readme(capsys) -> None:
     readme = (Path(__file__).parents[1] / "README.md").read_text("utf-8")
-    examples = shown("--help", capsys).partition("usage:")[0].replace("runs/one", "RUN")
+    examples = shown("--help", capsys).partition("usage:")[0]
+    examples = re.sub("runs/(one|two)", "RUN", examples)
     lines = re.findall(r"^  (thinwire .+?)(?:  | \\|$)", examples, re.MULTILINE)
     assert len(lines) > 5
     assert [line for line in lines if line not in re.sub("runs/(one|two)", "RUN", readme)] == []

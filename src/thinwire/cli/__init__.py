@@ -258,9 +258,9 @@ _EXAMPLES = """
 examples:
   thinwire plan Qwen/Qwen3-8B chats.jsonl --cards "RTX 3060, RTX 3060" --upload 20mbit
   thinwire finetune Qwen/Qwen3-8B chats.jsonl --nodes 2 --out runs/one
-  thinwire join office --key KEY             on the other machine, as shown
+  thinwire join office --key KEY --stay      on the other machine, once
+  thinwire eval runs/one runs/two other.jsonl --base  check for forgetting
   thinwire report runs/                      compare the runs
-  thinwire eval runs/one other.jsonl --base  check for forgetting
   thinwire chat runs/one
   thinwire export runs/one --to gguf         for llama.cpp and Ollama
 """

@@ -161,3 +161,12 @@ def check_plugins(where: str, files: Iterable[str]) -> None:
             raise ConfigError(
                 f"{where}: its plugin {file} is not there; name where it is with --plugin"
             )
+
+
+def identify_loss(settings: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the name of a run's loss, "" for the ordinary one, and the settings that define it."""
+    if settings.get("train.dpo") != "true":
+        return ("",)
+    # This loss is relative to the model that the run began with.
+    names = ("model.path", "lora.adapter", "train.beta", "train.loss_type")
+    return "DPO", *(settings.get(name, "") for name in names)

@@ -123,15 +123,21 @@ def test_what_is_no_trained_run_is_named_and_left_out(tmp_path, capsys, pattern)
     make_run(tmp_path / "runs/new", committed=0)
     (tmp_path / "runs/report.html").touch()
     operands = [*map(str, sorted(tmp_path.glob(pattern))), "other.jsonl"]
-    assert eval_runs.split_runs_and_data(operands) == (runs, ["other.jsonl"])
+    assert eval_runs.split_runs_and_data(operands) == ([*map(str, runs)], ["other.jsonl"])
     assert "new is left out" in capsys.readouterr().err
 
 
 def test_the_folder_around_a_run_is_data(tmp_path):
     run = make_run(tmp_path / "run")
-    assert eval_runs.split_runs_and_data([str(run), str(tmp_path)]) == ([run], [str(tmp_path)])
+    assert eval_runs.split_runs_and_data([str(run), str(tmp_path)]) == ([str(run)], [str(tmp_path)])
 
 
 def test_runs_of_two_bases_are_refused(tmp_path):
     with pytest.raises(ConfigError, match="different bases"):
         eval_runs.check_alike([make_run(tmp_path / x, digest=x) for x in "ab"], is_joined=False)
+
+
+def test_a_mistyped_run_is_not_taken_for_data(tmp_path):
+    run = make_run(tmp_path / "runs/two")
+    with pytest.raises(ConfigError, match="did you mean"):
+        eval_runs.split_runs_and_data([str(run), str(tmp_path / "runs/tow")])

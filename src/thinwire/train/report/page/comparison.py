@@ -13,6 +13,7 @@ from rich.console import Console
 from rich.table import Column, Table
 from rich.text import Text
 
+from thinwire.config.stored_settings import identify_loss
 from thinwire.train.report.stored_scores import HELD_OUT, Score
 from thinwire.utils.console.words import counted, listed, printable
 
@@ -126,11 +127,8 @@ def _group_scores(runs: Sequence[Mapping[str, Any]]) -> _Columns:
 def _format_validation(run: Mapping[str, Any]) -> str:
     if run["val_loss"] is None:
         return "–"
-    return f"{run['val_loss']:.4f}" + (" (DPO)" if _is_dpo(run) else "")
-
-
-def _is_dpo(run: Mapping[str, Any]) -> bool:
-    return bool(run["settings"].get("train.dpo") == "true")
+    name, *_ = identify_loss(run["settings"])
+    return f"{run['val_loss']:.4f}" + (f" ({name})" if name else "")
 
 
 def _format_score(score: Score | None, step: int) -> str:
@@ -181,14 +179,9 @@ def _identify_validation(run: Mapping[str, Any]) -> object:
     """Return a key that complete runs share if their validation losses can be compared."""
     settings = run["settings"]
     data = run["summary"]["data"]
-    key = [settings.get("train.quick")]  # which validates on fewer samples
-    if _is_dpo(run):  # Its loss is relative to the model that the run began with.
-        names = "model.path", "lora.adapter", "train.beta", "train.loss_type"
-        key += map(settings.get, names)
-    held_out = settings.get("data.validation", "")
-    if PurePath(
-        held_out
-    ).is_absolute():  # With a file to validate on, the training data may differ.
+    key = settings.get("train.quick"), identify_loss(settings)  # The former takes fewer samples.
+    # With a file to validate on, the training data may differ.
+    if PurePath(settings.get("data.validation", "")).is_absolute():
         reading = "data.validation", "data.loss", "data.pack", "data.chat_template", "model.kind"
         return *key, data.get("validation_tokens"), *map(settings.get, reading)
     return *key, data.get("sha256")  # It covers the tokens, and which of them count.
@@ -204,11 +197,9 @@ def _mark_lowest(group: Sequence[dict[str, Any]], total: int, columns: _Columns)
         among = f", among {listed(sorted(run['name'] for run in group))}, which are validated alike"
     names = listed([run["name"] for run in best])
     weak = [*dict.fromkeys(x for run in best for x in _list_weak_files(run["name"], columns))]
-    but = (
-        f", but a clearly higher loss on {listed(weak)} than the base or another run"
-        if weak
-        else ""
-    )
+    but = ""
+    if weak:
+        but = f", but a clearly higher loss on {listed(weak)} than the base or another run"
     best[0]["verdict"] = f"{names} {verb} the lowest validation loss, {lowest:.4f}{among}{but}."
     # Runs record this if their validation samples are too few to choose a step by.
     if few := best[0]["summary"].get("lowest_validation"):
