@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import signal
 import urllib.error
 import urllib.request
@@ -10,6 +11,7 @@ from functools import partial
 import pytest
 
 from tests import forks
+from tests.blocks import ROOT
 from tests.machines.networks import TOKEN, relay_on
 from tests.machines.test_chat import FINETUNE, QUESTIONS, TOKENS, chat, expected_turns, prepare
 from tests.network.nets import Net
@@ -99,6 +101,28 @@ def test_one_line_serves_every_command_until_it_is_revoked(net, way):
     with pytest.raises(AssertionError):
         net.until(lambda: attic.shown.count(", for one (log") > 7, 12)
     assert again.poll() is None
+
+
+@pytest.mark.timeout(600)
+def test_code_and_other_files_are_refused_until_the_owner_allows_them(net):
+    cloud, attic = net.public("cloud"), net.home("attic")
+    prepare(cloud.folder)
+    shutil.copy(ROOT / "examples/lion.py", cloud.folder / "own.py")
+    outside = net.folder / "outside"
+    outside.mkdir()
+    data = f"--data.path={shutil.copy(cloud.folder / 'chats.jsonl', outside)}"
+    start = ["start", "--model.path=base", data, "--steps=2", "--lora.rank=2", "--send=model"]
+    with_code = cloud.typed(*start, "--plugin=own.py")
+    staying = attic.joins(cloud, "--stay")
+    assert with_code.wait(100) == 2
+    assert "without --allow-code refuses" in with_code.err.read_text()
+    without_data = cloud.typed(*start)
+    assert without_data.wait(100) == 2
+    assert "outside the work folder" in without_data.err.read_text()
+    staying.terminate()
+    staying.wait(30)
+    attic.typed("join", cloud.outer, "--stay", "--allow-code", f"--allow-folder={outside}")
+    net.completes(cloud.typed(*start, "--plugin=own.py"))
 
 
 @pytest.mark.timeout(600)

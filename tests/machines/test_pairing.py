@@ -183,7 +183,6 @@ def test_the_list_has_no_secret_and_a_damaged_pair_is_named(capsys):
         ("pairs --revoke attic", "no machine named 'attic'"),
         ("join 127.0.0.1 --allow-code", "--allow-code is for --stay"),
         ("join 127.0.0.1 --keep-runs 0", "--keep-runs is for --stay"),
-        ("join 127.0.0.1 --stay --out one", "--out is for one run"),
         ("join 127.0.0.1 --stay --allow-code --no-code", "exclude each other"),
         ("join 127.0.0.1 --stay", "not paired with 127.0.0.1; add the --key"),
     ],
@@ -196,10 +195,10 @@ def test_a_mistake_is_one_line(words, message, capsys, monkeypatch):
 
 def stay(port, key):
     """Stay, with a job that only shows the version."""
-    request = staying.StayRequest(MeetingPoint("127.0.0.1", port), "", ["--version"], 3, 14, False)
+    point = MeetingPoint("127.0.0.1", port)
+    work = staying.choose_work_folder(None, staying.find_pair(point))
     staying._POLL_S = 0.05
-    staying.enter_work_folder()
-    return staying.stay(request, Key(key))
+    return staying.stay(staying.StayRequest(point, "", work, ["--version"], 3, 14, False), Key(key))
 
 
 def test_a_restarted_machine_does_each_job_once_and_no_job_for_its_first_key(tmp_path):
@@ -221,13 +220,16 @@ def test_a_restarted_machine_does_each_job_once_and_no_job_for_its_first_key(tmp
         sockets.run(command(process, first, "one"))
         sockets.run(command(process, Key(), "two"))
         assert process.err.read_text().count("job one") == 1
-    with forks.Fork(partial(stay, port, first.text), home, variables) as process:
+    elsewhere = tmp_path / "elsewhere"
+    elsewhere.mkdir()
+    with forks.Fork(partial(stay, port, first.text), elsewhere, variables) as process:
         sockets.run(command(process, Key(), "three"))
         # Somebody who has only the first run's folder starts a command at this address.
         pairs.revoke_pairs(pairs.list_pairs()[0].name)
         sockets.run(command(process, first, "does not know this machine"))
         process.send_signal(signal.SIGTERM)
         assert process.wait(30) == -signal.SIGTERM
+    assert [*elsewhere.iterdir()] == []
     assert "thinwire" in min((home / "thinwire-work" / folders.JOBS).glob("*.log")).read_text()
 
 

@@ -248,7 +248,7 @@ def test_bad_requests_get_an_error_in_openais_form_and_the_next_one_works(qwen):
         (qwen.post(long(500_000)), (400, "context_length_exceeded")),
         (qwen.post(long(1_000_000)), (413, None)),
         (qwen.post(good | {"model": "other"}), (404, "model_not_found")),
-        (qwen.post(good | {"chat_template_kwargs": {"tokenize": True}}), (400, None)),
+        (qwen.post(good, **{"Content-Encoding": "br"}), (400, None)),
         (qwen.post(good, "/v1/completions"), (404, "unknown_url")),
         (qwen.post(good, PATH, "GET"), (405, "unknown_url")),
         (qwen.post(good, **{"Content-Type": "text/plain"}), (400, None)),
@@ -256,6 +256,8 @@ def test_bad_requests_get_an_error_in_openais_form_and_the_next_one_works(qwen):
         (qwen.post(b"", "/v1/models", "GET", Host="example.org"), (403, "foreign_origin")),
     ]:
         assert (status, document["error"]["code"]) == expected
+    _, document = qwen.post(good | {"chat_template_kwargs": {"tokenize": True}, "tools": TOOLS})
+    assert document["error"]["param"] == "chat_template_kwargs"
     with socket.create_connection(("127.0.0.1", qwen.port)) as plain:
         plain.sendall(b"\x16\x03\x01 no HTTP\r\n\r\n")
         assert b" 400 " in plain.recv(100)

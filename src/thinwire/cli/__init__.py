@@ -31,6 +31,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return workers.main(words[1:])
     if arguments is None:
         _restart_in_utf8(words)
+    if sys.__stdout__ is None:
+        _discard_stdout()
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="replace")  # the user's texts may have letters that it lacks
     outcome.expect(_needs_json_summary(words))
@@ -48,6 +50,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
             outcome.print_failure(code)
             outcome.expect(False)
     return code
+
+
+def _discard_stdout() -> None:
+    """Give a command whose stdout was closed, as by ``>&-``, one that its workers inherit too."""
+    os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
+    os.set_inheritable(1, True)
+    sys.stdout = sys.__stdout__ = open(1, "w", closefd=False)  # type: ignore[misc]  # noqa: SIM115
 
 
 def _run_and_report_errors(words: list[str]) -> int:

@@ -20,6 +20,7 @@ from thinwire.config import (
     held_out,
     kept_data,
     resumed_settings,
+    run_exports,
     spelling,
     stored_settings,
 )
@@ -195,7 +196,7 @@ def _build_request(options: dict[str, Any]) -> tuple[dict[str, Any], Path, EvalR
     if "data.path" not in values and (names := sorted(_DATA_OPTIONS.keys() & values)):
         raise ConfigError(f"--{names[0]} is for other data than the run's own; name a file")
     trained = stored_settings.read_config(folder)
-    request = _name_data(request, config.data, trained.data, "data.path" in values)
+    request = _name_data(request, config.data, folder, "data.path" in values)
     kept = _select_held_out(folder, trained, request)
     is_other = "data.path" in values and not kept
     is_dpo = config.train.dpo
@@ -250,22 +251,27 @@ def _select_whole(
     return values
 
 
-def _name_data(
-    request: EvalRequest, data: DataConfig, trained: DataConfig, is_named: bool
-) -> EvalRequest:
-    """Return the request with the name and the digest of the data that it scores."""
+def _name_data(request: EvalRequest, data: DataConfig, folder: Path, is_named: bool) -> EvalRequest:
+    """Return the request with the name and the digest of its data, and who has learned them."""
     if not is_named:
-        name = kept_data.shorten_path(
-            ",".join(kept_data.list_paths(trained)) if trained.path else ""
-        )
-        return dataclasses.replace(request, data_name=name or "its data", is_own_file=True)
+        trained = stored_settings.read_config(folder).data
+        paths = ",".join(kept_data.list_paths(trained)) if trained.path else ""
+        name = kept_data.shorten_path(paths) or "its data"
+        return dataclasses.replace(request, data_name=name, is_own_file=True)
     path = str(data.path)
-    stamps = kept_data.stamp_files(dataclasses.replace(data, validation=WHOLE))
+    digest = held_out.hash_files(kept_data.stamp_files(dataclasses.replace(data, validation=WHOLE)))
+
+    def has_learned(run: Path) -> bool:
+        is_same = data_files.is_same(path, stored_settings.read_config(run).data.path)
+        return is_same or digest == held_out.read_digest(run)
+
+    earlier = filter(has_learned, run_exports.list_continued_runs(folder))
     return dataclasses.replace(
         request,
         data_name=path,
-        data_sha256=held_out.hash_files(stamps),
-        is_own_file=data_files.is_same(path, trained.path),
+        data_sha256=digest,
+        is_own_file=has_learned(folder),
+        learned_by=next((run.name for run in earlier), ""),
     )
 
 

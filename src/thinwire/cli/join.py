@@ -88,7 +88,7 @@ def _build_parser() -> Parser:
         "--stay",
         action="store_true",
         help="pair with that machine, and serve its commands one after the other, without code "
-        "and only with the files below this folder",
+        "and only with the files in a work folder (default: this one; --out names another)",
     )
     add("--allow-code", action="store_true", help="with --stay, run its scripts and plugins")
     add("--allow-folder", action="append", metavar="PATH", help="with --stay, let it use these too")
@@ -122,15 +122,14 @@ def _check_stay_options(options: argparse.Namespace, script_args: Sequence[str])
                 raise ConfigError(f"--{name.replace('_', '-')} is for --stay")
     elif options.allow_code and options.no_code:
         raise ConfigError("--allow-code and --no-code exclude each other; give one")
-    elif "out" in options:
-        raise ConfigError("--out is for one run; type join --stay in the folder that is to be used")
     elif script_args:
         raise ConfigError("the words after -- are for one script, so they don't go with --stay")
 
 
 def _stay(options: argparse.Namespace, point: MeetingPoint, texts: dict[str, str]) -> int:
     key = None
-    if staying.find_pair(point) is None:
+    pair = staying.find_pair(point)
+    if pair is None:
         point.look_up("join")  # A paired machine may start before its network does.
         key = keys.read_typed_key(options.key, f"this machine is not paired with {point.typed}")
     elif options.key or os.environ.get(KEY_VARIABLE):
@@ -147,6 +146,7 @@ def _stay(options: argparse.Namespace, point: MeetingPoint, texts: dict[str, str
             texts[name] = str(path)
             allowed.append(path)
 
+    work_folder = staying.choose_work_folder(texts.pop("out", None), pair)
     is_verbose = texts.pop("verbose", None) is not None
     words = ["join", point.typed, "--job", *(f"--allow-folder={folder}" for folder in allowed)]
     words += [f"--{name}={text}" for name, text in texts.items()]
@@ -158,12 +158,12 @@ def _stay(options: argparse.Namespace, point: MeetingPoint, texts: dict[str, str
     request = staying.StayRequest(
         point,
         find_address(texts.get("link.interface")),
+        work_folder,
         words,
         _KEEP_RUNS if options.keep_runs is None else options.keep_runs,
         _KEEP_DAYS if options.keep_days is None else options.keep_days,
         is_verbose,
     )
-    staying.enter_work_folder()
     return staying.stay(request, key)
 
 

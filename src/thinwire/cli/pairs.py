@@ -40,7 +40,7 @@ def run(arguments: Sequence[str]) -> int:
         for pair in left:
             role = "this machine works for it" if pair.stays else "it works for this machine"
             day = _describe(pair)["paired"][:10]
-            print(f"{pair.name:{width}}  {role}, and dials {pair.address}; paired on {day}")
+            print(f"{pair.name:{width}}  {role}; they meet at {pair.address}, since {day}")
     return 0
 
 

@@ -15,9 +15,9 @@ from typing import Any
 
 from thinwire.cli import start_join
 from thinwire.cli.arguments import merge_settings
-from thinwire.cli.stored_run import extract_settings
+from thinwire.cli.stored_run import DTYPE, extract_settings
 from thinwire.config import adapter_config, by_name, run_exports, spelling, stored_settings
-from thinwire.config.choices import Recipe
+from thinwire.config.choices import Arrangement, Recipe
 from thinwire.config.config import KINDS, PRETRAINED, ConfigError
 from thinwire.config.model_kind import read_model_json
 from thinwire.config.run_info import RUN_FILE, STAND_IN, RunInfo
@@ -29,7 +29,7 @@ from thinwire.utils.console.screen import console, waiting
 from thinwire.utils.units import bytes_text
 
 #: The options that decide what is loaded, and where.
-_OF_THE_MODEL = ("model.path", "model.dtype", "device", "plugin")
+_OF_THE_MODEL = ("model.path", DTYPE, "device", "plugin")
 _WEIGHTS_SHARE = 0.8  # of a device's memory; caches and activations need the rest
 
 
@@ -44,7 +44,7 @@ def open_as_run(source: str, options: Mapping[str, Any], scores: bool = False) -
     """
     run = find_exact_run(source)
     if run is not None:
-        if "model.dtype" in options:
+        if DTYPE in options:
             raise ConfigError(f"{run} keeps the type of its training; leave --model.dtype out")
         yield run
         return
@@ -116,8 +116,8 @@ def _derive_settings(source: str, options: Mapping[str, Any], scores: bool) -> d
         # In training, a column of classes tells that.
         if "ForSequenceClassification" in str(read_model_json(source).get("architectures")):
             typed["model.kind"] = "classifier"
-    plain = {"device": "auto", "link.rate": "none", "plan.forward": "raw", "plan.backward": "raw"}
-    values = plain | dict(merge_settings({}, typed)) | {"nproc": 1, "pipeline.stages": 1}
+    alone = Arrangement(nproc=1, stages=1, forward="raw", backward="raw")
+    values = {"device": "auto", "link.rate": "none", **merge_settings({}, typed), **alone.settings}
     config = by_name.build(values)
     if KINDS[config.model.kind] not in PRETRAINED:
         raise ConfigError(f"{source} is no model of transformers; name a run that has trained it")
@@ -132,7 +132,7 @@ def _choose_dtype(values: Mapping[str, Any], options: Mapping[str, Any]) -> dict
     config = by_name.build(values)
     is_joined = bool(options.keys() & {"via", "listen", "address", "with"})
     nodes = start_join.parse_nodes(options.get("nodes", "2" if is_joined else "1"))
-    nproc = extract_settings(dict(options)).get("nproc") or 1
+    nproc = Arrangement.from_settings(extract_settings(dict(options))).nproc or 1
     processes.preload_modules(["numpy"])  # without its threads, so that this process can fork
     with waiting(console(to_stderr=True), "loading torch …"):
         processes.preload_modules(preparing.modules_to_preload(config))
@@ -149,7 +149,7 @@ def _choose_dtype(values: Mapping[str, Any], options: Mapping[str, Any]) -> dict
         task_of(resolved).count_blocks(resolved)  # This reports a model that can't be built.
         cards = {select_device(config.device, rank) for rank in range(nproc)}
         capacity = nodes * sum(device_capacity(card) or 0 for card in cards)
-        recipe = Recipe(dtype=values.get("model.dtype"), prefers_bf16=True)
+        recipe = Recipe(dtype=values.get(DTYPE), prefers_bf16=True)
         trials = choose_dtypes(resolved, recipe, assume_sites(resolved, nodes))
         for trial in trials:
             model = task_of(resolved).build_model_before_data(apply_recipe(resolved, trial))
@@ -167,6 +167,6 @@ def _choose_dtype(values: Mapping[str, Any], options: Mapping[str, Any]) -> dict
     with waiting(console(to_stderr=True), "examining the model …"):
         chosen = processes.run_in_fork(choose)
     if not chosen["is_first"]:
-        dtype = chosen["settings"]["model.dtype"]
+        dtype = chosen["settings"][DTYPE]
         notify(f"note: the model is held in {dtype} to fit into memory; --model.dtype changes that")
     return dict(chosen["settings"])

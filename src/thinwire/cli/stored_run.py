@@ -15,6 +15,7 @@ from thinwire.config.config import PLUGIN_HELP, Config, ConfigError
 from thinwire.config.run_exports import find_run
 from thinwire.utils.console.parser import Parser
 
+DTYPE = "model.dtype"  # an option for a model without a run
 SPLITS = ("val", "test")
 SAMPLES = 2048  # for estimating running statistics
 #: The settings of a command that keeps all stages in its own process.
@@ -38,7 +39,7 @@ def build_run_parser(
     parser.add_json()
     parser.add_argument("--nproc", metavar="VALUE", help=nproc_help)
     parser.add_argument("--plugin", action="append", metavar="FILE", help=PLUGIN_HELP)
-    for name in (*_SETTINGS, "model.dtype") if takes_models else _SETTINGS:
+    for name in (*_SETTINGS, DTYPE) if takes_models else _SETTINGS:
         parser.add_argument(f"--{name}", dest=name, metavar="VALUE", help=get_setting_help(name))
     return parser
 
@@ -48,7 +49,7 @@ def get_setting_help(name: str) -> str:
     overrides = {
         "data.path": "The data to use instead of the run's, or the new place of the run's data",
         "model.path": "The new place of the run's base model, if it has moved",
-        "model.dtype": "The type of a model without a run, such as nf4 (default: one that fits)",
+        DTYPE: "The type of a model without a run, such as nf4 (default: one that fits)",
     }
     return overrides.get(name) or settings_by_name()[name].help
 

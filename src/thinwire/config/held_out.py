@@ -49,11 +49,16 @@ def read_records(path: Path) -> tuple[RecordList, str]:
 
 def replaces_files(data: DataConfig, folder: Path) -> bool:
     """Return whether the run in ``folder`` has kept its samples, and its files have changed."""
+    digest = read_digest(folder)
+    return digest is not None and digest != hash_files(kept_data.stamp_files(data))
+
+
+def read_digest(folder: Path) -> str | None:
+    """Return the digest of the files that a run was trained on, if it has kept its samples."""
     try:
-        _, digest = read_records(folder / HELD_OUT)
+        return read_records(folder / HELD_OUT)[1]
     except ConfigError:
-        return False
-    return digest != hash_files(kept_data.stamp_files(data))
+        return None
 
 
 def hash_files(paths: Iterable[str | Path]) -> str:

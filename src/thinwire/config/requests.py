@@ -31,7 +31,8 @@ class EvalRequest:
     ``dtypes``: the types of the GGUF exports that are scored too. ``merge_into``: their base.
     ``data_name``, ``data_sha256``: the data's path and the digest of their files, under which the
     scores are stored; without a name they are not. ``is_own_file``: whether the run was trained
-    on that path. ``others``: the runs that are scored after this one.
+    on them. ``learned_by``: an earlier run that was trained on them, and that this one continues.
+    ``others``: the runs that are scored after this one.
     """
 
     codecs: tuple[str, ...] = (OFF, AS_TRAINED)
@@ -48,6 +49,7 @@ class EvalRequest:
     data_name: str = ""
     data_sha256: str = ""
     is_own_file: bool = False
+    learned_by: str = ""
     others: tuple[OtherRun, ...] = ()
 
 

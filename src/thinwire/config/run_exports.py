@@ -60,6 +60,20 @@ def find_owner(folder: Path) -> Path | None:
     return run if run_id and is_own else None
 
 
+def list_continued_runs(run: Path) -> list[Path]:
+    """Return the run whose result ``run`` has trained further, and that one's, while they exist."""
+    runs = [run]
+    with contextlib.suppress(ConfigError):  # The settings of an earlier run may be damaged.
+        while True:
+            config = stored_settings.read_config(runs[-1])
+            earlier = find_owner(Path(config.lora.adapter or config.model.path or ""))
+            if earlier is None or earlier.resolve() in map(Path.resolve, runs):
+                break
+            stored_settings.read_config(earlier)
+            runs.append(earlier)
+    return runs[1:]
+
+
 def is_result(folder: Path, run: Path) -> bool:
     """Return whether a folder of a run stands for its result, and not for another step."""
     step = RunInfo.read_if_any(run).result_step

@@ -390,13 +390,13 @@ def _walk(root: Path, left_out: LeftOver) -> Iterator[File]:
             yield _make_file(path, path.as_posix())
 
 
-def is_same(path: str, other: str | None) -> bool:
-    """Return whether two paths name the same files or folder, or files with the same bytes."""
+def is_same(path: str, other: str | None, by_content: bool = False) -> bool:
+    """Return whether two paths name the same files or folder, or ``by_content`` equal files."""
     try:
         return other is not None and (
             to_absolute(path) == other
             or Path(path).samefile(other)
-            or filecmp.cmp(path, other, shallow=False)
+            or (by_content and filecmp.cmp(path, other, shallow=False))
         )
     except OSError:
         return False

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import os
 
+from thinwire.utils import confinement
+
 _VARIABLE = "_THINWIRE_REFUSES_CODE"  # In the environment, it reaches every worker.
 
 
@@ -22,4 +24,5 @@ def is_refused() -> bool:
 
 def format_refusal(code: str) -> str:
     """Return the reason for not taking part in a run that has this ``code``."""
-    return f"the run has code ({code}), which --no-code refuses"
+    option = "join --stay without --allow-code" if confinement.is_confined() else "--no-code"
+    return f"the run has code ({code}), which {option} refuses"

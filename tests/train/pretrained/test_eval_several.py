@@ -48,7 +48,24 @@ def test_the_same_chats_are_held_out_after_the_file_has_changed(run, chats, how)
     after, shown = evaluate(run, "--generate", *[str(chats)] * (how == "named"))
     assert after == before
     assert after["scores"][0]["loss"] == pytest.approx(summary_of(run)["val_loss"], abs=1e-5)
-    assert "has changed" in shown
+    assert "have changed" in shown
+
+
+def test_an_edited_file_under_another_name_is_scored_whole(run, chats, tmp_path):
+    edit(chats)
+    document, shown = evaluate(run, str(shutil.copy(chats, tmp_path / "new.jsonl")))
+    assert document["samples"] == len(chats.read_text().splitlines())
+    assert "held-out" not in shown
+
+
+@pytest.mark.long
+def test_the_data_of_a_continued_run_are_marked_as_trained(folder, run, chats):
+    write_chats(folder / "more.jsonl", 8, 9)
+    words = "runs/one", "more.jsonl", "--steps=1", "--train.examples=0", "--nproc=1"
+    done("finetune", *words, "--out=further", cwd=folder)
+    document, shown = evaluate(folder / "further", str(chats))
+    assert document["may_be_trained"]
+    assert "continues one" in shown
 
 
 @pytest.mark.long

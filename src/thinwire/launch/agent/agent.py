@@ -278,7 +278,8 @@ class Agent(RpcEndpoint, ABC):
 
     def report_failure(self, failure: Failure) -> None:
         """Tell the coordinator why this machine's ranks have failed."""
-        self.send("failed", failure=dataclasses.asdict(failure))
+        if self.exit_code is None:  # Otherwise this machine has killed them, since it leaves.
+            self.send("failed", failure=dataclasses.asdict(failure))
 
     def rank_address(self, reached_at: str) -> str:
         """Return the address of this machine's ranks, given the one that others dialled."""

@@ -123,7 +123,11 @@ class Joiner(ShardHolder):
     def format_resume_command(self, folder: Path) -> str:
         if self.is_starter:
             return self.offer.again
-        return f"{self.offer.again}  # type it on {self.starter_name}; then join again here"
+        hint = self._format_rejoin_hint(";")
+        return f"{self.offer.again}  # type it on {self.starter_name}{hint}"
+
+    def _format_rejoin_hint(self, separator: str = ",") -> str:
+        return f"{separator} then join again here" if self.redials else ""
 
     @property
     def _stop_signal(self) -> int | None:
@@ -247,14 +251,14 @@ class Joiner(ShardHolder):
             self._dial_again(self.limit_s, is_expected=False)
         elif is_gone or is_over:
             line = f"{name}, which started the run, is gone or has given this machine up"
-            self.leave_run(1, f"{line}; if it is gone, {hint}, then join again here")
+            self.leave_run(1, f"{line}; if it is gone, {hint}{self._format_rejoin_hint()}")
         elif returns and self._pause_line:
             self._show_pause(self._pause.format_line(f"waiting for {name} to answer"))
         else:
             if self.caller.has_relay:
                 name += " or its relay"
             if not returns:
-                hint += ", then join again here"
+                hint += self._format_rejoin_hint()
             line = f"{self._format_silence(name)}. If it has died, {hint}"
             self.on_say(line, is_detail=self._has_status_line)
 

@@ -211,6 +211,8 @@ def _format_title(request: StartRequest, setup: Setup) -> str:
     """Return the words by which a staying machine names this command."""
     script = [entry_point.display_name(name) for name in request.script[:1]]
     subject = ["doctor"] if request.is_doctor else script or [setup.offer.folder]
+    if isinstance(request.stored_job, EvalRequest):
+        subject += [Path(other.folder).name for other in request.stored_job.others]
     return " ".join([request.command, *subject])
 
 

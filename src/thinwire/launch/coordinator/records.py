@@ -162,6 +162,7 @@ class Machine(Peer):
         last_slot: The slot whose stages or data it had most recently, or 0.
         since: When it last changed its state, or failed.
         offer: The job that it has been told of.
+        stays: Whether it is a staying machine, at which nobody mends a refusal.
         is_held: Whether it waits for ``admit`` before it fetches any file.
         lack: What it waits for while it prepares itself, if anything.
         exit_cause: Why it has left; ``is_mismatch`` says that the text names it.
@@ -194,6 +195,7 @@ class Machine(Peer):
         self.exit_cause: Failure | None = None
         self.is_mismatch = False
         self.stop_signal = 0
+        self.stays = False
 
         # These follow from its orders.
         self.state = State.BUSY
@@ -240,6 +242,9 @@ class Machine(Peer):
 
     def on_code(self, fields: Any) -> None:
         self.installation = Installation.from_json(fields)
+
+    def on_staying(self) -> None:
+        self.stays = True
 
     def on_lacking(self, lack: str) -> None:
         self.lack = printable(lack)[:64]

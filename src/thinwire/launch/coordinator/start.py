@@ -169,6 +169,9 @@ class StartPolicy(Policy):
             is_outside = machine.link.ended and machine not in roster.slots.values()
             if cause and is_outside and machine.state is State.BUSY:
                 line = f"{machine.host} is not in the run: {cause.reason}"
+                # It does not try again, so a queue of commands would wait for ever.
+                if machine.stays and cause.code == 2 and not run.attempts and self.has_place():
+                    run.fail(2, line, is_resumable=False)
                 run.announce(line)
                 # A join that was typed first may be faster than this machine's own agent.
                 if 0 not in roster.slots:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -12,10 +13,11 @@ import xxhash
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.run_info import STAND_IN
 from thinwire.launch.agent.joiner import Joiner
-from thinwire.launch.job import Job
+from thinwire.launch.job import Job, RunOffer
 from thinwire.launch.pairing import folders
 from thinwire.launch.transfer.inputs import download_dir
 from thinwire.utils import confinement
+from thinwire.utils.json_records import parse_record
 
 _GREETING_S = 60.0  # The command has answered a moment ago, so it is there or has ended.
 _PARENT = os.getppid()
@@ -39,6 +41,14 @@ class JobJoiner(Joiner):
             self._is_orphan = True
             self.handle_signal(signal.SIGTERM)
         super().handle_lost_coordinator()
+
+    def check_greeting(self, greeting: Mapping[str, Any]) -> None:
+        self.send("staying")
+        # The data that the owner has named are for runs that bring none, as with data.own.
+        sources = parse_record(RunOffer, greeting).sources
+        if any(source.is_sent and source.setting.startswith("data.") for source in sources):
+            self.overrides = {n: x for n, x in self.overrides.items() if not n.startswith("data.")}
+        super().check_greeting(greeting)
 
     async def prepare_machine(self, scratch: Path) -> None:
         self._record_use(has_ended=False)  # A transfer may fail halfway.

@@ -38,6 +38,7 @@ class Pair:
         address: The address that the staying machine dials, as it is typed.
         time: When the machines were paired, in seconds since 1970.
         first_key: On the staying machine, ``Key.run`` of the key with which it was paired.
+        work_folder: On the staying machine, the folder in which jobs run.
         meeting: On the other machine, the ``listen`` and ``address`` at which they have met, or
             the ``via`` and ``token`` of their relay.
     """
@@ -49,6 +50,7 @@ class Pair:
     address: str
     time: float
     first_key: str = ""
+    work_folder: str = ""
     meeting: Mapping[str, str] = dataclasses.field(default_factory=dict, repr=False)
 
     @property

@@ -12,7 +12,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from thinwire.config.address import MeetingPoint
@@ -35,6 +35,7 @@ _TIDY_S = 3600.0
 _LEAVE_S = 15.0  # for a job to leave its run, and to end its workers
 _FIRST_RETRY_S = 4.0  # A command that fails on all machines has ended by then.
 _LAST_RETRY_S = 300.0
+_WORKING = "working on that job …"
 _MAX_CHARS = 300  # of a title or a reason
 
 
@@ -45,6 +46,7 @@ class StayRequest:
     Attributes:
         point: The address of the other machine, or of its relay.
         source: The IP address to dial from, or "" for any.
+        work_folder: The absolute path of the folder in which jobs run.
         job_words: The arguments of the command that does one job.
         keep_runs: The number of finished runs whose folders stay.
         keep_days: How long the folders of an unfinished run stay.
@@ -53,6 +55,7 @@ class StayRequest:
 
     point: MeetingPoint
     source: str
+    work_folder: Path
     job_words: Sequence[str]
     keep_runs: int
     keep_days: float
@@ -68,15 +71,22 @@ def _make_pair_id(point: MeetingPoint) -> str:
     return f"for-{pairs.clean_name(point.host.lower())}-{point.port}"
 
 
-def enter_work_folder() -> None:
-    """Make the work folder this process's working folder. Raises ConfigError."""
-    with blame("can't use the work folder", OSError, RuntimeError):
+def choose_work_folder(out: str | None, pair: Pair | None) -> Path:
+    """Return the folder of ``--out``, or that of the pair, or else the working folder."""
+    with blame("can't find a work folder", OSError, RuntimeError):
+        if out is not None:
+            return Path(out).expanduser().absolute()
+        if pair is not None and pair.work_folder:
+            return Path(pair.work_folder)
         # Jobs may read the work folder, so it must not be one with all files of the user.
-        if Path.home().resolve().is_relative_to(Path.cwd()):
-            folder = Path.home() / "thinwire-work"
-            folder.mkdir(exist_ok=True)
-            os.chdir(folder)
-        folders.JOBS.mkdir(exist_ok=True)
+        is_too_wide = Path.home().resolve().is_relative_to(Path.cwd())
+        return Path.home() / "thinwire-work" if is_too_wide else Path.cwd()
+
+
+def _enter_work_folder(folder: Path) -> None:
+    """Work in this folder, which its owner may have deleted meanwhile. Raises OSError."""
+    (folder / folders.JOBS).mkdir(parents=True, exist_ok=True)
+    os.chdir(folder)
 
 
 def stay(request: StayRequest, key: Key | None) -> int:
@@ -85,6 +95,8 @@ def stay(request: StayRequest, key: Key | None) -> int:
     Raises:
         ConfigError: The machines can't be paired, or the pair is revoked on this machine.
     """
+    with blame("can't use the work folder", OSError):
+        _enter_work_folder(request.work_folder)
     question = Question(pairs.load_machine_id(), socket.gethostname(), request.point.typed)
     lock_folder = pairs.get_folder() / _make_pair_id(request.point)
     try:
@@ -130,7 +142,10 @@ class _Staying:
         if key is not None and (pair is None or pair.first_key != key.run.hex()):
             pair = await self._pair(key)
         assert pair is not None
-        _say(f"staying for {pair.name}, with the work folder {Path.cwd()}; Ctrl-C ends that")
+        work_folder = str(self._request.work_folder)
+        if pair.work_folder != work_folder:
+            pairs.save_pair(dataclasses.replace(pair, work_folder=work_folder))
+        _say(f"staying for {pair.name}, with the work folder {work_folder}; Ctrl-C ends that")
         last_job = ""
         retries: Backoff | None = None  # of the last job, if this machine may join it again
         tidied_at = -_TIDY_S
@@ -220,10 +235,11 @@ class _Staying:
         return code
 
     async def _wait_for_child(self, key: str, log: Path, may_go_on: Callable[[], bool]) -> int:
+        _enter_work_folder(self._request.work_folder)
         with contextlib.ExitStack() as stack:
             output = None
             if not self._request.is_verbose:
-                log.parent.mkdir(exist_ok=True)
+                stack.enter_context(_show_working())
                 output = stack.enter_context(log.open("ab"))
             # A job that is killed can't delete its temporary files.
             temporary = tempfile.TemporaryDirectory(prefix="thinwire-", ignore_cleanup_errors=True)
@@ -244,6 +260,22 @@ class _Staying:
         request = self._request
         with contextlib.suppress(OSError):  # It is tried again after the next job.
             folders.delete_old_folders(request.keep_runs, request.keep_days, leftovers.is_in_use)
+
+
+@contextlib.contextmanager
+def _show_working() -> Iterator[None]:
+    """Let a terminal show in this context that a job is running."""
+
+    def write(text: str) -> None:
+        with contextlib.suppress(OSError):
+            if sys.stderr.isatty():
+                print(text, end="", file=sys.stderr, flush=True)
+
+    write(_WORKING)
+    try:
+        yield
+    finally:
+        write(f"\r{' ' * len(_WORKING)}\r")
 
 
 def _end_child(child: subprocess.Popen[bytes]) -> None:

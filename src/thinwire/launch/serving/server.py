@@ -19,6 +19,7 @@ from aiohttp import http, web
 
 from thinwire.config.config import ConfigError
 from thinwire.config.requests import GenerateRequest
+from thinwire.data.conversations import TEMPLATE_ARGUMENTS
 from thinwire.launch.messages import notify
 from thinwire.launch.serving.answer import Answer
 from thinwire.launch.serving.engine import Engine
@@ -60,6 +61,7 @@ class Server:
     def __init__(self, served: Served, engine: Engine) -> None:
         self._served = served
         self._engine = engine
+        self._system = served.defaults.system or ""
         self._seeds = random.Random(served.defaults.seed)
         self._created = int(time.time())
 
@@ -84,7 +86,9 @@ class Server:
         application.router.add_post("/v1/chat/completions", self._complete)
         # The library would log a traceback for each client that speaks no HTTP.
         logging.getLogger("aiohttp.server").disabled = True
-        runner = web.AppRunner(application, access_log=None, handler_cancellation=True)
+        runner = web.AppRunner(
+            application, access_log=None, handler_cancellation=True, auto_decompress=False
+        )
         await runner.setup()
         await web.SockSite(runner, listener).start()
 
@@ -176,14 +180,14 @@ class Server:
 
     def _encode(self, chat: ChatRequest) -> list[int]:
         generation = self._served.generation
-        messages = chat.make_chat(self._served.defaults.system or "")
+        messages = chat.make_chat(self._system)
         characters = sum(len(message["content"]) for message in messages)
         size = f"{characters:,} characters"
         if characters <= _MAX_TOKEN_CHARS * generation.max_length:
             try:
                 prompt: list[int] = generation.encode_chat(messages).tolist()
             except ConfigError as error:
-                raise refuse("messages", f"can't be made into a prompt: {error}") from None
+                raise refuse(self._blame(chat), f"can't be put into a prompt: {error}") from None
             if not prompt:
                 raise refuse("messages", "give an empty prompt")
             if len(prompt) < generation.max_length:
@@ -192,6 +196,16 @@ class Server:
         context = f"The model's context has {generation.max_length:,} tokens, answer included"
         message = f"{context}, but 'messages' have {size}."
         raise ApiError(400, message, "messages", "context_length_exceeded")
+
+    def _blame(self, chat: ChatRequest) -> str:
+        """Return the field that the chat template refuses: the first without which it does not."""
+        plain = dataclasses.replace(chat, template_arguments={})
+        trials = {TEMPLATE_ARGUMENTS: plain, "tools": dataclasses.replace(plain, tools=())}
+        for field, trial in trials.items():
+            with contextlib.suppress(ConfigError):
+                self._served.generation.encode_chat(trial.make_chat(self._system))
+                return field
+        return "messages"
 
     async def _generate(self, answer: Answer) -> AsyncGenerator[dict[str, Any], None]:
         """Yield what each token adds to an answer. Closing this stops the ranks."""
@@ -211,6 +225,8 @@ class Server:
 async def _read_body(request: web.Request) -> bytes:
     if request.content_type != "application/json":  # A form of any web page could send the others.
         raise ApiError(400, "The header Content-Type must be application/json.")
+    if request.headers.get("Content-Encoding", "identity") != "identity":
+        raise ApiError(400, "The body must not be compressed; leave Content-Encoding out.")
     too_large = ApiError(413, f"The body has more than {_MAX_BODY >> 20} MiB.")
     if (request.content_length or 0) > _MAX_BODY:
         raise too_large

@@ -281,8 +281,8 @@ def _note_changed_data(
     if config.data.is_whole or request.save:  # Other data are meant, or may be.
         return False
     if Path(data.source).name == HELD_OUT:
-        line = f"{request.data_name} has changed or is gone since the run was trained"
-        say(screen, f"note: {line}, so the run's copy of its held-out samples is scored")
+        line = "the run's data have changed or are gone, so its copy of the held-out samples is"
+        say(screen, f"note: {line} scored; give an edited file another name to score all of it")
         return False
     change = describe_data_change(config, data, folder)
     if change:
@@ -291,8 +291,9 @@ def _note_changed_data(
 
 
 def _may_be_trained(config: Config, request: EvalRequest, has_changed: bool) -> bool:
-    """Return whether the scored samples come from the run's own file, but were not held out."""
-    return has_changed or (request.is_own_file and config.data.is_whole)
+    """Return whether the scored samples come from a learned file, and were not held out."""
+    is_learned = request.is_own_file or bool(request.learned_by)
+    return has_changed or (is_learned and config.data.is_whole)
 
 
 def _list_stored_scores(
@@ -441,6 +442,8 @@ def _list_notes(config: Config, data: Data, request: EvalRequest) -> list[str]:
         lines.append(f"note: the base is scored without the adapter {config.lora.adapter}")
     if request.base and config.model.dtype in QUANTIZED:
         lines.append(f"note: the base is scored in {config.model.dtype}, as the run has loaded it")
+    if config.data.is_whole and request.learned_by:
+        lines.append(f"note: this run continues {request.learned_by}, which was trained on these")
     if config.data.is_whole:
         lines += [f"note: {note}" for note in data.notes if not isinstance(note, Detail)]
         if cut := data.statistics.get("cut"):
@@ -508,7 +511,8 @@ def _load_predictors(run: Run, run_folder: RunFolder, latest: LatestCheckpoint) 
         for shard in first_replica_shards(latest).values()
         if run.task.partition_key(read_saved_config(shard.manifest, run_folder.folder)) == cut
     }
-    return run.pipeline.expect(states)
+    lines = run.pipeline.expect(states)
+    return [f"{line}, so a score with compression may differ from the run's" for line in lines]
 
 
 def _recalibrate_norms(

@@ -80,8 +80,8 @@ def _fit_to_processes(other: OtherRun, first: ResolvedConfig, place: RankPlace) 
     config = by_name.build(other.settings)
     if place.world_size == 1:
         return ResolvedConfig.freeze(config)
-    names = ("nproc", "nprocs", "machines", "address", "device", "threads", "plugin")
-    changes = {name: getattr(first, name) for name in (*names, "link", "parallel", "checkpoint")}
+    names = ("machines", "address", "device", "threads", "plugin", "link", "parallel", "checkpoint")
+    changes = {name: getattr(first, name) for name in names}
     own = {name: getattr(config.pipeline, name) for name in _OWN_PIPELINE}
     changes["pipeline"] = dataclasses.replace(first.pipeline, **own)
     if config.num_stages != first.num_stages:  # Its edges are links between other stages.
@@ -89,7 +89,7 @@ def _fit_to_processes(other: OtherRun, first: ResolvedConfig, place: RankPlace) 
     if first.machines:
         source = {name: getattr(first.model, name) for name in ("path", "revision", "commit")}
         changes["model"] = dataclasses.replace(config.model, **source)
-    return ResolvedConfig.freeze(config, **changes)
+    return ResolvedConfig.freeze(config, nproc=first.nproc, nprocs=first.nprocs, **changes)
 
 
 def _send_data(config: ResolvedConfig, place: RankPlace) -> Data:

@@ -41,7 +41,8 @@ def _load_as_trained(config: Config, run_folder: RunFolder) -> tuple[Config, Dat
     trained = by_name.build(stored_settings.read_values(run_folder.folder))
     if trained.data.own and not config.data.own:  # Other machines may get only the named file.
         return None
-    is_copy = files.is_same(str(config.data.path), trained.data.path)
+    is_copy = files.is_same(str(config.data.path), trained.data.path, by_content=True)
+    is_named = files.is_same(str(config.data.path), trained.data.path)
     path = trained.data.path if is_copy else config.data.path
     train = dataclasses.replace(
         config.train, samples=trained.train.samples, quick=trained.train.quick
@@ -55,10 +56,11 @@ def _load_as_trained(config: Config, run_folder: RunFolder) -> tuple[Config, Dat
     except ConfigError:  # The run could not have been trained on them.
         data = None
 
-    # If the run's file has moved, only the digest in the checkpoint tells.
+    # The run's file may have moved, or have been edited before it was copied. Then only the digest
+    # in the checkpoint tells.
     checkpoints = scan_shards(run_folder, with_backup=True).shards.values()
     digests = [shard.manifest.get("text") for shards in checkpoints for shard in shards.values()]
-    is_own = data is not None and (is_copy or data.sha256 in digests)
+    is_own = data is not None and (is_named or data.sha256 in digests)
     answers = ranks.gather_json([data is not None, is_own])
     if data is None or not all(is_read for is_read, _ in answers):
         return None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import sys
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import PurePath
@@ -16,12 +17,12 @@ from rich.text import Text
 from thinwire.config.stored_settings import identify_loss
 from thinwire.train.report.stored_scores import HELD_OUT, Score
 from thinwire.utils.console.words import counted, listed, printable
+from thinwire.utils.console.wrapping import get_columns
 
 #: These say where a run writes and what it shows, and do not change the model.
 _INCIDENTAL = ("out", "export_to", "push", "log", "trace", "json", "verbose", "address", "threads")
 _LEADING = ("model.path", "data.path", "train.lr", "train.epochs", "train.steps", "lora.rank")
-_WIDTH = 120  # of a row on the terminal
-_CELL_WIDTH = 58  # Two such columns fit a row, and a longer text goes on in the next.
+_WIDTH = 120  # of a row, unless the terminal is narrower
 _CLEAR_RISE = 0.1  # of a loss; each token is then about a tenth less likely
 #: The scores that can be compared, under their title and by the names of their runs.
 _Columns = Mapping[str, Mapping[str, Score]]
@@ -57,10 +58,12 @@ def _add_verdicts(runs: Sequence[dict[str, Any]], columns: _Columns) -> None:
             _mark_lowest(group, len(runs), plain)
     alone = [group[0] for group in groups.values() if len(group) == 1]
     if alone and len(groups) > 1:
+        names = [run["name"] for run in alone]
+        is_scored = any(len(scores) > 1 and scores.keys() >= {*names} for scores in plain.values())
+        advice = "" if is_scored else "; thinwire eval RUN RUN FILE scores runs on one file"
         alone[0]["verdict"] = (
-            f"The validation loss of {listed([run['name'] for run in alone])} compares with no "
-            "other, since the samples, their tokens or the kind of loss differ; thinwire eval "
-            "RUN RUN FILE scores runs on one file."
+            f"The validation loss of {listed(names)} compares with no other, since the samples, "
+            f"their tokens or the kind of loss differ{advice}."
         )
     steps = {run["name"]: run["step"] for run in runs}
     for run in runs:
@@ -156,23 +159,31 @@ def _judge_scores(name: str, columns: _Columns, steps: Mapping[str, int]) -> Ite
             continue
         loss = _get_loss(scores[name])
         base = scores[name].base
-        if base is not None and loss > base + _CLEAR_RISE:
+        if _has_forgotten(scores[name]):
             yield f"{name} shows forgetting on {title}: {loss:.4f}, and its base has {base:.4f}."
         current = {run: _get_loss(x) for run, x in scores.items() if x.step == steps[run]}
         if name not in current:
             yield f"{name} has trained on since it was scored on {title}; score it again."
         elif len(current) > 1 and name == min(current, key=current.__getitem__):
             yield f"Of {len(current)} runs scored on {title}, {name} is lowest, at {loss:.4f}."
+        is_kept = all(x.base is not None and not _has_forgotten(x) for x in scores.values())
+        if is_kept and name == [*scores][-1]:
+            yield f"On {title}, no scored run is clearly worse than its base."
+
+
+def _has_forgotten(score: Score) -> bool:
+    return score.base is not None and _get_loss(score) > score.base + _CLEAR_RISE
 
 
 def _list_weak_files(name: str, columns: _Columns) -> Iterator[str]:
-    """Yield the files on which a run is clearly worse than a base, or than another run."""
+    """Yield each file on which a run is clearly worse than a base or another run, and which."""
     for title, scores in columns.items():
-        rivals = [
-            x for score in scores.values() for x in (score.value, score.base) if x is not None
-        ]
-        if name in scores and _get_loss(scores[name]) > min(rivals, default=0) + _CLEAR_RISE:
-            yield title
+        rivals = {other: _get_loss(score) for other, score in scores.items()}
+        bases = [score.base for score in scores.values() if score.base is not None]
+        rivals["the base"] = min(bases, default=float("inf"))
+        best = min(rivals, key=rivals.__getitem__)
+        if name in scores and rivals[name] > rivals[best] + _CLEAR_RISE:
+            yield f"on {title} than {best}"
 
 
 def _identify_validation(run: Mapping[str, Any]) -> object:
@@ -197,9 +208,7 @@ def _mark_lowest(group: Sequence[dict[str, Any]], total: int, columns: _Columns)
         among = f", among {listed(sorted(run['name'] for run in group))}, which are validated alike"
     names = listed([run["name"] for run in best])
     weak = [*dict.fromkeys(x for run in best for x in _list_weak_files(run["name"], columns))]
-    but = ""
-    if weak:
-        but = f", but a clearly higher loss on {listed(weak)} than the base or another run"
+    but = f", but a clearly higher loss {listed(weak)}" if weak else ""
     best[0]["verdict"] = f"{names} {verb} the lowest validation loss, {lowest:.4f}{among}{but}."
     # Runs record this if their validation samples are too few to choose a step by.
     if few := best[0]["summary"].get("lowest_validation"):
@@ -209,27 +218,29 @@ def _mark_lowest(group: Sequence[dict[str, Any]], total: int, columns: _Columns)
 
 def format_runs(runs: Sequence[Mapping[str, Any]]) -> list[str]:
     """Return compared runs and their verdicts as lines, in as many tables as their width needs."""
+    width = min(_WIDTH, get_columns(sys.stdout) or _WIDTH)
     columns = [["run", *(run["name"] for run in runs)]]
     columns += [[title, *(run["cells"][title] for run in runs)] for title in runs[0]["cells"]]
     columns.append(["state", *(run["state"] for run in runs)])
     names, *others = ([*map(printable, column)] for column in columns)
     tables = [[names]]
     for column in others:
-        if sum(_measure_column(x) + 2 for x in (*tables[-1], column)) > _WIDTH + 2:
+        if sum(_measure_column(x, width) + 2 for x in (*tables[-1], column)) > width + 2:
             tables.append([names])
         tables[-1].append(column)
-    lines = [line for table in tables for line in (*_format_table(table), "")]
+    lines = [line for table in tables for line in (*_format_table(table, width), "")]
     for run in runs:
-        lines += textwrap.wrap(printable(run["verdict"]), _WIDTH, break_on_hyphens=False)
+        lines += textwrap.wrap(printable(run["verdict"]), width, break_on_hyphens=False)
     return lines
 
 
-def _measure_column(cells: Sequence[str]) -> int:
-    return min(_CELL_WIDTH, max(map(cell_len, cells)))
+def _measure_column(cells: Sequence[str], row_width: int) -> int:
+    # Two of the widest columns fit a row, and a longer text goes on in the next.
+    return max(1, min(row_width // 2 - 2, max(map(cell_len, cells))))
 
 
-def _format_table(columns: Sequence[Sequence[str]]) -> list[str]:
-    layout = [Column(width=_measure_column(cells), overflow="fold") for cells in columns]
+def _format_table(columns: Sequence[Sequence[str]], width: int) -> list[str]:
+    layout = [Column(width=_measure_column(cells, width), overflow="fold") for cells in columns]
     table = Table.grid(*layout, padding=(0, 2))
     for row in zip(*columns, strict=True):
         table.add_row(*map(Text, row))
