@@ -33,7 +33,8 @@ ENVIRONMENT = {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1"}
 
 def chat() -> int:
     read, write = os.pipe()
-    os.write(write, "\n".join(QUESTIONS).encode())
+    warm_up = ["/base", "Hello", "/tuned", "/clear"]
+    os.write(write, "\n".join([*warm_up, *QUESTIONS]).encode())
     os.close(write)
     os.dup2(read, 0)
     return forks.command(("chat", "run", "--nodes=2", f"--tokens={TOKENS}", "--json"))
@@ -48,7 +49,7 @@ def converse(stream: bool) -> None:
         base_url="http://127.0.0.1:8000/v1", api_key="-", http_client=http_client
     )
     create = partial(client.chat.completions.create, max_tokens=TOKENS)
-    # This warms the client up, and empties the caches.
+    # This warms up, and empties the caches.
     create(model="base", messages=[{"role": "user", "content": "Hello"}], max_tokens=1)
     messages = []
     turns = []
@@ -70,7 +71,7 @@ def converse(stream: bool) -> None:
 
 def read_turns(net: Net, process: forks.Fork) -> list[dict]:
     net.completes(process, seconds=600)
-    turns = json.loads(process.out.read_text())["turns"]
+    turns = json.loads(process.out.read_text())["turns"][-len(QUESTIONS) :]
     for turn in turns:
         if "seconds" not in turn:  # chat reports its first token, and the median of the others.
             turn["seconds"] = (turn["first_ms"] + (turn["tokens"] - 1) * turn["token_ms"]) / 1e3

@@ -30,7 +30,8 @@ from tests.distributed.runs import TINY, text_in
 from tests.distributed.test_pretrained import options as llama_on_chats
 from tests.forks import with_device
 from tests.images import idx_in
-from tests.machines import test_finetune
+from tests.machines import test_chat, test_finetune
+from tests.machines.test_serve import Endpoint
 from tests.models import saved
 from tests.train.pretrained import test_prefixes, test_seq2seq
 from tests.train.test_bad_steps import assert_skips_the_poison, poisoned
@@ -189,6 +190,28 @@ def test_a_run_with_predictions_is_evaluated_continued_and_exported(tmp_path):
     beside_the_cpu(tmp_path, gpt(tmp_path, "--train.epochs=1"), DEVICES[-1])
     assert_used_alike(tmp_path, DEVICES[-1], "mak")
     assert_exported_alike(tmp_path)
+
+
+def test_runs_that_share_a_quantized_base_have_the_scores_that_they_get_alone(tmp_path):
+    device = f"--device={DEVICES[-1]}"
+    words = llama_on_chats(tmp_path, "--model.dtype=nf4", "--train.steps=2", device)
+    for rank in (2, 4):
+        thinwire("train", *words, f"--lora.rank={rank}", f"--out=rank{rank}", cwd=tmp_path)
+    _, second = document("eval", "rank2", "rank4", device, cwd=tmp_path)["runs"]
+    assert second["scores"] == document("eval", "rank4", device, cwd=tmp_path)["scores"]
+
+
+def test_a_server_gives_the_answers_of_transformers(tmp_path):
+    test_chat.prepare(tmp_path)
+    thinwire(*test_chat.FINETUNE, "--train.precision=fp32", cwd=tmp_path)
+    options = ["--port=0", "--nproc=2", f"--device={DEVICES[-1]}"]
+    with started("serve", "run", *options, cwd=tmp_path) as process:
+        server = Endpoint(process, tmp_path)
+        messages = [{"role": "user", "content": "one two"}]
+        for model in ("run", "base"):
+            ((text, _),) = test_chat.expected_turns(tmp_path, ["one two"], is_base=model == "base")
+            answer = server.create(messages, model, max_tokens=test_chat.TOKENS)
+            assert answer.choices[0].message.content == text
 
 
 @pytest.mark.parametrize("dtype", ["float32", "int8", "nf4"])

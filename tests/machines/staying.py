@@ -107,7 +107,7 @@ def test_one_line_serves_every_command_until_it_is_revoked(net, way):
 def test_code_and_other_files_are_refused_until_the_owner_allows_them(net):
     cloud, attic = net.public("cloud"), net.home("attic")
     prepare(cloud.folder)
-    shutil.copy(ROOT / "examples/lion.py", cloud.folder / "own.py")
+    shutil.copy(ROOT / "examples/plugins/lion.py", cloud.folder / "own.py")
     outside = net.folder / "outside"
     outside.mkdir()
     data = f"--data.path={shutil.copy(cloud.folder / 'chats.jsonl', outside)}"
