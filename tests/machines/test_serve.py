@@ -415,4 +415,4 @@ def test_eight_clients_each_get_their_own_answer_and_memory_does_not_grow(tmp_pa
         before = count_bytes()
         [*pool.map(request, range(200, 700))]
         print(f"{before:,} bytes before, and {count_bytes():,} after")
-        assert count_bytes() < before + 10e6
+        assert count_bytes() < before + 4e6

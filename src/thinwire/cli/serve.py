@@ -127,7 +127,7 @@ def _serve(endpoint: _Endpoint, job: generate.GenerationJob) -> int:
         if engine.loads > loads:
             retries = Backoff(_FIRST_RETRY_S, _LAST_RETRY_S)
         notify("the server begins again, and answers 503 until the model is loaded")
-        retries.postpone(0.0)
+        retries.postpone(now=0.0)
         time.sleep(retries.due_at)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import getpass
 import os
 import sys
@@ -30,21 +29,20 @@ def read_typed_key(text: str | None, reason: str = "") -> Key:
 
 def load_or_create_key(folder: Path | None) -> Key:
     """Return the key that the environment names, or that of the run in ``folder``, or a new one."""
-    text = os.environ.get(KEY_VARIABLE) or None
-    if text is not None and is_weak(_parse_or_generate_key(text).text):
-        raise ConfigError(f"{KEY_VARIABLE} is easy to guess; leave it out to get a random key")
-    if text is None and folder is not None:
-        reason = f"there is no key in {folder / KEY_FILE}"
-        with contextlib.suppress(OSError, ValueError):
+    key = None
+    if os.environ.get(KEY_VARIABLE):
+        key = _parse_or_generate_key(os.environ[KEY_VARIABLE])
+        if is_weak(key.text):
+            raise ConfigError(f"{KEY_VARIABLE} is easy to guess; leave it out to get a random key")
+    elif folder is not None:
+        try:
             key = Key((folder / KEY_FILE).read_text("ascii"))
-            if not pairs.is_key_revoked(key):
-                return key
-            reason = "a revoked machine knows its key"
-        notify(f"note: {reason}, so the run gets a new one")
-    key = _parse_or_generate_key(text)
-    if pairs.is_key_revoked(key):
-        raise ConfigError(f"a revoked machine knows {KEY_VARIABLE}; change it, or leave it out")
-    return key
+        except (OSError, ValueError):
+            notify(f"note: there is no key in {folder / KEY_FILE}, so the run gets a new one")
+    if key is not None and pairs.is_key_revoked(key):
+        notify("note: a revoked machine knows its key, so the run gets a new one")
+        key = None
+    return key or _parse_or_generate_key(None)
 
 
 def _prompt_for_key() -> str:
