@@ -22,6 +22,8 @@ SPLIT = ["--nodes=2", "--parallel.pipeline=2"]
 @pytest.fixture
 def net(tmp_path):
     with Net(tmp_path) as made:
+        # Each job of a staying machine imports torch anew.
+        made.completes = partial(made.completes, seconds=200)
         yield made
 
 
@@ -71,7 +73,7 @@ def test_one_line_serves_every_command_until_it_is_revoked(net, way):
 
     # No later command says how the machines meet.
     failed = one.typed(*FINETUNE, *SPLIT, "--out=failed", "--train.lr=1e30", "--steps=40")
-    assert failed.wait(100), net.shown
+    assert failed.wait(200), net.shown
     net.completes(one.typed(*FINETUNE, *SPLIT, "--out=second"))
     net.completes(one.typed("eval", "run", "--nodes=2"))
     dpo = ["run/adapter", "pairs.jsonl", "--dpo", "--steps=2", "--train.examples=0"]
@@ -87,7 +89,7 @@ def test_one_line_serves_every_command_until_it_is_revoked(net, way):
     ((answer, _),) = expected_turns(one.folder, QUESTIONS[:1])
     assert json.loads(talk.out.read_text())["turns"][0]["text"] == answer
     server = one.typed("serve", "run", "--nodes=2")
-    one.shows("serving run and base", 100)
+    one.shows("serving run and base", 200)
     assert ask(one) == [200, answer]
     server.terminate()
     server.wait(30)
@@ -114,10 +116,10 @@ def test_code_and_other_files_are_refused_until_the_owner_allows_them(net):
     start = ["start", "--model.path=base", data, "--steps=2", "--lora.rank=2", "--send=model"]
     with_code = cloud.typed(*start, "--plugin=own.py")
     staying = attic.joins(cloud, "--stay")
-    assert with_code.wait(100) == 2
+    assert with_code.wait(200) == 2
     assert "without --allow-code refuses" in with_code.err.read_text()
     without_data = cloud.typed(*start)
-    assert without_data.wait(100) == 2
+    assert without_data.wait(200) == 2
     assert "outside the work folder" in without_data.err.read_text()
     staying.terminate()
     staying.wait(30)
@@ -137,7 +139,7 @@ def test_a_server_answers_503_while_a_machine_is_lost_and_recovers(net, stays):
     friend = attic.joins(cloud, *words)
 
     def wait_for_load(count):
-        net.until(lambda: server.out.read_text().count("serving") == count, 120)
+        net.until(lambda: server.out.read_text().count("serving") == count, 200)
         assert ask(cloud) == [200, answer]
 
     wait_for_load(1)
