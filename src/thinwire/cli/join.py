@@ -28,7 +28,6 @@ _RECEIVED = ("address", "data.mix", "json", "plugin")
 _SCHEMA = {s.name: s for s in by_name.iter_settings() if s.per_machine and s.name not in _RECEIVED}
 #: These apply before the run's settings come.
 _EARLY_SETTINGS = ("link.ports", "pipeline.pause_limit")
-_PATHS = ("data.path", "data.validation", "model.path", "checkpoint.dir")
 _KEEP_RUNS = 3
 _KEEP_DAYS = 14.0
 _EXAMPLES = """examples:
@@ -140,7 +139,7 @@ def _stay(options: argparse.Namespace, point: MeetingPoint, texts: dict[str, str
     for folder in allowed:
         if not folder.exists():
             raise ConfigError(f"--allow-folder: there is no {folder}")
-    for name in texts.keys() & _PATHS:
+    for name in texts.keys() & by_name.PATH_SETTINGS:
         path = Path(texts[name]).expanduser().absolute()
         if path.exists() or name == "checkpoint.dir":
             texts[name] = str(path)

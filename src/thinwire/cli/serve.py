@@ -11,13 +11,12 @@ import secrets
 import socket
 import time
 from collections.abc import Callable, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from thinwire.cli import generate
 from thinwire.cli.arguments import show_torch_loading
 from thinwire.config import plugins
-from thinwire.config.config import Config, ConfigError
+from thinwire.config.config import ConfigError
 from thinwire.config.requests import GenerateRequest
 from thinwire.launch.local import processes
 from thinwire.launch.messages import notify
@@ -110,7 +109,7 @@ def _serve(endpoint: _Endpoint, job: generate.GenerationJob) -> int:
     from thinwire.launch.agent.meeting import LastMeeting
 
     last = LastMeeting()
-    engine = _start_server(endpoint, job.config, job.folder, job.request, last.find_lost_machine)
+    engine = _start_server(endpoint, job, last.find_lost_machine)
     retries = Backoff(_FIRST_RETRY_S, _LAST_RETRY_S)
     while True:
         loads = engine.loads
@@ -132,11 +131,7 @@ def _serve(endpoint: _Endpoint, job: generate.GenerationJob) -> int:
 
 
 def _start_server(
-    endpoint: _Endpoint,
-    config: Config,
-    folder: Path,
-    request: GenerateRequest,
-    find_lost_machine: Callable[[], str],
+    endpoint: _Endpoint, job: generate.GenerationJob, find_lost_machine: Callable[[], str]
 ) -> Engine:
     from thinwire.launch.serving.engine import Engine
     from thinwire.launch.serving.server import Served, Server
@@ -151,6 +146,7 @@ def _start_server(
         elif engine.loads == 1:
             print(json.dumps({"url": endpoint.url, "models": names}), flush=True)
 
+    config, folder, request, _ = job
     plugins.load_all(config.plugin, quiet=True)
     generation = prepare_generation(config, folder, request)
     defaults = dataclasses.replace(request, system=choose_system_prompt(request, generation))

@@ -33,6 +33,8 @@ from thinwire.utils.spec import nearest
 _AUTOMATIC = ("forward", "backward", "gradients")
 _POLICIES = ("lgreco", "gravac", "accordion")
 _ADAPTED = "int4:symmetric,round=stochastic"
+#: The files and folders that a joining machine may name for itself.
+PATH_SETTINGS = ("data.path", "data.validation", "model.path", "checkpoint.dir")
 #: The settings that have a meaning only with ``train.dpo``.
 DPO_SETTINGS = ("train.beta", "train.loss_type", "plan.difference")
 ALIASES = {

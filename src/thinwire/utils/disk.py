@@ -72,10 +72,15 @@ def by_name(path: Path) -> tuple[str, ...]:
     return path.parts
 
 
-def write_atomically(path: Path, text: str) -> None:
-    """Write a file atomically: readers see all of it or nothing."""
+def write_atomically(path: Path, text: str, is_private: bool = False) -> None:
+    """Write a file atomically: readers see all of it or nothing.
+
+    With ``is_private``, only this user can read it at any time.
+    """
     temporary = path.with_name(f".{path.name}.{os.getpid()}")
     try:
+        if is_private:
+            temporary.touch(0o600)
         with temporary.open("w", encoding="utf-8") as file:
             file.write(text)
             file.flush()

@@ -42,7 +42,6 @@ T = TypeVar("T")
 _MAX_NAMED = 3  # files of code
 #: The settings that a joining machine does not take over.
 _STARTER_ONLY = ("out", "checkpoint.dir", "link.interface", "link.ports", "json", "verbose")
-_PATHS = ("data.path", "data.validation", "model.path", "checkpoint.dir")
 
 
 class Guest(Agent):
@@ -154,7 +153,10 @@ class Guest(Agent):
             return None
         if place.working_folder != str(Path.cwd()):  # The received files are there too.
             # A path that means nothing here is one of the same line as before.
-            typed = {name: Path(self.overrides[name]) for name in self.overrides.keys() & _PATHS}
+            typed = {
+                name: Path(self.overrides[name])
+                for name in self.overrides.keys() & by_name.PATH_SETTINGS
+            }
             paths = {
                 name: str(path.absolute())
                 for name, path in typed.items()

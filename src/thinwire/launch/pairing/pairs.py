@@ -10,7 +10,6 @@ import os
 import re
 import secrets
 import sys
-import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -18,7 +17,7 @@ from thinwire.config.address import parse
 from thinwire.network.tls.key import Key
 from thinwire.utils.console import wrapping
 from thinwire.utils.console.errors import ConfigError, blame
-from thinwire.utils.disk import patiently
+from thinwire.utils.disk import write_atomically
 from thinwire.utils.json_records import parse_record
 
 MAX_PAIRS = 64
@@ -129,7 +128,9 @@ def load_machine_id() -> str:
 
 def note_shared_key(pair: Pair, key: Key) -> None:
     """Remember that the machine of a pair knows a run's key. Raises ConfigError."""
-    _write_private(get_folder() / "shared-keys" / f"{key.run.hex()}.{pair.id}", "")
+    note = get_folder() / "shared-keys" / f"{key.run.hex()}.{pair.id}"
+    if not os.path.exists(note):  # noqa: PTH110  An idle machine asks every two seconds.
+        _write_private(note, "")
 
 
 def is_key_revoked(key: Key) -> bool:
@@ -142,16 +143,8 @@ def is_key_revoked(key: Key) -> bool:
 
 
 def _write_private(path: Path, text: str) -> None:
-    """Write a file atomically, so that only this user can read it at any time."""
+    """Write a file of the pairs' folder, which only this user can enter. Raises ConfigError."""
     with blame(f"can't write {path}", OSError):
         get_folder().mkdir(0o700, parents=True, exist_ok=True)
         path.parent.mkdir(0o700, exist_ok=True)
-        descriptor, name = tempfile.mkstemp(dir=path.parent, prefix=".")
-        try:
-            with open(descriptor, "w", encoding="utf-8") as file:  # noqa: PTH123
-                file.write(f"{text}\n")
-                file.flush()
-                os.fsync(descriptor)
-            patiently(Path(name).replace, path)
-        finally:
-            Path(name).unlink(missing_ok=True)
+        write_atomically(path, f"{text}\n", is_private=True)

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from thinwire.config.address import MeetingPoint
 from thinwire.launch.agent import leftovers
+from thinwire.launch.messages import notify
 from thinwire.launch.pairing import exchange, folders, pairs
 from thinwire.launch.pairing.exchange import Answer, NoAnswerError, Question
 from thinwire.launch.pairing.pairs import Pair
@@ -24,8 +25,8 @@ from thinwire.launch.pause import Backoff
 from thinwire.network.tls import sockets
 from thinwire.network.tls.dialling import NoThinwire, WrongKey
 from thinwire.network.tls.key import KEY_VARIABLE, Key
-from thinwire.utils.console import wrapping
 from thinwire.utils.console.errors import ConfigError, blame
+from thinwire.utils.console.streams import lasting
 from thinwire.utils.console.words import printable, shell_line
 from thinwire.utils.lock import FolderInUseError, FolderLock
 from thinwire.utils.signals import handle_signals
@@ -89,6 +90,7 @@ def _enter_work_folder(folder: Path) -> None:
     os.chdir(folder)
 
 
+@lasting()
 def stay(request: StayRequest, key: Key | None) -> int:
     """Pair with ``key`` if that is new, and then do one job after the other until a signal.
 
@@ -106,14 +108,10 @@ def stay(request: StayRequest, key: Key | None) -> int:
         raise ConfigError(f"another thinwire join --stay waits for {request.point}") from None
     except OSError as error:
         raise ConfigError(f"can't write in {pairs.get_folder()}: {error.strerror}") from None
-    with contextlib.ExitStack() as stack:
-        stack.callback(lock.release)
+    try:
         return sockets.run(_Staying(request, question).serve(key))
-
-
-def _say(line: str) -> None:
-    with contextlib.suppress(OSError):  # Nobody reads the log any more.
-        wrapping.to_stderr(f"thinwire: {line}")
+    finally:
+        lock.release()
 
 
 class _Staying:
@@ -133,7 +131,7 @@ class _Staying:
         """Show a line, unless it is still the last one on the screen."""
         if line != self._complaint:
             self._complaint = line
-            _say(line)
+            notify(line)
 
     async def serve(self, key: Key | None) -> int:
         point = self._request.point
@@ -145,7 +143,7 @@ class _Staying:
         work_folder = str(self._request.work_folder)
         if pair.work_folder != work_folder:
             pairs.save_pair(dataclasses.replace(pair, work_folder=work_folder))
-        _say(f"staying for {pair.name}, with the work folder {work_folder}; Ctrl-C ends that")
+        notify(f"staying for {pair.name}, with the work folder {work_folder}; Ctrl-C ends that")
         last_job = ""
         retries: Backoff | None = None  # of the last job, if this machine may join it again
         tidied_at = -_TIDY_S
@@ -194,7 +192,7 @@ class _Staying:
         pair = Pair(pair_id, name, True, secret, point.typed, time.time(), key.run.hex())
         pairs.save_pair(pair)
         line = shell_line("thinwire", "join", point.typed, "--stay")
-        _say(f"paired with {name}; after a restart, this needs no key: {line}")
+        notify(f"paired with {name}; after a restart, this needs no key: {line}")
         return pair
 
     async def _find_job(self, pair: Pair) -> Answer | None:
@@ -218,7 +216,7 @@ class _Staying:
         self._complaint = ""
         log = folders.JOBS / f"{time.strftime('%Y-%m-%d-%H%M%S')}.log"
         line = f"{time.strftime('%b %d %H:%M')}  {_shorten(answer.title)}, for {pair.name}"
-        _say(line if self._request.is_verbose else f"{line} (log: {log})")
+        notify(line if self._request.is_verbose else f"{line} (log: {log})")
         signals: list[int] = []
         try:
             with handle_signals(lambda signum, _: signals.append(signum)):
@@ -226,12 +224,12 @@ class _Staying:
                     answer.key, log, lambda: not signals and pair.path.exists()
                 )
         except OSError as error:
-            _say(f"that job could not begin: {error}")
+            notify(f"that job could not begin: {error}")
             return 1
         if signals:
             signal.raise_signal(signals[0])
         if code and not self._request.is_verbose:
-            _say(f"that job has ended early: {_read_reason(log, code)}")
+            notify(f"that job has ended early: {_read_reason(log, code)}")
         return code
 
     async def _wait_for_child(self, key: str, log: Path, may_go_on: Callable[[], bool]) -> int:

@@ -106,7 +106,7 @@ class Server:
         except Exception as fault:  # noqa: BLE001  The next request may work.
             error = ApiError(500, f"The server has failed: {describe_error(fault)}.")
         if error.status != 503:  # Clients repeat these, and the screen has the cause.
-            _log(f"refused with {error.status}: {error}")
+            notify(printable(f"refused with {error.status}: {error}"))
         headers = {"Retry-After": str(_RETRY_S)} if error.status in (429, 503) else None
         return web.json_response(error.to_json(), status=error.status, headers=headers)
 
@@ -219,7 +219,7 @@ class Server:
                         return
         finally:
             if answer.tokens:
-                _log(_format_outcome(answer, time.monotonic() - first_at))
+                notify(printable(_format_outcome(answer, time.monotonic() - first_at)))
 
 
 async def _read_body(request: web.Request) -> bytes:
@@ -272,8 +272,3 @@ def _format_outcome(answer: Answer, seconds: float) -> str:
     if len(answer.tokens) > 1 and seconds:
         line += f" at {(len(answer.tokens) - 1) / seconds:,.1f} a second"
     return f"{line}; {answer.finish_reason or 'broken off'}"
-
-
-def _log(line: str) -> None:
-    with contextlib.suppress(OSError):  # Nobody reads the log any more.
-        notify(printable(line))
