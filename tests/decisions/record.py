@@ -209,7 +209,7 @@ class Recorder:
             self.note(job.settings)
         raise Over
 
-    def run_coordinator(self, config, setup, request, *_):
+    def run_coordinator(self, setup, request, *_):
         if request.stored_job:
             self.note(setup.offer.settings)
         if request.stored_job or self.is_unmet:
