@@ -1,7 +1,7 @@
 """The tokens a second that OpenAI's client gets from ``thinwire serve``, beside those of ``chat``.
 
 SmolLM2-135M-Instruct is split over two hosts at 20 Mbit/s. The commands take turns, and one staying
-machine serves them all. It needs root, iproute2 and nftables, and takes about eight minutes.
+machine serves them all. It needs root, iproute2 and nftables, and takes about ten minutes.
 
 python -m benchmarks.finetune.serving
 """
@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import sys
 import tempfile
 import time
 from functools import partial
@@ -31,13 +32,18 @@ IDLE_S = 60
 ENVIRONMENT = {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1"}
 
 
-def chat() -> int:
+def exec_command(*words: str) -> None:
+    """Replace this fork by the command as a user types it, without the tests' preloaded modules."""
+    os.execv(sys.executable, [sys.executable, "-m", "thinwire", *words])
+
+
+def chat() -> None:
     read, write = os.pipe()
     warm_up = ["/base", "Hello", "/tuned", "/clear"]
     os.write(write, "\n".join([*warm_up, *QUESTIONS]).encode())
     os.close(write)
     os.dup2(read, 0)
-    return forks.command(("chat", "run", "--nodes=2", f"--tokens={TOKENS}", "--json"))
+    exec_command("chat", "run", "--nodes=2", f"--tokens={TOKENS}", "--json")
 
 
 def converse(stream: bool) -> None:
@@ -71,11 +77,7 @@ def converse(stream: bool) -> None:
 
 def read_turns(net: Net, process: forks.Fork) -> list[dict]:
     net.completes(process, seconds=600)
-    turns = json.loads(process.out.read_text())["turns"][-len(QUESTIONS) :]
-    for turn in turns:
-        if "seconds" not in turn:  # chat reports its first token, and the median of the others.
-            turn["seconds"] = (turn["first_ms"] + (turn["tokens"] - 1) * turn["token_ms"]) / 1e3
-    return turns
+    return json.loads(process.out.read_text())["turns"][-len(QUESTIONS) :]
 
 
 def measure_idle(pid: int) -> float:
@@ -101,7 +103,7 @@ def main() -> None:
         net.completes(training, seconds=600)
         for _ in range(ROUNDS):
             results["chat"] += read_turns(net, office.run(chat, **ENVIRONMENT))
-            server = office.typed("serve", "run", "--nodes=2", **ENVIRONMENT)
+            server = office.run(partial(exec_command, "serve", "run", "--nodes=2"), **ENVIRONMENT)
             net.until(lambda server=server: re.search("serving", server.out.read_text()), 300)
             for name in ("streamed", "whole"):
                 client = office.run(partial(converse, name == "streamed"))

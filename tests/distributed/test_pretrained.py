@@ -179,6 +179,7 @@ def test_a_run_continues_a_text_as_its_export_does(pool: Pool, tmp_path: Path) -
     whole = model.generate(x, max_new_tokens=9, do_sample=False)[0]
     assert " ".join(prompt) + found["text"] == tokenizer.decode(whole, skip_special_tokens=True)
     assert found["stages"] == 3
+    assert 1e3 * found["seconds"] >= found["first_ms"] + found["token_ms"]
     assert found["token_ms"] >= found["links_ms"] >= 0
     # 16 values in fp32, the header of 16 bytes, and what gloo adds; at the end one message more
     assert 4 * 16 + 16 + 104 <= found["bytes_per_token"] <= 4 * 16 + 16 + 104 + 15

@@ -304,6 +304,7 @@ def _summarize_answer(
         "sent_bytes": generator.sent_bytes,
         "stages": config.num_stages,
         "codec": codec,
+        "seconds": round(sum(token.seconds for token in tokens), 4),
         "first_ms": round(1e3 * tokens[0].seconds, 1),
         "token_ms": round(1e3 * statistics.median(token.seconds for token in later), 1),
         "links_ms": round(1e3 * statistics.median(token.link_seconds for token in later), 1),
