@@ -87,7 +87,7 @@ def test_a_run_goes_further_ahead_over_a_far_link_and_learns_the_same(pool: Pool
     assert runs.digests(tmp_path / "far", ("model",)) == runs.digests(tmp_path / "near", ("model",))
 
 
-@pytest.mark.long_except("first-ahead-*")
+@pytest.mark.long
 @pytest.mark.parametrize(("option", "is_tuned"), [("first-ahead", True), ("ahead", False)])
 def test_real_steps_correct_a_planned_depth_but_no_given_one(option, is_tuned, pool, tmp_path):
     options = [*runs.TINY, "--data.path", runs.text_in(tmp_path), "--steps=4"]

@@ -108,6 +108,7 @@ def test_a_machine_that_loads_is_waited_for_while_it_progresses(tmp_path, pause,
             assert re.search(r"\] fetching: \d+ %", second.out.read_text())
 
 
+@pytest.mark.long
 def test_a_killed_machine_loses_no_more_than_the_interval_and_a_step(tmp_path):
     words = [plugin(tmp_path / "first", SLOW_STEPS), "--steps=12", "--checkpoint.minutes=0.02"]
     with Cluster(tmp_path) as cluster:

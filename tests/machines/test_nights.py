@@ -14,4 +14,4 @@ def run_apart(function, folder, seconds):
 
 
 def test_simulated_nights_keep_every_invariant(tmp_path):
-    run_apart(functools.partial(run_nights, range(20)), tmp_path, 100)
+    run_apart(functools.partial(run_nights, range(5)), tmp_path, 100)

@@ -338,7 +338,7 @@ def real_server(folder, stages):
         assert "Traceback" not in process.err.read_text()
 
 
-@pytest.mark.long_except("1")
+@pytest.mark.long
 @pytest.mark.parametrize("stages", [1, 3])
 def test_a_conversation_gets_the_answers_of_transformers_and_reuses_the_cache(tmp_path, stages):
     with real_server(tmp_path, stages) as server:

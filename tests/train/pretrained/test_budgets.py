@@ -207,7 +207,7 @@ def test_references_that_exceed_the_ram_go_to_disk_unasked(words, tmp_path, monk
     assert (kept.ram, kept.folder) == (4 * 10**6, tmp_path)
 
 
-@pytest.mark.long_except("3-*")
+@pytest.mark.long
 @pytest.mark.parametrize(("epochs", "forward", "total"), [(3, 2.3, 4.2), (1, 3.3, 5.2)])
 def test_a_run_keeps_its_budget_and_resumes_to_the_bit(epochs, forward, total, words, tmp_path):
     words = [*words, f"--train.epochs={epochs}", "--data.validation=0.1"]

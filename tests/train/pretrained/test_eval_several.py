@@ -51,6 +51,7 @@ def test_the_same_chats_are_held_out_after_the_file_has_changed(run, chats, how)
     assert "have changed" in shown
 
 
+@pytest.mark.long
 def test_an_edited_file_under_another_name_is_scored_whole(run, chats, tmp_path):
     edit(chats)
     document, shown = evaluate(run, str(shutil.copy(chats, tmp_path / "new.jsonl")))

@@ -55,6 +55,7 @@ def test_another_model_in_the_same_folder_has_its_own_facts(tmp_path):
     assert facts.load_facts(config, tmp_path).vocab_size == 640
 
 
+@pytest.mark.long_except("--lora.targets=*")
 @pytest.mark.parametrize(
     ("option", "message"),
     [

@@ -40,6 +40,7 @@ def given(model: str, path: Path, *words: str) -> tuple[Texts, Samples, Any]:
     return found, task.build_splits(config, found).training, task
 
 
+@pytest.mark.long
 def test_all_samples_are_full_and_hardly_a_token_is_left_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

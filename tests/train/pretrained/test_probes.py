@@ -42,7 +42,7 @@ def probes_of(run):
     return {record["step"]: record["probe"] for record in read_metrics(run) if "probe" in record}
 
 
-@pytest.mark.long_except("qwen3")
+@pytest.mark.long
 @pytest.mark.parametrize("family", ["qwen3", "qwen3.5-moe", "gpt-oss", "gemma4-e4b", "nemotron-h"])
 def test_two_processes_find_the_cost_of_the_base_over_compressed_links(family, tmp_path):
     base = todays.save(family, tmp_path / "base")

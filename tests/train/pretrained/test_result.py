@@ -93,6 +93,7 @@ def test_resuming_writes_a_missing_adapter_and_then_has_nothing_to_do(run):
     assert "is complete, and its result is in adapter" in resume(run, code=2).stderr
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_foreseen", [True, False])
 @pytest.mark.usefixtures("export_due")
 def test_an_export_to_a_full_disk_names_commands_that_deliver_it(

@@ -50,7 +50,7 @@ def load(home):
     return transformers.AutoModelForCausalLM.from_pretrained(home / "base").eval(), tokenizer
 
 
-@pytest.mark.long_except("qwen3-finetune-60")
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("family", "command", "system"),
     [

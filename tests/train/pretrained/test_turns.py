@@ -230,7 +230,7 @@ def test_a_question_after_a_late_system_message_counts_with_the_loss_on_all(tmp_
     assert sorted(find_words(counted)) == sorted(find_words(str(chat)))
 
 
-@pytest.mark.long_except("gemma4")
+@pytest.mark.long
 @pytest.mark.parametrize("name", FAMILIES)
 def test_long_chats_keep_the_rule_at_a_linear_cost(tmp_path, name):
     folder = save_tokenizer(tmp_path, name)
