@@ -2,6 +2,8 @@
 
 import functools
 
+import pytest
+
 from tests import forks
 from tests.nights.__main__ import run_nights
 
@@ -13,5 +15,7 @@ def run_apart(function, folder, seconds):
         assert process.returncode == 0, "\n".join(shown)
 
 
-def test_simulated_nights_keep_every_invariant(tmp_path):
-    run_apart(functools.partial(run_nights, range(5)), tmp_path, 100)
+@pytest.mark.long_except("0-5")
+@pytest.mark.parametrize(("start", "stop"), [(0, 5), (5, 20)])
+def test_simulated_nights_keep_every_invariant(start, stop, tmp_path):
+    run_apart(functools.partial(run_nights, range(start, stop)), tmp_path, 100)
