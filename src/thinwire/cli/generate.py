@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import dataclasses
 import functools
 import math
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 _EXAMPLES = """examples:
   thinwire generate runs/one "The import statement"
   thinwire generate runs/one "What is 2 plus 2?" --chat --link.rate 10mbit --link.latency 50ms
+  thinwire generate runs/one "What is the total?" --image receipt.jpg
   thinwire generate runs/one "…" --nodes 2      shows the line for the other machine
 """
 _DESCRIPTION = (
@@ -70,6 +72,10 @@ def build_parser(
         flags = dict.fromkeys((f"--{name.replace('_', '-')}", f"--{name}"))
         text = f"{meaning} (default {getattr(defaults, name)})"
         parser.add_argument(*flags, dest=name, type=kind, metavar="VALUE", help=text)
+    # The other commands know the option only to say where it belongs.
+    text = "an image that the prompt shows, before it or at an <image>; it implies --chat"
+    text = argparse.SUPPRESS if defaults.converses else f"{text}, and may be repeated"
+    parser.add_argument("--image", dest="images", action="append", metavar="FILE", help=text)
     parser.add_argument("--codec", help=f"codec for hidden states (default: {codec})")
     several_machines.add_options(parser)
     return parser
@@ -82,7 +88,7 @@ def _build_request(
     fields = {name: options.pop(name) for name in vars(defaults) if name in options}
     if fields.get("codec") == OFF:
         fields["codec"] = "raw"
-    if "system" in fields:
+    if fields.keys() & {"system", "images"}:
         fields["chat"] = True
     request = dataclasses.replace(defaults, **fields)
     _validate_request(request)
@@ -155,7 +161,9 @@ def _validate_request(request: GenerateRequest) -> None:
     ):
         if not is_valid:
             raise ConfigError(f"--{name} is {getattr(request, name)}; write {expected}")
-    if not (request.prompt or request.converses):
+    if request.images and request.converses:
+        raise ConfigError("chat and serve take no images; ask with thinwire generate --image")
+    if not (request.prompt or request.converses or request.images):
         raise ConfigError("the prompt is empty; write how the text begins")
     # Python turns the bytes of an argument that are not UTF-8 into surrogates.
     if any("\ud800" <= character <= "\udfff" for character in f"{request.prompt}{request.system}"):

@@ -102,7 +102,8 @@ def _print_plan(plan: Document, given: Given, recipe: Recipe, surveyor: Copies) 
         steps += f", in {counted(recipe.epochs, 'epoch')}"
     say(screen, steps)
     files = [*_describe_files(plan, given["model.path"], surveyor), *_describe_cache(plan)]
-    for paragraph in [*_describe_result(plan), *_describe_nf4(plan)], files, plan["notes"]:
+    result = [*_describe_result(plan), *_describe_nf4(plan), *_describe_images(plan)]
+    for paragraph in result, files, plan["notes"]:
         screen.print()
         for line in paragraph:
             say(screen, line)
@@ -229,6 +230,24 @@ def _describe_nf4(plan: Document) -> Iterator[str]:
 
     if plan["nf4"]:
         yield compare_with_nf4(3600 * plan["chosen"]["hours"], 3600 * plan["nf4"]["hours"])
+
+
+def _describe_images(plan: Document) -> Iterator[str]:
+    """Say what it takes to encode the images."""
+    from thinwire.planning.arrange.report import format_duration
+
+    images = plan["images"]
+    if images is None:
+        return
+    first = plan["chosen"]["devices"][0]
+    memory = f"{bytes_text(images['memory_bytes'])} of memory"
+    if images["memory_bytes"] > first["has"]:
+        memory += " (more than it has)"
+    yield (
+        f"Before that, {first['name']} encodes {counted(images['count'], 'image')} once, in about "
+        f"{format_duration(3600 * images['hours'])}, with {memory} and "
+        f"{bytes_text(images['disk_bytes'])} more on its disk."
+    )
 
 
 def _describe_files(plan: Document, model: str, surveyor: Copies) -> Iterator[str]:

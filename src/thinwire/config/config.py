@@ -373,6 +373,15 @@ class DataConfig:
         "Each machine holds whole replicas, and trains on its own data, which never leaves it",
         tasks=(CAUSAL,),
     )
+    max_pixels: int = setting(
+        768 * 768,
+        "About the most pixels that the model sees of an image in a chat. The exported processor "
+        "keeps the limit. With 0, columns of images are left out",
+        tasks=(CAUSAL,),
+        bounds=Bounds(0, 1 << 26),
+    )
+    #: If the paths name a run's copy of its data, its folder and that of the originals; no setting.
+    copied_from: Sequence[str] = dataclasses.field(default=(), compare=False, repr=False)
     #: With ``own``, the number of targets in each sample of each replica; no setting.
     own_targets: Sequence[Sequence[int]] = dataclasses.field(default=(), compare=False, repr=False)
 

@@ -11,8 +11,9 @@ from pathlib import Path
 
 from thinwire.config import kept_data
 from thinwire.config.config import ConfigError, DataConfig
-from thinwire.data.record import Record, RecordList
+from thinwire.data.record import ImageFile, Record, RecordList
 from thinwire.utils.console.errors import blame
+from thinwire.utils.json_records import parse_value
 
 #: It is hidden for the same reason as ``KEPT_DATA``.
 HELD_OUT = ".held-out.json"
@@ -44,6 +45,8 @@ def read_records(path: Path) -> tuple[RecordList, str]:
     with blame(f"can't read {path}", OSError, ValueError, LookupError, TypeError):
         document = json.loads(path.read_bytes())
         records = RecordList(Record(**fields) for fields in document["records"])
+        for record in records:
+            record.images = parse_value(tuple[ImageFile, ...], record.images)
         return records, document["sha256"]
 
 

@@ -80,6 +80,7 @@ class KeptData:
             path=moved[str(data.path)],
             mix=tuple(f"{moved[path]}:{weight}" for path, _, weight in mix),
             validation=moved[data.validation_path] if data.validation_path else data.validation,
+            copied_from=(self.root, self.base),
         )
         return config.replace_data(data)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import enum
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, get_args
 
 from thinwire.config.choices import Arrangement, Recipe, compose
@@ -75,6 +75,7 @@ class GenerateRequest:
         base: Whether the base model answers, without the adapters.
         converses: Whether the messages come from stdin, one after the other, instead of ``prompt``.
         serves: Whether they come from the HTTP server of ``thinwire serve`` instead of stdin.
+        images: The paths of the images that the message shows.
     """
 
     prompt: str
@@ -88,6 +89,7 @@ class GenerateRequest:
     base: bool = False
     converses: bool = False
     serves: bool = False
+    images: Sequence[str] = ()
 
 
 @dataclasses.dataclass(frozen=True)

@@ -77,7 +77,10 @@ GOLD = {"gold label", "true label", "is duplicate"}  # these go before other nam
 AGENTS = {"agent", "support", "operator", "staff", "advisor", "tutor", "teacher", "doctor"}
 CLIENTS = {"client", "caller", "visitor", "student", "patient"}
 GOOD = {"label", "kto tag", "desirable"}  # whether an answer is to be learned
-MEDIA = {"image", "images", "image url", "image path", "audio", "audios", "video", "videos"}
+IMAGES = {"image", "images", "image url", "image path"}
+MEDIA = IMAGES | {"audio", "audios", "video", "videos"}
+IMAGE_WORDS = re.compile(r"\b(image|img|picture|pic|photo|screenshot|file ?name)s?\b")
+SOUND_AND_VIDEO_WORDS = re.compile(r"\b(audio|sound|video)s?\b")
 TURNS = (
     "turn",
     "turn id",

@@ -13,7 +13,8 @@ import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Literal
 
-from thinwire.data import column_names, conversations, labels, splits
+from thinwire.data import column_names, conversations, image_chats, image_values, labels, splits
+from thinwire.data.images.chat_files import find_file
 from thinwire.data.message_parts import parse_flag
 from thinwire.data.rules import RULES, rules_for_finding_chats, switches
 from thinwire.utils.errors import DataError
@@ -23,6 +24,7 @@ Rows = Sequence[Mapping[str, Any]]
 
 _MOST_SPLITS = 10  # spellings of them in a column
 _MEDIUM = re.compile(r"\.[a-z]\w{1,3}\b|://|^data:|bytes", re.IGNORECASE)  # a file, or its content
+_SOUND_OR_VIDEO = re.compile(r"\.(wav|mp[34]|flac|ogg|m4a|mov|avi|mkv|webm)\b", re.IGNORECASE)
 _MOST_CLASSES = 50  # of a column that is taken for the label by what is in it
 
 
@@ -59,6 +61,7 @@ class Columns:
         scores: The column that would be the label if it had classes.
         rejected: The column that takes the place of ``answer``, or else of ``text``, for the other
             side of a preference pair. It is ``answer`` itself if that lists both answers.
+        images: The columns that may have the images of a conversation.
     """
 
     kind: Literal["text", "messages", "exchange", "tags", "pair"]
@@ -73,12 +76,14 @@ class Columns:
     scores: str | None = None
     template_arguments: str | None = None
     rejected: str | None = None
+    images: tuple[str, ...] = ()
 
     @functools.cached_property
     def used(self) -> frozenset[str | None]:
         """The columns that are read."""
         others = self.answer, self.system, self.history, self.tools, self.label, self.part
-        return frozenset({*self.text, *others, self.good, self.template_arguments, self.rejected})
+        more = self.good, self.template_arguments, self.rejected
+        return frozenset({*self.text, *others, *more, *self.images})
 
     @functools.cached_property
     def frame(self) -> tuple[str, ...]:
@@ -100,7 +105,8 @@ class Columns:
         """Whether there are only conversations in the column ``messages``, as most data has."""
         others = (self.answer, self.system, self.history, self.tools, self.label, self.part)
         has_others = any(name is not None for name in (*others, self.good, self.template_arguments))
-        return self.kind == "messages" and [*self.text] == ["messages"] and not has_others
+        is_chat = self.kind == "messages" and [*self.text] == ["messages"]
+        return is_chat and not (has_others or self.images)
 
     @property
     def described(self) -> str:
@@ -120,6 +126,7 @@ class Columns:
             others["rejected answers"] = self.rejected
         others |= {"system": self.system, "history": self.history, "tools": self.tools}
         others["template arguments"] = self.template_arguments
+        others["images"] = "' and '".join(self.images) or None
         found += f", only those that '{self.good}' calls good" if self.good else ""
         for what, name in {**others, "label": self.label, "split": self.part}.items():
             found += "" if name is None else f", {what} in '{name}'"
@@ -146,6 +153,8 @@ class Wanted:
         preferences: Whether the records are pairs of a chosen and a rejected answer.
         joins_pairs: Whether a pair of three texts stays plain even if its prompt is a question.
         system: The system prompt of the conversations that have none.
+        images: Whether the images of chats are read, or their columns left out. None refuses them.
+        copied_from: The attribute of ``DataConfig``.
     """
 
     text: str | None = None
@@ -163,6 +172,16 @@ class Wanted:
     preferences: bool = False
     joins_pairs: bool = False
     system: str = ""
+    images: bool | None = None
+    copied_from: Sequence[str] = ()
+
+    def explain_no_images(self) -> str:
+        """Return the reason why the images of a chat are not read."""
+        if self.preferences:
+            return "--dpo can't train on images"
+        if self.images is False:
+            return "the model has no vision tower, or --data.max-pixels is 0"
+        return "only texts can be trained on"
 
     @property
     def takes_documents(self) -> bool:
@@ -239,7 +258,7 @@ def describe_unlearned_preferences(
 
 def is_usual(name: str) -> bool:
     """Return whether a column has one of the usual names of texts."""
-    return _strip_number(name) in column_names.TEXTS
+    return strip_number(name) in column_names.TEXTS
 
 
 def match_shape(names: Sequence[str], row: Mapping[str, Any], wanted: Wanted) -> Columns | None:
@@ -299,7 +318,7 @@ def _count_chars(value: Any) -> int:
 
 
 @functools.lru_cache(maxsize=1 << 16)
-def _strip_number(name: str) -> str:
+def strip_number(name: str) -> str:
     """Return the plain name of a column that is one of several, as ``sentence1``."""
     return re.sub(r" ?([0-9]+| [ab])$", "", fold_name(name))
 
@@ -430,6 +449,8 @@ class _Finder:
         if found.kind in ("text", "pair") or self.wanted.labelled:
             return found
         others = {n: fold_name(n) for n in self.names if n not in found.used and self._collect(n)}
+        if self.wanted.images:
+            found = dataclasses.replace(found, images=self._find_images(found))
         self._check_media(found)
         answers = [name for name, called in others.items() if called in column_names.ANSWERS]
         if found.kind == "messages" and len(answers) == 1:
@@ -441,16 +462,62 @@ class _Finder:
         ]
         return dataclasses.replace(found, good=good[0]) if good else found
 
+    def _find_images(self, found: Columns) -> tuple[str, ...]:
+        """Return the columns that have images beside conversations, whatever their names are."""
+        if not switches(self.wanted.rules).reads_images:
+            return ()
+        folders = image_chats.list_folders([self.where], self.wanted.copied_from)
+
+        def is_here(source: str) -> bool:
+            return image_values.is_embedded(source) or find_file(source, folders) is not None
+
+        names = []
+        for name in (name for name in self.names if name not in found.used):
+            sources = [x for value in self._collect(name) for x in image_chats.read_cell(value)]
+            images = [*filter(image_values.is_image, sources)]
+            # A file need not have an ending, and a damaged image has to be reported.
+            if sources and self._plain[name] in column_names.IMAGES:
+                is_found = bool(images) or any(map(_is_medium, sources)) or self._has_places(found)
+            elif column_names.IMAGE_WORDS.search(strip_number(name)):
+                is_found = bool(images)
+            else:  # Chats of text may only name the scan or the link that they were made of.
+                is_found = bool(images) and (self._has_places(found) or any(map(is_here, images)))
+            if is_found:
+                names.append(name)
+        return tuple(names)
+
+    def _has_places(self, found: Columns) -> bool:
+        return any(map(image_chats.has_places, self._collect(found.text[0])))
+
     def _check_media(self, found: Columns) -> None:
-        """Refuse conversations with images or sound, unless the user has named the columns."""
-        for name in self._select(column_names.MEDIA):
-            has_media = name not in found.used and any(map(_is_medium, self._collect(name)))
-            if has_media and not self.wanted.text:
+        """Refuse conversations with media that are not read, unless the user leaves these out."""
+        if self.wanted.text:
+            return
+        images = self._find_images(found)
+        for name in (name for name in self.names if name not in found.used):
+            if name in images and self.wanted.images is False:
+                continue
+            if name in images or self._has_media(name):
+                reason = "only texts can be trained on"
+                if name in images:
+                    reason = self.wanted.explain_no_images()
+                elif self.wanted.images:
+                    reason = "only texts and images can be trained on"
                 columns = ",".join([*found.text, *filter(None, [found.answer])])
                 raise DataError(
-                    f"{self.where}: the conversations come with '{name}', but only texts can be "
-                    f"trained on; to leave them out, set --data.text {columns}"
+                    f"{self.where}: the conversations come with '{name}', but {reason}; to leave "
+                    f"them out, set --data.text {columns}"
                 )
+
+    def _has_media(self, name: str) -> bool:
+        """Return whether a column is named for images, sound or video, and has some."""
+        reads_images = switches(self.wanted.rules).reads_images
+        if self._plain[name] in column_names.MEDIA:
+            # A table fills the cell of a chat without an image with nulls.
+            empty = ([None], {"bytes": None, "path": None}) if reads_images else ()
+            return any(_is_medium(value) for value in self._collect(name) if value not in empty)
+        is_named = reads_images and column_names.SOUND_AND_VIDEO_WORDS.search(self._plain[name])
+        return bool(is_named and _SOUND_OR_VIDEO.search(str(self._collect(name))))
 
     def _is_flag(self, name: str, found: Columns) -> bool:
         """Whether a column is mostly true or false; 0 and 1 count in the columns of TRL's KTO."""

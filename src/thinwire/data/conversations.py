@@ -76,7 +76,7 @@ def read(value: Any, rules: int = RULES) -> list[Message]:
     ``role`` or ``from`` says who speaks, in any usual spelling; other roles stay as they are.
     """
     value = _split_printed_texts(value, rules)
-    value = _parse_literal(value) if isinstance(value, str) else value
+    value = parse_literal(value) if isinstance(value, str) else value
     if isinstance(value, Mapping):
         inner = next((value[name] for name in _INSIDE if name in value), None)
         if inner is not None and switches(rules).converts_chat_forms:
@@ -123,7 +123,7 @@ def _split_printed_texts(value: Any, rules: int) -> Any:
     is_printed = isinstance(value, str) and _PRINTED_OBJECTS.fullmatch(value)
     if is_printed and switches(rules).decodes_listed_json:
         with contextlib.suppress(ValueError):
-            return [_parse_literal(text) for text in re.findall(_PRINTED_OBJECT, value)]
+            return [parse_literal(text) for text in re.findall(_PRINTED_OBJECT, value)]
     return value
 
 
@@ -131,7 +131,7 @@ def _decode_object(entry: Any) -> Any:
     """Return the object that a text is the JSON of; anything else as it is."""
     if isinstance(entry, str) and entry.lstrip().startswith("{"):
         with contextlib.suppress(ValueError):
-            if isinstance(decoded := _parse_literal(entry), Mapping):
+            if isinstance(decoded := parse_literal(entry), Mapping):
                 return decoded
     return entry
 
@@ -213,7 +213,7 @@ def parse_cell(value: Any) -> Any:
         return value
     if looks_like_chat(value) or _MESSAGE.match(value) or _ANSWERS.match(value):
         with contextlib.suppress(ValueError):
-            return _parse_literal(_ARRAY.sub(r"\1", value) if _ANSWERS.match(value) else value)
+            return parse_literal(_ARRAY.sub(r"\1", value) if _ANSWERS.match(value) else value)
     return value
 
 
@@ -224,7 +224,7 @@ def parse_messages(value: Any, is_answer: bool) -> Any:
     """
     if isinstance(value, str) and looks_like_messages(value):
         with contextlib.suppress(ValueError):
-            parsed = _parse_literal(value)
+            parsed = parse_literal(value)
             has_answer = any(message["role"] == ASSISTANT for message in read(parsed))
             if are_messages(parsed) and (has_answer or not is_answer):
                 return parsed
@@ -316,7 +316,7 @@ def add_tools(messages: list[Message], tools: Any, rules: int = RULES) -> list[M
     if not tools:
         return messages
     tools = _split_printed_texts(tools, rules)
-    tools = _parse_literal(tools) if isinstance(tools, str) else tools
+    tools = parse_literal(tools) if isinstance(tools, str) else tools
     if isinstance(tools, list) and switches(rules).decodes_listed_json:
         tools = [_decode_object(tool) for tool in tools]
     if not isinstance(tools, list) or not all(isinstance(tool, Mapping) for tool in tools):
@@ -331,7 +331,7 @@ def add_template_arguments(messages: list[Message], arguments: Any) -> list[Mess
     """Add arguments for the chat template, an object or its JSON, to the first message."""
     if isinstance(arguments, str):
         with contextlib.suppress(ValueError):
-            arguments = _parse_literal(arguments)
+            arguments = parse_literal(arguments)
     if arguments in (None, "", {}):
         return messages
     if not isinstance(arguments, Mapping) or not all(isinstance(key, str) for key in arguments):
@@ -376,7 +376,7 @@ def read_side(value: Any, role: str, rules: int) -> list[Message]:
     return read(value, rules)
 
 
-def _parse_literal(text: str) -> Any:
+def parse_literal(text: str) -> Any:
     """Parse JSON, or the Python literal that pandas writes into a .csv for a list."""
     for parse in (json.loads, ast.literal_eval, _parse_numpy):
         try:
@@ -493,10 +493,10 @@ def _read_content(content: Any, rules: int) -> str:
 
 def _read_calls(calls: Any, rules: int) -> list[Any]:
     """Calls of tools with their arguments as an object, which templates write out."""
-    calls = _parse_literal(calls) if isinstance(calls, str) else calls
+    calls = parse_literal(calls) if isinstance(calls, str) else calls
     found = []
     for given in calls if isinstance(calls, list) else [calls]:
-        call = _parse_literal(given) if isinstance(given, str) else given
+        call = parse_literal(given) if isinstance(given, str) else given
         if not isinstance(call, Mapping):
             raise ValueError(f"has {type(call).__name__} where the call of a tool belongs")
         inner = call.get("function") or {k: call[k] for k in call if k != "type"}
@@ -516,7 +516,7 @@ def _read_calls(calls: Any, rules: int) -> list[Any]:
 def _parse_arguments(text: str, name: str, rules: int) -> Any:
     """Decode the arguments of a call, which some files have encoded as JSON more than once."""
     try:
-        value = _parse_literal(text) if text.strip() else {}
+        value = parse_literal(text) if text.strip() else {}
     except ValueError:
         raise ValueError(f"has a call of {name} whose arguments are not JSON") from None
     decodes_again = switches(rules).converts_tool_forms

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from thinwire.data import conversations, preferences
+from thinwire.data import conversations, image_values, preferences
 from thinwire.data.record import Record
 from thinwire.utils.console.words import Detail, counted, listed
 
@@ -34,7 +34,7 @@ def describe_pairs(counts: Counter[str]) -> list[str]:
 
 
 def list_odd_contents(records: Sequence[Record]) -> list[str]:
-    """Return notes on messages whose content has been written as a chat already."""
+    """Return notes on messages whose content has been written as a chat, or for images."""
     step = 1 if isinstance(records, list) else max(1, len(records) // _NUM_STORED)
     first_places: dict[str, str] = {}
     for record in records[::step]:
@@ -45,6 +45,8 @@ def list_odd_contents(records: Sequence[Record]) -> list[str]:
                 first_places.setdefault("looks like messages in JSON", record.where)
             elif conversations.TAG.search(message["content"]):
                 first_places.setdefault("has tags of a chat template", record.where)
+            elif image_values.TAG in message["content"] and message["role"] == conversations.USER:
+                first_places.setdefault(f"has {image_values.TAG} without an image", record.where)
     return [
         f"the content of a message {fault}, but is trained as a text, as in {where}"
         for fault, where in first_places.items()

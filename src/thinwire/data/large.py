@@ -39,6 +39,7 @@ LARGE = 100_000_000  # bytes
 #: Characters from which pretrained models tokenize as they go: more would delay the first step.
 TOKENIZED = 8_000_000
 _ABOUT = "records.json"
+_HAS_IMAGES = 3  # an exit code of the subprocess
 _PROGRESS_S = 10  # seconds between two lines of progress
 
 
@@ -108,7 +109,10 @@ def _load_or_store(request: Request, shared: Path | None) -> Records:
             # Windows deletes no open file: once more at the exit, after the records are closed
             weakref.finalize(store_if_large, remove)
         if not (folder := _name_folder(request, shared)).exists():
-            _store(request, folder)
+            try:
+                _store(request, folder)
+            except records.HasImagesError:
+                return request.read()
         return _open_records(folder)
 
 
@@ -120,6 +124,7 @@ def _store(request: Request, folder: Path) -> None:
             f"{limits.MOST_STORED / 1e9:,.0f} GB; take a part of it"
         )
     own = folder.with_name(f"{folder.name}-{os.getpid()}")
+    shutil.rmtree(own, ignore_errors=True)  # An earlier call may have met images.
     own.mkdir()
     if formats.has_plugins():  # which another process would not know
         _fill(own, request)
@@ -129,6 +134,8 @@ def _store(request: Request, folder: Path) -> None:
         done = subprocess.run(
             command, input=asked, stdout=subprocess.PIPE, encoding="utf-8", check=False
         )
+        if done.returncode == _HAS_IMAGES:
+            raise records.HasImagesError(request.path)
         if done.returncode:
             raise DataError(done.stdout or "reading the data was ended")
     with contextlib.suppress(OSError):  # another process was faster
@@ -161,6 +168,8 @@ def main(folder: Path) -> int:
     threading.Thread(target=_monitor, args=(request, folder, os.getppid()), daemon=True).start()
     try:
         _fill(folder, request)
+    except records.HasImagesError:
+        return _HAS_IMAGES
     except DataError as error:
         print(error, end="")
         return 2

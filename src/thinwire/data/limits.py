@@ -8,6 +8,8 @@ MOST_COLUMNS = 20_000
 LONGEST_ROW = 1 << 27  # characters of a line of a table, or of a JSON value
 MOST_IN_MEMORY = 10**9  # characters of records that are not stored on disk
 MOST_STORED = 500 * 10**9  # bytes of unpacked files
+MOST_IMAGE_PIXELS = 120_000_000  # of an image in a chat; a small file may claim any number
+MOST_IMAGE_BYTES = 500_000_000
 
 
 def check_columns(name: str, count: int) -> None:

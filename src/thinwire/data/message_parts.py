@@ -6,6 +6,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
+from thinwire.data import image_values
 from thinwire.data.rules import RULES, switches
 
 REASONING = ("reasoning_content", "reasoning", "thinking")
@@ -57,9 +58,11 @@ def rewrite(
         rules: The version of ``data.rules``.
 
     Raises:
-        ValueError: The message has an image, sound or video, or a part in an unknown form.
+        ValueError: The message has sound or video, or a part in an unknown form.
     """
     message = {key: value for key, value in entry.items() if value is not None or key == said}
+    if switches(rules).reads_images and said is not None:
+        _convert_images(message, said)
     if media := next((key for key in _MEDIA if message.get(key)), None):
         raise ValueError(f"has a message with '{media}'; only texts can be trained on")
     flags = {key: flag for key in MARKS if (flag := parse_flag(message.get(key))) is not None}
@@ -75,6 +78,23 @@ def rewrite(
     if said is None or not isinstance(parts, list):
         return [message]
     return _unpack_parts(message | {said: []}, parts, speaker, said, rules)
+
+
+def _convert_images(message: dict[str, Any], said: str) -> None:
+    """Write the images of a message into its text, where the reader of its row finds them."""
+    content = message[said]
+    if isinstance(content, list):
+        message[said] = [*map(image_values.convert_part, content)]
+    elif isinstance(content, str):  # Ollama lists the images beside the text.
+        keys = [key for key in ("image", "images") if image_values.list_sources(message.get(key))]
+        parts = [
+            *map(image_values.write_part, image_values.list_sources([*map(message.pop, keys)]))
+        ]
+        first, *others = content.split(image_values.TAG)
+        if len(others) == len(parts):
+            message[said] = first + "".join(map(str.__add__, parts, others))
+        else:
+            message[said] = "".join(parts) + content
 
 
 def _unpack_parts(

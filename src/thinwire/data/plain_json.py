@@ -27,7 +27,7 @@ def copy(reader: RowReader, sample: Sample, writer: Writer) -> int | None:
         How many rows that were; None if it was all of them.
     """
     found, blocks, count = reader.columns, reader.table.blocks, 0
-    if blocks is None or any([*found.frame, found.part, found.good]):
+    if blocks is None or any([*found.frame, *found.images, found.part, found.good]):
         return 0
     if reader.wanted.system and found.kind != "text":
         return 0
@@ -38,6 +38,8 @@ def copy(reader: RowReader, sample: Sample, writer: Writer) -> int | None:
         return 0
     try:
         for block in blocks():
+            if found.kind != "text" and b"<img>" in block:
+                return count
             rows = json.read_json(pyarrow.BufferReader(block)).combine_chunks()
             rows.validate(full=True)
             is_known = all(map(sample.has_values, rows.column_names))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
+import re
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any
@@ -12,6 +13,32 @@ import numpy as np
 
 #: Where a word begins and ends in its text, and its tag.
 Tag = tuple[int, int, str]
+IMAGE_MARK = re.compile(r"<image:([0-9a-f]{32})>")
+
+
+@dataclasses.dataclass(frozen=True)
+class ImageFile:
+    """An image in a chat.
+
+    Attributes:
+        digest: The hash of the file's bytes.
+        width: Its pixels when it is upright, as for ``height``.
+        path: The absolute path of the file, which is a copy if the data have the image embedded.
+        name: The path as the data have it, or else the beginning of the digest.
+        where: The file and the line of the chat.
+    """
+
+    digest: str
+    width: int
+    height: int
+    path: str
+    name: str
+    where: str
+
+    @property
+    def mark(self) -> str:
+        """The text that stands for the image in a message, so that its chat differs from others."""
+        return f"<image:{self.digest}>"
 
 
 @dataclasses.dataclass(slots=True)
@@ -28,6 +55,7 @@ class Record:
         rejected: For a preference pair, the prompt with the rejected answer. ``content`` is then
             the prompt with the chosen one.
         prompt_length: The number of messages, or of characters, in the prompt of such a pair.
+        images: The images whose marks the messages have.
     """
 
     content: Any
@@ -39,6 +67,13 @@ class Record:
     tags: tuple[Tag, ...] = ()
     rejected: Any = None
     prompt_length: int = 0
+    images: tuple[ImageFile, ...] = ()
+
+    def name_images(self, text: str) -> str:
+        """Return the text of a message as it is shown, with the names of its images."""
+        for image in self.images:
+            text = text.replace(image.mark, f"[image {image.name}]")
+        return text
 
     @property
     def where(self) -> str:

@@ -17,6 +17,7 @@ from thinwire.data import (
     doubts,
     files,
     hub,
+    image_values,
     labels,
     leaks,
     limits,
@@ -50,6 +51,10 @@ class TooLargeError(DataError):
     """More records than are to be held in memory."""
 
 
+class HasImagesError(DataError):
+    """Chats with images were to be stored on disk. They are small, and stay in memory instead."""
+
+
 @dataclasses.dataclass(frozen=True)
 class Records:
     """All records that are kept. ``validation`` and ``test`` are None if there is no such split.
@@ -81,6 +86,11 @@ class Records:
         """The splits that exist, by name."""
         found = {"train": self.train, "validation": self.validation, "test": self.test}
         return {name: part for name, part in found.items() if part is not None}
+
+    def list_image_chats(self) -> list[Record]:
+        """Return the records of all splits that have images."""
+        in_memory = [part for part in self.parts.values() if isinstance(part, RecordList)]
+        return [record for part in in_memory for record in part if record.images]
 
     @property
     def classes(self) -> dict[str, int]:
@@ -328,7 +338,8 @@ class _Reader:
 
     def _read_table(self, table: Table, part: Part, into: Part | None) -> None:
         """Read a table; once more if its later rows show that it has other columns."""
-        head = list(itertools.islice(table.rows(), _HEAD))
+        first_rows = itertools.islice(table.rows(), _HEAD)
+        head = [(place, image_values.abridge(row)) for place, row in first_rows]
         if not head:
             self._left_out.append(LeftOut(table.path, "no records"))
             return
@@ -344,7 +355,7 @@ class _Reader:
         try:
             reader = RowReader(table, detect(), self._wanted)
             self._read_rows(reader, sample, part, into)
-        except TooLargeError:
+        except (TooLargeError, HasImagesError):
             raise
         except DataError:
             with contextlib.suppress(DataError):  # The first fault is the one to report.
@@ -394,6 +405,8 @@ class _Reader:
     def _append(self, part: Part, record: Record, more: Iterable[str] = ()) -> None:
         """Add a record, whose text goes on with ``more``."""
         if isinstance(writer := self._parts[part], Writer):
+            if record.images:
+                raise HasImagesError(record.where)
             writer.append(record, more)
             return
         self._count(record.size + _OF_A_RECORD, record)

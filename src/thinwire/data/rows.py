@@ -7,9 +7,20 @@ import functools
 import json
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
-from thinwire.data import column_names, columns, conversations, labels, limits, preferences, tagged
+from thinwire.data import (
+    column_names,
+    columns,
+    conversations,
+    image_chats,
+    image_values,
+    labels,
+    limits,
+    preferences,
+    tagged,
+)
 from thinwire.data.columns import Columns, Wanted
 from thinwire.data.conversations import ASSISTANT, COMPLETION, SYSTEM, USER, Message
 from thinwire.data.grid import has_value
@@ -48,7 +59,7 @@ class Sample:
     def add(self, row: Mapping[str, Any]) -> None:
         """Take a later row if it tells something new."""
         if self._is_new(row):
-            self.rows.append(dict(row))
+            self.rows.append(image_values.abridge(dict(row)))
 
     def _is_new(self, row: Mapping[str, Any]) -> bool:
         is_new = False
@@ -127,6 +138,7 @@ class RowReader:
             reason = error.reason if switches(self.wanted.rules).names_empty_cells else "no text"
             self.account.lacking[reason] += 1
             return None
+        self._add_images(record, row, found, unused)
         for name, value in row.items():
             if name in unused or (name not in found.used and is_filled(value)):
                 self.account.unused[name, unused.get(name) or found.explain_unused(name)] += 1
@@ -141,6 +153,40 @@ class RowReader:
                 record.content = BETWEEN.join(str(m["content"]) for m in record.content)
                 record.exchange = False
         return record
+
+    def _add_images(
+        self, record: Record, row: Mapping[str, Any], found: Columns, unused: dict[str, str]
+    ) -> None:
+        """Give a chat the images of its parts and of its row."""
+        if isinstance(record.content, str) or not switches(self.wanted.rules).reads_images:
+            return
+        chat = [*record.content, *(record.rejected or ())]
+        if not (found.images or image_chats.has_images(chat, self.wanted.images is not False)):
+            return
+        if not self.wanted.images:
+            raise DataError(f"{record.where} has an image, but {self.wanted.explain_no_images()}")
+        cells = {name: image_chats.read_cell(row.get(name)) for name in found.images}
+        try:
+            for name, sources in cells.items():
+                if not sources and isinstance(row.get(name), int | float) and is_filled(row[name]):
+                    raise ValueError(f"'{name}' has {row[name]}, which is no image and no path")
+            cells = {name: sources for name, sources in cells.items() if sources}
+            stems = {name: columns.strip_number(name) for name in cells}
+            names = image_chats.choose_columns(cells, stems) if cells else []
+            chat, is_taken = image_chats.place_images(chat, [x for n in names for x in cells[n]])
+            marked = image_chats.mark_images(chat, self._image_folders, record.where)
+        except ValueError as error:
+            raise DataError(f"{record.where}: {error}") from None
+        record.content, record.images = marked
+        for name in cells:
+            if not is_taken or name not in names:
+                unused[name] = "the chat has its images from elsewhere"
+
+    @functools.cached_property
+    def _image_folders(self) -> list[Path]:
+        # A table in an archive or on the hub has another name than its file.
+        files = [self.table.path] if Path(self.table.path).is_file() else sorted(self.table.sources)
+        return image_chats.list_folders(files, self.wanted.copied_from)
 
     def _find_columns(self, row: Mapping[str, Any]) -> Columns:
         """Return the table's columns, or those of a row that has another of the usual shapes."""
@@ -261,7 +307,8 @@ class RowReader:
         name, value = found.text[0], row.get(found.text[0])
         if found.kind == "exchange":
             value = _build_prompt([row.get(column) for column in found.text], rules)
-        if _is_empty(value) and not (wanted.exact and isinstance(value, str)):
+        shows_image = found.kind == "exchange" and any(is_filled(row.get(n)) for n in found.images)
+        if _is_empty(value) and not ((wanted.exact or shows_image) and isinstance(value, str)):
             raise conversations.EmptyError("", "no text")
         is_exchange = found.kind == "exchange"
         try:
@@ -449,10 +496,11 @@ def _to_text(value: Any, joint: str | None = None) -> str:
 
 def _check_characters(content: Any) -> None:
     """JSON allows for texts that can't be written."""
-    for text in [content] if isinstance(content, str) else [m["content"] for m in content]:
+    is_text = isinstance(content, str)
+    for text in [content] if is_text else [m["content"] for m in content]:
         if text.isascii():
             continue
         try:
-            text.encode()
+            (text if is_text else image_values.PART.sub(r"\1", text)).encode()
         except UnicodeEncodeError:
             raise ValueError("has half a character, a lone surrogate") from None

@@ -114,6 +114,8 @@ class Switches:
     merges_calls: bool = _since(6)
     #: Pairs are read in more forms, and a plain question gets the chat template.
     reads_pair_forms: bool = _since(8)
+    #: The images of chats are read, and are found by their values instead of a column's name.
+    reads_images: bool = _since(8)
 
     # Tokens and samples
 

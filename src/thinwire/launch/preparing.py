@@ -89,9 +89,11 @@ def check_inputs(config: Config, scratch: Path) -> Config:
     The weights are not needed, since the configuration alone tells whether a run fits.
     """
     from thinwire.planning.resolve.choosing import pin_chat_settings
+    from thinwire.planning.resolve.images import check_image_settings
     from thinwire.tasks.registry import task_of
 
     config, data = _load_data(config, scratch, False, lambda line: None)
+    check_image_settings(config, data)
     task_of(config).check_model(config, data)
     # A machine in another time zone would write another date into the chats.
     return pin_chat_settings(config, data)
@@ -112,6 +114,7 @@ def resolve_plan(
     from thinwire.models.files import NoWeights
     from thinwire.planning.estimate import memory
     from thinwire.planning.resolve.choosing import choose_defaults
+    from thinwire.planning.resolve.images import suit_images
     from thinwire.tasks.registry import task_of
     from thinwire.train.checkpoint import run_data
     from thinwire.train.report import overview
@@ -124,7 +127,7 @@ def resolve_plan(
     try:
         with waiting(console(config.json, quiet=not is_first), f"reading the data{source} …"):
             draft, data = _load_data(config, scratch, resume_dir is not None, lines.append)
-            config = choose_defaults(draft, data, lines.append)
+            config = choose_defaults(suit_images(draft, data), data, lines.append)
             task_of(config).check_weights(config)
     except ConfigError as error:
         if resume_dir is not None:

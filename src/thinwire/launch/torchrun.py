@@ -28,6 +28,7 @@ from thinwire.launch.messages import notify, print_exit_reason, torchrun_resume_
 from thinwire.network import interfaces
 from thinwire.planning.resolve import consistency, device
 from thinwire.planning.resolve.choosing import choose_defaults
+from thinwire.planning.resolve.images import suit_images
 from thinwire.planning.resolve.machine import check_machine
 from thinwire.planning.resolve.resolve import Launcher, resolve
 from thinwire.tasks.registry import task_of
@@ -111,7 +112,7 @@ def _prepare_and_run(
     if needs_data and data_ranks.needs_data(config, context.rank, context.world_size):
         data = task_of(config).load_data(config)
         print_line = overview.make_line_printer(config, quiet=context.rank != 0)
-        config = choose_defaults(config, data, print_line)
+        config = choose_defaults(suit_images(config, data), data, print_line)
     folder = resume_dir
     if folder is None and context.rank == 0 and request is None:
         consistency.check_out_folder(config.out)

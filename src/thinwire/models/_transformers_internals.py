@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import importlib
 import inspect
 import logging
+import sys
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
@@ -218,3 +220,20 @@ def find_response_template(tokenizer: Any, config: Any) -> Any:
     except ImportError:  # Then only the tokenizer's own is known.
         return getattr(tokenizer, "response_template", None)
     return get_response_template(tokenizer, config)
+
+
+def find_processor_class(config: Any, name: str | None) -> Any:
+    """Return the processor with this name, or else the usual one of a model. Raises ImportError."""
+    from transformers.models.auto import processing_auto as auto
+
+    kind = auto.processor_class_from_name(name or "none") or auto.PROCESSOR_MAPPING[type(config)]
+    if kind.__name__ != "PixtralProcessor" or not getattr(kind, "is_dummy", False):
+        return kind
+    # It needs torchvision only to import a function that the module for Pillow has too.
+    package = "transformers.models.pixtral"
+    with_pillow = importlib.import_module(f"{package}.image_processing_pil_pixtral")
+    sys.modules[f"{package}.image_processing_pixtral"] = with_pillow
+    try:
+        return importlib.import_module(f"{package}.processing_pixtral").PixtralProcessor
+    finally:
+        del sys.modules[f"{package}.image_processing_pixtral"]

@@ -24,6 +24,7 @@ from torch import Tensor, nn
 from thinwire.codecs import Codec, codec
 from thinwire.models.carried_ids import CodecBesideIds
 from thinwire.models.held_casts import HeldCasts
+from thinwire.models.images.inserting import StageImages
 from thinwire.models.tracing.caches import StageCache
 from thinwire.network import Handle, MemoryTransport, Transport, TransportError
 from thinwire.network.tls.group import make_transport
@@ -43,7 +44,7 @@ _TINY = torch.finfo(torch.float32).tiny
 
 
 class _Kind(enum.IntEnum):
-    OPENING, VALUES, TOKEN, END, CLOSE, TEXT, VARIANT, SAMPLING = range(8)
+    OPENING, VALUES, TOKEN, END, CLOSE, TEXT, VARIANT, SAMPLING, IMAGES = range(9)
 
 
 #: Takes the tokens so far [1, positions] and the logits [1, vocabulary], and returns other logits.
@@ -154,6 +155,9 @@ class TextGenerator:
             transport = make_transport() if self._last else MemoryTransport()
         self._transport = transport
         self._cache: Any = None
+        self._images: StageImages | None = getattr(stage, "images", None)
+        #: The stage's further argument, if the prompts may have images.
+        self._options: dict[str, Tensor] = {}
         self._processor_for = processor_for
         self._processor: LogitsProcessor | None = None
         self._text: list[int] = []  # on the last rank, if it processes logits
@@ -263,6 +267,10 @@ class TextGenerator:
         switches = _find_rope_switches(self._stage)
         self._rows, self._lengths, self._position = len(texts), (texts.shape[1], most), 0
         texts = texts.cpu()
+        if self._images is not None:
+            self._options = {"image_ids": texts}
+            texts = self._images.table.to_plain(texts)
+            self._history = self._history and []  # Equal placeholders may be of other images.
         self.cached_positions = self._count_cached(texts, switches)
         try:
             for _ in range(most):
@@ -318,6 +326,7 @@ class TextGenerator:
         if self._processor_for is not None:
             numbers = [*self._lengths, *self._text]
             self._send_on(_Kind.TEXT, struct.pack(f"<{len(numbers)}I", *numbers))
+        self._send_image_ids()
 
     # The others.
 
@@ -363,10 +372,12 @@ class TextGenerator:
             raise FrameError(f"stage {before} continues {cached} positions that it never sent")
         self._position = cached + positions
         text = None if self._processor_for is None else self._receive_text(before, self._position)
+        self._receive_image_ids(before)
         handle = self._expect(before, positions)
         self._send_on(_Kind.OPENING, bytes(opening.payload))
         if text is not None:
             self._send_on(_Kind.TEXT, text)
+        self._send_image_ids()
         self._begin()
         while True:
             message = self._receive(handle, before, patient=self._position > 0)
@@ -401,12 +412,30 @@ class TextGenerator:
         self._lengths = prompt, most
         return bytes(message.payload)
 
+    def _receive_image_ids(self, before: int) -> None:
+        """Receive the prompts, from which a stage with images derives positions and masks."""
+        if self._images is None:
+            return
+        size = _HEADER.size + 4 * self._rows * self._position
+        message = self._receive(self._transport.post_receive(before, _CHANNEL, size), before)
+        positions, rest = divmod(len(message.payload), 4 * self._rows)
+        if message.kind is not _Kind.IMAGES or rest or not positions:
+            raise FrameError(f"stage {before} has not sent the tokens of its prompts")
+        ids = torch.tensor(struct.unpack(f"<{self._rows * positions}I", message.payload))
+        if ids.max() >= self._images.table.starts[-1]:
+            raise FrameError(f"stage {before} has sent the token of an unknown image")
+        self._options = {"image_ids": ids.view(self._rows, positions)}
+
     def _expect(self, before: int, positions: int) -> Handle:
         shape = (self._rows, positions, self._width)
         most = self._codec.max_nbytes(shape, _DTYPES[self._dtype])
         return self._transport.post_receive(before, _CHANNEL, _HEADER.size + most)
 
     # Both.
+
+    def _send_image_ids(self) -> None:
+        if self._images is not None:
+            self._send_on(_Kind.IMAGES, self._options["image_ids"].numpy().astype("<u4").tobytes())
 
     def _free_sent_messages(self) -> None:
         """Flush the messages of the last text, whose buffers a transport may keep until then."""
@@ -458,7 +487,8 @@ class TextGenerator:
         # A prompt needs the memory for its activations.
         held_casts = self._casts.use() if inputs.shape[1] == 1 else contextlib.nullcontext()
         with last_logits, held_casts:
-            output = self._stage(devices.upload(inputs, self._device), cache=self._cache)
+            inputs = devices.upload(inputs, self._device)
+            output = self._stage(inputs, cache=self._cache, **self._options)
         wanted = 1 if is_last else count
         return output[:, -wanted:].cpu()  # This is the only wait for the device.
 

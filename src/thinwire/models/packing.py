@@ -28,7 +28,7 @@ def run_unpadded(
 
     Args:
         run: Is called with single rows, and with their ``lengths`` if they have several texts.
-        inputs: Tensors of the shape [rows, positions, …].
+        inputs: Tensors of the shape [rows, positions, …]. All but the first may be on the host.
         lengths: The valid positions, [rows] or [rows, texts].
         tokens: Consecutive texts share a row up to this many tokens. Branches stay with their text.
     """
@@ -46,8 +46,10 @@ def run_unpadded(
                 totals.append(0)
             passes[-1] += tree
             totals[-1] += count
-    valid = devices.upload(torch.cat(places), inputs[0].device)
-    parts = [x.flatten(0, 1).index_select(0, valid)[None].split(totals, dim=1) for x in inputs]
+    on_host = torch.cat(places)
+    valid = devices.upload(on_host, inputs[0].device)
+    selected = (x.flatten(0, 1).index_select(0, on_host if x.is_cpu else valid) for x in inputs)
+    parts = [x[None].split(totals, dim=1) for x in selected]
     outputs = []
     for sizes, *part in zip(passes, *parts, strict=True):
         text_lengths = torch.tensor([sizes]) if len(sizes) > 1 else None
@@ -71,7 +73,7 @@ def run_apart(
         shared = int((places < done).sum())
         done += len(places) - shared
         indices = devices.upload(places, inputs[0].device)
-        output = run(tuple(x.index_select(1, indices) for x in inputs))
+        output = run(tuple(x.index_select(1, places if x.is_cpu else indices) for x in inputs))
         outputs.append([x[:, shared:] for x in to_tuple(output)])
     return tuple(torch.cat(pieces, dim=1) for pieces in zip(*outputs, strict=True))
 

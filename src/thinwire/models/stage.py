@@ -23,6 +23,7 @@ from thinwire.models.files import INDEX
 from thinwire.models.flattening.texts import FlatTexts
 from thinwire.models.flattening.trial import Flattening, try_flattening
 from thinwire.models.heads import build_head
+from thinwire.models.images.inserting import StageImages
 from thinwire.models.kernel_choice import generating
 from thinwire.models.merging import count_prefix_tokens, merge_tokens
 from thinwire.models.packing import MAX_PADDING, run_apart, run_unpadded, to_tuple
@@ -101,6 +102,10 @@ class ModelStage(nn.Module):
     leave_float16: Internal[Callable[[], bool]] = staticmethod(lambda: False)
     #: Arguments that the model gets in the current pass, instead of those of the adapter.
     _arguments: Mapping[str, Any] = {}
+    #: Set by a run with images, which gives ``forward`` the tokens with their ids as ``image_ids``.
+    images: Internal[StageImages | None] = None
+    _image_ids: Tensor | None = None  # of the current pass
+    _flat_texts: FlatTexts | None = None  # likewise
     model_part: Internal[Part]
     first_names: Internal[Mapping[str, str]]  # the first name of each parameter that has several
     shared_names: Internal[frozenset[str]]  # the parameters that other stages have too
@@ -115,6 +120,7 @@ class ModelStage(nn.Module):
         cache: Any = None,
         hidden: bool = False,
         prefix_rows: Internal[int] = 0,
+        image_ids: Internal[Tensor | None] = None,
     ) -> Any:
         """Run this stage.
 
@@ -131,7 +137,11 @@ class ModelStage(nn.Module):
         Returns:
             The tensor or tuple of tensors that the next stage takes, or the logits.
         """
+        run: Callable[..., Any]
         run = self._run_trunk if hidden else functools.partial(self.model_part.run, self)
+        if image_ids is not None:  # As a further input, they are packed like the others.
+            inputs = (*inputs, image_ids)
+            run = functools.partial(self._run_with_images, run)
         if prefix_rows and not self.flattening.shares_prefixes:
             raise ValueError(
                 f"stage {self.stage_index} got a shared prefix, but can't compute one; install the "
@@ -175,6 +185,15 @@ class ModelStage(nn.Module):
     def packs(self) -> bool:
         """Whether one pass can compute several texts of unequal lengths."""
         return self.model_part.packs or self.flattening.packs
+
+    def _run_with_images(
+        self, run: Callable[..., Any], inputs: tuple[Tensor, ...], *others: Any
+    ) -> Any:
+        self._image_ids = inputs[-1]
+        try:
+            return run(inputs[:-1], *others)
+        finally:
+            del self._image_ids
 
     def _run_with_prefix(
         self, run: Callable[..., Any], inputs: tuple[Tensor, ...], lengths: Tensor, prefix_rows: int
@@ -234,10 +253,11 @@ class ModelStage(nn.Module):
         planned = max(planned, texts.longest_prefix + (self.tokens_per_pass or 0))
         with self.flattening.keep_apart(self, self.model_config, texts, like, planned) as arguments:
             self._arguments = arguments
+            self._flat_texts = texts
             try:
                 return run(inputs, None, None)
             finally:
-                del self._arguments
+                del self._arguments, self._flat_texts
 
     def _get_pass_limit(self, x: Tensor, lengths: Tensor) -> int | None:
         """Return up to how many tokens the texts of ``x`` share a pass; None runs it as it is."""
@@ -320,7 +340,11 @@ class ModelStage(nn.Module):
 
     def whole(self, *inputs: Any, **named: Any) -> Any:
         """Call the ``forward`` of the original model class on this stage's modules."""
-        return super().forward(*inputs, **{**named, **self._arguments})
+        named |= self._arguments
+        if self.images is None or self._image_ids is None:
+            return super().forward(*inputs, **named)
+        with self.images.insert(self, self._image_ids, self._flat_texts, named) as arguments:
+            return super().forward(*inputs, **arguments)
 
     def named_tensors(self) -> dict[str, Tensor]:
         """Return the parameters and persistent buffers by their names in the whole model.

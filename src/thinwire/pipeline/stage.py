@@ -35,6 +35,9 @@ from thinwire.utils.compatibility import Internal
 if TYPE_CHECKING:
     from thinwire.pipeline.tied_rows import TiedRows
 
+#: A step's context has under this name the tokens with the ids of images, for the stages' modules.
+IMAGE_IDS = "thinwire.image_ids"
+
 
 class PipelineStage(pipelining.PipelineStage):
     """A ``torch.distributed.pipelining.PipelineStage`` whose links can be compressed.
@@ -282,6 +285,8 @@ class PipelineStage(pipelining.PipelineStage):
             options["prefix_rows"] = microbatch.prefix_rows
         if microbatch.prefix_rows or getattr(self.submod, "takes_lengths", False):
             options["lengths"] = self._get_row_lengths(fwd_chunk_id)
+        if IMAGE_IDS in microbatch.context:
+            options["image_ids"] = microbatch.context[IMAGE_IDS]
         if options:
             args = (args[0], {**(args[1] or {}), **options}, *args[2:])
         watch = self.watch if self.step_plan.train else None

@@ -33,8 +33,10 @@ if TYPE_CHECKING:
 
     import thinwire as tw
     from thinwire.config.config import Config
+    from thinwire.data.record import Record
     from thinwire.tasks.batches import Splits
     from thinwire.tasks.pretrained.chats.tool_calls import ToolCallReader
+    from thinwire.tasks.pretrained.image_chats.image_set import ImageSet
     from thinwire.tasks.stage import BuiltInStage
 
 
@@ -81,6 +83,12 @@ class Data(ABC):
     records: Mapping[str, int] | None = None
     #: The held-out records as JSON, if the run is to keep them.
     held_out: str = ""
+    #: The images that chats show.
+    images: ImageSet | None = None
+
+    def list_images(self, is_trained: bool) -> list[int]:
+        """Return the numbers of the ``images`` that training needs, or else an evaluation."""
+        return []
 
     @property
     def description(self) -> str:
@@ -489,6 +497,10 @@ class GenerationSetup(ABC):
         The first message may have the chat's ``tools``, and arguments for the template.
         """
         raise ConfigError("this model has no chat template; try it with thinwire generate")
+
+    def encode_image_chat(self, chat: Record) -> tuple[Tensor, ImageSet]:
+        """Return ``encode_chat`` for a chat with images, and these images. Raises ConfigError."""
+        raise ConfigError("--image needs a pretrained language model with a vision tower")
 
     def read_tool_calls(
         self, prompt: Sequence[int], tools: Sequence[Mapping[str, Any]]

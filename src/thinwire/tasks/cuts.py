@@ -40,8 +40,10 @@ def stage_ends(config: Config, blocks: int) -> tuple[int, ...]:
     return even_stage_ends(blocks, config.num_stages)
 
 
-def even_stage_ends(blocks: int, stages: int) -> tuple[int, ...]:
-    """Return the ends of stages whose sizes differ by at most one block."""
+def even_stage_ends(blocks: int, stages: int, first: int = 0) -> tuple[int, ...]:
+    """Return the ends of even stages, of which the first has at least ``first`` blocks."""
+    if stages > 1 and blocks // stages < first:
+        return first, *(first + end for end in even_stage_ends(blocks - first, stages - 1))
     return tuple(blocks * (stage + 1) // stages for stage in range(stages))
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -11,6 +13,8 @@ from thinwire.data.large import Request
 from thinwire.data.rows import Field
 from thinwire.data.rules import switches
 
+#: The name of the file of ``outline.write_without_images``.
+SENT_TOKENS = "tokens-without-pixels.thinwire"
 _FIRST_TABLES = (".jsonl", ".ndjson", ".csv", ".tsv", ".parquet")  # all that rules 1 know
 
 
@@ -45,6 +49,8 @@ def make_hf_data_request(config: Config, classes: Sequence[str] | None = None) -
         preferences=config.train.dpo,
         joins_pairs=config.train.dpo and data.loss == "completion",
         system=data.system or "",
+        images=_wants_images(config),
+        copied_from=data.copied_from,
     )
     names = tuple(classes or ())
     return Request(data.path, columns, form, data.validation_path, names, data.held_out, data.seed)
@@ -53,3 +59,18 @@ def make_hf_data_request(config: Config, classes: Sequence[str] | None = None) -
 def why_field_unused(field: Field) -> str | None:
     """Return why a field of messages is lost if only their contents are used."""
     return None if field.key == "content" else "only the contents of messages are used"
+
+
+def _wants_images(config: Config) -> bool | None:
+    """Return the value of ``Wanted.images``."""
+    if KINDS[config.model.kind] != CAUSAL or config.train.dpo:
+        return None
+    if not config.data.max_pixels:
+        return False
+    if config.data.text and config.model.path:  # A model of text then reads only these columns.
+        from thinwire.models.files import Files
+
+        with contextlib.suppress(OSError, ValueError, TypeError):  # Loading the model reports it.
+            stored = Files(config.model.source).need("config.json")
+            return "vision_config" in json.loads(stored.read_bytes())
+    return True

@@ -30,6 +30,7 @@ class _ChainedStages(nn.Module):
         super().__init__()
         self.stages: Any = nn.ModuleList(stages)
         self.config = getattr(stages[0], "config", None)
+        self.images = getattr(stages[0], "images", None)
 
     def new_cache(self) -> list[Any]:
         return [stage.new_cache() for stage in self.stages]
@@ -38,9 +39,9 @@ class _ChainedStages(nn.Module):
         head: nn.Module | None = self.stages[-1].get_output_embeddings()
         return head
 
-    def forward(self, x: Tensor, *, cache: list[Any]) -> Tensor:
+    def forward(self, x: Tensor, *, cache: list[Any], **options: Any) -> Tensor:
         for stage, stage_cache in zip(self.stages, cache, strict=True):
-            x = stage(x, cache=stage_cache)
+            x = stage(x, cache=stage_cache, **options)
         return x
 
 

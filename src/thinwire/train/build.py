@@ -25,6 +25,7 @@ from thinwire.models.linear_attention import compile_kernels
 from thinwire.network.tls.group import make_transport
 from thinwire.optim.registry import OptimizerSpec
 from thinwire.pipeline.link.probing import ProbePass
+from thinwire.pipeline.stage import IMAGE_IDS
 from thinwire.planning import precision
 from thinwire.planning.estimate import memory, storage
 from thinwire.planning.resolve.choosing import build_sampler
@@ -36,6 +37,7 @@ from thinwire.tasks.registry import task_of
 from thinwire.tasks.stage import BuiltInStage
 from thinwire.train import fast_edges, out_of_memory
 from thinwire.train.checkpoint import checkpoint_part, weights
+from thinwire.train.images import Encoding, encode_images
 from thinwire.train.place import RankPlace
 from thinwire.train.replicas import Groups, Replicas, create_groups
 from thinwire.train.report.machine_table import Machines
@@ -88,6 +90,7 @@ class Run:
     machines: Machines = dataclasses.field(default_factory=Machines)
     need: memory.MemoryNeed | None = None  # of this rank, as estimated
     embedding: TiedEmbedding = dataclasses.field(default_factory=TiedEmbedding)
+    encoding: Encoding | None = None  # of the images, if there are any
 
     def named_tensors(self) -> dict[str, Tensor]:
         """Return the parameters and buffers that this rank saves, by name."""
@@ -203,13 +206,14 @@ class Run:
         self, batch: Batch, shapes: list[Shape] | None, codec: bool, probe: ProbePass | None = None
     ) -> tw.EvalResult:
         """Like ``evaluate_batch``, for a batch that has been split into micro-batches."""
+        inputs, context = self.prepare_inputs(batch, codec)
         run_pass = functools.partial(
             self.pipeline.eval,
-            *batch.model_inputs(),
+            *inputs,
             target=batch.target,
             lengths=batch.lengths,
             codec=codec,
-            context=self.prediction_context(batch) if codec else None,
+            context=context,
             microbatch_shapes=shapes,
             extras=batch.extras,
             probe=probe,
@@ -220,9 +224,15 @@ class Run:
         self.fallback.leave_float16("an evaluation overflows")
         return run_pass()
 
-    def prediction_context(self, batch: Batch) -> dict[str, Tensor] | None:
-        """Return the tensors from which both ends of a link predict ``batch``, if any does."""
-        return batch.context if self.pipeline.takes else None
+    def prepare_inputs(
+        self, batch: Batch, codec: bool = True
+    ) -> tuple[tuple[Tensor, ...], dict[str, Tensor] | None]:
+        """Return the first stage's inputs, and the context if a link or a stage needs one."""
+        if self.data.images is None:
+            return batch.model_inputs(), batch.context if codec and self.pipeline.takes else None
+        # A few images would fill the tables in which links predict by tokens.
+        plain = dataclasses.replace(batch, inputs=self.data.images.table.to_plain(batch.inputs))
+        return plain.model_inputs(), plain.context | {IMAGE_IDS: batch.inputs}
 
     @property
     def steps(self) -> int:
@@ -291,6 +301,7 @@ def build_run(
     try_batches: bool = False,
     saved_bytes: int | None = None,
     allow: Callable[[Model, Samples, int], storage.Allowance | None] = lambda *args: None,
+    is_trained: bool = True,
 ) -> Run:
     """Cut the data into samples, and build this rank's stages, its pipeline and its optimizer.
 
@@ -305,16 +316,21 @@ def build_run(
         try_batches: Whether the stages try their widest micro-batches once they are loaded.
         saved_bytes: The space that a resumed run takes on the disk of ``rank_folder``.
         allow: Returns the room for the references of the samples, at so many ends of links.
+        is_trained: Whether the training samples are used, and not only the held-out ones.
     """
     task = task_of(config)
     model = task.build_model(config, data)
     samples = task.build_splits(config, data).suit_model(model)
     _check_samples(config, data, samples)
     microbatching = Microbatching.from_config(config, model, place.data_shard, samples.training)
-    count = len(samples.training)
+    # Images go first, since references take the disk space that is left.
+    shown = data.list_images(is_trained)
+    encoding = encode_images(config, data.images, shown, model, place) if data.images else None
     sampler = build_sampler(config, task, samples.training)
-    if config.parallel.shards == "fixed":  # A replica sees only the samples of its own shard.
-        count = int(sampler.counts.max())
+    # With fixed shards, a replica sees only the samples of its own.
+    count = (
+        int(sampler.counts.max()) if config.parallel.shards == "fixed" else len(samples.training)
+    )
     need = storage.estimate_ref_storage(
         config, model, place.pipeline_rank, count, samples.training.variants
     )
@@ -404,6 +420,7 @@ def build_run(
         tensor_shards=slices,
         need=estimate,
         embedding=embedding,
+        encoding=encoding,
     )
 
 

@@ -129,7 +129,7 @@ def _load_prompts(
     assert isinstance(run.data, Texts)
     prompts: list[Prompt] = []
     left_out = 0
-    for record in read_eval_records(run.config, run.data, split):
+    for record in read_eval_records(run.config, run.data, split, tokenizer):
         if run.data.has_pairs:
             prompt = extract_pair_prompt(record, tokenizer)
         else:

@@ -127,6 +127,8 @@ def print_overview(run: Run, screen: Console, is_resumed: bool) -> None:
     ):
         if warning and not is_resumed:
             say(screen, warning)
+    if run.encoding is not None and run.encoding.line:
+        say(screen, run.encoding.line)
     if run.cache_summary is not None:
         say(screen, run.cache_summary)
 

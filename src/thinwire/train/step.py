@@ -154,15 +154,16 @@ def _forward_backward(
         if run.microbatching.sharing.prefixes and run.pipeline.link_schemes.needs_keys:
             next_samples, _ = run.microbatching.split_batch(load_batch(run, next_batch), training)
             next_sample_ids = next_samples.sample_ids
+    inputs, context = run.prepare_inputs(samples)
     return run.pipeline.step(
-        *samples.model_inputs(),
+        *inputs,
         target=samples.target,
         sample_ids=samples.sample_ids,
         lengths=samples.lengths,
         next_sample_ids=next_sample_ids,
         dense=step <= run.dense_steps,
         measure=measure,
-        context=run.prediction_context(samples),
+        context=context,
         count=num_targets,
         loss_scale=run.scale.value,
         microbatch_shapes=shapes,

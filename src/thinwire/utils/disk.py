@@ -72,7 +72,7 @@ def by_name(path: Path) -> tuple[str, ...]:
     return path.parts
 
 
-def write_atomically(path: Path, text: str, is_private: bool = False) -> None:
+def write_atomically(path: Path, text: str | bytes, is_private: bool = False) -> None:
     """Write a file atomically: readers see all of it or nothing.
 
     With ``is_private``, only this user can read it at any time.
@@ -81,7 +81,8 @@ def write_atomically(path: Path, text: str, is_private: bool = False) -> None:
     try:
         if is_private:
             temporary.touch(0o600)
-        with temporary.open("w", encoding="utf-8") as file:
+        mode, encoding = ("w", "utf-8") if isinstance(text, str) else ("wb", None)
+        with temporary.open(mode, encoding=encoding) as file:
             file.write(text)
             file.flush()
             os.fsync(file.fileno())

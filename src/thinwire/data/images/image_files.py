@@ -23,6 +23,9 @@ _FOREIGN = ("BUFR", "EPS", "GRIB", "HDF5", "MPEG", "WMF")
 _HEIF = re.compile(rb".{4}ftyp(hei|hev|mif|msf)", re.DOTALL)  # as iPhones save images
 #: Endings that not every system knows as those of images.
 _ENDINGS = re.compile(r"\.(hei[cf]|avif|webp|jfif|jp2|tga|dds|ico|pcx|p[bgnp]m)")
+_TRANSPARENT = ("LA", "La", "PA", "RGBA", "RGBa")
+_ORIENTATION = 0x112  # of EXIF
+_SIDEWAYS = (5, 6, 7, 8)
 
 
 #: The folders of a file below what ``--data.path`` names, with its own name, and the file.
@@ -124,6 +127,22 @@ def open_image(stream: BinaryIO, formats: Sequence[str] | None = None) -> Any:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # of its size, which its reader bounds
         return _import_pillow().open(file, formats=every)
+
+
+def get_upright_size(image: Any) -> tuple[int, int]:
+    """Return the width and the height of an image once it is turned as its EXIF data say."""
+    width, height = image.size
+    return (height, width) if image.getexif().get(_ORIENTATION) in _SIDEWAYS else (width, height)
+
+
+def composite_on_white(image: Any) -> Any:
+    """Remove an image's transparency by pasting it on a white background."""
+    if image.mode not in _TRANSPARENT and "transparency" not in image.info:
+        return image
+    rgba = image.convert("RGBA")
+    canvas = importlib.import_module("PIL.Image").new("RGB", rgba.size, "white")
+    canvas.paste(rgba, mask=rgba.getchannel("A"))
+    return canvas
 
 
 def is_called_one(file: File) -> bool:

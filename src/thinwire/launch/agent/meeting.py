@@ -577,6 +577,19 @@ def _build_offer(
     return parse_record(RunOffer, fields), stages
 
 
+def _check_stored_job(config: Config, job: StoredRunRequest, folder: Path, scratch: Path) -> Config:
+    """Check a stored run before another machine fetches weights in vain; returns its settings."""
+    from thinwire.train.jobs.evaluate import prepare_evaluation
+    from thinwire.train.jobs.generate import encode_image_prompt, prepare_generation
+
+    if isinstance(job, EvalRequest):
+        return prepare_evaluation(config, folder, scratch)
+    generation = prepare_generation(config, folder, job)
+    if job.images:
+        encode_image_prompt(generation, job)
+    return config
+
+
 @share_models()
 def _collect_inputs(config: Config, request: StartRequest) -> dict[str, Any]:
     """Read the data and list the files; returns fields of ``RunOffer``, the ``stages`` that are
@@ -591,18 +604,14 @@ def _collect_inputs(config: Config, request: StartRequest) -> dict[str, Any]:
         config = preparing.check_inputs(config, scratch)
     elif not (request.script or request.stored_job):
         config = preparing.resolve_plan(ResolvedConfig.freeze(config), scratch, request.resume)
-    # A stored run is checked here, before another machine fetches weights in vain.
-    if isinstance(request.stored_job, EvalRequest) and request.resume:
-        from thinwire.train.jobs.evaluate import prepare_evaluation
-
-        config = prepare_evaluation(config, request.resume, scratch)
-    elif isinstance(request.stored_job, GenerateRequest) and request.resume:
-        from thinwire.train.jobs.generate import prepare_generation
-
-        prepare_generation(config, request.resume, request.stored_job)
+    elif request.stored_job and request.resume:
+        config = _check_stored_job(config, request.stored_job, request.resume, scratch)
     has_data = not isinstance(request.stored_job, GenerateRequest)
     script = next(iter(request.script), None)
-    sources = inputs.list_sources(config, script, request.sent, console(True), scratch, has_data)
+    listed = config
+    if has_data and not script and "data" in request.sent:
+        listed = inputs.withhold_images(config, scratch)
+    sources = inputs.list_sources(listed, script, request.sent, console(True), scratch, has_data)
     commits = [Path(*s.roots).name for s in sources if s.is_id and s.setting == "model.path"]
     has_own_head = None
     stages = None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import bisect
 import contextlib
+import dataclasses
 import os
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -14,7 +15,7 @@ import xxhash
 from rich.console import Console
 
 from thinwire.config import by_name, kept_data, plugins
-from thinwire.config.config import Config, ConfigError
+from thinwire.config.config import CAUSAL, KINDS, Config, ConfigError
 from thinwire.data import cards, hub
 from thinwire.data.files import Entry, expand_glob, list_data_files, parse_path, split_list
 from thinwire.data.places import make_absolute, use_slashes
@@ -24,6 +25,7 @@ from thinwire.launch.local import processes
 from thinwire.launch.protocol.conversation import RpcEndpoint, safe_join
 from thinwire.launch.script import code, entry_point
 from thinwire.launch.transfer.receiving import ExpectedFile, receive_files
+from thinwire.tasks.reading import SENT_TOKENS
 from thinwire.utils import confinement
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import say_detail
@@ -34,6 +36,24 @@ from thinwire.utils.units import bytes_text
 _MAX_SHOWN = 3  # files that are named before they are sent
 _BLOCK = 1 << 20  # bytes that are hashed between two turns of the event loop
 RECEIVED = Path("thinwire-received")
+
+
+def withhold_images(config: Config, scratch: Path) -> Config:
+    """Return the settings whose files are sent. Of chats with images, these are only the tokens."""
+    if KINDS[config.model.kind] != CAUSAL:
+        return config
+    from thinwire.tasks.pretrained import outline
+    from thinwire.tasks.pretrained.texts import Texts
+    from thinwire.tasks.registry import task_of
+
+    texts = task_of(config).load_data(config, scratch)
+    if not isinstance(texts, Texts) or texts.images is None:
+        return config
+    path = scratch / SENT_TOKENS
+    outline.write_without_images(texts, path)
+    return config.replace_data(
+        dataclasses.replace(config.data, path=str(path), mix=(), validation=0.0)
+    )
 
 
 def list_sources(
@@ -49,7 +69,8 @@ def list_sources(
     ``shared`` is the folder in which the data may have been read already.
     """
     # If the data have changed, the run's copy is listed, but under the user's own paths.
-    kept = kept_data.find_replacement(config.data, shared)
+    is_tokens = Path(str(config.data.path)).name == SENT_TOKENS
+    kept = None if is_tokens else kept_data.find_replacement(config.data, shared)
     config = kept.redirect(config) if kept else config
     restore = kept.restore_paths if kept else str
     sources = []
@@ -389,6 +410,8 @@ async def _localize_source(
     source: Source, overrides: Mapping[str, Any], starter: RpcEndpoint, screen: Console
 ) -> tuple[str, str]:
     """Return the place that has the files of a source here, and the split that follows it."""
+    if Path(source.text).name == SENT_TOKENS:  # No file of this machine's user has these.
+        return await _fetch_source(source, starter, screen), ""
     text = overrides.get(source.setting, source.text)
     split = source.split
     if not (source.roots or source.is_id):

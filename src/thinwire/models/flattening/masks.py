@@ -109,6 +109,18 @@ def make_arguments(
     return {"position_ids": positions, "attention_mask": masks}
 
 
+def open_mask(mask: Tensor, ahead: Tensor) -> Tensor:
+    """Return a mask of ``make_arguments`` in which each token sees ``ahead`` [rows, width] more."""
+    columns = torch.arange(ahead.shape[1], device=ahead.device)
+    later = (columns <= (columns + ahead)[:, None, :, None]).triu()
+    if mask.is_floating_point():
+        return mask.masked_fill(later, 0)
+    opened = (mask | later).as_subclass(_TextsMask)
+    opened.segments = getattr(mask, "segments", {})
+    opened.has_window = True  # As with a window, causal attention can't replace it.
+    return opened
+
+
 class _TextsMask(Tensor):
     """A mask with which torch's fused attention runs text by text wherever that is cheaper."""
 

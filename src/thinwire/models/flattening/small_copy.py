@@ -26,17 +26,21 @@ from thinwire.utils._torch_internals import own_parameters
 #: A text for the copy has at most so many tokens.
 MAX_TOKENS = 14
 #: The largest value of each setting whose name matches.
+_WIDTH_LIMITS = {"intermediate_size|ffn_hidden_size": 16}  # Fused experts are no linear layers.
 _LIMITS = {
     "window|attention_chunk_size|index_topk|floor_scale": 4,  # These count positions.
     "chunk_size|max_position_embeddings|n_positions": MAX_TOKENS + 2,
-    "intermediate_size|ffn_hidden_size": 16,  # Fused experts are no linear layers.
+    **_WIDTH_LIMITS,
 }
 
 
-def build_small_copy(model_class: type, config: Any) -> Any:
-    """Return a small model of the transformers library in float32, whose head does nothing."""
+def build_small_copy(model_class: type, config: Any, is_for_short_texts: bool = True) -> Any:
+    """Return a small model of the transformers library in float32, whose head does nothing.
+
+    Unless it ``is_for_short_texts``, it keeps its windows, and takes texts of any length.
+    """
     config = copy.deepcopy(config)
-    _limit_settings(config.get_text_config())
+    _limit_settings(config.get_text_config(), _LIMITS if is_for_short_texts else _WIDTH_LIMITS)
     with parameters_on_meta():
         model = get_constructor(model_class)(config, dtype=torch.float32)
     use_eager_experts(model)
@@ -52,9 +56,9 @@ def build_small_copy(model_class: type, config: Any) -> Any:
     return model.eval()
 
 
-def _limit_settings(config: Any) -> None:
+def _limit_settings(config: Any, by_pattern: dict[str, int]) -> None:
     for name, value in [*vars(config).items()]:
-        limits = [most for pattern, most in _LIMITS.items() if re.search(pattern, name)]
+        limits = [most for pattern, most in by_pattern.items() if re.search(pattern, name)]
         # Such settings as max_window_layers and sliding_window_pattern count blocks.
         if limits and type(value) is int and not re.search("layers|pattern", name):
             setattr(config, name, min(value, limits[0]))

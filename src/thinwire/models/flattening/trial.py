@@ -96,7 +96,7 @@ def try_flattening(model_class: type, config: Any, with_router_loss: bool = Fals
     key = model_class, config.to_json_string(use_diff=False), attention
     if key not in _RESULTS:
         try:
-            with _isolate_trial():
+            with isolate_trial():
                 _RESULTS[key] = _run_trial(build_small_copy(model_class, config))
         except Exception as error:  # noqa: BLE001  An unusual model fails in any way.
             obstacle = f"a small copy of the model does not run ({one_line(error)})"
@@ -105,7 +105,7 @@ def try_flattening(model_class: type, config: Any, with_router_loss: bool = Fals
 
 
 @contextlib.contextmanager
-def _isolate_trial() -> Iterator[None]:
+def isolate_trial() -> Iterator[None]:
     """Keep the trial and its caller from affecting each other, and hide the copy's warnings."""
     logger = logging.getLogger("transformers")
     level = logger.level
@@ -142,7 +142,7 @@ def _run_trial(model: Any) -> Flattening:
                     output = _run_model(model, row, **arguments)
             except Exception:  # noqa: BLE001  The model does not take this form.
                 continue
-            if _is_close(output[torch.cat(flat.locate_texts())], expected):
+            if is_close(output[torch.cat(flat.locate_texts())], expected):
                 return flattening
             differs = True
         obstacle = "a small copy of the model failed on such a row"
@@ -156,7 +156,7 @@ def _run_model(model: Any, tokens: Tensor, **arguments: Any) -> Tensor:
     return logits[0]
 
 
-def _is_close(output: Tensor, expected: Tensor) -> bool:
+def is_close(output: Tensor, expected: Tensor) -> bool:
     """Return whether each token's values are the expected ones, up to rounding."""
     errors = (output - expected).norm(dim=-1)
     return bool((errors <= _TOLERANCE * expected.norm(dim=-1)).all())
@@ -189,4 +189,4 @@ def _change_first_token(
         other = layer.forward(changed, *args[1:], **kwargs)
     else:
         other = layer.forward(**kwargs | {"hidden_states": changed})
-    mixes[type(layer)] = not _is_close(to_tuple(other)[0][:, 1:], output[:, 1:])
+    mixes[type(layer)] = not is_close(to_tuple(other)[0][:, 1:], output[:, 1:])

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 
 from thinwire.models import _peft_internals
 from thinwire.models._transformers_internals import mute_once_only_warnings
-from thinwire.models.shells import describe_layers, edit_copy, make_shell
+from thinwire.models.shells import describe_layers, edit_copy, extend_class, make_shell
 from thinwire.models.tracing.replay import Recording, Replay
 from thinwire.models.tracing.shape_rules import ShapeRule, list_sizes, to_signature
 from thinwire.utils._torch_internals import (
@@ -458,6 +458,17 @@ class _Rehearsed(Exception):
     """Raised when a pass that only notes shapes reaches the stage's own modules."""
 
 
+class _WithoutParameters:
+    """Answers for a module of transformers, which would ask its first parameter."""
+
+    config: Any
+    device = torch.device("cpu")
+
+    @property
+    def dtype(self) -> torch.dtype:
+        return self.config.dtype or torch.float32
+
+
 def copy_hollow(
     model: nn.Module, is_inner: bool, is_mixed: bool
 ) -> tuple[nn.Module, dict[str, bool]]:
@@ -476,6 +487,9 @@ def copy_hollow(
     copied = edit_copy(
         copied, {n: add_ghost_gate(run, n, None, ghost) for n, ghost in ghosts.items()}
     )
+    for body in copied.children():  # That of a model with towers may ask for its own device.
+        if hasattr(getattr(body, "config", None), "text_config"):
+            extend_class(body, _WithoutParameters)
     rules: dict[Hashable, dict[Any, Any]] = {}
     # A pass without values takes up to a tenth of a second for a block.
     for gate in iter_gates(copied):

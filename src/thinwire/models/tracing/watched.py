@@ -429,7 +429,7 @@ def trace_model(model: Any, example: Tensor | tuple[Tensor, ...] | None = None) 
             try:
                 found = _run_trace(model, example)
             except Exception as error:  # whatever a model raises that is run in an unusual way
-                reason = str(error).partition("\n")[0]
+                reason = str(error).partition("\n")[0] or type(error).__name__
                 raise ValueError(f"{type(model).__name__} can't be cut: {reason}") from error
         _FOUND[model] = found
         if built is not None:

@@ -234,7 +234,7 @@ class Balancer:
                 depths: Sequence[int | None] = [None]
                 if schedule == AHEAD and stages == layout.ranks:
                     depths = self._depths_to_try(number)
-                stops = even_stage_ends(len(work.blocks), stages)
+                stops = even_stage_ends(len(work.blocks), stages, work.first_blocks)
                 best = Candidate(
                     layout,
                     schedule,
@@ -418,7 +418,7 @@ class Balancer:
             names += [V_SCHEDULE] if fixed.every else [AHEAD, V_SCHEDULE]
         for name in names:
             stages = layout.ranks * (2 if name in V_SHAPED else 1)
-            if stages > len(self.work.blocks):
+            if self.work.first_blocks + stages - 1 > len(self.work.blocks):
                 continue
             try:
                 check_microbatches(name, stages, layout.ranks, count)
@@ -443,7 +443,7 @@ class Balancer:
             # With few micro-batches, the shortest step would leave that site a single block.
             costs.pop()
         for cost in costs if candidate.cuts else ():
-            candidate = _minimize_cost(candidate, cost)
+            candidate = _minimize_cost(candidate, cost, self.work.first_blocks)
         return candidate
 
     def has_busy_site(self, candidate: Candidate) -> bool:
@@ -461,7 +461,9 @@ def _move_block(stops: Sequence[int], source: int, target: int) -> tuple[int, ..
     return tuple(moved)
 
 
-def _minimize_cost(candidate: Candidate, cost: Callable[[Candidate], Any]) -> Candidate:
+def _minimize_cost(
+    candidate: Candidate, cost: Callable[[Candidate], Any], first_blocks: int
+) -> Candidate:
     """Move one block at a time from a stage to another, as long as that lowers ``cost``."""
     best_cost = cost(candidate)
     moves = [*itertools.permutations(range(len(candidate.stops)), 2)]
@@ -469,7 +471,7 @@ def _minimize_cost(candidate: Candidate, cost: Callable[[Candidate], Any]) -> Ca
     while has_moved:
         has_moved = False
         for source, target in moves:
-            while len(stage_blocks(candidate.stops, source)) > 1:
+            while len(stage_blocks(candidate.stops, source)) > (1 if source else first_blocks):
                 moved = replace(candidate, stops=_move_block(candidate.stops, source, target))
                 moved_cost = cost(moved)
                 if moved_cost >= best_cost:

@@ -181,6 +181,7 @@ class Search:
                     can_sync = replicas > 1 or not fixed.every
                     is_allowed = can_sync and fixed.replicas in (None, replicas)
                     is_allowed &= fixed.ranks in (None, len(sites) // replicas)
+                    is_allowed &= not (self.work.has_images and replicas > 1 and len(order) > 1)
                     # Without a pipeline, the order of the sites makes no difference.
                     key = frozenset(sites) if replicas == len(sites) else (sites, replicas)
                     if len(sites) % replicas == 0 and is_allowed and key not in seen:
@@ -269,7 +270,8 @@ class Search:
             while True:
                 stops = list(best.stops)
                 stops[cut] += direction
-                if any(first >= stop for first, stop in itertools.pairwise([0, *stops])):
+                ends = [self.work.first_blocks - 1, *stops]
+                if any(first >= stop for first, stop in itertools.pairwise(ends)):
                     break
                 moved = self.balancer.fit_recompute(replace(best, stops=tuple(stops)))
                 if moved.missing:

@@ -81,6 +81,15 @@ def estimate_block_times(fit: SizedRun, card: Card, dtype: str) -> list[BlockTim
     return times
 
 
+def count_forward_operations(fit: SizedRun) -> float:
+    """Return the operations with which the matrices of all blocks multiply a usual sample."""
+    assert isinstance(fit.model, Pretrained)
+    experts = count_active_experts(load_hf_config(fit.config).get_text_config())
+    used = sum(_count_matrices(stage, experts, False).used for stage in fit.model.stages)
+    used -= (1 - fit.work.extent.trained) * _count_head(fit.model.stages[-1], fit.model.vocab_size)
+    return 2 * used * fit.work.extent.usual
+
+
 def _count_matrices(stage: nn.Module, active_experts: int, is_quantized: bool) -> _Matrices:
     products = values = 0
     used = trained = 0.0

@@ -118,6 +118,8 @@ class ModelWorkload:
         embedding: The one of ``ties`` that the last block owns, and whose rows the first borrows.
         forward_passes: See ``Model``, as for ``side_tensor`` and ``constant_bytes``.
         sample_noun: See ``Task``.
+        has_images: Whether the samples have images, which only the first machine can read.
+        first_blocks: The least number of blocks in the first stage.
     """
 
     blocks: Sequence[BlockWork]
@@ -139,6 +141,8 @@ class ModelWorkload:
     side_tensor: SideTensor | None = None
     constant_bytes: int = 0
     sample_noun: str = "sample"
+    has_images: bool = False
+    first_blocks: int = 1
 
     @property
     def parameters(self) -> int:
@@ -195,6 +199,8 @@ def estimate_work(config: Config, data: Data) -> tuple[ModelWorkload, Model]:
         side_tensor=model.side_tensor,
         constant_bytes=model.constant_bytes,
         sample_noun=task.sample_noun,
+        has_images=data.images is not None,
+        first_blocks=data.images.table.interface.first_blocks if data.images else 1,
     )
     return work, model
 

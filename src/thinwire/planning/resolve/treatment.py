@@ -23,6 +23,7 @@ from thinwire.tasks.batches import spaced_indices
 from thinwire.tasks.pretrained import texts
 from thinwire.tasks.pretrained.chats.rows import ADDED
 from thinwire.tasks.pretrained.documents import count_samples, splits_texts
+from thinwire.tasks.pretrained.image_chats.catalog import show_images
 from thinwire.tasks.pretrained.model import load_hf_config
 from thinwire.tasks.pretrained.preferences.tokens import encode_pairs
 from thinwire.tasks.pretrained.samples import round_to_bucket
@@ -35,6 +36,7 @@ _SAMPLED_TEXTS = 4000  # texts that are tokenized to choose the defaults
 _LONGEST_TEXTS = 64  # texts that are tokenized beside them
 _LONG_TOKENS = 4096  # tokens, beyond which one text in a hundred may be truncated
 _PACKED_CONTEXTS = (1024, 512, 256, 128)  # the contexts of packed texts
+_IMAGE_CHARACTERS = 2000  # that have about as many tokens as an image
 _MIN_PACKS = 200  # samples that packed texts should give at least
 
 
@@ -71,6 +73,7 @@ def treat_texts(
     # A table with questions and answers often has a column that joins them, without the template.
     splits = _read_with_loss(config, loss or ASSISTANT, scratch)
     records = splits.train
+    show_images(config, tokenizer, splits.list_image_chats())
     # A run on documents may be validated on chats.
     with_chats = [part for part in splits.parts.values() if not part.are_texts]
     if loss is None:
@@ -96,6 +99,8 @@ def treat_texts(
             count = functools.partial(count_samples, tokenizer, context)
             samples = count(_read_with_loss(config, loss, count=count).train)
     line = f"{_describe_records(records, loss)}, in a context of {context:,} tokens, {reason}"
+    if tokenizer.images is not None:
+        line += f"; they show {tokenizer.images.description}"
     if added := tokens.tally[ADDED]:
         total = round(added * len(records) / len(tokens))
         share = added / (len(tokens.ids) - added)
@@ -234,4 +239,5 @@ def _find_longest(records: Sequence[Record], among: np.ndarray | None = None) ->
 def _list_sizes(records: Sequence[Record]) -> np.ndarray:
     if isinstance(records, StoredRecords):
         return records.sizes
-    return np.array([max(side.size for side in record.sides) for record in records])
+    sizes = np.array([max(side.size for side in record.sides) for record in records])
+    return sizes + np.array([_IMAGE_CHARACTERS * len(record.images) for record in records])

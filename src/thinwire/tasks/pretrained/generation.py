@@ -15,6 +15,7 @@ from torch import Tensor
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.stored_settings import has_learned_answers
 from thinwire.data.conversations import TEMPLATE_ARGUMENTS, USER
+from thinwire.data.record import Record
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
 from thinwire.tasks.base import GenerationSetup, Reply
@@ -23,6 +24,8 @@ from thinwire.tasks.pretrained.chats.rendering import TemplateError
 from thinwire.tasks.pretrained.chats.replies import ReplyParser
 from thinwire.tasks.pretrained.chats.tool_calls import ToolCallReader
 from thinwire.tasks.pretrained.exports.exporting import config_source
+from thinwire.tasks.pretrained.image_chats.catalog import show_images
+from thinwire.tasks.pretrained.image_chats.image_set import ImageSet
 from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils.console.errors import blame
@@ -126,6 +129,14 @@ class PretrainedGeneration(GenerationSetup):
             if tool["function"]["name"] not in text:
                 raise ConfigError("the model's chat template leaves out 'tools'")
         return torch.tensor(self._tokenizer.encode_verbatim(text), dtype=torch.int64)
+
+    def encode_image_chat(self, chat: Record) -> tuple[Tensor, ImageSet]:
+        tokenizer = self._tokenizer
+        show_images(self._config, tokenizer, [chat])
+        assert tokenizer.images is not None
+        # Otherwise the chat would be asked without thinking, since it has no reasoning.
+        chat.content[0][TEMPLATE_ARGUMENTS] = tokenizer.arguments
+        return torch.tensor(tokenizer.encode_prompt(chat, len(chat.content))), tokenizer.images
 
     def read_tool_calls(
         self, prompt: Sequence[int], tools: Sequence[Mapping[str, Any]]

@@ -142,13 +142,13 @@ def choose_auto_class(config: Config, hf_config: Any) -> Any:
     """Return the auto class of transformers that builds the model of a run."""
     import transformers
 
-    is_multimodal = KINDS[config.model.kind] == CAUSAL and _has_vision_tower(hf_config)
+    is_multimodal = KINDS[config.model.kind] == CAUSAL and has_vision_tower(hf_config)
     if is_multimodal and switches(config.data.rules).handles_multimodal_models:
         return transformers.AutoModelForImageTextToText  # the checkpoint's own class
     return getattr(transformers, _AUTO_CLASSES[config.model.kind][0])
 
 
-def _has_vision_tower(hf_config: Any) -> bool:
+def has_vision_tower(hf_config: Any) -> bool:
     """Return whether a model is a causal language model with a vision tower."""
     from transformers.models.auto.modeling_auto import MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING_NAMES
 
@@ -169,7 +169,7 @@ def _check_kind(kind: str, hf_config: Any) -> None:
     is_decoder = getattr(hf_config, "is_decoder", False)
     if name in auto.MODEL_FOR_MASKED_LM_MAPPING_NAMES and not is_decoder:
         fitting = [other for other in fitting if other != "causal-lm"]  # it reads both ways
-    fitting += ["causal-lm"] if _has_vision_tower(hf_config) and "causal-lm" not in fitting else []
+    fitting += ["causal-lm"] if has_vision_tower(hf_config) and "causal-lm" not in fitting else []
     if fitting and kind not in fitting:
         raise ValueError(f"it is a {name}; set --model.kind {' or '.join(fitting)}")
 

@@ -8,18 +8,24 @@ from __future__ import annotations
 
 import dataclasses
 import json
+from pathlib import Path
 from typing import Any
 
 import torch
+from safetensors import SafetensorError
 from safetensors.torch import load, save
 from torch import Tensor
 
 from thinwire.data.table import LeftOut
 from thinwire.models.tensor_files import read_metadata
+from thinwire.tasks.pretrained.image_chats.image_set import ImageSet
 from thinwire.tasks.pretrained.parts import TextSplit
 from thinwire.tasks.pretrained.texts import Texts
 from thinwire.tasks.pretrained.token_lists import Tokens
+from thinwire.utils import confinement
+from thinwire.utils.console.errors import blame
 from thinwire.utils.console.words import find_details, mark_details
+from thinwire.utils.json_records import parse_value
 
 _SPLITS = ("train", "validation", "test")
 _METADATA = [field.name for field in dataclasses.fields(Texts) if field.name not in _SPLITS]
@@ -39,6 +45,7 @@ def to_bytes(texts: Texts, with_tokens: bool = False) -> bytes:
             tensors |= {f"{name}.{key}": t for key, t in entries.items() if t is not None}
     metadata = {name: getattr(texts, name) for name in _METADATA}
     metadata["details"] = find_details(texts.notes)
+    metadata["images"] = texts.images and dataclasses.asdict(texts.images)
     if not with_tokens:
         metadata |= {"prompts": (), "expected": (), "system": "", "held_out": ""}
     return save(tensors, metadata={"texts": json.dumps(metadata, default=vars)})
@@ -52,7 +59,26 @@ def from_bytes(data: bytes) -> Texts:
     metadata["classes"] = tuple(metadata["classes"])
     metadata["notes"] = mark_details(metadata["notes"], metadata.pop("details"))
     metadata["left_out"] = [LeftOut(**item) for item in metadata["left_out"]]
+    metadata["images"] = parse_value(ImageSet | None, metadata["images"])
     return Texts(**dict(zip(_SPLITS, splits, strict=True)), **metadata)
+
+
+def write_without_images(texts: Texts, path: Path) -> None:
+    """Write the file that other machines get instead of chats with images: only their tokens."""
+    assert texts.images is not None
+    images = dataclasses.replace(texts.images, files=())
+    sent = dataclasses.replace(texts, images=images, prompts=(), expected=(), held_out="")
+    path.write_bytes(to_bytes(sent, with_tokens=True))
+
+
+def read_without_images(path: Path) -> Texts:
+    """Return the texts in such a file. Raises ConfigError."""
+    confinement.check(path)
+    with blame(f"can't read {path}", OSError, SafetensorError, ValueError, LookupError, TypeError):
+        texts = from_bytes(path.read_bytes())
+        if texts.images is None or texts.images.files:
+            raise ValueError("it does not have the tokens of chats with images")
+        return texts
 
 
 def _unpack_split(tensors: dict[str, Tensor], name: str) -> TextSplit | None:

@@ -77,6 +77,7 @@ class SplitBuilder:
         masked: The number of texts that were left out because the loss counts none of their tokens.
         unlearned: The number of packed texts of which the loss counts no token.
         num_lost_tokens: The number of tokens that were cut off, or dropped with their texts.
+        num_lost_images: The number of images that were cut off.
         tally: The sums of ``Row.tally``.
         keeps_all: Whether every record stays a sample.
         pad_id: The padding token of a decoder that classifies by the last other token. Texts end
@@ -95,6 +96,7 @@ class SplitBuilder:
     masked: int = 0
     unlearned: int = 0
     num_lost_tokens: int = 0
+    num_lost_images: int = 0
     tally: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)
     keeps_all: bool = False
     pad_id: int | None = None
@@ -132,6 +134,7 @@ class SplitBuilder:
         counts = [
             (self.num_chunked, "text", f"{longer} split into several samples"),
             (self.dropped, "text", f"{longer} dropped"),
+            (self.num_lost_images, "image", f"cut off from chats {longer}"),
             (self.unlearned, "text", "in which no token counts for the loss"),
             (self.masked, "sample", "left out in which no token counts for the loss"),
         ]
@@ -164,6 +167,9 @@ class SplitBuilder:
         """Return the value of ``data.long_texts`` for a record; None cuts it by default."""
         data = self.config.data
         is_document = isinstance(record.content, str) and switches(data.rules).splits_documents
+        if record.images and (self.packed or data.long_texts == "split"):
+            # A later piece would be trained without the image.
+            return "drop" if data.long_texts == "drop" else "truncate"
         # Stored texts are read one for each sample, so there is no room for their pieces.
         splits = self.packed or (is_document and not self.may_truncate)
         return data.long_texts or ("split" if splits else None)
@@ -196,8 +202,9 @@ class SplitBuilder:
                 self.num_lost_tokens += size
             else:
                 self.num_truncated += int(policy is not None and size > context)
-                self.num_lost_tokens += max(0, size - context)
-                pieces.append(_Piece(record, first, min(end, first + context)))
+                length = self._truncate(record, tokens.ids[first:end])
+                self.num_lost_tokens += size - length
+                pieces.append(_Piece(record, first, first + length))
         mask = tokens.loss_mask
         if mask is not None and is_left_to_packing:
             self.unlearned += sum(not mask[piece.first : piece.end].any() for piece in pieces)
@@ -210,6 +217,15 @@ class SplitBuilder:
             if piece.bos is not None:
                 tokens.ids[start] = piece.bos
         return TextSplit(tokens, places=compress_locations(piece.record for piece in pieces))
+
+    def _truncate(self, record: Record, ids: Tensor) -> int:
+        """Return how many of a text's tokens fit into the context, and count the lost images."""
+        images = self.tokenizer.images
+        if images is None or not record.images or len(ids) <= self.context:
+            return min(len(ids), self.context)
+        length = images.table.find_cut(ids[: self.context])
+        self.num_lost_images += int(torch.isin(ids[length:], images.table.starts).sum())
+        return length
 
     def class_index(self, record: Record) -> int:
         """Return the index of a record's class. Raises ConfigError for an unknown label."""

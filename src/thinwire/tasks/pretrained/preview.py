@@ -15,6 +15,7 @@ from thinwire.tasks.base import NO_LIMIT
 from thinwire.tasks.batches import IGNORED
 from thinwire.tasks.pretrained import pairs, texts
 from thinwire.tasks.pretrained.chats.checks import choose_asking
+from thinwire.tasks.pretrained.image_chats.catalog import show_images
 from thinwire.tasks.pretrained.model import load_hf_config
 from thinwire.tasks.pretrained.task import CausalTask
 from thinwire.tasks.pretrained.tokens import Tokenizer
@@ -40,10 +41,13 @@ class Preview:
         return texts.list_left_out(self._config, dataset, self._tokenizer)
 
     def list_notes(self, dataset: Records) -> list[str]:
-        """Return the notes of a run that need few tokens."""
+        """Return the notes of a run that need few tokens. Call it before the other methods."""
         config = self._config
+        show_images(config, self._tokenizer, dataset.list_image_chats())
         asking = choose_asking(config, dataset.train, self._tokenizer)
         notes = [*asking.notes]
+        if self._tokenizer.images is not None:
+            notes += self._tokenizer.images.list_notes(config.data.max_pixels)
         if KINDS[config.model.kind] == CAUSAL:
             builder = texts.make_builder(config, self._tokenizer, dataset, self._limit, None)
             notes += builder.describe_sampled_turns(dataset.train)
@@ -67,7 +71,8 @@ class Preview:
         builder = texts.make_builder(config, self._tokenizer, dataset, self._limit, classes)
         tokens = dataclasses.replace(builder, keeps_all=True).build_split([record]).tokens
         mask = tokens.loss_mask if tokens.targets is None else tokens.targets != IGNORED
-        ids = tokens.ids.tolist()
+        images = self._tokenizer.images
+        ids = (tokens.ids if images is None else images.table.to_plain(tokens.ids)).tolist()
         counts = [True] * len(ids) if mask is None else mask.tolist()
         shared = [-1] * len(ids) if tokens.branches is None else tokens.branches.tolist()
         if record.rejected is None:
@@ -77,6 +82,12 @@ class Preview:
         return chosen | {
             "rejected": self._describe_row(ids[start:], counts[start:], shared[start:])
         }
+
+    def count_image_tokens(self, digest: str) -> int:
+        """Return the number of an image's tokens."""
+        images = self._tokenizer.images
+        assert images is not None
+        return len(images.table.get_layout(images.numbers[digest]))
 
     def _describe_row(
         self, ids: list[int], counts: list[bool], shared: list[int]

@@ -47,7 +47,8 @@ def extract_prompt(record: Record, tokenizer: Tokenizer, loss: str = "completion
         return None
     last = int(tokens.loss_mask.nonzero()[-1])  # a greeting before the question counts too
     first = last + 1 - int(tokens.loss_mask[: last + 1].flip(0).int().cumprod(0).sum())
-    ids, text = tokens.ids.tolist(), str(record.content[end - 1]["content"])
+    ids = tokens.ids.tolist()
+    text = record.name_images(str(record.content[end - 1]["content"]))
     prompt = ids[:first]
     if tokenizer.uses_template(record, loss):
         prompt = tokenizer.encode_prompt(record, end)

@@ -18,6 +18,7 @@ from thinwire.config.config import CAUSAL, KINDS, Config, ConfigError
 from thinwire.config.stored_settings import is_kept
 from thinwire.data.rules import switches
 from thinwire.tasks.base import NO_LIMIT, Data, GenerationSetup, Model, Task, sample_limits
+from thinwire.tasks.reading import SENT_TOKENS
 from thinwire.utils.console.words import counted
 
 if TYPE_CHECKING:
@@ -121,6 +122,9 @@ class CausalTask(Task):
 
         facts = self.load_facts(config, cache_dir)
         facts.check_stages(config)
+        path = Path(str(config.data.path))
+        if path.name == SENT_TOKENS:
+            return outline.read_without_images(path)
         cache = None if cache_dir is None else cache_dir / f"tokens-{_token_cache_key(config)}"
         if cache is not None and cache.exists():
             return outline.from_bytes(cache.read_bytes())
@@ -181,7 +185,8 @@ class CausalTask(Task):
         from thinwire.tasks.pretrained.texts import Texts
 
         assert isinstance(data, Texts)
-        return outline.to_bytes(data)
+        # With images, the tokens decide the positions and the masks of every stage.
+        return outline.to_bytes(data, with_tokens=data.images is not None)
 
     def parse_data_outline(self, message: bytes) -> Data:
         from thinwire.tasks.pretrained import outline
@@ -290,7 +295,7 @@ class CausalTask(Task):
         from thinwire.tasks.pretrained.texts import Texts
 
         arguments = data.arguments if isinstance(data, Texts) else None
-        save_base_files(config, data.class_names, folder, arguments)
+        save_base_files(config, data.class_names, folder, arguments, data.images)
         if config.lora.tokens is not None and config.machines and config.checkpoint.copy_adapter:
             from thinwire.tasks.pretrained.exports.exporting import save_base_rows
 

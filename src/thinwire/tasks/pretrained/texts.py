@@ -17,11 +17,12 @@ import torch
 from thinwire.config import held_out
 from thinwire.config.config import CAUSAL, KINDS, SEQ2SEQ, Config, ConfigError
 from thinwire.data import labels, large, leaks
-from thinwire.data.conversations import ASSISTANT, find_completion, is_pair
+from thinwire.data.conversations import ASSISTANT, is_pair
 from thinwire.data.record import Record, RecordList
 from thinwire.data.records import Records
 from thinwire.data.rules import switches
 from thinwire.data.table import LeftOut
+from thinwire.models.images.table import FIRST_ID
 from thinwire.tasks import reading
 from thinwire.tasks.base import NO_LIMIT, Data, sample_limits
 from thinwire.tasks.batches import spaced_indices
@@ -32,6 +33,8 @@ from thinwire.tasks.pretrained.chats.checks import (
     list_unreasoned,
 )
 from thinwire.tasks.pretrained.documents import count_samples, hold_out_ends, splits_texts
+from thinwire.tasks.pretrained.image_chats.catalog import show_images
+from thinwire.tasks.pretrained.image_chats.image_set import ImageSet
 from thinwire.tasks.pretrained.large import StoredSplit, make_stored_split
 from thinwire.tasks.pretrained.mix import mix_datasets, split_validation
 from thinwire.tasks.pretrained.parts import SplitBuilder, TextSplit
@@ -93,6 +96,18 @@ class Texts(Data):
     has_pairs: bool = False
     records: Mapping[str, int] | None = None
     held_out: str = ""
+    images: ImageSet | None = None
+
+    def list_images(self, is_trained: bool) -> list[int]:
+        if self.images is None:
+            return []
+        splits = [self.validation, self.test, self.train if is_trained else None]
+        parts = [split.tokens.ids for split in splits if split is not None]
+        parts += [torch.tensor(ids) for _, ids in self.prompts if is_trained]
+        numbers: set[int] = set()
+        for ids in (chunk for part in parts for chunk in part.split(1 << 16)):
+            numbers.update(self.images.table.locate(ids[ids >= FIRST_ID])[0].unique().tolist())
+        return sorted(numbers)
 
     @property
     def class_names(self) -> Sequence[str]:  # type: ignore[override]
@@ -104,6 +119,8 @@ class Texts(Data):
         if self.has_pairs:
             pairs = counted(len(self.train.tokens) // 2, "pair")
             text = f"{self.source}, {pairs} with {len(self.train.tokens.ids):,} tokens"
+        if self.images is not None:
+            text += f", {self.images.description}"
         if self.classes:
             text += f", {counted(len(self.classes), 'class')}"
         if self.cut and not self.has_pairs:  # A note counts the pairs that are cut.
@@ -112,7 +129,9 @@ class Texts(Data):
 
     @property
     def statistics(self) -> dict[str, Any]:
+        table = None if self.images is None else self.images.table
         return {
+            **({"images": len(table), "image_tokens": table.num_tokens} if table else {}),
             "train_tokens": len(self.train.tokens.ids),
             "validation_tokens": len(self.validation.tokens.ids),
             "test_tokens": 0 if self.test is None else len(self.test.tokens.ids),
@@ -148,6 +167,8 @@ def load_texts(
     tokenizer = tokenizer or Tokenizer.from_config(config)
     count = make_sample_counter(config, tokenizer, resolve_context(config, limit, data.pack))
     dataset = dataset or read_records(config, model_classes, cache_dir, count)
+    show_images(config, tokenizer, dataset.list_image_chats())
+    images = tokenizer.images
     asking = choose_asking(config, dataset.train, tokenizer)
     builder = make_builder(config, tokenizer, dataset, limit, model_classes)
     builder.pad_id = pad_id
@@ -191,12 +212,13 @@ def load_texts(
         tokenizer.choose_pad_token(vocab_size),
         (*classes,),
         builder.num_truncated,
-        _hash_splits([*splits.values()], context, classes),
+        _hash_splits([*splits.values()], context, classes, images),
         ",".join(data.weights),
         dataset.skipped,
         whole,
         (
             *asking.notes,
+            *(images.list_notes(data.max_pixels) if images else []),
             *(
                 describe_shares(training, data.is_whole)
                 if KINDS[config.model.kind] == CAUSAL
@@ -219,6 +241,7 @@ def load_texts(
         config.train.dpo,
         _count_records(config, dataset, len(validation or ())),
         "" if data.is_whole else held_out.serialize_records(validation or ()),
+        images,
     )
 
 
@@ -334,12 +357,23 @@ def _cut_beginnings(tokenizer: Tokenizer, texts: Iterable[torch.Tensor]) -> list
     return prompts
 
 
-def read_eval_records(config: Config, data: Texts, split: str) -> Sequence[Record]:
-    """Read the records of the split ``val`` or ``test`` again. Raises ConfigError."""
+def read_eval_records(
+    config: Config, data: Texts, split: str, asker: Tokenizer
+) -> Sequence[Record]:
+    """Read the records of the split ``val`` or ``test`` again, for a tokenizer that asks with them.
+
+    Raises ConfigError.
+    """
     dataset = read_records(config)
+    tokenizer = Tokenizer.from_config(config)
+    if data.images is not None:
+        for one in (tokenizer, asker):
+            show_images(config, one, dataset.list_image_chats())
+        if asker.images != data.images:  # The stages know the images by their numbers.
+            raise ConfigError(f"the images of {data.source} have changed while they were scored")
     if split == "test":
         return dataset.test or ()
-    builder = make_builder(config, Tokenizer.from_config(config), dataset, data.context, None)
+    builder = make_builder(config, tokenizer, dataset, data.context, None)
     return _split_records(builder, dataset, is_by_text=not builder.packed or data.whole)[1] or ()
 
 
@@ -357,7 +391,7 @@ def template_notes(config: Config, dataset: Records, tokenizer: Tokenizer) -> li
         return []
     if not tokenizer.hf.chat_template:
         reason = "since the model has none; ask it the bare question, or set --data.chat-template"
-    elif config.data.loss == "completion" and find_completion(first.content)[1]:
+    elif not tokenizer.uses_template(first, config.data.loss):
         reason = "since --data.loss is completion; for chat programs, set --data.loss assistant"
     else:
         return []
@@ -372,6 +406,8 @@ def _check_vocab(
 ) -> None:
     """Refuse tokens that are outside the model's vocabulary of ``vocab_size`` tokens."""
     token_ids = [split.tokens.ids for split in splits if isinstance(split, TextSplit)]
+    if tokenizer.images is not None:
+        token_ids = [ids[ids < FIRST_ID] for ids in token_ids]
     largest = max((int(ids.max()) for ids in token_ids if len(ids)), default=0)
     if vocab_size is not None and largest >= vocab_size:
         name = tokenizer.hf.convert_ids_to_tokens(largest)
@@ -558,9 +594,14 @@ def resolve_context(config: Config, limit: int, packed: bool) -> int:
 
 
 def _hash_splits(
-    splits: Sequence[TextSplit | StoredSplit | None], context: int, classes: Sequence[str]
+    splits: Sequence[TextSplit | StoredSplit | None],
+    context: int,
+    classes: Sequence[str],
+    images: ImageSet | None = None,
 ) -> str:
     digest = hashlib.sha256(json.dumps([context, *classes]).encode())
+    if images is not None:  # The ids say nothing of an image's content.
+        digest.update(json.dumps([images.options, *images.numbers]).encode())
     for split in splits:
         if split is None:
             digest.update(b"none")

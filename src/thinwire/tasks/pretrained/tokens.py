@@ -29,7 +29,9 @@ from thinwire.data.rows import Field
 from thinwire.data.rules import switches
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
+from thinwire.models.images.table import FIRST_ID
 from thinwire.tasks.pretrained.chats.encoding import ChatWriter
+from thinwire.tasks.pretrained.chats.image_tokens import ImageWriter
 from thinwire.tasks.pretrained.chats.rendering import (
     ChatTemplate,
     TemplateError,
@@ -39,6 +41,7 @@ from thinwire.tasks.pretrained.chats.rows import WHOLE, Row, WrittenChat
 from thinwire.tasks.pretrained.chats.template_defaults import add_defaults, read_defaults
 from thinwire.tasks.pretrained.chats.thinking import OFF, ON, Thinking
 from thinwire.tasks.pretrained.exports.base_files import PROCESSOR_FILES, fetch_matching
+from thinwire.tasks.pretrained.image_chats.image_set import ImageSet
 from thinwire.tasks.pretrained.token_lists import (
     Tokens,
     concat_tokens,
@@ -50,6 +53,7 @@ from thinwire.utils.console.errors import blame
 from thinwire.utils.console.words import one_line
 
 _CHUNK = 2048  # records
+_IMAGE_CHUNK = 32  # Each image has hundreds of tokens.
 _MAX_TEMPLATES = 64  # sets of arguments whose probes are kept
 _PROCESSOR_TEMPLATE = "chat_template.json"
 #: Recurrent layers see a shared token once for each branch. That is about this share of its cost.
@@ -108,6 +112,9 @@ class Tokenizer:
         self.writes_turns = self._switches.writes_turns and turns == "each"
         self._writer = ChatWriter(self.hf, functools.cache(get_repeat_cost))
         self._cache: dict[tuple[Any, ...], Row] | None = None
+        #: The images that chats may have, after ``use_images``.
+        self.images: ImageSet | None = None
+        self._image_writer: ImageWriter | None = None
         self._is_legacy = not switches(rules).fits_chat_template
         #: Whether the tokenizer itself puts a BOS token before each text.
         self.adds_bos: bool = self.hf("")["input_ids"][:1] == [self.hf.bos_token_id]
@@ -164,6 +171,31 @@ class Tokenizer:
             get_repeat_cost=functools.partial(_find_repeat_cost, config),
         )
 
+    def use_images(self, images: ImageSet, token: str, processor_template: Any) -> None:
+        """Write chats with these images, for each of which a template has ``token``.
+
+        Raises ConfigError if neither the tokenizer's template nor the processor's writes images.
+        """
+        writer = ImageWriter(self.hf, images, token)
+        if not writer.is_written_by(None):
+            if not writer.is_written_by(processor_template):
+                raise ConfigError(
+                    f"{self.source} has no chat template that writes images as {token}; give one "
+                    "with --data.chat-template"
+                )
+            self.hf.chat_template = processor_template
+            vars(self).pop("thinking", None)
+        self.images = images
+        self._image_writer = writer
+        self._cached_template.cache_clear()
+        self._cache = None  # It would hold 50 bytes for each token of each image.
+
+    def _number_images(self, record: Record, ids: list[int]) -> list[int]:
+        if not record.images:
+            return ids
+        assert self._image_writer is not None
+        return self._image_writer.number_tokens(record, ids)
+
     @functools.cached_property
     def thinking(self) -> Thinking | None:
         """What the template knows of thinking; None if the run's rules do not follow that."""
@@ -210,6 +242,7 @@ class Tokenizer:
             self._day,
             arguments=json.loads(arguments),
             follows_prompt=self._switches.follows_thinking,
+            images=self._image_writer,
         )
 
     def choose_mode(self, record: Record) -> Mode:
@@ -268,11 +301,12 @@ class Tokenizer:
         """Return whether the chat template writes a record in a run with this ``data.loss``."""
         if isinstance(record.content, str) or not self.hf.chat_template:
             return False
-        return not (loss == "completion" and record.exchange and find_completion(record.content)[1])
+        return not (loss == "completion" and record.exchange and _is_two_texts(record))
 
     def encode_prompt(self, record: Record, count: int) -> list[int]:
         """Return the prompt that a chat program sends after the first ``count`` messages."""
-        return self.encode_verbatim(self.render_chat(record, record.content[:count], True))
+        text = self.render_chat(record, record.content[:count], True)
+        return self._number_images(record, self.encode_verbatim(text))
 
     def encode_default_prompt(self, record: Record, count: int) -> list[int] | None:
         """Return that prompt as it is if nothing but given arguments switch thinking on or off.
@@ -333,7 +367,8 @@ class Tokenizer:
         ``loss`` selects the tokens of messages that count. A chat has only as many branches as fit
         into ``context`` tokens.
         """
-        chunks = (self.encode_rows(chunk, loss, context) for chunk in iter_chunks(records))
+        size = _CHUNK if self.images is None else _IMAGE_CHUNK
+        chunks = (self.encode_rows(chunk, loss, context) for chunk in iter_chunks(records, size))
         return concat_tokens([tokens_from_rows(rows, loss != "all") for rows in chunks])
 
     def encode_whole(self, record: Record) -> list[int]:
@@ -420,7 +455,13 @@ class Tokenizer:
             else:
                 rows.append(self._encode_at_once(record, loss))
         written = self._writer.rows.encode([x for x in rows if isinstance(x, WrittenChat)], context)
-        return [row if isinstance(row, Row) else next(written) for row in rows]
+        finished = [row if isinstance(row, Row) else next(written) for row in rows]
+        for at, (record, row) in enumerate(zip(records, finished, strict=True)):
+            if record.images:  # A model can't predict an image, even if all other tokens count.
+                ids = self._number_images(record, row.ids)
+                mask = [counts and x < FIRST_ID for x, counts in zip(ids, row.mask, strict=True)]
+                finished[at] = row._replace(ids=ids, mask=mask)
+        return finished
 
     def _encode_at_once(self, record: Record, loss: str) -> Row:
         """Return the row of a chat that is written as a whole."""
@@ -445,7 +486,9 @@ class Tokenizer:
         has_mask = loss == ASSISTANT
         needs_turns = record.prompt_length or (unreasoned and not has_mask)
         if not needs_turns and self._writer.is_right_as_whole(template, messages, has_mask):
-            return self._encode_at_once(record, loss)
+            # A template may move an image before its text, which no probe shows.
+            with contextlib.suppress(ConfigError) if record.images else contextlib.nullcontext():
+                return self._encode_at_once(record, loss)
         try:
             chat = self._writer.write(template, messages, counts_from, unreasoned)
         except TemplateError:
@@ -524,8 +567,8 @@ class Tokenizer:
     def _encode_completion(self, record: Record) -> tuple[list[int], list[bool]]:
         """Return the tokens of a prompt and its completion, and which are the completion's: as in
         TRL, those from the first that the prompt alone does not have."""
-        index, are_texts = find_completion(record.content)
-        if are_texts:
+        index, _ = find_completion(record.content)
+        if _is_two_texts(record):
             question, answer = (message["content"] for message in record.content)
             prompt, ids = self.encode_plain([question, question + answer])
             ids = self._append_eos(ids)
@@ -533,7 +576,7 @@ class Tokenizer:
             return self._encode_exchange(record)
         else:
             ids, _ = self._encode_chat(record, "all")
-            prompt = self.encode_prompt(record, index)
+            prompt = self.encode_verbatim(self.render_chat(record, record.content[:index], True))
         start = common_prefix_length(prompt, ids)
         return ids, [at >= start for at in range(len(ids))]
 
@@ -559,6 +602,8 @@ class Tokenizer:
         mode = self.choose_mode(record)
         if self.thinking is not None and (self.thinking.is_known or not mode.thinks):
             messages = self.thinking.move_thoughts(messages, mode.thinks)
+        if self._image_writer is not None:
+            messages = self._image_writer.place_texts(record, messages)
         tools = bool(record.content[0].get("tools"))
         return self._template_with(mode.arguments, tools), messages
 
@@ -606,6 +651,11 @@ class Tokenizer:
                 "--data.loss assistant, or split the conversation"
             )
         return len(prefix)
+
+
+def _is_two_texts(record: Record) -> bool:
+    """Return whether an exchange is a plain text and its continuation."""
+    return find_completion(record.content)[1] and not record.images
 
 
 def _mask_answers(record: Record, places: Collection[int]) -> Record:

@@ -11,7 +11,14 @@ import torch
 from torch import Tensor
 
 from thinwire.config.config import ConfigError
-from thinwire.data.images.image_files import Picture, PicturePart, Pictures, open_image
+from thinwire.data.images.image_files import (
+    Picture,
+    PicturePart,
+    Pictures,
+    composite_on_white,
+    get_upright_size,
+    open_image,
+)
 from thinwire.data.table import count_causes
 from thinwire.tasks.vision.parts import ImageSplit, RawImages, check_memory, unreadable_error
 from thinwire.utils.console.bar import tracked
@@ -19,8 +26,6 @@ from thinwire.utils.console.words import one_line
 from thinwire.utils.errors import DataError
 
 _GRAY = ("1", "L", "LA", "I;16", "I;16B", "I;16L", "I;16N", "I")  # of Pillow; others become RGB
-_TRANSPARENT = ("LA", "La", "PA", "RGBA", "RGBa")
-_ORIENTATION, _SIDEWAYS = 0x112, (5, 6, 7, 8)  # of EXIF
 _MAX_PIXELS = 1 << 26  # of an image; a small file may claim any number
 
 
@@ -82,8 +87,8 @@ class _ImageReader:
                 width, height = image.size
                 mode = image.mode
                 fits = width * height <= _MAX_PIXELS  # getexif may decode all pixels
-                if fits and image.getexif().get(_ORIENTATION) in _SIDEWAYS:
-                    width, height = height, width
+                if fits:
+                    width, height = get_upright_size(image)
                 if fits and mode.startswith("I"):
                     self._max_value = max(self._max_value, image.convert("I").getextrema()[1])
         except Exception as error:  # noqa: BLE001  Pillow raises many kinds for junk
@@ -113,7 +118,7 @@ class _ImageReader:
             with file.open() as stream, open_image(stream) as image, warnings.catch_warnings():
                 warnings.simplefilter("ignore")
                 image = self._to_8_bit(operations.exif_transpose(image))
-                image = image if self._legacy else _composite_on_white(image)
+                image = image if self._legacy else composite_on_white(image)
                 image = image.convert("L" if gray else "RGB")
         except Exception as error:  # noqa: BLE001  Pillow raises many kinds for junk
             raise _damaged_image_error(file, error) from None
@@ -130,16 +135,6 @@ class _ImageReader:
             return image
         bits = next(bits for bits in (8, 10, 12, 16) if self._max_value < 1 << bits)
         return image.convert("I").point(lambda value: value * (1 / (1 << (bits - 8)))).convert("L")
-
-
-def _composite_on_white(image: Any) -> Any:
-    """Remove an image's transparency by pasting it on a white background."""
-    if image.mode not in _TRANSPARENT and "transparency" not in image.info:
-        return image
-    rgba = image.convert("RGBA")
-    canvas = importlib.import_module("PIL.Image").new("RGB", rgba.size, "white")
-    canvas.paste(rgba, mask=rgba.getchannel("A"))
-    return canvas
 
 
 def _damaged_image_error(file: Picture, error: Exception) -> ConfigError:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 from pathlib import Path
 
 from thinwire.config import held_out, kept_data, stored_settings
@@ -13,8 +14,11 @@ from thinwire.tasks.base import Data
 from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint import run_folder
 from thinwire.train.checkpoint.latest import scan_shards
+from thinwire.utils.console.words import printable
+from thinwire.utils.disk import write_json
 from thinwire.utils.errors import DataError
 
+_IMAGES = ".images.json"  # A run keeps no copy of its images, but can name one that has changed.
 _MAX_NAMED = 3  # files that may have changed
 
 
@@ -33,6 +37,8 @@ def record_data(config: Config, data: Data, folder: Path) -> None:
     if data.records is None or info.folder_id or config.data.own:
         return
     RunInfo.update(folder, records=data.records)
+    if data.images is not None:
+        write_json(folder / _IMAGES, {"digests": [*data.images.numbers]})
     if data.held_out and not (folder / held_out.HELD_OUT).exists():
         held_out.store_records(data.held_out, config.data, folder)
 
@@ -76,6 +82,11 @@ def describe_data_change(config: Config, data: Data, folder: Path) -> str | None
     # With own data, the digest is that of all machines' data.
     if not digests or data.sha256 in digests or config.data.own:
         return None
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
+        known = {*json.loads((folder / _IMAGES).read_bytes())["digests"]}
+        for file in data.images.files if data.images else ():
+            if file.digest not in known:
+                return printable(f"the image {file.name} of {file.where} has changed or is new")
     unspecific = f"{data.source} gives other samples than the run's data"
     if _has_moved(config.data, folder):
         return unspecific

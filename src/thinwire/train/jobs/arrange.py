@@ -29,6 +29,7 @@ from thinwire.planning.resolve.budgets import can_use_bit_budgets
 from thinwire.planning.resolve.dtypes import choose_dtypes
 from thinwire.planning.resolve.replication import expand_local_steps
 from thinwire.tasks.base import Data
+from thinwire.tasks.pretrained.image_chats.store import count_row_bytes
 from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint.checkpoint_part import count_saved_bytes
 from thinwire.train.place import RankPlace
@@ -195,6 +196,9 @@ def _gather_room(
     shard_root = Path(config.checkpoint.dir or folder or config.out or ".")
     saved = 0 if folder is None else count_saved_bytes(shard_root)
     spaces = surveyor.gather_spaces(fit, shard_root, saved)
+    if data.images is not None and not saved:  # A new run is yet to encode them.
+        rows = count_row_bytes(config, data.images.table, range(len(data.images.table)))
+        spaces = [spaces[0]._replace(disk=max(0, spaces[0].disk - rows)), *spaces[1:]]
     training = task_of(config).build_splits(config, data).training
     return CacheRoom.for_run(config, fit.model, training, spaces)
 

@@ -73,6 +73,8 @@ def compensate_run(config: Config, folder: Path, options: Namespace) -> int:
     scores = {}
     with waiting(screen, "reading the data …"):
         data = task_of(config).load_data(config)
+    if data.images is not None:
+        raise ConfigError(f"{data.source} has images, but only texts can be compensated on")
     place = RankPlace(0, 1, devices.activate(device.select_device(config.device)))
 
     @waiting(screen, "building the model …")

@@ -209,7 +209,8 @@ class _Scorer:
         request = self.request
         spec_checks.check_plan(config)
         with waiting(self.screen, "building the model …"):
-            run = build_run(config, data, place, self.run_folder.folder / f"rank-{place.rank}")
+            rank_folder = self.run_folder.folder / f"rank-{place.rank}"
+            run = build_run(config, data, place, rank_folder, is_trained=False)
         samples = run.samples.eval_splits.get(request.split)
         if samples is None:
             raise ConfigError(f"the data have no {request.split} split; leave --split out")

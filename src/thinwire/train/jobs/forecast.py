@@ -18,8 +18,10 @@ from thinwire.planning.arrange.candidates import Candidate
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.estimate import cache_room, disk, storage
 from thinwire.planning.estimate.card_times import estimate_block_times
+from thinwire.planning.estimate.images import estimate_encoding
 from thinwire.planning.measure.absent import Copies, DataSheets
 from thinwire.planning.resolve.budgets import is_caching_budget
+from thinwire.planning.resolve.images import check_image_settings
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.planning.threads import count_idle_threads
 from thinwire.tasks.base import Data, share_models
@@ -40,6 +42,9 @@ def forecast_run(request: ArrangeRequest, surveyor: Copies, scratch: Path) -> di
     config = resolve(request.compose_survey())
     torch.set_num_threads(count_idle_threads(config))
     data = task_of(config).load_data(config, scratch)
+    check_image_settings(
+        dataclasses.replace(config.draft(), machines=len(surveyor.machines.sites)), data
+    )
     with process_group():
         choice = _arrange(config, data, surveyor, request)
         fit = choice.fit
@@ -58,6 +63,7 @@ def forecast_run(request: ArrangeRequest, surveyor: Copies, scratch: Path) -> di
     # The batch is no option of a candidate, since the run chooses it by its stages.
     sized = dataclasses.replace(fit.recipe, batch=request.recipe.batch).apply_accumulation(config)
     changes = fitting.list_changes(request.recipe, sized)
+    first = search.sites.sites[best.layout.order[0]]
     return report.results_to_dict(search, candidates, best, changes) | {
         "fits": True,
         "dtype": fit.config.model.dtype,
@@ -78,6 +84,7 @@ def forecast_run(request: ArrangeRequest, surveyor: Copies, scratch: Path) -> di
         "free_disk_bytes": search.room and search.room.spaces[0].disk,
         "reference_bytes": _count_reference_bytes(search, best),
         "more_disk": more_disk,
+        "images": data.images and estimate_encoding(fit, data.images, first),
     }
 
 

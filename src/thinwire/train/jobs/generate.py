@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import statistics
 from collections.abc import Callable
 from pathlib import Path
@@ -12,14 +13,18 @@ import torch
 from torch import Tensor
 
 import thinwire as tw
+from thinwire import ranks
 from thinwire.codecs.budget import BudgetCodec
 from thinwire.config.config import Config, ConfigError, LoraConfig, ResolvedConfig
 from thinwire.config.requests import GenerateRequest
+from thinwire.data import image_chats
+from thinwire.data.record import Record
 from thinwire.models import TextGenerator, Token
 from thinwire.models.linear_attention import compile_kernels
 from thinwire.planning import precision
 from thinwire.planning.waiting import wait_for_all_ranks
 from thinwire.tasks.base import GenerationSetup, Reply
+from thinwire.tasks.pretrained.image_chats.image_set import ImageSet
 from thinwire.tasks.registry import task_of
 from thinwire.train import out_of_memory
 from thinwire.train.answering import report_missing_cache
@@ -29,13 +34,16 @@ from thinwire.train.checkpoint.latest import find_checkpoint
 from thinwire.train.checkpoint.resume import fetch_entries, first_replica_shards
 from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.train.first_weights import fetch_adapter
+from thinwire.train.images import encode_images
 from thinwire.train.jobs import conversation, result, serve
 from thinwire.train.jobs.start import ProcessInfo
 from thinwire.train.place import RankPlace
 from thinwire.utils.console import status_line
+from thinwire.utils.console.errors import blame
 from thinwire.utils.console.reply_printer import ReplyPrinter
 from thinwire.utils.console.screen import console, say, say_detail, waiting
 from thinwire.utils.console.words import counted
+from thinwire.utils.json_records import parse_record
 
 
 def run_generation(
@@ -53,6 +61,7 @@ def run_generation(
     screen = console(to_stderr=True, quiet=run_folder.local_rank != 0)
     pulse = contextlib.nullcontext() if screen.quiet else status_line.pulsing(screen)
     with pulse, waiting(screen, "loading the model …"):
+        shown = _load_images(config, place, generation, request) if request.images else None
         module, switch_weights = _load_stage(config, place, run_folder, generation, request)
     transport, _, _ = build_transports(config, place)
     if run_folder.is_stand_in and not config.lora.adapter:  # There is no base to switch to.
@@ -98,7 +107,7 @@ def run_generation(
             chat = conversation.Conversation(config, request, model, marker)
             document = chat.run_loop(conversation.choose_system_prompt(request, generation))
         else:
-            document = _answer_once(generation, request, answer_prompt, config.json)
+            document = _answer_once(generation, request, answer_prompt, config.json, shown)
     generator.close()
     transport.close()
     return document
@@ -110,6 +119,33 @@ def prepare_generation(config: Config, folder: Path, request: GenerateRequest) -
     if request.converses or request.system:
         generation.encode_chat(conversation.build_messages(request.system, "Hello"))
     return generation
+
+
+def encode_image_prompt(
+    generation: GenerationSetup, request: GenerateRequest
+) -> tuple[Tensor, ImageSet]:
+    """Return the tokens of a message with images, and these images. Raises ConfigError."""
+    system = conversation.choose_system_prompt(request, generation)
+    messages = conversation.build_messages(system, request.prompt)
+    with blame("--image", ValueError):
+        messages, _ = image_chats.place_images(messages, request.images)
+        messages, files = image_chats.mark_images(messages, [Path()], "--image")
+    return generation.encode_image_chat(Record(messages, None, "the prompt", images=files))
+
+
+def _load_images(
+    config: Config, place: RankPlace, generation: GenerationSetup, request: GenerateRequest
+) -> Tensor | None:
+    """Give the stages the request's images, and return the prompt on rank 0 (collective)."""
+    prompt = None
+    images = None
+    with wait_for_all_ranks(config.pipeline.first_deadline):
+        if place.rank == 0:
+            prompt, images = encode_image_prompt(generation, request)
+    sent = ranks.gather_json(images and dataclasses.asdict(images) | {"files": []})[0]
+    images = images or parse_record(ImageSet, sent)
+    encode_images(config, images, range(len(images.table)), generation.model, place)
+    return prompt
 
 
 def _load_stage(
@@ -157,25 +193,35 @@ def _load_stage(
 
 
 def _answer_once(
-    generation: GenerationSetup, request: GenerateRequest, answer: conversation.Answer, quiet: bool
+    generation: GenerationSetup,
+    request: GenerateRequest,
+    answer: conversation.Answer,
+    quiet: bool,
+    with_images: Tensor | None,
 ) -> dict[str, Any]:
     """Answer the prompt of ``thinwire generate``, and show how long that has taken."""
-    respond = _answer_message if request.chat else _continue_text
-    document = respond(generation, request, answer, quiet)
+    if with_images is not None:
+        document = _answer_message(with_images, request, answer, quiet)
+    elif request.chat:
+        document = _answer_message(_encode_message(generation, request), request, answer, quiet)
+    else:
+        document = _continue_text(generation, request, answer, quiet)
     if not quiet:
         say(console(to_stderr=False), f"\n{_format_timing(document)}")
     return document | {"prompt": request.prompt}
 
 
-def _answer_message(
-    generation: GenerationSetup, request: GenerateRequest, answer: conversation.Answer, quiet: bool
-) -> dict[str, Any]:
-    """Answer the prompt of ``thinwire generate --chat``, as ``chat`` answers a first message."""
+def _encode_message(generation: GenerationSetup, request: GenerateRequest) -> Tensor:
     system = conversation.choose_system_prompt(request, generation)
     if system:
-        prompt = generation.encode_chat(conversation.build_messages(system, request.prompt))
-    else:
-        prompt = generation.encode(request.prompt, as_message=True)
+        return generation.encode_chat(conversation.build_messages(system, request.prompt))
+    return generation.encode(request.prompt, as_message=True)
+
+
+def _answer_message(
+    prompt: Tensor, request: GenerateRequest, answer: conversation.Answer, quiet: bool
+) -> dict[str, Any]:
+    """Answer the prompt of ``thinwire generate --chat``, as ``chat`` answers a first message."""
     printer = ReplyPrinter()
 
     def print_pieces(thought: str, text: str) -> bool:

@@ -48,6 +48,7 @@ _MAX_CHARS = 100_000  # characters of a sample in JSON
 _BRANCH_END = 150  # characters that are shown
 _MAX_ITEMS = 8  # classes, and things that were left out
 _OF_A_CHAT = ("tools", TEMPLATE_ARGUMENTS)  # The first message has these for its conversation.
+_REPEATED_TAG = re.compile(r"([<\[][\w|]{1,40}[>\]])\1{3,}")  # as an image's placeholder is
 _BLANKS = re.compile(r"[^\S\v\f\x1c-\x1f\x85]+")  # without the control characters among them
 
 
@@ -142,6 +143,8 @@ def _build_text_preview(config: Config, path: str) -> dict[str, Any]:
         # As the small GPT reads, but with messages, and with the classes that the data may have.
         labelled = True if config.data.label is not None else None
         wanted = dataclasses.replace(request.wanted, label=config.data.label, labelled=labelled)
+        if not (labelled or config.train.dpo):
+            wanted = dataclasses.replace(wanted, images=config.data.max_pixels > 0)
         request = dataclasses.replace(request, wanted=wanted)
     dataset = request.read(seconds=_SECONDS)
     first = [_truncate_record(record) for record in dataset.train[:_SAMPLES]]
@@ -160,6 +163,13 @@ def _build_text_preview(config: Config, path: str) -> dict[str, Any]:
     else:
         notes += model.list_notes(dataset)
         left_out = model.list_left_out(dataset)
+    samples = [
+        _describe_sample(x, model.tokenize_record(dataset, x) if model else {}) for x in first
+    ]
+    for sample in samples:
+        for image in sample.get("images", ()):
+            image["tokens"] = model.count_image_tokens(image["digest"]) if model else None
+    images = {image.digest for chat in dataset.list_image_chats() for image in chat.images}
     return {
         "path": path,
         "format": ", ".join(dataset.formats),
@@ -168,10 +178,8 @@ def _build_text_preview(config: Config, path: str) -> dict[str, Any]:
         "columns": list(dataset.columns),
         "splits": {name: len(dataset.parts.get(name, ())) for name in _SPLITS},
         "classes": dataset.classes,
-        "samples": [
-            _describe_sample(row, model.tokenize_record(dataset, row) if model else {})
-            for row in first
-        ],
+        **({"images": len(images)} if images else {}),
+        "samples": samples,
         "left_out": [vars(item) for item in left_out],
         "notes": notes,
     }
@@ -198,13 +206,15 @@ def _describe_sample(record: Record, tokens: dict[str, Any]) -> dict[str, Any]:
 
 def _record_to_dict(record: Record) -> dict[str, Any]:
     """Describe a record as JSON values."""
-    origin = {"label": record.label, "where": record.where}
+    origin: dict[str, Any] = {"label": record.label, "where": record.where}
     if isinstance(record.content, str):
         tags = [(record.content[start:end], tag) for start, end, tag in record.tags]
         if tags:
             return {"text": record.content, **origin, "tags": tags}
         return {"text": record.content, **origin}
-    first, *later = record.content
+    first, *later = (m | {"content": record.name_images(m["content"])} for m in record.content)
+    if record.images:
+        origin["images"] = [*map(dataclasses.asdict, record.images)]
     if is_pair(record.content):
         return {"text": first["content"], "text_pair": later[0]["content"], **origin}
     of_chat = {key: first[key] for key in _OF_A_CHAT if key in first}
@@ -218,6 +228,8 @@ def _print_preview(document: dict[str, Any], screen: Console) -> None:
     if "share" in document:
         more += f"; {100 * document['share']:.3g} % of the mix"
     rows = counted(document["rows"], "row")
+    if "images" in document:
+        rows += f" with {counted(document['images'], 'image')}"
     screen.print(Text(printable(f"{document['path']}: {document['format']}, {rows}{more}")))
     splits = [f"{count:,} {name}" for name, count in document["splits"].items() if count]
     classes = [f"{name} ({count:,})" for name, count in document["classes"].items()]
@@ -256,10 +268,16 @@ def _print_sample(sample: dict[str, Any], screen: Console) -> None:
         say(screen, f"  {_shorten_text(tagged or sample['text'])}")
         if "text_pair" in sample:
             say(screen, f"  {_shorten_text(sample['text_pair'])}")
+    for image in sample.get("images", ()):
+        line = f"  image {printable(image['name'])}: {image['width']} × {image['height']} pixels"
+        say(screen, f"{line}, {counted(image['tokens'], 'token')}" if image["tokens"] else line)
     if "learned" in sample:
         if "messages" in sample:  # The template may add to them, such as a system prompt.
             first, *branches = sample.get("branches", [sample])
-            say(screen, f"  the model reads: {_shorten_text(first['rendered'])}")
+            text = _REPEATED_TAG.sub(
+                lambda x: f"{x[1]}×{len(x[0]) // len(x[1])}", first["rendered"]
+            )
+            say(screen, f"  the model reads: {_shorten_text(text)}")
             for number, branch in enumerate(branches[:_MAX_ITEMS], 1):
                 end = _shorten_text(branch["rendered"][-_BRANCH_END:])
                 say(screen, f"  branch {number} ends: {end}")

@@ -108,6 +108,8 @@ def _shrink_and_save(
     screen = console(config.json)
     with waiting(screen, "reading the data and the model …"):
         data = task.load_data(config)
+        if data.images is not None:
+            raise ConfigError(f"{data.source} has images, but a language model is shrunk on texts")
         model = task.build_model(config, data)
         samples = task.build_splits(config, data).training
         (module,) = model.build_stages([0])

@@ -49,6 +49,7 @@ def build_summary(run: Run, journal: Journal, scores: dict[str, float]) -> dict[
         if not config.train.keeps_best:  # ``best_step`` always names the run's model.
             lowest = {"step": journal.best.step, "samples": len(run.samples.validation)}
             best |= {"best_step": journal.step, "lowest_validation": lowest}
+    images = run.encoding and {"encoded": run.encoding.encoded, "seconds": run.encoding.seconds}
     return {
         "train_loss": journal.loss,
         **{f"train_{name}": value for name, value in journal.metrics.items()},
@@ -89,6 +90,7 @@ def build_summary(run: Run, journal: Journal, scores: dict[str, float]) -> dict[
             "notes": [*data.notes],
             **data.statistics,
         },
+        **({"images": images} if images else {}),
         "prefix_saving": run.microbatching.sharing.saving,
         "parameters": run.model.num_parameters,
         "seed": config.train.seed,

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 from thinwire.data.conversations import ASSISTANT, SYSTEM, TOOL, USER, Message, is_learned
 from thinwire.data.message_parts import REASONING
+from thinwire.tasks.pretrained.chats.image_tokens import ImageWriter, has_images
 from thinwire.utils.console.words import one_line
 
 # The words of probes have nine letters and digits, which Mistral asks of the id of a call.
@@ -121,6 +122,7 @@ class ChatTemplate:
         arguments: Further arguments of the template, such as ``enable_thinking``.
         follows_prompt: Whether an answer goes on with a thought that the generation prompt opens,
             and has its reasoning even if the template does not write that.
+        images: Writes the images of chats.
     """
 
     def __init__(
@@ -133,7 +135,9 @@ class ChatTemplate:
         *,
         arguments: Mapping[str, Any] | None = None,
         follows_prompt: bool = False,
+        images: ImageWriter | None = None,
     ) -> None:
+        self._images = images
         self._tokenizer, self._eos = tokenizer, tokenizer.eos_token or ""
         self._keep_format, self._alias_reasoning = keep_format, alias_reasoning
         self._day = day
@@ -149,6 +153,11 @@ class ChatTemplate:
         if prompt and messages == self._last_prompt[0]:  # The two sides of a pair have the same.
             return self._last_prompt[1]
         text: str = self._apply_template(messages, tokenize=False, add_generation_prompt=prompt)
+        if self._images is not None and has_images(messages):
+            try:
+                text = self._images.expand(text, messages)
+            except ValueError as error:
+                raise TemplateError(f"the chat template refuses it: {error}") from None
         if prompt:
             self._last_prompt = list(messages), text
         return text
@@ -271,6 +280,12 @@ class ChatTemplate:
         for message in chat if self._alias_reasoning else ():
             if thought := next(filter(None, map(message.get, REASONING)), None):
                 message |= dict.fromkeys(REASONING, thought)
+        if self._images is not None and has_images(messages):
+            for at, message in enumerate(messages):
+                if has_images([message]):
+                    parts = self._images.split_into_parts(message["content"])
+                    chat[at] = chat[at] | {"content": parts}
+            chat, tools = self._images.hide_typed_tokens([chat, tools])
         try:
             template = _pin_template_date(self._tokenizer.get_chat_template(tools=tools), self._day)
             return self._tokenizer.apply_chat_template(
@@ -280,13 +295,28 @@ class ChatTemplate:
             raise TemplateError(f"the chat template refuses it: {one_line(error)}") from error
 
     def _tokenize_with_hf_mask(self, messages: Sequence[Message]) -> tuple[list[int], list[bool]]:
+        images = self._images if self._images and has_images(messages) else None
         encoded = self._apply_template(
             messages,
             return_dict=True,
             return_assistant_tokens_mask=True,
             tokenizer_kwargs={"verbose": False},
         )
-        return encoded["input_ids"], [*map(bool, encoded["assistant_masks"])]
+        mask = [*map(bool, encoded["assistant_masks"])]
+        if images is None:
+            return encoded["input_ids"], mask
+        # The marked characters move as the images before them grow.
+        text = self._apply_template(messages, tokenize=False)
+        offsets = self._encode_with_offsets(text)[1]
+        spans = []
+        for is_counted, group in itertools.groupby(range(len(mask)), mask.__getitem__):
+            if is_counted:
+                tokens = list(group)
+                ends = offsets[tokens[0]][0], offsets[tokens[-1]][1]
+                start, stop = (len(images.expand(text[:end], messages, False)) for end in ends)
+                spans.append((start, stop))
+        ids, offsets = self._encode_with_offsets(self.render(messages))
+        return ids, overlap_mask(len(ids), offsets.__getitem__, spans)
 
     def _encode(self, text: str) -> list[int]:
         ids: list[int] = self._tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"]

@@ -11,13 +11,19 @@ from thinwire.config.config import CAUSAL, CLASSIFIER, KINDS, Config
 from thinwire.config.stored_settings import KEPT
 from thinwire.tasks.pretrained.chats.template_defaults import add_defaults
 from thinwire.tasks.pretrained.exports import base_files
+from thinwire.tasks.pretrained.image_chats.image_set import ImageSet
+from thinwire.tasks.pretrained.image_chats.processor import write_options
 from thinwire.tasks.pretrained.model import build_meta_model, load_hf_config, untie_head
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils.disk import patiently
 
 
 def save_base_files(
-    config: Config, classes: Sequence[str], folder: Path, arguments: Mapping[str, Any] | None = None
+    config: Config,
+    classes: Sequence[str],
+    folder: Path,
+    arguments: Mapping[str, Any] | None = None,
+    images: ImageSet | None = None,
 ) -> None:
     """Copy the base's files but its weights into a run's folder, with the run's classes and chat
     template, so that the run can be exported when the base is gone.
@@ -31,6 +37,8 @@ def save_base_files(
     with tempfile.TemporaryDirectory(dir=folder, prefix=".") as temporary:
         (staging := Path(temporary, KEPT)).mkdir()
         base_files.copy_processor_files(source, staging)
+        if images is not None:
+            write_options(images.options, staging)
         trained = load_hf_config(config, classes, source)
         if KINDS[config.model.kind] == CAUSAL:
             # Some constructors draw random numbers, on which the dropout of stored runs depends.

@@ -1,0 +1,120 @@
+"""Puts the images of a row at their places in its chat, in whichever form a file has them.
+
+Afterwards each image stands in the text of its message as ``ImageFile.mark``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from thinwire.data import conversations, image_values
+from thinwire.data.conversations import ASSISTANT, USER, Message
+from thinwire.data.image_values import PART, PART_START, TAG, write_part
+from thinwire.data.images import chat_files
+from thinwire.data.record import ImageFile
+from thinwire.utils.console.words import counted, printable
+
+#: Qwen-VL has the path between tags. Without the ending, this would be a question on HTML.
+_TAGGED = re.compile(rf"<img>\s*([^<>\n]{{1,4096}}{image_values.ENDING})\s*</img>")
+_OPEN = write_part("")
+
+
+def read_cell(value: Any) -> list[str]:
+    """Return the sources of the images in a cell, in which a CSV file has a list as a text."""
+    if isinstance(value, str) and value.lstrip().startswith(("[", "{")):
+        with contextlib.suppress(ValueError):
+            value = conversations.parse_literal(value)
+    return image_values.list_sources(value)
+
+
+def list_folders(tables: Sequence[str], copied_from: Sequence[str]) -> list[Path]:
+    """Return the folders in which paths of images begin: the table's, then the working folder."""
+    if copied_from:  # A run keeps a copy of the table alone.
+        copy, original = copied_from
+        tables = [*tables, *(Path(table).as_posix().replace(copy, original, 1) for table in tables)]
+    return [*dict.fromkeys(Path(table).parent for table in tables), Path()]
+
+
+def has_places(cell: Any) -> bool:
+    """Return whether the cell of a chat or a question says where an image belongs."""
+    return re.search(rf"""{TAG}|["']type["']: ?["']image["']""", str(cell)) is not None
+
+
+def has_images(chat: Sequence[Message], reads_tags: bool) -> bool:
+    """Return whether the messages of a chat name images themselves, in parts or between tags."""
+    for message in chat:
+        text = message["content"]
+        if PART_START in text or (reads_tags and message["role"] == USER and _TAGGED.search(text)):
+            return True
+    return False
+
+
+def choose_columns(cells: Mapping[str, list[str]], stems: Mapping[str, str]) -> list[str]:
+    """Return the columns with a row's images, of which others may have only a name or a URL.
+
+    ``stems`` are the names without their numbers. Raises ValueError if the choice is not clear.
+    """
+
+    def rank(name: str) -> tuple[bool, ...]:
+        first = cells[name][0]
+        is_usual = stems[name] in ("image", "images")
+        return not image_values.is_url(first), is_usual, image_values.is_embedded(first)
+
+    best = max(map(rank, cells))
+    first, *others = [name for name in cells if rank(name) == best]
+    for name in others:
+        if stems[name] != stems[first] and cells[name] != cells[first]:
+            raise ValueError(
+                f"both '{first}' and '{name}' have images; list those that the model is to see "
+                "in one column 'images'"
+            )
+    return [first, *(name for name in others if stems[name] == stems[first])]
+
+
+def place_images(chat: Sequence[Message], sources: Sequence[str]) -> tuple[list[Message], bool]:
+    """Return a chat with all its images as parts, and whether it has taken the ``sources``.
+
+    Raises ValueError if the marks and the images do not match.
+    """
+    if any(m["role"] == ASSISTANT and PART.search(m["content"]) for m in chat):
+        raise ValueError("an answer has an image, but a model can only learn to write text")
+    # In an answer, a tag is a word like any other.
+    texts = {at: m["content"] for at, m in enumerate(chat) if m["role"] != ASSISTANT}
+    texts = {at: _TAGGED.sub(lambda tag: write_part(tag[1]), text) for at, text in texts.items()}
+    has_parts = any(map(PART.search, texts.values()))
+    mark = _OPEN if has_parts else TAG
+    count = sum(text.count(mark) for text in texts.values())
+    if count and count != len(sources):
+        marks = counted(count, "image part" if has_parts else f"{TAG} mark")
+        raise ValueError(f"the chat has {marks}, but {counted(len(sources), 'image')}")
+    parts = map(write_part, sources)
+    if count:
+        texts = {at: re.sub(mark, lambda _: next(parts), text) for at, text in texts.items()}
+    elif sources and not has_parts:
+        question = next((at for at in texts if chat[at]["role"] == USER), None)
+        if question is None:
+            raise ValueError("the chat has an image, but no message of the user")
+        texts[question] = "".join(parts) + texts[question]
+    placed = [m | {"content": texts.get(at, m["content"])} for at, m in enumerate(chat)]
+    return placed, bool(count) or not has_parts
+
+
+def mark_images(
+    chat: Sequence[Message], folders: Sequence[Path], where: str
+) -> tuple[list[Message], tuple[ImageFile, ...]]:
+    """Check the images of a chat, and replace its parts by their marks. Raises ValueError."""
+    images = []
+
+    def mark(part: re.Match[str]) -> str:
+        try:
+            images.append(chat_files.inspect_image(part[1], folders, where))
+        except ValueError as error:
+            raise ValueError(printable(f"{chat_files.name_source(part[1])} {error}")) from None
+        return images[-1].mark
+
+    marked = [message | {"content": PART.sub(mark, message["content"])} for message in chat]
+    return marked, tuple(images)

@@ -1,0 +1,34 @@
+"""Estimates the time, the memory and the disk space with which a run encodes its images."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from thinwire.planning.arrange.fitting import SizedRun
+from thinwire.planning.arrange.sites import Site
+from thinwire.planning.estimate.card_times import count_forward_operations
+from thinwire.tasks.pretrained.image_chats.image_set import ImageSet
+from thinwire.tasks.pretrained.image_chats.store import count_row_bytes
+
+_PIXELS_PER_S = 40e6  # that one core decodes and resizes
+
+
+def estimate_encoding(fit: SizedRun, images: ImageSet, site: Site) -> dict[str, Any]:
+    """Return the costs of encoding all images on a device, as JSON values.
+
+    The tower is taken to multiply as fast as the blocks of the language model do.
+    """
+    table = images.table
+    seconds = sum(timing.sample[0] for timing in site.times) / site.speed
+    operations = sum(table.get_layout(image).operations for image in range(len(table)))
+    seconds *= operations / count_forward_operations(fit)
+    seconds += sum(file.width * file.height for file in images.files) / _PIXELS_PER_S
+    is_narrow = site.has_bf16 and site.device != "cpu" and fit.config.model.dtype != "float32"
+    values = table.interface.parameters + max(layout.activations for layout in table.layouts)
+    return {
+        "count": len(table),
+        "tokens": table.num_tokens,
+        "hours": seconds / 3600,
+        "memory_bytes": values * (2 if is_narrow else 4),
+        "disk_bytes": count_row_bytes(fit.config, table, range(len(table))),
+    }

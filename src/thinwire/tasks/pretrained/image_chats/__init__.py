@@ -1,0 +1,1 @@
+"""Chats with images: the processor, the images of a run, and their encodings."""

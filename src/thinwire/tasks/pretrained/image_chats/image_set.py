@@ -1,0 +1,74 @@
+"""The images of a run, and the words in which they are shown."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from thinwire.config.config import ConfigError
+from thinwire.data.record import ImageFile
+from thinwire.models.images.table import ImageTable
+from thinwire.utils.console.words import counted, one_line, printable
+
+
+@dataclasses.dataclass(frozen=True)
+class ImageSet:
+    """The distinct images of some chats.
+
+    Attributes:
+        table: Their tokens.
+        files: Their files in the order of the table; none on a machine that has joined.
+        options: The settings of the image processor that ``data.max_pixels`` has changed.
+        excess: The pixels of a large image if no options keep that limit, and otherwise 0.
+    """
+
+    table: ImageTable
+    files: Sequence[ImageFile]
+    options: Mapping[str, Any]
+    excess: int
+
+    @functools.cached_property
+    def numbers(self) -> dict[str, int]:
+        """The number of each image by its digest."""
+        return {file.digest: number for number, file in enumerate(self.files)}
+
+    @property
+    def description(self) -> str:
+        """The number of the images and of their tokens, in words."""
+        sizes = sorted(map(len, self.table.layouts))
+        least = f"{sizes[0]:,} to " if sizes[0] < sizes[-1] else ""
+        return f"{counted(len(self.table), 'image')} of {least}{counted(sizes[-1], 'token')}"
+
+    def list_notes(self, limit: int) -> list[str]:
+        """Return the notes on the effect that ``data.max_pixels`` has with this value."""
+        if self.excess:
+            return [
+                (
+                    f"the model's processor can't keep --data.max-pixels {limit}, and makes up to "
+                    f"{self.excess:,} pixels of an image"
+                )
+            ]
+        larger = sum(file.width * file.height > limit for file in self.files)
+        if self.options and larger:
+            return [
+                (
+                    f"--data.max-pixels {limit} shrinks {counted(larger, 'image')}; raise it for small "
+                    "print, or if answers have coordinates in pixels"
+                )
+            ]
+        if False in self.options.values():
+            return [f"--data.max-pixels {limit} is too low to split images into tiles"]
+        return []
+
+
+@contextlib.contextmanager
+def name_errors(file: ImageFile) -> Iterator[None]:
+    """Turn the errors of decoding and processing an image into a ConfigError with its line."""
+    try:
+        yield
+    except (ValueError, ArithmeticError) as error:
+        line = f"{file.where}: the image {file.name} can't be used ({one_line(error)})"
+        raise ConfigError(printable(line)) from None
