@@ -34,6 +34,7 @@ nav:
       - guide/own-script.md
       - guide/improve.md
       - guide/preferences.md
+      - guide/images.md
       - guide/use-the-result.md
       - guide/out-of-memory.md
       - guide/slow.md
