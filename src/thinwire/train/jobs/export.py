@@ -29,7 +29,7 @@ from thinwire.tasks.pretrained import gguf
 from thinwire.tasks.pretrained.chats.chat_setup import write_chat_setup
 from thinwire.tasks.pretrained.exports import exporting, provenance
 from thinwire.tasks.pretrained.exports.base_files import matches_any
-from thinwire.tasks.pretrained.gguf import hf_converter
+from thinwire.tasks.pretrained.gguf import hf_converter, projector
 from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint import base_model, checkpoint_part, metrics, resume
 from thinwire.train.checkpoint.latest import find_checkpoint
@@ -46,6 +46,7 @@ from thinwire.utils.console.words import printable, shell_line
 from thinwire.utils.signals import clean_up_on_signal
 
 _CHUNK_BYTES = 2**23  # of a file that one rank sends to another
+_MERGED = "merged"  # the folder in which llama.cpp's converter finds a model
 _SHOWN_CHARACTERS = 100  # of a system prompt
 
 
@@ -283,6 +284,7 @@ def _write_export(
             provenance.make_card_metadata(RunInfo.read(folder).run, step, base, held_type),
             usage.markdown,
             result.read_explanation(folder, step),
+            model_usage.has_learned_images(folder),
         )
     values = sum(tensor.numel() for tensor in layout.values())
     merged = ", merged into their base" if form in ("hf", gguf.MERGED) and config.lora.rank else ""
@@ -298,6 +300,9 @@ def _write_export(
         say(screen, f"ask it with the system prompt of its training: {_shorten(usage.system)}")
     if form in gguf.FORMS:
         _print_gguf_commands(screen, form, folder, out)
+        if exporting.needs_projector(config, folder):
+            say(console(True), f"note: {projector.describe_projector(out)}")
+            say(screen, f"for images, run: {model_usage.format_image_command(form, out, out)}")
 
 
 def _write_files(
@@ -320,6 +325,8 @@ def _write_files(
             _merge_and_convert(config, weights, folder, scratch, out, dtype, as_held)
         else:
             exporting.export_gguf(config, weights, form, folder, temporary, dtype, as_held)
+        if exporting.needs_projector(config, folder):
+            _add_projector(config, folder, form, scratch)
     else:
         stored_as = getattr(torch, gguf.DTYPES.get(dtype, dtype)) if dtype else None
         if as_held:  # Only pretrained models are quantized, so other tasks lack this option.
@@ -329,6 +336,18 @@ def _write_files(
         publish.update_base_path(temporary, out)
     if form == "adapter" and KINDS[config.model.kind] == CAUSAL:
         write_chat_setup(config, folder, temporary)
+
+
+def _add_projector(config: Config, folder: Path, form: str, scratch: Path) -> None:
+    """Try to add the projector to the export above ``scratch``, and mention it in the Modelfile."""
+    export = scratch.parent
+    if form == gguf.MERGED:  # An adapter is exported without downloading its base.
+        merged = scratch / _MERGED
+        weights = str(merged) if merged.exists() else config.model.source
+        processor = exporting.config_source(config, folder)
+        for note in projector.write_projector(weights, processor, scratch, export):
+            say(console(True), f"note: {note}")
+    projector.add_modelfile_comment(export, model_usage.format_image_command(form, export, Path()))
 
 
 def _shorten(prompt: str) -> str:
@@ -364,7 +383,7 @@ def _merge_and_convert(
 
     If the converter fails, the merged model is kept beside ``out``, since a merge can take an hour.
     """
-    merged = scratch / "merged"
+    merged = scratch / _MERGED
     # The converter would round to nearest, which loses small changes in bfloat16.
     stored_as = torch.bfloat16 if dtype == "bf16" else None
     exporting.export_run(config, weights, "hf", folder, merged, stored_as, as_held)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
 import re
 from pathlib import Path
 from typing import NamedTuple
@@ -11,8 +13,10 @@ from thinwire.config.stored_settings import has_learned_answers
 from thinwire.models.files import SHRUNK
 from thinwire.tasks.pretrained import gguf
 from thinwire.tasks.pretrained.chats.chat_setup import ChatSetup, load_chat_setup
-from thinwire.tasks.pretrained.exports.exporting import config_source
+from thinwire.tasks.pretrained.exports.exporting import config_source, needs_projector
+from thinwire.tasks.pretrained.gguf import projector
 from thinwire.tasks.pretrained.model import choose_auto_class, load_hf_config
+from thinwire.train.checkpoint.metrics import SUMMARY
 from thinwire.utils.console.words import shell_line
 
 #: The tasks of transformers' pipelines, which are also the tags of the hub.
@@ -44,6 +48,9 @@ def describe_usage(config: Config, folder: Path, form: str, export: Path) -> Usa
         if form == gguf.MERGED:
             commands.append(f"ollama create tuned -f {gguf.MODELFILE}")
         paragraphs.append(_fence("\n".join(commands), "sh"))
+        if needs_projector(config, folder):
+            paragraphs.append(f"That is for text only: {projector.describe_projector(export)}")
+            paragraphs.append(_fence(format_image_command(form, export, Path()), "sh"))
     elif form in ("hf", "adapter") and not (export / SHRUNK).exists():
         paragraphs.append(_fence("\n".join(_write_code(config, folder, form, setup)), "python"))
     if setup.system:
@@ -52,9 +59,23 @@ def describe_usage(config: Config, folder: Path, form: str, export: Path) -> Usa
     return Usage("\n\n".join(["## Usage", *paragraphs]) if paragraphs else "", setup.system)
 
 
+def has_learned_images(folder: Path) -> bool:
+    """Return whether the summary of the run in ``folder`` says that its chats had images."""
+    with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+        return bool(json.loads((folder / SUMMARY).read_bytes())["images"])
+    return False
+
+
+def format_image_command(form: str, export: Path, shown: Path) -> str:
+    """Return the line of ``format_server_command`` with the projector, which images need."""
+    option = shell_line("--mmproj", str(shown / projector.FILE))
+    return f"{format_server_command(form, export, shown)} {option}"
+
+
 def format_server_command(form: str, export: Path, shown: Path) -> str:
     """Return the line that serves the GGUF file in ``export``, a folder that is named ``shown``."""
-    path = str(shown / next(export.glob("*.gguf")).name)
+    name = next(file.name for file in export.glob("*.gguf") if file.name != projector.FILE)
+    path = str(shown / name)
     if form == gguf.MERGED:
         return shell_line("llama-server", "-m", path)
     words = ["llama-server", "-m", gguf.BASE, "--lora", path]
@@ -89,27 +110,59 @@ def _write_code(config: Config, folder: Path, form: str, setup: ChatSetup) -> li
         ]
     else:
         lines.append(f"model = {load}(folder)")
-    lines += ["tokenizer = transformers.AutoTokenizer.from_pretrained(folder)", ""]
-    if setup.template and (has_learned_answers(config, folder) or setup.system):
-        lines.append("messages = [")
-        if setup.system:
-            lines.append(f'    {{"role": "system", "content": {setup.system!r}}},')
-        lines += [
-            '    {"role": "user", "content": "Hello!"},',
-            "]",
-            "inputs = tokenizer.apply_chat_template(",
-            '    messages, add_generation_prompt=True, return_dict=True, return_tensors="pt"',
-            ")",
-        ]
+    has_images = has_learned_images(folder)
+    if has_images:
+        lines += _write_image_inputs(setup)
     else:
-        lines.append('inputs = tokenizer("Hello!", return_tensors="pt")')
+        lines += _write_text_inputs(config, folder, setup)
+    decoder = "processor" if has_images else "tokenizer"
     # The base of an adapter may not stop at the token with which the trained answers end.
     stops = f", eos_token_id={list(setup.stop_tokens)}" if setup.stop_tokens else ""
     answer = '0, inputs["input_ids"].shape[1] :' if kind == CAUSAL else "0"
     return [
         *lines,
         f"output = model.generate(**inputs, max_new_tokens=128{stops})",
-        f"print(tokenizer.decode(output[{answer}], skip_special_tokens=True))",
+        f"print({decoder}.decode(output[{answer}], skip_special_tokens=True))",
+    ]
+
+
+def _write_text_inputs(config: Config, folder: Path, setup: ChatSetup) -> list[str]:
+    """Return the lines that define ``tokenizer``, and ``inputs`` for a text or a chat."""
+    lines = ["tokenizer = transformers.AutoTokenizer.from_pretrained(folder)", ""]
+    if not (setup.template and (has_learned_answers(config, folder) or setup.system)):
+        return [*lines, 'inputs = tokenizer("Hello!", return_tensors="pt")']
+    lines.append("messages = [")
+    if setup.system:
+        lines.append(f'    {{"role": "system", "content": {setup.system!r}}},')
+    return [
+        *lines,
+        '    {"role": "user", "content": "Hello!"},',
+        "]",
+        "inputs = tokenizer.apply_chat_template(",
+        '    messages, add_generation_prompt=True, return_dict=True, return_tensors="pt"',
+        ")",
+    ]
+
+
+def _write_image_inputs(setup: ChatSetup) -> list[str]:
+    """Return the lines that define ``processor``, and ``inputs`` for a question on an image."""
+    lines = [
+        "processor = transformers.AutoProcessor.from_pretrained(folder)",
+        "",
+        'image = {"type": "image", "path": "image.png"}',
+        "messages = [",
+    ]
+    if setup.system:
+        part = f'{{"type": "text", "text": {setup.system!r}}}'
+        lines.append(f'    {{"role": "system", "content": [{part}]}},')
+    return [
+        *lines,
+        '    {"role": "user", "content": [image, {"type": "text", "text": "What is this?"}]},',
+        "]",
+        "inputs = processor.apply_chat_template(",
+        "    messages, add_generation_prompt=True, tokenize=True,",
+        '    return_dict=True, return_tensors="pt",',
+        ")",
     ]
 
 

@@ -37,6 +37,7 @@ def write_model_card(
     metadata: Mapping[str, Any] | None = None,
     usage: str = "",
     validation: str = "",
+    has_images: bool = False,
 ) -> None:
     """Write the model card ``README.md``, with the given parts but no local paths."""
     # A local folder has no id, and the hub refuses a path in its place.
@@ -58,7 +59,9 @@ def write_model_card(
         "base_model": base,
         "base_model_relation": base and ("adapter" if is_adapter else "finetune"),
         "library_name": libraries.get(form),
-        "pipeline_tag": PIPELINE_TAGS.get(config.model.kind),
+        "pipeline_tag": "image-text-to-text"
+        if has_images
+        else PIPELINE_TAGS.get(config.model.kind),
         "tags": tags,
         **(metadata or {}),
     }
@@ -66,6 +69,7 @@ def write_model_card(
         "Method": train.dpo and _describe_dpo(config),
         "Validation": validation,
         "Steps": f"{step} of {train.batch} {task_of(config).sample_noun}s",
+        "Images": has_images and f"limited to about {config.data.max_pixels:,} pixels each",
         "Optimizer": f"`{train.optimizer}`, learning rate {train.lr:g}, {train.schedule}",
         "LoRA": lora.rank and f"rank {lora.rank}, alpha {lora.alpha:g}, on {config.model.dtype}",
         "Shrunk": is_shrunk and "`thinwire.load(folder, 0, 1)` reads it",

@@ -134,6 +134,12 @@ def needs_hf_converter(config: Config, folder: Path) -> bool:
     return not gguf.can_export(hf_config.model_type)
 
 
+def needs_projector(config: Config, folder: Path) -> bool:
+    """Return whether the base of a run has a vision tower, which its GGUF file leaves out."""
+    hf_config = load_hf_config(config, source=config_source(config, folder))
+    return getattr(hf_config, "vision_config", None) is not None
+
+
 def check_own_gguf(config: Config, folder: Path) -> None:
     """Raise ConfigError unless thinwire itself lays a run's GGUF file out, and knows its types."""
     if needs_hf_converter(config, folder):

@@ -1,4 +1,4 @@
-"""Runs llama.cpp's own converter, for the families that thinwire does not write itself."""
+"""Runs llama.cpp's own converter, for projectors and the families that thinwire does not write."""
 
 from __future__ import annotations
 
@@ -89,8 +89,10 @@ def _list_architectures(command: list[str]) -> list[str]:
     return f"{done.stdout} {done.stderr}".split()
 
 
-def convert(merged: Path, path: Path, dtype: str) -> list[str]:
+def convert(merged: Path, path: Path, dtype: str, is_projector: bool = False) -> list[str]:
     """Write the model in the folder ``merged`` to the GGUF file ``path``, and return notes.
+
+    With ``is_projector``, only its vision tower is written, in one of ``DTYPES``.
 
     Raises:
         ConfigError: The converter or ``llama-quantize`` has failed.
@@ -100,6 +102,8 @@ def convert(merged: Path, path: Path, dtype: str) -> list[str]:
         raise ConfigError(f"{SCRIPT} is no longer on PATH")
     if dtype in DTYPES:
         command = _add_arguments(command, merged.absolute(), path.absolute(), dtype)
+        if is_projector:
+            command.append("--mmproj")
         run_program(SCRIPT, command, path)
         return []
     source = path.with_name(".unquantized.gguf")
