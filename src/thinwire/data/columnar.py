@@ -12,7 +12,8 @@ from thinwire.data.files import File
 from thinwire.data.table import Row, Table
 from thinwire.utils.errors import DataError
 
-_BATCH = 256  # rows; a row may have an image
+_BATCH = 256  # rows
+_BATCH_BYTES = 1 << 22  # A row may have an image.
 _INDEX = "__index_level_"  # how pandas names the numbers of rows
 
 
@@ -32,12 +33,14 @@ def read(file: File, head: bytes, restores_values: bool = False) -> Table:
         raise DataError(f"{file.name} needs pyarrow: pip install 'thinwire[tables]'") from None
     form = "parquet" if head.startswith(b"PAR1") else "arrow"
     packed = None if file.path else file.unpack()
+    # All of a mapped file would count as the memory of this process, and parquet gains nothing.
+    open_file = pyarrow.OSFile if form == "parquet" else pyarrow.memory_map
 
     @contextlib.contextmanager
     def open_batches() -> Iterator[tuple[Any, Iterator[Any]]]:
         """The schema and the batches."""
         try:
-            with pyarrow.memory_map(str(file.path)) if packed is None else packed.start() as source:
+            with open_file(str(file.path)) if packed is None else packed.start() as source:
                 yield _read_batches(source, head)
         except pyarrow.ArrowException as error:
             reason = str(error).partition("\n")[0].rstrip(".")
@@ -76,8 +79,12 @@ def _read_batches(source: Any, head: bytes) -> tuple[Any, Iterator[Any]]:
     from pyarrow import feather, ipc, parquet
 
     if head.startswith(b"PAR1"):
-        stored = parquet.ParquetFile(source)
-        return stored.schema_arrow, stored.iter_batches(batch_size=_BATCH)
+        # With a buffer, pages are read one by one, instead of whole groups of rows.
+        stored = parquet.ParquetFile(source, buffer_size=_BATCH_BYTES, pre_buffer=False)
+        groups = map(stored.metadata.row_group, range(stored.num_row_groups))
+        row_bytes = max((x.total_byte_size // max(1, x.num_rows) for x in groups), default=0)
+        rows = min(_BATCH, 1 + _BATCH_BYTES // max(1, row_bytes))
+        return stored.schema_arrow, stored.iter_batches(batch_size=rows)
     if head.startswith(b"FEA1"):
         table = feather.read_table(source)
         return table.schema, iter(table.to_batches(_BATCH))

@@ -226,7 +226,8 @@ def find_processor_class(config: Any, name: str | None) -> Any:
     """Return the processor with this name, or else the usual one of a model. Raises ImportError."""
     from transformers.models.auto import processing_auto as auto
 
-    kind = auto.processor_class_from_name(name or "none") or auto.PROCESSOR_MAPPING[type(config)]
+    named = auto.processor_class_from_name(name or "none")
+    kind: Any = named or auto.PROCESSOR_MAPPING[type(config)]
     if kind.__name__ != "PixtralProcessor" or not getattr(kind, "is_dummy", False):
         return kind
     # It needs torchvision only to import a function that the module for Pillow has too.

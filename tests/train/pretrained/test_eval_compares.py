@@ -89,7 +89,7 @@ def test_the_losses_of_a_whole_file_are_those_of_transformers_and_peft(
     chats = write_chats(folder / "other.jsonl", count, 37)  # longer than the run's context
     builds = []
     build_run = job.build_run
-    monkeypatch.setattr(job, "build_run", lambda *args: builds.append(1) or build_run(*args))
+    monkeypatch.setattr(job, "build_run", lambda *a, **k: builds.append(1) or build_run(*a, **k))
     document, shown = evaluate(run, str(folder / "other.jsonl"), "--base")
     base = loss_of(load(folder / "model"), folder, chats)
     adapted = peft.PeftModel.from_pretrained(load(folder / "model"), run / "adapter")

@@ -45,7 +45,8 @@ class StageImages:
         arguments = dict(arguments)
         rows, width = arguments["input_ids"].shape
         device = arguments["input_ids"].device
-        past = getattr(arguments.get("past_key_values"), "past_positions", 0)
+        # The name of the cache's argument depends on the release of transformers.
+        past = max(getattr(value, "past_positions", 0) for value in arguments.values())
         ids = functional.pad(ids, (0, past + width - ids.shape[1]))  # Generated tokens are words.
         whole_rows = FlatTexts([[past + width]] * rows, past + width)
         steps, ahead = self.table.look_up(ids)

@@ -88,6 +88,7 @@ class ImageTrial:
         is_image = inputs["input_ids"] == self._placeholder
         rows = extract_rows(arguments, is_image)
         tensors = {name: x for name, x in arguments.items() if isinstance(x, Tensor)}
+        flags = [name for name, x in tensors.items() if x.dtype == torch.bool and x.equal(is_image)]
         of_text = model.get_decoder(), model.get_output_embeddings()
         unused = [name for name, module in model.named_modules() if module in of_text]
         prefixes = tuple(f"{name}." for name in (*unused, *self._unused_towers))
@@ -95,8 +96,8 @@ class ImageTrial:
         return ImageInterface(
             self._placeholder,
             open_kinds=[*_count_seen_ahead(arguments)],
-            flags=[n for n, x in tensors.items() if x.dtype == torch.bool and x.equal(is_image)],
-            first_blocks=self._count_first_blocks(inputs) if len(rows) > 1 else 1,
+            flags=flags,
+            first_blocks=self._count_first_blocks(inputs) if flags or len(rows) > 1 else 1,
             row_values=sum(x.shape[1] for x in rows.values()),
             weights=[*weights],
             parameters=sum(x.numel() for x in weights.values()),
@@ -136,18 +137,20 @@ class ImageTrial:
             plain == self._placeholder, FIRST_ID + torch.arange(table.num_tokens)
         )
 
-        def check(ids: Tensor, texts: FlatTexts | None, **named: Any) -> None:
-            named |= {"input_ids": table.to_plain(ids), "use_cache": False}
+        def check(ids: Tensor, token: int, texts: FlatTexts | None, **named: Any) -> None:
+            named |= {"input_ids": ids.masked_fill(ids >= FIRST_ID, token), "use_cache": False}
             with StageImages(table, rows.__getitem__).insert(model, ids, texts, named) as arguments:
                 output = model(**arguments).logits[0, -len(expected) :]
             if not is_close(output, expected):
                 raise ValueError("its images change more than their own tokens")
 
-        check(ids, None)
+        # Later stages have no ids, so nothing may follow from the placeholder itself.
+        pad = getattr(model.config.get_text_config(), "pad_token_id", None) or 0
+        check(ids, max(pad, 0), None)
         if flattening.packs:  # Another text precedes the chat in its row.
             texts = FlatTexts([[1, len(expected)]], 1 + len(expected))
             with flattening.keep_apart(model, model.config, texts, expected) as flat:
-                check(torch.cat([ids[:, :1], ids], dim=1), texts, **flat)
+                check(torch.cat([ids[:, :1], ids], dim=1), self._placeholder, texts, **flat)
 
 
 def _count_seen_ahead(arguments: Mapping[str, Any]) -> dict[str, Tensor]:

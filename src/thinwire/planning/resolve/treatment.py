@@ -239,5 +239,5 @@ def _find_longest(records: Sequence[Record], among: np.ndarray | None = None) ->
 def _list_sizes(records: Sequence[Record]) -> np.ndarray:
     if isinstance(records, StoredRecords):
         return records.sizes
-    sizes = np.array([max(side.size for side in record.sides) for record in records])
-    return sizes + np.array([_IMAGE_CHARACTERS * len(record.images) for record in records])
+    sizes = [max(side.size for side in record.sides) for record in records]
+    return np.add(sizes, [_IMAGE_CHARACTERS * len(record.images) for record in records])

@@ -70,7 +70,9 @@ def show_images(config: Config, tokenizer: Tokenizer, chats: Sequence[Record]) -
             "model that sees, or leave columns of images out with --data.max-pixels 0"
         )
     if config.lora.rank is None:
-        raise ConfigError("images need a frozen base with LoRA adapters; set --lora.rank, as 16")
+        raise ConfigError("images need a frozen base with adapters; train with --lora.rank 16")
+    if not config.data.max_pixels:
+        raise ConfigError("the run has left images out with --data.max-pixels 0, so it takes none")
     processor = Processor(config.model.source, tokenizer.hf)
     # The first chat that shows an image names it. Its ids do not depend on the order of the chats.
     by_digest = {file.digest: file for chat in reversed(chats) for file in chat.images}

@@ -55,8 +55,8 @@ class ImageSet:
         if self.options and larger:
             return [
                 (
-                    f"--data.max-pixels {limit} shrinks {counted(larger, 'image')}; raise it for small "
-                    "print, or if answers have coordinates in pixels"
+                    f"--data.max-pixels {limit} shrinks {counted(larger, 'image')}; raise it for "
+                    "small print, or if answers have coordinates in pixels"
                 )
             ]
         if False in self.options.values():

@@ -64,7 +64,7 @@ class Processor:
         from transformers.models.auto.image_processing_auto import AutoImageProcessor
 
         # With Pillow, the pixels do not depend on whether torchvision is installed.
-        return AutoImageProcessor.from_pretrained(  # type: ignore[no-untyped-call]
+        return AutoImageProcessor.from_pretrained(
             self._folder, backend="pil", trust_remote_code=False, **options
         )
 
@@ -135,11 +135,14 @@ def _iter_options(settings: Mapping[str, Any], limit: int) -> Iterator[dict[str,
         # Files of earlier releases have the other two names, which go before the size.
         yield {"size": areas, "min_pixels": least, "max_pixels": limit}
     side = math.isqrt(limit)
-    step = dict(settings.get("max_image_size") or {}).get("longest_edge") or max(1, side // 16)
+    tile = dict(settings.get("max_image_size") or {}).get("longest_edge")
+    step = tile or max(1, side // 16)
     for edge in range(side // step * step, step, -step):
         if edge < longest:
             yield {"size": size | {"longest_edge": edge}}
-    yield from ({name: False} for name in _TILING if settings.get(name))
+    # llama.cpp's converter knows no switch for tiles, and goes by the size.
+    one_tile = {"size": size | {"longest_edge": tile}} if tile else {}
+    yield from ({name: False, **one_tile} for name in _TILING if settings.get(name))
     tokens = settings.get("max_soft_tokens", 0)
     while tokens > 70:  # This is the least that transformers accepts.
         tokens //= 2
