@@ -10,6 +10,7 @@ from thinwire.config import held_out, kept_data, stored_settings
 from thinwire.config.config import Config, ConfigError, DataConfig
 from thinwire.config.run_info import RunInfo
 from thinwire.data import files
+from thinwire.data.images import chat_files
 from thinwire.tasks.base import Data
 from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint import run_folder
@@ -38,7 +39,8 @@ def record_data(config: Config, data: Data, folder: Path) -> None:
         return
     RunInfo.update(folder, records=data.records)
     if data.images is not None:
-        write_json(folder / _IMAGES, {"digests": [*data.images.numbers]})
+        paths = [file.path for file in data.images.files]
+        write_json(folder / _IMAGES, {"digests": [*data.images.numbers], "paths": paths})
     if data.held_out and not (folder / held_out.HELD_OUT).exists():
         held_out.store_records(data.held_out, config.data, folder)
 
@@ -82,11 +84,9 @@ def describe_data_change(config: Config, data: Data, folder: Path) -> str | None
     # With own data, the digest is that of all machines' data.
     if not digests or data.sha256 in digests or config.data.own:
         return None
-    with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
-        known = {*json.loads((folder / _IMAGES).read_bytes())["digests"]}
-        for file in data.images.files if data.images else ():
-            if file.digest not in known:
-                return printable(f"the image {file.name} of {file.where} has changed or is new")
+    changed_image = _describe_changed_image(data, folder)
+    if changed_image is not None:
+        return changed_image
     unspecific = f"{data.source} gives other samples than the run's data"
     if _has_moved(config.data, folder):
         return unspecific
@@ -100,6 +100,23 @@ def describe_data_change(config: Config, data: Data, folder: Path) -> str | None
     if len(stamps) > _MAX_NAMED:
         names.append("another file")
     return f"{' or '.join(names) or data.source} has changed"
+
+
+def _describe_changed_image(data: Data, folder: Path) -> str | None:
+    """Name an image that differs from those of the run in ``folder``, if one can be found."""
+    if data.images is None:
+        return None
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
+        stored = json.loads((folder / _IMAGES).read_bytes())
+        known = {*stored["digests"]}
+        for file in data.images.files:
+            if file.digest not in known:
+                return printable(f"the image {file.name} of {file.where} has changed or is new")
+        # A file that was overwritten with another image of the run brings no new digest.
+        for path, digest in zip(stored["paths"], stored["digests"], strict=True):
+            if chat_files.inspect_image(path, [folder], path).digest != digest:
+                return printable(f"the image {kept_data.shorten_path(path)} has changed")
+    return None
 
 
 def _has_copy(folder: Path) -> bool:
