@@ -572,6 +572,9 @@ class _Reader:
             fields=(*self._fields.values(),),
             sources=unite_sets(one for name in parts for one in self._sources[name]),
         )
+        if found.list_image_chats():  # The image files in a folder are then used by its chats.
+            left_out = tuple(item for item in found.left_out if item.why != tables.AN_IMAGE)
+            found = dataclasses.replace(found, left_out=left_out)
         # These go first, since a run shows only a few notes.
         notes = [doubts.describe_system(self._wanted.system)] if self._has_given_system else []
         notes += doubts.describe_pairs(self._pairs)

@@ -49,10 +49,11 @@ _COMPANION = re.compile(
     re.IGNORECASE,
 )
 _DESCRIPTION = re.compile(r"(dataset_(infos?|dict)|state|croissant|package|config)\.json")
+AN_IMAGE = "a picture"
 #: Formats that are neither tables nor texts, by their first bytes, each with a remedy.
 _OTHERS = {
     rb"%PDF": "a PDF; save its text as .txt",
-    rb"\x89PNG|\xff\xd8\xff|GIF8|BM.{4}\0{4}|RIFF....WEBP|II\*\0|MM\0\*": "a picture",
+    rb"\x89PNG|\xff\xd8\xff|GIF8|BM.{4}\0{4}|RIFF....WEBP|II\*\0|MM\0\*": AN_IMAGE,
     rb"SQLite format 3": "a database; export its table as .csv",
     rb"\xd0\xcf\x11\xe0": "a document of an older office program; save it as .xlsx or .txt",
     rb"PK\x03\x04|\{\\rtf": "a document of an office program; save it as .xlsx or .txt",
