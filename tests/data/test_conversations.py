@@ -78,8 +78,8 @@ def test_calls_of_tools_have_their_arguments_as_an_object() -> None:
         ([{"content": "Hi", "id": 3}], "has no role in message 1, only content, id"),
         ([{"role": "user"}], "has nothing that the user says in message 1"),
         (
-            [{"role": "user", "content": [{"type": "image_url", "image_url": "x"}]}],
-            "has a part of type image_url; only texts",
+            [{"role": "user", "content": [{"type": "video_url", "video_url": "x"}]}],
+            "has a part of type video_url; only texts",
         ),
     ],
 )
@@ -97,9 +97,9 @@ def test_what_is_no_conversation_is_said(value: object, says: str) -> None:
         ({"type": "thinking", "steps": "Hm"}, "part with 'steps'"),
         ({"type": "tool_result", "payload": "3"}, "part with 'payload'"),
         ({"type": "tool_use", "name": "add", "values": {"a": 2}}, "part with 'values'"),
-        ({"type": "image", "content": "a.jpg"}, "part of type image"),
-        ({"type": "input_image", "text": "", "image_url": "a.jpg"}, "part of type input_image"),
-        ({"type": "tool_result", "content": [{"type": "image", "text": ""}]}, "of type image"),
+        ({"type": "video", "content": "a.mp4"}, "part of type video"),
+        ({"type": "input_audio", "text": "", "audio_url": "a.mp4"}, "part of type input_audio"),
+        ({"type": "tool_result", "content": [{"type": "video", "text": ""}]}, "of type video"),
         ({"text": "", "inlineData": {"data": "AA"}}, "part with 'inlineData'"),
     ],
 )

@@ -43,6 +43,10 @@ FORMS = {
     "anthropic": with_part(type="image", source={"type": "base64", "data": "BASE64"}),
     "unsloth": with_part(type="image", image="in/red.png"),
     "ollama": chat("Colour?", images=["BASE64"]),
+    "gemini": with_part(inlineData={"mimeType": "image/png", "data": "BASE64"}),
+    "one part": chat({"text": "Colour?", "image": "in/red.png"}),
+    "alpaca": {"instruction": "Colour?", "input": "in/red.png", "output": "Red."},
+    "prompt of parts": {"prompt": [{"image": "in/red.png"}, {"text": "Colour?"}], "answer": "Red."},
     "qwen-vl": chat("<img>in/red.png</img>Colour?"),
 }
 
@@ -93,6 +97,24 @@ def test_a_csv_may_have_a_printed_list(tmp_path, red):
         rows = [["prompt", "answer", "images"], ["Colour?", "Red.", ["in/red.png"]]]
         csv.writer(file).writerows(rows)
     assert_shows_red(records.load(str(tmp_path / "chats.csv"), WANTED).train[0])
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        chat("<image><image>") | {"image_2": "b.png", "image_1": "in/red.png"},
+        chat("<image><image>") | {"images": "['in/red.png'\n 'b.png']"},
+        chat([{"type": "image", "index": k} for k in (1, 0)]) | {"images": ["b.png", "in/red.png"]},
+    ],
+)
+def test_several_images_keep_their_order(tmp_path, red, row):
+    (tmp_path / "b.png").write_bytes(red)
+    assert [x.name for x in load(tmp_path, [row]).train[0].images] == ["in/red.png", "b.png"]
+
+
+def test_the_frames_of_a_video_are_refused(tmp_path, red):
+    with pytest.raises(DataError, match="come with 'video'"):
+        load(tmp_path, [chat("<video>What?") | {"video": ["in/red.png"]}])
 
 
 def test_texts_about_images_stay_texts(tmp_path):

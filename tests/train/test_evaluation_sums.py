@@ -33,6 +33,8 @@ def replica(shares, shard=0, others=(), own=False, is_tolerant=False):
     run.config.data.own = own
     run.config.parallel.is_tolerant = is_tolerant
     run.place.data_shard = shard
+    run.data.images = None
+    run.prepare_inputs = functools.partial(Run.prepare_inputs, run)
     run.pipeline.eval = scored
     run.evaluate_batch = functools.partial(Run.evaluate_batch, run)
     run.evaluate_split = functools.partial(Run.evaluate_split, run)

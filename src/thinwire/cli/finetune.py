@@ -199,6 +199,7 @@ def _suggest_other_step(folder: Path, is_adapter: bool) -> Iterator[str]:
 def _suggest_next_commands(folder: Path) -> Iterator[str]:
     from thinwire.tasks.pretrained.gguf import can_export
     from thinwire.tasks.pretrained.gguf.hf_converter import find_converter
+    from thinwire.train.checkpoint.run_data import has_learned_images
 
     config = stored_settings.read_config(folder)
     if config.train.save_best:
@@ -208,7 +209,12 @@ def _suggest_next_commands(folder: Path) -> Iterator[str]:
     nodes = ["--nodes", str(machines)] if machines > 1 else []
     if is_causal:
         system = RunInfo.read_if_any(folder).system
-        if system or stored_settings.has_learned_answers(config, folder):
+        if has_learned_images(folder):
+            line = shell_line(
+                "thinwire", "generate", str(folder), "PROMPT", "--image", "FILE", *nodes
+            )
+            yield f"to ask about an image: {line}"
+        elif system or stored_settings.has_learned_answers(config, folder):
             yield f"to talk to the model: {shell_line('thinwire', 'chat', str(folder), *nodes)}"
         else:
             line = shell_line("thinwire", "generate", str(folder), "PROMPT", *nodes)

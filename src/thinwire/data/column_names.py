@@ -80,6 +80,9 @@ GOOD = {"label", "kto tag", "desirable"}  # whether an answer is to be learned
 IMAGES = {"image", "images", "image url", "image path"}
 MEDIA = IMAGES | {"audio", "audios", "video", "videos"}
 IMAGE_WORDS = re.compile(r"\b(image|img|picture|pic|photo|screenshot|file ?name)s?\b")
+RESULT_WORDS = re.compile(
+    r"\b(output|target|result|generated|edited)\b"
+)  # No question shows these.
 SOUND_AND_VIDEO_WORDS = re.compile(r"\b(audio|sound|video)s?\b")
 TURNS = (
     "turn",

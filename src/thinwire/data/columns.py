@@ -14,7 +14,6 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Literal
 
 from thinwire.data import column_names, conversations, image_chats, image_values, labels, splits
-from thinwire.data.images.chat_files import find_file
 from thinwire.data.message_parts import parse_flag
 from thinwire.data.rules import RULES, rules_for_finding_chats, switches
 from thinwire.utils.errors import DataError
@@ -23,7 +22,6 @@ from thinwire.utils.spec import nearest
 Rows = Sequence[Mapping[str, Any]]
 
 _MOST_SPLITS = 10  # spellings of them in a column
-_MEDIUM = re.compile(r"\.[a-z]\w{1,3}\b|://|^data:|bytes", re.IGNORECASE)  # a file, or its content
 _SOUND_OR_VIDEO = re.compile(r"\.(wav|mp[34]|flac|ogg|m4a|mov|avi|mkv|webm)\b", re.IGNORECASE)
 _MOST_CLASSES = 50  # of a column that is taken for the label by what is in it
 
@@ -303,7 +301,7 @@ def _are_texts(value: Any) -> bool:
 
 
 def _is_medium(value: Any) -> bool:
-    return bool(_MEDIUM.search(value) if isinstance(value, str) else value)
+    return bool(image_values.MEDIUM.search(value) if isinstance(value, str) else value)
 
 
 def _count_chars(value: Any) -> int:
@@ -467,33 +465,24 @@ class _Finder:
         if not switches(self.wanted.rules).reads_images:
             return ()
         folders = image_chats.list_folders([self.where], self.wanted.copied_from)
-
-        def is_here(source: str) -> bool:
-            return image_values.is_embedded(source) or find_file(source, folders) is not None
-
-        names = []
-        for name in (name for name in self.names if name not in found.used):
-            sources = [x for value in self._collect(name) for x in image_chats.read_cell(value)]
-            images = [*filter(image_values.is_image, sources)]
-            # A file need not have an ending, and a damaged image has to be reported.
-            if sources and self._plain[name] in column_names.IMAGES:
-                is_found = bool(images) or any(map(_is_medium, sources)) or self._has_places(found)
-            elif column_names.IMAGE_WORDS.search(strip_number(name)):
-                is_found = bool(images)
-            else:  # Chats of text may only name the scan or the link that they were made of.
-                is_found = bool(images) and (self._has_places(found) or any(map(is_here, images)))
-            if is_found:
-                names.append(name)
-        return tuple(names)
-
-    def _has_places(self, found: Columns) -> bool:
-        return any(map(image_chats.has_places, self._collect(found.text[0])))
+        of_question = found.text if found.kind == "exchange" else ()
+        return tuple(
+            name
+            for name in self.names
+            if (name not in found.used or name in of_question)
+            and image_chats.is_image_column(
+                strip_number(name),
+                [(row.get(name), row.get(found.text[0])) for row in self.rows],
+                folders,
+                name in of_question,
+            )
+        )
 
     def _check_media(self, found: Columns) -> None:
         """Refuse conversations with media that are not read, unless the user leaves these out."""
         if self.wanted.text:
             return
-        images = self._find_images(found)
+        images = () if self.wanted.plain else self._find_images(found)
         for name in (name for name in self.names if name not in found.used):
             if name in images and self.wanted.images is False:
                 continue

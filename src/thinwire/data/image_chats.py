@@ -11,23 +11,29 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.data import conversations, image_values
+from thinwire.data import column_names, conversations, image_values
 from thinwire.data.conversations import ASSISTANT, USER, Message
-from thinwire.data.image_values import PART, PART_START, TAG, write_part
+from thinwire.data.image_values import PART, PART_START, TAG, UNNAMED_PART, write_part
 from thinwire.data.images import chat_files
+from thinwire.data.message_parts import is_part
 from thinwire.data.record import ImageFile
 from thinwire.utils.console.words import counted, printable
 
 #: Qwen-VL has the path between tags. Without the ending, this would be a question on HTML.
 _TAGGED = re.compile(rf"<img>\s*([^<>\n]{{1,4096}}{image_values.ENDING})\s*</img>")
-_OPEN = write_part("")
+_MARK = re.compile(rf"""{TAG}|["']type["']: ?["']image["']""")
+#: NumPy prints a list without commas, which Python would read as one text.
+_PRINTED_GAP = re.compile(r"""(?<=['"])\s+(?=['"])""")
 
 
 def read_cell(value: Any) -> list[str]:
     """Return the sources of the images in a cell, in which a CSV file has a list as a text."""
-    if isinstance(value, str) and value.lstrip().startswith(("[", "{")):
+    if isinstance(value, str) and value.lstrip().startswith(("[", "{", "b'", 'b"')):
+        has_paths = value.startswith(("['", '["'))
         with contextlib.suppress(ValueError):
-            value = conversations.parse_literal(value)
+            value = conversations.parse_literal(
+                _PRINTED_GAP.sub(",", value) if has_paths else value
+            )
     return image_values.list_sources(value)
 
 
@@ -39,9 +45,50 @@ def list_folders(tables: Sequence[str], copied_from: Sequence[str]) -> list[Path
     return [*dict.fromkeys(Path(table).parent for table in tables), Path()]
 
 
-def has_places(cell: Any) -> bool:
-    """Return whether the cell of a chat or a question says where an image belongs."""
-    return re.search(rf"""{TAG}|["']type["']: ?["']image["']""", str(cell)) is not None
+def read_side(cell: Any, role: str) -> Any:
+    """Return a question or an answer that is a list of parts as a list of one message."""
+    is_listed = isinstance(cell, list) and cell
+    are_parts = is_listed and all(is_part(x) or image_values.is_image_part(x) for x in cell)
+    return [{"role": role, "content": cell}] if are_parts else cell
+
+
+def is_image_column(
+    stem: str, cells: Sequence[tuple[Any, Any]], folders: Sequence[Path], is_question: bool
+) -> bool:
+    """Return whether a column has the images that its chats show.
+
+    Args:
+        stem: Its name without case, signs and number.
+        cells: Some of its cells, each with its chat or question.
+        folders: The result of ``list_folders``.
+        is_question: Whether it would otherwise be read as a part of the question.
+    """
+
+    def is_here(source: str) -> bool:
+        return image_values.is_embedded(source) or bool(chat_files.find_file(source, folders))
+
+    def are_marked() -> bool:
+        return 2 * sum(bool(_MARK.search(str(chat))) for _, chat in cells) > len(cells)
+
+    if not any(cell for cell, _ in cells):  # The images have been lost, which has to be said.
+        return stem in column_names.IMAGES and are_marked()
+    cells = [(cell, chat) for cell, chat in cells if cell]
+    if is_question:
+        read = (read_cell(cell) if not isinstance(cell, list) else [] for cell, _ in cells)
+        return all(x and image_values.is_image(x[0]) and is_here(x[0]) for x in read)
+    sources = [source for cell, _ in cells for source in read_cell(cell)]
+    if not sources or column_names.SOUND_AND_VIDEO_WORDS.search(stem):
+        return False
+    images = [*filter(image_values.is_image, sources)]
+    if stem in column_names.IMAGES:  # A file may lack an ending, and a wrong one must be reported.
+        is_meant = any(
+            image_values.MEDIUM.search(x) or x.startswith("<PIL") or is_here(x) for x in sources
+        )
+        return is_meant or are_marked()
+    if not images or column_names.RESULT_WORDS.search(stem):
+        return False
+    # Under another name, chats of text may only cite the scan or the link that they were made of.
+    return bool(column_names.IMAGE_WORDS.search(stem)) or are_marked() or any(map(is_here, images))
 
 
 def has_images(chat: Sequence[Message], reads_tags: bool) -> bool:
@@ -64,8 +111,9 @@ def choose_columns(cells: Mapping[str, list[str]], stems: Mapping[str, str]) -> 
         is_usual = stems[name] in ("image", "images")
         return not image_values.is_url(first), is_usual, image_values.is_embedded(first)
 
+    in_order = sorted(cells, key=lambda name: (len(name), name))  # image_10 follows image_9.
     best = max(map(rank, cells))
-    first, *others = [name for name in cells if rank(name) == best]
+    first, *others = [name for name in in_order if rank(name) == best]
     for name in others:
         if stems[name] != stems[first] and cells[name] != cells[first]:
             raise ValueError(
@@ -86,14 +134,17 @@ def place_images(chat: Sequence[Message], sources: Sequence[str]) -> tuple[list[
     texts = {at: m["content"] for at, m in enumerate(chat) if m["role"] != ASSISTANT}
     texts = {at: _TAGGED.sub(lambda tag: write_part(tag[1]), text) for at, text in texts.items()}
     has_parts = any(map(PART.search, texts.values()))
-    mark = _OPEN if has_parts else TAG
-    count = sum(text.count(mark) for text in texts.values())
+    mark = UNNAMED_PART if has_parts else re.compile(TAG)
+    indices = [index for text in texts.values() for index in mark.findall(text)]
+    count = len(indices)
     if count and count != len(sources):
         marks = counted(count, "image part" if has_parts else f"{TAG} mark")
         raise ValueError(f"the chat has {marks}, but {counted(len(sources), 'image')}")
+    if count and {*indices} == {*map(str, range(count))}:
+        sources = [sources[int(index)] for index in indices]
     parts = map(write_part, sources)
     if count:
-        texts = {at: re.sub(mark, lambda _: next(parts), text) for at, text in texts.items()}
+        texts = {at: mark.sub(lambda _: next(parts), text) for at, text in texts.items()}
     elif sources and not has_parts:
         question = next((at for at in texts if chat[at]["role"] == USER), None)
         if question is None:

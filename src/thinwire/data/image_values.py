@@ -13,10 +13,13 @@ from typing import Any
 
 TAG = "<image>"
 #: While a row is read, a part stands in its message's text as its source between two surrogates,
-#: which no valid text has. The source is empty if a column has the image.
+#: which no valid text has.
 PART_START = "\ud800"
 PART = re.compile(f"{PART_START}([^\ud800\ud801]*)\ud801")
+#: A part whose image is in a column has a null character instead, and perhaps its index there.
+UNNAMED_PART = re.compile(f"{PART_START}\0([0-9]*)\ud801")
 ENDING = r"\.(?i:png|jpe?g|jfif|webp|gif|bmp|tiff?|hei[cf]|avif|p[bgnp]m)"
+MEDIUM = re.compile(r"\.[a-z]\w{1,3}\b|://|^data:|bytes", re.IGNORECASE)  # a file, or its content
 
 _PATH = re.compile(rf"[^\n]{{1,4096}}{ENDING}(\?\S*)?")
 _URL = re.compile(r"(?!file:)[a-z][a-z0-9]{1,9}://", re.IGNORECASE)
@@ -28,7 +31,8 @@ _HEAD = 64  # characters or bytes by which an embedded image is recognised
 _PART_TYPES = ("image", "image_url", "input_image")
 #: The content goes first, since the path beside it in parquet is only a name.
 _SOURCE_KEYS = ("bytes", "data", "base64", "image", "image_url", "source", "path", "url", "src")
-_SOURCE_PART_KEYS = (*_SOURCE_KEYS, "image_path", "value")
+_UNTYPED_KEYS = ("image", "inlineData", "inline_data")
+_SOURCE_PART_KEYS = (*_SOURCE_KEYS, *_UNTYPED_KEYS, "image_path", "value", "content")
 
 
 def is_url(source: str) -> bool:
@@ -73,15 +77,27 @@ def write_part(source: str) -> str:
     return f"{PART_START}{source}\ud801"
 
 
+def is_image_part(part: Any) -> bool:
+    """Return whether a part of a message has an image, or stands for one."""
+    if not isinstance(part, Mapping):
+        return False
+    if part.get("type") is not None:
+        return part["type"] in _PART_TYPES
+    has_others = any(value for key, value in part.items() if key not in ("text", *_UNTYPED_KEYS))
+    return not has_others and any(map(is_image, list_sources([*map(part.get, _UNTYPED_KEYS)])))
+
+
 def convert_part(part: Any) -> Any:
     """Return a part of a message with an image as a part of text, and any other one as it is."""
-    if not isinstance(part, Mapping):
-        return part
-    is_untyped = part.get("type") is None and part.get("image") and not part.get("text")
-    if part.get("type") not in _PART_TYPES and not is_untyped:
+    match part:
+        case {"type": "tool_result", "content": list(inner)}:
+            return {**part, "content": [convert_part(x) if is_image_part(x) else x for x in inner]}
+    if not is_image_part(part):
         return part
     sources = list_sources(next(filter(None, map(part.get, _SOURCE_PART_KEYS)), None))
-    text = "".join(map(write_part, sources or [""]))
+    index = part.get("index")
+    unnamed = f"\0{index}" if type(index) is int and index >= 0 else "\0"
+    text = "".join(map(write_part, sources or [unnamed]))
     # Other keys stay, so that they are counted as left out.
     others = {key: x for key, x in part.items() if key not in (*_SOURCE_PART_KEYS, "index")}
     return others | {"type": "text", "text": text + str(part.get("text") or "")}

@@ -8,6 +8,7 @@ from typing import Any
 
 from thinwire.data import image_values
 from thinwire.data.rules import RULES, switches
+from thinwire.utils.console.words import counted
 
 REASONING = ("reasoning_content", "reasoning", "thinking")
 #: A message is learned unless one of the former is false or 0, or one of the latter is true.
@@ -15,6 +16,7 @@ _LEARNED = ("weight", "train", "loss", "loss_weight", "loss_mask", "training", "
 _MASKED = ("masked", "mask", "ignore")
 MARKS = (*_LEARNED, *_MASKED)
 _MEDIA = ("image", "images", "image_url", "audio", "audios", "video", "videos")
+_IMAGE_KEYS = ("image", "images", "image_url", "image_path", "image_paths")
 _OF_PARTS = {"type", "text", "value", "content", "thought", "data", *REASONING}
 _OF_PARTS |= {"id", "name", "input", "tool_use_id"}
 #: The names that files have for the arguments of a call.
@@ -82,19 +84,26 @@ def rewrite(
 
 def _convert_images(message: dict[str, Any], said: str) -> None:
     """Write the images of a message into its text, where the reader of its row finds them."""
+    # Ollama lists the images beside the text.
+    keys = [
+        key for key in _IMAGE_KEYS if key in message and image_values.list_sources(message[key])
+    ]
     content = message[said]
+    if image_values.is_image_part(content):
+        content = [content]
+    if not isinstance(content, list) and not (keys and isinstance(content, str)):
+        return
+    parts = [*map(image_values.write_part, image_values.list_sources([*map(message.pop, keys)]))]
     if isinstance(content, list):
-        message[said] = [*map(image_values.convert_part, content)]
-    elif isinstance(content, str):  # Ollama lists the images beside the text.
-        keys = [key for key in ("image", "images") if image_values.list_sources(message.get(key))]
-        parts = [
-            *map(image_values.write_part, image_values.list_sources([*map(message.pop, keys)]))
-        ]
+        message[said] = [*parts, *map(image_values.convert_part, content)]
+    elif image_values.TAG in content:
         first, *others = content.split(image_values.TAG)
-        if len(others) == len(parts):
-            message[said] = first + "".join(map(str.__add__, parts, others))
-        else:
-            message[said] = "".join(parts) + content
+        if len(others) != len(parts):
+            marks = counted(len(others), f"{image_values.TAG} mark")
+            raise ValueError(f"has a message with {marks}, but {counted(len(parts), 'image')}")
+        message[said] = first + "".join(map(str.__add__, parts, others))
+    else:
+        message[said] = "".join(parts) + content
 
 
 def _unpack_parts(

@@ -161,7 +161,8 @@ class RowReader:
         if isinstance(record.content, str) or not switches(self.wanted.rules).reads_images:
             return
         chat = [*record.content, *(record.rejected or ())]
-        if not (found.images or image_chats.has_images(chat, self.wanted.images is not False)):
+        reads_tags = self.wanted.images or self.wanted.preferences
+        if not (found.images or image_chats.has_images(chat, reads_tags)):
             return
         if not self.wanted.images:
             raise DataError(f"{record.where} has an image, but {self.wanted.explain_no_images()}")
@@ -176,7 +177,9 @@ class RowReader:
             chat, is_taken = image_chats.place_images(chat, [x for n in names for x in cells[n]])
             marked = image_chats.mark_images(chat, self._image_folders, record.where)
         except ValueError as error:
-            raise DataError(f"{record.where}: {error}") from None
+            is_tagged = not found.images and not image_chats.has_images(record.content, False)
+            hint = "; --data.max-pixels 0 reads <img> as a word" if is_tagged else ""
+            raise DataError(f"{record.where}: {error}{hint}") from None
         record.content, record.images = marked
         for name in cells:
             if not is_taken or name not in names:
@@ -197,7 +200,10 @@ class RowReader:
             return found
         names = tuple(name for name, value in row.items() if is_filled(value))
         if names not in self._shapes and not (wanted.text or wanted.labelled):
-            self._shapes[names] = columns.match_shape(names, row, wanted)
+            shape = columns.match_shape(names, row, wanted)
+            if shape is not None:  # One row says less about the columns of images than all do.
+                shape = dataclasses.replace(shape, images=found.images or shape.images)
+            self._shapes[names] = shape
         other = self._shapes.get(names) or found
         return found if other.kind == "text" and is_filled(row.get(found.text[0])) else other
 
@@ -303,11 +309,11 @@ class RowReader:
     ) -> tuple[Any, bool]:
         """Return the text or the conversation of a row, and whether that is an exchange."""
         wanted, rules = self.wanted, self.wanted.rules
+        shows_image = found.kind == "exchange" and any(is_filled(row.get(n)) for n in found.images)
         row = self._decode_cells(place, row, found)
         name, value = found.text[0], row.get(found.text[0])
         if found.kind == "exchange":
             value = _build_prompt([row.get(column) for column in found.text], rules)
-        shows_image = found.kind == "exchange" and any(is_filled(row.get(n)) for n in found.images)
         if _is_empty(value) and not ((wanted.exact or shows_image) and isinstance(value, str)):
             raise conversations.EmptyError("", "no text")
         is_exchange = found.kind == "exchange"
@@ -360,6 +366,13 @@ class RowReader:
                     fault = ValueError(f"has the role {role!r}; write user or assistant")
                     raise self._make_error(place, name, fault)
             decoded[name] = value
+        # A column of the question may have its image, which is no part of its text.
+        decoded |= dict.fromkeys({*found.text} & {*found.images}, "")
+        question = decoded[found.text[0]]
+        has_image = isinstance(question, list) and any(map(image_values.is_image_part, question))
+        if has_image and found.answer and switches(rules).reads_images:
+            decoded[found.text[0]] = image_chats.read_side(question, USER)
+            decoded[found.answer] = image_chats.read_side(decoded[found.answer], ASSISTANT)
         return decoded
 
     def _frame_chat(

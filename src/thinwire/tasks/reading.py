@@ -13,7 +13,7 @@ from thinwire.data.large import Request
 from thinwire.data.rows import Field
 from thinwire.data.rules import switches
 
-#: The name of the file of ``outline.write_without_images``.
+#: The file that other machines get instead of chats with images.
 SENT_TOKENS = "tokens-without-pixels.thinwire"
 _FIRST_TABLES = (".jsonl", ".ndjson", ".csv", ".tsv", ".parquet")  # all that rules 1 know
 

@@ -9,14 +9,13 @@ from typing import Any
 
 from thinwire.config.config import Config, ConfigError
 from thinwire.models.images.inserting import StageImages
-from thinwire.planning.resolve.images import ONE_MACHINE, check_first_stage
+from thinwire.planning.resolve.images import ONE_MACHINE, check_adapters, check_first_stage
 from thinwire.planning.waiting import wait_for_all_ranks
 from thinwire.tasks.pretrained.image_chats.image_set import ImageSet
 from thinwire.tasks.pretrained.image_chats.store import RowStore, count_row_bytes
 from thinwire.train import out_of_memory
 from thinwire.train.place import RankPlace
 from thinwire.utils.console.status_line import doing
-from thinwire.utils.console.words import counted
 from thinwire.utils.units import bytes_text
 
 
@@ -38,6 +37,7 @@ def encode_images(
     """
     if place.replicas > 1 and place.local_world_size < place.world_size:
         raise ConfigError(ONE_MACHINE)
+    check_adapters(config)
     check_first_stage(config, images, len(model.block_range(0)))
     for stage in model.stages:
         stage.images = StageImages(images.table)
@@ -53,7 +53,7 @@ def encode_images(
                 store.encode(missing, place.device)
         size = bytes_text(count_row_bytes(config, images.table, numbers))
         line = (
-            f"images: {len(missing):,} of {counted(len(numbers), 'image')} had to be encoded; "
+            f"images: {len(missing):,} encoded now, and {len(numbers) - len(missing):,} earlier; "
             f"their {size} stay in {store.folder.parent}"
         )
         return Encoding(len(missing), time.monotonic() - began, line)

@@ -186,10 +186,10 @@ def test_encoding_resumes_with_the_images_that_are_missing(tmp_path, new_cache, 
 def test_a_received_table_is_checked(tmp_path):
     data = load_data(prepare(tmp_path, "qwen3_vl", MIXED))
     path = tmp_path / "tokens"
-    outline.write_without_images(data, path)
-    assert outline.read_without_images(path).images.table == data.images.table
+    path.write_bytes(outline.to_sent_tokens(data))
+    assert outline.read_sent_tokens(path).images.table == data.images.table
     assert b".png" not in path.read_bytes()
     numbers = json.dumps(data.images.table.layout_numbers).encode()
     path.write_bytes(path.read_bytes().replace(numbers, b"[0, 0, 7]"))
     with pytest.raises(ConfigError, match="layouts of the images are invalid"):
-        outline.read_without_images(path)
+        outline.read_sent_tokens(path)

@@ -66,8 +66,7 @@ def test_a_failure_of_the_converter_is_a_note_and_leaves_no_projector(run, capsy
 def test_the_card_of_a_run_on_images_asks_with_the_processor_of_the_run(tmp_path, monkeypatch):
     seeing.save_model("gemma3", tmp_path / "base")
     run = train_on_chats(tmp_path, "--data.max-pixels=4096", system="Be brief.")
-    summary = json.loads((run / "summary.json").read_text())
-    (run / "summary.json").write_text(json.dumps(summary | {"images": {"encoded": 0}}))
+    (run / ".images.json").write_text("{}")
     file = run / KEPT / "processor_config.json"
     settings = json.loads(file.read_text())
     settings["image_processor"]["rescale_factor"] = 0.001

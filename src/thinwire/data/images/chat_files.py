@@ -109,6 +109,10 @@ def _inspect_file(path: Path, stamp: tuple[int, ...]) -> tuple[str, tuple[int, i
     """Return the digest of an image, and its width and height when it is upright."""
     content = _read_file(path)
     with _open_checked(content) as image:
+        if image.mode == "F":
+            raise ValueError("it has fractions as values; save it as a PNG")
+        if image.format == "TIFF" and image.n_frames > 1:
+            raise ValueError("it has several pages; save each as a file")
         # Decoding each photograph would take minutes, and most broken ones lack their end.
         if not content.endswith(_JPEG_END):
             image.load()

@@ -3,12 +3,13 @@ tables that the datasets library writes."""
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import dataclasses
 from collections.abc import Callable, Sequence
 from pathlib import Path, PurePosixPath
 
-from thinwire.data import arrays, columnar, files, labels, places
+from thinwire.data import arrays, columnar, columns, files, labels, places, tables
 from thinwire.data.files import File, LeftOver
 from thinwire.data.images import image_tables, lists
 from thinwire.data.images.image_files import (
@@ -113,10 +114,23 @@ def are_meant(path: str, rules: int = RULES) -> bool:
     for packed in (False, True):
         every = list(files.find(path, LeftOver(), packed, rules))
         if count := sum(map(is_called_one, every)):
-            return 2 * count > len(every)
+            return 2 * count > len(every) and not _has_chats(every, rules)
     heads = ((file, file.head()) for file in every[:_FEW])
     table = next((columnar.read(file, h) for file, h in heads if columnar.is_columnar(h)), None)
-    return table is not None and image_tables.find_image_column(table) is not None
+    has_images = table is not None and image_tables.find_image_column(table) is not None
+    return has_images and not _has_chats(every, rules)
+
+
+def _has_chats(every: Sequence[File], rules: int) -> bool:
+    """Return whether one of the first tables has chats, whose images then have no classes."""
+    wanted = columns.Wanted(labelled=False, images=True, rules=rules)
+    for file in [file for file in every if file.path and not is_called_one(file)][:_FEW]:
+        with contextlib.suppress(DataError):
+            for table in tables.read(str(file.path), rules=rules).tables:
+                _, row = next(table.rows(), ("", {}))
+                if columns.detect_columns(table.columns, [row], wanted, "").kind != "text":
+                    return True
+    return False
 
 
 def add_validation(

@@ -50,7 +50,7 @@ def withhold_images(config: Config, scratch: Path) -> Config:
     if not isinstance(texts, Texts) or texts.images is None:
         return config
     path = scratch / SENT_TOKENS
-    outline.write_without_images(texts, path)
+    path.write_bytes(outline.to_sent_tokens(texts))
     return config.replace_data(
         dataclasses.replace(config.data, path=str(path), mix=(), validation=0.0)
     )

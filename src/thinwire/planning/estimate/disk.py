@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 from safetensors import SafetensorError
@@ -47,14 +47,21 @@ def measure_model_files(source: str) -> ModelFiles | None:
     return None
 
 
-def measure_download(fit: SizedRun, model_files: ModelFiles, blocks: Iterable[int]) -> int:
-    """Return the bytes that a machine with an empty cache downloads for these blocks."""
+def measure_download(
+    fit: SizedRun, model_files: ModelFiles, blocks: Collection[int], tower: Iterable[str] = ()
+) -> int:
+    """Return the bytes that a machine with an empty cache downloads for these blocks.
+
+    The one with the first block also needs the tensors in ``tower``.
+    """
     files = Files(fit.config.model.source)
     if files.commit is None:
         return 0
     if not isinstance(fit.model, Pretrained):
         return sum(model_files.sizes.values())
     names = {name for index in blocks for name in fit.model.stages[index].named_tensors()}
+    if 0 in blocks:
+        names.update(tower)
     total = 0
     for name, tensors in files.group_by_shard(fit.model.stored_weights.sources(names, ())).items():
         size = model_files.sizes[name]

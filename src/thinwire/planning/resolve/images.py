@@ -27,6 +27,7 @@ def check_image_settings(config: Config, data: Data) -> None:
     """Refuse the settings with which chats with images can't be trained."""
     if data.images is None:
         return
+    check_adapters(config)
     # While the machines are measured, only the given settings tell of replicas.
     replicas = max(config.parallel.data, config.given.get("parallel.data") or 1)
     has_replicas = replicas > 1 or any(map(config.given.get, _OF_REPLICAS))
@@ -37,6 +38,12 @@ def check_image_settings(config: Config, data: Data) -> None:
     targets = (config.given.get("lora.targets") or "").replace("all-linear", "")
     if targets and config.lora.adapter is None:
         _check_frozen_tower(config, targets)
+
+
+def check_adapters(config: Config) -> None:
+    """Refuse a run that trains all weights. It is later used without its base, and so its tower."""
+    if config.lora.rank is None:
+        raise ConfigError("images need a frozen base with adapters; train with --lora.rank 16")
 
 
 def _check_frozen_tower(config: Config, targets: str) -> None:

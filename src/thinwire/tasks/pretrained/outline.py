@@ -63,16 +63,15 @@ def from_bytes(data: bytes) -> Texts:
     return Texts(**dict(zip(_SPLITS, splits, strict=True)), **metadata)
 
 
-def write_without_images(texts: Texts, path: Path) -> None:
-    """Write the file that other machines get instead of chats with images: only their tokens."""
-    assert texts.images is not None
-    images = dataclasses.replace(texts.images, files=())
+def to_sent_tokens(texts: Texts) -> bytes:
+    """Serialize the tokens for other machines, which do not even learn the names of images."""
+    images = texts.images and dataclasses.replace(texts.images, files=())
     sent = dataclasses.replace(texts, images=images, prompts=(), expected=(), held_out="")
-    path.write_bytes(to_bytes(sent, with_tokens=True))
+    return to_bytes(sent, with_tokens=True)
 
 
-def read_without_images(path: Path) -> Texts:
-    """Return the texts in such a file. Raises ConfigError."""
+def read_sent_tokens(path: Path) -> Texts:
+    """Return the chats with images that a file has in this form. Raises ConfigError."""
     confinement.check(path)
     with blame(f"can't read {path}", OSError, SafetensorError, ValueError, LookupError, TypeError):
         texts = from_bytes(path.read_bytes())

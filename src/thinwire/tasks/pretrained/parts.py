@@ -145,11 +145,13 @@ class SplitBuilder:
         return [*filter(None, [note, describe_turns(self.tally)])]
 
     def describe_sampled_turns(self, records: Sequence[Record]) -> list[str]:
-        """Return the note on turns for some of the records, which need not all be tokenized."""
+        """Return the note on turns and lost images for some records, without tokenizing all."""
         sample = [records[at] for at in spaced_indices(len(records), _NUM_PROBES).tolist()]
         chats = [record for record in sample if not isinstance(record.content, str)]
         builder = dataclasses.replace(self, keeps_all=True, may_truncate=True)
         note = describe_turns(builder.build_split(chats).tokens.tally) if chats else ""
+        if builder.num_lost_images:
+            note = "; ".join(builder.list_notes())
         if note and len(sample) < len(records):
             note = f"in a sample of {len(sample)} records, {note}"
         return [note] if note else []

@@ -124,7 +124,7 @@ class CausalTask(Task):
         facts.check_stages(config)
         path = Path(str(config.data.path))
         if path.name == SENT_TOKENS:
-            return outline.read_without_images(path)
+            return outline.read_sent_tokens(path)
         cache = None if cache_dir is None else cache_dir / f"tokens-{_token_cache_key(config)}"
         if cache is not None and cache.exists():
             return outline.from_bytes(cache.read_bytes())
@@ -186,7 +186,7 @@ class CausalTask(Task):
 
         assert isinstance(data, Texts)
         # With images, the tokens decide the positions and the masks of every stage.
-        return outline.to_bytes(data, with_tokens=data.images is not None)
+        return outline.to_bytes(data) if data.images is None else outline.to_sent_tokens(data)
 
     def parse_data_outline(self, message: bytes) -> Data:
         from thinwire.tasks.pretrained import outline

@@ -45,6 +45,11 @@ def record_data(config: Config, data: Data, folder: Path) -> None:
         held_out.store_records(data.held_out, config.data, folder)
 
 
+def has_learned_images(folder: Path) -> bool:
+    """Return whether the chats of the run in ``folder`` had images."""
+    return (folder / _IMAGES).exists()
+
+
 def check_data_paths(config: Config) -> None:
     """Raise ConfigError, with the option that mends it, if the data of a resumed run is gone."""
     data = config.data

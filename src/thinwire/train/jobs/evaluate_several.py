@@ -104,7 +104,7 @@ def _send_data(config: ResolvedConfig, place: RankPlace) -> Data:
     assert isinstance(data, Texts)
     if not isinstance(data.train, TextSplit):  # A large split stays on disk, and is not scored.
         data = dataclasses.replace(data, train=data.validation)
-    message = outline.to_bytes(data, with_tokens=True)
+    message = outline.to_sent_tokens(data)
     for rank in range(1, place.world_size):
         ranks.send_bytes(message, rank)
-    return outline.from_bytes(message)
+    return data

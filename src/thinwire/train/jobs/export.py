@@ -31,7 +31,7 @@ from thinwire.tasks.pretrained.exports import exporting, provenance
 from thinwire.tasks.pretrained.exports.base_files import matches_any
 from thinwire.tasks.pretrained.gguf import hf_converter, projector
 from thinwire.tasks.registry import task_of
-from thinwire.train.checkpoint import base_model, checkpoint_part, metrics, resume
+from thinwire.train.checkpoint import base_model, checkpoint_part, metrics, resume, run_data
 from thinwire.train.checkpoint.latest import find_checkpoint
 from thinwire.train.checkpoint.new_folder import atomic_folder, recover_replacement
 from thinwire.train.checkpoint.run_folder import RunFolder
@@ -284,7 +284,7 @@ def _write_export(
             provenance.make_card_metadata(RunInfo.read(folder).run, step, base, held_type),
             usage.markdown,
             result.read_explanation(folder, step),
-            model_usage.has_learned_images(folder),
+            run_data.has_learned_images(folder),
         )
     values = sum(tensor.numel() for tensor in layout.values())
     merged = ", merged into their base" if form in ("hf", gguf.MERGED) and config.lora.rank else ""

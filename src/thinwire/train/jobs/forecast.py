@@ -60,6 +60,8 @@ def forecast_run(request: ArrangeRequest, surveyor: Copies, scratch: Path) -> di
     on_all = [x for x in on_all if x.every <= 1 or search.fixed.every]
     files = disk.measure_model_files(config.model.source)
     blocks = _list_blocks_by_machine(search, best)
+    tower = data.images.table.interface.weights if data.images else ()
+    downloads = files and [disk.measure_download(fit, files, x, tower) for x in blocks]
     # The batch is no option of a candidate, since the run chooses it by its stages.
     sized = dataclasses.replace(fit.recipe, batch=request.recipe.batch).apply_accumulation(config)
     changes = fitting.list_changes(request.recipe, sized)
@@ -77,7 +79,7 @@ def forecast_run(request: ArrangeRequest, surveyor: Copies, scratch: Path) -> di
         "all": _describe_way(fit, search, on_all[0], surveyor) if on_all else None,
         "model_bytes": files and sum(files.sizes.values()),
         "download_bytes": files and files.lacking,
-        "machine_download_bytes": files and [disk.measure_download(fit, files, x) for x in blocks],
+        "machine_download_bytes": downloads,
         "others_weight_bytes": sum(search.work.blocks[i].weights for x in blocks[1:] for i in x),
         "checkpoint_bytes": cache_room.estimate_checkpoint_bytes(fit.config, fit.model),
         "export_bytes": cache_room.estimate_export_bytes(fit.model) if search.room else None,

@@ -32,6 +32,7 @@ from thinwire.train.build import build_transports
 from thinwire.train.checkpoint import weights
 from thinwire.train.checkpoint.latest import find_checkpoint
 from thinwire.train.checkpoint.resume import fetch_entries, first_replica_shards
+from thinwire.train.checkpoint.run_data import has_learned_images
 from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.train.first_weights import fetch_adapter
 from thinwire.train.images import encode_images
@@ -116,6 +117,9 @@ def run_generation(
 def prepare_generation(config: Config, folder: Path, request: GenerateRequest) -> GenerationSetup:
     """Return a run's model without weights. Raises ConfigError if it can't serve ``request``."""
     generation = task_of(config).build_generation(config, folder)
+    if has_learned_images(folder) and not request.images:
+        note = "the model was tuned on images, but only thinwire generate --image FILE shows it one"
+        generation.notes = [*generation.notes, note]
     if request.converses or request.system:
         generation.encode_chat(conversation.build_messages(request.system, "Hello"))
     return generation

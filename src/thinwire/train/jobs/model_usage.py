@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import json
 import re
 from pathlib import Path
 from typing import NamedTuple
@@ -16,7 +14,7 @@ from thinwire.tasks.pretrained.chats.chat_setup import ChatSetup, load_chat_setu
 from thinwire.tasks.pretrained.exports.exporting import config_source, needs_projector
 from thinwire.tasks.pretrained.gguf import projector
 from thinwire.tasks.pretrained.model import choose_auto_class, load_hf_config
-from thinwire.train.checkpoint.metrics import SUMMARY
+from thinwire.train.checkpoint.run_data import has_learned_images
 from thinwire.utils.console.words import shell_line
 
 #: The tasks of transformers' pipelines, which are also the tags of the hub.
@@ -57,13 +55,6 @@ def describe_usage(config: Config, folder: Path, form: str, export: Path) -> Usa
         paragraphs.append("The model was trained with this system prompt, so begin chats with it:")
         paragraphs.append(_fence(setup.system, "text"))
     return Usage("\n\n".join(["## Usage", *paragraphs]) if paragraphs else "", setup.system)
-
-
-def has_learned_images(folder: Path) -> bool:
-    """Return whether the summary of the run in ``folder`` says that its chats had images."""
-    with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-        return bool(json.loads((folder / SUMMARY).read_bytes())["images"])
-    return False
 
 
 def format_image_command(form: str, export: Path, shown: Path) -> str:

@@ -40,6 +40,7 @@ def write_model_card(
     has_images: bool = False,
 ) -> None:
     """Write the model card ``README.md``, with the given parts but no local paths."""
+    task = "image-text-to-text" if has_images else PIPELINE_TAGS.get(config.model.kind)
     # A local folder has no id, and the hub refuses a path in its place.
     base = _parse_hub_id(config.model.path)[0] if KINDS[config.model.kind] in PRETRAINED else None
     train = config.train
@@ -59,9 +60,7 @@ def write_model_card(
         "base_model": base,
         "base_model_relation": base and ("adapter" if is_adapter else "finetune"),
         "library_name": libraries.get(form),
-        "pipeline_tag": "image-text-to-text"
-        if has_images
-        else PIPELINE_TAGS.get(config.model.kind),
+        "pipeline_tag": task,
         "tags": tags,
         **(metadata or {}),
     }

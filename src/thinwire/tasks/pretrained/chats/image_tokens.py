@@ -19,6 +19,7 @@ from thinwire.data.conversations import USER, Message
 from thinwire.data.image_values import PART, PART_START, write_part
 from thinwire.data.record import Record
 from thinwire.tasks.pretrained.image_chats.image_set import ImageSet
+from thinwire.utils.console.words import counted
 
 #: A probe of ``ChatTemplate`` beside an image goes with it. As a part, it would change the text.
 _PROBES = r"((?:probe5x7q\d+q)*)"
@@ -96,7 +97,9 @@ class ImageWriter:
         images = ["".join(x) for message in messages for x in _IMAGE.findall(message["content"])]
         first, *others = text.split(self._token)
         if is_whole and len(others) != len(images):
-            raise ValueError(f"it writes {len(others)} of its {len(images)} images")
+            roles = {message["role"] for message in messages if has_images([message])} - {USER}
+            hint = f"; move that of the {min(roles)} message into a question" if roles else ""
+            raise ValueError(f"it writes {len(others)} of {counted(len(images), 'image')}{hint}")
         return (first + "".join(map(str.__add__, images, others))).replace(_TYPED, self._token)
 
     def number_tokens(self, record: Record, ids: Sequence[int]) -> list[int]:

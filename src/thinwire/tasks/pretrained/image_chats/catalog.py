@@ -69,8 +69,6 @@ def show_images(config: Config, tokenizer: Tokenizer, chats: Sequence[Record]) -
             f"{chats[0].where} has an image, but {config.model.path} has no vision tower; choose a "
             "model that sees, or leave columns of images out with --data.max-pixels 0"
         )
-    if config.lora.rank is None:
-        raise ConfigError("images need a frozen base with adapters; train with --lora.rank 16")
     if not config.data.max_pixels:
         raise ConfigError("the run has left images out with --data.max-pixels 0, so it takes none")
     processor = Processor(config.model.source, tokenizer.hf)

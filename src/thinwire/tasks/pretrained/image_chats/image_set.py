@@ -60,7 +60,9 @@ class ImageSet:
                 )
             ]
         if False in self.options.values():
-            return [f"--data.max-pixels {limit} is too low to split images into tiles"]
+            return [
+                f"each image is one tile, to stay within {limit:,} pixels; see --data.max-pixels"
+            ]
         return []
 
 
@@ -70,5 +72,6 @@ def name_errors(file: ImageFile) -> Iterator[None]:
     try:
         yield
     except (ValueError, ArithmeticError) as error:
-        line = f"{file.where}: the image {file.name} can't be used ({one_line(error)})"
+        image = f"the image {file.name} of {file.width} × {file.height} pixels"
+        line = f"{file.where}: {image} can't be used ({one_line(error)})"
         raise ConfigError(printable(line)) from None

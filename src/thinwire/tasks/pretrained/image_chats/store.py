@@ -28,6 +28,7 @@ from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils import devices
 from thinwire.utils.console.bar import tracked
 from thinwire.utils.console.errors import blame
+from thinwire.utils.console.words import counted
 from thinwire.utils.disk import write_atomically
 from thinwire.utils.units import bytes_text
 
@@ -114,7 +115,7 @@ class RowStore:
         def upload(x: Tensor) -> Tensor:
             return x.to(device, getattr(torch, dtype) if x.is_floating_point() else x.dtype)
 
-        for image in tracked("encoding the images", images, len(images)):
+        for image in tracked(f"encoding {counted(len(images), 'new image')}", images, len(images)):
             inputs = self._process(processor, image)
             arguments = tower.capture_arguments(model, {n: upload(x) for n, x in inputs.items()})
             is_image = inputs["input_ids"] == self._images.table.interface.placeholder
