@@ -482,7 +482,7 @@ class _Finder:
         """Refuse conversations with media that are not read, unless the user leaves these out."""
         if self.wanted.text:
             return
-        images = () if self.wanted.plain else self._find_images(found)
+        images = () if self.wanted.images or self.wanted.plain else self._find_images(found)
         for name in (name for name in self.names if name not in found.used):
             if name in images and self.wanted.images is False:
                 continue

@@ -52,6 +52,12 @@ def read_side(cell: Any, role: str) -> Any:
     return [{"role": role, "content": cell}] if are_parts else cell
 
 
+def is_lone_image(cell: Any) -> bool:
+    """Return whether a cell has an image and no words, as a list of parts may have."""
+    has_parts = isinstance(cell, list) or image_values.is_image_part(cell)
+    return not has_parts and any(map(image_values.is_image, read_cell(cell)))
+
+
 def is_image_column(
     stem: str, cells: Sequence[tuple[Any, Any]], folders: Sequence[Path], is_question: bool
 ) -> bool:
@@ -73,9 +79,8 @@ def is_image_column(
     if not any(cell for cell, _ in cells):  # The images have been lost, which has to be said.
         return stem in column_names.IMAGES and are_marked()
     cells = [(cell, chat) for cell, chat in cells if cell]
-    if is_question:
-        read = (read_cell(cell) if not isinstance(cell, list) else [] for cell, _ in cells)
-        return all(x and image_values.is_image(x[0]) and is_here(x[0]) for x in read)
+    if is_question and not all(is_lone_image(cell) for cell, _ in cells):
+        return False
     sources = [source for cell, _ in cells for source in read_cell(cell)]
     if not sources or column_names.SOUND_AND_VIDEO_WORDS.search(stem):
         return False

@@ -202,7 +202,9 @@ class RowReader:
         if names not in self._shapes and not (wanted.text or wanted.labelled):
             shape = columns.match_shape(names, row, wanted)
             if shape is not None:  # One row says less about the columns of images than all do.
-                shape = dataclasses.replace(shape, images=found.images or shape.images)
+                words = {n for n in shape.used if n and not image_chats.is_lone_image(row.get(n))}
+                images = tuple(name for name in found.images if name not in words)
+                shape = dataclasses.replace(shape, images=images or shape.images)
             self._shapes[names] = shape
         other = self._shapes.get(names) or found
         return found if other.kind == "text" and is_filled(row.get(found.text[0])) else other
@@ -509,11 +511,17 @@ def _to_text(value: Any, joint: str | None = None) -> str:
 
 def _check_characters(content: Any) -> None:
     """JSON allows for texts that can't be written."""
-    is_text = isinstance(content, str)
-    for text in [content] if is_text else [m["content"] for m in content]:
+    texts = [content]
+    if not isinstance(content, str):
+        texts = [
+            image_values.PART.sub(r"\1", m["content"])
+            for m in content
+            if not m["content"].isascii()
+        ]
+    for text in texts:
         if text.isascii():
             continue
         try:
-            (text if is_text else image_values.PART.sub(r"\1", text)).encode()
+            text.encode()
         except UnicodeEncodeError:
             raise ValueError("has half a character, a lone surrogate") from None
