@@ -34,7 +34,7 @@ def new_cache(tmp_path, monkeypatch):
     monkeypatch.setenv("THINWIRE_CACHE", str(tmp_path / "cache"))
 
 
-@pytest.mark.long_except("qwen3_vl-prefix", "gemma3-packed")
+@pytest.mark.long_except("qwen3_vl-prefix")
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("family", seeing.FAMILIES)
 def test_a_step_has_the_gradient_of_transformers(tmp_path, family, way):
@@ -96,7 +96,7 @@ def test_the_marks_of_a_template_find_the_answers_behind_images(tmp_path):
     assert int((tokens.ids >= FIRST_ID).sum()) == data.images.table.num_tokens
 
 
-@pytest.mark.long_except("false")
+@pytest.mark.long
 @pytest.mark.parametrize("packs", ["false", "true"])
 def test_no_cut_falls_inside_an_image(tmp_path, packs):
     chats = [[ask(0, "Well?"), answer("Yes"), ask(1, "And?"), answer("No")]]
@@ -150,7 +150,7 @@ def test_settings_that_images_do_not_allow_are_refused(tmp_path, option, reason)
         suit_images(config, load_data(config))
 
 
-@pytest.mark.long_except("qwen3_vl")
+@pytest.mark.long
 @pytest.mark.parametrize("family", ["qwen3_vl", "mistral3", "smolvlm"])
 def test_the_kept_processor_has_the_limit_of_the_run(tmp_path, family):
     chat = [ask(3, "Big?"), answer("Yes")]
