@@ -6,7 +6,7 @@ import dataclasses
 import re
 from typing import TYPE_CHECKING
 
-from thinwire.config.config import Config, ConfigError
+from thinwire.config.config import Config, ConfigError, ResolvedConfig
 from thinwire.planning.resolve.combinations import Refused
 from thinwire.tasks.base import Data
 from thinwire.tasks.cuts import even_stage_ends
@@ -77,8 +77,8 @@ def suit_images(config: Config, data: Data) -> Config:
     first = len(task.build_model(config, data).block_range(0))
     if first < needed and not config.pipeline.cuts and needed + config.num_stages - 1 <= blocks:
         cuts = ",".join(map(str, even_stage_ends(blocks, config.num_stages, needed)[:-1]))
-        return dataclasses.replace(
-            config.draft(), pipeline=dataclasses.replace(config.pipeline, cuts=cuts)
+        return ResolvedConfig.freeze(
+            config, pipeline=dataclasses.replace(config.pipeline, cuts=cuts)
         )
     check_first_stage(config, data.images, first)
     return config

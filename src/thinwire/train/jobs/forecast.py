@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from thinwire.config.config import Config, ConfigError
+from thinwire.config.config import Config, ConfigError, ResolvedConfig
 from thinwire.config.field import Role
 from thinwire.config.requests import ArrangeRequest
 from thinwire.pipeline.single_process import process_group
@@ -42,9 +42,7 @@ def forecast_run(request: ArrangeRequest, surveyor: Copies, scratch: Path) -> di
     config = resolve(request.compose_survey())
     torch.set_num_threads(count_idle_threads(config))
     data = task_of(config).load_data(config, scratch)
-    check_image_settings(
-        dataclasses.replace(config.draft(), machines=len(surveyor.machines.sites)), data
-    )
+    check_image_settings(ResolvedConfig.freeze(config, machines=len(surveyor.machines.sites)), data)
     with process_group():
         choice = _arrange(config, data, surveyor, request)
         fit = choice.fit

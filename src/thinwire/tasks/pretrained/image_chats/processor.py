@@ -52,7 +52,11 @@ class Processor:
 
     def _load(self, hf_config: Any, tokenizer: Any, options: Mapping[str, Any]) -> Any:
         import transformers
+        from transformers.processing_utils import ProcessingKwargs, TextKwargs
 
+        known = ProcessingKwargs.__annotations__ | TextKwargs.__annotations__
+        if "return_text_replacement_offsets" not in known:
+            raise ValueError("images need a newer transformers; pip install -U transformers")
         settings, _ = transformers.ProcessorMixin.get_processor_dict(self._folder)
         kind = find_processor_class(hf_config, settings.get("processor_class"))
         lenient: Any = type(kind.__name__, (kind,), {"check_argument_for_proper_class": _accept})

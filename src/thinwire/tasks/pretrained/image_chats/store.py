@@ -14,7 +14,7 @@ import torch
 import xxhash
 from torch import Tensor
 
-from thinwire.config.config import Config, ConfigError
+from thinwire.config.config import Config, ConfigError, ResolvedConfig
 from thinwire.data.images import chat_files
 from thinwire.models.files import Files
 from thinwire.models.images import tower
@@ -107,7 +107,7 @@ class RowStore:
         has_bf16 = device.type != "cpu" and devices.has_bf16(device)
         dtype = "bfloat16" if has_bf16 and config.model.dtype != "float32" else "float32"
         unquantized = dataclasses.replace(config.model, dtype=dtype)
-        model = build_meta_model(dataclasses.replace(config.draft(), model=unquantized))
+        model = build_meta_model(ResolvedConfig.freeze(config, model=unquantized))
         with wrap_model_errors(source):
             tower.load_tower(model, self._images.table.interface.weights, Files(source), device)
         processor = Processor(source, Tokenizer.from_config(config).hf, self._images.options)
