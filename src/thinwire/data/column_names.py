@@ -80,9 +80,8 @@ GOOD = {"label", "kto tag", "desirable"}  # whether an answer is to be learned
 IMAGES = {"image", "images", "image url", "image path"}
 MEDIA = IMAGES | {"audio", "audios", "video", "videos"}
 IMAGE_WORDS = re.compile(r"\b(image|img|picture|pic|photo|screenshot|file ?name)s?\b")
-RESULT_WORDS = re.compile(
-    r"\b(output|target|result|generated|edited)\b"
-)  # No question shows these.
+#: No question shows the images in such a column.
+RESULT_WORDS = re.compile(r"\b(output|target|result|generated|edited)\b")
 SOUND_AND_VIDEO_WORDS = re.compile(r"\b(audio|sound|video)s?\b")
 TURNS = (
     "turn",

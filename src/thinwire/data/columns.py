@@ -13,7 +13,8 @@ import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Literal
 
-from thinwire.data import column_names, conversations, image_chats, image_values, labels, splits
+from thinwire.data import column_names, conversations, image_chats, labels, splits
+from thinwire.data.media_columns import has_media, is_image_column
 from thinwire.data.message_parts import parse_flag
 from thinwire.data.rules import RULES, rules_for_finding_chats, switches
 from thinwire.utils.errors import DataError
@@ -22,7 +23,6 @@ from thinwire.utils.spec import nearest
 Rows = Sequence[Mapping[str, Any]]
 
 _MOST_SPLITS = 10  # spellings of them in a column
-_SOUND_OR_VIDEO = re.compile(r"\.(wav|mp[34]|flac|ogg|m4a|mov|avi|mkv|webm)\b", re.IGNORECASE)
 _MOST_CLASSES = 50  # of a column that is taken for the label by what is in it
 
 
@@ -300,10 +300,6 @@ def _are_texts(value: Any) -> bool:
     return isinstance(value, list) and all(isinstance(text, str) for text in value)
 
 
-def _is_medium(value: Any) -> bool:
-    return bool(image_values.MEDIUM.search(value) if isinstance(value, str) else value)
-
-
 def _count_chars(value: Any) -> int:
     """Return how many characters the texts of several words have, however deep they are nested."""
     count, rest = 0, [value]
@@ -470,7 +466,7 @@ class _Finder:
             name
             for name in self.names
             if (name not in found.used or name in of_question)
-            and image_chats.is_image_column(
+            and is_image_column(
                 strip_number(name),
                 [(row.get(name), row.get(found.text[0])) for row in self.rows],
                 folders,
@@ -486,7 +482,8 @@ class _Finder:
         for name in (name for name in self.names if name not in found.used):
             if name in images and self.wanted.images is False:
                 continue
-            if name in images or self._has_media(name):
+            cells = self._collect(name)
+            if name in images or has_media(self._plain[name], cells, self.wanted.rules):
                 reason = "only texts can be trained on"
                 if name in images:
                     reason = self.wanted.explain_no_images()
@@ -497,16 +494,6 @@ class _Finder:
                     f"{self.where}: the conversations come with '{name}', but {reason}; to leave "
                     f"them out, set --data.text {columns}"
                 )
-
-    def _has_media(self, name: str) -> bool:
-        """Return whether a column is named for images, sound or video, and has some."""
-        reads_images = switches(self.wanted.rules).reads_images
-        if self._plain[name] in column_names.MEDIA:
-            # A table fills the cell of a chat without an image with nulls.
-            empty = ([None], {"bytes": None, "path": None}) if reads_images else ()
-            return any(_is_medium(value) for value in self._collect(name) if value not in empty)
-        is_named = reads_images and column_names.SOUND_AND_VIDEO_WORDS.search(self._plain[name])
-        return bool(is_named and _SOUND_OR_VIDEO.search(str(self._collect(name))))
 
     def _is_flag(self, name: str, found: Columns) -> bool:
         """Whether a column is mostly true or false; 0 and 1 count in the columns of TRL's KTO."""

@@ -19,7 +19,6 @@ PART = re.compile(f"{PART_START}([^\ud800\ud801]*)\ud801")
 #: A part whose image is in a column has a null character instead, and perhaps its index there.
 UNNAMED_PART = re.compile(f"{PART_START}\0([0-9]*)\ud801")
 ENDING = r"\.(?i:png|jpe?g|jfif|webp|gif|bmp|tiff?|hei[cf]|avif|p[bgnp]m)"
-MEDIUM = re.compile(r"\.[a-z]\w{1,3}\b|://|^data:|bytes", re.IGNORECASE)  # a file, or its content
 
 _PATH = re.compile(rf"[^\n]{{1,4096}}{ENDING}(\?\S*)?")
 _URL = re.compile(r"(?!file:)[a-z][a-z0-9]{1,9}://", re.IGNORECASE)

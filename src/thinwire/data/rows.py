@@ -18,6 +18,7 @@ from thinwire.data import (
     image_values,
     labels,
     limits,
+    media_columns,
     preferences,
     tagged,
 )
@@ -166,14 +167,14 @@ class RowReader:
             return
         if not self.wanted.images:
             raise DataError(f"{record.where} has an image, but {self.wanted.explain_no_images()}")
-        cells = {name: image_chats.read_cell(row.get(name)) for name in found.images}
+        cells = {name: media_columns.read_cell(row.get(name)) for name in found.images}
         try:
             for name, sources in cells.items():
                 if not sources and isinstance(row.get(name), int | float) and is_filled(row[name]):
                     raise ValueError(f"'{name}' has {row[name]}, which is no image and no path")
             cells = {name: sources for name, sources in cells.items() if sources}
             stems = {name: columns.strip_number(name) for name in cells}
-            names = image_chats.choose_columns(cells, stems) if cells else []
+            names = media_columns.choose_columns(cells, stems) if cells else []
             chat, is_taken = image_chats.place_images(chat, [x for n in names for x in cells[n]])
             marked = image_chats.mark_images(chat, self._image_folders, record.where)
         except ValueError as error:
@@ -202,7 +203,7 @@ class RowReader:
         if names not in self._shapes and not (wanted.text or wanted.labelled):
             shape = columns.match_shape(names, row, wanted)
             if shape is not None:  # One row says less about the columns of images than all do.
-                words = {n for n in shape.used if n and not image_chats.is_lone_image(row.get(n))}
+                words = {n for n in shape.used if n and not media_columns.is_lone_image(row.get(n))}
                 images = tuple(name for name in found.images if name not in words)
                 shape = dataclasses.replace(shape, images=images or shape.images)
             self._shapes[names] = shape
@@ -373,8 +374,8 @@ class RowReader:
         question = decoded[found.text[0]]
         has_image = isinstance(question, list) and any(map(image_values.is_image_part, question))
         if has_image and found.answer and switches(rules).reads_images:
-            decoded[found.text[0]] = image_chats.read_side(question, USER)
-            decoded[found.answer] = image_chats.read_side(decoded[found.answer], ASSISTANT)
+            decoded[found.text[0]] = image_chats.wrap_parts(question, USER)
+            decoded[found.answer] = image_chats.wrap_parts(decoded[found.answer], ASSISTANT)
         return decoded
 
     def _frame_chat(
@@ -511,16 +512,12 @@ def _to_text(value: Any, joint: str | None = None) -> str:
 
 def _check_characters(content: Any) -> None:
     """JSON allows for texts that can't be written."""
-    texts = [content]
-    if not isinstance(content, str):
-        texts = [
-            image_values.PART.sub(r"\1", m["content"])
-            for m in content
-            if not m["content"].isascii()
-        ]
-    for text in texts:
-        if text.isascii():
+    is_chat = not isinstance(content, str)
+    for said in [m["content"] for m in content] if is_chat else [content]:
+        if said.isascii():
             continue
+        # The surrogates around an image are not the user's.
+        text = image_values.PART.sub(r"\1", said) if is_chat else said
         try:
             text.encode()
         except UnicodeEncodeError:

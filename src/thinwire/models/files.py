@@ -160,6 +160,10 @@ class Files:
                 return weights
         raise self._explain_no_weights()
 
+    def has_vision_config(self) -> bool:
+        """Return whether the model's configuration has a vision tower, without transformers."""
+        return json.loads(self.need("config.json").read_bytes()).get("vision_config") is not None
+
     def open_remote(self, name: str) -> RangedFile | None:
         """Open a safetensors file that the cache lacks, or has in part; None for any other."""
         if self._is_folder or name in self._fetched:

@@ -270,7 +270,8 @@ class TextGenerator:
         if self._images is not None:
             self._options = {"image_ids": texts}
             texts = self._images.table.to_plain(texts)
-            self._history = self._history and []  # Equal placeholders may be of other images.
+            if self._history:  # Equal placeholders may be of other images.
+                self._history = []
         self.cached_positions = self._count_cached(texts, switches)
         try:
             for _ in range(most):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -70,7 +69,6 @@ def _wants_images(config: Config) -> bool | None:
     if config.data.text and config.model.path:  # A model of text then reads only these columns.
         from thinwire.models.files import Files
 
-        with contextlib.suppress(OSError, ValueError, TypeError):  # Loading the model reports it.
-            stored = Files(config.model.source).need("config.json")
-            return "vision_config" in json.loads(stored.read_bytes())
+        with contextlib.suppress(OSError, ValueError, AttributeError):  # Loading it reports these.
+            return Files(config.model.source).has_vision_config()
     return True

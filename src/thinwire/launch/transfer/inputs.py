@@ -46,7 +46,7 @@ def withhold_images(config: Config, scratch: Path) -> Config:
     from thinwire.tasks.pretrained.texts import Texts
     from thinwire.tasks.registry import task_of
 
-    texts = task_of(config).load_data(config, scratch)
+    texts = task_of(config).load_data(config, scratch)  # The tokens are cached there.
     if not isinstance(texts, Texts) or texts.images is None:
         return config
     path = scratch / SENT_TOKENS

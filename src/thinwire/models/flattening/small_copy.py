@@ -25,8 +25,8 @@ from thinwire.utils._torch_internals import own_parameters
 
 #: A text for the copy has at most so many tokens.
 MAX_TOKENS = 14
-#: The largest value of each setting whose name matches.
 _WIDTH_LIMITS = {"intermediate_size|ffn_hidden_size": 16}  # Fused experts are no linear layers.
+#: The largest value of each setting whose name matches.
 _LIMITS = {
     "window|attention_chunk_size|index_topk|floor_scale": 4,  # These count positions.
     "chunk_size|max_position_embeddings|n_positions": MAX_TOKENS + 2,

@@ -115,9 +115,8 @@ class ImageTable:
         columns, firsts = self._columns
         is_image = ids >= FIRST_ID
         images, offsets = self.locate(ids[is_image])
-        entries = columns[
-            :, torch.zeros_like(ids).masked_scatter(is_image, firsts[images] + offsets)
-        ]
+        indices = torch.zeros_like(ids).masked_scatter(is_image, firsts[images] + offsets)
+        entries = columns[:, indices]
         return entries[:-1], entries[-1]
 
     @functools.cached_property

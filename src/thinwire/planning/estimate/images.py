@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
+import torch
+
 from thinwire.planning.arrange.fitting import SizedRun
 from thinwire.planning.arrange.sites import Site
 from thinwire.planning.estimate.card_times import count_forward_operations
 from thinwire.tasks.pretrained.image_chats.image_set import ImageSet
-from thinwire.tasks.pretrained.image_chats.store import count_row_bytes
+from thinwire.tasks.pretrained.image_chats.store import choose_tower_dtype, count_row_bytes
 
 _PIXELS_PER_S = 40e6  # that one core decodes and resizes
 
@@ -23,12 +25,12 @@ def estimate_encoding(fit: SizedRun, images: ImageSet, site: Site) -> dict[str, 
     operations = sum(table.get_layout(image).operations for image in range(len(table)))
     seconds *= operations / count_forward_operations(fit)
     seconds += sum(file.width * file.height for file in images.files) / _PIXELS_PER_S
-    is_narrow = site.has_bf16 and site.device != "cpu" and fit.config.model.dtype != "float32"
+    dtype = getattr(torch, choose_tower_dtype(fit.config, site.has_bf16))
     values = table.interface.parameters + max(layout.activations for layout in table.layouts)
     return {
         "count": len(table),
         "tokens": table.num_tokens,
         "hours": seconds / 3600,
-        "memory_bytes": values * (2 if is_narrow else 4),
+        "memory_bytes": values * dtype.itemsize,
         "disk_bytes": count_row_bytes(fit.config, table, range(len(table))),
     }

@@ -36,14 +36,17 @@ class Preview:
             self._limit = task.max_positions(hf_config)
             self.classes = task.model_classes(config, hf_config)
 
+    def load_images(self, dataset: Records) -> None:
+        """Find the tokens of the images in ``dataset``, which the other methods need."""
+        show_images(self._config, self._tokenizer, dataset.list_image_chats())
+
     def list_left_out(self, dataset: Records) -> tuple[LeftOut, ...]:
         """Return all that a run leaves out of ``dataset``."""
         return texts.list_left_out(self._config, dataset, self._tokenizer)
 
     def list_notes(self, dataset: Records) -> list[str]:
-        """Return the notes of a run that need few tokens. Call it before the other methods."""
+        """Return the notes of a run that need few tokens."""
         config = self._config
-        show_images(config, self._tokenizer, dataset.list_image_chats())
         asking = choose_asking(config, dataset.train, self._tokenizer)
         notes = [*asking.notes]
         if self._tokenizer.images is not None:

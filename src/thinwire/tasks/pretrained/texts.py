@@ -367,7 +367,7 @@ def read_eval_records(
     dataset = read_records(config)
     tokenizer = Tokenizer.from_config(config)
     if data.images is not None:
-        for one in (tokenizer, asker):
+        for one in (tokenizer, asker):  # The base's tokenizer splits the data; the run's asks.
             show_images(config, one, dataset.list_image_chats())
         if asker.images != data.images:  # The stages know the images by their numbers.
             raise ConfigError(f"the images of {data.source} have changed while they were scored")

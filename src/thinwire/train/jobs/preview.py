@@ -161,6 +161,7 @@ def _build_text_preview(config: Config, path: str) -> dict[str, Any]:
             )
         left_out = dataset.account(_guess_omission_reason)
     else:
+        model.load_images(dataset)
         notes += model.list_notes(dataset)
         left_out = model.list_left_out(dataset)
     samples = [

@@ -295,7 +295,6 @@ class ChatTemplate:
             raise TemplateError(f"the chat template refuses it: {one_line(error)}") from error
 
     def _tokenize_with_hf_mask(self, messages: Sequence[Message]) -> tuple[list[int], list[bool]]:
-        images = self._images if self._images and has_images(messages) else None
         encoded = self._apply_template(
             messages,
             return_dict=True,
@@ -303,7 +302,8 @@ class ChatTemplate:
             tokenizer_kwargs={"verbose": False},
         )
         mask = [*map(bool, encoded["assistant_masks"])]
-        if images is None:
+        images = self._images
+        if images is None or not has_images(messages):
             return encoded["input_ids"], mask
         # The marked characters move as the images before them grow.
         text = self._apply_template(messages, tokenize=False)

@@ -136,8 +136,7 @@ def needs_hf_converter(config: Config, folder: Path) -> bool:
 
 def needs_projector(config: Config, folder: Path) -> bool:
     """Return whether the base of a run has a vision tower, which its GGUF file leaves out."""
-    hf_config = load_hf_config(config, source=config_source(config, folder))
-    return getattr(hf_config, "vision_config", None) is not None
+    return Files(config_source(config, folder)).has_vision_config()
 
 
 def check_own_gguf(config: Config, folder: Path) -> None:

@@ -44,26 +44,22 @@ class ImageSet:
 
     def list_notes(self, limit: int) -> list[str]:
         """Return the notes on the effect that ``data.max_pixels`` has with this value."""
-        if self.excess:
-            return [
-                (
-                    f"the model's processor can't keep --data.max-pixels {limit}, and makes up to "
-                    f"{self.excess:,} pixels of an image"
-                )
-            ]
         larger = sum(file.width * file.height > limit for file in self.files)
-        if self.options and larger:
-            return [
-                (
-                    f"--data.max-pixels {limit} shrinks {counted(larger, 'image')}; raise it for "
-                    "small print, or if answers have coordinates in pixels"
-                )
-            ]
-        if False in self.options.values():
-            return [
-                f"each image is one tile, to stay within {limit:,} pixels; see --data.max-pixels"
-            ]
-        return []
+        if self.excess:
+            note = (
+                f"the model's processor can't keep --data.max-pixels {limit}, and makes up to "
+                f"{self.excess:,} pixels of an image"
+            )
+        elif self.options and larger:
+            note = (
+                f"--data.max-pixels {limit} shrinks {counted(larger, 'image')}; raise it for "
+                "small print, or if answers have coordinates in pixels"
+            )
+        elif False in self.options.values():  # The only such options turn tiles off.
+            note = f"each image is one tile, to stay within {limit:,} pixels; see --data.max-pixels"
+        else:
+            return []
+        return [note]
 
 
 @contextlib.contextmanager

@@ -38,6 +38,13 @@ def choose_row_dtype(config: Config) -> torch.dtype:
     return torch.float32 if config.model.dtype == "float32" else torch.bfloat16
 
 
+def choose_tower_dtype(config: Config, has_bf16: bool) -> str:
+    """Return the name of the dtype in which the tower runs on a device."""
+    # Towers overflow float16.
+    is_narrow = has_bf16 and config.model.dtype != "float32"
+    return "bfloat16" if is_narrow else "float32"
+
+
 def count_row_bytes(config: Config, table: ImageTable, images: Sequence[int]) -> int:
     """Return the bytes that the rows of some images take on disk."""
     tokens = sum(len(table.get_layout(image)) for image in images)
@@ -103,9 +110,7 @@ class RowStore:
     def _run_tower(self, images: Sequence[int], device: torch.device) -> None:
         config = self._config
         source = config.model.source
-        # Towers overflow float16, and most CPUs are slow in bfloat16.
-        has_bf16 = device.type != "cpu" and devices.has_bf16(device)
-        dtype = "bfloat16" if has_bf16 and config.model.dtype != "float32" else "float32"
+        dtype = choose_tower_dtype(config, devices.has_bf16(device))
         unquantized = dataclasses.replace(config.model, dtype=dtype)
         model = build_meta_model(ResolvedConfig.freeze(config, model=unquantized))
         with wrap_model_errors(source):
