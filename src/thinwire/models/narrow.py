@@ -96,7 +96,7 @@ class NarrowLinear(nn.Linear):
         if _is_autocast_to(self.weight.dtype, x):
             return functional.linear(x, self.weight, self.bias)
         if not x.numel():  # A chunked head gets no positions in the stage's forward pass.
-            return x.new_empty(*x.shape[:-1], self.out_features, dtype=torch.float32)
+            return x.float().reshape(*x.shape[:-1], self.out_features)  # This keeps the graph.
         if x.is_cpu or x.is_meta:
             return multiply_rows(x.float(), self)
         x = autocast_input(x.float())

@@ -18,6 +18,7 @@ from torch.utils.checkpoint import checkpoint
 from thinwire.utils.compatibility import Internal
 
 LOGITS_A_CHUNK = 1 << 25  # 134 MB in float32; 220 positions with Qwen's vocabulary
+_STATISTICS = 3  # the number of tensors in ``TokenScores.statistics``
 
 
 class TokenScores(NamedTuple):
@@ -95,7 +96,9 @@ class ChunkedHead:
     def cross_entropy(self, hidden: Tensor, target: Tensor, ignore_index: int) -> Tensor:
         """Return the summed loss of ``hidden`` [rows, positions, width] for int64 ``target``."""
         _, hidden, target = _select_targets(hidden, target, ignore_index)
-        learned = [p for p in self._layer.parameters() if p.requires_grad]
+        if not len(target):
+            return self._make_zero_loss(hidden)
+        learned = self._list_learned()
         losses, of_hidden, of_learned = [], [], list[Tensor]()
         for x, y in zip(hidden.detach().split(self.rows), target.split(self.rows), strict=True):
             token_losses, gradients, _ = self._chunk(x.requires_grad_(), y, learned)
@@ -116,7 +119,15 @@ class ChunkedHead:
     ) -> TokenScores:
         """Return the scores of int64 ``target`` for ``hidden`` [rows, positions, width]."""
         places, hidden, wanted = _select_targets(hidden, target, ignore_index)
-        is_trained = any(p.requires_grad for p in self._layer.parameters())
+
+        def spread(chunks: Sequence[Tensor]) -> Tensor:
+            values = torch.cat(list(chunks)).flatten()
+            return values.new_zeros(target.numel()).index_copy(0, places, values).view_as(target)
+
+        if not len(wanted):
+            zeros = spread([self._make_zero_loss(hidden).expand(0)])
+            return TokenScores(-zeros, [zeros.detach()] * _STATISTICS if with_statistics else [])
+        is_trained = bool(self._list_learned())
         losses = []
         statistics = []
         for x, y in zip(hidden.split(self.rows), wanted.split(self.rows), strict=True):
@@ -131,12 +142,22 @@ class ChunkedHead:
                 token_losses, gradients, columns = self._chunk(leaf, y, (), with_statistics)
                 losses.append(_attach_gradients(token_losses, gradients, x))
             statistics.append(columns)
-
-        def spread(chunks: Sequence[Tensor]) -> Tensor:
-            values = torch.cat(list(chunks)).flatten()
-            return values.new_zeros(target.numel()).index_copy(0, places, values).view_as(target)
-
         return TokenScores(-spread(losses), [*map(spread, zip(*statistics, strict=True))])
+
+    def _list_learned(self) -> list[Tensor]:
+        return [p for p in self._layer.parameters() if p.requires_grad]
+
+    def _make_zero_loss(self, hidden: Tensor) -> Tensor:
+        """Return the loss of a micro-batch without targets, whose gradients are all zero.
+
+        Earlier stages and other replicas wait for these gradients. The layer is not called, since
+        its output for an empty input may have no graph.
+        """
+        zero = hidden.new_zeros((), dtype=torch.promote_types(hidden.dtype, torch.float32))
+        if not torch.is_grad_enabled():
+            return zero
+        inputs = [hidden, *self._list_learned()]
+        return _attach_gradients(zero, [*map(torch.zeros_like, inputs)], *inputs)
 
     def _compute_wide_logits(self, hidden: Tensor) -> Tensor:
         logits = self.logits(hidden)
