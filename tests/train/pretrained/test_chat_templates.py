@@ -2,16 +2,28 @@
 
 from __future__ import annotations
 
+import importlib.util
+import json
 from pathlib import Path
 
 import pytest
 
-from tests.train.pretrained.test_chats import CHATS, MARKED, PLAIN, learned, said, saved, tokens
+from tests.train.pretrained.test_chats import (
+    CHATS,
+    MARKED,
+    PLAIN,
+    TOOLS,
+    learned,
+    said,
+    saved,
+    tokens,
+)
 from thinwire.config.config import ConfigError
 from thinwire.tasks.pretrained.tokens import Tokenizer
 
 MARK, END_OF_MARK = "{% generation %}", "{% endgeneration %}"
 CONTENT = "{{ m.content }}"
+SYSTEM = {"role": "system", "content": "S", "tools": TOOLS}
 
 
 def tokenizer(folder: Path, answer: str, prompt: str = "A:", question: str = "") -> Tokenizer:
@@ -80,3 +92,34 @@ def test_the_next_roles_tag_counts_if_nothing_else_ends_an_answer(tmp_path: Path
 def test_a_tool_call_that_the_template_leaves_out_is_refused(tmp_path: Path, template: str) -> None:
     with pytest.raises(ConfigError, match="calls the tool add"):
         tokens(Tokenizer(saved(tmp_path, template)), CHATS["tools"])
+
+
+@pytest.fixture(params=["phi4_mini", "phi4_mini_training"])
+def phi(request: pytest.FixtureRequest, tmp_path: Path) -> Tokenizer:
+    """A tokenizer with Phi-4-mini's template, without and with marks around its answers."""
+    trl = importlib.util.find_spec("trl")
+    if trl is None or trl.origin is None:
+        pytest.skip("TRL has the template")
+    file = Path(trl.origin).with_name("chat_templates") / f"{request.param}.jinja"
+    # The tag that ends a message has to be a token, as it is in the model's tokenizer.
+    return Tokenizer(saved(tmp_path, file.read_text().replace("<|end|>", "<end>")), turns="whole")
+
+
+def test_a_template_that_reads_tools_as_a_text_gets_their_json(phi: Tokenizer) -> None:
+    turns = said("q", "one", "r", "two")
+    expected = phi.hf.apply_chat_template([SYSTEM | {"tools": json.dumps(TOOLS)}, *turns])
+    assert tokens(phi, [SYSTEM, *turns])[0] == expected["input_ids"]
+    assert learned(phi, [SYSTEM, *turns]) == "one<end>two<end></s>"
+
+
+def test_the_text_of_the_tools_does_not_hide_that_a_call_is_left_out(phi: Tokenizer) -> None:
+    with pytest.raises(ConfigError, match="calls the tool add"):
+        tokens(phi, [SYSTEM, *said("q"), *CHATS["tools"][1:]])
+
+
+@pytest.mark.parametrize("tools", ["{{ m.tools }}", "{{ m.tools | tojson }}"])
+def test_a_template_that_takes_a_list_of_tools_gets_the_list(tmp_path: Path, tools: str) -> None:
+    question = "Q:{{ m.content }}{% if m.tools %}" + tools + "{% endif %}<end>"
+    ours = tokenizer(tmp_path, f"A:{CONTENT}<end>", question=question)
+    chat = [SYSTEM, *said("q", "one")]
+    assert tokens(ours, chat)[0] == ours.hf.apply_chat_template(chat)["input_ids"]

@@ -165,9 +165,13 @@ class ChatTemplate:
     def render_checked(self, messages: Sequence[Message]) -> str:
         """Render a chat, and raise TemplateError if the template silently drops a tool call."""
         text = self.render(messages)
+        searched = text
+        if any("tool_calls" in message for message in messages) and self._takes_tools_as_text:
+            # The list of tools has their names even if no call is written.
+            searched = self.render([*map(_remove_system_tools, messages)])
         for message in messages:
             for call in message.get("tool_calls", ()):
-                if (name := call["function"]["name"]) not in text:
+                if (name := call["function"]["name"]) not in searched:
                     raise TemplateError(
                         f"it calls the tool {name}, which the model's chat template leaves out; "
                         "choose a model that uses tools"
@@ -277,6 +281,8 @@ class ChatTemplate:
             [*map(self._message_converter, messages)],
             messages[0].get("tools", self._tools),
         )
+        if any(map(_has_system_tools, chat)) and self._takes_tools_as_text:
+            chat = [*map(_tools_to_json, chat)]
         for message in chat if self._alias_reasoning else ():
             if thought := next(filter(None, map(message.get, REASONING)), None):
                 message |= dict.fromkeys(REASONING, thought)
@@ -346,18 +352,31 @@ class ChatTemplate:
 
     # Probes.
 
+    def _try_template(self, *chat: Message) -> str:
+        """Return the text of messages that are not converted, or "" if the template fails."""
+        try:
+            text: str = self._tokenizer.apply_chat_template(
+                list(chat), tools=self._tools, tokenize=False, **self._arguments
+            )
+        except Exception:  # noqa: BLE001  the first real chat reports it
+            return ""
+        return text
+
+    @functools.cached_property
+    def _takes_tools_as_text(self) -> bool:
+        """Whether the template fails on a system message's tools unless they are a text."""
+        tools = [{"type": "function", "function": _FUNCTION}]
+        system = _make_message(SYSTEM, _NEXT) | {"tools": tools}
+        if self._keep_format or self._try_template(system, _ASKED):
+            return False
+        return _NAME in self._try_template(_tools_to_json(system), _ASKED)
+
     @functools.cached_property
     def _message_converter(self) -> Callable[[Message], Message]:
         """The conversion of messages without which the template fails or loses their text."""
 
         def is_rendered(word: str, *chat: Message) -> bool:
-            try:
-                text = self._tokenizer.apply_chat_template(
-                    list(chat), tools=self._tools, tokenize=False, **self._arguments
-                )
-            except Exception:  # noqa: BLE001  the first real chat reports it
-                return False
-            return word in text
+            return word in self._try_template(*chat)
 
         if self._keep_format:
             return dict
@@ -745,6 +764,23 @@ def _arguments_to_json(message: Message) -> Message:
     for function in (call["function"] for call in calls):
         function["arguments"] = json.dumps(function.get("arguments", {}), ensure_ascii=False)
     return message | {"tool_calls": calls} if calls else message
+
+
+def _has_system_tools(message: Message) -> bool:
+    return message["role"] == SYSTEM and isinstance(message.get("tools"), list)
+
+
+def _tools_to_json(message: Message) -> Message:
+    """Return a system message with its tools as JSON text, as Phi-4-mini expects."""
+    if not _has_system_tools(message):
+        return message
+    return message | {"tools": json.dumps(message["tools"], ensure_ascii=False)}
+
+
+def _remove_system_tools(message: Message) -> Message:
+    if not _has_system_tools(message):
+        return message
+    return {key: value for key, value in message.items() if key != "tools"}
 
 
 def _text_after(text: str, *words: str) -> str:
