@@ -32,14 +32,24 @@ class Phase(NamedTuple):
 
 @contextlib.contextmanager
 def show_activity(to_stderr: bool, activity: str, is_verbose: bool) -> Iterator[None]:
-    """Show a training command's status line in this context, whenever its workers don't."""
+    """Show a training command's status line in this context, whenever its workers don't.
+
+    Only the outermost of these contexts shows its ``activity``. An inner one would bring the first
+    text back at its end, when the run is over.
+    """
     set_verbose(is_verbose)
+    is_nested = status_line.STATE.thread is not None
     with (
         lasting(),
         status_line.pulsing(console(to_stderr), status_line.STILL_S + 2),
-        status_line.doing(activity),
+        contextlib.nullcontext() if is_nested else status_line.doing(activity),
     ):
         yield
+
+
+def report_finishing() -> None:
+    """Replace the first activity of ``show_activity`` once the workers have ended their job."""
+    status_line.report("finishing")
 
 
 def notify(line: str) -> None:

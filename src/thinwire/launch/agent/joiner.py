@@ -19,7 +19,7 @@ from thinwire.launch.agent.shard_holder import ShardHolder
 from thinwire.launch.failures import Failure
 from thinwire.launch.job import Job, RunOffer
 from thinwire.launch.local.workers import Workers
-from thinwire.launch.messages import Phase, format_stopped, stop_reason
+from thinwire.launch.messages import Phase, format_stopped, report_finishing, stop_reason
 from thinwire.launch.pause import Pause
 from thinwire.launch.protocol.conversation import SILENT_S, FileRequest, read_clock, safe_join
 from thinwire.launch.script.workers import ScriptWorkers
@@ -116,6 +116,8 @@ class Joiner(ShardHolder):
             with status_line.doing("waiting for the other machines"):
                 return await super().serve()
         finally:
+            if self.is_starter or self.exit_code == 0:  # Otherwise it may join again.
+                report_finishing()
             if self._idle_workers is not None:
                 self._idle_workers.close()
             self.release_folder()

@@ -183,6 +183,7 @@ def _run_job(
         result = _train_and_recover(workers, job, folder, retries=command == "finetune")
     else:
         result = _supervise_job(workers, job)
+    messages.report_finishing()
     if isinstance(result, Failure) and result.cause and _has_nodes_option(request) and folder:
         result = _advise_more_machines(result, folder)
     code = _report_result(workers, result)
