@@ -110,7 +110,10 @@ def test_what_is_not_used_is_named_and_counted(rows, expected, tmp_path):
         ([{"messages": said("<image>a", "b"), "images": ["a.jpg"]}], "come with 'images'"),
         ([{"messages": said([{"type": "image_url", "image_url": {}}])}], "has an image"),
         ([{"messages": said([{"type": "text", "body": "a"}])}], "a.jsonl line 1: .* 'body'"),
-        ([{"chat": said([{"type": "image"}]), "chosen": "a", "rejected": "b"}], "line 1 .* image"),
+        (
+            [{"chat": said([{"type": "image"}]), "chosen": "a", "rejected": "b"}],
+            "line 1: the chat has an image",
+        ),
         ([{"title": "A title", "parts": [{"says": "A longer text"}]}] * 2, "nested in 'parts'"),
         ([{"messages": [{"author": {"name": "A"}, "content": "a"}]}], "group chat"),
         (said("a", "b"), "its role in 'role'"),

@@ -79,7 +79,7 @@ def test_calls_of_tools_have_their_arguments_as_an_object() -> None:
         ([{"role": "user"}], "has nothing that the user says in message 1"),
         (
             [{"role": "user", "content": [{"type": "video_url", "video_url": "x"}]}],
-            "has a part of type video_url; only texts",
+            "has a part of type video_url, which can't be trained on",
         ),
     ],
 )

@@ -148,7 +148,7 @@ def test_a_fault_is_named_with_its_line(tmp_path, red, row, fault):
         red[:12] + header + zlib.crc32(header).to_bytes(4) + red[33:]
     )
     with pytest.raises(DataError, match=f"line 2.*{fault}"):
-        load(tmp_path, [FORMS["trl"], row])
+        load(tmp_path, [FORMS["trl"], *[row] * 4])
 
 
 def test_pairs_with_images_are_refused(tmp_path, red):

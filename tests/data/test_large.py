@@ -105,7 +105,7 @@ def test_a_fault_in_a_large_file_is_told_in_the_same_words(
 ) -> None:
     path = csv_of(tmp_path / "a.csv", 300)
     with path.open("a") as file:
-        file.write("300,a text, with a comma,good\n")
+        file.write("300,a text, with a comma,good\n" * 30)
     request = Request(str(path), Wanted(labelled=True))
     with pytest.raises(DataError) as small:
         large.load(request)

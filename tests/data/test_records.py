@@ -211,8 +211,12 @@ GOOD = '{"text": "one", "label": 1}\n'
 @pytest.mark.parametrize(
     ("name", "content", "says"),
     [
-        ("a.jsonl", GOOD * 16 + "{oops\n" + GOOD, "a.jsonl line 17"),
-        ("a.jsonl", GOOD + '{"text": 5, "label": 1}', "a.jsonl line 2: 'text' is int, neither"),
+        ("a.jsonl", GOOD * 16 + "{oops\n" * 4 + GOOD, "a.jsonl line 17"),
+        (
+            "a.jsonl",
+            GOOD + '{"text": 5, "label": 1}\n' * 4,
+            "a.jsonl line 2: 'text' is int, neither",
+        ),
         ("a.jsonl", '{"id": 1, "label": 1}', "line 1: there is neither a column 'text'"),
         ("a.jsonl", '{"text": "\\ud83d", "label": 1}', "line 1: 'text' has half a character"),
         ("a.jsonl", '{"text": "a", "label": [1, 2]}', "line 1: 'label' is list, not a class"),

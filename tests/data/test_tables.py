@@ -149,8 +149,8 @@ def test_a_table_is_a_text_where_the_user_says_so(tmp_path):
 
 def test_a_row_with_more_fields_than_the_header_is_named(tmp_path):
     path = saved(tmp_path, "a.csv", "text,label\nFine,good\nWell, no,bad\n")
-    with pytest.raises(DataError, match=r"a\.csv line 3 has 3 fields, the header 2"):
-        rows(path)
+    [entry] = records.load(str(path)).left_out
+    assert "a.csv line 3: the row has 3 fields, the header 2" in str(entry)
 
 
 @pytest.mark.parametrize("name", ["a.csv", "a.txt"])
@@ -257,8 +257,11 @@ def test_a_last_letter_of_another_encoding_is_no_cut_utf8(tmp_path):
 def test_a_letter_in_another_encoding_is_named_with_its_line(tmp_path, name, count):
     line = '{"text": "Größe"}\n' if name == "a.jsonl" else "Größe\n"
     content = line.encode() * count + line.encode("cp1252")
-    with pytest.raises(DataError, match=f"line {count + 1} is not UTF-8"):
-        records.load(str(saved(tmp_path, name, content)))
+    try:
+        [message] = records.load(str(saved(tmp_path, name, content))).left_out
+    except DataError as error:  # A text has no rows that could be left out.
+        message = error
+    assert re.search(f"line {count + 1}(: the row)? is not UTF-8", str(message))
 
 
 @pytest.mark.parametrize("name", ["a.parquet", "a.feather", "a.arrow"])
@@ -358,7 +361,7 @@ def test_a_spreadsheet_of_libreoffice_is_read_or_says_how_to_save_it(tmp_path, m
         ('{"text": "a"}\n{"text": "b\n', "line 2 is not valid JSON"),
         ('```json\n{"text": "a"}', "line 1 is not valid JSON: Expecting value, not '```json'"),
         ('[{"text": "a"},', "ends within its list"),
-        ('[{"text": "a"}, 3]', "line 1 is not a JSON object"),
+        ("[2, 3]", "row 1 is not a JSON object"),
         ("[" * 100_000, "nested too deep"),
         ('[{"text": "a"}]\n{"text": "b"}', "line 2 goes on after the end of its list"),
         ('{"a": [{"x": 1}], "b": [{"y": 1}]}', "several lists of records: a, b"),

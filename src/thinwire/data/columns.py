@@ -44,6 +44,15 @@ class NoPairsError(NoColumnError):
     reason = "no chosen and rejected answers"
 
 
+class MediaError(DataError):
+    """A ``column`` has media that are not read. ``reason`` is the message without a location."""
+
+    def __init__(self, where: str, column: str, reason: str) -> None:
+        super().__init__(f"{where}: {reason}")
+        self.column = column
+        self.reason = reason
+
+
 @dataclasses.dataclass(frozen=True)
 class Columns:
     """The roles of a table's columns.
@@ -60,6 +69,7 @@ class Columns:
         rejected: The column that takes the place of ``answer``, or else of ``text``, for the other
             side of a preference pair. It is ``answer`` itself if that lists both answers.
         images: The columns that may have the images of a conversation.
+        refused: The columns whose media make a row unusable, each with the reason.
     """
 
     kind: Literal["text", "messages", "exchange", "tags", "pair"]
@@ -75,6 +85,7 @@ class Columns:
     template_arguments: str | None = None
     rejected: str | None = None
     images: tuple[str, ...] = ()
+    refused: tuple[tuple[str, str], ...] = ()
 
     @functools.cached_property
     def used(self) -> frozenset[str | None]:
@@ -179,7 +190,7 @@ class Wanted:
             return "--dpo can't train on images"
         if self.images is False:
             return "the model has no vision tower, or --data.max-pixels is 0"
-        return "only texts can be trained on"
+        return "images are read only for a pretrained language model with a vision tower"
 
     @property
     def takes_documents(self) -> bool:
@@ -222,7 +233,7 @@ def extend_columns(
     with contextlib.suppress(DataError):
         own = detect_columns(names, rows, wanted, where)
         if own.kind == earlier.kind and own.label == earlier.label and own.used > earlier.used:
-            return own
+            return dataclasses.replace(own, refused=earlier.refused)
     return earlier
 
 
@@ -484,16 +495,15 @@ class _Finder:
                 continue
             cells = self._collect(name)
             if name in images or has_media(self._plain[name], cells, self.wanted.rules):
-                reason = "only texts can be trained on"
-                if name in images:
+                reason = "it has nothing that can be read as an image"
+                if column_names.SOUND_AND_VIDEO_WORDS.search(self._plain[name]):
+                    reason = "sound and video can't be trained on"
+                elif not self.wanted.images:
                     reason = self.wanted.explain_no_images()
-                elif self.wanted.images:
-                    reason = "only texts and images can be trained on"
                 columns = ",".join([*found.text, *filter(None, [found.answer])])
-                raise DataError(
-                    f"{self.where}: the conversations come with '{name}', but {reason}; to leave "
-                    f"them out, set --data.text {columns}"
-                )
+                advice = f"to leave them out, set --data.text {columns}"
+                fault = f"the conversations come with '{name}', but {reason}; {advice}"
+                raise MediaError(self.where, name, fault)
 
     def _is_flag(self, name: str, found: Columns) -> bool:
         """Whether a column is mostly true or false; 0 and 1 count in the columns of TRL's KTO."""

@@ -7,9 +7,9 @@ import itertools
 from collections.abc import Iterator, Sequence
 
 from thinwire.data import encodings
+from thinwire.data.broken_rows import BrokenRow
 from thinwire.data.files import File
 from thinwire.data.table import Row, Table
-from thinwire.utils.errors import DataError
 
 WORDS, TAGS = "tokens", "ner_tags"
 OUTSIDE = "O"  # the tag of a word that is in no entity
@@ -36,12 +36,11 @@ def read(file: File, encoding: str) -> Table | None:
     def rows() -> Iterator[Row]:
         with encodings.open_text(file, encoding) as text:
             for number, sentence in _iter_sentences(text):
-                for place, fields in enumerate(sentence):
-                    if len(fields) != width:
-                        raise DataError(
-                            f"{file.name} line {number + place} has {len(fields)} columns, not "
-                            f"{width} as those above"
-                        )
+                odd = next((at for at, fields in enumerate(sentence) if len(fields) != width), None)
+                if odd is not None:
+                    problem = f"has {len(sentence[odd])} columns, not {width} as those above"
+                    yield f"line {number + odd}", BrokenRow(problem, "another number of columns")
+                    continue
                 columns = map(list, zip(*sentence, strict=True))
                 yield f"line {number}", dict(zip(names, columns, strict=True))
 

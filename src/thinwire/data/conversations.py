@@ -17,6 +17,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from thinwire.data import message_parts
+from thinwire.data.broken_rows import CellError
 from thinwire.data.rules import RULES, rules_for_finding_chats, switches
 
 Message = dict[str, Any]
@@ -415,10 +416,11 @@ def _read_entry(entry: Any, number: int, rules: int) -> list[Message]:
     if isinstance(entry, Sequence) and not isinstance(entry, str | bytes) and len(entry) == 2:
         return make_exchange(entry[0], entry[1], rules=rules)
     if not isinstance(entry, Mapping):
-        raise ValueError(f"has {type(entry).__name__} as message {number}, not role and content")
+        fault = f"has {type(entry).__name__} as message {number}, not role and content"
+        raise CellError(fault, "a message that is no object")
     speaker = next((key for key in SPEAKERS if isinstance(entry.get(key), str)), None)
     if not (entry[speaker].strip() if speaker else SPEAKERS[0] not in entry):
-        raise ValueError(f"has an empty role in message {number}")
+        raise CellError(f"has an empty role in message {number}", "an empty role")
     if speaker is None:
         return _read_role_keys(entry, number, rules)
     said = next((key for key in SAID if key in entry), None)
@@ -446,7 +448,8 @@ def _read_entry(entry: Any, number: int, rules: int) -> list[Message]:
         fault = f"has nothing that the {message['role']} says in message {number}"
         raise EmptyError(fault, "no text in a message")
     elif said is None and content is None:
-        raise ValueError(f"has no text in message {number}, only {', '.join(map(str, entry))}")
+        fault = f"has no text in message {number}, only {', '.join(map(str, entry))}"
+        raise CellError(fault, "a message without a text")
     if "tools" in message and switches(rules).converts_chat_forms:
         # These tools come from a part, in which they are JSON.
         message = add_tools([message], message.pop("tools"), rules)[0]
@@ -457,7 +460,8 @@ def _read_role_keys(entry: Mapping[str, Any], number: int, rules: int) -> list[M
     """Return the messages of an entry whose keys are roles, such as ``user`` and ``assistant``."""
     roles = {key: _ROLES.get(_fold_role(key)) for key, said in entry.items() if said is not None}
     if not roles or None in roles.values():
-        raise ValueError(f"has no role in message {number}, only {', '.join(map(str, entry))}")
+        fault = f"has no role in message {number}, only {', '.join(map(str, entry))}"
+        raise CellError(fault, "a message without a role")
     turns = list(roles)
     if switches(rules).converts_chat_forms:
         turns.sort(key=lambda key: _ORDER.index(roles[key]))
@@ -487,7 +491,7 @@ def _read_content(content: Any, rules: int) -> str:
     for part, text in zip(content, texts, strict=True):
         if not isinstance(text, str):
             kind = part.get("type") if isinstance(part, Mapping) else type(part).__name__
-            raise ValueError(f"has a part of type {kind}; only texts can be trained on")
+            raise ValueError(f"has a part of type {kind}, which can't be trained on")
     return "".join(texts)
 
 
@@ -518,7 +522,8 @@ def _parse_arguments(text: str, name: str, rules: int) -> Any:
     try:
         value = parse_literal(text) if text.strip() else {}
     except ValueError:
-        raise ValueError(f"has a call of {name} whose arguments are not JSON") from None
+        fault = f"has a call of {name} whose arguments are not JSON"
+        raise CellError(fault, "arguments that are not JSON") from None
     decodes_again = switches(rules).converts_tool_forms
     if decodes_again and isinstance(value, str) and value.lstrip()[:1] in ("", "{", "[", '"'):
         return _parse_arguments(value, name, rules)

@@ -11,10 +11,10 @@ import re
 from collections.abc import Generator, Iterator, Sequence
 
 from thinwire.data import column_names, encodings, grid, limits
+from thinwire.data.broken_rows import BrokenRow
 from thinwire.data.files import File
 from thinwire.data.rules import RULES, switches
 from thinwire.data.table import PlainCsv, Row, Table
-from thinwire.utils.errors import DataError
 
 _SAMPLE = 1 << 18  # characters at the start from which the dialect is detected
 _SEPARATORS = ",;\t|"
@@ -78,10 +78,10 @@ def read(file: File, encoding: str, is_named_so: bool, rules: int = RULES) -> Ta
     def rows() -> Iterator[Row]:
         above: int | None = form.above
         if form.is_valid:
-            with encodings.open_text(file, encoding) as text:
+            with encodings.open_text(file, encoding, keeps_bad_bytes=True) as text:
                 above = yield from _iter_valid_rows(text, form, file.name, omitted)
         if above is not None:
-            with encodings.open_text(file, encoding) as text:
+            with encodings.open_text(file, encoding, keeps_bad_bytes=True) as text:
                 yield from _iter_rows(
                     text, dataclasses.replace(form, above=above), file.name, omitted
                 )
@@ -132,8 +132,17 @@ def _iter_valid_rows(
     try:
         for fields in reader:
             where = f"line {done + 1}"
+            broken = _find_bad_bytes(fields)
             if fields and len(fields) != length:
-                return done
+                is_one_line = form.above + reader.line_num == done + 1
+                values = header.values(fields)
+                if not (is_one_line and len(fields) > length and isinstance(values, BrokenRow)):
+                    return done
+                broken = values  # The rows after it need no repair.
+            if broken is not None:
+                yield where, broken
+                done = form.above + reader.line_num
+                continue
             cells = (
                 fields if length == len(names) or not fields else [fields[p] for p in header.places]
             )
@@ -147,6 +156,10 @@ def _iter_valid_rows(
     except csv.Error:
         return done
     return None
+
+
+def _find_bad_bytes(fields: list[str]) -> BrokenRow | None:
+    return BrokenRow(encodings.NOT_UTF8) if encodings.has_bad_bytes("".join(fields)) else None
 
 
 def _iter_lines(text: io.TextIOWrapper, name: str) -> Iterator[str]:
@@ -163,15 +176,24 @@ def _iter_rows(
     is_plain = header.is_plain
     for number, fields in _iter_records(text, form, name):
         where = f"line {number}"
-        if is_plain and len(fields) == width and fields[0].strip() not in ("", names[0]):
+        if isinstance(fields, BrokenRow):
+            yield where, fields
+        elif (broken := _find_bad_bytes(fields)) is not None:
+            yield where, broken
+        elif is_plain and len(fields) == width and fields[0].strip() not in ("", names[0]):
             yield where, dict(zip(names, fields, strict=True))
-        elif (values := header.values(fields, f"{name} {where}")) is not None:
+        elif (values := header.values(fields)) is not None:
+            if isinstance(values, BrokenRow) and len(fields) < width:
+                # If a line break has cut a text, a row next to this one is only a piece too.
+                raise values.refuse_file(name, where)
             yield where, values
         elif header.repeats(fields):
             omitted[where] = _REPEATED
 
 
-def _iter_records(text: io.TextIOWrapper, form: Form, name: str) -> Iterator[tuple[int, list[str]]]:
+def _iter_records(
+    text: io.TextIOWrapper, form: Form, name: str
+) -> Iterator[tuple[int, list[str] | BrokenRow]]:
     """Each row's first line, counted from 1, and its fields.
 
     Quotes go around fields, which may have line breaks then. Where that can't be, as in a table
@@ -207,12 +229,15 @@ def _iter_records(text: io.TextIOWrapper, form: Form, name: str) -> Iterator[tup
             more = read_on() if is_open else []
             if not more:
                 fields = _split_line(lines[start], form.separator)
-                if len(fields) != form.header.width:
-                    raise DataError(
-                        f"{name} line {number + start} has a quote that can't be read: {error}; "
-                        "write quotes within a text twice"
-                    ) from None
-                yield number + start, fields
+                broken = BrokenRow(
+                    f"has a quote that can't be read: {error}; write quotes within a text twice"
+                )
+                if len(fields) == form.header.width:
+                    yield number + start, fields
+                elif reader.line_num == start + 1 and lines[start].count('"') % 2 == 0:
+                    yield number + start, broken  # No quote stays open, so the row ends here.
+                else:
+                    raise broken.refuse_file(name, f"line {number + start}") from None
                 start += 1
         number += start
         lines = lines[start:] + more

@@ -14,6 +14,7 @@ from thinwire.utils.errors import DataError
 _CHUNK = 1 << 20
 _SEARCHED = 1 << 28  # bytes in which the first letter beyond ASCII is looked for
 _EVIDENCE = 1 << 14
+NOT_UTF8 = "is not UTF-8, as the other rows are; save it again"
 _MARKS = {
     codecs.BOM_UTF8: "utf-8-sig",
     codecs.BOM_UTF32_LE: "utf-32",  # before UTF-16, whose mark it begins with
@@ -63,13 +64,30 @@ def detect(file: File, is_table: bool = False) -> str | None:
 
 
 @contextlib.contextmanager
-def open_text(file: File, encoding: str) -> Iterator[io.TextIOWrapper]:
-    """A file as text, with its line ends. A line that is not in ``encoding`` is a DataError."""
+def open_text(
+    file: File, encoding: str, keeps_bad_bytes: bool = False
+) -> Iterator[io.TextIOWrapper]:
+    """A file as text, with its line ends. A line that is not in ``encoding`` is a DataError.
+
+    With ``keeps_bad_bytes``, the caller finds such lines of UTF-8 by ``has_bad_bytes`` instead.
+    """
+    errors = "surrogateescape" if keeps_bad_bytes and encoding.startswith("utf-8") else "strict"
     with file.open() as stream:
         try:
-            yield io.TextIOWrapper(stream, encoding, newline="")
+            yield io.TextIOWrapper(stream, encoding, errors, newline="")
         except UnicodeDecodeError:
             raise _explain_fault(file, encoding) from None
+
+
+def has_bad_bytes(text: str) -> bool:
+    """Return whether a part of a text from ``open_text`` had bytes that are not UTF-8."""
+    if text.isascii():
+        return False
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        return True
+    return False
 
 
 def _explain_fault(file: File, encoding: str) -> DataError:

@@ -1,7 +1,7 @@
 """Finds the header among rows of cells, and maps the cells of later rows to its columns.
 
 Tables may have titles above the header, empty rows and columns, rows without their empty last
-cells, and lines that end with a separator. All of these are accepted. A row is refused if it may be
+cells, and lines that end with a separator. All of these are accepted. A row is broken if it may be
 a piece of an unquoted text with a separator or a line break.
 """
 
@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from thinwire.utils.errors import DataError
+from thinwire.data.broken_rows import BrokenRow
 
 _NUMBERED = "no header: the columns are numbered"
 _REMARKS = 10  # rows
@@ -96,8 +96,8 @@ class Header:
         """Return whether a row is this header."""
         return [str(cell).strip() for cell in cells if has_value(cell)] == list(self.names)
 
-    def values(self, cells: Sequence[Any], where: str) -> dict[str, Any] | None:
-        """Return a row's values by column; ``where`` names it in a DataError.
+    def values(self, cells: Sequence[Any]) -> dict[str, Any] | None:
+        """Return a row's values by column, or a BrokenRow if they don't fit the columns.
 
         None where it is empty, or the header once more, as in files that were joined.
         """
@@ -114,9 +114,10 @@ class Header:
             if place not in named and not (is_whole and place >= self.width)
         ):
             width = max(size, min(len(cells), self.width))
-            raise DataError(
-                f"{where} has {width} {'field' if width == 1 else 'fields'}, the header "
-                f"{self.width}: a text with a separator or a line break needs quotes around it"
+            return BrokenRow(
+                f"has {width} {'field' if width == 1 else 'fields'}, the header {self.width}: a "
+                "text with a separator or a line break needs quotes around it",
+                "another number of fields than the header",
             )
         return {name: cells[place] for name, place in zip(self.names, self.places, strict=True)}
 

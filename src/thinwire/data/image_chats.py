@@ -11,12 +11,14 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.data import image_values
+from thinwire.data.broken_rows import CellError, get_kind
 from thinwire.data.conversations import ASSISTANT, USER, Message
 from thinwire.data.image_values import PART, PART_START, TAG, UNNAMED_PART, write_part
 from thinwire.data.images import chat_files
 from thinwire.data.message_parts import is_part
 from thinwire.data.record import ImageFile
 from thinwire.utils.console.words import counted, printable
+from thinwire.utils.errors import DataError
 
 #: Qwen-VL has the path between tags. Without the ending, this would be a question on HTML.
 _TAGGED = re.compile(rf"<img>\s*([^<>\n]{{1,4096}}{image_values.ENDING})\s*</img>")
@@ -62,7 +64,8 @@ def place_images(chat: Sequence[Message], sources: Sequence[str]) -> tuple[list[
     count = len(indices)
     if count and count != len(sources):
         marks = counted(count, "image part" if has_parts else f"{TAG} mark")
-        raise ValueError(f"the chat has {marks}, but {counted(len(sources), 'image')}")
+        fault = f"the chat has {marks}, but {counted(len(sources), 'image')}"
+        raise CellError(fault, "marks that don't match the images")
     if count and {*indices} == {*map(str, range(count))}:
         sources = [sources[int(index)] for index in indices]
     parts = map(write_part, sources)
@@ -87,7 +90,10 @@ def mark_images(
         try:
             images.append(chat_files.inspect_image(part[1], folders, where))
         except ValueError as error:
-            raise ValueError(printable(f"{chat_files.name_source(part[1])} {error}")) from None
+            fault = printable(f"{chat_files.name_source(part[1])} {error}")
+            if isinstance(error, DataError):
+                raise DataError(fault) from None
+            raise CellError(fault, f"an image {get_kind(error)}") from None
         return images[-1].mark
 
     marked = [message | {"content": PART.sub(mark, message["content"])} for message in chat]

@@ -4,29 +4,26 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import io
 import itertools
-import json
-import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from thinwire.data import column_names, conversations, encodings, grid, limits, splits
+from thinwire.data.broken_rows import BrokenRow, take_intact
 from thinwire.data.columns import fold_name
 from thinwire.data.files import File
+from thinwire.data.json_values import iter_values
 from thinwire.data.rules import RULES, switches
 from thinwire.data.table import Row, Table
 from thinwire.utils.errors import DataError
 
-_CHUNK = 1 << 20  # characters
 _BLOCK = 1 << 23  # bytes
-_SAMPLE = 1000  # rows that are searched for columns
-_BETWEEN = re.compile(r"[\s,]*")
+SAMPLE = 1000  # rows that are searched for columns
 _SPEAKERS = frozenset({"role", "from", "speaker", "author"})
 _LINES = (".jsonl", ".ndjson")
+_LONGEST_STRAY = 1 << 20  # characters
 _FIRST = 4  # values
-_SHOWN = 20  # characters
-_MARGIN = 16  # characters at the end of a chunk in which a word or an escape may be cut off
+_NO_OBJECT = 'is not a JSON object like {"text": "…"}'
 
 
 class EmptyError(DataError):
@@ -36,39 +33,69 @@ class EmptyError(DataError):
 def looks_like_json(file: File, encoding: str) -> bool:
     """Return whether a text begins with JSON objects, rather than with prose in brackets."""
     try:
-        first = [value for _, value in itertools.islice(_iter_values(file, encoding), 1, _FIRST)]
+        first = [value for _, value in itertools.islice(iter_values(file, encoding), 1, _FIRST)]
     except DataError:
         return False
-    return bool(first) and all(isinstance(value, dict) for value in first)
+    return bool(first) and all(type(value) is dict for value in first)  # A BrokenRow is none.
+
+
+def has_broken_start(table: Table) -> bool:
+    """Return whether one of the rows that are searched for columns could not be parsed."""
+    return any(isinstance(row, BrokenRow) for _, row in itertools.islice(table.rows(), SAMPLE))
 
 
 def read(file: File, encoding: str, rules: int = RULES) -> list[Table]:
     """Return the tables in a file; several where it has a list of rows for each split."""
-    values = _iter_values(file, encoding)
+    try:
+        return _read_values(file, encoding, rules, enter=True)
+    except DataError:
+        if not _has_stray_first_line(file, encoding):
+            raise
+    return _read_values(file, encoding, rules, enter=False)
+
+
+def _has_stray_first_line(file: File, encoding: str) -> bool:
+    """Return whether lines of objects follow one that only seems to begin a list around them."""
+    with encodings.open_text(file, encoding, keeps_bad_bytes=True) as text:
+        first = text.readline(_LONGEST_STRAY).strip()
+        second = text.readline(_LONGEST_STRAY).strip()
+    is_closed = first.startswith("[") and first.count("[") <= first.count("]")
+    return is_closed and second.startswith("{") and second.endswith("}")
+
+
+def _read_values(file: File, encoding: str, rules: int, enter: bool) -> list[Table]:
+    values = iter_values(file, encoding, enter)
     with_list = next(values)[1]
-    first = next(values, None)
-    if first is None:
+    start = next(values, None)
+    if start is None:
         raise EmptyError(f"{file.name} has no records")
+    [first] = take_intact(file.name, itertools.chain([start], values), 1)
+    if with_list and isinstance(first[1], list):
+        following = [*itertools.islice(values, 2)]
+        if following and all(type(value) is dict for _, value in following):
+            first = following[0]  # The list is a stray one among objects.
     form = "json" if with_list else "jsonl"
     keys = []
     if isinstance(first[1], dict) and switches(rules).converts_chat_forms:
         keys = [*map(fold_name, first[1])]
     has_ids = any(map(column_names.is_chat_id, keys))
     if with_list and conversations.is_message(first[1]) and not has_ids:  # one list a conversation
-        return [_read_lists(file.name, form, lambda: _iter_values(file, encoding, enter=False))]
+        return [_read_lists(file.name, form, lambda: iter_values(file, encoding, enter=False))]
     if with_list and isinstance(first[1], list):
-        return [_read_lists(file.name, form, lambda: _iter_values(file, encoding))]
+        return [_read_lists(file.name, form, lambda: iter_values(file, encoding))]
     is_row = file.ending in _LINES and any(key in column_names.CONTENTS for key in keys)
-    if not with_list and isinstance(first[1], dict) and not is_row and next(values, None) is None:
-        return _read_object(file, first[1])
+    if not with_list and isinstance(first[1], dict) and not is_row:
+        second = next(values, None)
+        if second is None and first[1] is start[1]:
+            return _read_object(file, first[1])
+        if file.ending not in _LINES:  # One object beside garbage is not a file of lines.
+            take_intact(file.name, itertools.chain([second or start], values), 1)
 
     def rows() -> Iterator[Row]:
-        for where, value in itertools.islice(_iter_values(file, encoding), 1, None):
+        for where, value in itertools.islice(iter_values(file, encoding, enter), 1, None):
             if isinstance(value, str):
                 value = {"text": value}
-            if not isinstance(value, dict):
-                raise DataError(f'{file.name} {where} is not a JSON object like {{"text": "…"}}')
-            yield where, value
+            yield where, value if isinstance(value, dict) else BrokenRow(_NO_OBJECT)
 
     blocks = None
     if not with_list and encoding.startswith("utf-8") and switches(rules).copies_json_blocks:
@@ -86,24 +113,33 @@ def _read_lists(
     name: str, form: str, values: Callable[[], Iterator[tuple[str, Any]]], part: str | None = None
 ) -> Table:
     """A table whose rows are lists: of the messages of a conversation, or of cells, perhaps below
-    a header. ``values``: as ``_iter_values`` gives them."""
+    a header. ``values``: as ``iter_values`` gives them."""
 
-    def lists() -> Iterator[tuple[str, list[Any]]]:
+    def lists() -> Iterator[tuple[str, Any]]:
         for where, value in itertools.islice(values(), 1, None):
-            if not isinstance(value, list):
-                raise DataError(f"{name} {where} is not a list like the rows above")
+            if not isinstance(value, list | BrokenRow):
+                value = BrokenRow("is not a list like the rows above")
             yield where, value
 
-    sample = [value for _, value in itertools.islice(lists(), _SAMPLE)]
+    def chats() -> Iterator[Row]:
+        for where, value in lists():
+            yield where, value if isinstance(value, BrokenRow) else {"messages": value}
+
+    sample: list[Any] = [value for _, value in take_intact(name, lists(), SAMPLE)]
     if sample[0] and conversations.is_message(sample[0][0]):
-        return _make_table(name, form, lambda: ((w, {"messages": v}) for w, v in lists()), part)
+        return _make_table(name, form, chats, part)
     header = grid.find_header(sample)
     if header is None:
         raise DataError(f"{name} has no records")
 
     def rows() -> Iterator[Row]:
-        for where, cells in itertools.islice(lists(), header.first, None):
-            if (row := header.values(cells, f"{name} {where}")) is not None:
+        above = header.first
+        for where, cells in lists():
+            if isinstance(cells, BrokenRow):
+                yield where, cells
+            elif above:
+                above -= 1
+            elif (row := header.values(cells)) is not None:
                 yield where, row
 
     return Table(name, form, header.names, rows, part, notes=header.notes)
@@ -113,102 +149,17 @@ def _make_table(
     name: str, form: str, rows: Any, part: str | None = None, notes: tuple[str, ...] = ()
 ) -> Table:
     """Return a table whose columns are the keys of its first rows; gaps are None."""
-    empty = dict.fromkeys(key for _, row in itertools.islice(rows(), _SAMPLE) for key in row)
+    empty = dict.fromkeys(key for _, row in take_intact(name, rows(), SAMPLE) for key in row)
     limits.check_columns(name, len(empty))
 
     def fill_rows() -> Iterator[Row]:
         for where, row in rows():
-            yield where, row if len(row) == len(empty) else {**empty, **row}
+            if len(row) == len(empty) or isinstance(row, BrokenRow):
+                yield where, row
+            else:
+                yield where, {**empty, **row}
 
     return Table(name, form, tuple(empty), fill_rows, part, notes=notes)
-
-
-def _iter_values(file: File, encoding: str, enter: bool = True) -> Iterator[tuple[str, Any]]:
-    """First whether a list is around the values, then each with the line where it begins.
-
-    Commas between them are as good as line ends, since people have both, and so are the ends of
-    lists in files that were joined. ``enter``: a list is around the values, and not one of them.
-    """
-    with encodings.open_text(file, encoding) as stream:
-        text = _Text(stream, file.name)
-        in_list = enter and text.next() == "["
-        yield "", in_list
-        if in_list:
-            text.at += 1
-        while character := text.next():
-            where = f"line {text.line}"
-            if not in_list or character != "]":
-                yield where, text.value()
-                continue
-            text.at += 1
-            if not (character := text.next()):
-                return
-            if character != "[":
-                raise DataError(f"{file.name} line {text.line} goes on after the end of its list")
-            text.at += 1
-        if in_list:
-            raise DataError(f"{file.name} ends within its list: fetch it again")
-
-
-class _Text:
-    """A text with one JSON value after another, of which a part at a time is in memory."""
-
-    def __init__(self, stream: io.TextIOWrapper, name: str) -> None:
-        self._stream, self._name = stream, name
-        self._buffer = ""
-        self._decode = json.JSONDecoder().raw_decode
-        self.at, self.line = 0, 1
-
-    def next(self) -> str:
-        """Return the first character of the next value, or what ends the list; empty at the end."""
-        while True:
-            match = _BETWEEN.match(self._buffer, self.at)
-            assert match is not None
-            self._advance(match.end())
-            if self.at < len(self._buffer):
-                return self._buffer[self.at]
-            if not self._read_on():
-                return ""
-
-    def value(self) -> Any:
-        """Return the value that begins here."""
-        while True:
-            try:
-                value, end = self._decode(self._buffer, self.at)
-            except RecursionError:
-                raise DataError(f"{self._name} line {self.line} is nested too deep") from None
-            except json.JSONDecodeError as error:
-                # The json module has one class for all errors, so only their texts tell them apart.
-                is_cut = error.msg.startswith("Unterminated")
-                if (is_cut or error.pos > len(self._buffer) - _MARGIN) and self._read_on():
-                    continue
-                self._advance(error.pos)
-                reason = error.msg.removesuffix(" at")
-                if reason == "Invalid control character" and self._buffer[self.at] in "\r\n":
-                    reason = "a text does not end before the line does"
-                there = self._buffer[self.at : self.at + _SHOWN].partition("\n")[0]
-                raise DataError(
-                    f"{self._name} line {self.line} is not valid JSON: {reason}"
-                    + (f", not {there!r}" if there and error.msg.startswith("Expecting") else "")
-                ) from None
-            if end > len(self._buffer) - _MARGIN and self._read_on():
-                continue  # a number may go on
-            self._advance(end)
-            return value
-
-    def _advance(self, to: int) -> None:
-        self.line += self._buffer.count("\n", self.at, to)
-        self.at = to
-
-    def _read_on(self) -> bool:
-        """Add as much as is left, so that a long value is not begun too often."""
-        left = len(self._buffer) - self.at
-        if left > limits.LONGEST_ROW:
-            raise limits.too_long(f"the JSON value in {self._name} line {self.line}")
-        more = self._stream.read(max(_CHUNK, left))
-        if more:
-            self._buffer, self.at = self._buffer[self.at :] + more, 0
-        return bool(more)
 
 
 def _read_object(file: File, value: dict[str, Any], part: str | None = None) -> list[Table]:
@@ -224,6 +175,8 @@ def _read_object(file: File, value: dict[str, Any], part: str | None = None) -> 
         return _read_object(file, inner, part)
     if len(value) == 1:
         lists |= {key: rows for key, rows in value.items() if _are_cells(rows)}
+    if not lists and not is_chat and file.ending not in _LINES:
+        lists = _find_damaged_rows(value)
     if len(lists) > 1:
         raise DataError(
             f"{file.name} has several lists of records: {', '.join(lists)}; save each as a file"
@@ -252,6 +205,19 @@ def _are_rows(value: Any) -> bool:
     """Return whether it is a list of records; the messages of one conversation are none."""
     are_objects = isinstance(value, list) and all(isinstance(record, dict) for record in value)
     return are_objects and bool(value) and not _are_messages(value)
+
+
+def _find_damaged_rows(value: dict[str, Any]) -> dict[str, list[dict[str, Any]]]:
+    """Return the only list in ``value`` by its key, if most of its items are records."""
+    keys = [key for key, inner in value.items() if isinstance(inner, list)]
+    if len(keys) != 1 or any(fold_name(key) in column_names.CONTENTS for key in value):
+        return {}
+    items = value[keys[0]]
+    objects = [item for item in items if isinstance(item, dict)]
+    # A list of conversations is read as a column, which may have gaps.
+    if 2 * len(objects) <= len(items) or conversations.is_conversation(objects[0]):
+        return {}
+    return {keys[0]: [x if isinstance(x, dict) else BrokenRow(_NO_OBJECT) for x in items]}
 
 
 def _find_wrapper(value: dict[str, Any]) -> dict[str, Any] | None:

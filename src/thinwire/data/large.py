@@ -31,6 +31,7 @@ from thinwire.data.rules import switches
 from thinwire.data.splits import PARTS
 from thinwire.data.stored import StoredRecords
 from thinwire.data.table import LeftOut
+from thinwire.data.unusable import Fault
 from thinwire.utils import disk
 from thinwire.utils.console.words import find_details, mark_details
 from thinwire.utils.errors import DataError
@@ -156,6 +157,7 @@ def _open_records(folder: Path) -> Records:
         unused=tuple(LeftOut(**thing) for thing in about["unused"]),
         fields=tuple(Field(**field) for field in about["fields"]),
         sources=frozenset(about["sources"]),
+        unusable=tuple(Fault(**x | {"places": tuple(x["places"])}) for x in about["unusable"]),
     )
 
 
@@ -218,6 +220,7 @@ def _fill(folder: Path, request: Request) -> None:
         "unused": [dataclasses.asdict(thing) for thing in found.unused],
         "fields": [dataclasses.asdict(field) for field in found.fields],
         "sources": sorted(found.sources),
+        "unusable": [dataclasses.asdict(fault) for fault in found.unusable],
     }
     (folder / _ABOUT).write_text(json.dumps(about, default=str), encoding="utf-8")
 

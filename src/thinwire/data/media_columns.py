@@ -102,10 +102,15 @@ def has_media(name: str, cells: Sequence[Any], rules: int) -> bool:
     if name in column_names.MEDIA:
         # A table fills the cell of a chat without an image with nulls.
         empty = ([None], {"bytes": None, "path": None}) if reads_images else ()
-        return any(_is_medium(cell) for cell in cells if cell not in empty)
+        return any(_is_file(cell) for cell in cells if cell not in empty)
     is_named = reads_images and column_names.SOUND_AND_VIDEO_WORDS.search(name)
     return bool(is_named and _SOUND_OR_VIDEO.search(str(cells)))
 
 
-def _is_medium(value: Any) -> bool:
+def is_medium(name: str, cell: Any, rules: int) -> bool:
+    """Return whether a cell has an image, sound or video; ``name`` is its column's plain name."""
+    return has_media(name, [cell], rules) or any(map(image_values.is_image, read_cell(cell)))
+
+
+def _is_file(value: Any) -> bool:
     return bool(_MEDIUM.search(value) if isinstance(value, str) else value)

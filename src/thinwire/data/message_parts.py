@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from thinwire.data import image_values
+from thinwire.data.broken_rows import CellError
 from thinwire.data.rules import RULES, switches
 from thinwire.utils.console.words import counted
 
@@ -66,7 +67,7 @@ def rewrite(
     if switches(rules).reads_images and said is not None:
         _convert_images(message, said)
     if media := next((key for key in _MEDIA if message.get(key)), None):
-        raise ValueError(f"has a message with '{media}'; only texts can be trained on")
+        raise ValueError(f"has a message with '{media}', which can't be trained on")
     flags = {key: flag for key in MARKS if (flag := parse_flag(message.get(key))) is not None}
     message = {key: value for key, value in message.items() if key not in flags}
     if any(flag == (key in _MASKED) for key, flag in flags.items()):
@@ -100,7 +101,8 @@ def _convert_images(message: dict[str, Any], said: str) -> None:
         first, *others = content.split(image_values.TAG)
         if len(others) != len(parts):
             marks = counted(len(others), f"{image_values.TAG} mark")
-            raise ValueError(f"has a message with {marks}, but {counted(len(parts), 'image')}")
+            fault = f"has a message with {marks}, but {counted(len(parts), 'image')}"
+            raise CellError(fault, "marks that don't match the images")
         message[said] = first + "".join(map(str.__add__, parts, others))
     else:
         message[said] = "".join(parts) + content
@@ -168,7 +170,7 @@ def _normalize_part(given: Any) -> Any:
             read = {"id": number, "name": name, "input": _pop_value(part, ARGUMENT_KEYS)}
         return part | read | {"type": "tool_use"}
     if kind not in (*_TEXT_TYPES, *REASONING):
-        raise ValueError(f"has a part of type {kind}; only texts can be trained on")
+        raise ValueError(f"has a part of type {kind}, which can't be trained on")
     text = join_text(_pop_value(part, _TEXT_KEYS))
     return part | {"type": "thinking" if kind in REASONING else "text", "text": text}
 

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from thinwire.data import columns
+from thinwire.data.broken_rows import BrokenRow
 from thinwire.data.table import Row, Table
 
 _TRANSLATIONS = "translation"
@@ -24,7 +25,7 @@ def spread_languages(table: Table, text: str | None) -> Table:
     these."""
     if _TRANSLATIONS not in table.columns:
         return table
-    first: Any = next((row[_TRANSLATIONS] for _, row in table.rows()), None)
+    first: Any = next((row.get(_TRANSLATIONS) for _, row in table.rows() if row), None)
     if not isinstance(first, dict) or len(first) < 2:
         return table
     languages = list(first) if text else list(itertools.islice(first, 2))
@@ -32,7 +33,12 @@ def spread_languages(table: Table, text: str | None) -> Table:
 
     def rows() -> Iterator[Row]:
         for place, row in table.rows():
-            texts = row[_TRANSLATIONS] or {}
+            texts = row.get(_TRANSLATIONS) or {}
+            if not isinstance(texts, dict):
+                row = BrokenRow(f"has no texts by their languages in '{_TRANSLATIONS}'")
+            if isinstance(row, BrokenRow):
+                yield place, row
+                continue
             others = {name: value for name, value in row.items() if name != _TRANSLATIONS}
             yield (
                 place,

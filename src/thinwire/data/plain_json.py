@@ -27,7 +27,7 @@ def copy(reader: RowReader, sample: Sample, writer: Writer) -> int | None:
         How many rows that were; None if it was all of them.
     """
     found, blocks, count = reader.columns, reader.table.blocks, 0
-    if blocks is None or any([*found.frame, *found.images, found.part, found.good]):
+    if blocks is None or any([*found.frame, *found.images, *found.refused, found.part, found.good]):
         return 0
     if reader.wanted.system and found.kind != "text":
         return 0

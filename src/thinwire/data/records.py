@@ -18,9 +18,11 @@ from thinwire.data import (
     files,
     hub,
     image_values,
+    json_rows,
     labels,
     leaks,
     limits,
+    odd_cells,
     pairs,
     places,
     plain_csv,
@@ -29,13 +31,24 @@ from thinwire.data import (
     tables,
     tagged,
 )
+from thinwire.data.broken_rows import PATIENCE, BrokenRow, UnusableRowError, take_intact
 from thinwire.data.columns import Columns, NoColumnError, Rows, Wanted
 from thinwire.data.record import Record, RecordList
 from thinwire.data.rows import Field, RowReader, Sample, is_filled
 from thinwire.data.rules import switches
 from thinwire.data.splits import PARTS, Part, find_plain_split, find_split
 from thinwire.data.stored import StoredRecords, Writer
-from thinwire.data.table import Contents, Document, LeftOut, Span, Table, count_causes, unite_sets
+from thinwire.data.table import (
+    Contents,
+    Document,
+    LeftOut,
+    Row,
+    Span,
+    Table,
+    count_causes,
+    unite_sets,
+)
+from thinwire.data.unusable import Fault, Faults
 from thinwire.utils.console.words import Detail
 from thinwire.utils.errors import DataError
 
@@ -45,6 +58,7 @@ _MOST_PREVIEWED = 1 << 25  # characters
 _OF_A_RECORD = 50  # characters that each record counts for beyond its own
 _MOST_NAMED = 200  # unused columns
 _Item = TypeVar("_Item")
+_Mark = tuple[dict[Part, Any], int]  # the position in each split, and the characters in memory
 
 
 class TooLargeError(DataError):
@@ -67,6 +81,7 @@ class Records:
         unused: The columns that are not used.
         fields: The fields of messages that a chat template may leave out.
         sources: The files on disk that it takes to read the same records again.
+        unusable: The rows that can't be used, which ``left_out`` has too.
     """
 
     train: RecordList | StoredRecords
@@ -80,6 +95,7 @@ class Records:
     unused: tuple[LeftOut, ...] = ()
     fields: tuple[Field, ...] = ()
     sources: frozenset[str] = frozenset()
+    unusable: tuple[Fault, ...] = ()
 
     @property
     def parts(self) -> dict[str, RecordList | StoredRecords]:
@@ -176,6 +192,8 @@ class _Reader:
             name: RecordList() if folder is None else Writer(folder / name, packs) for name in PARTS
         }
         self._lacking = Counter[tuple[str, str]]()  # records of a path that lack something
+        self._faults = Faults()
+        self._other_rows = Counter[str]()  # of each file, beside those of the faults
         self._unused = Counter[tuple[str, str]]()  # rows by their column and the reason
         self._fields: dict[tuple[str, str, bool], Field] = {}
         self._pairs = Counter[str]()  # as in Account
@@ -290,6 +308,8 @@ class _Reader:
         """Read each table into its split. One without texts is left out if another has some."""
         ordered = sorted(zip(parts, contents.tables, strict=True), key=lambda p: p[0] != "train")
         without_text: list[tuple[Table, NoColumnError]] = []
+        last_tables = {table.path: table for _, table in ordered}  # A file may have several.
+        begin = self._mark()
         for part, table in ordered:  # the training split determines the columns
             self._note(table)
             if into is None:
@@ -298,7 +318,19 @@ class _Reader:
                 self._read_table(table, part, into or table.split)
             except NoColumnError as error:
                 without_text.append((table, error))
-        has_records = self._recognised or self._select_named_texts(contents)
+            if table is last_tables[table.path]:
+                self._faults.check(self._other_rows, self._complete)
+        has_texts = bool(self._select_named_texts(contents))
+        if without_text and not (has_texts or (self._recognised and self._parts["train"])):
+            # Nothing else is trained on, so a few odd cells must not hide the columns.
+            if not self._recognised:
+                self._rewind(begin)
+            for part, table in ordered:
+                if any(table is other for other, _ in without_text):
+                    with contextlib.suppress(NoColumnError):
+                        self._read_table(table, part, into or table.split, is_needed=True)
+                        without_text = [pair for pair in without_text if pair[0] is not table]
+        has_records = self._recognised or has_texts
         for table, fault in without_text:
             if not has_records or self._wanted.exact:
                 raise fault
@@ -336,20 +368,44 @@ class _Reader:
         self._columns |= dict.fromkeys(table.columns)
         self._notes |= dict.fromkeys(f"{table.path}: {note}" for note in table.notes)
 
-    def _read_table(self, table: Table, part: Part, into: Part | None) -> None:
-        """Read a table; once more if its later rows show that it has other columns."""
-        first_rows = itertools.islice(table.rows(), _HEAD)
-        head = [(place, image_values.abridge(row)) for place, row in first_rows]
+    def _mark(self) -> _Mark:
+        """Return how much has been read, for ``_rewind``."""
+        return {name: one.position() for name, one in self._parts.items()}, self._size
+
+    def _rewind(self, mark: _Mark) -> None:
+        """Forget the records since ``mark``."""
+        positions, self._size = mark
+        for name, one in self._parts.items():
+            one.truncate(positions[name])
+
+    def _read_table(
+        self, table: Table, part: Part, into: Part | None, is_needed: bool = False
+    ) -> None:
+        """Read a table; once more if its later rows show that it has other columns.
+
+        With ``is_needed``, its texts are also looked for in columns that have a few odd cells.
+        """
+        head = take_intact(table.path, _iter_abridged_rows(table), _HEAD)
         if not head:
             self._left_out.append(LeftOut(table.path, "no records"))
             return
-        sample, size = Sample(table, head), self._size
-        begin: dict[Part, Any] = {name: one.position() for name, one in self._parts.items()}
+        sample = Sample(table, head)
+        begin = self._mark()
 
         def detect() -> Columns:
-            if self._switches.revises_columns:
-                return self._find_columns(table, sample.columns, sample.rows, head[0][0], part)
-            return self._find_columns(table, table.columns, sample.rows[:_HEAD], head[0][0], part)
+            try:
+                return self._detect(table, sample, head[0][0], part)
+            except DataError as error:
+                if is_needed or not isinstance(error, NoColumnError):
+                    with contextlib.suppress(DataError):
+                        return self._detect(table, sample, head[0][0], part, skips_odd=True)
+                raise
+
+        def read_again(found: Columns) -> RowReader:
+            self._rewind(begin)
+            reader = RowReader(table, found, self._wanted)
+            self._read_rows(reader, sample, part, into)
+            return reader
 
         reader: RowReader | None = None
         try:
@@ -365,10 +421,13 @@ class _Reader:
                 raise
             reader = None
         if reader is None or (len(sample.rows) > len(head) and reader.columns != detect()):
-            for name, one in self._parts.items():
-                one.truncate(begin[name])
-            reader, self._size = RowReader(table, detect(), self._wanted), size
-            self._read_rows(reader, sample, part, into)
+            reader = read_again(detect())
+        if reader.account.unusable:  # Such rows must not decide how the others are read.
+            found = reader.columns
+            with contextlib.suppress(DataError):
+                found = self._detect(table, sample, head[0][0], part, skips_odd=True)
+            if found != reader.columns:
+                reader = read_again(found)
         self._recognised.setdefault(table.columns, reader.columns)
         self._add_account(reader, sample)
         # Rows that name their own splits still count if the table's split is dropped.
@@ -384,13 +443,26 @@ class _Reader:
             if (count := plain_json.copy(reader, sample, writer)) is None:
                 return
             copied = count
+        account = reader.account
+        account.rows = copied
         for place, row in self._iter_until(itertools.islice(table.rows(), copied, None)):
             sample.add(row)
+            account.rows += 1
             own = find_split(str(row.get(split))) if split and not into else part
             is_skipped = own is None and self._switches.skips_unknown_splits
             if is_skipped and split and is_filled(row.get(split)):
-                reader.account.lacking[f"the split '{row[split]}'"] += 1
-            elif (record := reader.record(place, row)) is not None:
+                account.lacking[f"the split '{row[split]}'"] += 1
+                continue
+            try:
+                record = reader.record(place, row)
+            except UnusableRowError as error:
+                account.faults.add(error.fault)
+                account.unusable += 1
+                if account.unusable % PATIENCE == 0:
+                    others = account.rows - account.unusable
+                    account.faults.check({table.path: others}, is_whole=False)
+                continue
+            if record is not None:
                 self._append(own or part, record)
 
     def _iter_until(self, items: Iterable[_Item], end: float = math.inf) -> Iterator[_Item]:
@@ -440,12 +512,31 @@ class _Reader:
             self._notes = {advice: None} | self._notes
         for why, count in (account.lacking + Counter(table.omitted.values())).items():
             self._lacking[table.path, why] += count
+        self._faults.extend(account.faults.to_tuple())
+        self._other_rows[table.path] += account.rows - account.unusable
         self._has_given_system |= account.has_given_system
         self._pairs += account.pairs
         self._unused += account.unused
         for key, field in account.fields.items():
             if self._fields.setdefault(key, field) is not field:
                 self._fields[key].count += field.count
+
+    def _detect(
+        self, table: Table, sample: Sample, place: str, part: Part, skips_odd: bool = False
+    ) -> Columns:
+        """Return the columns that a sample shows; with ``skips_odd``, that its usual cells show."""
+        names = sample.columns
+        rows: Rows = sample.rows
+        if not self._switches.revises_columns:
+            names = table.columns
+            rows = rows[:_HEAD]
+        if skips_odd:
+            rows = odd_cells.blank_odd_cells(rows, self._wanted.rules)
+        return odd_cells.detect_beside_media(
+            lambda some: self._find_columns(table, names, some, place, part),
+            rows,
+            self._wanted.rules,
+        )
 
     def _find_columns(
         self, table: Table, names: tuple[str, ...], rows: Rows, place: str, part: Part
@@ -482,12 +573,12 @@ class _Reader:
         rest = sum(len(next(text.parts(), "")) for text in texts)
         for table in unnamed:
             with contextlib.suppress(DataError):
-                head = [row for _, row in itertools.islice(table.rows(), _HEAD)]
+                head = [row for _, row in itertools.islice(_iter_weighed_rows(table), _HEAD)]
                 found = columns.detect_columns(table.columns, head, wanted, "")
                 is_chat = found.kind != "text" and wanted.labelled is False and not wanted.plain
                 is_usual = found.kind != "text" or columns.is_usual(found.text[0]) or found.label
                 reader = RowReader(table, found, wanted)
-                for place, row in table.rows() if is_usual else ():
+                for place, row in _iter_weighed_rows(table) if is_usual else ():
                     rest -= record.size if (record := reader.record(place, row)) else 0
                     if is_chat or rest < 0:
                         return contents
@@ -541,6 +632,7 @@ class _Reader:
 
     def records(self, path: str, known: Sequence[str]) -> Records:
         """Return all records that were read; equal labels become one class."""
+        self._faults.check(self._other_rows, self._complete)
         if not self._parts["train"]:
             raise DataError(self._explain_empty(path))
         parts = {name: part.close() for name, part in self._parts.items() if part}
@@ -560,6 +652,8 @@ class _Reader:
         self._left_out += [
             LeftOut(where, why, count) for (where, why), count in self._lacking.items() if count
         ]
+        # These go first, since a run shows only a few entries.
+        self._left_out[:0] = self._faults.list_left_out()
         found = Records(
             parts["train"],
             parts.get("validation"),
@@ -571,6 +665,7 @@ class _Reader:
             unused=_list_unused(self._unused),
             fields=(*self._fields.values(),),
             sources=unite_sets(one for name in parts for one in self._sources[name]),
+            unusable=self._faults.to_tuple(),
         )
         if found.list_image_chats():  # The image files in a folder are then used by its chats.
             left_out = tuple(item for item in found.left_out if item.why != tables.AN_IMAGE)
@@ -589,7 +684,26 @@ class _Reader:
         if any(self._parts.values()):
             return f"{path} has nothing to train on, only validation or test splits"
         lacking = [f"{count:,} with {why}" for (_, why), count in self._lacking.items()]
-        return f"{path} has no records" + (f" but {', '.join(lacking)}" if lacking else "")
+        line = f"{path} has no records" + (f" but {', '.join(lacking)}" if lacking else "")
+        return "; ".join([line, *map(str, self._faults.list_left_out()[:1])])
+
+
+def _iter_abridged_rows(table: Table) -> Iterator[Row]:
+    for place, row in table.rows():
+        yield place, row if isinstance(row, BrokenRow) else image_values.abridge(row)
+
+
+def _iter_weighed_rows(table: Table) -> Iterator[Row]:
+    """Yield the rows that count against the texts in a table's folder. Raises DataError.
+
+    Stored runs have chosen by the rows above the first broken one. None of them can have had one
+    among the first rows of JSON.
+    """
+    for number, (place, row) in enumerate(table.rows()):
+        if not isinstance(row, BrokenRow):
+            yield place, row
+        elif number >= json_rows.SAMPLE or not table.format.startswith("json"):
+            raise row.refuse_file(table.path, place)
 
 
 def _list_unused(counts: Counter[tuple[str, str]]) -> tuple[LeftOut, ...]:

@@ -6,11 +6,11 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import datetime
-import itertools
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 from thinwire.data import column_names, conversations
+from thinwire.data.broken_rows import BrokenRow, take_intact
 from thinwire.data.columns import fold_name
 from thinwire.data.table import Contents, Document, LeftOut, Row, Table
 from thinwire.utils.errors import DataError
@@ -54,7 +54,7 @@ def _gather_table(table: Table) -> Table:
     role, said = (_look_up(table, conversations.SPEAKERS), _look_up(table, conversations.SAID))
     if role is None or said is None:
         return table
-    head = [row for _, row in itertools.islice(table.rows(), _LOOKED_AT)]
+    head = [row for _, row in take_intact(table.path, table.rows(), _LOOKED_AT)]
     roles = [conversations.get_role(_get_role(row.get(role))) for row in head]
     key = next((name for name in table.columns if column_names.is_chat_id(fold_name(name))), None)
     are_usual = conversations.ASSISTANT in roles and 2 * roles.count(None) <= len(roles)
@@ -111,6 +111,8 @@ def _gather_messages(table: Table, key: str, role: str, said: str, good: str | N
         chats: dict[str, list[Row]] = {}
         ended: set[str] = set()
         for number, (place, row) in enumerate(table.rows(), 1):
+            if isinstance(row, BrokenRow):  # Any conversation may lack this message.
+                raise row.refuse_file(table.path, place)
             if row.get(key) in (None, ""):
                 table.omitted[place] = f"a message without a '{key}'"
                 continue
@@ -143,12 +145,14 @@ def _gather_trees(table: Table) -> Table:
 
     def rows() -> Iterator[Row]:
         for number, (place, row) in enumerate(table.rows()):
+            if isinstance(row, BrokenRow):
+                yield place, row
+                continue
             try:
                 messages, omitted = _follow_branch(row["mapping"], row["current_node"])
             except (AttributeError, LookupError, TypeError):
-                raise DataError(
-                    f"{table.path} {place}: 'mapping' is not a tree of messages as ChatGPT's"
-                ) from None
+                yield place, BrokenRow("has no tree of messages in 'mapping', as ChatGPT's has")
+                continue
             table.omitted.update({f"{number} {node}": why for node, why in omitted.items()})
             if messages is not None:
                 yield place, {name: row.get(name) for name in others} | {_MESSAGES: messages}

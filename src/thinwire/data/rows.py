@@ -22,6 +22,7 @@ from thinwire.data import (
     preferences,
     tagged,
 )
+from thinwire.data.broken_rows import BrokenRow, CellError, UnusableRowError, get_kind
 from thinwire.data.columns import Columns, Wanted
 from thinwire.data.conversations import ASSISTANT, COMPLETION, SYSTEM, USER, Message
 from thinwire.data.grid import has_value
@@ -29,6 +30,7 @@ from thinwire.data.message_parts import parse_flag
 from thinwire.data.record import Record
 from thinwire.data.rules import switches
 from thinwire.data.table import Row, Table
+from thinwire.data.unusable import Faults
 from thinwire.utils.errors import DataError
 
 _VALUES, _MOST_ROWS = 64, 2000  # of a column, and of a sample
@@ -111,6 +113,9 @@ class Account:
         fields: The fields of their messages.
         pairs: The number of pairs of texts that stay plain by the reason, and of the others by "".
         has_given_system: Whether a conversation has got ``Wanted.system``.
+        rows: The number of all rows that were read.
+        unusable: The number of those that can't be used.
+        faults: The reasons for that.
     """
 
     lacking: Counter[str] = dataclasses.field(default_factory=Counter)
@@ -118,6 +123,9 @@ class Account:
     fields: dict[tuple[str, str, bool], Field] = dataclasses.field(default_factory=dict)
     pairs: Counter[str] = dataclasses.field(default_factory=Counter)
     has_given_system: bool = False
+    rows: int = 0
+    unusable: int = 0
+    faults: Faults = dataclasses.field(default_factory=Faults)
 
 
 @dataclasses.dataclass
@@ -131,7 +139,11 @@ class RowReader:
     _shapes: dict[tuple[str, ...], Columns | None] = dataclasses.field(default_factory=dict)
 
     def record(self, place: str, row: Mapping[str, Any]) -> Record | None:
-        """Return the record of a row; None if the row is left out, which is counted."""
+        """Return the record of a row; None if the row is left out, which is counted.
+
+        Raises UnusableRowError for a fault of this row, and DataError for one of the whole file.
+        """
+        self._check_row(place, row)
         found, unused = self._find_columns(row), dict[str, str]()
         try:
             record = self._record(place, row, found, unused)
@@ -155,6 +167,16 @@ class RowReader:
                 record.exchange = False
         return record
 
+    def _check_row(self, place: str, row: Mapping[str, Any]) -> None:
+        """Raise UnusableRowError if a row could not be parsed, or has media that are not read."""
+        if isinstance(row, BrokenRow):
+            raise row.leave_out(self.table.path, place)
+        for name, reason in self.columns.refused:
+            cell = row.get(name)
+            plain_name = columns.fold_name(name)
+            if is_filled(cell) and media_columns.is_medium(plain_name, cell, self.wanted.rules):
+                raise UnusableRowError(self.table.path, place, reason)
+
     def _add_images(
         self, record: Record, row: Mapping[str, Any], found: Columns, unused: dict[str, str]
     ) -> None:
@@ -166,21 +188,26 @@ class RowReader:
         if not (found.images or image_chats.has_images(chat, reads_tags)):
             return
         if not self.wanted.images:
-            raise DataError(f"{record.where} has an image, but {self.wanted.explain_no_images()}")
+            reason = f"the chat has an image, but {self.wanted.explain_no_images()}"
+            raise UnusableRowError(record.path, record.place, reason)
         cells = {name: media_columns.read_cell(row.get(name)) for name in found.images}
         try:
             for name, sources in cells.items():
                 if not sources and isinstance(row.get(name), int | float) and is_filled(row[name]):
-                    raise ValueError(f"'{name}' has {row[name]}, which is no image and no path")
+                    fault = f"'{name}' has {row[name]}, which is no image and no path"
+                    raise CellError(fault, "a number instead of an image")
             cells = {name: sources for name, sources in cells.items() if sources}
             stems = {name: columns.strip_number(name) for name in cells}
             names = media_columns.choose_columns(cells, stems) if cells else []
             chat, is_taken = image_chats.place_images(chat, [x for n in names for x in cells[n]])
             marked = image_chats.mark_images(chat, self._image_folders, record.where)
+        except DataError as error:
+            raise DataError(f"{record.where}: {error}") from None
         except ValueError as error:
             is_tagged = not found.images and not image_chats.has_images(record.content, False)
             hint = "; --data.max-pixels 0 reads <img> as a word" if is_tagged else ""
-            raise DataError(f"{record.where}: {error}{hint}") from None
+            reason = f"{error}{hint}"
+            raise UnusableRowError(record.path, record.place, reason, get_kind(error)) from None
         record.content, record.images = marked
         for name in cells:
             if not is_taken or name not in names:
@@ -366,8 +393,8 @@ class RowReader:
             if switches(rules).reads_pair_forms:
                 value = conversations.parse_messages(value, is_answer=name == found.answer)
                 if found.kind == "exchange" and (role := conversations.find_unknown_role(value)):
-                    fault = ValueError(f"has the role {role!r}; write user or assistant")
-                    raise self._make_error(place, name, fault)
+                    fault = f"has the role {role!r}; write user or assistant"
+                    raise self._make_error(place, name, CellError(fault, "an unknown role"))
             decoded[name] = value
         # A column of the question may have its image, which is no part of its text.
         decoded |= dict.fromkeys({*found.text} & {*found.images}, "")
@@ -451,8 +478,9 @@ class RowReader:
                         fields[at] = Field(key, messages, place, record.where, record.exchange)
                     fields[at].count += 1
 
-    def _make_error(self, place: str, column: str, error: ValueError) -> DataError:
-        return DataError(f"{self.table.path} {place}: '{column}' {error}")
+    def _make_error(self, place: str, column: str, error: ValueError) -> UnusableRowError:
+        kind = f"'{column}': {get_kind(error)}"
+        return UnusableRowError(self.table.path, place, f"'{column}' {error}", kind)
 
 
 def is_filled(value: Any) -> bool:

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from thinwire.data.splits import Part
 
 #: Where a row stands, as people look for it ("line 7", "row 7"), and its values by column.
+#: The values are a ``BrokenRow`` if the row could not be parsed.
 Row = tuple[str, dict[str, Any]]
 
 

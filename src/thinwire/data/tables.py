@@ -111,12 +111,7 @@ def read(
         for number, one in enumerate(every):
             span = Span(f"{file.origin} {number}")
             found.append((file, dataclasses.replace(one, span=span, sources=file.sources)))
-    has_code = any(_PROSE.fullmatch(f.ending) and not _is_companion(f) for f, _ in found)
-    for name, fault in faults.items():  # Beside code and pages, JSON files are settings.
-        is_empty = isinstance(fault, json_rows.EmptyError)
-        if not (found if is_empty else has_code):
-            raise fault
-        left_out.add(name, "empty" if is_empty else "not valid JSON")
+    found = _drop_settings(found, faults, left_out)
     has_tables = any(isinstance(content, Table) for _, content in found)
     kept: list[Table | Document] = []
     for entry, group in itertools.groupby(found, lambda pair: pair[0].entry.spec and pair[0].entry):
@@ -128,6 +123,29 @@ def read(
     tables = tuple(content for content in kept if isinstance(content, Table))
     documents = tuple(content for content in kept if isinstance(content, Document))
     return Contents(tables, documents, tuple(left_out))
+
+
+def _drop_settings(
+    found: list[_Found], faults: dict[str, DataError], left_out: LeftOver
+) -> list[_Found]:
+    """Leave out the damaged JSON files that lie beside code and pages, since they are settings.
+
+    ``faults`` has the errors of JSON files that could not be read. Others of them are raised.
+    """
+    has_code = any(_PROSE.fullmatch(f.ending) and not _is_companion(f) for f, _ in found)
+    for name, fault in faults.items():
+        is_empty = isinstance(fault, json_rows.EmptyError)
+        if not (found if is_empty else has_code):
+            raise fault
+        left_out.add(name, "empty" if is_empty else "not valid JSON")
+    kept: list[_Found] = []
+    for file, content in found:
+        may_be_settings = has_code and not file.named and file.ending == ".json"
+        if may_be_settings and isinstance(content, Table) and json_rows.has_broken_start(content):
+            left_out.add(file.name, "not valid JSON")
+        else:
+            kept.append((file, content))
+    return kept
 
 
 def _mark_named(found: list[_Found], rules: int) -> list[_Found]:

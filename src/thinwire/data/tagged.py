@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from thinwire.data import columns, labels
+from thinwire.data.broken_rows import CellError
 from thinwire.data.columns import Columns, NoColumnError, Rows, Wanted
 from thinwire.data.conll import OUTSIDE
 from thinwire.data.record import Record, Tag
@@ -75,6 +76,8 @@ def record(table: Table, place: str, row: Mapping[str, Any], found: Columns) -> 
         raise ValueError(f"is {type(tags).__name__}, not a list")
     if isinstance(text, str):
         return Record(text, None, table.path, place, tags=tuple(_tag_words(text, tags)))
+    if not isinstance(text, list):
+        raise ValueError(f"has tags for {type(text).__name__}, not for a list of words")
     names = table.item_classes.get(found.label)
     return _make_record(
         text, [labels.to_text(tag, names) or OUTSIDE for tag in tags], table.path, place
@@ -84,7 +87,7 @@ def record(table: Table, place: str, row: Mapping[str, Any], found: Columns) -> 
 def _make_record(words: Sequence[Any], tags: Sequence[str], path: str, place: str) -> Record:
     """Return a record of words with blanks between them."""
     if len(words) != len(tags):
-        raise ValueError(f"has {len(tags)} tags for {len(words)} words")
+        raise CellError(f"has {len(tags)} tags for {len(words)} words", "not one tag for each word")
     found, at = [], 0
     for word, tag in zip(map(str, words), tags, strict=True):
         found.append((at, at + len(word), tag))
@@ -97,7 +100,8 @@ def _tag_words(text: str, entities: Sequence[Any]) -> Iterator[Tag]:
     at = 0
     for start, end, name in sorted(_iter_spans(entities), key=lambda span: (span[0], -span[1])):
         if not 0 <= start < end <= len(text):
-            raise ValueError(f"has an entity from {start} to {end} in {len(text)} characters")
+            fault = f"has an entity from {start} to {end} in {len(text)} characters"
+            raise CellError(fault, "an entity outside of its text")
         if start < at:
             continue  # within the one before
         yield from ((a, b, OUTSIDE) for a, b in _find_pieces(text, at, start))
@@ -117,7 +121,7 @@ def _iter_spans(entities: Sequence[Any]) -> Iterator[tuple[int, int, str]]:
         if isinstance(entity, list) and len(entity) == 3:  # as doccano has them
             start, end, name = entity
         elif not isinstance(entity, Mapping):
-            raise ValueError(f"has {entity!r} where an entity belongs, with start, end and label")
+            raise _explain_no_entity(entity)
         elif "result" in entity:  # of label-studio, whose annotators each have a list
             yield from _iter_spans(
                 [r["value"] for r in entity["result"] if r.get("type") == "labels"]
@@ -130,5 +134,10 @@ def _iter_spans(entities: Sequence[Any]) -> Iterator[tuple[int, int, str]]:
             )
         name = name[0] if isinstance(name, list) and name else name
         if not isinstance(start, int) or not isinstance(end, int) or not isinstance(name, str):
-            raise ValueError(f"has {entity!r} where an entity belongs, with start, end and label")
+            raise _explain_no_entity(entity)
         yield start, end, name
+
+
+def _explain_no_entity(value: Any) -> CellError:
+    fault = f"has {value!r} where an entity belongs, with start, end and label"
+    return CellError(fault, "something else than an entity")

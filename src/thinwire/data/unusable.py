@@ -12,6 +12,7 @@ from thinwire.utils.errors import DataError
 #: A file is refused if more than this share of its rows, and more than so many, are unusable.
 _MAX_SHARE = 0.05
 _MAX_ROWS = 3
+_MAX_SHARE_SO_FAR = 0.5  # of a file's beginning, since unusable rows may stand together
 _MAX_PLACES = 3  # that are named for one reason
 _MAX_REASONS = 12  # of a file; a template may put a row's own words into its message
 _OTHER = "other reasons"
@@ -82,26 +83,29 @@ class Faults:
         """Return an entry for each file and reason."""
         return [LeftOut(fault.where, fault.reason, fault.count) for fault in self.to_tuple()]
 
-    def check(self, other_rows: Mapping[str, int]) -> None:
+    def check(self, other_rows: Mapping[str, int], is_whole: bool = True) -> None:
         """Raise TooManyUnusableError if a file has too many unusable rows, or nothing else.
 
         ``other_rows`` has, for each file, the number of its rows that are not counted here.
+        Without ``is_whole``, only the first rows were read, and most of them must be unusable.
         """
+        share = _MAX_SHARE if is_whole else _MAX_SHARE_SO_FAR
         for path, by_kind in self._by_file.items():
             faults = sorted(by_kind.values(), key=lambda fault: -fault.count)
             count = sum(fault.count for fault in faults)
             total = count + other_rows.get(path, 0)
-            if count == total or count > max(_MAX_ROWS, _MAX_SHARE * total):
-                raise TooManyUnusableError(_describe_refusal(faults, count, total))
+            if count == total or count > max(_MAX_ROWS, share * total):
+                raise TooManyUnusableError(_describe_refusal(faults, count, total, is_whole))
 
 
-def _describe_refusal(faults: list[Fault], count: int, total: int) -> str:
+def _describe_refusal(faults: list[Fault], count: int, total: int, is_whole: bool) -> str:
     """Name the most frequent reason with its first row, and then the size of the damage."""
     first, *others = faults
     line = f"{first.path} {first.places[0]}".rstrip() + f": {first.reason}"
     if total == 1:
         return line
-    share = f"none of its {total:,} rows" if count == total else f"{count:,} of its {total:,} rows"
+    rows = f"its {total:,} rows" if is_whole else f"its first {total:,} rows"
+    share = f"none of {rows}" if count == total else f"{count:,} of {rows}"
     verb = "can" if count == total else "can't"
     line += f"; {share} {verb} be used"
     if count < total:

@@ -109,7 +109,7 @@ def _make_table(
         for number, row in enumerate(below, header.first + 1):
             cells = [cell if place in named else None for place, cell in enumerate(row)]
             cells += [None] * (header.width - len(row))
-            if (values := header.values(cells, f"{name} row {number}")) is not None:
+            if (values := header.values(cells)) is not None:
                 yield f"row {number}", values
 
     return Table(name, form, header.names, rows, notes=header.notes)

@@ -2,6 +2,7 @@
 
 An image is known by the digest of its bytes, so it is the same one in every form of a data set.
 The functions raise ValueError with the end of a sentence, which their caller begins with the image.
+It is a DataError if leaving the chat out is no remedy: for a limit, or a fault of this machine.
 """
 
 from __future__ import annotations
@@ -22,12 +23,14 @@ from typing import Any
 import xxhash
 
 from thinwire.data import image_values, limits
+from thinwire.data.broken_rows import CellError
 from thinwire.data.images.image_files import composite_on_white, get_upright_size, open_image
 from thinwire.data.record import ImageFile
 from thinwire.utils import confinement
 from thinwire.utils.console.words import one_line
 from thinwire.utils.digest_cache import find_cache_folder
 from thinwire.utils.disk import write_atomically
+from thinwire.utils.errors import DataError
 
 _JPEG_END = b"\xff\xd9"
 _MAX_NAME = 200  # characters that a message shows
@@ -73,10 +76,11 @@ def inspect_image(source: str, folders: Sequence[Path], where: str) -> ImageFile
     path = _copy_embedded(source) if is_embedded else find_file(source, folders)
     if path is None:
         places = " or ".join(dict.fromkeys(str(folder.absolute()) for folder in folders))
-        raise ValueError("is missing" if Path(source).is_absolute() else f"is missing in {places}")
+        fault = "is missing" if Path(source).is_absolute() else f"is missing in {places}"
+        raise CellError(fault, "is missing")
     facts = path.stat()
     if facts.st_size > limits.MOST_IMAGE_BYTES:
-        raise ValueError(f"has more than {limits.MOST_IMAGE_BYTES:,} bytes; shrink it")
+        raise DataError(f"has more than {limits.MOST_IMAGE_BYTES:,} bytes; shrink it")
     digest, size = _inspect_file(path, (facts.st_size, facts.st_mtime_ns, facts.st_ctime_ns))
     return ImageFile(digest, *size, str(path), digest[:8] if is_embedded else source, where)
 
@@ -94,7 +98,7 @@ def _copy_embedded(source: str) -> Path:
             path.parent.mkdir(exist_ok=True)
             write_atomically(path, content)
     except OSError as error:
-        raise ValueError(f"needs a copy, but {describe_cache_error(error)}") from None
+        raise DataError(f"needs a copy, but {describe_cache_error(error)}") from None
     return path.absolute()
 
 
@@ -149,9 +153,11 @@ def _open_checked(content: bytes) -> Iterator[Any]:
             if image.width * image.height <= limits.MOST_IMAGE_PIXELS:
                 yield image
                 return
+    except DataError as error:  # Pillow is not installed.
+        raise DataError(f"can't be decoded: {error}") from None
     except Exception as error:  # noqa: BLE001  Pillow raises many kinds for junk.
         if type(error).__name__ == "UnidentifiedImageError":
             raise ValueError("is not in a known image format") from None
         if type(error).__name__ != "DecompressionBombError":
-            raise ValueError(f"can't be decoded: {one_line(error)}") from None
-    raise ValueError(f"has more than {limits.MOST_IMAGE_PIXELS:,} pixels; shrink it")
+            raise CellError(f"can't be decoded: {one_line(error)}", "can't be decoded") from None
+    raise DataError(f"has more than {limits.MOST_IMAGE_PIXELS:,} pixels; shrink it")

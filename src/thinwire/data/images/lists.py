@@ -7,17 +7,19 @@ library or Kaggle's ``train.csv``, or in file names such as ``cat.7.jpg``.
 from __future__ import annotations
 
 import dataclasses
-import itertools
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import PurePosixPath
+from typing import Any
 
 from thinwire.data import columns, files, labels, places, tables
+from thinwire.data.broken_rows import BrokenRow, take_intact
 from thinwire.data.files import File, LeftOver
 from thinwire.data.images.image_files import PicturePart, Pictures, Placed, check_train
 from thinwire.data.splits import Part, find_split
 from thinwire.data.table import Table
+from thinwire.data.unusable import Faults
 from thinwire.utils.errors import DataError
 
 _HEAD = 200  # rows by which columns are recognised
@@ -57,7 +59,7 @@ def find(
     lists, root = [*_iter_tables(beside, left)], files.get_roots(path, rules)
     by_name = places.assign_tables([places.split_below(table.path, root) for table in lists], rules)
     for table, named in zip(lists, by_name, strict=True):
-        rows = [row for _, row in itertools.islice(table.rows(), _HEAD)]
+        rows = [row for _, row in take_intact(table.path, table.rows(), _HEAD)]
         column = _find_file_column(table, rows, index)
         if column is None:
             continue
@@ -75,7 +77,7 @@ def find(
         if 2 * len(_list_images(labelled, column, index)) <= len(rows):
             # Without the images that have no label, the column would not be recognised.
             sources.update(*(file.sources for file in _list_images(rows, column, index)))
-        for _, row in table.rows():
+        for row in _iter_intact_rows(table, left):
             file = index.file(row[column], named)
             name = labels.to_text(row[classes], names)
             if file is None or name is None:
@@ -143,6 +145,21 @@ def _iter_tables(beside: Iterable[File], left: LeftOver) -> Iterator[Table]:
             yield from tables.read_file(file, left)
         else:
             left.add(file.name, "no picture")
+
+
+def _iter_intact_rows(table: Table, left: LeftOver) -> Iterator[dict[str, Any]]:
+    """Yield the rows that could be parsed. Raises DataError if too many could not."""
+    faults = Faults()
+    intact = 0
+    for place, row in table.rows():
+        if isinstance(row, BrokenRow):
+            fault = row.leave_out(table.path, place).fault
+            faults.add(fault)
+            left.add(fault.where, fault.kind)
+        else:
+            intact += 1
+            yield row
+    faults.check({table.path: intact})
 
 
 def _get_stem(file: File) -> str:
