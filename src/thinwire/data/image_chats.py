@@ -81,14 +81,20 @@ def place_images(chat: Sequence[Message], sources: Sequence[str]) -> tuple[list[
 
 
 def mark_images(
-    chat: Sequence[Message], folders: Sequence[Path], where: str
+    chat: Sequence[Message],
+    folders: Sequence[Path],
+    where: str,
+    guessed: set[ImageFile] | None = None,
 ) -> tuple[list[Message], tuple[ImageFile, ...]]:
-    """Check the images of a chat, and replace its parts by their marks. Raises ValueError."""
+    """Check the images of a chat, and replace its parts by their marks. Raises ValueError.
+
+    ``guessed`` is as in ``inspect_image``.
+    """
     images = []
 
     def mark(part: re.Match[str]) -> str:
         try:
-            images.append(chat_files.inspect_image(part[1], folders, where))
+            images.append(chat_files.inspect_image(part[1], folders, where, guessed))
         except ValueError as error:
             fault = printable(f"{chat_files.name_source(part[1])} {error}")
             if isinstance(error, DataError):

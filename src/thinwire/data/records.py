@@ -33,7 +33,8 @@ from thinwire.data import (
 )
 from thinwire.data.broken_rows import PATIENCE, BrokenRow, UnusableRowError, take_intact
 from thinwire.data.columns import Columns, NoColumnError, Rows, Wanted
-from thinwire.data.record import Record, RecordList
+from thinwire.data.images import path_ends
+from thinwire.data.record import ImageFile, Record, RecordList
 from thinwire.data.rows import Field, RowReader, Sample, is_filled
 from thinwire.data.rules import switches
 from thinwire.data.splits import PARTS, Part, find_plain_split, find_split
@@ -194,6 +195,7 @@ class _Reader:
         self._lacking = Counter[tuple[str, str]]()  # records of a path that lack something
         self._faults = Faults()
         self._other_rows = Counter[str]()  # of each file, beside those of the faults
+        self._guessed: set[ImageFile] = set()  # as in Account
         self._unused = Counter[tuple[str, str]]()  # rows by their column and the reason
         self._fields: dict[tuple[str, str, bool], Field] = {}
         self._pairs = Counter[str]()  # as in Account
@@ -514,6 +516,7 @@ class _Reader:
             self._lacking[table.path, why] += count
         self._faults.extend(account.faults.to_tuple())
         self._other_rows[table.path] += account.rows - account.unusable
+        self._guessed |= account.guessed
         self._has_given_system |= account.has_given_system
         self._pairs += account.pairs
         self._unused += account.unused
@@ -577,7 +580,8 @@ class _Reader:
                 found = columns.detect_columns(table.columns, head, wanted, "")
                 is_chat = found.kind != "text" and wanted.labelled is False and not wanted.plain
                 is_usual = found.kind != "text" or columns.is_usual(found.text[0]) or found.label
-                reader = RowReader(table, found, wanted)
+                # Stored runs have chosen the texts if the first image was not at its path.
+                reader = RowReader(table, found, wanted, guesses_files=False)
                 for place, row in _iter_weighed_rows(table) if is_usual else ():
                     rest -= record.size if (record := reader.record(place, row)) else 0
                     if is_chat or rest < 0:
@@ -632,6 +636,8 @@ class _Reader:
 
     def records(self, path: str, known: Sequence[str]) -> Records:
         """Return all records that were read; equal labels become one class."""
+        if self._guessed:
+            self._drop_unclear_guesses()
         self._faults.check(self._other_rows, self._complete)
         if not self._parts["train"]:
             raise DataError(self._explain_empty(path))
@@ -672,6 +678,8 @@ class _Reader:
             found = dataclasses.replace(found, left_out=left_out)
         # These go first, since a run shows only a few notes.
         notes = [doubts.describe_system(self._wanted.system)] if self._has_given_system else []
+        if self._guessed:
+            notes += path_ends.describe_guesses(found.list_image_chats(), self._guessed)
         notes += doubts.describe_pairs(self._pairs)
         if not self._wanted.labelled:
             notes += doubts.list_odd_contents(found.train)
@@ -679,6 +687,16 @@ class _Reader:
         if not (self._wanted.exact or self._wanted.tagged):
             notes += labels.list_doubts(found.classes)
         return dataclasses.replace(found, notes=tuple(notes))
+
+    def _drop_unclear_guesses(self) -> None:
+        """Leave out the chats whose image was guessed to be a file that another path names too."""
+        parts = [part for part in self._parts.values() if isinstance(part, RecordList)]
+        faults = path_ends.find_clashes([*itertools.chain(*parts)], self._guessed)
+        self._faults.extend(faults.values())
+        self._other_rows.subtract(fault.path for fault in faults.values())
+        indices = itertools.count()
+        for part in parts:
+            part[:] = [record for record in part if next(indices) not in faults]
 
     def _explain_empty(self, path: str) -> str:
         if any(self._parts.values()):

@@ -27,7 +27,7 @@ from thinwire.data.columns import Columns, Wanted
 from thinwire.data.conversations import ASSISTANT, COMPLETION, SYSTEM, USER, Message
 from thinwire.data.grid import has_value
 from thinwire.data.message_parts import parse_flag
-from thinwire.data.record import Record
+from thinwire.data.record import ImageFile, Record
 from thinwire.data.rules import switches
 from thinwire.data.table import Row, Table
 from thinwire.data.unusable import Faults
@@ -116,6 +116,7 @@ class Account:
         rows: The number of all rows that were read.
         unusable: The number of those that can't be used.
         faults: The reasons for that.
+        guessed: The images that were found only by the ends of their paths.
     """
 
     lacking: Counter[str] = dataclasses.field(default_factory=Counter)
@@ -126,15 +127,17 @@ class Account:
     rows: int = 0
     unusable: int = 0
     faults: Faults = dataclasses.field(default_factory=Faults)
+    guessed: set[ImageFile] = dataclasses.field(default_factory=set)
 
 
 @dataclasses.dataclass
 class RowReader:
-    """Reads the rows of ``table`` by ``columns``."""
+    """Reads the rows of ``table`` by ``columns``. ``guesses_files`` tries the ends of paths."""
 
     table: Table
     columns: Columns
     wanted: Wanted
+    guesses_files: bool = True
     account: Account = dataclasses.field(default_factory=Account)
     _shapes: dict[tuple[str, ...], Columns | None] = dataclasses.field(default_factory=dict)
 
@@ -200,7 +203,8 @@ class RowReader:
             stems = {name: columns.strip_number(name) for name in cells}
             names = media_columns.choose_columns(cells, stems) if cells else []
             chat, is_taken = image_chats.place_images(chat, [x for n in names for x in cells[n]])
-            marked = image_chats.mark_images(chat, self._image_folders, record.where)
+            guessed = self.account.guessed if self.guesses_files else None
+            marked = image_chats.mark_images(chat, self.image_folders, record.where, guessed)
         except DataError as error:
             raise DataError(f"{record.where}: {error}") from None
         except ValueError as error:
@@ -214,7 +218,8 @@ class RowReader:
                 unused[name] = "the chat has its images from elsewhere"
 
     @functools.cached_property
-    def _image_folders(self) -> list[Path]:
+    def image_folders(self) -> list[Path]:
+        """The folders in which the paths of the table's images begin."""
         # A table in an archive or on the hub has another name than its file.
         files = [self.table.path] if Path(self.table.path).is_file() else sorted(self.table.sources)
         return image_chats.list_folders(files, self.wanted.copied_from)

@@ -17,7 +17,7 @@ import re
 import urllib.parse
 import warnings
 from collections.abc import Iterator, Sequence
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Any
 
 import xxhash
@@ -33,6 +33,7 @@ from thinwire.utils.disk import write_atomically
 from thinwire.utils.errors import DataError
 
 _JPEG_END = b"\xff\xd9"
+_MAX_DEPTH = 16  # folders at the end of a path that are tried
 _MAX_NAME = 200  # characters that a message shows
 
 
@@ -55,25 +56,64 @@ def name_source(source: str) -> str:
     return f"the image {source[:_MAX_NAME]}"
 
 
+def _strip_scheme(source: str) -> str:
+    if source.startswith("file://"):
+        return urllib.parse.unquote(re.sub(r"^file://(/(?=\w:))?", "", source))
+    return source
+
+
+def split_path(source: str) -> tuple[str, ...]:
+    """Return the folders and the name in a path, which may come from Windows."""
+    return PurePosixPath(_strip_scheme(source).replace("\\", "/")).parts
+
+
 def find_file(source: str, folders: Sequence[Path]) -> Path | None:
     """Return the file that a path names in the first of ``folders`` that has it."""
-    if source.startswith("file://"):
-        source = urllib.parse.unquote(re.sub(r"^file://(/(?=\w:))?", "", source))
+    source = _strip_scheme(source)
     for folder in folders:
         for spelling in (source, source.replace("\\", "/")):  # The data may come from Windows.
             path = folder / os.path.expanduser(spelling)  # noqa: PTH111  Path refuses ~draft.png.
-            # Path would fail for a name that is too long.
-            if confinement.is_allowed(path) and os.path.isfile(path):  # noqa: PTH113
+            if _is_usable(path):
                 return path.absolute()
     return None
 
 
-def inspect_image(source: str, folders: Sequence[Path], where: str) -> ImageFile:
-    """Check the image that a path or base64 stands for. The latter is copied into the cache."""
+def guess_file(source: str, folders: Sequence[Path]) -> Path | None:
+    """Return the file that the longest end of a path names below a table's folder or its images/.
+
+    ``folders`` is the result of ``list_folders``. Its last one, the working folder, is not tried.
+    """
+    roots = [root for folder in folders[:-1] for root in (folder, folder / "images")]
+    parts = split_path(source)[-_MAX_DEPTH:]
+    for start in range(len(parts)):
+        end = Path(*parts[start:])
+        if end.anchor or ".." in end.parts:  # It would not be below the folder.
+            continue
+        for root in roots:
+            if _is_usable(root / end):
+                return (root / end).absolute()
+    return None
+
+
+def _is_usable(path: Path) -> bool:
+    # Path would fail for a name that is too long.
+    return confinement.is_allowed(path) and os.path.isfile(path)  # noqa: PTH113
+
+
+def inspect_image(
+    source: str, folders: Sequence[Path], where: str, guessed: set[ImageFile] | None = None
+) -> ImageFile:
+    """Check the image that a path or base64 stands for. The latter is copied into the cache.
+
+    If ``guessed`` is given, the ends of a missing path are tried, and such an image is added to it.
+    """
     if image_values.is_url(source):
         raise ValueError("is a URL, which is not fetched; download it, and name the file")
     is_embedded = _has_content(source)
     path = _copy_embedded(source) if is_embedded else find_file(source, folders)
+    is_guess = path is None
+    if is_guess and guessed is not None:
+        path = guess_file(source, folders)
     if path is None:
         places = " or ".join(dict.fromkeys(str(folder.absolute()) for folder in folders))
         fault = "is missing" if Path(source).is_absolute() else f"is missing in {places}"
@@ -82,7 +122,10 @@ def inspect_image(source: str, folders: Sequence[Path], where: str) -> ImageFile
     if facts.st_size > limits.MOST_IMAGE_BYTES:
         raise DataError(f"has more than {limits.MOST_IMAGE_BYTES:,} bytes; shrink it")
     digest, size = _inspect_file(path, (facts.st_size, facts.st_mtime_ns, facts.st_ctime_ns))
-    return ImageFile(digest, *size, str(path), digest[:8] if is_embedded else source, where)
+    image = ImageFile(digest, *size, str(path), digest[:8] if is_embedded else source, where)
+    if is_guess and guessed is not None:
+        guessed.add(image)
+    return image
 
 
 def _copy_embedded(source: str) -> Path:
