@@ -11,6 +11,7 @@ from thinwire.utils.console.words import Detail, counted, listed
 
 _NUM_STORED = 1000  # records that are looked at if the data are on disk
 _SHOWN_CHARACTERS = 40
+_XTUNER_MARK = "<IMG_CONTEXT>"
 
 
 def describe_system(system: str) -> str:
@@ -47,6 +48,9 @@ def list_odd_contents(records: Sequence[Record]) -> list[str]:
                 first_places.setdefault("has tags of a chat template", record.where)
             elif image_values.TAG in message["content"] and message["role"] == conversations.USER:
                 first_places.setdefault(f"has {image_values.TAG} without an image", record.where)
+            if _XTUNER_MARK in message["content"] and message["role"] == conversations.USER:
+                fault = f"has {_XTUNER_MARK} where {image_values.TAG} would mark an image"
+                first_places.setdefault(fault, record.where)
     return [
         f"the content of a message {fault}, but is trained as a text, as in {where}"
         for fault, where in first_places.items()

@@ -158,6 +158,7 @@ def _open_records(folder: Path) -> Records:
         fields=tuple(Field(**field) for field in about["fields"]),
         sources=frozenset(about["sources"]),
         unusable=tuple(Fault(**x | {"places": tuple(x["places"])}) for x in about["unusable"]),
+        unused_images=about["unused_images"],
     )
 
 
@@ -221,6 +222,7 @@ def _fill(folder: Path, request: Request) -> None:
         "fields": [dataclasses.asdict(field) for field in found.fields],
         "sources": sorted(found.sources),
         "unusable": [dataclasses.asdict(fault) for fault in found.unusable],
+        "unused_images": found.unused_images,
     }
     (folder / _ABOUT).write_text(json.dumps(about, default=str), encoding="utf-8")
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from thinwire.data import labels
+from thinwire.data.row_picks import RowPicks
 from thinwire.data.rows import RowReader
 from thinwire.data.rules import switches
 from thinwire.data.stored import Writer
@@ -43,6 +44,7 @@ def copy(reader: RowReader, writer: Writer) -> bool:
     wanted = [text] if label is None else [text, label]
     begin = writer.position()
     lacking = {"no text": 0, "no label": 0}
+    picks = RowPicks()
     source, first = writer.source(name, "row"), 1
     try:
         with csv.open_csv(
@@ -70,11 +72,14 @@ def copy(reader: RowReader, writer: Writer) -> bool:
                 )
                 sizes, texts = get_contents(batch[text])
                 writer.extend(texts, sizes, classes, source, numbers)
+                if reader.wanted.images:
+                    picks.add_batch(batch, "row", numbers)
     except pyarrow.ArrowInvalid:
         writer.truncate(begin)
         return False
     reader.account.lacking += Counter(lacking)
     reader.account.unused += unused
+    reader.account.picks = picks
     return True
 
 

@@ -85,6 +85,8 @@ def _copy(rows: Any, first: int, reader: RowReader, writer: Writer) -> None:
         writer.position()
         numbers = np.arange(first, first + len(rows))
         writer.extend(content, sizes, labels, writer.source(path, "line"), numbers, kind)
+    if wanted.images:
+        reader.account.picks.add_batch(rows, "line", np.arange(first, first + len(rows)))
     for name in (name for name in rows.column_names if name not in found.used):
         reader.account.unused[name, found.explain_unused(name)] += plain_csv.count_filled(
             rows[name]

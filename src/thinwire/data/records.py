@@ -30,6 +30,7 @@ from thinwire.data import (
     row_chats,
     tables,
     tagged,
+    unused_images,
 )
 from thinwire.data.broken_rows import PATIENCE, BrokenRow, UnusableRowError, take_intact
 from thinwire.data.columns import Columns, NoColumnError, Rows, Wanted
@@ -83,6 +84,7 @@ class Records:
         fields: The fields of messages that a chat template may leave out.
         sources: The files on disk that it takes to read the same records again.
         unusable: The rows that can't be used, which ``left_out`` has too.
+        unused_images: The refusal for a model that sees, if a file's images would not reach it.
     """
 
     train: RecordList | StoredRecords
@@ -97,6 +99,7 @@ class Records:
     fields: tuple[Field, ...] = ()
     sources: frozenset[str] = frozenset()
     unusable: tuple[Fault, ...] = ()
+    unused_images: str | None = None
 
     @property
     def parts(self) -> dict[str, RecordList | StoredRecords]:
@@ -196,6 +199,7 @@ class _Reader:
         self._faults = Faults()
         self._other_rows = Counter[str]()  # of each file, beside those of the faults
         self._guessed: set[ImageFile] = set()  # as in Account
+        self._unused_images: str | None = None
         self._unused = Counter[tuple[str, str]]()  # rows by their column and the reason
         self._fields: dict[tuple[str, str, bool], Field] = {}
         self._pairs = Counter[str]()  # as in Account
@@ -517,6 +521,7 @@ class _Reader:
         self._faults.extend(account.faults.to_tuple())
         self._other_rows[table.path] += account.rows - account.unusable
         self._guessed |= account.guessed
+        self._unused_images = self._unused_images or unused_images.describe(reader)
         self._has_given_system |= account.has_given_system
         self._pairs += account.pairs
         self._unused += account.unused
@@ -672,6 +677,7 @@ class _Reader:
             fields=(*self._fields.values(),),
             sources=unite_sets(one for name in parts for one in self._sources[name]),
             unusable=self._faults.to_tuple(),
+            unused_images=self._unused_images,
         )
         if found.list_image_chats():  # The image files in a folder are then used by its chats.
             left_out = tuple(item for item in found.left_out if item.why != tables.AN_IMAGE)

@@ -28,6 +28,7 @@ from thinwire.data.conversations import ASSISTANT, COMPLETION, SYSTEM, USER, Mes
 from thinwire.data.grid import has_value
 from thinwire.data.message_parts import parse_flag
 from thinwire.data.record import ImageFile, Record
+from thinwire.data.row_picks import RowPicks
 from thinwire.data.rules import switches
 from thinwire.data.table import Row, Table
 from thinwire.data.unusable import Faults
@@ -117,6 +118,7 @@ class Account:
         unusable: The number of those that can't be used.
         faults: The reasons for that.
         guessed: The images that were found only by the ends of their paths.
+        picks: Some of the rows that have become records, if images are wanted.
     """
 
     lacking: Counter[str] = dataclasses.field(default_factory=Counter)
@@ -128,6 +130,7 @@ class Account:
     unusable: int = 0
     faults: Faults = dataclasses.field(default_factory=Faults)
     guessed: set[ImageFile] = dataclasses.field(default_factory=set)
+    picks: RowPicks = dataclasses.field(default_factory=RowPicks)
 
 
 @dataclasses.dataclass
@@ -155,6 +158,8 @@ class RowReader:
             self.account.lacking[reason] += 1
             return None
         self._add_images(record, row, found, unused)
+        if self.wanted.images:
+            self.account.picks.add(place, row, bool(record.images))
         for name, value in row.items():
             if name in unused or (name not in found.used and is_filled(value)):
                 self.account.unused[name, unused.get(name) or found.explain_unused(name)] += 1
