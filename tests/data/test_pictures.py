@@ -169,3 +169,22 @@ def test_a_picture_of_an_iphone_names_the_library_that_it_needs(
     assert pictures.are_meant(str(tmp_path))
     with pytest.raises(DataError, match=r"IMG_2\.HEIC.*pip install pillow-heif"):
         pictures.find(str(tmp_path))
+
+
+@pytest.mark.parametrize("start", ["", "D:/scans/"])
+def test_images_of_one_name_get_the_class_of_the_longest_path(start: str, tmp_path: Path) -> None:
+    saved(tmp_path, "a/left/0.png", "a/left/1.png", "b/left/0.png")
+    rows = ["b/left/1.png,gone", "b/left/0.png,z", "a/left/0.png,x", "a/left/1.png,y"]
+    (tmp_path / "metadata.csv").write_text("\n".join(["file,label", *(start + x for x in rows)]))
+    found = pictures.find(str(tmp_path))
+    assert found is not None
+    assert found.parts["train"].labels == ["x", "y", "z"]
+    assert grays(found.parts["train"]) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("rows", ["left/0.png,x\n1.png,y", "c/1.png,x\nd/1.png,y\n2.png,y"])
+def test_a_tie_between_paths_is_refused(rows: str, tmp_path: Path) -> None:
+    saved(tmp_path, "a/left/0.png", "b/left/0.png", "a/1.png", "a/2.png")
+    (tmp_path / "metadata.csv").write_text(f"file,label\n{rows}\n")
+    with pytest.raises(DataError, match="could be"):
+        pictures.find(str(tmp_path))

@@ -7,6 +7,7 @@ library or Kaggle's ``train.csv``, or in file names such as ``cat.7.jpg``.
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
@@ -53,7 +54,7 @@ def find(
     row, else from its folder, else from the name of the table.
     """
     index, folders = _Index(file for _, file in found), _find_splits(found, rules)
-    kept: dict[Part, dict[str, tuple[str, File]]] = defaultdict(dict)
+    claims: list[_Claim] = []
     used: dict[str, None] = {}
     sources: set[str] = set()
     lists, root = [*_iter_tables(beside, left)], files.get_roots(path, rules)
@@ -78,15 +79,19 @@ def find(
             # Without the images that have no label, the column would not be recognised.
             sources.update(*(file.sources for file in _list_images(rows, column, index)))
         for row in _iter_intact_rows(table, left):
-            file = index.file(row[column], named)
+            own = find_split(str(row[parts])) if parts else None
+            file = index.file(row[column], own or named, table.path)
             name = labels.to_text(row[classes], names)
             if file is None or name is None:
                 why = "no picture" if file is None else "no label"
                 left.add(f"{table.path} {row[column]}", why)
                 continue
-            own = parts and find_split(str(row[parts]))
             part = file.part or own or folders[file.name] or named or "train"
-            kept[part].setdefault(file.name, (name, file))
+            length = _count_shared_folders(row[column], file)
+            claims.append(_Claim(table.path, str(row[column]), length, name, part, file))
+    kept: dict[Part, dict[str, tuple[str, File]]] = defaultdict(dict)
+    for claim in _settle_claims(claims, left):
+        kept[claim.part].setdefault(claim.file.name, (claim.label, claim.file))
     if not kept:
         return None
     check_train(path, kept)
@@ -181,8 +186,54 @@ def _find_file_column(table: Table, rows: columns.Rows, index: _Index) -> str | 
 
 def _list_images(rows: columns.Rows, column: str, index: _Index) -> list[File]:
     """Return the distinct images that a column names."""
-    found = (index.file(row.get(column), None) for row in rows)
-    return [*{file.name: file for file in found if file}.values()]
+    matches = (index.match(row.get(column)) for row in rows)
+    return [*{files[0].name: files[0] for files in matches if files}.values()]
+
+
+@dataclasses.dataclass(frozen=True)
+class _Claim:
+    """A row that gives an image a class. ``length`` counts the folders that both paths end with."""
+
+    table: str
+    written: str
+    length: int
+    label: str
+    part: Part
+    file: File
+
+
+def _settle_claims(claims: Sequence[_Claim], left: LeftOver) -> Iterator[_Claim]:
+    """Yield the claims whose paths match their images best. Raises DataError for a tie."""
+    best: dict[str, _Claim] = {}
+    for claim in claims:
+        if claim.length > best.setdefault(claim.file.name, claim).length:
+            best[claim.file.name] = claim
+    for claim in claims:
+        winner = best[claim.file.name]
+        folders = _split_cell(claim.written.lower())[:-1]
+        if claim.length < winner.length:
+            left.add(f"{claim.table} {claim.written}", "no picture")
+        elif claim.label == winner.label or folders == _split_cell(winner.written.lower())[:-1]:
+            yield claim
+        else:
+            raise DataError(
+                f"{claim.table}: both {winner.written} and {claim.written} could be "
+                f"{claim.file.name}; write the paths from the table's folder"
+            )
+
+
+def _split_cell(value: object) -> list[str]:
+    """Return the folders and the name in a path, which may come from Windows."""
+    *folders, name = _SEPARATORS.split(str(value).strip())
+    return [*(folder for folder in folders if folder not in ("", ".", "..")), name]
+
+
+def _count_shared_folders(value: object, file: File) -> int:
+    """Return how many folders at the end of a path in a cell are those of a file."""
+    written = reversed(_split_cell(str(value).lower())[:-1])
+    actual = reversed(file.name.lower().split("/")[:-1])
+    pairs = zip(written, actual, strict=False)
+    return sum(1 for _ in itertools.takewhile(lambda pair: pair[0] == pair[1], pairs))
 
 
 class _Index:
@@ -195,19 +246,38 @@ class _Index:
             for name in {place.name, place.stem}:
                 self._files[name].append(file)
 
-    def file(self, value: object, part: Part | None) -> File | None:
-        """Return the image that a cell names.
-
-        If several have that name, the one in the named folder is preferred, and then the one in the
-        split ``part``.
-        """
+    def match(self, value: object) -> list[File]:
+        """Return the images with the name in a cell that share the longest end of its path."""
         if not isinstance(value, str | int):
-            return None
-        *folders, name = _SEPARATORS.split(str(value).strip().lower())
-        found = self._files.get(name, [])
-        if len(found) > 1:
-            end = "/".join(("", *folders[-1:], name))
-            found = [f for f in found if folders and end in f.name.lower()] or [
-                f for f in found if part in map(find_split, PurePosixPath(f.name).parts[:-1])
-            ]
-        return found[0] if found else None
+            return []
+        named = self._files.get(_split_cell(value)[-1].lower(), [])
+        if len(named) < 2:
+            return named
+        lengths = [_count_shared_folders(value, file) for file in named]
+        longest = max(lengths)
+        return [file for file, length in zip(named, lengths, strict=True) if length == longest]
+
+    def file(self, value: object, part: Part | None, table: str) -> File | None:
+        """Return the image that a cell of ``table`` names. Raises DataError for a tie.
+
+        Among those that match equally, the one in the split ``part`` is preferred, then the one
+        at that path from the table's folder, and then the one with the same capitals.
+        """
+        files = self.match(value)
+        if len(files) < 2:
+            return files[0] if files else None
+        written = _split_cell(value)
+        whole = "/".join([*table.split("/")[:-1], *written]).lower()
+        in_split = [x for x in files if part and part in map(find_split, x.name.split("/")[:-1])]
+        files = in_split or files
+        beside = [x for x in files if whole in (x.name.lower(), x.name.lower().rpartition(".")[0])]
+        if part and not (in_split or beside or _count_shared_folders(value, files[0])):
+            return None  # They are the images of other splits.
+        files = beside or files
+        files = [x for x in files if f"/{x.name}".endswith("/" + "/".join(written))] or files
+        if len(files) > 1:
+            raise DataError(
+                f"{table}: {value} could be {files[0].name} or {files[1].name}; write the paths "
+                "from the table's folder"
+            )
+        return files[0]
