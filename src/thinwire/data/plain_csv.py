@@ -6,17 +6,16 @@ It takes only the plainest tables, for which both ways of reading have the same 
 from __future__ import annotations
 
 import codecs
-from collections import Counter
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from thinwire.data import labels
-from thinwire.data.row_picks import RowPicks
-from thinwire.data.rows import RowReader
+from thinwire.data.rows import Account, RowReader
 from thinwire.data.rules import switches
 from thinwire.data.stored import Writer
 from thinwire.data.table import PlainCsv
+from thinwire.data.unusable import MAX_PLACES
 
 if TYPE_CHECKING:
     import pyarrow
@@ -35,7 +34,7 @@ def copy(reader: RowReader, writer: Writer) -> bool:
     is_strict = switches(reader.wanted.rules).trusts_valid_tables
     if is_strict and not _has_plain_quotes(table):
         return False
-    text, label, unused = found.text[0], found.label, Counter[tuple[str, str]]()
+    text, label = found.text[0], found.label
     try:
         import pyarrow
         from pyarrow import compute, csv
@@ -43,8 +42,7 @@ def copy(reader: RowReader, writer: Writer) -> bool:
         return False
     wanted = [text] if label is None else [text, label]
     begin = writer.position()
-    lacking = {"no text": 0, "no label": 0}
-    picks = RowPicks()
+    account = Account()  # It counts only if the whole table can be copied.
     source, first = writer.source(name, "row"), 1
     try:
         with csv.open_csv(
@@ -60,26 +58,26 @@ def copy(reader: RowReader, writer: Writer) -> bool:
                     raise pyarrow.ArrowInvalid("the header may come again")
                 numbers = np.arange(first, first + len(batch))
                 first += len(batch)
-                for column, what in zip(wanted, lacking, strict=False):
+                for column, what in zip(wanted, ("no text", "no label"), strict=False):
                     filled = has_value(batch[column])
-                    lacking[what] += len(batch) - int(filled.sum())
                     if not filled.all():
+                        gaps = numbers[~filled]
+                        account.leave_out(what, [f"row {x}" for x in gaps[:MAX_PLACES]], len(gaps))
                         batch, numbers = batch.filter(pyarrow.array(filled)), numbers[filled]
                 for column in (one for one in table.columns if one not in found.used):
-                    unused[column, found.explain_unused(column)] += count_filled(batch[column])
+                    why = found.explain_unused(column)
+                    account.unused[column, why] += count_filled(batch[column])
                 classes = (
                     writer.label(None) if label is None else encode_labels(batch[label], writer)
                 )
                 sizes, texts = get_contents(batch[text])
                 writer.extend(texts, sizes, classes, source, numbers)
                 if reader.wanted.images:
-                    picks.add_batch(batch, "row", numbers)
+                    account.picks.add_batch(batch, "row", numbers)
     except pyarrow.ArrowInvalid:
         writer.truncate(begin)
         return False
-    reader.account.lacking += Counter(lacking)
-    reader.account.unused += unused
-    reader.account.picks = picks
+    reader.account = account
     return True
 
 

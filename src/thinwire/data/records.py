@@ -50,7 +50,7 @@ from thinwire.data.table import (
     count_causes,
     unite_sets,
 )
-from thinwire.data.unusable import Fault, Faults
+from thinwire.data.unusable import MAX_PLACES, Fault, Faults, name_rows
 from thinwire.utils.console.words import Detail
 from thinwire.utils.errors import DataError
 
@@ -196,6 +196,7 @@ class _Reader:
             name: RecordList() if folder is None else Writer(folder / name, packs) for name in PARTS
         }
         self._lacking = Counter[tuple[str, str]]()  # records of a path that lack something
+        self._lacking_places: dict[tuple[str, str], list[str]] = {}
         self._faults = Faults()
         self._other_rows = Counter[str]()  # of each file, beside those of the faults
         self._guessed: set[ImageFile] = set()  # as in Account
@@ -457,7 +458,7 @@ class _Reader:
             own = find_split(str(row.get(split))) if split and not into else part
             is_skipped = own is None and self._switches.skips_unknown_splits
             if is_skipped and split and is_filled(row.get(split)):
-                account.lacking[f"the split '{row[split]}'"] += 1
+                account.leave_out(f"the split '{row[split]}'", [place])
                 continue
             try:
                 record = reader.record(place, row)
@@ -518,6 +519,8 @@ class _Reader:
             self._notes = {advice: None} | self._notes
         for why, count in (account.lacking + Counter(table.omitted.values())).items():
             self._lacking[table.path, why] += count
+            first_places = self._lacking_places.setdefault((table.path, why), [])
+            first_places += account.lacking_places.get(why, ())
         self._faults.extend(account.faults.to_tuple())
         self._other_rows[table.path] += account.rows - account.unusable
         self._guessed |= account.guessed
@@ -660,9 +663,9 @@ class _Reader:
         needs_classes = self._wanted.labelled and not self._wanted.has_classes
         if self._switches.checks_columns and needs_classes:  # pyarrow's rows too
             labels.check_classes([*parts["train"].count_labels()] * 2, f"{path}: the label")
-        self._left_out += [
-            LeftOut(where, why, count) for (where, why), count in self._lacking.items() if count
-        ]
+        for (where, why), count in self._lacking.items():
+            first_places = self._lacking_places.get((where, why), [])[:MAX_PLACES]
+            self._left_out.append(LeftOut(name_rows(where, first_places, count), why, count))
         # These go first, since a run shows only a few entries.
         self._left_out[:0] = self._faults.list_left_out()
         found = Records(

@@ -31,7 +31,7 @@ from thinwire.data.record import ImageFile, Record
 from thinwire.data.row_picks import RowPicks
 from thinwire.data.rules import switches
 from thinwire.data.table import Row, Table
-from thinwire.data.unusable import Faults
+from thinwire.data.unusable import MAX_PLACES, Faults
 from thinwire.utils.errors import DataError
 
 _VALUES, _MOST_ROWS = 64, 2000  # of a column, and of a sample
@@ -110,6 +110,7 @@ class Account:
 
     Attributes:
         lacking: The number of rows that are left out, by reason.
+        lacking_places: The places of the first of these rows, by reason.
         unused: The number of other rows in which a column is not used, by column and reason.
         fields: The fields of their messages.
         pairs: The number of pairs of texts that stay plain by the reason, and of the others by "".
@@ -122,6 +123,7 @@ class Account:
     """
 
     lacking: Counter[str] = dataclasses.field(default_factory=Counter)
+    lacking_places: dict[str, list[str]] = dataclasses.field(default_factory=dict)
     unused: Counter[tuple[str, str]] = dataclasses.field(default_factory=Counter)
     fields: dict[tuple[str, str, bool], Field] = dataclasses.field(default_factory=dict)
     pairs: Counter[str] = dataclasses.field(default_factory=Counter)
@@ -131,6 +133,12 @@ class Account:
     faults: Faults = dataclasses.field(default_factory=Faults)
     guessed: set[ImageFile] = dataclasses.field(default_factory=set)
     picks: RowPicks = dataclasses.field(default_factory=RowPicks)
+
+    def leave_out(self, reason: str, places: Sequence[str], count: int = 1) -> None:
+        """Count rows that lack something. ``places`` are those of the first of them."""
+        self.lacking[reason] += count
+        first_places = self.lacking_places.setdefault(reason, [])
+        first_places += places[: MAX_PLACES - len(first_places)]
 
 
 @dataclasses.dataclass
@@ -155,7 +163,7 @@ class RowReader:
             record = self._record(place, row, found, unused)
         except conversations.EmptyError as error:
             reason = error.reason if switches(self.wanted.rules).names_empty_cells else "no text"
-            self.account.lacking[reason] += 1
+            self.account.leave_out(reason, [place])
             return None
         self._add_images(record, row, found, unused)
         if self.wanted.images:

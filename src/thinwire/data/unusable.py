@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 from thinwire.data.table import LeftOut
 from thinwire.utils.console.words import listed
@@ -13,7 +13,7 @@ from thinwire.utils.errors import DataError
 _MAX_SHARE = 0.05
 _MAX_ROWS = 3
 _MAX_SHARE_SO_FAR = 0.5  # of a file's beginning, since unusable rows may stand together
-_MAX_PLACES = 3  # that are named for one reason
+MAX_PLACES = 3  # that are named for one reason
 _MAX_REASONS = 12  # of a file; a template may put a row's own words into its message
 _OTHER = "other reasons"
 
@@ -48,8 +48,15 @@ class Fault:
     @property
     def where(self) -> str:
         """The file with its first rows, such as ``chats.jsonl line 3 and line 9``."""
-        others = ["others"] if self.count > len(self.places) else []
-        return f"{self.path} {listed([*self.places, *others])}".rstrip()
+        return name_rows(self.path, self.places, self.count)
+
+
+def name_rows(path: str, places: Sequence[str], count: int) -> str:
+    """Return a file with the places of the first of ``count`` rows, if these are known."""
+    if not places:
+        return path
+    others = ["others"] if count > len(places) else []
+    return f"{path} {listed([*places, *others])}".rstrip()
 
 
 class Faults:
@@ -66,7 +73,7 @@ class Faults:
             fault = dataclasses.replace(fault, kind=_OTHER, reason=_OTHER)
         earlier = by_kind.get(fault.kind)
         if earlier is not None:
-            places = (*earlier.places, *fault.places)[:_MAX_PLACES]
+            places = (*earlier.places, *fault.places)[:MAX_PLACES]
             fault = dataclasses.replace(earlier, places=places, count=earlier.count + fault.count)
         by_kind[fault.kind] = fault
 
@@ -110,6 +117,6 @@ def _describe_refusal(faults: list[Fault], count: int, total: int, is_whole: boo
     line += f"; {share} {verb} be used"
     if count < total:
         line += f", and at most {100 * _MAX_SHARE:g} % are left out"
-    for fault in others[: _MAX_PLACES - 1]:
+    for fault in others[: MAX_PLACES - 1]:
         line += f"; {fault.places[0]}: {fault.reason}"
     return line
