@@ -95,8 +95,8 @@ def test_a_masked_turn_is_marked_in_new_runs_only(mark, tmp_path):
         ([QA | {"why": "So"}, QA | {"why": ""}], {("the column 'why'", 1)}),
         ([{"prompt": "a", "chosen": "b", "rejected": "c"}], {("the column 'rejected'", 1)}),
         ([{"question": "a", "answers": {"text": ["b", "c"]}}], {("the column 'answers'", 1)}),
-        ([QA | {"label": True}, QA | {"label": False}], {("a.jsonl", 1)}),
-        ([QA | {"split": "train"}, QA | {"split": "extra"}], {("a.jsonl", 1)}),
+        ([QA | {"label": True}, QA | {"label": False}], {("a.jsonl line 2", 1)}),
+        ([QA | {"split": "train"}, QA | {"split": "extra"}], {("a.jsonl line 2", 1)}),
         ([{"messages": [said("a")[0] | {"at": 5}]}], {("'at' of user messages", 1)}),
     ],
 )

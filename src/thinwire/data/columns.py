@@ -188,6 +188,8 @@ class Wanted:
         """Return the reason why the images of a chat are not read."""
         if self.preferences:
             return "--dpo can't train on images"
+        if not switches(self.rules).reads_images:
+            return "the data rules of this run read no images"
         if self.images is False:
             return "the model has no vision tower, or --data.max-pixels is 0"
         return "images are read only for a pretrained language model with a vision tower"
@@ -498,7 +500,7 @@ class _Finder:
                 reason = "it has nothing that can be read as an image"
                 if column_names.SOUND_AND_VIDEO_WORDS.search(self._plain[name]):
                     reason = "sound and video can't be trained on"
-                elif not self.wanted.images:
+                elif not (self.wanted.images and switches(self.wanted.rules).reads_images):
                     reason = self.wanted.explain_no_images()
                 columns = ",".join([*found.text, *filter(None, [found.answer])])
                 advice = f"to leave them out, set --data.text {columns}"

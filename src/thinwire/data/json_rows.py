@@ -60,7 +60,8 @@ def _has_stray_first_line(file: File, encoding: str) -> bool:
         first = text.readline(_LONGEST_STRAY).strip()
         second = text.readline(_LONGEST_STRAY).strip()
     is_closed = first.startswith("[") and first.count("[") <= first.count("]")
-    return is_closed and second.startswith("{") and second.endswith("}")
+    has_rows = "{" in first  # They would all be left out as one.
+    return is_closed and not has_rows and second.startswith("{") and second.endswith("}")
 
 
 def _read_values(file: File, encoding: str, rules: int, enter: bool) -> list[Table]:
@@ -69,7 +70,7 @@ def _read_values(file: File, encoding: str, rules: int, enter: bool) -> list[Tab
     start = next(values, None)
     if start is None:
         raise EmptyError(f"{file.name} has no records")
-    [first] = take_intact(file.name, itertools.chain([start], values), 1)
+    first: tuple[str, Any] = take_intact(file.name, itertools.chain([start], values), 1)[0]
     if with_list and isinstance(first[1], list):
         following = [*itertools.islice(values, 2)]
         if following and all(type(value) is dict for _, value in following):

@@ -38,6 +38,7 @@ def blank_odd_cells(rows: Rows, rules: int) -> Rows:
     blanked = []
     for row, of_row in zip(rows, types, strict=True):
         odd = [name for name, kind in of_row.items() if usual.get(name, kind) != kind]
+        odd += [name for name, cell in row.items() if cell in ([], {}) and usual.get(name) == "str"]
         blanked.append({**row, **dict.fromkeys(odd)})
     return blanked
 
