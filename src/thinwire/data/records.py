@@ -56,6 +56,7 @@ from thinwire.utils.errors import DataError
 
 _HEAD = 200  # rows by which columns are recognised
 _SEARCHED_S = 3  # for rows that would explain a fault in the first ones
+_LEAST_PREVIEWED = 500  # rows, so that a busy machine does not hide the faults of a small file
 _MOST_PREVIEWED = 1 << 25  # characters
 _OF_A_RECORD = 50  # characters that each record counts for beyond its own
 _MOST_NAMED = 200  # unused columns
@@ -476,7 +477,8 @@ class _Reader:
         """Yield items until the time ``end``, or until a preview has read enough."""
         for number, item in enumerate(items, 1):
             is_full = self._until < math.inf and self._size > _MOST_PREVIEWED
-            if is_full or (number % 100 == 0 and time.monotonic() > min(self._until, end)):
+            is_late = number % 100 == 0 and time.monotonic() > min(self._until, end)
+            if is_full or (is_late and self._other_rows.total() + number >= _LEAST_PREVIEWED):
                 self._complete &= end < math.inf
                 return
             yield item
