@@ -73,7 +73,7 @@ def test_a_sent_copy_has_all_files(home):
 @pytest.mark.usefixtures("home")
 def test_an_error_names_its_file_and_line():
     with Path(NAMES[1]).open("a") as file:
-        file.write('{"messages": [}\n' + json.dumps({"messages": chat("a", "b")}))
+        file.write('{"messages": [}\n' * 4 + json.dumps({"messages": chat("a", "b")}))
     with pytest.raises(DataError, match=r"^a\.jsonl, copy\.jsonl line 2"):
         read(join_data_paths(NAMES))
 
