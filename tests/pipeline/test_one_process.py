@@ -148,3 +148,24 @@ def test_a_checkpoint_without_fitting_tables_is_reported(tmp_path, trained, reas
         (resuming,) = pipeline.restore(tmp_path, saved)
     assert f"makes no predictions ({reason}" in evaluating
     assert f"learns its predictions from scratch ({reason}" in resuming
+
+
+@pytest.mark.parametrize("forward", ["delta(int4)", PREDICTED])
+def test_the_lines_of_a_restore_are_strings_that_torch_can_load(tmp_path, forward):
+    saved, _ = checkpoint_of("int4", tmp_path)
+    with pipeline_of(nn.LayerNorm(8), forward) as pipeline:
+        lines = pipeline.restore(tmp_path, saved) + pipeline.expect({tmp_path: saved})
+    torch.save(lines, tmp_path / "lines.pt")
+    assert {type(line) for line in torch.load(tmp_path / "lines.pt")} == {str}
+
+
+@pytest.mark.parametrize(
+    ("forward", "references", "predictions"),
+    [("int4", False, False), ("delta(int4)", True, False), (PREDICTED, False, True)],
+)
+def test_a_restore_tells_which_state_it_has_dropped(tmp_path, forward, references, predictions):
+    saved, _ = checkpoint_of("int4", tmp_path)
+    with pipeline_of(nn.LayerNorm(8), forward) as pipeline:
+        restoration = pipeline.restore_links(tmp_path, saved)
+    assert restoration.has_dropped_references == references
+    assert restoration.has_dropped_predictions == predictions

@@ -156,16 +156,7 @@ def _name_file(where: Mapping[str, Any]) -> str:
     return "learned-{edge}-{direction}-{tensor}-{role}.safetensors".format(**where)
 
 
-class DroppedPredictions(str):
-    """A line of ``Pipeline.restore`` that says that a link could not load its predictors."""
-
-    __slots__ = ()
-
-
 def lines(reasons: Iterable[Mapping[str, str]], what: str) -> list[str]:
     """Return a line for each link that says ``what`` happens to its predictions, and why."""
     reason_of = {name: reason for by_link in reasons for name, reason in by_link.items()}
-    return [
-        DroppedPredictions(f"link {name} {what} ({reason})")
-        for name, reason in sorted(reason_of.items())
-    ]
+    return [f"link {name} {what} ({reason})" for name, reason in sorted(reason_of.items())]

@@ -377,6 +377,11 @@ class Pipeline:
             ValueError: If ``saved`` is not a result of ``checkpoint``. No state has changed.
             PeerAborted: On the other ranks, in that case.
         """
+        return self.restore_links(folder, saved).lines
+
+    @internal
+    def restore_links(self, folder: str | Path, saved: Mapping[str, Any]) -> state.Restoration:
+        """Do the work of ``restore``, and also return which kinds of state were dropped."""
         with self._failures.shared():
             state.check(saved)
             self._agreement.step = saved["step"]
@@ -399,15 +404,20 @@ class Pipeline:
                 f"samples run through frozen stages once more ({r})" for r in input_errors if r
             ]
             lines += learned_lines(prediction_errors, "learns its predictions from scratch")
-            if not self._expectations.conclude(digests):
+            are_predictions_equal = self._expectations.conclude(digests)
+            if not are_predictions_equal:
                 line = "predictions differ at the two ends of a link: both start from scratch"
                 lines.append(line)
             lines += sorted({reason for reason in tied_errors if reason})
-            if not self._references.compare(self._control.gather_setup):
-                line = "references that differ at the two ends of a link are dropped"
-                lines.append(state.DroppedReferences(line))
+            are_references_equal = self._references.compare(self._control.gather_setup)
+            if not are_references_equal:
+                lines.append("references that differ at the two ends of a link are dropped")
             self.transport.flush(self.deadline)
-        return lines
+        return state.Restoration(
+            lines,
+            has_dropped_references=any(ref_errors) or not are_references_equal,
+            has_dropped_predictions=any(prediction_errors) or not are_predictions_equal,
+        )
 
     def expect(self, parts: Mapping[Path, Mapping[str, Any]]) -> list[str]:
         """Load the prediction tables of a checkpoint for evaluation (collective).

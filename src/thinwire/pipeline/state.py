@@ -207,10 +207,19 @@ def load_tied(tied: TiedGradients, folder: Path, written: str | None) -> str | N
     return f"the error feedback of tied gradients is dropped ({reason})"
 
 
-class DroppedReferences(str):
-    """A line of ``Pipeline.restore`` that says that links start without their references."""
+@dataclasses.dataclass(frozen=True)
+class Restoration:
+    """The state that the links could not restore. It is the same on all ranks.
 
-    __slots__ = ()
+    Attributes:
+        lines: The messages that ``Pipeline.restore`` returns.
+        has_dropped_references: Whether a link starts without some of its references.
+        has_dropped_predictions: Whether a link learns its predictions from scratch.
+    """
+
+    lines: list[str]
+    has_dropped_references: bool
+    has_dropped_predictions: bool
 
 
 def explain_no_references(reasons: Mapping[str, str]) -> list[str]:
@@ -219,10 +228,7 @@ def explain_no_references(reasons: Mapping[str, str]) -> list[str]:
     for link, reason in sorted(reasons.items()):
         links_of.setdefault(reason, []).append(link)
     return [
-        DroppedReferences(
-            f"references of {', '.join(links)} are dropped ({reason}): samples are sent as first "
-            "visits"
-        )
+        f"references of {', '.join(links)} are dropped ({reason}): samples are sent as first visits"
         for reason, links in links_of.items()
     ]
 

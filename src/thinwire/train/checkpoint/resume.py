@@ -28,8 +28,7 @@ from thinwire.config.config import BY_REPLICAS, Config, ConfigError
 from thinwire.config.plans import build_plan
 from thinwire.data_parallel.exchanges import exchange
 from thinwire.models.files import open_any_size
-from thinwire.pipeline.expectations import DroppedPredictions
-from thinwire.pipeline.state import DroppedReferences, fresh
+from thinwire.pipeline.state import fresh
 from thinwire.planning.estimate import storage
 from thinwire.planning.resolve.budgets import add_bits
 from thinwire.planning.resolve.replication import expand_local_steps
@@ -351,10 +350,10 @@ def _restore_by_name(
     torch.manual_seed(int.from_bytes(digest[:7], "little"))
     stages, processes = metadata["were"]
     effects = "the links' counters are reset"
-    dropped = run.pipeline.restore(Path(), fresh(metadata["pipeline_step"]))
-    if any(isinstance(line, DroppedReferences) for line in dropped):
+    restoration = run.pipeline.restore_links(Path(), fresh(metadata["pipeline_step"]))
+    if restoration.has_dropped_references:
         effects += " and their references are dropped: samples are sent as first visits"
-    if any(isinstance(line, DroppedPredictions) for line in dropped):
+    if restoration.has_dropped_predictions:
         effects += "; the links' predictors are trained from scratch"
     if run.replicas.has_peers:
         effects += "; replicas drop their state from earlier gradients"
