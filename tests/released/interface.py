@@ -26,7 +26,7 @@ MODULES = (
 COMMANDS = (
     "train, start, join, eval, generate, export, recalibrate, compensate, shrink, convert, doctor, "
     "data, plan, study, inspect, report, watch, check, selftest, bench codecs, bench pipeline, "
-    "bench exchange, finetune, relay, chat"
+    "bench exchange, finetune, relay, chat, serve, pairs"
 )
 
 
