@@ -4,10 +4,13 @@ Run it from the release's own checkout: ``PYTHONPATH=src python path/to/store.py
 that checkout's test helpers.
 """
 
+import functools
+import hashlib
 import io
 import json
 import os
 import random
+import re
 import shutil
 import signal
 import sys
@@ -15,6 +18,7 @@ import tarfile
 import tempfile
 import zipfile
 from pathlib import Path
+from unittest import mock
 
 if __name__ == "__main__":
     sys.path.insert(0, "")
@@ -22,7 +26,7 @@ if __name__ == "__main__":
 from tests.chaos import Cluster
 from tests.distributed import runs
 from tests.distributed.pool import Pool
-from tests.models import saved, todays
+from tests.models import saved, seeing, todays
 
 GPT = [*runs.TINY, "--data.path=text.txt", "--model.dim=8", "--model.layers=2"]
 REPLICAS = [*GPT, "--parallel.data=2"]
@@ -57,6 +61,8 @@ FINETUNE += ["--train.examples=0", "--threads=1", "--out=run"]
 TRIO = ["base", "chats.jsonl", "--nodes=3", "--pipeline.deadline=10"]
 TRIO += ["--checkpoint.every=2", "--steps=32"]
 STAGES = ["--nodes=2", "--pipeline.cuts=2"]
+#: Without packing, a mix counts its records.
+MIX = [*STAGES, "--data.pack=false"]
 #: Runs of ``thinwire finetune``. Each has a folder with one folder for each of its machines.
 FINETUNED = {
     "finetune": ["base", "chats.jsonl"],
@@ -68,6 +74,14 @@ FINETUNED = {
     "finetune-reasoning": ["thinker", "thoughts.jsonl", *STAGES],
     # It has no codec, which would amplify the rounding of another attention kernel.
     "finetune-gpt-oss": ["gpt-oss", "chats.jsonl"],
+    # Its counts are no multiples of the files' sizes, so 2b6fd98b never trains on some chats.
+    "finetune-mix": ["base", "few.jsonl", "--data.mix=more.jsonl:1", *MIX],
+    "finetune-even-mix": ["base", "few.jsonl", "--data.mix=equal.jsonl:1", *MIX],
+    "finetune-large-corpus": ["base", "large-corpus.jsonl", *STAGES],
+    "finetune-large-chats": ["base", "large-chats.jsonl", "--data.pack=false", *STAGES],
+    # Each image is in three chats, so the held-out chats show images that are trained on.
+    "finetune-images": ["vision", "album/chats.jsonl", "--data.validation=0.15", *STAGES],
+    "finetune-int6": ["base", "chats.jsonl", "--model.dtype=int6", *STAGES],
     "rearranged-pipeline": [*TRIO, "--pipeline.cuts=2,3"],
     "rearranged-replicas": [*TRIO, "--parallel.data=3"],
 }
@@ -80,10 +94,47 @@ THINKING_TEMPLATE = (
     "{% if add_generation_prompt %}assistant: "
     "{% if enable_thinking is false %}<think>  </think> {% endif %}{% endif %}"
 )
+#: These have more than 8 million characters. An archive has only their digests, in files with the
+#: suffix ``DIGEST``.
+LARGE_FILES = ("large-corpus.jsonl", "large-chats.jsonl")
+DIGEST = ".generated"
+#: These files of a run need absolute paths. In an archive, those begin with ``FOLDER``.
+WITH_ABSOLUTE_PATHS = (".data/record.json", ".held-out.json", ".images.json")
+FOLDER = "<folder>"
+
+
+def format_rows(rows):
+    return "".join(json.dumps(row) + "\n" for row in rows)
 
 
 def write_rows(path, rows):
-    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    path.write_text(format_rows(rows))
+
+
+def draw_words(generator, fewest, most):
+    return " ".join(generator.choices(saved.WORDS, k=generator.randint(fewest, most)))
+
+
+def draw_chats(generator, count, fewest, most):
+    """Yield chats of two messages, each with ``fewest`` to ``most`` words."""
+    for _ in range(count):
+        messages = [
+            {"role": role, "content": draw_words(generator, fewest, most)}
+            for role in ("user", "assistant")
+        ]
+        yield {"messages": messages}
+
+
+def generate_large_file(name):
+    """Return the bytes of one of ``LARGE_FILES``. Stored runs need them to stay the same."""
+    generator = random.Random(name)
+    if name == "large-chats.jsonl":
+        rows = list(draw_chats(generator, 4_200, 12, 26))
+        for row in rows:  # A long word is one token, and few chats are read faster than many.
+            row["messages"][0]["content"] += " " + "long" * 470
+    else:
+        rows = ({"text": draw_words(generator, 40, 360)} for _ in range(9_500))
+    return format_rows(rows).encode()
 
 
 def write_prompted_chats(source, target):
@@ -97,14 +148,14 @@ def write_prompted_chats(source, target):
 
 
 def write_data(folder):
-    """Write the data files of all cases."""
+    """Write the small files of texts and chats."""
     runs.text_in(folder)
     saved.chats(folder / "chats.jsonl")
     write_prompted_chats(folder / "chats.jsonl", folder / "prompted.jsonl")
     generator = random.Random(0)
 
     def draw_text():
-        return " ".join(generator.choices(saved.WORDS, k=generator.randint(3, 9)))
+        return draw_words(generator, 3, 9)
 
     def draw_message(role):
         return {"role": role, "content": draw_text()}
@@ -123,6 +174,35 @@ def write_data(folder):
     write_rows(folder / "thoughts.jsonl", chats)
 
 
+def write_mixed_chats(folder):
+    generator = random.Random(1)
+    for name, count in {"few": 21, "equal": 21, "more": 25}.items():
+        write_rows(folder / f"{name}.jsonl", draw_chats(generator, count, 3, 9))
+
+
+def write_album(folder):
+    """Write twelve images, and three chats about each."""
+    folder.mkdir()
+    for number in range(12):
+        seeing.draw_image(number, 16, 8 + 8 * (number % 2)).save(folder / f"{number}.png")
+    chats = list(draw_chats(random.Random(2), 36, 2, 4))
+    for number, chat in enumerate(chats):
+        question = chat["messages"][0]
+        image = {"type": "image", "image": f"{number % 12}.png"}
+        question["content"] = [image, {"type": "text", "text": question["content"]}]
+    write_rows(folder / "chats.jsonl", chats)
+
+
+def write_inputs(folder):
+    """Write the data and the models of all cases."""
+    write_data(folder)
+    write_mixed_chats(folder)
+    write_album(folder / "album")
+    for name in LARGE_FILES:
+        (folder / name).write_bytes(generate_large_file(name))
+    save_models(folder)
+
+
 def save_models(folder):
     """Write the pretrained models of all cases."""
     saved.save(folder / "base", max_position_embeddings=64)
@@ -137,13 +217,18 @@ def save_models(folder):
     tokenizer.chat_template = THINKING_TEMPLATE
     saved.save(folder / "thinker", max_position_embeddings=128, vocab_size=len(tokenizer))
     tokenizer.save_pretrained(folder / "thinker")
+    with mock.patch.dict(seeing._TEXT, num_hidden_layers=3, hidden_size=16, intermediate_size=16):
+        seeing.save_model("smolvlm", folder / "vision")
+
+
+def read_step_losses(run):
+    records = map(json.loads, (run / "metrics.jsonl").read_text().splitlines())
+    return [record["loss"] for record in records if "loss" in record]
 
 
 def losses_of(run):
     """Return the loss of each step of a complete run, and then its validation loss."""
-    records = map(json.loads, (run / "metrics.jsonl").read_text().splitlines())
-    losses = [record["loss"] for record in records if "loss" in record]
-    return [*losses, json.loads((run / "summary.json").read_text())["val_loss"]]
+    return [*read_step_losses(run), json.loads((run / "summary.json").read_text())["val_loss"]]
 
 
 def finetune(cluster, case, *words):
@@ -158,6 +243,7 @@ def finetune(cluster, case, *words):
 
 def resume(pool, folder, case):
     """Complete a stored run in ``folder``, and return its losses and the text that it has shown."""
+    restore_files(folder, case)
     if case not in FINETUNED:
         outcome, _ = pool.run(runs.run, [], str(folder / case), True)
         assert outcome.how == "complete", outcome.how
@@ -193,12 +279,16 @@ def begin(pool, folder, case):
         return
     model, data, *options = FINETUNED[case]
     with Cluster(folder / case) as cluster:
-        shutil.copytree(folder / model, cluster.folder / "first" / model)
-        shutil.copy(folder / data, cluster.folder / "first")
+        (cluster.folder / "first").mkdir(parents=True)
+        mixed = re.findall(r"--data\.mix=(\S+):", " ".join(options))
+        for path in model, data, *mixed:
+            name = Path(path).parts[0]  # The images lie beside their chats.
+            copy = shutil.copytree if (folder / name).is_dir() else shutil.copy
+            copy(folder / name, cluster.folder / "first" / name)
         machines = finetune(cluster, case, model, data, *FINETUNE, *options)
         if case.startswith("rearranged"):
             lose_third_machine(cluster)
-        cluster.until(lambda: len(cluster.losses()) >= 4)
+        cluster.until(lambda: len(cluster.losses()) >= 4, 240)
         machines[0].send_signal(signal.SIGINT)
         assert {machine.wait(60) for machine in machines} == {130}, cluster.shown()
 
@@ -211,6 +301,36 @@ def make_paths_relative(folder, case):
             for home in folder / case / "first", folder / case / "second", folder:
                 text = text.replace(f"{home}/", "")
             file.write_text(text)
+    for file in (folder / case).rglob(".data/record.json"):  # It names a deleted scratch folder.
+        scratch = Path(json.loads(file.read_text())["folder"]).parent
+        file.write_text(file.read_text().replace(str(scratch), f"{FOLDER}/scratch"))
+    replace_in_paths(folder / case, str(folder), FOLDER)
+
+
+def replace_in_paths(folder, old, new):
+    for name in WITH_ABSOLUTE_PATHS:
+        for file in folder.rglob(name):
+            file.write_text(file.read_text().replace(old, new))
+
+
+def replace_large_files(folder):
+    """Replace each copy of ``LARGE_FILES`` by its digest."""
+    for name in LARGE_FILES:
+        for file in list(folder.rglob(name)):
+            digest = hashlib.sha256(file.read_bytes()).hexdigest()
+            file.with_name(name + DIGEST).write_text(digest)
+            file.unlink()
+
+
+def restore_files(folder, case):
+    """Give a stored run its large files, and the absolute paths that it needs."""
+    replace_in_paths(folder / case, FOLDER, folder.as_posix())
+    generate = functools.cache(generate_large_file)
+    for file in list((folder / case).rglob(f"*{DIGEST}")):
+        content = generate(file.stem)
+        assert hashlib.sha256(content).hexdigest() == file.read_text(), f"{file.stem} has changed"
+        file.with_suffix("").write_bytes(content)
+        file.unlink()
 
 
 def write_archive(folder, losses, out):
@@ -220,7 +340,8 @@ def write_archive(folder, losses, out):
     contents |= {path.relative_to(folder).as_posix(): path.read_bytes() for path in sorted(paths)}
     with tarfile.open(out, "w:xz", preset=9) as archive:
         for name, content in contents.items():
-            assert bytes(folder) not in content, f"{name} has a path of this machine"
+            for root in tempfile.gettempdir(), Path.cwd(), sys.prefix:
+                assert f"{root}/".encode() not in content, f"{name} has a path of this machine"
             member = tarfile.TarInfo(name)  # It has no owner.
             member.size = len(content)
             archive.addfile(member, io.BytesIO(content))
@@ -234,19 +355,27 @@ def read_losses(path):
         return json.load(archive.extractfile(archive.next()))
 
 
+def store_case(pool, folder, case):
+    """Leave a stopped run in ``folder``, and return the losses with which a copy completes."""
+    begin(pool, folder, case)
+    make_paths_relative(folder, case)
+    replace_large_files(folder / case)
+    with tempfile.TemporaryDirectory() as name:
+        losses, _ = resume(pool, shutil.copytree(folder, Path(name, case)), case)
+    return losses
+
+
 def main(out):
     with tempfile.TemporaryDirectory() as name, Pool() as pool:
         os.environ["THINWIRE_CACHE"] = name  # The machines' caches stay out of the archive.
         folder = Path(name, "stored")
         folder.mkdir()
-        write_data(folder)
-        save_models(folder)
+        write_inputs(folder)
         losses = {}
         for case in (*TRAINED, *FINETUNED):
-            begin(pool, folder, case)
-            make_paths_relative(folder, case)
-            copy = shutil.copytree(folder, Path(name, case))
-            losses[case], _ = resume(pool, copy, case)
+            losses[case] = store_case(pool, folder, case)
+            print(f"{case} is stored", flush=True)
+        replace_large_files(folder)
         write_archive(folder, losses, out)
 
 

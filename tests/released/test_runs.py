@@ -1,6 +1,7 @@
 """The stopped runs of a release resume with the losses that the release itself reaches."""
 
 import json
+import math
 import re
 import shutil
 from pathlib import Path
@@ -15,6 +16,21 @@ ARCHIVES = {
     if path.suffix in (".zip", ".txz")
 }
 LOSSES = {release: store.read_losses(path) for release, path in ARCHIVES.items()}
+#: The runs, as ``release-case``, whose samples have been corrected since their release. They keep
+#: their weights, optimizer and step, but go on with other losses.
+MIGRATED: set[str] = set()
+MIGRATION = "resume: the samples have changed"
+
+
+def check_migration(pool, folder, case, stored_losses):
+    """Resume a run of ``finetune`` whose samples have changed, and check that it keeps its past."""
+    stop = len(store.read_step_losses(folder / case / "first/run"))
+    losses, shown = store.resume(pool, folder, case)
+    assert MIGRATION in shown, shown
+    assert f"resume: goes on after step {stop} " in shown, shown
+    assert losses[:stop] == stored_losses[:stop]
+    assert len(losses) == len(stored_losses)
+    assert all(map(math.isfinite, losses))
 
 
 @pytest.mark.long_except(
@@ -23,14 +39,19 @@ LOSSES = {release: store.read_losses(path) for release, path in ARCHIVES.items()
     "126108d-local-spec",
     "bea3ee4c-weighted-prefix",
     "3cc7fdf6-finetune-reasoning",
+    "2b6fd98b-finetune-mix",
 )
 @pytest.mark.parametrize(
     ("release", "case"), [(release, case) for release in LOSSES for case in LOSSES[release]]
 )
 def test_a_stored_run_resumes(release, case, pool, tmp_path):
     shutil.unpack_archive(ARCHIVES[release], tmp_path)
+    if f"{release}-{case}" in MIGRATED:
+        check_migration(pool, tmp_path, case, LOSSES[release][case])
+        return
     losses, shown = store.resume(pool, tmp_path, case)
     assert "resume: goes on after step" in shown
+    assert MIGRATION not in shown, shown
     assert not re.search("resume: .*(reset|dropped|from scratch)", shown), shown
     assert losses == pytest.approx(LOSSES[release][case], abs=1e-5)  # Other CPUs round otherwise.
     if case.endswith("-prefix"):
