@@ -95,8 +95,8 @@ def test_a_masked_turn_is_marked_in_new_runs_only(mark, tmp_path):
         ([QA | {"why": "So"}, QA | {"why": ""}], {("the column 'why'", 1)}),
         ([{"prompt": "a", "chosen": "b", "rejected": "c"}], {("the column 'rejected'", 1)}),
         ([{"question": "a", "answers": {"text": ["b", "c"]}}], {("the column 'answers'", 1)}),
-        ([QA | {"label": True}, QA | {"label": False}], {("a.jsonl line 2", 1)}),
-        ([QA | {"split": "train"}, QA | {"split": "extra"}], {("a.jsonl line 2", 1)}),
+        ([QA | {"label": True}, QA | {"label": False}], {("a.jsonl", 1)}),
+        ([QA | {"split": "train"}, QA | {"split": "extra"}], {("a.jsonl", 1)}),
         ([{"messages": [said("a")[0] | {"at": 5}]}], {("'at' of user messages", 1)}),
     ],
 )
@@ -110,10 +110,7 @@ def test_what_is_not_used_is_named_and_counted(rows, expected, tmp_path):
         ([{"messages": said("<image>a", "b"), "images": ["a.jpg"]}], "come with 'images'"),
         ([{"messages": said([{"type": "image_url", "image_url": {}}])}], "has an image"),
         ([{"messages": said([{"type": "text", "body": "a"}])}], "a.jsonl line 1: .* 'body'"),
-        (
-            [{"chat": said([{"type": "image"}]), "chosen": "a", "rejected": "b"}],
-            "line 1: the chat has an image",
-        ),
+        ([{"chat": said([{"type": "image"}]), "chosen": "a", "rejected": "b"}], "line 1.* image"),
         ([{"title": "A title", "parts": [{"says": "A longer text"}]}] * 2, "nested in 'parts'"),
         ([{"messages": [{"author": {"name": "A"}, "content": "a"}]}], "group chat"),
         (said("a", "b"), "its role in 'role'"),

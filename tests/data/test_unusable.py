@@ -61,7 +61,7 @@ def test_a_bad_line_is_left_out_wherever_it_is(tmp_path, bad, at):
     system = {"role": "system", "content": "S"}
     assert [record.content for record in found.train] == [[system, *said(n)] for n in range(6)]
     assert list_places(found) == [((f"line {at + 1}",), 1)]
-    assert [entry.what for entry in found.left_out] == [f"{path} line {at + 1}"]
+    assert [(x.what, x.places) for x in found.left_out] == [(str(path), (f"line {at + 1}",))]
 
 
 def test_a_cell_of_another_type_does_not_hide_the_images_of_other_rows(tmp_path):

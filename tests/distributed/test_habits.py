@@ -16,7 +16,7 @@ from tests.distributed.test_scoring import scored
 from tests.models import families
 from thinwire.cli import main
 from thinwire.cli.train import read_arguments
-from thinwire.tasks.pretrained import texts
+from thinwire.tasks.pretrained import mix, texts
 from thinwire.train.jobs import publish
 from thinwire.train.report.page.content import Runs
 
@@ -75,7 +75,7 @@ def test_data_sets_are_mixed_by_weight_and_validation_is_not_trained_on(tmp_path
         (tmp_path / f"{name}.jsonl").write_text("\n".join(rows))
         words.append(f"--data.mix={tmp_path / name}.jsonl:{weight}")
     found = texts.read_records(read_arguments(words))
-    trained = [record.content for record in found.train]
+    trained = [record.content for record in mix.list_usual_epoch(found)]
     assert [sum(text[0] == name for text in trained) for name in "ab"] == [86, 28]
     assert len(found.validation) == 6
     assert not {record.content for record in found.validation} & {*trained}

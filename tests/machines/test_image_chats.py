@@ -12,7 +12,6 @@ from pathlib import Path
 
 import peft
 import pytest
-import safetensors.torch
 import torch
 import transformers
 from PIL import Image
@@ -20,7 +19,9 @@ from PIL import Image
 from tests import forks
 from tests.chaos import Cluster
 from tests.models import seeing
-from thinwire.tasks.reading import SENT_TOKENS
+from thinwire.config.kept_samples import SAMPLES
+from thinwire.tasks.pretrained import sample_file
+from thinwire.utils import array_file
 
 pytestmark = pytest.mark.long
 
@@ -131,8 +132,9 @@ def answer_about(model, processor, seed):
 
 def assert_has_only_tokens(home):
     """Check the files of a machine that is training. It deletes its data when the run ends."""
-    (tokens,) = home.rglob(SENT_TOKENS)
-    assert not any(x.is_floating_point() for x in safetensors.torch.load_file(tokens).values())
+    (tokens,) = home.rglob(SAMPLES)
+    _, arrays = array_file.map_file(tokens, sample_file.VERSION)
+    assert not any(array.dtype.kind == "f" for array in arrays.values())
     assert not (cache_of(home) / "images").exists()
     signature = encode_png(0)[:6]
     for path in filter(Path.is_file, [*home.rglob("*"), *cache_of(home).rglob("*")]):

@@ -11,6 +11,7 @@ import os
 import random
 import shutil
 import signal
+import types
 
 import pytest
 import torch
@@ -45,7 +46,8 @@ MEASURED = Given(arrange="auto")
 
 def draw_steps(settings, count=40):
     config = by_name.build({"train.batch": 8, "pipeline.stages": 1} | settings)
-    sampler = build_sampler(config, task_of(config), range(101))
+    samples = types.SimpleNamespace(epoch_size=101, rotation=None, is_shuffled=False)
+    sampler = build_sampler(config, task_of(config), samples)
     return config, [*itertools.islice(sampler.iter_steps(), count)]
 
 

@@ -18,7 +18,7 @@ ARCHIVES = {
 LOSSES = {release: store.read_losses(path) for release, path in ARCHIVES.items()}
 #: The runs, as ``release-case``, whose samples have been corrected since their release. They keep
 #: their weights, optimizer and step, but go on with other losses.
-MIGRATED: set[str] = set()
+MIGRATED = {"2b6fd98b-finetune-mix"}
 MIGRATION = "resume: the samples have changed"
 
 

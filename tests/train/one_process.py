@@ -3,6 +3,7 @@
 import io
 import json
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import torch
 from rich.console import Console
@@ -11,8 +12,8 @@ from tests.command_lines import parse_eval_args
 from tests.distributed import runs
 from thinwire.pipeline.single_process import process_group
 from thinwire.planning.resolve import consistency
-from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint import run_folder
+from thinwire.train.checkpoint.earlier_samples import load_scored_data
 from thinwire.train.jobs.evaluate import evaluate_run
 from thinwire.train.place import RankPlace
 
@@ -42,7 +43,8 @@ def evaluate(folder, *options, read=parse_eval_args):
     """Return the JSON values and the text of ``thinwire eval``."""
     config, _, request = read([str(folder), *options])
     config = consistency.complete_config(config, 1)
-    data, shown = task_of(config).load_data(config), io.StringIO()
+    config, data = load_scored_data(config, Path(folder), None)
+    shown = io.StringIO()
     with process_group():
         stored = run_folder.open_read_only(config, folder, 0, 0)
         document = evaluate_run(

@@ -41,18 +41,18 @@ def pooled(own, monkeypatch):
 
 @pytest.mark.parametrize(("samples", "shares"), [(16, [6, 2]), (48, [4, 4]), (4800, [1, 7])])
 def test_a_batch_is_shared_in_proportion_to_the_samples(samples, shares, pooled):
-    config, _ = pooled(targets=[1] * samples)
+    config, _ = pooled(count=samples)
     assert list(config.shares) == shares
 
 
 def test_shares_that_are_given_are_kept(pooled):
-    config, _ = pooled(shares="3,5", targets=[1] * 5)
+    config, _ = pooled(shares="3,5", count=5)
     assert list(config.shares) == [3, 5]
 
 
 def test_a_replica_with_fewer_samples_than_its_share_is_refused(pooled):
     with pytest.raises(ConfigError, match="far has 4 samples, but 5 in a step"):
-        pooled(shares="3,5", targets=[1] * 4)
+        pooled(shares="3,5", count=4)
 
 
 def test_replicas_with_different_splits_are_refused(pooled):

@@ -35,7 +35,8 @@ def test_a_table_is_shown_as_it_is_trained_on(
         "label": "4",
         "where": f"{file} line 2",
     }
-    assert found["left_out"] == [{"what": f"{file} line 5", "why": "no text", "count": 1}]
+    entry = {"what": str(file), "why": "no text", "count": 1, "places": ["line 5"]}
+    assert found["left_out"] == [entry]
     assert main(["data", str(file)]) == 0
     assert "classes: 1 (1), 4 (2)" in capsys.readouterr().out
 

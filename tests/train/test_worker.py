@@ -44,7 +44,7 @@ def test_stages_in_one_process_get_the_threads_of_as_many_processes(
     cores: int, threads: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
-    monkeypatch.setattr(run_threads, "_allowed_cores", lambda: set(range(cores)))
+    monkeypatch.setattr(run_threads, "get_allowed_cores", lambda: set(range(cores)))
     memory = dataclasses.replace(Config(), link=LinkConfig(transport="memory"))
     assert run_threads.default_threads(consistency.complete_config(memory), 1) == threads
     assert run_threads.default_threads(consistency.complete_config(Config()), 2) == threads
@@ -53,7 +53,7 @@ def test_stages_in_one_process_get_the_threads_of_as_many_processes(
 def test_threads_that_the_environment_asks_for_are_taken_unless_torchrun_did(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(run_threads, "_allowed_cores", lambda: set(range(8)))
+    monkeypatch.setattr(run_threads, "get_allowed_cores", lambda: set(range(8)))
     config = consistency.complete_config(Config())
     monkeypatch.delenv("TORCHELASTIC_RUN_ID", raising=False)
     for asked, threads in (("3", 3), ("1", 1), ("3,2", 3), ("many", 4), ("0", 4), ("", 4)):
@@ -70,7 +70,7 @@ def test_ranks_of_one_host_share_its_idle_cores(ranks, busy, threads, monkeypatc
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
     ticks = iter([(0, 0), (15 * busy, 15 * 8)])
     elsewhere = ["another host", [0, 1]]
-    monkeypatch.setattr(run_threads, "_allowed_cores", lambda: set(range(8)))
+    monkeypatch.setattr(run_threads, "get_allowed_cores", lambda: set(range(8)))
     monkeypatch.setattr(run_threads, "_read_cpu_times", lambda cores: next(ticks))
     monkeypatch.setattr(run_threads.ranks, "gather_json", lambda own: [own] * ranks + [elsewhere])
     assert run_threads.share_idle_cores(consistency.complete_config(Config()), 1) == threads
@@ -87,6 +87,6 @@ def quota(monkeypatch, tmp_path):
 
 def test_a_container_has_no_more_threads_than_its_quota(quota, monkeypatch) -> None:
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
-    monkeypatch.setattr(run_threads, "_allowed_cores", lambda: set(range(64)))
+    monkeypatch.setattr(run_threads, "get_allowed_cores", lambda: set(range(64)))
     quota.write_text("400000 100000\n")
     assert run_threads.default_threads(consistency.complete_config(Config()), 2) == 2

@@ -25,6 +25,7 @@ from thinwire.config import (
     stored_settings,
 )
 from thinwire.config.config import CAUSAL, KINDS, PRETRAINED, WHOLE, Config, ConfigError, DataConfig
+from thinwire.config.kept_samples import KEPT_SAMPLES, OWNED
 from thinwire.config.requests import AS_TRAINED, BASES, OFF, ORIGINAL, EvalRequest, OtherRun
 from thinwire.config.run_info import RunInfo
 from thinwire.data import files as data_files
@@ -197,7 +198,7 @@ def _build_request(options: dict[str, Any]) -> tuple[dict[str, Any], Path, EvalR
         raise ConfigError(f"--{names[0]} is for other data than the run's own; name a file")
     trained = stored_settings.read_config(folder)
     request = _name_data(request, config.data, folder, "data.path" in values)
-    kept = _select_held_out(folder, trained, request)
+    kept = _select_held_out(folder, trained, request, "data.path" in values)
     is_other = "data.path" in values and not kept
     is_dpo = config.train.dpo
     if is_dpo and is_other and processes.run_in_fork(lambda: _lacks_pairs(config)):
@@ -223,10 +224,15 @@ def _build_request(options: dict[str, Any]) -> tuple[dict[str, Any], Path, EvalR
     return values, folder, request
 
 
-def _select_held_out(folder: Path, trained: Config, request: EvalRequest) -> dict[str, Any]:
+def _select_held_out(
+    folder: Path, trained: Config, request: EvalRequest, is_named: bool
+) -> dict[str, Any]:
     """Return the settings that read a run's copy of its held-out samples, if that is needed."""
     # A test split and the training samples are not kept.
     may_be_kept = request.is_own_file and request.split == "val" and not request.recalibrate
+    # Unless a file is named, the stored held-out samples are scored, whatever the files have.
+    if not is_named and (folder / KEPT_SAMPLES / OWNED).exists():
+        return {}
     if not (may_be_kept and held_out.replaces_files(trained.data, folder)):
         return {}
     return {

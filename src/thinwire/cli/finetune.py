@@ -55,6 +55,7 @@ _COMMON = (
     *("out", "train.epochs", "train.batch", "train.lr", "lora.rank", "model.context"),
     *("train.dpo", "model.dtype", "address", "device", "verbose"),
 )
+_INPUTS = ("data.", "model.path", "model.kind", "model.revision", "model.commit")
 _NETWORK_OPTIONS = ("send", "via", "listen", "with")
 
 
@@ -96,8 +97,8 @@ def _start_new_run(given: Given, options: dict[str, str], nodes: int, scratch: P
     layout = start_join.find_layout_setting(given)
     mode = options.get("arrange", "none" if layout else "auto")
     given = start_join.add_arrange_option(given, mode)
-    data_settings = {name: value for name, value in given.items() if name.startswith("data.")}
-    kept_data.keep_data(by_name.build(data_settings).data, scratch)
+    inputs = by_name.build({name: x for name, x in given.items() if name.startswith(_INPUTS)})
+    kept_data.keep_data(inputs.data, scratch, inputs.stores_samples)
     recipe = make_recipe(given, scratch, nodes, trains=True)
     if mode == "none":  # Otherwise the reasons are shown together with those for the arrangement.
         from thinwire.train.report.opening import show_preset

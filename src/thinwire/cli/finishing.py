@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from thinwire.config import kept_data, stored_settings
+from thinwire.config import kept_samples, stored_settings
 from thinwire.config.config import Config, ConfigError
 from thinwire.launch.local import processes
 from thinwire.launch.messages import Phase, format_aborted, print_exit_reason, resume_hint
@@ -55,7 +55,7 @@ def finish_export(
     if config.export_to and not is_due:
         if not is_alone:
             return False  # The ranks say on every machine that the run is complete.
-        kept_data.delete_kept_data(folder)  # A command that was killed may have left them.
+        kept_samples.delete_training_data(folder)  # A killed command may have left them.
         raise ConfigError(
             f"--resume {folder} is complete, and its result is in {config.export_to}; raise "
             f"{_format_limit_flags(stored)} to train longer"
@@ -66,7 +66,7 @@ def finish_export(
     if not (is_local and is_alone):
         (folder / SUMMARY).unlink(missing_ok=True)
         return False
-    kept_data.delete_kept_data(folder)
+    kept_samples.delete_training_data(folder)
     export.check_destinations(config, folder)
     with hint_resume_on_abort(folder, command):
         export.export_local_copy(config, folder)

@@ -343,6 +343,8 @@ def _list_assumptions(
         yield "This machine was measured, and the others are taken to be like it."
     if is_busy and not plan["from_data_sheets"]:
         yield "This machine is busy, so it was timed as slower than it is."
+    if plan["is_sampled"]:
+        yield "The data are large, so their tokens are estimated from a sample; a run counts them."
     yield "The times leave out loading, validation and checkpoints."
     if count == 1:
         yield "To see whether a second machine is worth it, add its link, as --upload 20mbit."

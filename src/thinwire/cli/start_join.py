@@ -274,6 +274,8 @@ def coordinate_run(
         config = job.compose_survey()
     elif resume is None:
         config = compose(given, recipe, arrangement)
+        if is_doctor:
+            config = config.with_estimated_lengths()
     else:
         change = choose_rearranging(stored, given, options)
         config = _load_resume_config(given, stored, resume, nodes, change)

@@ -380,10 +380,24 @@ class DataConfig:
         tasks=(CAUSAL,),
         bounds=Bounds(0, 1 << 26),
     )
+    estimate_lengths: bool = setting(
+        False,
+        "Tokenize large data during training, and cut them into samples by estimated lengths, "
+        "which loses some of their text. Runs of earlier releases resume so",
+        tasks=(CAUSAL,),
+    )
     #: If the paths name a run's copy of its data, its folder and that of the originals; no setting.
     copied_from: Sequence[str] = dataclasses.field(default=(), compare=False, repr=False)
     #: With ``own``, the number of targets in each sample of each replica; no setting.
     own_targets: Sequence[Sequence[int]] = dataclasses.field(default=(), compare=False, repr=False)
+    #: With ``own``, the ``Rotation`` of each replica as JSON values; no setting.
+    own_rotations: Sequence[Any] = dataclasses.field(default=(), compare=False, repr=False)
+    #: The hashes of the records that a stored run holds out, whatever the seed says; no setting.
+    pinned: Sequence[int] = dataclasses.field(default=(), compare=False, repr=False)
+    #: The digests that the same files had in a stored run, before a mend of reading; no setting.
+    earlier_digests: Sequence[str] = dataclasses.field(default=(), compare=False, repr=False)
+    #: Whether to mix as releases up to 2b6fd98b did, only to recognize their digest; no setting.
+    mixes_unevenly: bool = dataclasses.field(default=False, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "classes", tuple(self.classes))  # JSON has lists
@@ -886,6 +900,17 @@ class Config:
     def replace_data(self, data: DataConfig) -> Config:
         """Return a plain ``Config`` that reads other data."""
         return dataclasses.replace(self.draft(), data=data)
+
+    @property
+    def stores_samples(self) -> bool:
+        """Whether the run is sure to keep its samples, and so can resume without its data."""
+        return KINDS[self.model.kind] == CAUSAL and not self.data.estimate_lengths
+
+    def with_estimated_lengths(self) -> Config:
+        """Return the settings of a job that trains nothing, for which a sample of large data is
+        enough."""
+        is_causal = KINDS[self.model.kind] == CAUSAL
+        return self.replace_data(dataclasses.replace(self.data, estimate_lengths=is_causal))
 
     @property
     def has_bf16_vocab(self) -> bool:

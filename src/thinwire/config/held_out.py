@@ -8,6 +8,7 @@ import hashlib
 import json
 from collections.abc import Iterable, Sequence
 from pathlib import Path
+from typing import Any
 
 from thinwire.config import kept_data
 from thinwire.config.config import ConfigError, DataConfig
@@ -17,7 +18,7 @@ from thinwire.utils.json_records import parse_value
 
 #: It is hidden for the same reason as ``KEPT_DATA``.
 HELD_OUT = ".held-out.json"
-_MAX_CHARACTERS = 8_000_000  # They travel in a safetensors header, which may have 100 MB.
+_MAX_CHARACTERS = 8_000_000  # Every process that reads the samples parses them.
 
 
 def serialize_records(records: Sequence[Record]) -> str:
@@ -27,15 +28,21 @@ def serialize_records(records: Sequence[Record]) -> str:
     return json.dumps([*map(dataclasses.asdict, records)], default=str)
 
 
-def store_records(serialized: str, data: DataConfig, folder: Path) -> None:
-    """Write the result of ``serialize_records`` into a run folder, with the digest of its data."""
+def hash_run_files(data: DataConfig, folder: Path) -> str:
+    """Return ``hash_files`` of the data that a run has read, or "" if they have changed since."""
     kept = kept_data.read_kept_data(folder)
-    paths: Iterable[str | Path] = kept_data.stamp_files(data)
-    if kept is not None and kept.base:  # The user's files may have changed since they were read.
-        paths = map(kept.locate_copy, kept.stamps)
+    if kept is not None and kept.base:
+        return hash_files(map(kept.locate_copy, kept.stamps))
+    if kept is not None and kept.find_change(data):
+        return ""
+    return hash_files(kept_data.stamp_files(data))
+
+
+def store_records(serialized: str, digest: str, folder: Path) -> None:
+    """Write the result of ``serialize_records`` into a run folder, with the digest of its data."""
     # Without this file, eval says that the scored samples may have been trained on.
     with contextlib.suppress(OSError):
-        document = {"sha256": hash_files(paths), "records": json.loads(serialized)}
+        document = {"sha256": digest, "records": json.loads(serialized)}
         (folder / HELD_OUT).touch(0o600)  # The files may have been private.
         (folder / HELD_OUT).write_text(json.dumps(document), encoding="utf-8")
 
@@ -44,10 +51,15 @@ def read_records(path: Path) -> tuple[RecordList, str]:
     """Return the records in such a file, and the digest of the run's data. Raises ConfigError."""
     with blame(f"can't read {path}", OSError, ValueError, LookupError, TypeError):
         document = json.loads(path.read_bytes())
-        records = RecordList(Record(**fields) for fields in document["records"])
-        for record in records:
-            record.images = parse_value(tuple[ImageFile, ...], record.images)
-        return records, document["sha256"]
+        return parse_records(document["records"]), document["sha256"]
+
+
+def parse_records(values: Iterable[Any]) -> RecordList:
+    """Return the records from the JSON values that ``serialize_records`` has written."""
+    records = RecordList(Record(**fields) for fields in values)
+    for record in records:
+        record.images = parse_value(tuple[ImageFile, ...], record.images)
+    return records
 
 
 def replaces_files(data: DataConfig, folder: Path) -> bool:

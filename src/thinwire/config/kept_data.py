@@ -125,28 +125,38 @@ def stamp_files(data: DataConfig) -> dict[str, list[int]]:
     return stamps
 
 
+def are_local(data: DataConfig) -> bool:
+    """Return whether all data are files on this machine, and none is on the hub or built in."""
+    entries = [entry for path in list_paths(data) for entry in files.parse_path(path, data.rules)]
+    return bool(entries) and not any(hub.is_id(entry.place) for entry in entries)
+
+
 def shorten_path(path: str) -> str:
     """Return an absolute path as it is typed in the working folder."""
     return printable(path.removeprefix(f"{Path.cwd().as_posix()}/"))
 
 
-def keep_data(data: DataConfig, scratch: Path) -> None:
-    """Copy the data into ``scratch``, unless this command has a copy. A failure is only noted."""
-    if _find_kept(scratch) is not None:
+def keep_data(data: DataConfig, scratch: Path, stores_samples: bool = False) -> None:
+    """Copy the data into ``scratch``, unless this command has a copy. A failure is only noted.
+
+    A run that ``stores_samples`` needs no copy to resume, and gets no note that data are too large.
+    """
+    if find_kept(scratch) is not None:
         return
     stamps = stamp_files(data)
     if not stamps:
         return
     if len(stamps) > MAX_FILES:
-        _note_no_copy(f"they have more than {MAX_FILES:,} files")
+        if not stores_samples:
+            _note_no_copy(f"they have more than {MAX_FILES:,} files")
         return
     kept = KeptData(make_absolute(scratch / KEPT_DATA), stamps)
     try:
         Path(kept.folder).mkdir(0o700)  # The files may have been private.
-        if sum(stamp[0] for stamp in stamps.values()) > MAX_BYTES:
-            _note_no_copy(f"they have more than {bytes_text(MAX_BYTES)}")
-        else:
+        if sum(stamp[0] for stamp in stamps.values()) <= MAX_BYTES:
             kept = _copy_files(data, kept)
+        elif not stores_samples:
+            _note_no_copy(f"they have more than {bytes_text(MAX_BYTES)}")
         write_json(Path(kept.folder, _RECORD), dataclasses.asdict(kept))
     except (OSError, ValueError) as error:  # The latter is raised for paths on several drives.
         delete_kept_data(scratch)
@@ -237,19 +247,24 @@ def find_replacement(data: DataConfig, scratch: Path | None) -> KeptData | None:
     """Return this command's copy if it has to be read instead of the files, and say that once."""
     if scratch is None:
         return None
-    kept = _find_kept(scratch)
+    kept = find_kept(scratch)
     if kept is None or not kept.base:
         return None
     change = kept.find_change(data)
     if change is None:
         return None
+    note_change(change, scratch)
+    return kept
+
+
+def note_change(change: str, scratch: Path) -> None:
+    """Say once in a command that the run ignores a result of ``find_change``."""
     with contextlib.suppress(OSError):  # Another process has said it.
         (scratch / _NOTED).touch(exist_ok=False)
         to_stderr(
             f"thinwire: note: {change}, so the run goes on with its copy of the data "
             "that it began with; to train on the new data, begin a new run"
         )
-    return kept
 
 
 def locate_copies(paths: dict[str, Path], folder: Path | None) -> dict[str, Path]:
@@ -261,7 +276,7 @@ def locate_copies(paths: dict[str, Path], folder: Path | None) -> dict[str, Path
     return paths | {n: kept.locate_copy(p) for n, p in absolute.items() if p in kept.stamps}
 
 
-def _find_kept(scratch: Path) -> KeptData | None:
+def find_kept(scratch: Path) -> KeptData | None:
     """Return the record of the copy that the processes of this command use."""
     pointer = scratch / _POINTER
     return read_kept_data(Path(pointer.read_text("utf-8")) if pointer.exists() else scratch)

@@ -100,6 +100,7 @@ class RunInfo(_RunState):
     scores: Mapping[str, Any] = field(default_factory=dict)
     started: float | None = None
     records: Mapping[str, int] = field(default_factory=dict)
+    files_sha256: str = ""
 
     @property
     def result_step(self) -> int:

@@ -51,6 +51,7 @@ def complete_old_settings(values: dict[str, Any]) -> dict[str, Any]:
     if values.get("model.kind") == "causal-lm":
         # Sharing changes the rows that links have cached, and a bound changes their bits.
         values = {"pipeline.share_prefix": False, "plan.max_kl": None} | values
+        values = {"data.estimate_lengths": True} | values
     if "data.rules" in values:
         return values
     # The first release had no data rules, and it summed tied gradients without compression.

@@ -50,7 +50,7 @@ from thinwire.data.table import (
     count_causes,
     unite_sets,
 )
-from thinwire.data.unusable import MAX_PLACES, Fault, Faults, name_rows
+from thinwire.data.unusable import MAX_PLACES, Fault, Faults, Tried
 from thinwire.utils.console.words import Detail
 from thinwire.utils.errors import DataError
 
@@ -327,7 +327,7 @@ class _Reader:
             except NoColumnError as error:
                 without_text.append((table, error))
             if table is last_tables[table.path]:
-                self._faults.check(self._other_rows, self._complete)
+                self._check_faults()
         has_texts = bool(self._select_named_texts(contents))
         if without_text and not (has_texts or (self._recognised and self._parts["train"])):
             # Nothing else is trained on, so a few odd cells must not hide the columns.
@@ -385,6 +385,9 @@ class _Reader:
         positions, self._size = mark
         for name, one in self._parts.items():
             one.truncate(positions[name])
+
+    def _check_faults(self) -> None:
+        self._faults.check(self._other_rows, Tried.ALL if self._complete else Tried.FIRST)
 
     def _read_table(
         self, table: Table, part: Part, into: Part | None, is_needed: bool = False
@@ -468,7 +471,7 @@ class _Reader:
                 account.unusable += 1
                 if account.unusable % PATIENCE == 0:
                     others = account.rows - account.unusable
-                    account.faults.check({table.path: others}, is_whole=False)
+                    account.faults.check({table.path: others}, Tried.FIRST)
                 continue
             if record is not None:
                 self._append(own or part, record)
@@ -648,7 +651,7 @@ class _Reader:
         """Return all records that were read; equal labels become one class."""
         if self._guessed:
             self._drop_unclear_guesses()
-        self._faults.check(self._other_rows, self._complete)
+        self._check_faults()
         if not self._parts["train"]:
             raise DataError(self._explain_empty(path))
         parts = {name: part.close() for name, part in self._parts.items() if part}
@@ -667,7 +670,7 @@ class _Reader:
             labels.check_classes([*parts["train"].count_labels()] * 2, f"{path}: the label")
         for (where, why), count in self._lacking.items():
             first_places = self._lacking_places.get((where, why), [])[:MAX_PLACES]
-            self._left_out.append(LeftOut(name_rows(where, first_places, count), why, count))
+            self._left_out.append(LeftOut(where, why, count, tuple(first_places)))
         # These go first, since a run shows only a few entries.
         self._left_out[:0] = self._faults.list_left_out()
         found = Records(

@@ -1,7 +1,9 @@
 """Turns the number ``data.rules`` into named switches.
 
 A run stores the version of its rules, so that it resumes with the samples, the tensors and the loss
-that it began with. A change to any of these gets a switch here, which is off for earlier runs.
+that it began with. A change to the tensors or the loss gets a switch here, which is off for earlier
+runs. A mend of reading gets none, since a run keeps its samples or migrates.
+
 Other code may pass the number on, but never compares it. ``docs/reference/data.md`` tells users the
 main limits of each version, and sends them here for all differences.
 """

@@ -6,6 +6,7 @@ Only the metadata are held in memory, about 40 bytes for each record.
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import hashlib
 import itertools
@@ -102,6 +103,19 @@ class StoredRecords(Sequence[Record]):
         """Whether each record's text continues in the next record."""
         unfinished: np.ndarray = self.rows["kind"] == _UNFINISHED
         return unfinished
+
+    def is_continued(self, at: int) -> bool:
+        """Return whether the next record has the rest of this one's text, and is not held out."""
+        row = self.rows[at]
+        if row["kind"] != _UNFINISHED or at + 1 == len(self):
+            return False
+        return bool(self.rows[at + 1]["start"] == row["start"] + row["size"])
+
+    def select(self, indices: np.ndarray) -> StoredRecords:
+        """Return some of the records, which can be read as long as this object exists."""
+        selected = copy.copy(self)
+        selected.rows = self.rows[indices]
+        return selected
 
     def count_labels(self) -> Counter[str | None]:
         """Return how many records have each label, None where they have none."""

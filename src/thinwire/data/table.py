@@ -5,11 +5,12 @@ from __future__ import annotations
 import dataclasses
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from thinwire.data.splits import Part
+from thinwire.utils.console.words import listed
 
 #: Where a row stands, as people look for it ("line 7", "row 7"), and its values by column.
 #: The values are a ``BrokenRow`` if the row could not be parsed.
@@ -108,14 +109,34 @@ def unite_sets(sources: Iterable[frozenset[str]]) -> frozenset[str]:
 
 @dataclasses.dataclass(frozen=True)
 class LeftOut:
-    """Something that is not trained on, and why; ``count``: how many of its kind."""
+    """Something that is not trained on, and why.
+
+    Attributes:
+        count: How many there are of its kind.
+        places: The places of the first ones, if they are rows of the file ``what``.
+    """
 
     what: str
     why: str
     count: int = 1
+    places: Sequence[str] = dataclasses.field(default=(), compare=False)
 
     def __str__(self) -> str:
-        return f"{self.what}{f' ({self.count:,})' if self.count > 1 else ''}: {self.why}"
+        what = name_rows(self.what, self.places, self.count)
+        return f"{what}{f' ({self.count:,})' if self.count > 1 else ''}: {self.why}"
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the entry of a report, which has ``places`` only if there are any."""
+        places = {"places": [*self.places]} if self.places else {}
+        return {"what": self.what, "why": self.why, "count": self.count, **places}
+
+
+def name_rows(path: str, places: Sequence[str], count: int) -> str:
+    """Return a file with the places of the first of ``count`` rows, if these are known."""
+    if not places:
+        return path
+    others = ["others"] if count > len(places) else []
+    return f"{path} {listed([*places, *others])}".rstrip()
 
 
 def count_causes(left_out: Iterable[LeftOut]) -> dict[str, int]:

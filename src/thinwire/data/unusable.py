@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable, Mapping, Sequence
+import enum
+import re
+from collections.abc import Iterable, Mapping
 
-from thinwire.data.table import LeftOut
-from thinwire.utils.console.words import listed
+from thinwire.data.table import LeftOut, name_rows
 from thinwire.utils.errors import DataError
 
 #: A file is refused if more than this share of its rows, and more than so many, are unusable.
@@ -16,6 +17,17 @@ _MAX_SHARE_SO_FAR = 0.5  # of a file's beginning, since unusable rows may stand 
 MAX_PLACES = 3  # that are named for one reason
 _MAX_REASONS = 12  # of a file; a template may put a row's own words into its message
 _OTHER = "other reasons"
+
+
+class Tried(enum.Enum):
+    """The rows of a file that have been tried. Each value has the words for their share."""
+
+    ALL = "{count} of its {total} rows"
+    FIRST = "{count} of its first {total} rows"
+    #: A random part, which stands for the file.
+    DRAWN = "{count} of the {total} rows that were drawn from it"
+    #: Some, beside which all others count as usable.
+    SOME = "at least {count} of its {total} rows"
 
 
 class TooManyUnusableError(DataError):
@@ -51,14 +63,6 @@ class Fault:
         return name_rows(self.path, self.places, self.count)
 
 
-def name_rows(path: str, places: Sequence[str], count: int) -> str:
-    """Return a file with the places of the first of ``count`` rows, if these are known."""
-    if not places:
-        return path
-    others = ["others"] if count > len(places) else []
-    return f"{path} {listed([*places, *others])}".rstrip()
-
-
 class Faults:
     """Counts unusable rows by their file and their reason."""
 
@@ -73,8 +77,10 @@ class Faults:
             fault = dataclasses.replace(fault, kind=_OTHER, reason=_OTHER)
         earlier = by_kind.get(fault.kind)
         if earlier is not None:
-            places = (*earlier.places, *fault.places)[:MAX_PLACES]
-            fault = dataclasses.replace(earlier, places=places, count=earlier.count + fault.count)
+            # The rows of large data are met in a random order.
+            first = min(earlier, fault, key=lambda x: _rank_place(x.places[0]))
+            places = sorted([*earlier.places, *fault.places], key=_rank_place)[:MAX_PLACES]
+            fault = dataclasses.replace(first, places=(*places,), count=earlier.count + fault.count)
         by_kind[fault.kind] = fault
 
     def extend(self, faults: Iterable[Fault]) -> None:
@@ -88,35 +94,38 @@ class Faults:
 
     def list_left_out(self) -> list[LeftOut]:
         """Return an entry for each file and reason."""
-        return [LeftOut(fault.where, fault.reason, fault.count) for fault in self.to_tuple()]
+        return [LeftOut(x.path, x.reason, x.count, x.places) for x in self.to_tuple()]
 
-    def check(self, other_rows: Mapping[str, int], is_whole: bool = True) -> None:
+    def check(self, other_rows: Mapping[str, int], tried: Tried = Tried.ALL) -> None:
         """Raise TooManyUnusableError if a file has too many unusable rows, or nothing else.
 
         ``other_rows`` has, for each file, the number of its rows that are not counted here.
-        Without ``is_whole``, only the first rows were read, and most of them must be unusable.
         """
-        share = _MAX_SHARE if is_whole else _MAX_SHARE_SO_FAR
+        share = _MAX_SHARE_SO_FAR if tried is Tried.FIRST else _MAX_SHARE
         for path, by_kind in self._by_file.items():
             faults = sorted(by_kind.values(), key=lambda fault: -fault.count)
             count = sum(fault.count for fault in faults)
             total = count + other_rows.get(path, 0)
-            if count == total or count > max(_MAX_ROWS, share * total):
-                raise TooManyUnusableError(_describe_refusal(faults, count, total, is_whole))
+            is_empty = count == total and tried is not Tried.DRAWN
+            if is_empty or count > max(_MAX_ROWS, share * total):
+                raise TooManyUnusableError(_describe_refusal(faults, count, total, tried))
 
 
-def _describe_refusal(faults: list[Fault], count: int, total: int, is_whole: bool) -> str:
+def _rank_place(place: str) -> list[int]:
+    return [*map(int, re.findall(r"[0-9]{1,18}", place))]
+
+
+def _describe_refusal(faults: list[Fault], count: int, total: int, tried: Tried) -> str:
     """Name the most frequent reason with its first row, and then the size of the damage."""
     first, *others = faults
     line = f"{first.path} {first.places[0]}".rstrip() + f": {first.reason}"
     if total == 1:
         return line
-    rows = f"its {total:,} rows" if is_whole else f"its first {total:,} rows"
-    share = f"none of {rows}" if count == total else f"{count:,} of {rows}"
-    verb = "can" if count == total else "can't"
-    line += f"; {share} {verb} be used"
-    if count < total:
-        line += f", and at most {100 * _MAX_SHARE:g} % are left out"
+    share = tried.value.format(count="none" if count == total else f"{count:,}", total=f"{total:,}")
+    if count == total:
+        line += f"; {share.removeprefix('at least ')} can be used"
+    else:
+        line += f"; {share} can't be used, and at most {100 * _MAX_SHARE:g} % are left out"
     for fault in others[: MAX_PLACES - 1]:
         line += f"; {fault.places[0]}: {fault.reason}"
     return line

@@ -35,6 +35,7 @@ class Source:
         sent_split: The split that replaces ``split`` behind a fetched copy.
         by_stage: Whether the input is a model whose weights are sent stage by stage, instead of
             its safetensors files.
+        run: The id of the run, if the input is the samples that it trains on.
     """
 
     setting: str
@@ -49,6 +50,7 @@ class Source:
     split: str = ""
     sent_split: str = ""
     by_stage: bool = False
+    run: str = ""
 
     def can_send(self, name: str) -> bool:
         """Return whether others may fetch one of its files as it is."""

@@ -92,7 +92,7 @@ def check_inputs(config: Config, scratch: Path) -> Config:
     from thinwire.planning.resolve.images import check_image_settings
     from thinwire.tasks.registry import task_of
 
-    config, data = _load_data(config, scratch, False, lambda line: None)
+    config, data = _load_data(config, scratch, None, lambda line: None)
     check_image_settings(config, data)
     task_of(config).check_model(config, data)
     # A machine in another time zone would write another date into the chats.
@@ -126,7 +126,7 @@ def resolve_plan(
     estimate = memory.precheck_memory(config) if is_first and resume_dir is None else None
     try:
         with waiting(console(config.json, quiet=not is_first), f"reading the data{source} …"):
-            draft, data = _load_data(config, scratch, resume_dir is not None, lines.append)
+            draft, data = _load_data(config, scratch, resume_dir, lines.append)
             config = choose_defaults(suit_images(draft, data), data, lines.append)
             task_of(config).check_weights(config)
     except ConfigError as error:
@@ -174,18 +174,19 @@ def finalize_arrangement(
 
 
 def _load_data(
-    config: Config, scratch: Path, resumed: bool, report: Callable[[str], None]
+    config: Config, scratch: Path, resume_dir: Path | None, report: Callable[[str], None]
 ) -> tuple[Config, Data]:
     """Load the data. A model that can't be cut becomes a replica in each process of a new run."""
     from thinwire.planning.resolve.placement import to_data_parallel
-    from thinwire.tasks.registry import task_of
+    from thinwire.train.checkpoint.earlier_samples import load_run_data
 
-    config = config.draft()
     try:
-        return config, task_of(config).load_data(config, scratch)
+        config, data = load_run_data(config.draft(), resume_dir, scratch)
     except Undivided as error:
-        if resumed or config.parallel.elastic:  # whose replicas have been counted
+        if resume_dir is not None or config.parallel.elastic:  # whose replicas have been counted
             raise
-        config = to_data_parallel(config)
         report(f"{error.cause}: each process has the whole model")
-    return config, task_of(config).load_data(config, scratch)
+        config, data = load_run_data(to_data_parallel(config.draft()), None, scratch)
+    if data.unused_images and resume_dir is None:
+        raise ConfigError(data.unused_images)
+    return config, data

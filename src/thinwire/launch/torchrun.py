@@ -21,9 +21,11 @@ from torch.distributed.distributed_c10d import PrefixStore
 from torch.distributed.rendezvous import rendezvous
 
 from thinwire.config.config import Config, ConfigError
-from thinwire.config.requests import GenerateRequest, Request
+from thinwire.config.kept_samples import delete_training_data
+from thinwire.config.requests import Request, StoredRunRequest
 from thinwire.launch.failures import Failure
 from thinwire.launch.local import worker
+from thinwire.launch.local.scratch import scratch_folder
 from thinwire.launch.messages import notify, print_exit_reason, torchrun_resume_command
 from thinwire.network import interfaces
 from thinwire.planning.resolve import consistency, device
@@ -33,7 +35,8 @@ from thinwire.planning.resolve.machine import check_machine
 from thinwire.planning.resolve.resolve import Launcher, resolve
 from thinwire.tasks.registry import task_of
 from thinwire.train import data_ranks
-from thinwire.train.checkpoint import run_folder
+from thinwire.train.checkpoint import run_data, run_folder
+from thinwire.train.checkpoint.metrics import SUMMARY
 from thinwire.train.checkpoint.stop import Stop
 from thinwire.train.report import overview
 from thinwire.utils.awake import WakeLock
@@ -85,18 +88,31 @@ def run_rank(config: Config, folder: Path | None, request: Request) -> int:
     )
     stop.install_handlers()
 
+    def delete_data_if_complete() -> None:
+        # A resume that is refused since the run is complete has stored its samples again.
+        if stop.folder is not None and (stop.folder / SUMMARY).exists():
+            delete_training_data(stop.folder)
+
     def run_job() -> None:
         nonlocal peers
         if local_size < size:
             peers = Rendezvous(rank, size, verbose=local_rank == 0)
-        with WakeLock() if local_rank == 0 and request is None else contextlib.nullcontext():
-            _prepare_and_run(config, folder, context, request)
+        with contextlib.ExitStack() as stack:
+            if local_rank == 0 and request is None:
+                stack.enter_context(WakeLock())
+                stack.callback(delete_data_if_complete)
+            scratch = stack.enter_context(scratch_folder())
+            _prepare_and_run(config, folder, context, request, scratch)
 
     return worker.run_guarded(context, run_job)
 
 
 def _prepare_and_run(
-    raw_config: Config, resume_dir: Path | None, context: worker.WorkerContext, request: Request
+    raw_config: Config,
+    resume_dir: Path | None,
+    context: worker.WorkerContext,
+    request: Request,
+    scratch: Path,
 ) -> None:
     """Check the settings and create the run folder, as a starting process does otherwise."""
     if context.rank == 0 and raw_config.nproc and raw_config.processes != context.world_size:
@@ -108,16 +124,20 @@ def _prepare_and_run(
         warning = device.unused_gpu_note(config.device)
         if warning:
             notify(warning)
-    needs_data = not isinstance(request, GenerateRequest)
-    if needs_data and data_ranks.needs_data(config, context.rank, context.world_size):
-        data = task_of(config).load_data(config)
+    is_stored_job = isinstance(request, StoredRunRequest)
+    if not is_stored_job and data_ranks.needs_data(config, context.rank, context.world_size):
+        if resume_dir is not None and not run_data.has_moved(config.data, resume_dir):
+            run_data.use_stored_samples(config, scratch, resume_dir)
+        data = task_of(config).load_data(config, scratch)
+        if data.unused_images and resume_dir is None:
+            raise ConfigError(data.unused_images)
         print_line = overview.make_line_printer(config, quiet=context.rank != 0)
         config = choose_defaults(suit_images(config, data), data, print_line)
     folder = resume_dir
     if folder is None and context.rank == 0 and request is None:
         consistency.check_out_folder(config.out)
         folder = run_folder.create_new_run_folder(config)
-    worker.run_request(config, folder, resume_dir is not None, context, request)
+    worker.run_request(config, folder, resume_dir is not None, context, request, scratch)
 
 
 class Rendezvous:

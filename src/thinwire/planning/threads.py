@@ -16,7 +16,7 @@ import psutil
 
 from thinwire import ranks
 from thinwire.config.config import Config
-from thinwire.utils.cgroups import cpu_quotas
+from thinwire.utils.cgroups import cpu_quotas, get_allowed_cores
 
 _SAMPLE_S = 0.15
 _IDLE_SHARE = 0.5  # of that time, for a core to count
@@ -37,7 +37,7 @@ def default_threads(config: Config, local_world_size: int) -> int:
     """Return what was requested, else an equal share of the cores."""
     processes = local_world_size * _stages_in_process(config)
     requested = requested_threads(config, local_world_size)
-    return requested or _threads_per_process(len(_allowed_cores()), processes)
+    return requested or _threads_per_process(len(get_allowed_cores()), processes)
 
 
 def share_idle_cores(config: Config, local_world_size: int) -> int:
@@ -46,7 +46,7 @@ def share_idle_cores(config: Config, local_world_size: int) -> int:
     A requested number takes precedence. The cores are divided among all ranks that use them, since
     containers and namespaces of one host may look like separate machines.
     """
-    cores = _allowed_cores()
+    cores = get_allowed_cores()
     host_id = socket.gethostname()
     # The containers of a host have their own host names, but the same boot ID.
     with contextlib.suppress(OSError):
@@ -65,7 +65,7 @@ def share_idle_cores(config: Config, local_world_size: int) -> int:
 def count_idle_threads(config: Config) -> int:
     """Return the threads of a process that has the idle cores to itself."""
     requested = requested_threads(config, 1)
-    return requested or _threads_per_process(_count_idle_cores(_allowed_cores()), 1)
+    return requested or _threads_per_process(_count_idle_cores(get_allowed_cores()), 1)
 
 
 def _stages_in_process(config: Config) -> int:
@@ -78,17 +78,6 @@ def _stages_in_process(config: Config) -> int:
 
 def _threads_per_process(cores: int, processes: int) -> int:
     return max(1, int(min([cores, *cpu_quotas()])) // processes)
-
-
-def count_usable_cores() -> float:
-    """Return the cores that this process may use, within the quota of a container."""
-    return min([len(_allowed_cores()), *cpu_quotas()])
-
-
-def _allowed_cores() -> set[int]:
-    if hasattr(os, "sched_getaffinity"):
-        return os.sched_getaffinity(0)
-    return set(range(os.cpu_count() or 1))
 
 
 def _count_idle_cores(cores: set[int]) -> int:

@@ -13,7 +13,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Self, TypeVar
 
 from thinwire.config import kept_data
 from thinwire.config.config import BY_REPLICAS, ConfigError
@@ -25,6 +25,8 @@ from thinwire.utils.console.words import printable
 NO_LIMIT = 1 << 30  # the positions of a model that takes texts of any length
 #: Before the name of a trained tensor, this names a copy of the value with which the run began.
 INITIAL_PREFIX = "initial."
+#: Large data are tokenized before a run is arranged, which may raise its batch up to this.
+RESERVED_BATCH = 64
 _QUICK_LIMITS = 256, 64  # samples to train, and to validate and test on, with --quick
 
 if TYPE_CHECKING:
@@ -44,6 +46,16 @@ def sample_limits(config: Config) -> tuple[int | None, int | None]:
     """Return the maximum numbers of training samples and of validation or test samples."""
     max_train, max_eval = _QUICK_LIMITS if config.train.quick else (None, None)
     return config.train.samples or max_train, max_eval
+
+
+def count_needed_samples(config: Config) -> int | None:
+    """Return how many samples of large data a run may train on; None if it takes all."""
+    train = config.train
+    limits = [sample_limits(config)[0]]
+    if train.steps:
+        limits.append(train.steps * max(train.batch, RESERVED_BATCH))
+    # With own data, the machines' shares of a batch follow from the sizes of all their data.
+    return None if config.data.own else min(filter(None, limits), default=None)
 
 
 class Undivided(ConfigError):
@@ -85,6 +97,12 @@ class Data(ABC):
     held_out: str = ""
     #: The images that chats show.
     images: ImageSet | None = None
+    #: Why a new run is refused, if its model sees and the images of the data would go unused.
+    unused_images: str | None = None
+    #: The value of ``data.pinned`` with which the records were split.
+    pinned: Sequence[int] = ()
+    #: The folder with the files of samples that the data are mapped from, if there is one.
+    folder: Path | None = None
 
     def list_images(self, is_trained: bool) -> list[int]:
         """Return the numbers of the ``images`` that training needs, or else an evaluation."""
@@ -100,14 +118,20 @@ class Data(ABC):
     def statistics(self) -> dict[str, Any]:
         """The JSON values that a summary lists beside the source and the digest."""
 
-    def rename_files(self, rename: Callable[[str], str]) -> Data:
+    def rename_files(self, rename: Callable[[str], str]) -> Self:
         """Return the same data, with ``rename`` applied to each text that a report shows."""
         return dataclasses.replace(  # type: ignore[type-var]  # All subclasses are dataclasses.
             self,
             source=rename(self.source),
             notes=[type(note)(rename(note)) for note in self.notes],  # A note may be a Detail.
-            left_out=[LeftOut(rename(x.what), rename(x.why), x.count) for x in self.left_out],
+            left_out=[
+                dataclasses.replace(x, what=rename(x.what), why=rename(x.why))
+                for x in self.left_out
+            ],
         )
+
+
+D = TypeVar("D", bound=Data)
 
 
 class TiedParameter(NamedTuple):
@@ -522,6 +546,17 @@ class GenerationSetup(ABC):
         """Return the text of some tokens."""
 
 
+def read_files_or_copy(config: Config, cache_dir: Path | None, read: Callable[[Config], D]) -> D:
+    """Return ``read`` of the settings, or of those for the run's copy if the files have changed."""
+    kept = kept_data.find_replacement(config.data, cache_dir)
+    if kept is None:
+        data = read(config)
+        kept = kept_data.find_replacement(config.data, cache_dir)  # They may just have changed.
+        if kept is None:
+            return data
+    return read(kept.redirect(config)).rename_files(kept.restore_paths)
+
+
 class Task(ABC):
     """One kind of training. Errors that a user can correct are ``ConfigError``s of one line."""
 
@@ -604,13 +639,9 @@ class Task(ABC):
         ``cache_dir`` is a folder that all processes of this machine share while they run. A process
         finds the data there that another one has read.
         """
-        kept = kept_data.find_replacement(config.data, cache_dir)
-        if kept is None:
-            data = self.read_data(config, cache_dir)
-            kept = kept_data.find_replacement(config.data, cache_dir)  # They may just have changed.
-            if kept is None:
-                return data
-        return self.read_data(kept.redirect(config), cache_dir).rename_files(kept.restore_paths)
+        return read_files_or_copy(
+            config, cache_dir, lambda config: self.read_data(config, cache_dir)
+        )
 
     @abstractmethod
     def read_data(self, config: Config, cache_dir: Path | None) -> Data:

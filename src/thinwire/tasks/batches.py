@@ -16,9 +16,10 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from thinwire.config.config import Config
 from thinwire.models.initial_weights import seeded_generator
 from thinwire.pipeline.request import row_lengths
-from thinwire.tasks.base import Model
+from thinwire.tasks.base import Model, sample_limits
 
 IGNORED = -100  # the target of positions that the loss ignores
 _PROBE_ROWS = 32  # samples at a time, to find their size
@@ -104,14 +105,103 @@ class SampleLengths(NamedTuple):
         return max(map(len, self.prefixes), default=0)
 
 
+@dataclass(frozen=True)
+class Pool:
+    """Some consecutive samples or records, ``count`` in all, of which an epoch takes ``drawn``."""
+
+    count: int
+    drawn: int
+
+    @property
+    def key(self) -> bytes:
+        """The bytes that stand for the pool in the digest of a run's data."""
+        return f"{self.drawn}/{self.count}".encode()
+
+    def rescale(self, count: int) -> Pool:
+        """Return the pool that gives the same share of ``count`` samples, and at least one."""
+        return Pool(count, min(count, max(1, round(self.drawn * count / self.count))))
+
+
+@dataclass(frozen=True)
+class Rotation:
+    """The samples that each epoch of a mix takes: all ``fixed`` ones, and some of each pool.
+
+    The pools follow the fixed samples. Each is gone through in a circle, so after any number of
+    epochs its samples have been taken equally often, within one.
+
+    Attributes:
+        limit: The most samples of an epoch. If it leaves some out, all epochs take the same.
+        epochs: The number of epochs that the run begins.
+    """
+
+    fixed: int
+    pools: Sequence[Pool]
+    limit: int | None = None
+    epochs: int = 1
+
+    @property
+    def _unlimited_size(self) -> int:
+        return self.fixed + sum(pool.drawn for pool in self.pools)
+
+    @property
+    def epoch_size(self) -> int:
+        """The number of samples in each epoch."""
+        return min(self._unlimited_size, self.limit or self._unlimited_size)
+
+    @property
+    def num_visited(self) -> int:
+        """The number of different samples in all epochs."""
+        if self.epoch_size < self._unlimited_size:
+            return self.epoch_size
+        return self.fixed + sum(min(pool.count, self.epochs * pool.drawn) for pool in self.pools)
+
+    def list_samples(self, epoch: int) -> Tensor:
+        """Return the numbers of an epoch's samples, 1-D int64."""
+        if self.epoch_size < self._unlimited_size:
+            epoch = 0
+        parts = [torch.arange(self.fixed)]
+        first = self.fixed
+        for number, pool in enumerate(self.pools):
+            # The circle is shuffled, since a file may be sorted by topic or by class.
+            circle = torch.randperm(pool.count, generator=seeded_generator(f"pool:{number}"))
+            turn = epoch * pool.drawn + torch.arange(pool.drawn)
+            parts.append(first + circle[turn % pool.count])
+            first += pool.count
+        return torch.cat(parts)[spaced_indices(self._unlimited_size, self.limit)]
+
+
+def rotate_pools(config: Config, count: int, pools: Sequence[Pool]) -> Rotation:
+    """Return the rotation of a run with ``count`` training samples, which end with ``pools``."""
+    fixed = count - sum(pool.count for pool in pools)
+    rotation = Rotation(fixed, pools, sample_limits(config)[0], config.train.epochs)
+    if config.train.steps is None:
+        return rotation
+    epoch_steps = -(-rotation.epoch_size // config.train.batch)
+    return dataclasses.replace(rotation, epochs=-(-config.train.steps // epoch_steps))
+
+
 class Samples(ABC):
     """A data set whose samples are numbered from 0."""
 
     #: The number of variants of each sample that recur in turn. With 0, no variant recurs.
     variants: int = 1
+    #: Chooses the samples of each epoch, unless every epoch takes all.
+    rotation: Rotation | None = None
+    #: Whether the samples are in a random order already, in which the first epoch takes them.
+    is_shuffled: bool = False
 
     @abstractmethod
     def __len__(self) -> int: ...
+
+    @property
+    def epoch_size(self) -> int:
+        """The number of samples that an epoch takes."""
+        return len(self) if self.rotation is None else self.rotation.epoch_size
+
+    @property
+    def num_visited(self) -> int:
+        """The number of different samples that all epochs take, and that a link may cache."""
+        return len(self) if self.rotation is None else self.rotation.num_visited
 
     @abstractmethod
     def get_batch(self, indices: Tensor, epoch: int = 0) -> Batch:
@@ -197,7 +287,7 @@ class BatchSampler:
     """Chooses the samples of each step, and divides them among the replicas.
 
     Attributes:
-        count: The number of samples.
+        count: The number of samples in an epoch.
         batch: The samples of a step, in all replicas together.
         min_last_batch: A short last batch is dropped if a replica would get fewer samples of it.
             This may be a number for each replica. With 0, the batch is always kept.
@@ -207,6 +297,9 @@ class BatchSampler:
         local_counts: The samples of each replica, if they have separate data. An epoch then lasts
             until all have seen theirs, and a replica that finishes earlier begins again.
         source: The sampler of other replicas, whose batches are taken and only divided anew.
+        rotations: The ``rotation`` of each replica's samples, if any has one.
+        is_shuffled: The attribute of the samples. A run of more steps, which has more of these
+            samples, then begins with the same batches.
     """
 
     count: int
@@ -219,6 +312,8 @@ class BatchSampler:
     shares: Sequence[int] = ()
     local_counts: Sequence[int] = ()
     source: BatchSampler | None = None
+    rotations: Sequence[Rotation | None] = ()
+    is_shuffled: bool = False
 
     @functools.cached_property
     def _shares(self) -> Tensor:
@@ -270,7 +365,11 @@ class BatchSampler:
         steps, sizes = self.steps_per_epoch, self._shares.tolist()
         epoch, skipped = divmod(done, steps)
         while True:
-            orders = [*zip(self._replica_orders(0 if self.fixed else epoch), sizes, strict=True)]
+            places = self._replica_orders(0 if self.fixed else epoch)
+            for replica, rotation in enumerate(self.rotations):
+                if rotation is not None:
+                    places[replica] = rotation.list_samples(epoch)[places[replica]]
+            orders = [*zip(places, sizes, strict=True)]
             slots: Sequence[int] = range(steps)
             if self.fixed and epoch:
                 slots = epoch_order(steps, self.seed, epoch).tolist()
@@ -279,15 +378,20 @@ class BatchSampler:
             epoch, skipped = epoch + 1, 0
 
     def _replica_orders(self, epoch: int) -> list[Tensor]:
-        """Return each replica's samples in the order of an epoch."""
+        """Return the order in which each replica takes its part of an epoch's samples."""
         if self.local_counts:
             offsets = (torch.arange(self.steps_per_epoch * n) for n in self._shares.tolist())
             pairs = zip(self.local_counts, offsets, strict=True)
             return [epoch_order(count, self.seed, epoch)[x % count] for count, x in pairs]
         is_sharded = self.replicas > 1 and self.shards
-        order = epoch_order(self.count, self.seed, -1 if is_sharded else epoch)
+        if self.is_shuffled and (is_sharded or not epoch):
+            order = torch.arange(self.count)
+        else:
+            order = epoch_order(self.count, self.seed, -1 if is_sharded else epoch)
         shards = [order[self._sample_replicas == replica] for replica in range(self.replicas)]
-        return [x[epoch_order(len(x), self.seed, epoch)] for x in shards] if is_sharded else shards
+        if not is_sharded or (self.is_shuffled and not epoch):
+            return shards
+        return [shard[epoch_order(len(shard), self.seed, epoch)] for shard in shards]
 
 
 def iter_eval_batches(

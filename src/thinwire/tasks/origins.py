@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 
 from thinwire.tasks.base import Data
 from thinwire.tasks.batches import Samples, spaced_indices
-from thinwire.tasks.pretrained.large import StoredSplit, WindowSamples
+from thinwire.tasks.pretrained.estimated_samples import StoredSplit, WindowSamples
 from thinwire.tasks.pretrained.pairs import Pairs, PairSamples
 from thinwire.tasks.pretrained.parts import TextSplit
 from thinwire.tasks.pretrained.places import Place, decompress_locations

@@ -12,8 +12,6 @@ from thinwire.data.large import Request
 from thinwire.data.rows import Field
 from thinwire.data.rules import switches
 
-#: The file that other machines get instead of chats with images.
-SENT_TOKENS = "tokens-without-pixels.thinwire"
 _FIRST_TABLES = (".jsonl", ".ndjson", ".csv", ".tsv", ".parquet")  # all that rules 1 know
 
 

@@ -257,9 +257,9 @@ class Run:
             self.tensor_shards.collective.close()
 
 
-def _check_samples(config: Config, data: Data, samples: Splits) -> None:
-    """Refuse data with too few samples, or with nothing to predict in them."""
-    count = len(samples.training)
+def _check_sample_counts(config: Config, data: Data, samples: Splits) -> None:
+    """Refuse data with too few samples to train on."""
+    count = samples.training.epoch_size
     asked = config.train.samples
     if asked is not None and count < asked:
         raise ConfigError(
@@ -276,6 +276,12 @@ def _check_samples(config: Config, data: Data, samples: Splits) -> None:
             if replicas > 1:
                 raise ConfigError(f"replica {replica}: {error}") from None
             raise error from None
+
+
+def _check_samples(config: Config, data: Data, samples: Splits, is_trained: bool) -> None:
+    """Refuse data with too few samples, or with nothing to predict in them."""
+    if is_trained:
+        _check_sample_counts(config, data, samples)
     if not len(samples.validation) and (config.train.keeps_best or config.compare):
         purpose = "--compare" if config.compare else "keeping the best model, or stopping early,"
         raise ConfigError(
@@ -289,6 +295,14 @@ def _check_samples(config: Config, data: Data, samples: Splits) -> None:
                 f"{data.source} has nothing to {purpose} on: no sample has anything to be "
                 "predicted; give more, or raise --model.context"
             )
+
+
+def _count_seen_samples(config: Config, sampler: BatchSampler, training: Samples) -> int:
+    """Return the most samples that the links of one replica may have to cache."""
+    if config.parallel.shards != "fixed":
+        return training.num_visited
+    # A replica has a shard of its own, but those of a mix that rotate may come to any.
+    return int(sampler.counts.max()) + training.num_visited - training.epoch_size
 
 
 def build_run(
@@ -321,16 +335,13 @@ def build_run(
     task = task_of(config)
     model = task.build_model(config, data)
     samples = task.build_splits(config, data).suit_model(model)
-    _check_samples(config, data, samples)
+    _check_samples(config, data, samples, is_trained)
     microbatching = Microbatching.from_config(config, model, place.data_shard, samples.training)
     # Images go first, since references take the disk space that is left.
     shown = data.list_images(is_trained)
     encoding = encode_images(config, data.images, shown, model, place) if data.images else None
     sampler = build_sampler(config, task, samples.training)
-    # With fixed shards, a replica sees only the samples of its own.
-    count = (
-        int(sampler.counts.max()) if config.parallel.shards == "fixed" else len(samples.training)
-    )
+    count = _count_seen_samples(config, sampler, samples.training)
     need = storage.estimate_ref_storage(
         config, model, place.pipeline_rank, count, samples.training.variants
     )

@@ -6,6 +6,7 @@ import dataclasses
 import hashlib
 import json
 import socket
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -15,9 +16,12 @@ from thinwire import ranks, reference_hashes
 from thinwire.config import by_name, plugins
 from thinwire.config.config import BY_EPOCHS, Config, ConfigError, PlanConfig, ResolvedConfig
 from thinwire.planning.resolve import budgets
+from thinwire.planning.waiting import wait_for_all_ranks
 from thinwire.tasks.base import Data
 from thinwire.tasks.registry import task_of
 from thinwire.train import own_data
+from thinwire.train.checkpoint.earlier_samples import load_run_data, load_scored_data, replace_data
+from thinwire.utils.console import status_line
 
 
 def needs_data(config: Config, rank: int, world_size: int) -> bool:
@@ -39,6 +43,33 @@ def _needs_tokens(config: Config) -> bool:
         return True
     specs = [spec for spec in (plan.forward, plan.backward) if spec not in (BY_EPOCHS, "off")]
     return config.may_share_prefixes or any(tw.scheme(spec).takes for spec in specs)
+
+
+def load_on_ranks(
+    config: ResolvedConfig, folder: Path | None, scratch: Path | None, is_scored: bool
+) -> tuple[ResolvedConfig, Data]:
+    """Return the settings and the data of a new run, or of that in ``folder`` (collective)."""
+    rank = dist.get_rank()
+    world_size = dist.get_world_size()
+
+    def load(config: ResolvedConfig) -> tuple[ResolvedConfig, Data | None]:
+        # A machine with its own copy of large data tokenizes for minutes, while others are ready.
+        timeout = config.pipeline.first_deadline
+        with status_line.doing("reading the data …"), wait_for_all_ranks(timeout):
+            if not needs_data(config, rank, world_size):
+                return config, None
+            if is_scored and folder is not None:
+                return load_scored_data(config, folder, scratch)
+            return load_run_data(config, folder, scratch)
+
+    config, data = load(config)
+    if not config.data.own:
+        # Only the first rank is sure to have the records that the run has kept of its data.
+        pinned, earlier = ranks.gather_json([config.data.pinned, config.data.earlier_digests])[0]
+        if pinned:
+            config, data = load(replace_data(config, pinned=pinned))
+        config = replace_data(config, earlier_digests=earlier)
+    return broadcast_data_outline(config, data, rank, world_size)
 
 
 def broadcast_data_outline(

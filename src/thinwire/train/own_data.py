@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import socket
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import torch
@@ -26,9 +26,13 @@ def pool_data_sizes(config: ResolvedConfig, data: Any) -> tuple[ResolvedConfig, 
     """
     split = task_of(config).build_splits(config, data)
     indices = torch.arange(len(split.training))[:, None]
+    rotation = split.training.rotation
     local = {
         "host": socket.gethostname(),
         "digest": data.sha256,
+        "earlier": next(iter(config.data.earlier_digests), data.sha256),
+        "count": split.training.epoch_size,
+        "rotation": rotation and dataclasses.asdict(rotation),
         "targets": [*map(split.training.count_targets, indices)],
         "splits": [name for name, samples in split.eval_splits.items() if len(samples)],
     }
@@ -40,15 +44,18 @@ def pool_data_sizes(config: ResolvedConfig, data: Any) -> tuple[ResolvedConfig, 
                 f"{other['host']} and {replicas[0]['host']} differ in whether they hold out "
                 "samples to validate or test; give both enough data, with the same splits"
             )
-    counts = [len(peer["targets"]) for peer in replicas]
+    counts = [peer["count"] for peer in replicas]
     shares = config.parallel.shares or ",".join(
         map(str, _replica_batch_sizes(counts, config.train.batch))
     )
-    config = ResolvedConfig.freeze(
-        config,
-        data=dataclasses.replace(config.data, own_targets=[peer["targets"] for peer in replicas]),
-        parallel=dataclasses.replace(config.parallel, shares=shares),
+    pooled = dataclasses.replace(
+        config.data,
+        own_targets=[peer["targets"] for peer in replicas],
+        own_rotations=[peer["rotation"] for peer in replicas],
+        earlier_digests=[_join_digests(peer["earlier"] for peer in replicas)],
     )
+    parallel = dataclasses.replace(config.parallel, shares=shares)
+    config = ResolvedConfig.freeze(config, data=pooled, parallel=parallel)
     for peer, count, share in zip(replicas, counts, config.shares, strict=True):
         if count < share:
             raise ConfigError(
@@ -58,8 +65,12 @@ def pool_data_sizes(config: ResolvedConfig, data: Any) -> tuple[ResolvedConfig, 
         rows = zip(replicas, counts, config.shares, strict=True)
         lines = (f"{peer['host']} has {n:,} samples, {k} in a step" for peer, n, k in rows)
         say(console(config.json), printable(f"own data: {'; '.join(lines)}"))
-    digest = hashlib.sha256("".join(peer["digest"] for peer in replicas).encode()).hexdigest()
+    digest = _join_digests(peer["digest"] for peer in replicas)
     return config, dataclasses.replace(data, sha256=digest)
+
+
+def _join_digests(digests: Iterable[str]) -> str:
+    return hashlib.sha256("".join(digests).encode()).hexdigest()
 
 
 def _replica_batch_sizes(counts: Sequence[int], batch_size: int) -> list[int]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -50,3 +51,15 @@ def cpu_quotas() -> Iterator[float]:
             )
             if quota > 0:
                 yield quota / period
+
+
+def count_usable_cores() -> float:
+    """Return the cores that this process may use, within the quota of a container."""
+    return min([len(get_allowed_cores()), *cpu_quotas()])
+
+
+def get_allowed_cores() -> set[int]:
+    """Return the numbers of the cores on which this process may run."""
+    if hasattr(os, "sched_getaffinity"):
+        return os.sched_getaffinity(0)
+    return set(range(os.cpu_count() or 1))

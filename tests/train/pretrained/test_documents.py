@@ -70,11 +70,12 @@ def write_files(folder, draw):
     return documents, files
 
 
-def count_targets(samples):
+def count_targets(samples, indices=None):
     """Return how often each word is a target, and the first token of each text."""
-    batch = samples.get_batch(torch.arange(len(samples)))
+    indices = torch.arange(len(samples)) if indices is None else indices
+    batch = samples.get_batch(indices)
     firsts = set()
-    for row, sizes in zip(batch.inputs, batch.lengths.view(len(samples), -1), strict=True):
+    for row, sizes in zip(batch.inputs, batch.lengths.view(len(indices), -1), strict=True):
         sizes = sizes[sizes > 0]
         firsts |= {*row[sizes.cumsum(0) - sizes].tolist()}
     words = batch.target[batch.target != IGNORED] - len(SPECIAL)
@@ -140,8 +141,8 @@ def test_a_mix_weighs_the_pieces_of_a_manual_against_chats(tmp_path, weight):
     values |= {"data.mix": [f"{manual}:1", f"{chats}:{weight}"], "data.validation": 0}
     config = by_name.build(values | {"data.path": str(chats), "model.context": 16})
     samples = CausalTask().build_splits(config, texts.load_texts(config, 1024, None)).training
-    trained, _ = count_targets(samples)
+    trained, _ = count_targets(samples, samples.rotation and samples.rotation.list_samples(0))
     num_chats = sum(trained[9000 + k] for k in range(30)) / len(roles)
-    assert num_chats / len(samples) == pytest.approx(weight / (1 + weight), abs=0.03)
+    assert num_chats / samples.epoch_size == pytest.approx(weight / (1 + weight), abs=0.03)
     if weight == 1:
         assert all(trained[word] == 1 for word in range(8000))

@@ -15,6 +15,7 @@ from tests.train.pretrained.test_eval_compares import folder as folder
 from thinwire.cli import eval_runs
 from thinwire.config.config import ConfigError
 from thinwire.config.held_out import HELD_OUT
+from thinwire.config.kept_samples import KEPT_SAMPLES
 from thinwire.models import loading
 from thinwire.models.stored_weights import StoredWeights
 from thinwire.train.report.stored_scores import SCORES, read_scores
@@ -72,7 +73,8 @@ def test_the_data_of_a_continued_run_are_marked_as_trained(folder, run, chats):
 @pytest.mark.long
 @pytest.mark.parametrize("is_named", [False, True])
 def test_without_its_copy_a_run_calls_nothing_held_out(run, chats, tmp_path, is_named):
-    old = shutil.copytree(run, tmp_path / "old", ignore=shutil.ignore_patterns(HELD_OUT, SCORES))
+    kept = shutil.ignore_patterns(HELD_OUT, KEPT_SAMPLES, SCORES)
+    old = shutil.copytree(run, tmp_path / "old", ignore=kept)
     edit(chats)
     document, shown = evaluate(old, *[str(chats)] * is_named)
     assert document["may_be_trained"]

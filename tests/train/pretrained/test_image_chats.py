@@ -16,7 +16,7 @@ from thinwire.models.images import tower
 from thinwire.models.images.table import FIRST_ID
 from thinwire.models.images.trial import ImageTrial
 from thinwire.planning.resolve.images import suit_images
-from thinwire.tasks.pretrained import outline
+from thinwire.tasks.pretrained import sample_file
 from thinwire.tasks.pretrained.image_chats.store import RowStore
 from thinwire.tasks.registry import task_of
 
@@ -186,10 +186,10 @@ def test_encoding_resumes_with_the_images_that_are_missing(tmp_path, new_cache, 
 def test_a_received_table_is_checked(tmp_path):
     data = load_data(prepare(tmp_path, "qwen3_vl", MIXED))
     path = tmp_path / "tokens"
-    path.write_bytes(outline.to_sent_tokens(data))
-    assert outline.read_sent_tokens(path).images.table == data.images.table
+    path.write_bytes(sample_file.to_bytes(data, with_tokens=True))
+    assert sample_file.read_file(path).images.table == data.images.table
     assert b".png" not in path.read_bytes()
     numbers = json.dumps(data.images.table.layout_numbers).encode()
     path.write_bytes(path.read_bytes().replace(numbers, b"[0, 0, 7]"))
     with pytest.raises(ConfigError, match="layouts of the images are invalid"):
-        outline.read_sent_tokens(path)
+        sample_file.read_file(path, is_verified=True)

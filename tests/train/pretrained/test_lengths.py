@@ -92,4 +92,4 @@ def test_nothing_is_held_out_and_stopping_early_is_refused(causal, tmp_path, pac
     assert len(found.train.tokens) == len(Path(data).read_text().splitlines())
     assert len(samples.validation) == 0
     with pytest.raises(ConfigError, match="needs a validation loss, but nothing is held out"):
-        _check_samples(config, found, samples)
+        _check_samples(config, found, samples, is_trained=True)

@@ -17,7 +17,7 @@ from thinwire.cli import data as data_command
 from thinwire.config import by_name
 from thinwire.config.config import ConfigError
 from thinwire.tasks.origins import describe_origins
-from thinwire.tasks.pretrained import outline
+from thinwire.tasks.pretrained import sample_file
 from thinwire.tasks.pretrained.texts import load_texts
 from thinwire.tasks.registry import task_of
 
@@ -165,7 +165,7 @@ def test_pairs_that_are_cut_dropped_or_equal_are_counted(model, tmp_path):
         "1 pair with answers that the cut makes equal",
     ]
     assert found.notes[1].startswith("no chat template is used")
-    assert "4 pairs" in outline.from_bytes(outline.to_bytes(found)).description
+    assert "4 pairs" in sample_file.from_bytes(sample_file.to_bytes(found)).description
 
 
 def test_a_single_usable_pair_is_refused_with_the_fate_of_the_others(model, tmp_path):
@@ -217,8 +217,8 @@ def test_files_of_pairs_are_mixed_and_traced_to_their_lines(model, tmp_path):
     first = write(tmp_path, make_numbered(2), "a.jsonl")
     second = write(tmp_path, LENGTHS[:2], "b.jsonl")
     mixed = load(model, first, 32, data__mix=(f"{second}:1",))
-    assert len(mixed.train.tokens) == 2 * 6
     config = build_config(model, first, 32)
+    assert task_of(config).build_splits(config, mixed).training.epoch_size == 6
     found = load_texts(config, 4096, None)
     samples = task_of(config).build_splits(config, found).training
     assert describe_origins(found, samples, [1, 2]).endswith("a.jsonl lines 2-3")

@@ -26,7 +26,7 @@ def both(*words):
     config = complete_config(read_arguments([*words]))
     shown, task = build_data_preview(config), task_of(config)
     data = task.load_data(config)
-    assert shown["left_out"] == [vars(one) for one in data.left_out]
+    assert shown["left_out"] == [one.to_json() for one in data.left_out]
     return shown, data, task.build_splits(config, data).training
 
 
@@ -130,7 +130,7 @@ def test_stored_chats_are_packed_and_split_without_losing_their_answers(tmp_path
     words += [f"--data.path={write(tmp_path / 'a.jsonl', rows)}", "--data.validation=0"]
     small = both(*words, "--data.loss=assistant")[2]
     monkeypatch.setattr(large, "TOKENIZED", 0)
-    _, data, stored = both(*words, "--data.loss=assistant")
+    _, data, stored = both(*words, "--data.loss=assistant", "--data.estimate-lengths")
     found, expected = (s.get_batch(torch.arange(len(s))).target for s in (stored, small))
     assert 0.99 < (found != -100).sum() / (expected != -100).sum() <= 1
     assert len(stored) < 1.25 * len(small)

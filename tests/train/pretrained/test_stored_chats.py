@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from tests.models import saved
-from tests.train.pretrained.test_large import given
+from tests.train.pretrained.test_estimated_samples import given
 from thinwire.data import formats, large
 from thinwire.tasks.batches import IGNORED
 
@@ -67,3 +67,13 @@ def test_a_sample_that_is_not_packed_is_the_conversation_of_its_number(stored) -
 
 def test_the_longest_conversation_decides_the_width_for_the_memory_estimate(stored) -> None:
     assert stored([("red", "one"), LONG, ("old", "two")], "--data.pack=false").max_width() == 64
+
+
+@pytest.mark.parametrize("pack", ["true", "false"])
+def test_a_chat_that_is_refused_during_training_is_named_and_teaches_nothing(stored, pack, capsys):
+    template = "{{ raise_exception('no') if messages[0].content == 'x' }}" + saved.TEMPLATE
+    pairs = [*SHORT[:5], ("x", "red"), *SHORT[5:]]
+    samples = stored(pairs, f"--data.pack={pack}", f"--data.chat-template={template}")
+    batch = samples.get_batch(torch.arange(len(samples)))
+    assert learned_words(batch.target) == " ".join(answer for _, answer in SHORT).split()
+    assert "a.jsonl line 6" in capsys.readouterr().err

@@ -387,7 +387,7 @@ def test_many_texts_have_the_tokens_that_each_has(
 ) -> None:
     found = [Record(text, None, "a") for text in saved.texts(7)]
     whole = Tokenizer(causal).encode_for_lm(found, "all")
-    monkeypatch.setattr("thinwire.tasks.pretrained.tokens._CHUNK", 3)
+    monkeypatch.setattr("thinwire.tasks.pretrained.tokens.CHUNK", 3)
     parts = Tokenizer(causal).encode_for_lm(found, "all")
     assert torch.equal(whole.ids, parts.ids)
     assert torch.equal(whole.starts, parts.starts)

@@ -114,6 +114,7 @@ class Guest(Agent):
         self.received.mark_in_use()
         # A machine that returns to a run has a copy of its own files, which may have changed.
         data = [source for source in self.offer.sources if source.setting.startswith("data.")]
+        data = [source for source in data if source.setting != inputs.SAMPLES_SOURCE]
         contents = [(source.split, source.suffix, *source.roots.values()) for source in data]
         identity = repr((self.offer.run, self.offer.is_stored_job, contents))
         paths = kept_data.recall_joined_paths(scratch, identity)
@@ -251,7 +252,8 @@ class Guest(Agent):
         offer = self.offer
         values = {n: x for n, x in offer.settings.items() if n not in _STARTER_ONLY}
         values |= kept_paths
-        sources = [source for source in offer.sources if source.setting not in kept_paths]
+        unneeded = {*kept_paths, inputs.SAMPLES_SOURCE} if kept_paths else ()
+        sources = [source for source in offer.sources if source.setting not in unneeded]
         paths = await inputs.localize_inputs(sources, self.overrides, self, console(True), values)
         values |= {**self.overrides, **paths}
         self.stages_dir = inputs.stage_folder(sources, values.get("model.path"))

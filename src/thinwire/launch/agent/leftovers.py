@@ -8,6 +8,7 @@ missing when it resumes.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import secrets
 import shutil
 import sys
@@ -16,7 +17,7 @@ from pathlib import Path
 
 from thinwire.launch.job import Source
 from thinwire.launch.protocol.conversation import partial_path
-from thinwire.launch.transfer.inputs import RECEIVED, download_dir, expected_files
+from thinwire.launch.transfer.inputs import RECEIVED, SAMPLES_SOURCE, download_dir, expected_files
 from thinwire.train.checkpoint.joined_folder import CLAIM
 from thinwire.utils.console.words import listed, shell_line
 from thinwire.utils.lock import LOCK_FILE, FolderInUseError, FolderLock, is_held
@@ -29,6 +30,13 @@ class ReceivedInputs:
     """The folders below ``RECEIVED`` that have, or would get, the inputs of one run."""
 
     def __init__(self, sources: Iterable[Source] = ()) -> None:
+        sources = [*sources]
+        if any(source.setting == SAMPLES_SOURCE for source in sources):
+            # An earlier release has sent this run the files themselves.
+            sources = [
+                dataclasses.replace(x, is_sent=True) if x.setting.startswith("data.") else x
+                for x in sources
+            ]
         self._sources = [source for source in sources if source.is_sent]
         self._data = [source for source in self._sources if source.setting.startswith("data.")]
         self._marks: dict[Path, FolderLock] = {}

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from thinwire.config import by_name, kept_data
 from thinwire.config.address import PORT, MeetingPoint, find_address, is_here, parse, parse_listen
 from thinwire.config.choices import Arrangement
-from thinwire.config.config import KINDS, PRETRAINED, Config, ConfigError, ResolvedConfig
+from thinwire.config.config import CAUSAL, KINDS, PRETRAINED, Config, ConfigError, ResolvedConfig
 from thinwire.config.given import Given
 from thinwire.config.quantities import get_ports
 from thinwire.config.requests import (
@@ -33,7 +33,7 @@ from thinwire.launch import preparing
 from thinwire.launch.agent import keys
 from thinwire.launch.agent.environment import Environment, preload_and_check
 from thinwire.launch.agent.joiner import Joiner
-from thinwire.launch.job import RunOffer
+from thinwire.launch.job import RunOffer, Source
 from thinwire.launch.local import processes
 from thinwire.launch.local.scratch import scratch_folder
 from thinwire.launch.messages import has_calm_screen, notify
@@ -49,7 +49,7 @@ from thinwire.network.tls.tickets import Way
 from thinwire.planning.arrange.rearranging import Rearranging, add_resume, make_home
 from thinwire.planning.resolve import consistency, device
 from thinwire.planning.resolve.resolve import Launcher, resolve
-from thinwire.tasks.base import share_models
+from thinwire.tasks.base import Data, share_models
 from thinwire.utils.console.screen import console, waiting
 from thinwire.utils.console.streams import lasting
 from thinwire.utils.console.words import counted, listed, shell_line
@@ -242,9 +242,11 @@ def prepare_run(config: Config, request: StartRequest, key: Key, fields: dict[st
         return _format_resume_command(folder, dataclasses.replace(request, nodes=nodes))
 
     record = RunInfo.read(folder)
-    name = folder.absolute().name
+    sources = inputs.name_run(offer.sources, record.run)
     again = resume_command(request.nodes)
-    offer = dataclasses.replace(offer, run=record.run, folder=name, again=again)
+    offer = dataclasses.replace(
+        offer, run=record.run, folder=folder.absolute().name, again=again, sources=sources
+    )
     totals = TrafficTotals(record.sockets)
     if request.arrange_job:
         given = request.arrange_job.given
@@ -607,11 +609,7 @@ def _collect_inputs(config: Config, request: StartRequest) -> dict[str, Any]:
     elif request.stored_job and request.resume:
         config = _check_stored_job(config, request.stored_job, request.resume, scratch)
     has_data = not isinstance(request.stored_job, GenerateRequest)
-    script = next(iter(request.script), None)
-    listed = config
-    if has_data and not script and "data" in request.sent:
-        listed = inputs.withhold_images(config, scratch)
-    sources = inputs.list_sources(listed, script, request.sent, console(True), scratch, has_data)
+    sources, data = _list_sources(config, request, has_data)
     commits = [Path(*s.roots).name for s in sources if s.is_id and s.setting == "model.path"]
     has_own_head = None
     stages = None
@@ -626,7 +624,9 @@ def _collect_inputs(config: Config, request: StartRequest) -> dict[str, Any]:
             root = next(iter(sources[index].roots))
             trained = None if has_data else request.resume
             is_cut = request.arrange_job is None
-            stages = packing.plan_stage_files(config, root, has_own_head, scratch, trained, is_cut)
+            stages = packing.plan_stage_files(
+                config, root, has_own_head, scratch, trained, is_cut, data
+            )
         elif request.nodes > 1 and not (request.is_doctor or request.stored_job):
             is_arranged = request.arrange_job is not None or request.measures_again
             download = prefetch.plan_prefetch(config, is_arranged, scratch)
@@ -643,6 +643,26 @@ def _collect_inputs(config: Config, request: StartRequest) -> dict[str, Any]:
         "download": download,
         "revision": next(iter(commits), None),
     }
+
+
+def _list_sources(
+    config: Config, request: StartRequest, has_data: bool
+) -> tuple[list[Source], Data | None]:
+    """Return the inputs of a job, and its data if their samples are sent instead of their files."""
+    from thinwire.tasks.registry import task_of
+    from thinwire.train.checkpoint.earlier_samples import load_scored_data
+
+    scratch = request.scratch
+    assert scratch is not None
+    screen = console(True)
+    script = next(iter(request.script), None)
+    if script or not (has_data and "data" in request.sent and KINDS[config.model.kind] == CAUSAL):
+        return inputs.list_sources(config, script, request.sent, screen, scratch, has_data), None
+    if request.stored_job and request.resume:
+        _, data = load_scored_data(config, request.resume, scratch)
+    else:
+        data = task_of(config).load_data(config, scratch)  # The samples are there already.
+    return inputs.list_sources_with_samples(config, data, request.sent, screen, scratch), data
 
 
 def _connection_options(request: StartRequest) -> dict[str, str]:

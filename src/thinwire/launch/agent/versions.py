@@ -14,7 +14,7 @@ from thinwire.utils.installation import Installation, identify_own
 
 _CLOCK_S = 60.0
 #: Raise it when the messages between machines change, since the release number may stay the same.
-_PROTOCOL = 10
+_PROTOCOL = 11
 
 
 @functools.cache

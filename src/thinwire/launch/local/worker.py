@@ -20,7 +20,7 @@ import torch.distributed as dist
 import thinwire as tw
 from thinwire import ranks
 from thinwire.config.config import Config, ConfigError, ResolvedConfig
-from thinwire.config.requests import ArrangeRequest, GenerateRequest, Request
+from thinwire.config.requests import ArrangeRequest, EvalRequest, GenerateRequest, Request
 from thinwire.config.run_info import RunInfo
 from thinwire.launch.failures import Failure
 from thinwire.launch.messages import (
@@ -34,7 +34,6 @@ from thinwire.network import TransportError
 from thinwire.planning import threads
 from thinwire.planning.resolve.device import select_device
 from thinwire.planning.widening import upcast_if_slow
-from thinwire.tasks.registry import task_of
 from thinwire.train import data_ranks, out_of_memory
 from thinwire.train.bad_steps import NotFinite
 from thinwire.train.checkpoint.metrics import replace_non_finite
@@ -45,7 +44,7 @@ from thinwire.train.jobs.execute import execute_job
 from thinwire.train.jobs.start import ProcessInfo
 from thinwire.train.place import Coordinator, RankPlace
 from thinwire.utils import devices, hub_requests
-from thinwire.utils.console import outcome, status_line
+from thinwire.utils.console import outcome
 from thinwire.utils.console.errors import RunCompleteError
 from thinwire.utils.console.screen import console, set_verbose
 from thinwire.utils.console.words import describe_error, full_disk_line, is_disk_full, one_line
@@ -168,7 +167,9 @@ def run_request(
     needs_data = not isinstance(request, GenerateRequest)
     if resumed:  # An error before the first step is then one of a run with checkpoints.
         context.stop.folder = folder
-    config, data, place = _set_up_rank(config, context, scratch, needs_data)
+    config, data, place = _set_up_rank(
+        config, context, scratch, request, folder if resumed else None
+    )
     # Generating a token at a time is bound by memory, where half precision is the faster one.
     with upcast_if_slow(config) if needs_data else contextlib.nullcontext():
         document = execute_job(config, data, place, folder, resumed, context, request)
@@ -186,7 +187,7 @@ def arrange_machines(
     folder: Path | None,
 ) -> Decision | None:
     """Measure the machines, and leave this process ready to train; rank 0 returns the choice."""
-    config, data, place = _set_up_rank(config, context, scratch, needs_data=True)
+    config, data, place = _set_up_rank(config, context, scratch, request, folder)
     torch.set_num_threads(threads.share_idle_cores(config, 1))
     screen = console(to_stderr=config.json, quiet=context.rank != 0)
     choice = choose_arrangement(config, data, place, request, screen, folder)
@@ -197,9 +198,16 @@ def arrange_machines(
 
 
 def _set_up_rank(
-    config: ResolvedConfig, context: WorkerContext, scratch: Path | None, needs_data: bool
+    config: ResolvedConfig,
+    context: WorkerContext,
+    scratch: Path | None,
+    request: Request,
+    folder: Path | None,
 ) -> tuple[ResolvedConfig, Any, RankPlace]:
-    """Select a device, read the data, and join the process group (collective)."""
+    """Select a device, join the process group, and read the data (collective).
+
+    ``folder`` is that of a stored run.
+    """
     # On any error torch logs the whole schedule, page after page. The error itself says more.
     logging.getLogger("torch.distributed.pipelining.schedules").setLevel(logging.CRITICAL)
     set_verbose(config.verbose)
@@ -213,15 +221,11 @@ def _set_up_rank(
         config.parallel.tensor,
         context.coordinator,
     )
-    data: Any = None
-    if needs_data and data_ranks.needs_data(config, context.rank, context.world_size):
-        with status_line.doing("reading the data …"):
-            data = task_of(config).load_data(config, scratch)
     sys.stdout.reconfigure(errors="replace")  # type: ignore[union-attr]
     context.init_group()
-    if needs_data:
-        config, data = data_ranks.broadcast_data_outline(
-            config, data, context.rank, context.world_size
-        )
+    data = None
+    if not isinstance(request, GenerateRequest):
+        is_scored = isinstance(request, EvalRequest)
+        config, data = data_ranks.load_on_ranks(config, folder, scratch, is_scored)
     data_ranks.check_ranks_agree(config, data)
     return config, data, place

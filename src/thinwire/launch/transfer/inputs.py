@@ -7,7 +7,7 @@ import bisect
 import contextlib
 import dataclasses
 import os
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +15,7 @@ import xxhash
 from rich.console import Console
 
 from thinwire.config import by_name, kept_data, plugins
-from thinwire.config.config import CAUSAL, KINDS, Config, ConfigError
+from thinwire.config.config import Config, ConfigError
 from thinwire.data import cards, hub
 from thinwire.data.files import Entry, expand_glob, list_data_files, parse_path, split_list
 from thinwire.data.places import make_absolute, use_slashes
@@ -25,7 +25,7 @@ from thinwire.launch.local import processes
 from thinwire.launch.protocol.conversation import RpcEndpoint, safe_join
 from thinwire.launch.script import code, entry_point
 from thinwire.launch.transfer.receiving import ExpectedFile, receive_files
-from thinwire.tasks.reading import SENT_TOKENS
+from thinwire.tasks.base import Data
 from thinwire.utils import confinement
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import say_detail
@@ -36,24 +36,43 @@ from thinwire.utils.units import bytes_text
 _MAX_SHOWN = 3  # files that are named before they are sent
 _BLOCK = 1 << 20  # bytes that are hashed between two turns of the event loop
 RECEIVED = Path("thinwire-received")
+#: The ``setting`` of the source that has a run's samples, which replace all its other data.
+SAMPLES_SOURCE = "data.samples"
+#: A setting, its path, and the suffix that follows the path.
+_Named = tuple[str, str | None, str]
 
 
-def withhold_images(config: Config, scratch: Path) -> Config:
-    """Return the settings whose files are sent. Of chats with images, these are only the tokens."""
-    if KINDS[config.model.kind] != CAUSAL:
-        return config
-    from thinwire.tasks.pretrained import outline
+def list_sources_with_samples(
+    config: Config, data: Data, sent: Collection[str], screen: Console, scratch: Path
+) -> list[Source]:
+    """List the inputs of a run that sends its samples instead of its ``data``, if it has a file.
+
+    The data's own files are still listed, for a machine that has a copy of them.
+    """
+    from thinwire.tasks.pretrained import sample_store
+    from thinwire.tasks.pretrained.parts import TextSplit
     from thinwire.tasks.pretrained.texts import Texts
-    from thinwire.tasks.registry import task_of
 
-    texts = task_of(config).load_data(config, scratch)  # The tokens are cached there.
-    if not isinstance(texts, Texts) or texts.images is None:
-        return config
-    path = scratch / SENT_TOKENS
-    path.write_bytes(outline.to_sent_tokens(texts))
-    return config.replace_data(
-        dataclasses.replace(config.data, path=str(path), mix=(), validation=0.0)
-    )
+    if not (isinstance(data, Texts) and isinstance(data.train, TextSplit)):
+        return list_sources(config, None, sent, screen, scratch)
+    others = [kind for kind in sent if kind != "data"]
+    sources = list_sources(config, None, others, screen, scratch, has_data=False)
+    kept = kept_data.find_kept(scratch)
+    # Without the files as they were, or without its images, a machine would get other samples.
+    has_files = kept is None or kept.is_intact() or kept.find_change(config.data) is None
+    is_held_out = data.train is data.validation or data.train is data.test  # These are few.
+    if has_files and data.images is None and not is_held_out:
+        with contextlib.suppress(ConfigError):
+            sources += _list_data_sources(config, others, screen, scratch)
+    path = sample_store.write_sent_file(data, scratch).absolute()
+    files = {path.as_posix(): _fingerprint_files(path, ["."], screen)}
+    text = path.as_posix()
+    return [*sources, Source(SAMPLES_SOURCE, text, "", files, False, True, text, [])]
+
+
+def name_run(sources: Sequence[Source], run: str) -> list[Source]:
+    """Return the sources with the id of the run that trains on their samples, if they have any."""
+    return [dataclasses.replace(x, run=run) if x.setting == SAMPLES_SOURCE else x for x in sources]
 
 
 def list_sources(
@@ -68,15 +87,8 @@ def list_sources(
 
     ``shared`` is the folder in which the data may have been read already.
     """
-    # If the data have changed, the run's copy is listed, but under the user's own paths.
-    is_tokens = Path(str(config.data.path)).name == SENT_TOKENS
-    kept = None if is_tokens else kept_data.find_replacement(config.data, shared)
-    config = kept.redirect(config) if kept else config
-    restore = kept.restore_paths if kept else str
     sources = []
-    # Each of these has a setting, its path and the suffix that follows the path.
-    named: list[tuple[str, str | None, str]] = []
-    data: list[tuple[str, str | None, str]] = []
+    named: list[_Named] = []
     is_file = script is not None and entry_point.is_file(script)
     if script and "code" in sent:
         # The code of a module or a command is that in the working folder.
@@ -86,25 +98,48 @@ def list_sources(
     named += [("plugin", file, "") for file in config.plugin]
     if not script:  # A script reads its own model and data.
         named.append(("model.path", config.model.path, ""))
+    sources += _list_named(config, named, sent, screen)
     if has_data and not (script or config.data.own):
-        data.append(("data.path", config.data.path, ""))
-        data.append(("data.validation", config.data.validation_path, ""))
-        weights = config.data.weights
-        if config.data.mix:
-            data += [("data.mix", path, f":{weight}") for path, weight in weights.items()]
+        sources += _list_data_sources(config, sent, screen, shared)
+    return sources
+
+
+def _list_data_sources(
+    config: Config, sent: Collection[str], screen: Console, shared: Path | None
+) -> list[Source]:
+    # If the data have changed, the run's copy is listed, but under the user's own paths.
+    kept = kept_data.find_replacement(config.data, shared)
+    config = kept.redirect(config) if kept else config
+    data: list[_Named] = [("data.path", config.data.path, "")]
+    data.append(("data.validation", config.data.validation_path, ""))
+    if config.data.mix:
+        data += [("data.mix", path, f":{weight}") for path, weight in config.data.weights.items()]
     paths = [path for _, path, _ in data if path is not None]
     if all(map(os.path.isfile, paths)):  # A file that is named alone is read, or refused.
         read = sorted(map(make_absolute, paths))
     else:
         read = _list_data_files(config, shared)
-    for setting, path, suffix in named + data:
+    return _list_named(config, data, sent, screen, read, kept.restore_paths if kept else str)
+
+
+def _list_named(
+    config: Config,
+    named: Sequence[_Named],
+    sent: Collection[str],
+    screen: Console,
+    read: list[str] | None = None,
+    restore: Callable[[str], str] = str,
+) -> list[Source]:
+    """Return the sources of some settings, of whose data the files ``read`` are needed."""
+    sources = []
+    for setting, path, suffix in named:
         if path is None:
             continue
         is_sent = setting.partition(".")[0] in (*sent, "script", "plugin")
         for number, entry in _numbered_entries(setting, path, config):
             files = Entry(config.model.source) if setting == "model.path" else entry
             listed, sent_split = _list_entry_files(
-                setting, files, is_sent, config.data.rules, read, screen
+                setting, files, is_sent, config.data.rules, read or [], screen
             )
             text = use_slashes(entry.place)
             source = Source(
@@ -373,6 +408,30 @@ async def localize_inputs(
     Raises:
         ConfigError: An input differs here and can't be fetched. It names the first difference.
     """
+    samples = next((source for source in sources if source.setting == SAMPLES_SOURCE), None)
+    if samples is None:
+        return await _localize_sources(sources, overrides, starter, screen, settings)
+    copies = [x for x in sources if x.setting.startswith("data.") and x is not samples]
+    others = [source for source in sources if not source.setting.startswith("data.")]
+    paths = await _localize_sources(others, overrides, starter, screen, settings)
+    named = [source for source in copies if source.setting in overrides]
+    for source in named:  # A copy that the user has named must be the right one.
+        await _localize_source(source, overrides, starter, screen)
+    # Data on the hub are downloaded only once, by the starting machine.
+    if copies and all(source in named or not source.is_id for source in copies):
+        with contextlib.suppress(ConfigError):
+            values = {**(settings or {}), **paths}
+            return paths | await _localize_sources(copies, overrides, starter, screen, values)
+    return paths | {"data.path": await _fetch_source(samples, starter, screen)}
+
+
+async def _localize_sources(
+    sources: Sequence[Source],
+    overrides: Mapping[str, Any],
+    starter: RpcEndpoint,
+    screen: Console,
+    settings: Mapping[str, Any] | None,
+) -> dict[str, Any]:
     places = [await _localize_source(source, overrides, starter, screen) for source in sources]
     unknown = [
         await _find_extra_files(source, place, screen)
@@ -410,8 +469,6 @@ async def _localize_source(
     source: Source, overrides: Mapping[str, Any], starter: RpcEndpoint, screen: Console
 ) -> tuple[str, str]:
     """Return the place that has the files of a source here, and the split that follows it."""
-    if Path(source.text).name == SENT_TOKENS:  # No file of this machine's user has these.
-        return await _fetch_source(source, starter, screen), ""
     text = overrides.get(source.setting, source.text)
     split = source.split
     if not (source.roots or source.is_id):
@@ -535,7 +592,9 @@ def download_dir(source: Source) -> Path:
     """Return the folder for a fetched copy of a source, which is named after its content."""
     # The name does not depend on whole paths, which a resumed run spells otherwise.
     content = [(Path(root).name, files) for root, files in source.roots.items()]
-    if source.by_stage:
+    if source.run:  # Its samples may grow, and the earlier ones must not be left behind.
+        content = [(source.run, {})]
+    elif source.by_stage:
         # Nor does it depend on the tokenizer's files, of which Hugging Face's cache gains more.
         ((_, files),) = content
         model_files = {n: files[n] for n in files if n == "config.json" or not source.can_send(n)}
@@ -572,8 +631,12 @@ def expected_files(source: Source) -> dict[str, ExpectedFile]:
 async def _fetch_source(source: Source, starter: RpcEndpoint, screen: Console) -> str:
     """Fetch the files of a source that are not here yet, and return the text that names them."""
     folder = download_dir(source)
-    await receive_files(Path(source.text).name, expected_files(source), folder, starter, screen)
-    say_detail(screen, f"thinwire: {source.setting} {Path(source.text).name} is in {folder}")
+    name = Path(source.text).name
+    is_samples = source.setting == SAMPLES_SOURCE
+    mode = 0o700 if is_samples else 0o777  # The data may have been private.
+    await receive_files(name, expected_files(source), folder, starter, screen, mode)
+    label = "the file" if is_samples else source.setting
+    say_detail(screen, f"thinwire: {label} {name} is in {folder}")
     places = [*_root_places(source).values()]
     if source.patterns:  # A list of the matching names would break at a comma in one of them.
         places = [

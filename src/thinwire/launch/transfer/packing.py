@@ -36,7 +36,7 @@ from thinwire.models.holding import Holding
 from thinwire.models.quantized import encode
 from thinwire.models.stored_weights import StoredWeights, plain_name, untie_as_stored
 from thinwire.models.widening import empty_parts
-from thinwire.tasks.base import find_pipeline_rank, list_stages
+from thinwire.tasks.base import Data, find_pipeline_rank, list_stages
 from thinwire.tasks.pretrained.facts import load_facts
 from thinwire.tasks.pretrained.model import Pretrained, build_meta_model, quantization_args
 from thinwire.tasks.registry import task_of
@@ -75,11 +75,13 @@ def plan_stage_files(
     scratch: Path,
     trained: Path | None = None,
     is_cut: bool = True,
+    data: Data | None = None,
 ) -> dict[str, Any]:
     """Return the ``folder`` of a run's model, its ``Partial``, and each slot's items by file.
 
-    With the folder of a ``trained`` run, the model is built without the data. Until the model
-    ``is_cut`` by an arrangement, its files are only checked, and the slots stay empty.
+    With the folder of a ``trained`` run, the model is built without the data; otherwise they are
+    loaded, unless ``data`` has them. Until the model ``is_cut`` by an arrangement, its files are
+    only checked, and the slots stay empty.
     """
     files = Files(folder)
     slots: list[dict[str, TensorEntry]] = [{} for _ in range(config.machines or 1)]
@@ -93,7 +95,7 @@ def plan_stage_files(
         return plan
     task = task_of(config)
     if trained is None:
-        model = task.build_model(config, task.load_data(config, scratch))
+        model = task.build_model(config, data or task.load_data(config, scratch))
     else:
         model = task.build_generation(config, trained).model
     assert isinstance(model, Pretrained)

@@ -44,14 +44,15 @@ async def receive_files(
     folder: Path,
     starter: RpcEndpoint,
     screen: Console,
+    mode: int = 0o777,
 ) -> None:
-    """Fetch those of the offered ``files`` that are not intact in ``folder``.
+    """Fetch those of the offered ``files`` that are not intact in ``folder``, which gets ``mode``.
 
     Raises:
         ConfigError: They can't be fetched or written, or they arrive damaged twice.
     """
     try:
-        async with _lock_folder(folder):
+        async with _lock_folder(folder, mode):
             files = await _missing_or_damaged(label, files, screen)
             for _ in range(2):
                 await _fetch_files(label, files, folder, starter, screen)
@@ -63,14 +64,15 @@ async def receive_files(
 
 
 @contextlib.asynccontextmanager
-async def _lock_folder(folder: Path) -> AsyncIterator[None]:
+async def _lock_folder(folder: Path, mode: int) -> AsyncIterator[None]:
     """Let machines that share a disk take turns in ``folder``."""
     from thinwire.utils.lock import FolderInUseError, FolderLock, is_held
 
     lock = None
     while lock is None:
         await asyncio.sleep(TICK_S)
-        folder.mkdir(parents=True, exist_ok=True)  # A run that has just ended may have removed it.
+        # A run that has just ended may have removed it.
+        folder.mkdir(mode, parents=True, exist_ok=True)
         with contextlib.suppress(FolderInUseError):
             if not is_held(folder):
                 lock = FolderLock(folder)

@@ -44,7 +44,7 @@ def prepare_search(
     threads = config.threads or min(torch.get_num_threads(), count_idle_threads(config))
     torch.set_num_threads(threads)
     device = select_device(config.device)
-    data = task_of(config).load_data(config)
+    data = task_of(config).load_data(config.with_estimated_lengths())
     usable = [dataclasses.replace(site, memory=USABLE_SHARE * site.memory) for site in sites.sites]
     sites = dataclasses.replace(sites, sites=usable)
     sites = sites.replace_all(

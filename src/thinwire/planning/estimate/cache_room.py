@@ -93,7 +93,7 @@ class CacheRoom:
         cls, config: Config, model: Model, samples: Samples, spaces: Sequence[FreeSpace]
     ) -> CacheRoom:
         """Return the space of a run with these training samples, on machines with ``spaces``."""
-        need = storage.estimate_default_storage(config, model, 1, len(samples))
+        need = storage.estimate_default_storage(config, model, 1, samples.num_visited)
         return cls(
             config,
             storage.subtract_padding(need, config, model, samples),

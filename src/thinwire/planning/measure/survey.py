@@ -24,9 +24,9 @@ from thinwire.planning.measure.like_devices import DeviceTiming, settle_timings
 from thinwire.planning.measure.link import SETTLING_S, is_measurement_list, measure_sustained_link
 from thinwire.planning.measure.timing import time_blocks
 from thinwire.planning.simulation.costs import Network, Route
-from thinwire.planning.threads import count_usable_cores
 from thinwire.planning.waiting import wait_for_all_ranks
 from thinwire.utils import devices
+from thinwire.utils.cgroups import count_usable_cores
 from thinwire.utils.console.bar import expected, tracked
 from thinwire.utils.console.words import printable
 from thinwire.utils.errors import LinkError

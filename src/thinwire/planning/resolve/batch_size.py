@@ -6,6 +6,7 @@ import math
 
 from thinwire.config.choices import Arrangement, Recipe
 from thinwire.config.given import Given
+from thinwire.tasks.base import RESERVED_BATCH
 from thinwire.utils.console.words import counted
 
 _MIN_STEPS = 60  # that a run should have at least
@@ -49,6 +50,9 @@ def choose_batch(given: Given, recipe: Recipe, stages: int = 1, replicas: int = 
 
     # Stages wait while a pipeline fills and drains, which a step with more samples makes up for.
     largest = min(samples, samples * epochs // _MIN_STEPS)
+    planned = given.get("train.steps")
+    if planned and samples > planned * RESERVED_BATCH:  # The run may store no more samples.
+        largest = min(largest, RESERVED_BATCH)
     batch = min(_STAGE_SAMPLES * stages * replicas, largest - largest % _STAGE_SAMPLES)
     if stages > 1 and batch > usual and is_batch_open(given):
         factor = min(math.sqrt(batch / usual), _MAX_LR_FACTOR)

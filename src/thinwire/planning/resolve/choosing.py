@@ -27,9 +27,10 @@ from thinwire.planning.resolve.placement import TILE_ON_A_V, V_SCHEDULE, place_t
 from thinwire.planning.resolve.replication import unused_sync_settings
 from thinwire.planning.resolve.traffic import skip_small_link_codecs
 from thinwire.tasks.base import Data, Model, Task
-from thinwire.tasks.batches import BatchSampler, Samples
+from thinwire.tasks.batches import BatchSampler, Rotation, Samples
 from thinwire.tasks.registry import task_of
 from thinwire.utils.console.words import Detail, counted, listed
+from thinwire.utils.json_records import parse_value
 
 _MAX_CACHED_BYTES = 16 << 30  # bytes of references that a rank has without being asked
 _MIN_VISITS = 1.5  # visits, from which AQ-SGD saves an eighth of a budget's forward bytes
@@ -101,13 +102,14 @@ def _choose_forward_scheme(config: Config, data: Data, log: Callable[[str], None
         forward = if_skipped
         reason += " and frozen stages can be skipped"
     caching = dataclasses.replace(config, plan=dataclasses.replace(config.plan, forward=forward))
+    visited = training.num_visited
     largest = max(
-        storage.estimate_ref_storage(caching, model, rank, len(training), training.variants).total
+        storage.estimate_ref_storage(caching, model, rank, visited, training.variants).total
         for rank in range(config.ranks)
     )
     if largest > _MAX_CACHED_BYTES:
         forward = one_epoch
-        cached = counted(len(training), task.sample_noun)
+        cached = counted(visited, task.sample_noun)
         reason = f"caching {cached} would take {largest / 1e9:,.0f} GB a rank"
     if forward == "tile" and config.pipeline.schedule == V_SCHEDULE:
         forward = TILE_ON_A_V
@@ -140,6 +142,8 @@ def _count_epochs_and_visits(config: Config, training: Samples) -> tuple[float, 
     epoch = max(1, build_sampler(config, task_of(config), training).steps_per_epoch)
     epochs = config.train.epochs if config.train.steps is None else config.train.steps / epoch
     visits = epochs / training.variants if training.variants else 1
+    if training.rotation is not None:
+        visits *= training.epoch_size / training.num_visited
     if config.parallel.shards == "shuffled":  # it was at another replica the last time, most often
         visits /= config.parallel.data
     return epochs, visits
@@ -193,8 +197,14 @@ def build_sampler(config: Config, task: Task, training: Samples) -> BatchSampler
     shares, microbatches = zip(*config.sampled_replicas, strict=True)
     min_rows = [task.min_rows * count for count in microbatches]
     keeps_all = switches(config.data.rules).keeps_last_samples and KINDS[config.model.kind] in TEXTS
+    rotations = [training.rotation] * len(shares)
+    local_counts = []
+    for replica, targets in enumerate(config.data.own_targets):
+        rotation = parse_value(Rotation | None, config.data.own_rotations[replica])
+        rotations[replica] = rotation
+        local_counts.append(len(targets) if rotation is None else rotation.epoch_size)
     sampler = BatchSampler(
-        len(training),
+        training.epoch_size,
         train.batch,
         0 if keeps_all else min_rows,
         train.seed,
@@ -202,7 +212,9 @@ def build_sampler(config: Config, task: Task, training: Samples) -> BatchSampler
         replicas=len(shares),
         shards=parallel.shards == "fixed",
         shares=shares,
-        local_counts=[*map(len, config.data.own_targets)],
+        local_counts=local_counts,
+        rotations=rotations,
+        is_shuffled=training.is_shuffled,
     )
     if shares == config.shares:
         return sampler

@@ -103,7 +103,7 @@ def _describe_task_data(
     task = task_of(config)
     data = task.load_data(config, scratch)
     splits = task.build_splits(config, data)
-    return len(splits.training), len(splits.validation), data.description, data.class_names
+    return splits.training.epoch_size, len(splits.validation), data.description, data.class_names
 
 
 def _describe_tuning_method(config: Config, recipe: Recipe) -> str:
@@ -190,7 +190,8 @@ def _suit_texts(
         recipe, token_lines = _unfreeze_untrained_tokens(
             config, tokenizer, treatment.tokens, recipe
         )
-    if scratch is not None:
+    # How much of large data is tokenized depends on the steps, and a plan needs only a sample.
+    if scratch is not None and not treatment.is_large:
         # The records of a mix depend on the share that is held out.
         records = None if config.data.mix else records
         # The run reports an error itself, with what it knows of the machines by then.

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from thinwire.config.config import Config
+from thinwire.config.config import Config, ConfigError
 from thinwire.data.conversations import ASSISTANT, find_completion
 from thinwire.data.record import Record, RecordList
 from thinwire.data.records import Records
@@ -24,15 +24,20 @@ from thinwire.tasks.pretrained import texts
 from thinwire.tasks.pretrained.chats.rows import ADDED
 from thinwire.tasks.pretrained.documents import count_samples, splits_texts
 from thinwire.tasks.pretrained.image_chats.catalog import show_images
+from thinwire.tasks.pretrained.mix import list_usual_epoch
 from thinwire.tasks.pretrained.model import load_hf_config
 from thinwire.tasks.pretrained.preferences.tokens import encode_pairs
 from thinwire.tasks.pretrained.samples import round_to_bucket
+from thinwire.tasks.pretrained.screening import keep_usable, retry_screened
 from thinwire.tasks.pretrained.task import CausalTask
 from thinwire.tasks.pretrained.token_lists import Tokens
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils.console.words import counted
 
 _SAMPLED_TEXTS = 4000  # texts that are tokenized to choose the defaults
+#: The same in bytes, for large data. Chats need more, since their lengths decide the context.
+_SAMPLED_TEXT_BYTES = 1_000_000
+_SAMPLED_CHAT_BYTES = 8_000_000
 _LONGEST_TEXTS = 64  # texts that are tokenized beside them
 _LONG_TOKENS = 4096  # tokens, beyond which one text in a hundred may be truncated
 _PACKED_CONTEXTS = (1024, 512, 256, 128)  # the contexts of packed texts
@@ -48,6 +53,7 @@ class Treatment(NamedTuple):
         held_out: The same for their validation split; None if they have none.
         line: A description for the user.
         tokens: The tokens of a part of them, unless they are pairs.
+        is_large: Whether they are stored on disk, and take minutes to tokenize.
     """
 
     loss: str
@@ -57,6 +63,7 @@ class Treatment(NamedTuple):
     held_out: int | None
     line: str
     tokens: Tokens | None = None
+    is_large: bool = False
 
 
 def treat_texts(
@@ -71,22 +78,45 @@ def treat_texts(
     Raises ConfigError.
     """
     # A table with questions and answers often has a column that joins them, without the template.
-    splits = _read_with_loss(config, loss or ASSISTANT, scratch)
-    records = splits.train
+    read = functools.partial(_read_with_loss, config, loss or ASSISTANT, scratch)
+    splits = read()
+    refusal = texts.explain_unused_images(config, splits)
+    if refusal and not config.data.is_whole:
+        raise ConfigError(refusal)
+    treat = functools.partial(_treat_records, config, tokenizer, loss, pack)
+    return retry_screened(treat, splits, lambda: read(screening=tokenizer))
+
+
+def _treat_records(
+    config: Config, tokenizer: Tokenizer, loss: str | None, pack: bool | None, splits: Records
+) -> Treatment:
+    records = list_usual_epoch(splits)
+    is_large = isinstance(records, StoredRecords)
     show_images(config, tokenizer, splits.list_image_chats())
     # A run on documents may be validated on chats.
     with_chats = [part for part in splits.parts.values() if not part.are_texts]
     if loss is None:
         loss = _choose_chat_loss(config, tokenizer, with_chats[0]) if with_chats else "all"
     pack = records.are_texts if pack is None else pack
-    tokens = tokenizer.encode_for_lm(_sample(records), loss, config.model.context or None)
+    with_loss = config.replace_data(dataclasses.replace(config.data, loss=loss))
+
+    def encode(some: Sequence[Record]) -> Tokens:
+        if is_large:  # Their unusable records are counted only when the run tokenizes all.
+            some = keep_usable(with_loss, tokenizer, some) or some
+        return tokenizer.encode_for_lm(some, with_loss.data.loss, config.model.context or None)
+
+    sample = _sample(records)
+    tokens = encode(sample)
     held_out = None if splits.validation is None else len(splits.validation)
     if pack:
         total = len(tokens.ids) * len(records) / len(tokens)
+        if is_large and records.are_texts:  # A few of their pieces say little about the mean size.
+            sampled = sum(len(record.content.encode()) for record in sample)
+            total = len(tokens.ids) * _list_sizes(records).sum() / max(1, sampled)
         context, reason = _choose_packed_context(config, total)
         if with_chats and records.are_texts:
             chats = [x for part in with_chats for x in _find_longest(part, ~part.mark_texts())]
-            sizes = tokenizer.encode_for_lm(chats, loss).starts.diff().numpy()
+            sizes = encode(chats).starts.diff().numpy()
             context, reason = max((context, reason), _choose_context(config, sizes, 0))
         samples = max(1, round(total / context))
         if splits.validation is not None:
@@ -94,10 +124,10 @@ def treat_texts(
             share = _list_sizes(splits.validation).sum() / max(1, _list_sizes(records).sum())
             held_out = math.ceil(samples * share)
     else:
-        context, reason, samples = _fit_unpacked(config, tokenizer, splits, loss)
+        context, reason, samples = _fit_unpacked(config, encode, splits)
         if config.data.mix and records.mark_texts().any() and splits_texts(config):
             count = functools.partial(count_samples, tokenizer, context)
-            samples = count(_read_with_loss(config, loss, count=count).train)
+            samples = count(list_usual_epoch(_read_with_loss(config, loss, count=count)))
     line = f"{_describe_records(records, loss)}, in a context of {context:,} tokens, {reason}"
     if tokenizer.images is not None:
         line += f"; they show {tokenizer.images.description}"
@@ -105,29 +135,34 @@ def treat_texts(
         total = round(added * len(records) / len(tokens))
         share = added / (len(tokens.ids) - added)
         line += f"; branches for the turns add {counted(total, 'token')}, or {100 * share:.0f} %"
-    return Treatment(loss, pack, context, samples, held_out, line, tokens)
+    return Treatment(loss, pack, context, samples, held_out, line, tokens, is_large)
 
 
 def treat_pairs(config: Config, tokenizer: Tokenizer, splits: Records) -> Treatment:
     """Return the treatment of preference pairs. Raises ConfigError."""
+    treat = functools.partial(_treat_pairs, config, tokenizer)
+    return retry_screened(treat, splits, lambda: texts.read_records(config, screening=tokenizer))
 
+
+def _treat_pairs(config: Config, tokenizer: Tokenizer, splits: Records) -> Treatment:
     def measure(pairs: Sequence[Record]) -> np.ndarray:
         return np.array([max(pair.sizes) for pair in encode_pairs(pairs, tokenizer)])
 
     longest = measure([pair for part in splits.parts.values() for pair in _find_longest(part)])
     sizes = longest
+    train = list_usual_epoch(splits)
     # A sample of a large file would hardly find a longer pair, and tells only where to cut.
-    if len(splits.train) <= _SAMPLED_TEXTS or longest.max() > _LONG_TOKENS:
-        sizes = measure(_sample(splits.train))
+    if len(train) <= _SAMPLED_TEXTS or longest.max() > _LONG_TOKENS:
+        sizes = measure(_sample(train))
     context, reason = _choose_context(config, sizes, int(longest.max()))
-    subject = f"{counted(len(splits.train), 'pair')} of a chosen and a rejected answer"
+    subject = f"{counted(len(train), 'pair')} of a chosen and a rejected answer"
     line = f"{subject}, each with its prompt in a context of {context:,} tokens, {reason}"
     held_out = None if splits.validation is None else len(splits.validation)
-    return Treatment(config.data.loss, False, context, len(splits.train), held_out, line)
+    return Treatment(config.data.loss, False, context, len(train), held_out, line)
 
 
 def _fit_unpacked(
-    config: Config, tokenizer: Tokenizer, splits: Records, loss: str
+    config: Config, encode: Callable[[Sequence[Record]], Tokens], splits: Records
 ) -> tuple[int, str, int]:
     """Return the context for records that are not packed, the reason, and the number of samples.
 
@@ -135,15 +170,14 @@ def _fit_unpacked(
     """
 
     def measure(records: Sequence[Record]) -> np.ndarray:
-        tokens = tokenizer.encode_for_lm(records, loss, config.model.context or None)
-        return tokens.starts.diff().numpy()
+        return encode(records).starts.diff().numpy()
 
-    train = splits.train
+    train = list_usual_epoch(splits)
     is_split = splits_texts(config)
     are_split = train.mark_texts() & is_split
     documents = measure(_sample(train, are_split))
     if are_split.all():
-        longest = int(measure(_find_longest(train)).max())
+        longest = int(measure(_find_longest(splits.train)).max())
         sizes = documents.clip(max=_LONG_TOKENS)
         context, reason = _choose_context(config, sizes, longest, "split")
     else:
@@ -207,9 +241,10 @@ def _read_with_loss(
     loss: str,
     scratch: Path | None = None,
     count: Callable[[Sequence[Record]], int] = len,
+    screening: Tokenizer | None = None,
 ) -> Records:
     data = dataclasses.replace(config.data, loss=loss)
-    return texts.read_records(config.replace_data(data), None, scratch, count)
+    return texts.read_records(config.replace_data(data), None, scratch, count, screening)
 
 
 def _describe_records(records: RecordList | StoredRecords, loss: str) -> str:
@@ -225,7 +260,11 @@ def _describe_records(records: RecordList | StoredRecords, loss: str) -> str:
 def _sample(records: Sequence[Record], among: np.ndarray | None = None) -> list[Record]:
     """Return evenly spread records, of all or of those that are true in ``among``."""
     indices = np.arange(len(records)) if among is None else np.flatnonzero(among)
-    return [records[k] for k in indices[spaced_indices(len(indices), _SAMPLED_TEXTS).numpy()]]
+    count = _SAMPLED_TEXTS
+    if isinstance(records, StoredRecords) and len(indices):
+        budget = _SAMPLED_TEXT_BYTES if records.are_texts else _SAMPLED_CHAT_BYTES
+        count = min(count, math.ceil(budget / max(1, records.sizes[indices].mean())))
+    return [records[k] for k in indices[spaced_indices(len(indices), count).numpy()]]
 
 
 def _find_longest(records: Sequence[Record], among: np.ndarray | None = None) -> list[Record]:

@@ -50,10 +50,16 @@ def hold_out_ends(
         elif fraction * len(text) < _MIN_TAIL:
             heads.append(record)
         else:
-            cut = len(text) - round(fraction * len(text))
-            # A blank belongs to the next word, so both parts keep their tokens.
-            word = _LAST_WORD.search(text, max(0, cut - 2 * _MIN_TAIL), cut)
-            cut = word.start() if word else cut
+            cut = find_last_word(text, len(text) - round(fraction * len(text)))
             heads.append(dataclasses.replace(record, content=text[:cut], unfinished=True))
             tails.append(dataclasses.replace(record, content=text[cut:]))
     return heads, tails, others
+
+
+def find_last_word(text: str, end: int) -> int:
+    """Return where the last word before ``end`` begins, or ``end`` if no blank is near.
+
+    A blank belongs to the next word, so a text that is cut there keeps its tokens.
+    """
+    word = _LAST_WORD.search(text, max(0, end - 2 * _MIN_TAIL), end)
+    return word.start() if word else end

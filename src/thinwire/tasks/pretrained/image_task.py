@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from thinwire.config.config import Config
-from thinwire.tasks.base import Data, Model
+from thinwire.tasks.base import Data, Model, Task
 from thinwire.tasks.pretrained.task import TextClassifier
 from thinwire.tasks.vision.task import VisionTask
 
@@ -24,6 +24,9 @@ class ImageClassifier(TextClassifier):
     context = frozenset({"target"})
     uses_outline = False
     memory_options = "--train.batch"
+
+    def load_data(self, config: Config, cache_dir: Path | None = None) -> Data:
+        return Task.load_data(self, config, cache_dir)  # Its data have no file of samples.
 
     def read_data(self, config: Config, cache_dir: Path | None) -> Data:
         from thinwire.models.tracing.inputs import make_example

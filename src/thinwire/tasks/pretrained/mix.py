@@ -1,54 +1,52 @@
-"""Selects the training records: holds out a validation split, and mixes data sets by weight."""
+"""Mixes data sets by weight, so that the records of each are trained on equally often."""
 
 from __future__ import annotations
 
 import dataclasses
-import hashlib
-import json
+import itertools
 import re
 import statistics
 from collections.abc import Callable, Iterator, Sequence
 
-from thinwire.config.config import ConfigError, DataConfig
+from thinwire.config.config import DataConfig
 from thinwire.data import leaks
 from thinwire.data.record import Record, RecordList
 from thinwire.data.records import Records
 from thinwire.data.rules import switches
+from thinwire.data.stored import StoredRecords
+from thinwire.data.table import LeftOut
+from thinwire.tasks.batches import Pool, spaced_indices
+from thinwire.tasks.pretrained.validation import list_images, split_validation
 
 _PASSAGE = re.compile(r".{1,2000}[^\n]{0,2000}\n*", re.DOTALL)
-_MIN_PROMPTS = 10  # With fewer, one prompt's pairs would be too much to hold out.
 
 
-def split_validation(
-    records: Sequence[Record], fraction: float, seed: int
-) -> tuple[list[Record], list[Record]]:
-    """Return the training and validation texts. Equal texts are always in the same split.
+@dataclasses.dataclass(frozen=True)
+class Mix(Records):
+    """The records of several data sets.
 
-    So are preference pairs with equal prompts, unless there are only a few prompts.
+    ``train`` begins with the whole copies of data sets that each epoch takes. A data set whose
+    share is no multiple of its size follows once more, as one of ``pools``.
     """
 
-    def hash_content(content: object) -> bytes:
-        return hashlib.sha256(f"{seed}:{json.dumps(content, sort_keys=True)}".encode()).digest()
+    pools: tuple[Pool, ...] = ()
 
-    keys = [hash_content(record.content) for record in records]
-    if records[0].rejected is not None:
-        prompts = [
-            hash_content(pair.content[: pair.prompt_length] or pair.content) for pair in records
-        ]
-        if len(set(prompts)) >= _MIN_PROMPTS:
-            keys = prompts
-    distinct = sorted(set(keys))
-    held_keys = set(distinct[: min(max(1, round(fraction * len(distinct))), len(distinct) - 1)])
-    if not held_keys:
-        repeats = f", {len(records)} times" if len(records) > 1 else ""
-        raise ConfigError(
-            f"{records[0].where}: there is one text only{repeats}; give more, so that some can "
-            "be kept for validation, or others with --data.validation, or set that to 0"
-        )
-    return (
-        [record for record, at in zip(records, keys, strict=True) if at not in held_keys],
-        [record for record, at in zip(records, keys, strict=True) if at in held_keys],
-    )
+    def list_sections(self) -> list[Sequence[Record]]:
+        """Return the records that each epoch takes, and then those of each pool."""
+        sizes = [pool.count for pool in self.pools]
+        bounds = itertools.accumulate([len(self.train) - sum(sizes), *sizes], initial=0)
+        return [self.train[start:stop] for start, stop in itertools.pairwise(bounds)]
+
+
+def list_usual_epoch(dataset: Records) -> RecordList | StoredRecords:
+    """Return the training records; of a mix, as many of each data set as an epoch takes."""
+    if not isinstance(dataset, Mix):
+        return dataset.train
+    fixed, *sections = dataset.list_sections()
+    epoch = RecordList(fixed)
+    for pool, records in zip(dataset.pools, sections, strict=True):
+        epoch += [records[at] for at in spaced_indices(pool.count, pool.drawn).tolist()]
+    return epoch
 
 
 def mix_datasets(
@@ -56,7 +54,7 @@ def mix_datasets(
     read: Callable[[str], Records],
     splits: bool = False,
     count_samples: Callable[[Sequence[Record]], int] = len,
-) -> Records:
+) -> Mix:
     """Mix data sets by repeating or thinning each to its share of the samples.
 
     The validation records are taken out first. With ``splits``, a long text counts as its passages.
@@ -68,7 +66,7 @@ def mix_datasets(
     for path, dataset in sets.items():
         training[path] = [*_split_passages(dataset.train)] if splits else dataset.train
         if dataset.validation is None and data.validation != 0 and len(training[path]) > 1:
-            training[path], held_out = split_validation(training[path], data.held_out, data.seed)
+            training[path], held_out = split_validation(training[path], data)
             validation += held_out
         elif not (validation and data.validation_path):  # which all have read
             validation += dataset.validation or ()
@@ -79,6 +77,8 @@ def mix_datasets(
             cleaned = RecordList(records)
             training[path] = cleaned
             left_out += leaks.remove_held_out(cleaned, [validation, test], data.rules) or []
+    if not (data.pinned or data.mixes_unevenly or data.validation_path):
+        left_out += _remove_held_out_images(training, validation)
     samples = {path: count_samples(records) for path, records in training.items()}
     unit = sum(samples.values()) / sum(data.weights.values())
     for path, weight in data.weights.items():
@@ -86,22 +86,54 @@ def mix_datasets(
         if samples[path] > len(training[path]) and weight >= statistics.mean(data.weights.values()):
             unit = max(unit, samples[path] / weight)
     placed = []
+    pools = []
+    pooled: list[Record] = []
     for path, records in training.items():
         count = max(1, round(unit * data.weights[path] * (len(records) / samples[path])))
-        rounds = -(-count // len(records)) * len(records)
-        placed += [
-            ((k + 0.5) / count, records[k * rounds // count % len(records)]) for k in range(count)
-        ]
         notes.insert(0, f"{path}: {count:,} records an epoch, from its {len(records):,}")
-    return Records(
-        RecordList(record for _, record in sorted(placed, key=lambda pair: pair[0])),
+        copies, rest = divmod(count, len(records))
+        fixed = [*records] * copies
+        if data.mixes_unevenly:
+            fixed = _repeat_unevenly(records, count)
+        elif rest:
+            pools.append(Pool(len(records), rest))
+            pooled += records
+        # The data sets take turns, so that packing puts no copies of a record into one sample.
+        placed += [((k + 0.5) / len(fixed), record) for k, record in enumerate(fixed)]
+    placed.sort(key=lambda pair: pair[0])
+    return Mix(
+        RecordList([*(record for _, record in placed), *pooled]),
         validation or None,
         test or None,
         left_out=tuple(left_out),
         unused=tuple(item for dataset in sets.values() for item in dataset.unused),
         fields=tuple(item for dataset in sets.values() for item in dataset.fields),
         notes=tuple(dict.fromkeys(notes)),
+        unused_images=next(filter(None, (x.unused_images for x in sets.values())), None),
+        pools=tuple(pools),
     )
+
+
+def _remove_held_out_images(
+    training: dict[str, Sequence[Record]], validation: Sequence[Record]
+) -> Iterator[LeftOut]:
+    """Leave out the chats whose images another data set has held out, unless they are most."""
+    for path, records in training.items():
+        paths = {record.path for record in records}
+        held = list_images(chat for chat in validation if chat.path not in paths)
+        others = [record for record in records if held.isdisjoint(list_images([record]))]
+        if len(records) / 2 <= len(others) < len(records):
+            training[path] = others
+            yield LeftOut(path, "an image that is validated on", len(records) - len(others))
+
+
+def _repeat_unevenly(records: Sequence[Record], count: int) -> list[Record]:
+    """Return the records that releases up to 2b6fd98b took in every epoch. Nothing trains on them.
+
+    Their digest shows that a stored run's files are unchanged, if it has no other record of that.
+    """
+    rounds = -(-count // len(records)) * len(records)
+    return [records[k * rounds // count % len(records)] for k in range(count)]
 
 
 def _split_passages(records: Sequence[Record]) -> Iterator[Record]:

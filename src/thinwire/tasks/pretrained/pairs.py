@@ -16,14 +16,15 @@ from thinwire.data.record import Record
 from thinwire.data.table import LeftOut
 from thinwire.tasks import batches
 from thinwire.tasks.base import Data
-from thinwire.tasks.batches import Batch
-from thinwire.tasks.pretrained.mix import split_validation
+from thinwire.tasks.batches import Batch, Pool
+from thinwire.tasks.pretrained.mix import Mix
 from thinwire.tasks.pretrained.parts import count_truncated
 from thinwire.tasks.pretrained.places import compress_locations
 from thinwire.tasks.pretrained.samples import TextSamples, round_to_bucket
 from thinwire.tasks.pretrained.texts import list_left_out, read_records
 from thinwire.tasks.pretrained.token_lists import Tokens, tokens_from_lists
 from thinwire.tasks.pretrained.tokens import Tokenizer
+from thinwire.tasks.pretrained.validation import split_validation
 from thinwire.utils.console.words import counted
 
 
@@ -33,7 +34,9 @@ class PairSplit:
 
     inputs: Tokens
     outputs: Tokens
-    places: Tensor | None = None  # as in ``TextSplit``
+    # These are as in ``TextSplit``.
+    places: Tensor | None = None
+    pools: Sequence[Pool] = ()
 
 
 @dataclasses.dataclass(frozen=True)
@@ -124,11 +127,13 @@ def load_pairs(config: Config, model: Any, limit: int) -> Pairs:
     dataset = read_records(config)
     both: Sequence[Sequence[Record]] = (dataset.train, dataset.validation or ())
     if dataset.validation is None and data.validation != 0:
-        both = split_validation(dataset.train, data.held_out, data.seed)
+        both = split_validation(dataset.train, data)
     tokenizer = Tokenizer.from_config(config)
     builder = PairBuilder(config, tokenizer, model, limit)
     empty = PairSplit(tokens_from_lists([]), tokens_from_lists([]))
     splits = [builder.build_split(records) if records else empty for records in both]
+    if isinstance(dataset, Mix):  # Each record is one sample.
+        splits[0] = dataclasses.replace(splits[0], pools=dataset.pools)
     test = None if dataset.test is None else builder.build_split(dataset.test)
     present = [*splits, *([] if test is None else [test])]
     texts = [[split.inputs for split in present], [split.outputs for split in present]]
@@ -137,6 +142,8 @@ def load_pairs(config: Config, model: Any, limit: int) -> Pairs:
     for side in texts:
         for tokens in side:
             digest.update(tokens.ids.numpy().tobytes() + tokens.starts.numpy().tobytes())
+    for pool in splits[0].pools:
+        digest.update(pool.key)
     return Pairs(
         splits[0],
         splits[1],

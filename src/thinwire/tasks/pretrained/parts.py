@@ -5,24 +5,49 @@ from __future__ import annotations
 import collections
 import dataclasses
 import itertools
-from collections.abc import Sequence
-from typing import NamedTuple
+import warnings
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from thinwire.config.config import KINDS, TOKEN_CLASSIFIER, Config, ConfigError
 from thinwire.data.record import Record
 from thinwire.data.rules import switches
-from thinwire.tasks.batches import IGNORED, spaced_indices
+from thinwire.tasks.batches import IGNORED, Pool, spaced_indices
 from thinwire.tasks.pretrained.chats.rows import describe_turns
 from thinwire.tasks.pretrained.places import compress_locations
+from thinwire.tasks.pretrained.samples import pack_sample_bounds
 from thinwire.tasks.pretrained.tags import tokenize_tagged
-from thinwire.tasks.pretrained.token_lists import Tokens, spans_to_texts
+from thinwire.tasks.pretrained.token_lists import (
+    Tokens,
+    concat_tokens,
+    prepend_tokens,
+    spans_to_texts,
+)
 from thinwire.tasks.pretrained.tokens import Tokenizer
-from thinwire.utils.console.words import counted
+from thinwire.utils.array_file import Spool
+from thinwire.utils.console.words import counted, listed
 
 _NUM_PROBES = 100  # records
+#: The tensors of ``Tokens`` and of ``TextSplit`` that are stored.
+_TOKEN_ARRAYS = {
+    "ids": torch.int32,
+    "starts": torch.int64,
+    "loss_mask": torch.bool,
+    "targets": torch.int32,
+    "branches": torch.int32,
+}
+_SPLIT_ARRAYS = dict.fromkeys(["labels", "prefixes", "spans", "order"], torch.int64)
+_SPLIT_ARRAYS["places"] = torch.uint8
+_MAX_LOST = 3  # texts that are named
+#: The attributes in which a ``SplitBuilder`` counts.
+_COUNTS = (
+    *("num_truncated", "num_chunked", "dropped", "masked", "unlearned"),
+    *("num_lost_tokens", "num_lost_images", "tally", "first_lost"),
+)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -31,30 +56,95 @@ class TextSplit:
 
     ``places`` holds the locations of the texts in their files; see ``compress_locations``.
     ``prefixes`` has, for each pair of texts, the number of tokens that the two may share.
+
+    Attributes:
+        spans: The start and the end of each packed sample, int64 [samples, 2]. If None, the samples
+            are found from the tokens.
+        pools: Those of a mix, in samples.
+        order: For large data, the samples in a random order, int64.
+        is_partial: Whether that order goes on with samples that have not been tokenized.
+        spool: The files that the tensors of large data are mapped from, until they are stored.
     """
 
     tokens: Tokens
     labels: Tensor | None = None
     places: Tensor | None = None
     prefixes: Tensor | None = None
+    spans: Tensor | None = None
+    pools: Sequence[Pool] = ()
+    order: Tensor | None = None
+    is_partial: bool = False
+    spool: Spool | None = None
+
+    def to_arrays(self) -> dict[str, np.ndarray]:
+        """Return the tensors as 1-D arrays, without copying them."""
+        owners = dict.fromkeys(_TOKEN_ARRAYS, self.tokens) | dict.fromkeys(_SPLIT_ARRAYS, self)
+        tensors = {name: getattr(owner, name) for name, owner in owners.items()}
+        return {name: x.numpy().reshape(-1) for name, x in tensors.items() if x is not None}
+
+    @classmethod
+    def from_arrays(cls, arrays: Mapping[str, np.ndarray]) -> TextSplit:
+        """Return the split of a result of ``to_arrays``. Raises ValueError if they do not fit.
+
+        Missing token ids are 0, and take no memory.
+        """
+        with warnings.catch_warnings(action="ignore"):  # Mapped arrays are read-only.
+            tensors: dict[str, Any] = {name: torch.from_numpy(x) for name, x in arrays.items()}
+        for name, tensor in tensors.items():
+            if tensor.dtype != (_TOKEN_ARRAYS | _SPLIT_ARRAYS).get(name):
+                raise ValueError(f"its array {name} is of an unknown kind")
+        count = int(tensors["starts"][-1])
+        tensors.setdefault("ids", torch.zeros(1, dtype=torch.int32).expand(max(0, count)))
+        of_tokens = {name: tensors.pop(name) for name in _TOKEN_ARRAYS if name in tensors}
+        if any(len(x) != count for name, x in of_tokens.items() if name != "starts"):
+            raise ValueError("its arrays differ in their numbers of tokens")
+        if "spans" in tensors:
+            tensors["spans"] = tensors["spans"].view(-1, 2)
+        return cls(Tokens(**of_tokens), **tensors)
+
+    def count_samples(self) -> int:
+        """Return the number of samples, if they are spans, pairs or single texts."""
+        if self.spans is not None:
+            return len(self.spans)
+        return len(self.tokens if self.prefixes is None else self.prefixes)
 
     @property
     def description(self) -> str:
         """The size of the split, in words."""
         text = f"{len(self.tokens.ids):,} tokens of {counted(len(self.tokens), 'text')}"
         if self.tokens.loss_mask is not None:
-            text += f", of which {int(self.tokens.loss_mask.sum()):,} count"
-        return text
+            text += f", of which {np.count_nonzero(self.tokens.loss_mask.numpy()):,} count"
+        return f"{text}, and each epoch takes a part of them" if self.pools else text
 
     @property
     def has_targets(self) -> bool:
         """Whether there is anything to predict."""
         if self.labels is not None:
             return len(self.labels) > 0
+        if self.order is not None:  # Samples without a target have been left out.
+            return len(self.order) > 0
         mask, targets = self.tokens.loss_mask, self.tokens.targets
         if targets is not None:
             return bool((targets != IGNORED).any())
         return len(self.tokens.ids) > 1 and (mask is None or bool(mask[1:].any()))
+
+
+def concat_splits(splits: Sequence[TextSplit]) -> TextSplit:
+    """Join splits, without letting a packed sample have texts of two of them."""
+
+    def concat(tensors: Iterable[Tensor | None]) -> Tensor | None:
+        present = [tensor for tensor in tensors if tensor is not None]
+        return torch.cat(present) if present else None
+
+    offsets = itertools.accumulate((len(split.tokens.ids) for split in splits), initial=0)
+    spans = zip((split.spans for split in splits), offsets, strict=False)
+    return TextSplit(
+        concat_tokens([split.tokens for split in splits]),
+        concat(split.labels for split in splits),
+        concat(split.places for split in splits),
+        concat(split.prefixes for split in splits),
+        concat(bounds + offset for bounds, offset in spans if bounds is not None),
+    )
 
 
 class _Piece(NamedTuple):
@@ -83,6 +173,8 @@ class SplitBuilder:
         pad_id: The padding token of a decoder that classifies by the last other token. Texts end
             there, so that every stage knows that position.
         may_truncate: Whether long texts are truncated without being counted or refused.
+        first_lost: The places of the first texts that ``dropped``, ``masked`` or ``unlearned``
+            counts.
     """
 
     config: Config
@@ -101,9 +193,12 @@ class SplitBuilder:
     keeps_all: bool = False
     pad_id: int | None = None
     may_truncate: bool = False
+    first_lost: tuple[str, ...] = ()
 
-    def build_split(self, records: Sequence[Record]) -> TextSplit:
+    def build_split(self, records: Sequence[Record], leads: Mapping[int, int] = {}) -> TextSplit:
         """Tokenize records as one split.
+
+        ``leads`` has, by the index of a record that continues a text, the token before it.
 
         Raises ConfigError for a label that is not a class, and for a text that is too long unless
         truncation was requested.
@@ -115,13 +210,34 @@ class SplitBuilder:
         if not self.classes:
             tokens = self.tokenizer.encode_for_lm(records, self.config.data.loss, self.context)
             self.tally = self.tally + tokens.tally
-            return self._fit_to_context(records, tokens)
+            return self._fit_to_context(records, prepend_tokens(tokens, leads))
         tokens, sizes = self.tokenizer.encode_for_classifier(records, self.context)
         self._record_truncated(records, sizes)
         if self.pad_id is not None:
             tokens = _strip_padding(tokens, self.pad_id)
         labels = torch.tensor(list(map(self.class_index, records)))
         return TextSplit(tokens, labels, compress_locations(records))
+
+    def pack_split(self, split: TextSplit, whole: bool = False) -> TextSplit:
+        """Return a split with its ``spans``, if it has any; ``whole`` is as in ``Texts``."""
+        if not (whole or (self.packed and switches(self.config.data.rules).keeps_texts_apart)):
+            return split
+        spans = torch.stack(pack_sample_bounds(split.tokens, self.context), dim=1)
+        return dataclasses.replace(split, spans=spans)
+
+    def get_counts(self) -> dict[str, Any]:
+        """Return all that has been counted, for ``add_counts`` of a builder in another process."""
+        return {name: getattr(self, name) for name in _COUNTS}
+
+    def add_counts(self, counts: Mapping[str, Any]) -> None:
+        """Add a result of ``get_counts``."""
+        for name in _COUNTS:
+            setattr(self, name, getattr(self, name) + counts[name])
+        self.first_lost = self.first_lost[:_MAX_LOST]
+
+    def _name_lost(self, records: Iterable[Record]) -> None:
+        places = itertools.chain(self.first_lost, (record.where for record in records))
+        self.first_lost = tuple(itertools.islice(places, _MAX_LOST))
 
     def _record_truncated(self, records: Sequence[Record], sizes: Sequence[int]) -> None:
         """Count or refuse the texts that are too long, unless ``may_truncate`` is set."""
@@ -142,6 +258,10 @@ class SplitBuilder:
         if self.num_lost_tokens and self.config.data.long_texts is not None:
             lost = f"{counted(self.num_lost_tokens, 'token')} left out by --data.long-texts"
             note = f"{note}, {lost}" if note else lost
+        if self.first_lost:
+            note += (
+                f"; the first that teach nothing are in {listed([*dict.fromkeys(self.first_lost)])}"
+            )
         return [*filter(None, [note, describe_turns(self.tally)])]
 
     def describe_sampled_turns(self, records: Sequence[Record]) -> list[str]:
@@ -152,7 +272,7 @@ class SplitBuilder:
         note = describe_turns(builder.build_split(chats).tokens.tally) if chats else ""
         if builder.num_lost_images:
             note = "; ".join(builder.list_notes())
-        if note and len(sample) < len(records):
+        if note and (len(sample) < len(records) or not isinstance(records, list)):
             note = f"in a sample of {len(sample)} records, {note}"
         return [note] if note else []
 
@@ -162,6 +282,7 @@ class SplitBuilder:
         sizes = tokens.starts.diff().tolist()
         short = [record for record, n in zip(records, sizes, strict=True) if n <= self.context]
         self.dropped += len(records) - len(short)
+        self._name_lost(x for x, size in zip(records, sizes, strict=True) if size > self.context)
         self.num_lost_tokens += sum(size for size in sizes if size > self.context)
         return short
 
@@ -201,24 +322,40 @@ class SplitBuilder:
                 pieces += [_Piece(record, at, min(at + step + 1, end), bos) for at in starts]
             elif policy == "drop" and size > context:
                 self.dropped += 1
+                self._name_lost([record])
                 self.num_lost_tokens += size
             else:
                 self.num_truncated += int(policy is not None and size > context)
                 length = self._truncate(record, tokens.ids[first:end])
                 self.num_lost_tokens += size - length
                 pieces.append(_Piece(record, first, first + length))
-        mask = tokens.loss_mask
-        if mask is not None and is_left_to_packing:
-            self.unlearned += sum(not mask[piece.first : piece.end].any() for piece in pieces)
-        elif mask is not None and not self.keeps_all:  # as TRL leaves them out
-            before = len(pieces)
-            pieces = [piece for piece in pieces if mask[piece.first + 1 : piece.end].any()]
-            self.masked += before - len(pieces)
+        if tokens.loss_mask is not None:
+            pieces = self._select_learned(pieces, tokens.loss_mask.numpy(), is_left_to_packing)
         tokens = spans_to_texts(tokens, [(piece.first, piece.end) for piece in pieces])
+        ids = tokens.ids.numpy()
         for start, piece in zip(tokens.starts.tolist(), pieces, strict=False):
             if piece.bos is not None:
-                tokens.ids[start] = piece.bos
+                ids[start] = piece.bos
         return TextSplit(tokens, places=compress_locations(piece.record for piece in pieces))
+
+    def _select_learned(
+        self, pieces: list[_Piece], mask: np.ndarray, is_left_to_packing: bool
+    ) -> list[_Piece]:
+        """Count the pieces without a target, and drop them as TRL does, unless packing will."""
+        if is_left_to_packing:
+            lost = [piece.record for piece in pieces if not mask[piece.first : piece.end].any()]
+            self.unlearned += len(lost)
+            self._name_lost(lost)
+        if is_left_to_packing or self.keeps_all:
+            return pieces
+        learned = []
+        for piece in pieces:
+            if mask[piece.first + 1 : piece.end].any():
+                learned.append(piece)
+            else:
+                self.masked += 1
+                self._name_lost([piece.record])
+        return learned
 
     def _truncate(self, record: Record, ids: Tensor) -> int:
         """Return how many of a text's tokens fit into the context, and count the lost images."""

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import gzip
+import io
 import json
-import zlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 import torch
 from torch import Tensor
@@ -16,12 +17,21 @@ Place = tuple[str, str]
 
 
 def compress_locations(records: Iterable[Record]) -> Tensor:
-    """Return the places of ``records`` as compressed JSON, 1-D uint8."""
-    text = json.dumps([(record.path, record.place) for record in records])
-    return torch.frombuffer(bytearray(zlib.compress(text.encode(), level=1)), dtype=torch.uint8)
+    """Return the places of ``records`` as compressed JSON, 1-D uint8. Results may be joined."""
+    line = json.dumps([(record.path, record.place) for record in records]) + "\n"
+    packed = gzip.compress(line.encode(), compresslevel=1, mtime=0)
+    return torch.frombuffer(bytearray(packed), dtype=torch.uint8)
+
+
+def iter_locations(places: Tensor) -> Iterator[Place]:
+    """Yield the place of each text from results of ``compress_locations``."""
+    for line in gzip.GzipFile(fileobj=io.BytesIO(places.numpy().data)):
+        yield from map(tuple, json.loads(line))
 
 
 def decompress_locations(places: Tensor, indices: Iterable[int]) -> list[Place]:
-    """Return the places of the texts at ``indices`` from the result of ``compress_locations``."""
-    pairs = json.loads(zlib.decompress(places.numpy().tobytes()))
-    return [(pairs[index][0], pairs[index][1]) for index in indices]
+    """Return the places of the texts at ``indices``."""
+    indices = [*indices]
+    wanted = set(indices)
+    found = {at: place for at, place in enumerate(iter_locations(places)) if at in wanted}
+    return [found[index] for index in indices]

@@ -8,18 +8,23 @@ import itertools
 from typing import Any
 
 from thinwire.config.config import CAUSAL, KINDS, SEQ2SEQ, Config, ConfigError
-from thinwire.data.record import Record
+from thinwire.data import large
+from thinwire.data.record import Record, RecordList
 from thinwire.data.records import Records
 from thinwire.data.table import LeftOut
 from thinwire.tasks.base import NO_LIMIT
-from thinwire.tasks.batches import IGNORED
+from thinwire.tasks.batches import IGNORED, spaced_indices
 from thinwire.tasks.pretrained import pairs, texts
 from thinwire.tasks.pretrained.chats.checks import choose_asking
 from thinwire.tasks.pretrained.image_chats.catalog import show_images
 from thinwire.tasks.pretrained.model import load_hf_config
+from thinwire.tasks.pretrained.screening import screen_dataset
 from thinwire.tasks.pretrained.task import CausalTask
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.tasks.registry import task_of
+
+_NUM_TRIED = 1000  # records of large data
+_NUM_FIRST = 10  # beside them, since the first are shown
 
 
 class Preview:
@@ -29,6 +34,8 @@ class Preview:
         task = task_of(config)
         assert isinstance(task, CausalTask)
         self._config, self._tokenizer, self._limit = config, Tokenizer.from_config(config), NO_LIMIT
+        #: Whether ``screen`` has returned only a sample.
+        self.is_sampled = False
         #: The classes that the model has already.
         self.classes: list[str] | None = [*config.data.classes] or None
         with contextlib.suppress(ConfigError):  # A tokenizer alone will do.
@@ -36,9 +43,28 @@ class Preview:
             self._limit = task.max_positions(hf_config)
             self.classes = task.model_classes(config, hf_config)
 
-    def load_images(self, dataset: Records) -> None:
-        """Find the tokens of the images in ``dataset``, which the other methods need."""
+    def screen(self, dataset: Records) -> Records:
+        """Return the usable records of ``dataset``, which the other methods take.
+
+        Of large data, these are among a sample of the training records, and a note says that.
+        """
+        train = dataset.train
+        size = sum(record.size for record in train)
+        self.is_sampled = size > large.TOKENIZED and len(train) > _NUM_TRIED and not train.are_texts
+        if self.is_sampled:
+            indices = {*range(_NUM_FIRST), *spaced_indices(len(train), _NUM_TRIED).tolist()}
+            sample = RecordList(train[at] for at in sorted(indices))
+            note = f"only {len(sample):,} rows were tried with the model; a run tries all"
+            notes = note, *dataset.notes
+            # The readers' faults are those of all rows, and must not count against the sample.
+            dataset = dataclasses.replace(
+                dataset, train=sample, notes=notes, complete=False, unusable=()
+            )
+        if KINDS[self._config.model.kind] != SEQ2SEQ:
+            self._tokenizer.enable_cache()
+            dataset = screen_dataset(self._config, self._tokenizer, dataset)
         show_images(self._config, self._tokenizer, dataset.list_image_chats())
+        return dataset
 
     def list_left_out(self, dataset: Records) -> tuple[LeftOut, ...]:
         """Return all that a run leaves out of ``dataset``."""
@@ -48,7 +74,7 @@ class Preview:
         """Return the notes of a run that need few tokens."""
         config = self._config
         asking = choose_asking(config, dataset.train, self._tokenizer)
-        notes = [*asking.notes]
+        notes = [*filter(None, [texts.explain_unused_images(config, dataset)]), *asking.notes]
         if self._tokenizer.images is not None:
             notes += self._tokenizer.images.list_notes(config.data.max_pixels)
         if KINDS[config.model.kind] == CAUSAL:

@@ -105,6 +105,8 @@ class TextSamples(batches.Samples):
         separate: Whether the texts of a span do not attend to each other. The last token of each is
             then an input too, as in transformers, where the routers of a mixture of experts count
             it.
+        order: The texts or spans in a random order. It replaces their own, and ``limit`` takes the
+            first of them.
     """
 
     _lengths = torch.zeros(1)  # Subclasses that read their texts from disk don't know them.
@@ -118,11 +120,16 @@ class TextSamples(batches.Samples):
         limit: int | None = None,
         spans: tuple[Tensor, Tensor] | None = None,
         separate: bool = False,
+        order: Tensor | None = None,
     ) -> None:
         self._separate = separate and spans is not None
         self.tokens, self.context, self.pad, self.labels = tokens, context, pad, labels
         self.starts, self.stops = spans or (tokens.starts[:-1], tokens.starts[1:])
-        self.selected = batches.spaced_indices(len(self.starts), limit)
+        self.is_shuffled = order is not None
+        if order is None:
+            self.selected = batches.spaced_indices(len(self.starts), limit)
+        else:
+            self.selected = order[:limit]
         sizes = (self.stops - self.starts)[self.selected]
         self._sizes = sizes.clamp(max=context)
         predicts_next = labels is None and tokens.targets is None
@@ -166,7 +173,8 @@ class TextSamples(batches.Samples):
         shared = self.tokens.branches[at.clamp(max=len(self.tokens.ids) - 1)]
         if not (shared[~beyond] >= 0).any():
             return batch
-        shared[torch.isin(at, self.tokens.starts)] = 0
+        starts = self.tokens.starts  # ``isin`` would sort all of them for each batch.
+        shared[starts[torch.searchsorted(starts, at).clamp(max=len(starts) - 1)] == at] = 0
         return dataclasses.replace(batch, lengths=describe_texts(shared, lengths))
 
     def estimate_sample_lengths(self, batch_size: int) -> SampleLengths:

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from thinwire.config.config import Config
-from thinwire.tasks.base import Data, GenerationSetup, Model
+from thinwire.tasks.base import Data, GenerationSetup, Model, Task
 from thinwire.tasks.pretrained.task import CausalTask
 
 if TYPE_CHECKING:
@@ -18,6 +18,9 @@ class Seq2Seq(CausalTask):
 
     path_help = "a table with columns for question and answer, as .jsonl, .csv or .parquet"
     context, uses_outline = frozenset(), False
+
+    def load_data(self, config: Config, cache_dir: Path | None = None) -> Data:
+        return Task.load_data(self, config, cache_dir)  # Its data have no file of samples.
 
     def read_data(self, config: Config, cache_dir: Path | None) -> Data:
         from thinwire.tasks.pretrained import pairs

@@ -3,40 +3,50 @@
 from __future__ import annotations
 
 import collections
+from collections.abc import Mapping
 
 import numpy as np
-import torch
 from torch.nn import functional
 
-from thinwire.tasks.pretrained.large import StoredSplit
+from thinwire.data.stored import StoredRecords
 from thinwire.tasks.pretrained.parts import TextSplit
-from thinwire.tasks.pretrained.places import decompress_locations
+from thinwire.tasks.pretrained.places import iter_locations
 
 _MAX_FILES = 12  # that are named
 
 
-def describe_shares(split: TextSplit | StoredSplit, is_scored: bool) -> list[str]:
-    """Return a note with each file's share of the trained tokens, if there are several files."""
+def count_targets_by_file(split: TextSplit) -> collections.Counter[str]:
+    """Return the number of targets that a language model's split has from each file."""
     counts = collections.Counter[str]()
-    unit = "tokens"
-    if isinstance(split, StoredSplit):  # Its tokens are not known yet.
-        unit = "text"
-        names, numbers = split.records.files()
-        for name, size in zip(names, np.bincount(numbers, split.records.sizes), strict=False):
-            counts[name] += int(size)
-    elif split.places is not None and len(split.tokens):
-        tokens = split.tokens
-        # A pair has two texts.
-        count = len(tokens) if split.prefixes is None else len(split.prefixes)
-        paths = [path for path, _ in decompress_locations(split.places, range(count))]
-        if len({*paths}) == 1:
-            return []
-        mask = torch.ones_like(tokens.ids) if tokens.loss_mask is None else tokens.loss_mask
-        before = functional.pad(mask.cumsum(0), (1, 0))
-        # The first token of a text is no target.
-        targets = before[tokens.starts[1:]] - before[(tokens.starts[:-1] + 1).clamp(max=len(mask))]
-        for path, size in zip(paths, targets.view(count, -1).sum(1).tolist(), strict=True):
-            counts[path] += size
+    tokens = split.tokens
+    if split.places is None or not len(tokens):
+        return counts
+    # The first token of a text is no target.
+    firsts = (tokens.starts[:-1] + 1).minimum(tokens.starts[1:])
+    targets = tokens.starts[1:] - firsts
+    if tokens.loss_mask is not None:
+        before = functional.pad(tokens.loss_mask.cumsum(0), (1, 0))
+        targets = before[tokens.starts[1:]] - before[firsts]
+    if split.prefixes is not None:  # A pair has two texts.
+        targets = targets.view(-1, 2).sum(1)
+    # The places include those of the texts that a held-out tail has taken.
+    for (path, _), count in zip(iter_locations(split.places), targets.tolist(), strict=False):
+        counts[path] += count
+    return counts
+
+
+def count_bytes_by_file(records: StoredRecords) -> collections.Counter[str]:
+    """Return the size of the texts from each file, for records whose tokens are not known."""
+    counts = collections.Counter[str]()
+    names, numbers = records.files()
+    for name, size in zip(names, np.bincount(numbers, records.sizes), strict=False):
+        counts[name] += int(size)
+    return counts
+
+
+def describe_shares(by_file: Mapping[str, int], unit: str, is_scored: bool) -> list[str]:
+    """Return a note with each file's share of the ``unit``, if there are several files."""
+    counts = collections.Counter(by_file)
     total = counts.total()
     if len(counts) < 2 or not total:
         return []

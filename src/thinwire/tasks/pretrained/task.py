@@ -4,12 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import datetime
-import hashlib
 import importlib.util
-import json
 import logging
-import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -17,8 +13,16 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from thinwire.config.config import CAUSAL, KINDS, Config, ConfigError
 from thinwire.config.stored_settings import is_kept
 from thinwire.data.rules import switches
-from thinwire.tasks.base import NO_LIMIT, Data, GenerationSetup, Model, Task, sample_limits
-from thinwire.tasks.reading import SENT_TOKENS
+from thinwire.tasks.base import (
+    NO_LIMIT,
+    Data,
+    GenerationSetup,
+    Model,
+    Task,
+    count_needed_samples,
+    read_files_or_copy,
+    sample_limits,
+)
 from thinwire.utils.console.words import counted
 
 if TYPE_CHECKING:
@@ -30,6 +34,7 @@ if TYPE_CHECKING:
     from thinwire.tasks.batches import Samples, Splits
     from thinwire.tasks.pretrained.facts import ModelFacts
     from thinwire.tasks.pretrained.model import Pretrained
+    from thinwire.tasks.pretrained.texts import Texts
     from thinwire.tasks.pretrained.tokens import Tokenizer
 
 _REQUIRED_PACKAGES = ("transformers", "huggingface_hub")
@@ -105,50 +110,48 @@ class CausalTask(Task):
     def suggest_more_compute(self, config: Config) -> str:
         return f"--train.batch {2 * config.train.batch}"
 
-    def read_data(self, config: Config, cache_dir: Path | None) -> Data:
-        return self.load_texts(config, cache_dir, None)
+    def load_data(self, config: Config, cache_dir: Path | None = None) -> Data:
+        return self.load_texts(config, cache_dir)
 
     def load_texts(
         self,
         config: Config,
         cache_dir: Path | None,
-        tokenizer: Tokenizer | None,
+        tokenizer: Tokenizer | None = None,
         dataset: Records | None = None,
-    ) -> Data:
-        """Tokenize the data, unless another process has cached the tokens in ``cache_dir``."""
-        from thinwire.tasks.pretrained import outline, texts
-        from thinwire.tasks.pretrained.large import StoredSplit
+    ) -> Texts:
+        """Do ``load_data``, with the run's tokenizer and records if they are at hand."""
+        from thinwire.tasks.pretrained import sample_store
+
+        def read(config: Config) -> Texts:
+            return self._tokenize_files(config, cache_dir, tokenizer, dataset)
+
+        self.load_facts(config, cache_dir).check_stages(config)
+        return sample_store.load_samples(
+            config, cache_dir, lambda: read_files_or_copy(config, cache_dir, read)
+        )
+
+    def read_data(self, config: Config, cache_dir: Path | None) -> Data:
+        return self._tokenize_files(config, cache_dir, None, None)
+
+    def _tokenize_files(
+        self,
+        config: Config,
+        cache_dir: Path | None,
+        tokenizer: Tokenizer | None,
+        dataset: Records | None,
+    ) -> Texts:
         from thinwire.tasks.pretrained.model import load_hf_config
+        from thinwire.tasks.pretrained.texts import load_texts
 
         facts = self.load_facts(config, cache_dir)
-        facts.check_stages(config)
-        path = Path(str(config.data.path))
-        if path.name == SENT_TOKENS:
-            return outline.read_sent_tokens(path)
-        cache = None if cache_dir is None else cache_dir / f"tokens-{_token_cache_key(config)}"
-        if cache is not None and cache.exists():
-            return outline.from_bytes(cache.read_bytes())
         hf_config = load_hf_config(config)
         classes = self.model_classes(config, hf_config)
         pad_id = None
         if facts.pools_last_token and switches(config.data.rules).pools_by_pad_token:
             pad_id = hf_config.get_text_config().pad_token_id
-        data = texts.load_texts(
-            config,
-            facts.positions,
-            classes,
-            facts.vocab_size,
-            cache_dir,
-            pad_id,
-            tokenizer,
-            dataset,
-        )
-        if cache is not None and not isinstance(data.train, StoredSplit):
-            # The rename is atomic, so no other process reads half a file.
-            temporary = cache.with_name(f"{cache.name}-{os.getpid()}")
-            temporary.write_bytes(outline.to_bytes(data, with_tokens=True))
-            temporary.rename(cache)
-        return data
+        sizes = facts.positions, classes, facts.vocab_size
+        return load_texts(config, *sizes, cache_dir, pad_id, tokenizer, dataset)
 
     def check_weights(self, config: Config) -> None:
         from thinwire.models.files import Files
@@ -181,17 +184,17 @@ class CausalTask(Task):
         return None
 
     def serialize_data_outline(self, data: Data) -> bytes:
-        from thinwire.tasks.pretrained import outline
+        from thinwire.tasks.pretrained import sample_file
         from thinwire.tasks.pretrained.texts import Texts
 
         assert isinstance(data, Texts)
         # With images, the tokens decide the positions and the masks of every stage.
-        return outline.to_bytes(data) if data.images is None else outline.to_sent_tokens(data)
+        return sample_file.to_bytes(data, with_tokens=data.images is not None)
 
     def parse_data_outline(self, message: bytes) -> Data:
-        from thinwire.tasks.pretrained import outline
+        from thinwire.tasks.pretrained import sample_file
 
-        return outline.from_bytes(message)
+        return sample_file.from_bytes(message)
 
     def check_sample_count(self, config: Config, data: Data, count: int, microbatches: int) -> None:
         keeps_last = switches(config.data.rules).keeps_last_samples
@@ -209,7 +212,7 @@ class CausalTask(Task):
 
     def build_splits(self, config: Config, data: Data) -> Splits:
         from thinwire.tasks.gpt.text import ChunkSamples
-        from thinwire.tasks.pretrained.large import StoredSplit
+        from thinwire.tasks.pretrained.estimated_samples import StoredSplit
         from thinwire.tasks.pretrained.parts import TextSplit
         from thinwire.tasks.pretrained.samples import TextSamples, pack_sample_bounds
         from thinwire.tasks.pretrained.texts import Texts
@@ -222,24 +225,31 @@ class CausalTask(Task):
             if isinstance(split, StoredSplit):
                 return split.build_samples(data.pad, limit)
             tokens = split.tokens
-            if data.whole or (packs and separate):
+            spans = None
+            if split.spans is not None:
+                spans = split.spans[:, 0], split.spans[:, 1]
+            elif data.whole or (packs and separate):
                 spans = pack_sample_bounds(tokens, data.context)
-                return TextSamples(tokens, data.context, data.pad, None, limit, spans, separate)
-            if packs:
+            elif packs:
                 return ChunkSamples(tokens.ids, data.context, limit, tokens.loss_mask)
+            if split.order is not None:  # The file may have more samples than this run takes.
+                limit = count_needed_samples(config)
             return TextSamples(
-                tokens, data.context, data.pad, split.labels, limit, separate=separate
+                tokens, data.context, data.pad, split.labels, limit, spans, separate, split.order
             )
 
         return self.map_splits(config, data, build_samples)
 
     def map_splits(self, config: Config, data: Any, build: Callable[..., Samples]) -> Splits:
         """Return the samples that ``build(split, limit)`` makes of each split of ``data``."""
-        from thinwire.tasks.batches import Splits
+        from thinwire.tasks.batches import Splits, rotate_pools
 
         max_train, max_eval = sample_limits(config)
         test = None if data.test is None else build(data.test, max_eval)
-        return Splits(build(data.train, max_train), build(data.validation, max_eval), test)
+        training = build(data.train, None if data.train.pools else max_train)
+        if data.train.pools:
+            training.rotation = rotate_pools(config, len(training), data.train.pools)
+        return Splits(training, build(data.validation, max_eval), test)
 
     def make_model(self, config: Config, context: int, classes: Sequence[str]) -> Pretrained:
         """Return the model for texts of up to ``context`` tokens, without its weights."""
@@ -341,13 +351,3 @@ class TextClassifier(CausalTask):
         from thinwire.tasks.batches import IGNORED
 
         return tw.ClassLoss(IGNORED)
-
-
-def _token_cache_key(config: Config) -> str:
-    """Return a digest of the settings that determine the tokens."""
-    # The dtype, the date and the thinking are filled in after the data have first been read.
-    model = dataclasses.asdict(config.model) | {"dtype": None}
-    date = config.data.date or datetime.date.today().isoformat()
-    data = dataclasses.asdict(config.data) | {"date": date, "thinking": None}
-    settings = model, data, config.train.examples, config.train.dpo
-    return hashlib.sha256(json.dumps(settings).encode()).hexdigest()[:16]

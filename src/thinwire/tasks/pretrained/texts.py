@@ -6,12 +6,12 @@ import collections
 import dataclasses
 import functools
 import hashlib
-import itertools
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 
 from thinwire.config import held_out
@@ -21,10 +21,10 @@ from thinwire.data.conversations import ASSISTANT, is_pair
 from thinwire.data.record import Record, RecordList
 from thinwire.data.records import Records
 from thinwire.data.rules import switches
-from thinwire.data.table import LeftOut
+from thinwire.data.table import LeftOut, count_causes
 from thinwire.models.images.table import FIRST_ID
 from thinwire.tasks import reading
-from thinwire.tasks.base import NO_LIMIT, Data, sample_limits
+from thinwire.tasks.base import NO_LIMIT, Data
 from thinwire.tasks.batches import spaced_indices
 from thinwire.tasks.pretrained.chats.checks import (
     choose_asking,
@@ -32,28 +32,39 @@ from thinwire.tasks.pretrained.chats.checks import (
     list_dropped_thoughts,
     list_unreasoned,
 )
-from thinwire.tasks.pretrained.documents import count_samples, hold_out_ends, splits_texts
-from thinwire.tasks.pretrained.image_chats.catalog import show_images
+from thinwire.tasks.pretrained.documents import count_samples, splits_texts
+from thinwire.tasks.pretrained.estimated_samples import StoredSplit
+from thinwire.tasks.pretrained.example_prompts import pick_examples
+from thinwire.tasks.pretrained.image_chats.catalog import lend_images, show_images
 from thinwire.tasks.pretrained.image_chats.image_set import ImageSet
-from thinwire.tasks.pretrained.large import StoredSplit, make_stored_split
-from thinwire.tasks.pretrained.mix import mix_datasets, split_validation
+from thinwire.tasks.pretrained.mix import list_usual_epoch, mix_datasets
+from thinwire.tasks.pretrained.model import has_vision_tower, load_hf_config
 from thinwire.tasks.pretrained.parts import SplitBuilder, TextSplit
-from thinwire.tasks.pretrained.preferences.tokens import PreferenceBuilder, extract_pair_prompt
-from thinwire.tasks.pretrained.prompts import Prompt, extract_prompt
+from thinwire.tasks.pretrained.preferences.tokens import PreferenceBuilder
+from thinwire.tasks.pretrained.screening import (
+    add_faults,
+    keep_usable,
+    retry_screened,
+    screen_dataset,
+    select_inspected,
+)
 from thinwire.tasks.pretrained.segments import find_separator
-from thinwire.tasks.pretrained.shares import describe_shares
+from thinwire.tasks.pretrained.shares import count_targets_by_file, describe_shares
 from thinwire.tasks.pretrained.tags import sort_tags
-from thinwire.tasks.pretrained.token_lists import Tokens, tokens_from_lists
+from thinwire.tasks.pretrained.token_lists import tokens_from_lists
 from thinwire.tasks.pretrained.tokens import Tokenizer
+from thinwire.tasks.pretrained.training_split import build_training_split
+from thinwire.tasks.pretrained.validation import (
+    describe_trained_images,
+    hold_out_tail,
+    list_images,
+    split_records,
+)
+from thinwire.utils.console.errors import blame
 from thinwire.utils.console.words import counted
 from thinwire.utils.errors import DataError
 
 _NUM_PROBES = 501  # chats whose system prompts are compared
-#: From this many on, whole texts are held out; otherwise the end of the joined texts is.
-_MIN_TEXTS = 10
-_BEGINNING, _SHORT = 16, 256  # tokens of a text that is to be continued, and of a short prompt
-_CONTINUATION = 48  # tokens of such a text that are shown as expected
-_ENOUGH = 4000  # characters that have the tokens for both
 
 
 @dataclasses.dataclass(frozen=True)
@@ -71,6 +82,8 @@ class Texts(Data):
         system: The system prompt that most chats share, or "".
         arguments: The chat template's arguments for most chats; None if no chat is trained.
         has_pairs: Whether every two texts are the sides of a preference pair.
+        num_examples: The value of ``train.examples`` for which the prompts were picked.
+        hashes: The result of ``hash_records`` for the records that are trained on.
     """
 
     train: TextSplit | StoredSplit
@@ -97,6 +110,19 @@ class Texts(Data):
     records: Mapping[str, int] | None = None
     held_out: str = ""
     images: ImageSet | None = None
+    num_examples: int = 0
+    pinned: Sequence[int] = ()
+    unused_images: str | None = None
+    hashes: np.ndarray | None = None
+    folder: Path | None = None
+
+    def drop_training(self) -> Texts:
+        """Return the texts for scoring a run, in which held-out samples replace the trained ones.
+
+        They then decide which prefixes are shared, alike wherever the trained ones are missing.
+        """
+        held = self.validation if len(self.validation.tokens) else self.test
+        return self if held is None else dataclasses.replace(self, train=held, folder=None)
 
     def list_images(self, is_trained: bool) -> list[int]:
         if self.images is None:
@@ -163,111 +189,132 @@ def load_texts(
         tokenizer: The run's tokenizer, if it has been loaded.
         dataset: The run's records, if they have been read.
     """
-    data = config.data
     tokenizer = tokenizer or Tokenizer.from_config(config)
-    count = make_sample_counter(config, tokenizer, resolve_context(config, limit, data.pack))
-    dataset = dataset or read_records(config, model_classes, cache_dir, count)
-    show_images(config, tokenizer, dataset.list_image_chats())
-    images = tokenizer.images
-    asking = choose_asking(config, dataset.train, tokenizer)
-    builder = make_builder(config, tokenizer, dataset, limit, model_classes)
-    builder.pad_id = pad_id
-    packed, classes, context = builder.packed, builder.classes, builder.context
-    whole = packed and switches(data.rules).packs_whole_chats and not dataset.train.are_texts
-    train, validation = _split_records(builder, dataset, is_by_text=not packed or whole)
+    count = make_sample_counter(config, tokenizer, resolve_context(config, limit, config.data.pack))
+    read = functools.partial(read_records, config, model_classes, cache_dir, count)
+
+    def build_texts(dataset: Records) -> Texts:
+        show_images(config, tokenizer, dataset.list_image_chats())
+        builder = make_builder(config, tokenizer, dataset, limit, model_classes)
+        builder.pad_id = pad_id
+        with blame("--data.path", DataError):
+            return _build_texts(builder, dataset, vocab_size, cache_dir)
+
+    return retry_screened(build_texts, dataset or read(), lambda: read(screening=tokenizer))
+
+
+def _build_texts(
+    builder: SplitBuilder, dataset: Records, vocab_size: int | None, cache_dir: Path | None
+) -> Texts:
+    config = builder.config
+    data = config.data
+    tokenizer = builder.tokenizer
+    asking = choose_asking(config, select_inspected(config, tokenizer, dataset.train), tokenizer)
+    whole = builder.packed and switches(data.rules).packs_whole_chats
+    whole = whole and not dataset.train.are_texts
+    train, validation = split_records(builder, dataset, is_by_text=not builder.packed or whole)
     leaked: list[LeftOut] = []
     if dataset.validation is None and validation and switches(data.rules).finds_leaked_chats:
         train = RecordList(train)
         leaked = leaks.remove_held_out(train, [RecordList(validation)], data.rules) or []
-    training: TextSplit | StoredSplit | None = None
-    # In the other cases, the tokens of all texts decide which samples there are.
-    if data.long_texts is None and not config.train.dpo:
-        stored = dataclasses.replace(builder, keeps_all=True)
-        training = make_stored_split(stored, train, packed and not whole)
-    training = training or builder.build_split(train)
-    if validation is None:
-        assert isinstance(training, TextSplit)
-        separate = switches(data.rules).keeps_texts_apart
-        training, val_split = _hold_out_tail(training, data.held_out, separate, tokenizer.bos_id)
-    elif validation is train:  # All are only scored, and have been counted already.
-        val_split = dataclasses.replace(builder).build_split(validation)
-    elif validation:
+
+    # The training split goes last, since it may take minutes, and an error here would waste them.
+    val_split = TextSplit(tokens_from_lists([]))
+    if validation and validation is not train:
         val_split = builder.build_split(validation)
-    else:
-        val_split = TextSplit(tokens_from_lists([]))
     test = None if dataset.test is None else builder.build_split(dataset.test)
-    splits = {"train": training, "validate": val_split, "test": test}
-    _check_vocab(config, splits.values(), vocab_size, tokenizer)
+    training = build_training_split(builder, dataset, train, whole, cache_dir)
+    train_split = training.split
+    if validation is None or validation is train:
+        assert isinstance(train_split, TextSplit)
+        val_split = train_split  # All records are only scored, unless the tail is split off.
+        if validation is None:
+            separate = switches(data.rules).keeps_texts_apart
+            fraction = data.held_out
+            train_split, val_split = hold_out_tail(val_split, fraction, separate, tokenizer.bos_id)
+            shares = describe_shares(count_targets_by_file(train_split), "tokens", data.is_whole)
+            training = dataclasses.replace(training, notes=shares)
+
+    splits = {"train": train_split, "validate": val_split, "test": test}
+    _check_vocab(builder, splits.values(), training.largest_token, vocab_size)
     needed = splits | ({"validate": None} if validation is not None and not validation else {})
     if empty := [purpose for purpose, split in needed.items() if split and not split.has_targets]:
         raise _explain_empty(builder, empty[0], train)
-    examples = _pick_examples(
+    examples = pick_examples(
         config, tokenizer, train, validation, val_split, asking.arguments or {}
     )
+    images = tokenizer.images
+    notes = [*asking.notes]
+    if images is not None:
+        notes += images.list_notes(data.max_pixels)
+        notes += [] if data.is_whole else describe_trained_images(train, validation or ())
+    notes += [*training.notes, *builder.list_notes(), *loss_notes(config, dataset)]
+    notes += [*template_notes(config, dataset, tokenizer), *dataset.notes]
+    dataset = add_faults(dataset, training.faults)
     return Texts(
-        training,
-        val_split,
-        test,
-        context,
-        tokenizer.choose_pad_token(vocab_size),
-        (*classes,),
-        builder.num_truncated,
-        _hash_splits([*splits.values()], context, classes, images),
-        ",".join(data.weights),
-        dataset.skipped,
-        whole,
-        (
-            *asking.notes,
-            *(images.list_notes(data.max_pixels) if images else []),
-            *(
-                describe_shares(training, data.is_whole)
-                if KINDS[config.model.kind] == CAUSAL
-                else []
-            ),
-            *builder.list_notes(),
-            *([training.note] if isinstance(training, StoredSplit) else []),
-            *loss_notes(config, dataset),
-            *template_notes(config, dataset, tokenizer),
-            *dataset.notes,
-        ),
-        (*list_left_out(config, dataset, tokenizer), *leaked),
-        find_separator(tokenizer.hf) if is_pair(dataset.train[0].content) else None,
-        tokenizer.date,
-        [(prompt.text, prompt.ids) for prompt, _ in examples],
-        [(prompt.answer, is_trained) for prompt, is_trained in examples],
-        common_system_prompt(dataset.train),
-        asking.thinking,
-        asking.arguments,
-        config.train.dpo,
-        _count_records(config, dataset, len(validation or ())),
-        "" if data.is_whole else held_out.serialize_records(validation or ()),
-        images,
+        train=train_split,
+        validation=val_split,
+        test=test,
+        context=builder.context,
+        pad=tokenizer.choose_pad_token(vocab_size),
+        classes=(*builder.classes,),
+        cut=builder.num_truncated,
+        sha256=_hash_splits([training.digest or train_split, val_split, test], builder),
+        source=",".join(data.weights),
+        skipped=count_causes(dataset.left_out),
+        whole=whole,
+        notes=tuple(notes),
+        left_out=(*list_left_out(config, dataset, tokenizer), *leaked),
+        separator=find_separator(tokenizer.hf) if is_pair(dataset.train[0].content) else None,
+        date=tokenizer.date,
+        prompts=[(prompt.text, prompt.ids) for prompt, _ in examples],
+        expected=[(prompt.answer, is_trained) for prompt, is_trained in examples],
+        num_examples=config.train.examples,
+        system=common_system_prompt(dataset.train),
+        thinking=asking.thinking,
+        arguments=asking.arguments,
+        has_pairs=config.train.dpo,
+        records=_count_records(config, dataset, len(validation or ())),
+        held_out="" if data.is_whole else held_out.serialize_records(validation or ()),
+        pinned=[*data.pinned],
+        hashes=training.hashes,
+        images=images,
+        unused_images=explain_unused_images(config, dataset),
     )
+
+
+def explain_unused_images(config: Config, dataset: Records) -> str | None:
+    """Return why a new run is refused, if its model sees and the data's images would go unused."""
+    if dataset.unused_images is None or not has_vision_tower(load_hf_config(config)):
+        return None
+    return dataset.unused_images
 
 
 def _count_records(config: Config, dataset: Records, num_held_out: int) -> dict[str, int]:
     """Return the value of ``Data.records``."""
     noun = "texts" if dataset.train.are_texts else "chats"
-    total = len(dataset.train) + len(dataset.validation or ())
+    total = len(list_usual_epoch(dataset)) + len(dataset.validation or ())
     return {"pairs" if config.train.dpo else noun: total, "held_out": num_held_out}
 
 
 def _explain_empty(builder: SplitBuilder, purpose: str, train: Sequence[Record]) -> ConfigError:
     """Return the error for a split that has nothing to train, validate or test on."""
     config = builder.config
-    path = config.data.path
+    subject = f"--data.path: {config.data.path}"
+    if purpose == "validate" and config.data.validation_path:
+        subject = f"--data.validation: {config.data.validation_path}"
     if config.train.dpo:
         advice = "" if builder.masked else ", or a larger --model.context"
         reasons = "; ".join(builder.list_notes())
-        return ConfigError(
-            f"--data.path: {path} has no pair to {purpose} on: {reasons}; give more{advice}"
-        )
+        return ConfigError(f"{subject} has no pair to {purpose} on: {reasons}; give more{advice}")
     advice = "--model.context" if builder.num_truncated or builder.dropped else "--data.loss"
     within = ""
+    if builder.dropped:
+        within = f", since --data.long-texts drops texts of more than {builder.context:,} tokens"
     if builder.num_truncated:
         within = f" in the first {builder.context:,} tokens of its texts"
     return ConfigError(
-        f"--data.path: {path} has nothing to {purpose} on: no token that is to be "
+        f"{subject} has nothing to {purpose} on: no token that is to be "
         f"predicted{_missing_assistant_hint(config, train)}{within}; give more, or another "
         f"{advice} or --data.validation"
     )
@@ -284,97 +331,33 @@ def common_system_prompt(records: Sequence[Record]) -> str:
     return next((prompt for prompt, count in prompts.items() if 2 * count > len(indices)), "")
 
 
-def _pick_examples(
-    config: Config,
-    tokenizer: Tokenizer,
-    train: Sequence[Record],
-    validation: Sequence[Record] | None,
-    val_split: TextSplit,
-    defaults: Mapping[str, Any],
-) -> list[tuple[Prompt, bool]]:
-    """Return the prompts of ``train.examples``, each with whether it is trained on.
-
-    They are held out, except for the last of several, and for those that would be missing.
-    """
-    count = config.train.examples
-    if not count:
-        return []
-    held = _list_prompts(config, tokenizer, validation or (), defaults)
-    if validation is None:  # The end of the joined texts is held out.
-        held = _cut_beginnings(tokenizer, val_split.tokens.ids.tensor_split(count))
-    max_train, _ = sample_limits(config)
-    if max_train:
-        train = [train[index] for index in spaced_indices(len(train), max_train).tolist()]
-    trained = _list_prompts(config, tokenizer, train, defaults)
-    first = max(1, count - 1)
-    examples: dict[str, tuple[Prompt, bool]] = {}
-    for prompts, is_trained, limit in (
-        (held, False, first),
-        (trained, True, count),
-        (held, False, count),
-    ):
-        for prompt in prompts:
-            if len(examples) < limit:
-                examples.setdefault(prompt.text, (prompt, is_trained))
-    return [*examples.values()]
-
-
-def _list_prompts(
-    config: Config, tokenizer: Tokenizer, records: Sequence[Record], defaults: Mapping[str, Any]
-) -> list[Prompt]:
-    """Return some chats up to their first answer, or the beginnings of some texts.
-
-    Short ones come first, since all their logits are computed. Chats that have the template's
-    ``defaults`` are preferred, since a chat program asks with these.
-    """
-    count = config.train.examples
-    candidates = [*itertools.islice(records, 10 * count)]
-    usual = [
-        r for r in candidates if not defaults or tokenizer.choose_mode(r).arguments == defaults
-    ]
-    prompts: list[Prompt] = []
-    for record in usual if len(usual) >= count else candidates:
-        if record.rejected is not None:
-            prompts += filter(None, [extract_pair_prompt(record, tokenizer)])
-        elif isinstance(record.content, str):
-            start = dataclasses.replace(record, content=record.content[:_ENOUGH])
-            prompts += _cut_beginnings(tokenizer, [tokenizer.encode_for_lm([start], "all").ids])
-        elif (prompt := extract_prompt(record, tokenizer, config.data.loss)) is not None:
-            prompts.append(prompt)
-    return sorted(prompts, key=lambda prompt: max(len(prompt.ids), _SHORT))
-
-
-def _cut_beginnings(tokenizer: Tokenizer, texts: Iterable[torch.Tensor]) -> list[Prompt]:
-    """Return the beginning of each text as a prompt, whose answer is the continuation."""
-    prompts = []
-    for ids in texts:
-        cut = min(_BEGINNING, len(ids) // 2)
-        if cut:
-            text = tokenizer.hf.decode(ids[:cut].tolist(), skip_special_tokens=True)
-            prompts.append(
-                Prompt(str(text), ids[:cut].tolist(), ids[cut:][:_CONTINUATION].tolist())
-            )
-    return prompts
-
-
 def read_eval_records(
     config: Config, data: Texts, split: str, asker: Tokenizer
 ) -> Sequence[Record]:
-    """Read the records of the split ``val`` or ``test`` again, for a tokenizer that asks with them.
+    """Return the records of the split ``val`` or ``test``, for a tokenizer that asks with them.
 
     Raises ConfigError.
     """
-    dataset = read_records(config)
-    tokenizer = Tokenizer.from_config(config)
-    if data.images is not None:
-        for one in (tokenizer, asker):  # The base's tokenizer splits the data; the run's asks.
-            show_images(config, one, dataset.list_image_chats())
-        if asker.images != data.images:  # The stages know the images by their numbers.
-            raise ConfigError(f"the images of {data.source} have changed while they were scored")
+    if split == "val" and data.held_out:
+        records: Sequence[Record] = held_out.parse_records(json.loads(data.held_out))
+    else:
+        records = _read_split_again(config, data, split)
+    if data.images is not None:  # The stages know the images by their numbers.
+        if not list_images(records) <= data.images.numbers.keys():
+            raise ConfigError(f"the images of {data.source} have changed since they were read")
+        lend_images(config, asker, data.images)
+    return records
+
+
+def _read_split_again(config: Config, data: Texts, split: str) -> Sequence[Record]:
+    tokenizer = Tokenizer.from_config(config)  # The base's tokenizer splits the data.
+    dataset = read_records(config, screening=tokenizer)
     if split == "test":
         return dataset.test or ()
+    show_images(config, tokenizer, dataset.list_image_chats())
     builder = make_builder(config, tokenizer, dataset, data.context, None)
-    return _split_records(builder, dataset, is_by_text=not builder.packed or data.whole)[1] or ()
+    records = split_records(builder, dataset, is_by_text=not builder.packed or data.whole)[1] or ()
+    return records if isinstance(records, list) else keep_usable(config, tokenizer, records)
 
 
 def loss_notes(config: Config, dataset: Records) -> list[str]:
@@ -399,22 +382,23 @@ def template_notes(config: Config, dataset: Records, tokenizer: Tokenizer) -> li
 
 
 def _check_vocab(
-    config: Config,
+    builder: SplitBuilder,
     splits: Iterable[TextSplit | StoredSplit | None],
+    largest: int,
     vocab_size: int | None,
-    tokenizer: Tokenizer,
 ) -> None:
-    """Refuse tokens that are outside the model's vocabulary of ``vocab_size`` tokens."""
-    token_ids = [split.tokens.ids for split in splits if isinstance(split, TextSplit)]
-    if tokenizer.images is not None:
-        token_ids = [ids[ids < FIRST_ID] for ids in token_ids]
-    largest = max((int(ids.max()) for ids in token_ids if len(ids)), default=0)
+    """Refuse tokens beyond a vocabulary of ``vocab_size``; ``largest`` stands for large data."""
+    tokenizer = builder.tokenizer
+    for split in splits:
+        if isinstance(split, TextSplit) and split.order is None:
+            ids = split.tokens.ids.numpy()
+            largest = max(largest, int(ids.max(initial=0, where=ids < FIRST_ID)))
     if vocab_size is not None and largest >= vocab_size:
         name = tokenizer.hf.convert_ids_to_tokens(largest)
         raise ConfigError(
-            f"--model.path: the tokenizer in {config.model.path} has token {largest:,}, but the "
-            f"model knows {vocab_size:,}, and so has no weights for '{name}'; give the model the "
-            "tokenizer that it was trained with"
+            f"--model.path: the tokenizer in {builder.config.model.path} has token {largest:,}, "
+            f"but the model knows {vocab_size:,}, and so has no weights for '{name}'; give the "
+            "model the tokenizer that it was trained with"
         )
 
 
@@ -432,23 +416,29 @@ def read_records(
     model_classes: Sequence[str] | None = None,
     cache_dir: Path | None = None,
     count: Callable[[Sequence[Record]], int] = len,
+    screening: Tokenizer | None = None,
 ) -> Records:
     """Return the records of a run, read by the rules that it began with. Raises ConfigError.
 
     ``count`` is the result of ``make_sample_counter``; only the training records depend on it.
+    With the tokenizer ``screening``, the records that it refuses are left out.
     """
     data, request = config.data, reading.make_hf_data_request(config, model_classes)
     if Path(request.path).name == held_out.HELD_OUT:
         records, _ = held_out.read_records(Path(request.path))
         return Records(records, records)
+
+    def read_dataset(path: str) -> Records:
+        one = dataclasses.replace(request, path=path)
+        is_in_memory = data.mix or one.wanted.tagged or one.wanted.pairs or config.train.dpo
+        dataset = one.read() if is_in_memory else large.load(one, cache_dir)
+        return dataset if screening is None else screen_dataset(config, screening, dataset)
+
     try:
         if data.mix:
             splits = (KINDS[config.model.kind] == CAUSAL and data.pack) or splits_texts(config)
-            return mix_datasets(
-                data, lambda path: dataclasses.replace(request, path=path).read(), splits, count
-            )
-        is_in_memory = request.wanted.tagged or request.wanted.pairs or config.train.dpo
-        dataset = request.read() if is_in_memory else large.load(request, cache_dir)
+            return mix_datasets(data, read_dataset, splits, count)
+        dataset = read_dataset(request.path)
         if data.is_whole and dataset.validation is None:
             return dataclasses.replace(dataset, validation=dataset.train)
         return dataset
@@ -480,12 +470,13 @@ def list_left_out(config: Config, dataset: Records, tokenizer: Tokenizer) -> tup
         return dataset.account(reading.why_field_unused)
     loss = ASSISTANT if config.train.dpo and tokenizer.writes_turns else config.data.loss
     left_out = dataset.account(lambda field: tokenizer.explain_unused(field, loss))
-    calls = list_dropped_calls(dataset.train, tokenizer)
+    inspected = select_inspected(config, tokenizer, dataset.train)
+    calls = list_dropped_calls(inspected, tokenizer)
     if KINDS[config.model.kind] != CAUSAL:
         return (*left_out, *calls)
     if tokenizer.writes_turns:
-        return (*left_out, *calls, *list_unreasoned(dataset.train, tokenizer))
-    return (*left_out, *calls, *list_dropped_thoughts(dataset.train, tokenizer, loss))
+        return (*left_out, *calls, *list_unreasoned(inspected, tokenizer))
+    return (*left_out, *calls, *list_dropped_thoughts(inspected, tokenizer, loss))
 
 
 def _missing_assistant_hint(config: Config, records: Sequence[Record]) -> str:
@@ -514,66 +505,6 @@ def _resolve_classes(
     return tuple(names)
 
 
-def _split_records(
-    builder: SplitBuilder, dataset: Records, is_by_text: bool
-) -> tuple[Sequence[Record], Sequence[Record] | None]:
-    """Return the training and validation records; the latter are None for a few joined texts, which
-    are split later."""
-    data = builder.config.data
-    if dataset.validation is not None or data.validation == 0:
-        return dataset.train, dataset.validation or ()
-    train: Sequence[Record] = dataset.train
-    if data.long_texts == "drop" or builder.config.train.dpo:
-        train = builder.drop_long(train)  # so that no text is held out that is then left out
-        if not train:
-            return train, ()
-    if builder.config.train.dpo and len(train) == 1:
-        dropped = "".join(f" ({note})" for note in builder.list_notes())
-        raise ConfigError(
-            f"--data.path: {data.path} has only one pair to train on{dropped}; give more, so that "
-            "some can be kept for validation, or set --data.validation 0"
-        )
-    is_causal = KINDS[builder.config.model.kind] == CAUSAL and not builder.config.train.dpo
-    is_alone = len(train) == 1 and not is_by_text
-    if is_causal and switches(data.rules).splits_documents and not is_alone:
-        heads, tails, others = hold_out_ends(train, data.held_out)
-        if heads and len(others) >= _MIN_TEXTS:
-            others, whole_texts = split_validation(others, data.held_out, data.seed)
-            tails += whole_texts
-        if tails:
-            return [*heads, *others], tails
-    if len(train) < _MIN_TEXTS and not is_by_text:
-        return train, None
-    return split_validation(train, data.held_out, data.seed)
-
-
-def _hold_out_tail(
-    split: TextSplit, fraction: float, separate: bool, bos: int | None
-) -> tuple[TextSplit, TextSplit]:
-    """Split off the last ``fraction`` of the tokens for validation, and return both splits.
-
-    Each split is a single text, unless ``separate`` keeps the boundaries between texts. The tail
-    begins with ``bos``, if that is given.
-    """
-    ids, mask = split.tokens.ids, split.tokens.loss_mask
-    cut = len(ids) - round(fraction * len(ids))
-    starts = split.tokens.starts[1:-1].tolist() if separate else []
-    if bos is not None and cut < len(ids) and cut not in starts:
-        ids = torch.cat([ids[:cut], ids.new_tensor([bos]), ids[cut:]])
-        mask = None if mask is None else torch.cat([mask[: cut + 1], mask[cut:]])
-        starts = [at + 1 if at > cut else at for at in starts]
-
-    def slice_split(span: slice) -> TextSplit:
-        counted = None if mask is None else mask[span]
-        inner = [at - span.start for at in starts if span.start < at < span.stop]
-        return TextSplit(Tokens(ids[span], torch.tensor([0, *inner, len(ids[span])]), counted))
-
-    head = dataclasses.replace(
-        slice_split(slice(0, cut)), places=split.places if separate else None
-    )
-    return head, slice_split(slice(cut, len(ids)))
-
-
 _PACKED_CONTEXT = 1024
 _UNLIMITED_CONTEXT = 8192  # The stages are declared with this length, so it has to be finite.
 
@@ -594,23 +525,22 @@ def resolve_context(config: Config, limit: int, packed: bool) -> int:
 
 
 def _hash_splits(
-    splits: Sequence[TextSplit | StoredSplit | None],
-    context: int,
-    classes: Sequence[str],
-    images: ImageSet | None = None,
+    splits: Sequence[TextSplit | StoredSplit | bytes | None], builder: SplitBuilder
 ) -> str:
-    digest = hashlib.sha256(json.dumps([context, *classes]).encode())
+    """Return the digest of some splits, of which large data are given by their own digest."""
+    digest = hashlib.sha256(json.dumps([builder.context, *builder.classes]).encode())
+    images = builder.tokenizer.images
     if images is not None:  # The ids say nothing of an image's content.
         digest.update(json.dumps([images.options, *images.numbers]).encode())
     for split in splits:
-        if split is None:
-            digest.update(b"none")
-            continue
-        if isinstance(split, StoredSplit):
-            digest.update(split.records.sha256.encode())
+        if not isinstance(split, TextSplit):
+            assert not isinstance(split, StoredSplit)
+            digest.update(split or b"none")
             continue
         tensors = [split.tokens.ids, split.tokens.starts, split.tokens.loss_mask, split.labels]
         tensors += [x for x in (split.tokens.targets, split.tokens.branches) if x is not None]
         for tensor in tensors:
             digest.update(b"-" if tensor is None else tensor.numpy().tobytes())
+        for pool in split.pools:
+            digest.update(pool.key)
     return digest.hexdigest()

@@ -6,7 +6,8 @@ import array
 import collections
 import dataclasses
 import itertools
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 import numpy as np
 import torch
@@ -102,7 +103,29 @@ def spans_to_texts(tokens: Tokens, spans: Sequence[tuple[int, int]]) -> Tokens:
         return torch.cat([values[:0], *(values[first:end] for first, end in spans)])
 
     starts = torch.tensor([0, *(end - first for first, end in spans)]).cumsum(0)
+    if [*itertools.pairwise(tokens.starts.tolist())] == spans:  # as is usual, and much faster
+        return tokens
     mask = None if tokens.loss_mask is None else gather_spans(tokens.loss_mask)
     branches = None if tokens.branches is None else gather_spans(tokens.branches)
     ids = gather_spans(tokens.ids)
     return dataclasses.replace(tokens, ids=ids, starts=starts, loss_mask=mask, branches=branches)
+
+
+def prepend_tokens(tokens: Tokens, leads: Mapping[int, int]) -> Tokens:
+    """Return the texts with one more token before each one whose index ``leads`` has."""
+    if not leads:
+        return tokens
+    starts = tokens.starts.numpy()
+    places = starts[[*leads]]
+
+    def insert(values: Tensor | None, new: Any) -> Any:
+        return None if values is None else torch.from_numpy(np.insert(values.numpy(), places, new))
+
+    added_before = np.searchsorted(sorted(leads), np.arange(len(starts)))
+    return dataclasses.replace(
+        tokens,
+        ids=insert(tokens.ids, [*leads.values()]),
+        starts=torch.from_numpy(starts + added_before),
+        loss_mask=insert(tokens.loss_mask, True),
+        branches=insert(tokens.branches, -1),
+    )

@@ -52,7 +52,7 @@ from thinwire.utils.console.bar import tracked
 from thinwire.utils.console.errors import blame
 from thinwire.utils.console.words import one_line
 
-_CHUNK = 2048  # records
+CHUNK = 2048  # records that are tokenized at a time
 _IMAGE_CHUNK = 32  # Each image has hundreds of tokens.
 _MAX_TEMPLATES = 64  # sets of arguments whose probes are kept
 _PROCESSOR_TEMPLATE = "chat_template.json"
@@ -112,6 +112,7 @@ class Tokenizer:
         self.writes_turns = self._switches.writes_turns and turns == "each"
         self._writer = ChatWriter(self.hf, functools.cache(get_repeat_cost))
         self._cache: dict[tuple[Any, ...], Row] | None = None
+        self._skips_offsets = False
         #: The images that chats may have, after ``use_images``.
         self.images: ImageSet | None = None
         self._image_writer: ImageWriter | None = None
@@ -367,7 +368,7 @@ class Tokenizer:
         ``loss`` selects the tokens of messages that count. A chat has only as many branches as fit
         into ``context`` tokens.
         """
-        size = _CHUNK if self.images is None else _IMAGE_CHUNK
+        size = CHUNK if self.images is None else _IMAGE_CHUNK
         chunks = (self.encode_rows(chunk, loss, context) for chunk in iter_chunks(records, size))
         return concat_tokens([tokens_from_rows(rows, loss != "all") for rows in chunks])
 
@@ -526,7 +527,21 @@ class Tokenizer:
     def encode_plain(self, texts: list[str]) -> list[list[int]]:
         """Tokenize texts that a language model reads without the chat template."""
         first = [] if self.bos_id is None else [self.bos_id]
-        return [ids if ids[:1] == first else first + ids for ids in self.encode_texts(texts)]
+        if self._skips_offsets:
+            encoded = self._encode_without_offsets(texts)
+        else:
+            encoded = self.encode_texts(texts)
+        return [ids if not first or ids[:1] == first else first + ids for ids in encoded]
+
+    def skip_offsets(self, trial: str) -> None:
+        """Let ``encode_plain`` take a faster way, if a ``trial`` text gets the same tokens so."""
+        expected = self.encode_texts([trial])  # This call also turns the backend's truncation off.
+        with contextlib.suppress(AttributeError):  # Not every tokenizer has that backend.
+            self._skips_offsets = self._encode_without_offsets([trial]) == expected
+
+    def _encode_without_offsets(self, texts: list[str]) -> list[list[int]]:
+        encoded = (x.ids for x in self.hf.backend_tokenizer.encode_batch_fast(texts))
+        return [ids[1:] if self._has_double_bos(ids) else ids for ids in encoded]
 
     def _has_double_bos(self, ids: list[int]) -> bool:
         """Whether the tokenizer has added a BOS token to a text that has one."""
@@ -721,10 +736,12 @@ def _fetch_tokenizer_files(origin: Files) -> str:
     return origin.source if (folder / "tokenizer.json").is_file() else str(folder)
 
 
-def iter_chunks(records: Sequence[Record], size: int = _CHUNK) -> Iterator[Sequence[Record]]:
+def iter_chunks(records: Sequence[Record], size: int = CHUNK) -> Iterator[Sequence[Record]]:
     """Yield the records in chunks, since a tokenizer's output is a hundred times as large as the
     ids."""
-    starts = range(0, max(1, len(records)), size)
+    if len(records) <= size:  # Its caller may be showing a progress of its own.
+        return iter([records[:]])
+    starts = range(0, len(records), size)
     return (records[at : at + size] for at in tracked("tokenizing", starts, len(starts)))
 
 

@@ -95,11 +95,15 @@ def resume_run(run: Run, run_folder: RunFolder, screen: Console) -> ResumedProgr
     with contextlib.suppress(ConfigError):
         before = expand_local_steps(before)
     metadata["replicas"] = before.parallel.data
+    migrates = metadata["text"] != run.data.sha256
     _check_resumable(run, run_folder, metadata, before, checkpoint.key.step)
     for line in _describe_resume_changes(run, metadata):
         _print_resume_line(screen, line)
     is_alike = checkpoint.has_same_layout and _can_use_own_shards(before, run.config)
-    if is_alike and _has_tied_copies(run, checkpoint):
+    if migrates:  # The references are those of other samples.
+        progress, _ = _restore_by_name(run, run_folder, checkpoint, metadata)
+        lines = [_describe_migration(run, metadata, progress.step)]
+    elif is_alike and _has_tied_copies(run, checkpoint):
         progress, lines = _restore_own_shard(run, run_folder, checkpoint, before)
     else:
         progress, lines = _restore_by_name(run, run_folder, checkpoint, metadata)
@@ -155,11 +159,17 @@ def _check_resumable(
 ) -> None:
     """Raise ConfigError if the data or settings have changed, or no steps are left."""
     prefix = f"--resume {run_folder.folder}"
-    if metadata["text"] != run.data.sha256:
+    migrates = metadata["text"] != run.data.sha256
+    # A replica that follows others gets their weights, whatever its own were trained on.
+    if migrates and not (
+        metadata["text"] in run.config.data.earlier_digests or run.place.is_follower
+    ):
         raise ConfigError(f"{prefix}: {run.task.mismatch_message}")
     for entry in resumed_settings.iter_forbidden_changes(old_config, run.config):
         raise ConfigError(f"{prefix}: {entry.name} is not what the run was trained with")
-    if metadata["steps_per_epoch"] != run.steps_per_epoch:
+    # Of large data, a run of more steps has more samples.
+    has_other_samples = migrates or run.samples.training.is_shuffled
+    if metadata["steps_per_epoch"] != run.steps_per_epoch and not has_other_samples:
         raise ConfigError(
             f"{prefix}: with {run.config.pipeline.microbatches} micro-batches and "
             f"parallel.data {run.config.parallel.data} an epoch has {run.steps_per_epoch} steps, "
@@ -167,15 +177,19 @@ def _check_resumable(
         )
     if run.place.is_follower:
         return
-    if run.steps < metadata["steps"]:
-        raise ConfigError(
-            f"{prefix}: {run.steps} steps are fewer than its {metadata['steps']}; a resumed run "
-            "can only train longer"
-        )
-    if metadata["complete"] and step == run.steps:
+    # After a migration, the same epochs may have some steps more or fewer.
+    train = run.config.train
+    is_as_long = (train.epochs, train.steps) == (old_config.train.epochs, old_config.train.steps)
+    least = step if migrates and is_as_long else metadata["steps"]
+    if metadata["complete"] and step == metadata["steps"] and (is_as_long or step == run.steps):
         raise RunCompleteError(
             f"{prefix} is complete: all {step} steps are done; raise --train.epochs or "
             "--train.steps to train longer"
+        )
+    if run.steps < least:
+        raise ConfigError(
+            f"{prefix}: {run.steps} steps are fewer than its {least}; a resumed run can only train "
+            "longer"
         )
     stale = metadata["journal"].get("best", {}).get("stale", 0)
     if metadata["complete"] and stale >= (run.config.train.early_stopping_patience or math.inf):
@@ -183,6 +197,25 @@ def _check_resumable(
             f"{prefix} has stopped early, after step {step}; raise "
             f"--train.early-stopping-patience above {stale} to train longer"
         )
+
+
+def _describe_migration(run: Run, metadata: Mapping[str, Any], step: int) -> str:
+    """Say what a run keeps whose files now give other samples, and what that may cost."""
+    epoch, done = divmod(step, run.steps_per_epoch)
+    effect = "the next epoch is the first with the new samples"
+    if done:
+        effect = (
+            f"the rest of epoch {epoch + 1} may repeat samples of its first "
+            f"{counted(done, 'step')}, and skip as many others"
+        )
+    if metadata["steps_per_epoch"] != run.steps_per_epoch:
+        effect += (
+            f"; an epoch has {run.steps_per_epoch} steps instead of {metadata['steps_per_epoch']}"
+        )
+    return (
+        "the samples have changed, since this release reads the same files better. The run keeps "
+        f"its weights, optimizer, step and held-out records, and drops its references; {effect}"
+    )
 
 
 def _describe_resume_changes(run: Run, metadata: Mapping[str, Any]) -> list[str]:

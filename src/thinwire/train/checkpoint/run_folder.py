@@ -20,6 +20,7 @@ from thinwire.config import by_name
 from thinwire.config.config import Config, ConfigError, PlanConfig
 from thinwire.config.held_out import HELD_OUT
 from thinwire.config.kept_data import KEPT_DATA
+from thinwire.config.kept_samples import KEPT_SAMPLES
 from thinwire.config.run_info import RUN_FILE, STAND_IN, RunInfo
 from thinwire.config.spelling import CONFIG_FILE
 from thinwire.config.stored_settings import KEPT
@@ -138,7 +139,8 @@ def clear_if_unstarted(folder: Path) -> None:
     """Empty the folder of a run that has ended before its first step, so that the same command can
     be typed again."""
     paths = [*folder.iterdir()]
-    prepared = {RUN_FILE, LOG_FILE, CONFIG_FILE, KEPT, KEPT_DATA, HELD_OUT, "key", TOKEN_FILE}
+    prepared = {RUN_FILE, LOG_FILE, CONFIG_FILE, KEPT, "key", TOKEN_FILE}
+    prepared |= {KEPT_DATA, KEPT_SAMPLES, HELD_OUT}
     if {path.name for path in paths} <= prepared:
         for path in paths:
             if path.is_dir():

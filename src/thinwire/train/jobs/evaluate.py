@@ -40,10 +40,11 @@ from thinwire.tasks.batches import Samples
 from thinwire.tasks.registry import task_of
 from thinwire.train import exact_match, statistics
 from thinwire.train.build import Run, build_run
+from thinwire.train.checkpoint.earlier_samples import load_scored_data
 from thinwire.train.checkpoint.latest import LatestCheckpoint, find_checkpoint
 from thinwire.train.checkpoint.metrics import replace_non_finite
 from thinwire.train.checkpoint.resume import first_replica_shards, load_weights, read_saved_config
-from thinwire.train.checkpoint.run_data import describe_data_change
+from thinwire.train.checkpoint.run_data import describe_data_change, has_outlived_files
 from thinwire.train.checkpoint.run_folder import RunFolder, open_read_only
 from thinwire.train.evaluation import evaluate, try_float16
 from thinwire.train.first_weights import load_initial_adapter
@@ -67,7 +68,7 @@ BaseScores = dict[object, tuple[Evaluation, dict[str, Any]]]
 def prepare_evaluation(config: Config, folder: Path, scratch: Path) -> Config:
     """Read the data before other machines join, and return the settings of those to be scored."""
     with waiting(console(config.json), "reading the data …"):
-        data = task_of(config).load_data(config, scratch)
+        config, data = load_scored_data(config, folder, scratch)
     with process_group():
         run_folder = open_read_only(config, folder, 0, 0)
         return own_file.prefer_held_out(config, data, run_folder, console(config.json))[0]
@@ -281,7 +282,7 @@ def _note_changed_data(
     """Say and return if other samples are split off than in training, since a file has changed."""
     if config.data.is_whole or request.save:  # Other data are meant, or may be.
         return False
-    if Path(data.source).name == HELD_OUT:
+    if Path(data.source).name == HELD_OUT or has_outlived_files(config.data, folder):
         line = "the run's data have changed or are gone, so its copy of the held-out samples is"
         say(screen, f"note: {line} scored; give an edited file another name to score all of it")
         return False

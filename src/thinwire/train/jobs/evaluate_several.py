@@ -18,6 +18,7 @@ from thinwire.models.loading import reuse_frozen_weights
 from thinwire.tasks.base import Data
 from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint import base_model
+from thinwire.train.checkpoint.earlier_samples import load_scored_data
 from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.train.jobs.evaluate import BaseScores, evaluate_run
 from thinwire.train.place import RankPlace
@@ -65,7 +66,10 @@ def evaluate_runs(
             if place.rank == 0:
                 base_model.check_base_unchanged(config, stored.folder)
             with waiting(screen, "reading the data …"):
-                data = _send_data(config, place) if is_joined else task_of(config).load_data(config)
+                if is_joined:
+                    config, data = _send_data(config, stored.folder, place)
+                else:
+                    config, data = load_scored_data(config, stored.folder, None)
             job = dataclasses.replace(other.request, finds_own_data=not is_joined)
             documents.append(evaluate_run(config, data, place, stored, job, screen, bases))
     if place.rank == 0:
@@ -92,19 +96,21 @@ def _fit_to_processes(other: OtherRun, first: ResolvedConfig, place: RankPlace) 
     return ResolvedConfig.freeze(config, nproc=first.nproc, nprocs=first.nprocs, **changes)
 
 
-def _send_data(config: ResolvedConfig, place: RankPlace) -> Data:
+def _send_data(
+    config: ResolvedConfig, folder: Path, place: RankPlace
+) -> tuple[ResolvedConfig, Data]:
     """Read texts on the first rank, and give their tokens to the others (collective)."""
-    from thinwire.tasks.pretrained import outline
+    from thinwire.tasks.pretrained import sample_file
     from thinwire.tasks.pretrained.parts import TextSplit
     from thinwire.tasks.pretrained.texts import Texts
 
     if place.rank:
-        return outline.from_bytes(ranks.receive_bytes(0))
-    data = task_of(config).load_data(config)
+        return config, sample_file.from_bytes(ranks.receive_bytes(0))
+    config, data = load_scored_data(config, folder, None)
     assert isinstance(data, Texts)
     if not isinstance(data.train, TextSplit):  # A large split stays on disk, and is not scored.
-        data = dataclasses.replace(data, train=data.validation)
-    message = outline.to_sent_tokens(data)
+        data = data.drop_training()
+    message = sample_file.to_bytes(data, with_tokens=True)
     for rank in range(1, place.world_size):
         ranks.send_bytes(message, rank)
-    return data
+    return config, data

@@ -15,7 +15,7 @@ from thinwire.config.requests import ArrangeRequest, DoctorRequest, GenerateRequ
 from thinwire.config.run_info import RunInfo
 from thinwire.planning import threads
 from thinwire.planning.waiting import wait_for_all_ranks
-from thinwire.train.checkpoint import base_model, run_folder
+from thinwire.train.checkpoint import base_model, run_data, run_folder
 from thinwire.train.checkpoint.stop import Stopped
 from thinwire.train.jobs import compare, export
 from thinwire.train.jobs.doctor import run_doctor
@@ -40,7 +40,7 @@ def execute_job(
     mirrors = process.echoes_progress and request is None and not config.compare
     screen = console(to_stderr=config.json, quiet=process.rank != 0 and not mirrors)
     if request is None:
-        stored = _open_run_folder(config, folder, resumed, process, screen)
+        stored = _open_run_folder(config, data, folder, resumed, process, screen)
         stored.usual_settings = process.usual_settings
         result = _train_and_export(config, data, place, stored, process, screen)
     elif isinstance(request, DoctorRequest):
@@ -59,7 +59,12 @@ def execute_job(
 
 
 def _open_run_folder(
-    config: Config, folder: Path | None, resumed: bool, process: ProcessInfo, screen: Console
+    config: Config,
+    data: Any,
+    folder: Path | None,
+    resumed: bool,
+    process: ProcessInfo,
+    screen: Console,
 ) -> run_folder.RunFolder:
     timeout = config.pipeline.first_deadline
     if process.rank == 0:
@@ -75,6 +80,7 @@ def _open_run_folder(
         with waiting(screen, "checking the base model …"), wait_for_all_ranks(timeout):
             if process.local_rank == 0:
                 base_model.record_or_check_base(config, stored.folder)
+                run_data.store_samples(config, data, stored.folder)
     return stored
 
 

@@ -26,6 +26,8 @@ from thinwire.planning.resolve.resolve import resolve
 from thinwire.planning.threads import count_idle_threads
 from thinwire.tasks.base import Data, share_models
 from thinwire.tasks.cuts import stage_blocks
+from thinwire.tasks.pretrained.estimated_samples import StoredSplit
+from thinwire.tasks.pretrained.texts import Texts
 from thinwire.tasks.registry import task_of
 from thinwire.train.jobs.arrange import Choice, Way, search_arrangement
 from thinwire.utils.console.screen import console
@@ -41,7 +43,7 @@ def forecast_run(request: ArrangeRequest, surveyor: Copies, scratch: Path) -> di
     """
     config = resolve(request.compose_survey())
     torch.set_num_threads(count_idle_threads(config))
-    data = task_of(config).load_data(config, scratch)
+    data = task_of(config).load_data(config.with_estimated_lengths(), scratch)
     check_image_settings(ResolvedConfig.freeze(config, machines=len(surveyor.machines.sites)), data)
     with process_group():
         choice = _arrange(config, data, surveyor, request)
@@ -66,6 +68,7 @@ def forecast_run(request: ArrangeRequest, surveyor: Copies, scratch: Path) -> di
     first = search.sites.sites[best.layout.order[0]]
     return report.results_to_dict(search, candidates, best, changes) | {
         "fits": True,
+        "is_sampled": isinstance(data, Texts) and isinstance(data.train, StoredSplit),
         "dtype": fit.config.model.dtype,
         "batch": search.work.batch,
         "batch_counts": fit.work.sample_noun,

@@ -12,8 +12,9 @@ from thinwire.config.config import Config, ConfigError, ResolvedConfig
 from thinwire.data import files
 from thinwire.tasks.base import Data
 from thinwire.tasks.registry import task_of
+from thinwire.train.checkpoint.earlier_samples import load_scored_data
 from thinwire.train.checkpoint.latest import scan_shards
-from thinwire.train.checkpoint.run_data import describe_data_change
+from thinwire.train.checkpoint.run_data import describe_data_change, has_outlived_files
 from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.utils.console.screen import say
 
@@ -52,7 +53,10 @@ def _load_as_trained(config: Config, run_folder: RunFolder) -> tuple[Config, Dat
         config, data=dataclasses.replace(trained.data, path=path), model=model, train=train
     )
     try:
-        data = task_of(config).load_data(config)
+        if is_named or (is_copy and not has_outlived_files(trained.data, run_folder.folder)):
+            config, data = load_scored_data(config, run_folder.folder, None)
+        else:
+            data = task_of(config).load_data(config)
     except ConfigError:  # The run could not have been trained on them.
         data = None
 
@@ -60,7 +64,9 @@ def _load_as_trained(config: Config, run_folder: RunFolder) -> tuple[Config, Dat
     # in the checkpoint tells.
     checkpoints = scan_shards(run_folder, with_backup=True).shards.values()
     digests = [shard.manifest.get("text") for shards in checkpoints for shard in shards.values()]
-    is_own = data is not None and (is_named or data.sha256 in digests)
+    is_own = data is not None and (
+        is_named or not {data.sha256, *config.data.earlier_digests}.isdisjoint(digests)
+    )
     answers = ranks.gather_json([data is not None, is_own])
     if data is None or not all(is_read for is_read, _ in answers):
         return None

@@ -127,7 +127,7 @@ def _build_image_preview(path: str, label: str | None, rules: int) -> dict[str, 
                 itertools.islice(train.pictures(), _SAMPLES), train.labels, strict=False
             )
         ],
-        "left_out": [vars(item) for item in images.left_out],
+        "left_out": [item.to_json() for item in images.left_out],
         "notes": list(images.notes),
     }
 
@@ -147,8 +147,9 @@ def _build_text_preview(config: Config, path: str) -> dict[str, Any]:
             wanted = dataclasses.replace(wanted, images=config.data.max_pixels > 0)
         request = dataclasses.replace(request, wanted=wanted)
     dataset = request.read(seconds=_SECONDS)
-    first = [_truncate_record(record) for record in dataset.train[:_SAMPLES]]
-    notes = list(dataset.notes)
+    usable = dataset if model is None else model.screen(dataset)
+    first = [_truncate_record(record) for record in usable.train[:_SAMPLES]]
+    notes = list(usable.notes)
     if request.wanted.labelled is None and "no label" in dataset.skipped:
         notes.append(
             "only a classifier leaves out rows without a label; name one with --model.path"
@@ -161,15 +162,16 @@ def _build_text_preview(config: Config, path: str) -> dict[str, Any]:
             )
         left_out = dataset.account(_guess_omission_reason)
     else:
-        model.load_images(dataset)
-        notes += model.list_notes(dataset)
-        left_out = model.list_left_out(dataset)
+        notes += model.list_notes(usable)
+        left_out = model.list_left_out(usable)
     samples = [
         _describe_sample(x, model.tokenize_record(dataset, x) if model else {}) for x in first
     ]
     for sample in samples:
         for image in sample.get("images", ()):
             image["tokens"] = model.count_image_tokens(image["digest"]) if model else None
+    if model is not None and not model.is_sampled:
+        dataset = usable
     images = {image.digest for chat in dataset.list_image_chats() for image in chat.images}
     return {
         "path": path,
@@ -181,7 +183,7 @@ def _build_text_preview(config: Config, path: str) -> dict[str, Any]:
         "classes": dataset.classes,
         **({"images": len(images)} if images else {}),
         "samples": samples,
-        "left_out": [vars(item) for item in left_out],
+        "left_out": [item.to_json() for item in left_out],
         "notes": notes,
     }
 

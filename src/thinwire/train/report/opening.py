@@ -100,7 +100,7 @@ def _describe_model(run: Run) -> str:
 
 
 def _describe_data(run: Run) -> str:
-    training = counted(len(run.samples.training), run.task.sample_noun)
+    training = counted(run.samples.training.epoch_size, run.task.sample_noun)
     text = f"{training} to train, {len(run.samples.validation):,} to validate"
     if run.config.data.loss != "all":
         text += ", loss on the answers"

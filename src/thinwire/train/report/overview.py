@@ -88,7 +88,7 @@ def format_overview(
     link = config.link
     task = task_of(config)
     noun = task.sample_noun
-    training_samples = len(samples.training)
+    training_samples = samples.training.epoch_size
     left_out = build_sampler(config, task, samples.training).num_dropped
     validated = f"{len(samples.validation):,}" if len(samples.validation) else "none"
     counts = [f"{counted(training_samples, noun)} to train", f"{validated} to validate"]
@@ -190,7 +190,7 @@ def few_steps_warning(config: Config, samples: Splits, steps: int) -> str | None
     changes = []
     if is_packed:
         changes.append("set --data.pack false")
-    if train.samples == len(samples.training):
+    if train.samples == samples.training.epoch_size:
         changes.append("raise --train.samples")
     if config.replica_batch > 1:
         changes.append("lower --train.batch")
@@ -201,7 +201,7 @@ def few_steps_warning(config: Config, samples: Splits, steps: int) -> str | None
         advice += "; thinwire finetune has defaults for fine-tuning"
     return (
         f"warning: this run has only {counted(steps, 'optimizer step')}, from "
-        f"{counted(len(samples.training), noun)} in batches "
+        f"{counted(samples.training.epoch_size, noun)} in batches "
         f"of {train.batch:,} for {counted(train.epochs, 'epoch')}, so the model may learn little; "
         f"{advice}"
     )

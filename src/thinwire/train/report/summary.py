@@ -86,7 +86,7 @@ def build_summary(run: Run, journal: Journal, scores: dict[str, float]) -> dict[
         "data": {
             "source": data.source,
             "sha256": data.sha256,
-            "left_out": [vars(item) for item in data.left_out],
+            "left_out": [item.to_json() for item in data.left_out],
             "notes": [*data.notes],
             **data.statistics,
         },

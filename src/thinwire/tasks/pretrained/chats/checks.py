@@ -1,4 +1,7 @@
-"""Looks at a run's chats before step 1: how they are asked, and what their template leaves out."""
+"""Looks at a run's chats before step 1: how they are asked, and what their template leaves out.
+
+The functions take a result of ``select_inspected``: a list of all records, or a tuple of some.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,6 @@ from thinwire.tasks.pretrained.prompts import find_answers
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils.console.words import counted, listed
 
-_NUM_STORED = 501  # records that are looked at if the data are on disk
 _NUM_CHECKED = 32  # chats whose prompts are compared with their tokens
 _SHOWN_TOKENS = 6
 _MARK = "probe7x7q{}q"
@@ -52,7 +54,7 @@ def choose_asking(config: Config, records: Sequence[Record], tokenizer: Tokenize
     """
     if KINDS[config.model.kind] != CAUSAL:
         return Asking()
-    sides = (side for record in _records_to_inspect(records) for side in record.sides)
+    sides = (side for record in records for side in record.sides)
     chats = [side for side in sides if tokenizer.uses_template(side, config.data.loss)]
     if not chats:
         return Asking()
@@ -79,12 +81,6 @@ def choose_asking(config: Config, records: Sequence[Record], tokenizer: Tokenize
     if tokenizer.writes_turns:
         notes += _check_stop_token(tokenizer)
     return Asking(tokenizer.thinking_mode, arguments, tuple(notes))
-
-
-def _records_to_inspect(records: Sequence[Record]) -> Sequence[Record]:
-    if isinstance(records, list):
-        return records
-    return [records[index] for index in spaced_indices(len(records), _NUM_STORED).tolist()]
 
 
 def _common_arguments(of_chats: Sequence[dict[str, Any]]) -> dict[str, Any]:
@@ -185,13 +181,12 @@ def list_unreasoned(records: Sequence[Record], tokenizer: Tokenizer) -> list[Lef
     """Return the earlier answers that are masked, since they have no reasoning."""
     if tokenizer.thinking is None or not tokenizer.thinking.is_known:
         return []
-    inspected = _records_to_inspect(records)
     count = 0
-    for record in inspected:
+    for record in records:
         for side in tokenizer.pin_sides(record):
             places = tokenizer.find_unreasoned(side)
             count += sum(at >= side.prompt_length and is_learned(side.content[at]) for at in places)
-    what = f"earlier answers without reasoning{_describe_sample(inspected, records)}"
+    what = f"earlier answers without reasoning{_describe_sample(records)}"
     why = "they are masked, since a model with thinking on is not to skip its thought"
     return [LeftOut(what, why, count)] if count else []
 
@@ -201,9 +196,8 @@ def list_dropped_thoughts(
 ) -> list[LeftOut]:
     """Return the thoughts in the contents of earlier answers, if the template leaves them out."""
     thinking, key = tokenizer.thinking, REASONING[0]
-    inspected = _records_to_inspect(records)
     fields = []
-    for record in inspected:
+    for record in records:
         if isinstance(record.content, str) or thinking is None or not thinking.is_known:
             continue
         moved = thinking.move_thoughts(record.content, True)
@@ -214,23 +208,22 @@ def list_dropped_thoughts(
             if key in moved[at] and moved[at]["content"] != record.content[at]["content"]
         ]
     why = tokenizer.explain_unused(fields[0], loss) if fields else None
-    what = f"thoughts of earlier answers{_describe_sample(inspected, records)}"
+    what = f"thoughts of earlier answers{_describe_sample(records)}"
     return [LeftOut(what, why, len(fields))] if why else []
 
 
-def _describe_sample(inspected: Sequence[Record], records: Sequence[Record]) -> str:
-    return "" if len(inspected) == len(records) else f" in a sample of {len(inspected)} chats"
+def _describe_sample(records: Sequence[Record]) -> str:
+    return "" if isinstance(records, list) else f" in a sample of {len(records)} chats"
 
 
 def list_dropped_calls(records: Sequence[Record], tokenizer: Tokenizer) -> list[LeftOut]:
     """Return the calls of tools, and the texts beside them, that the chat template leaves out."""
     if not tokenizer.hf.chat_template:
         return []
-    inspected = _records_to_inspect(records)
     dropped_by_shape: dict[tuple[Any, ...], list[str]] = {}
     counts = collections.Counter[str]()
     first_places: dict[str, str] = {}
-    for record in inspected:
+    for record in records:
         messages = record.content
         if isinstance(messages, str) or not any(m.get("tool_calls") for m in messages):
             continue
@@ -243,7 +236,7 @@ def list_dropped_calls(records: Sequence[Record], tokenizer: Tokenizer) -> list[
         for what in dropped_by_shape[shape]:
             counts[what] += 1
             first_places.setdefault(what, record.where)
-    among = _describe_sample(inspected, records)
+    among = _describe_sample(records)
     return [
         LeftOut(
             what + among, f"the chat template does not write that, as in {first_places[what]}", n

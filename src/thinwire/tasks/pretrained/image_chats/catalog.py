@@ -65,10 +65,7 @@ def show_images(config: Config, tokenizer: Tokenizer, chats: Sequence[Record]) -
     if not chats:
         return
     if not has_vision_tower(load_hf_config(config)):
-        raise ConfigError(
-            f"{chats[0].where} has an image, but {config.model.path} has no vision tower; choose a "
-            "model that sees, or leave columns of images out with --data.max-pixels 0"
-        )
+        raise ConfigError(f"{chats[0].where} {_describe_blindness(config)}")
     if not config.data.max_pixels:
         raise ConfigError("the run has left images out with --data.max-pixels 0, so it takes none")
     processor = Processor(config.model.source, tokenizer.hf)
@@ -83,9 +80,46 @@ def show_images(config: Config, tokenizer: Tokenizer, chats: Sequence[Record]) -
     layouts = [findings.layouts[number] for number in used]
     with blame("--data.path", ValueError):
         table = ImageTable(findings.interface, layouts, [used[number] for number in numbers])
-    template = None if config.data.chat_template else processor.hf.chat_template
     images = ImageSet(table, files, findings.options, findings.excess)
+    lend_images(config, tokenizer, images, processor)
+
+
+def lend_images(
+    config: Config, tokenizer: Tokenizer, images: ImageSet, processor: Processor | None = None
+) -> None:
+    """Let a tokenizer write chats with ``images`` that have been listed already."""
+    processor = processor or Processor(config.model.source, tokenizer.hf)
+    template = None if config.data.chat_template else processor.hf.chat_template
     tokenizer.use_images(images, processor.token, template)
+
+
+def find_unusable_images(
+    config: Config, tokenizer: Tokenizer, chats: Sequence[Record]
+) -> dict[str, str]:
+    """Return why ``show_images`` would refuse some images of these chats, by their digests."""
+    files = {file.digest: file for chat in chats for file in chat.images}
+    if not files:
+        return {}
+    if not has_vision_tower(load_hf_config(config)):
+        return dict.fromkeys(files, f"it {_describe_blindness(config)}")
+    processor = Processor(config.model.source, tokenizer.hf)
+    with contextlib.suppress(Exception):  # ``show_images`` reports a fault of the model.
+        processor.set_options(processor.limit_pixels(config.data.max_pixels)[0])
+    reasons = {}
+    for size, file in {_name_size(file): file for file in files.values()}.items():
+        try:
+            processor.process([make_blank_image(file.width, file.height)])
+        except (ValueError, ArithmeticError) as error:
+            pixels = f"{file.width} × {file.height} pixels"
+            reasons[size] = f"an image of {pixels} can't be used ({one_line(error)})"
+    return {key: reasons[_name_size(x)] for key, x in files.items() if _name_size(x) in reasons}
+
+
+def _describe_blindness(config: Config) -> str:
+    return (
+        f"has an image, but {config.model.path} has no vision tower; choose a model that sees, or "
+        "leave columns of images out with --data.max-pixels 0"
+    )
 
 
 def _name_size(file: ImageFile) -> str:

@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from thinwire.tasks.base import Model
-from thinwire.tasks.batches import IGNORED, Batch, Samples, spaced_indices
+from thinwire.tasks.batches import IGNORED, Batch, Rotation, Samples, spaced_indices
 from thinwire.tasks.pretrained.samples import describe_texts, round_to_bucket
 from thinwire.tasks.pretrained.token_lists import Tokens
 
@@ -40,6 +40,7 @@ class PreferenceSamples(Samples):
     pad: int
     limit: int | None = None
     shares_prompts: bool = False
+    rotation: Rotation | None = None
 
     @functools.cached_property
     def _pairs(self) -> Tensor:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import torch
@@ -169,7 +169,7 @@ class PreferenceBuilder(SplitBuilder):
                 usable.append(record)
         return usable
 
-    def build_split(self, records: Sequence[Record]) -> TextSplit:
+    def build_split(self, records: Sequence[Record], leads: Mapping[int, int] = {}) -> TextSplit:
         """Tokenize pairs as one split, and cut each side at the end of the context."""
         records = records if self.keeps_all else self.drop_long(records)
         if not records:

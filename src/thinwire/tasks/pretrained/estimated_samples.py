@@ -1,27 +1,37 @@
-"""Samples of texts that are stored on disk, and are tokenized when a step needs them."""
+"""Samples of large data that are tokenized when a step needs them, and cut by estimated lengths.
+
+This file is frozen, since the stored runs of releases up to 2b6fd98b resume with these samples. It
+also serves classifiers, and jobs that only look at a sample. New runs take ``large_split.py``.
+"""
 
 from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import Sequence
+from collections.abc import Callable
+from typing import TypeVar
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from thinwire.config.config import ConfigError
 from thinwire.data.record import Record
 from thinwire.data.rules import switches
 from thinwire.data.stored import StoredRecords
 from thinwire.data.stream import TextStream
+from thinwire.data.unusable import Faults
 from thinwire.tasks import batches
 from thinwire.tasks.batches import IGNORED, Batch
 from thinwire.tasks.gpt.text import ChunkSamples
 from thinwire.tasks.pretrained.documents import splits_texts
 from thinwire.tasks.pretrained.parts import SplitBuilder
 from thinwire.tasks.pretrained.samples import TextSamples, mask_across_texts
+from thinwire.tasks.pretrained.screening import keep_usable, select_inspected
 from thinwire.tasks.pretrained.token_lists import Tokens, concat_tokens
+from thinwire.utils.console.wrapping import to_stderr
 
+T = TypeVar("T")
 _NUM_PROBES = 64  # places
 _STEP = 0.95  # of the bytes that a sample has on average, so that few tokens fall between two
 _LONGEST_WORD = 64  # bytes; where no blank is so near, as in Chinese, a text may begin anywhere
@@ -45,6 +55,7 @@ class StoredSplit:
 
     labels = None
     prefixes = None
+    pools = ()
     has_targets = True
 
     @functools.cached_property
@@ -74,14 +85,16 @@ class StoredSplit:
         """A note on how these samples differ from those of data in memory."""
         effect = f"texts end after {self.builder.context:,} tokens"
         if self.windows:
-            effect = "a few tokens come twice or not at all"
+            effect = "denser text loses tokens, often a tenth, while others come twice"
         elif self.builder.packed:
             cut = 100 * self.packs.truncated_fraction()
             effect = f"long ones are split; about {cut:.1f} % of the tokens are cut off"
         if not self.builder.classes:
-            effect += "; --data.long-texts split tokenizes all at the start"
+            effect += "; a new run tokenizes all at the start"
         has_turns = not (self.windows or self.builder.classes)
-        turns = self.builder.describe_sampled_turns(self.records) if has_turns else []
+        builder = self.builder
+        inspected = select_inspected(builder.config, builder.tokenizer, self.records)
+        turns = builder.describe_sampled_turns(inspected) if has_turns else []
         return "; ".join([f"these data are tokenized as training needs them, and {effect}", *turns])
 
     @functools.cached_property
@@ -102,16 +115,14 @@ class StoredSplit:
 
 
 def make_stored_split(
-    builder: SplitBuilder, records: Sequence[Record], windows: bool
+    builder: SplitBuilder, records: StoredRecords, windows: bool
 ) -> StoredSplit | None:
     """Return the split of stored records.
 
-    Returns None for records in memory, if ranks that read no data would need the length of each
-    text, and if plain texts that are not packed have to be split.
+    Returns None if ranks that read no data would need the length of each text, and
+    if plain texts that are not packed have to be split.
     """
     config = builder.config
-    if not isinstance(records, StoredRecords):
-        return None
     if not windows:
         if config.processes // config.parallel.data > 2:
             return None
@@ -124,6 +135,25 @@ def make_stored_split(
         # A long text is only found during training, when it is too late to refuse it.
         builder = dataclasses.replace(builder, packed=packed, may_truncate=True)
     return StoredSplit(records, builder, windows)
+
+
+def _tokenize_or_blank(
+    builder: SplitBuilder, records: list[Record], tokenize: Callable[[list[Record]], T]
+) -> T:
+    """Tokenize records during training. An unusable one is named, and counts as an empty text."""
+    try:
+        return tokenize(records)
+    except ConfigError:
+        faults = Faults()
+        usable = {*map(id, keep_usable(builder.config, builder.tokenizer, records, faults))}
+    for item in faults.list_left_out():
+        _name_once(f"thinwire: left out: {item}")
+    return tokenize([x if id(x) in usable else dataclasses.replace(x, content="") for x in records])
+
+
+@functools.cache
+def _name_once(line: str) -> None:
+    to_stderr(line)
 
 
 class TokenStream:
@@ -230,7 +260,7 @@ class RecordSamples(TextSamples):
         key = indices.tolist()
         if self._latest is None or self._latest[0] != key:
             records = [self._records[row] for row in self.selected[indices].tolist()]
-            split = self._builder.build_split(records)
+            split = _tokenize_or_blank(self._builder, records, self._builder.build_split)
             apart = switches(self._builder.config.data.rules).keeps_texts_apart
             tokens = split.tokens
             samples = TextSamples(tokens, self.context, self.pad, split.labels, separate=apart)
@@ -282,7 +312,9 @@ class ChatPacking:
 
     def _tokenize_records(self, first: int, end: int) -> Tokens:
         loss = self._builder.config.data.loss
-        return self._builder.tokenizer.encode_for_lm(self._records[first:end], loss, self.context)
+        tokenizer = self._builder.tokenizer
+        encode = functools.partial(tokenizer.encode_for_lm, loss=loss, context=self.context)
+        return _tokenize_or_blank(self._builder, self._records[first:end], encode)
 
     def locate_sample(self, index: int) -> tuple[Tokens, int, int]:
         """Return the tokens of a sample's group, and where the sample begins and ends in them."""

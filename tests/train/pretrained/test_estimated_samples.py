@@ -1,4 +1,4 @@
-"""Texts too large for memory as samples, whose tokens are made when a step needs them."""
+"""The frozen samples of large data, whose tokens are made when a step needs them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from thinwire.cli.train import read_arguments
 from thinwire.data import large
 from thinwire.planning.resolve.consistency import complete_config
 from thinwire.tasks.batches import Samples
-from thinwire.tasks.pretrained import outline
+from thinwire.tasks.pretrained import sample_file
 from thinwire.tasks.pretrained.texts import Texts
 from thinwire.tasks.registry import task_of
 
@@ -31,6 +31,8 @@ def texts(path: Path, count: int, seed: int = 5) -> list[str]:
 
 
 def given(model: str, path: Path, *words: str) -> tuple[Texts, Samples, Any]:
+    if "--model.kind=classifier" not in words:
+        words += ("--data.estimate-lengths=true",)
     config = complete_config(
         read_arguments([f"--model.path={model}", f"--data.path={path}", *words])
     )
@@ -41,7 +43,7 @@ def given(model: str, path: Path, *words: str) -> tuple[Texts, Samples, Any]:
 
 
 @pytest.mark.long
-def test_all_samples_are_full_and_hardly_a_token_is_left_out(
+def test_all_samples_are_full_and_about_as_many_as_the_tokens_give(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(large, "LARGE", 0)
@@ -105,7 +107,7 @@ def test_ranks_that_read_nothing_arrive_at_as_many_samples(
     found, samples, task = given(
         saved.save(tmp_path / "model"), tmp_path / "a.jsonl", "--model.context=32"
     )
-    told = outline.from_bytes(outline.to_bytes(found))
+    told = sample_file.from_bytes(sample_file.to_bytes(found))
     config = complete_config(read_arguments([f"--data.path={tmp_path}", "--model.path=x"]))
     other = task.build_splits(config, told).training
     assert len(other) == len(samples)
