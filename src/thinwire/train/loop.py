@@ -116,6 +116,16 @@ def _record_inputs(run: Run, run_folder: RunFolder) -> None:
         record_data(run.config, run.data, run_folder.folder)
 
 
+def _prepare_first_step(
+    run: Run, run_folder: RunFolder, screen: Console, examples: BeforeAfterAnswers, step: int
+) -> None:
+    """Measure the untrained model, unless the run has done steps already (collective)."""
+    probe_base(run, run_folder, screen, step)
+    examples.record_baseline(step)
+    if not step:  # A run that starts again skips preparations that draw random numbers.
+        torch.manual_seed(run.config.train.seed + run.place.data_shard)
+
+
 def _build_and_train(
     requested: ResolvedConfig,
     data: Data,
@@ -154,8 +164,7 @@ def _build_and_train(
     bad_steps = BadSteps(run, journal, run_folder, screen)
 
     with run.tolerate_lost_ranks(), run.annotate_oom(), bad_steps.explain_errors():
-        probe_base(run, run_folder, screen, progress.step)
-        examples.record_baseline(progress.step)
+        _prepare_first_step(run, run_folder, screen, examples, progress.step)
         if place.device.type == "cpu":  # Each step reuses the pages of the last one's activations.
             ram.keep_heap()
         with journal, stop.track_training(run.pipeline, run_folder.folder):
