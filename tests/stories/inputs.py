@@ -1,0 +1,78 @@
+"""The model, the files and the words that a story gives to its commands."""
+
+from tests.stories import models
+from tests.stories.choices import RAW
+from tests.stories.files import Files
+
+#: The runs are short, so they need a high learning rate to change their weights.
+_QUICK = {"--train.epochs": 2, "--train.lr": 0.005, "--train.examples": 0}
+_ADDED_TOKENS = 24  # at most, by a system prompt or a mode of thinking that a setting asks for
+
+
+class Inputs:
+    """Writes the files of a story into its folder, and reads marks and lengths from tokens.
+
+    Attributes:
+        base: The folder of the model.
+        options: The settings of ``finetune``, apart from its layout.
+        layout: The options that spread a run over processes and machines.
+        nodes: The part of these that later commands need.
+    """
+
+    def __init__(self, story, folder):
+        self.story = story
+        self.folder = folder
+        self.base = models.prepare_model(story)
+        self.tokenizer = models.load_tokenizer(self.base)
+        self.files = Files(story, folder)
+        self.options = [f"{name}={value}" for name, value in (_QUICK | story.options).items()]
+        self.layout = f"{story.layout} {story.codecs}".split() if story.layout else []
+        if "--parallel.data" in self.layout and story.codecs == RAW:
+            self.layout += ["--gradients=raw", "--parallel.shards=shuffled"]
+        self.nodes = ["--nodes", "2"] if "--nodes" in self.layout else []
+        self._tokens = models.map_ids_to_marks(self.base)
+
+    @property
+    def model_and_data(self):
+        return [str(self.base), *self.files.arguments]
+
+    def find_result(self, run):
+        """Return the folder that the run of this name exports."""
+        is_full = self.story.options.get("--lora.rank") == "none"
+        return self.folder / run / ("export" if is_full else "adapter")
+
+    def find_marks(self, ids):
+        """Return the marks among these tokens, in their order."""
+        return [self.files.marks[self._tokens[x]] for x in ids if x in self._tokens]
+
+    def may_exceed(self, record, context):
+        """Return whether a record may have more tokens than the context.
+
+        The bound for a chat is generous: each of its answers may get its own copy of the history.
+        """
+        if record.kind == "document" or record.image:
+            return True
+        row = record.row
+        if record.kind == "texts":
+            return len(self.tokenizer.encode(row["text"])) + 2 > context
+        if record.kind == "columns":
+            question = {"role": "user", "content": row["question"]}
+            chats = [[question, {"role": "assistant", "content": row["answer"]}]]
+        elif record.kind == "pairs":
+            chats = [row["prompt"] + row["chosen"], row["prompt"] + row["rejected"]]
+        else:
+            messages = row["messages"]
+            ends = [k for k, message in enumerate(messages, 1) if message["role"] == "assistant"]
+            chats = [messages[:end] for end in ends]
+        lengths = [len(render_chat(self.tokenizer, chat, row.get("tools"))) for chat in chats]
+        return sum(lengths) + _ADDED_TOKENS * len(chats) > context
+
+
+def render_chat(tokenizer, messages, tools, **options):
+    """Return the tokens of a chat, with its reasoning under both names that templates read."""
+    chat = []
+    for message in messages:
+        if "reasoning_content" in message:
+            message = message | {"thinking": message["reasoning_content"]}
+        chat.append(message)
+    return tokenizer.apply_chat_template(chat, tools=tools, **options)["input_ids"]

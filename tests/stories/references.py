@@ -1,0 +1,107 @@
+"""Compares a run with transformers and PEFT: its prompts, its losses and its weights."""
+
+import json
+import math
+import re
+
+import peft
+import torch
+import transformers
+from safetensors.torch import load_file
+from torch.nn import functional
+
+from tests.models import seeing
+from tests.stories.inputs import render_chat
+from tests.stories.log import list_rows, list_texts
+from tests.stories.verdicts import expect
+from thinwire.models.images.table import FIRST_ID
+from thinwire.tasks.batches import IGNORED
+
+#: The notes of runs in which an answer does not follow what the template writes before it.
+_OTHER_PROMPTS = re.compile("grouped|split|off in the others|no chat template")
+
+
+def check_prompts(inputs, summary, log):
+    """Check that each answer follows the messages that the exported template shows for it."""
+    story = inputs.story
+    if story.sees or story.options.keys() & {"--data.turns", "--data.thinking"}:
+        return
+    if _OTHER_PROMPTS.search(str(summary["data"]["notes"])):
+        return
+    tokenizer = transformers.AutoTokenizer.from_pretrained(inputs.find_result("run"))
+    for text in list_texts(log, "train"):
+        for position, target in enumerate(text.targets):
+            for mark in inputs.find_marks([target]):
+                if mark.role == "answer":
+                    _check_prompt(inputs, tokenizer, mark, [*text.ids[: position + 1]])
+
+
+def _check_prompt(inputs, tokenizer, answer, ids):
+    tools = answer.record.row.get("tools")
+    prompt = render_chat(tokenizer, answer.history, tools, add_generation_prompt=True)
+    is_first = all(message["role"] != "assistant" for message in answer.history)
+    if is_first and "--data.system" not in inputs.story.options:
+        is_same = ids[: len(prompt)] == prompt
+    else:
+        earlier = [mark for mark in inputs.find_marks(ids) if mark.history != answer.history]
+        is_same = earlier == inputs.find_marks(prompt)
+    if not is_same:
+        endings = [repr(tokenizer.decode(x)[-300:]) for x in (prompt, ids)]
+        expect(False, "an answer follows the template's prompt", answer, *endings)
+
+
+def load_model(base, folder):
+    """Return an exported model, or the base with an exported adapter, in float32."""
+    architecture = json.loads((base / "config.json").read_text())["architectures"][0]
+    model_class = getattr(transformers, architecture)
+    if not (folder / "adapter_config.json").exists():
+        return model_class.from_pretrained(folder, dtype=torch.float32).eval()
+    model = model_class.from_pretrained(base, dtype=torch.float32)
+    return peft.PeftModel.from_pretrained(model, folder).eval()
+
+
+def check_loss(inputs, model, scores, log, tolerance):
+    """Check that ``model`` has the reported validation loss, with each text computed alone."""
+    texts = list_texts(log, "val")
+    scores = {name.removeprefix("val_"): value for name, value in scores.items()}
+    count = sum(target != IGNORED for text in texts for target in text.targets)
+    reported = scores["loss"]
+    if "logps/chosen" in scores:
+        pairs = len({tuple(row.iter_texts()) for row in list_rows(log, "val")})
+        reported = -(scores["logps/chosen"] + scores["logps/rejected"]) * pairs / count
+    loss = sum(_sum_losses(inputs, model, text) for text in texts) / count
+    expect(abs(loss - reported) < tolerance, "transformers has the reported loss", loss, reported)
+
+
+@torch.no_grad()
+def _sum_losses(inputs, model, text):
+    arguments = {"input_ids": torch.tensor([text.ids])}
+    is_image = arguments["input_ids"] >= FIRST_ID
+    if is_image.any():
+        arguments["input_ids"][is_image] = model.config.image_token_id
+        arguments |= _process_image(inputs, text, is_image)
+    logits = model(**arguments, use_cache=False).logits[0]
+    return functional.cross_entropy(logits, torch.tensor(text.targets), reduction="sum").item()
+
+
+def _process_image(inputs, text, is_image):
+    """Return the model's arguments for the image of a chat, from the exported processor."""
+    image = inputs.folder / inputs.find_marks(text.ids)[0].record.image
+    chat = [{"role": "user", "content": [{"type": "image"}]}]
+    prompt = inputs.tokenizer.apply_chat_template(chat, tokenize=False)
+    processor = seeing.load_processor(inputs.find_result("run"))
+    arguments = {}
+    for name, value in processor(text=[prompt], images=[[str(image)]], return_tensors="pt").items():
+        if "token_type" in name:
+            arguments[name] = is_image.long()
+        elif name not in ("input_ids", "attention_mask"):
+            arguments[name] = value
+    return arguments
+
+
+def measure_distance(inputs, run):
+    """Return how far the exported weights of a run are from the first run's, relative to these."""
+    folders = [inputs.find_result(name) for name in ("run", run)]
+    first, other = (load_file(next(folder.glob("*.safetensors"))) for folder in folders)
+    differences = [(x.float() - other[name].float()).norm() for name, x in first.items()]
+    return math.hypot(*differences) / math.hypot(*(x.float().norm() for x in first.values()))

@@ -1,0 +1,217 @@
+"""The commands of a whole story: its run of ``finetune``, and those that a user types later."""
+
+import re
+import shutil
+import signal
+
+import transformers
+
+from tests.models import todays
+from tests.stories import references
+from tests.stories.choices import RAW
+from tests.stories.ledger import Ledger
+from tests.stories.log import list_texts
+from tests.stories.verdicts import expect
+
+#: The beginnings of the options that must not change what is learned.
+_NEUTRAL = ("--pipeline.", "--train.recompute", "--train.offload", "--checkpoint.")
+_NOISY = {"--lora.dropout", "--train.neftune-noise-alpha"}
+_WORD = re.compile("|".join([*todays.WORDS, r"Z\w\w"]))
+
+
+class Run:
+    """The first run of a story, in the folder ``run``. Creating it trains it."""
+
+    def __init__(self, inputs, terminal):
+        self.inputs = inputs
+        self.terminal = terminal
+        self.story = inputs.story
+        dtype = self.story.options.get("--model.dtype")
+        self.is_quantized = dtype not in (None, "bfloat16")
+        self.is_half = dtype == "bfloat16" or bool(self.story.card)
+        self.tolerance = 0.02 if self.is_half else 3e-4
+        output = self.train("run")
+        self.summary = output.document
+        self.log = output.log
+
+    def train(self, out, **stopping):
+        inputs = self.inputs
+        words = [*inputs.model_and_data, *inputs.options, *inputs.layout, "--json", f"--out={out}"]
+        return self.terminal.type("finetune", *words, **stopping)
+
+    def export(self, *options):
+        # The adapter was trained beside the rounded weights, which transformers can't compute.
+        merging = ["--merge-into=held"] if self.is_quantized else []
+        self.terminal.type("export", "run", *options, *merging)
+
+    def load_model(self, merged=False):
+        folder = self.inputs.find_result("run")
+        if merged or self.is_quantized:
+            folder = self.inputs.folder / "merged"
+            if not folder.exists():
+                self.export("--out=merged")
+        return references.load_model(self.inputs.base, folder)
+
+    def check_loss(self, scores, log, merged=False):
+        if list_texts(log, "val"):
+            model = self.load_model(merged)
+            references.check_loss(self.inputs, model, scores, log, self.tolerance)
+
+
+def _interrupt(run, name, stop_signal):
+    """Train again until a signal. Return whether the run was stopped before its export."""
+    step = 1 + run.story.seed % run.summary["steps"]
+    run.train(name, stop_signal=stop_signal, stop_step=step)
+    return not run.inputs.find_result(name).exists()
+
+
+def _resume(run, name):
+    run.terminal.type("finetune", "--resume", name, *run.inputs.nodes)
+    if "--arrange" not in run.inputs.layout:  # Another measurement may choose another layout.
+        distance = references.measure_distance(run.inputs, name)
+        expect(distance == 0, "a resumed run has the same weights to the bit", distance)
+
+
+def stop_and_resume(run):
+    if _interrupt(run, "stopped", signal.SIGINT):
+        _resume(run, "stopped")
+
+
+def kill_and_resume(run):
+    if _interrupt(run, "killed", signal.SIGKILL):
+        _resume(run, "killed")
+
+
+def resume_without_data(run):
+    if not _interrupt(run, "orphaned", signal.SIGINT):
+        return
+    paths = [run.inputs.folder / name for name in run.inputs.files.records]
+    contents = {path: path.read_bytes() for path in paths}
+    for path in paths:
+        path.unlink()
+    try:
+        _resume(run, "orphaned")
+    finally:
+        for path, content in contents.items():
+            path.write_bytes(content)
+
+
+def train_in_one_process(run):
+    """One process that shares and recomputes nothing learns the same, or nearly with codecs."""
+    inputs = run.inputs
+    story = run.story
+    options = [option for option in inputs.options if not option.startswith(_NEUTRAL)]
+    options += ["--pipeline.share-prefix=false", "--nproc=1", "--json", "--out=alone"]
+    alone = run.terminal.type("finetune", *inputs.model_and_data, *options).document
+    if "--parallel.sync-every" in inputs.layout:
+        return
+    is_noisy = run.is_half or story.options.keys() & _NOISY or "train_aux_loss" in alone
+    is_raw = not story.layout or story.codecs == RAW
+    if is_raw and not is_noisy:
+        distance = references.measure_distance(inputs, "alone")
+        expect(distance < 0.01, "a raw layout learns what one process learns", distance)
+    elif "val_loss" in alone:
+        losses = alone["val_loss"], run.summary["val_loss"]
+        expect(abs(losses[0] - losses[1]) < 0.3, "a lossy layout learns nearly the same", losses)
+
+
+def evaluate_run(run):
+    if "val_loss" in run.summary:
+        document = run.terminal.type("eval", "run", "--json", *run.inputs.nodes).document
+        losses = document["scores"][0]["loss"], run.summary["val_loss"]
+        expect(abs(losses[0] - losses[1]) < run.tolerance, "eval has the run's loss", losses)
+
+
+def evaluate_another_file(run):
+    files = run.inputs.files
+    name = files.write("other", "chats", 4)
+    output = run.terminal.type("eval", "run", name, "--json")
+    targets = [target for text in list_texts(output.log, "val") for target in text.targets]
+    answers = [x for x in files.marks.values() if x.record.file == name and x.role == "answer"]
+    scored = run.inputs.find_marks(targets)
+    missed = [mark for mark in answers if mark not in scored and not mark.is_earlier]
+    expect(not missed, "eval scores each answer of a file", missed)
+    run.check_loss(output.document["scores"][0], output.log)
+
+
+def generate_answer(run):
+    words = ["apple bread", "--system=moon", "--tokens=6", "--codec=raw", "--json"]
+    answer = run.terminal.type("generate", "run", *words, *run.inputs.nodes).document
+    if run.is_half:  # Rounding may choose another token.
+        return
+    chat = [{"role": "system", "content": "moon"}, {"role": "user", "content": "apple bread"}]
+    tokenizer = transformers.AutoTokenizer.from_pretrained(run.inputs.find_result("run"))
+    encoded = tokenizer.apply_chat_template(chat, add_generation_prompt=True, return_tensors="pt")
+    prompt = encoded["input_ids"]
+    model = run.load_model()
+    ids = model.generate(input_ids=prompt, max_new_tokens=answer["tokens"], do_sample=False)
+    expected = tokenizer.decode(ids[0, prompt.shape[1] :])
+    text = f"{answer['thought']} {answer['text']}"
+    is_same = _WORD.findall(text) == _WORD.findall(expected)
+    expect(is_same, "generate writes what transformers writes", text, expected)
+
+
+def merge_adapter(run):
+    run.check_loss(run.summary, run.log, merged=True)
+
+
+def export_gguf(run):
+    run.export("--to=gguf", "--dtype=q8_0")
+
+
+def plan_run(run):
+    inputs = run.inputs
+    words = [*inputs.model_and_data, *inputs.options, "--json"]
+    plan = run.terminal.type("plan", *words, "--cards=3060").document
+    preview = run.terminal.type("data", *words).document
+    if run.story.is_large:  # Both may look at only a sample of a large file.
+        return
+    steps = run.summary.get("planned_steps", run.summary["steps"])
+    expect(plan["steps"] == steps, "plan has the run's steps", plan["steps"], steps)
+    records = [record for name in inputs.files.trained for record in inputs.files.records[name]]
+    usable = sum(not record.flaw for record in records)
+    rows = sum(part["rows"] for part in preview.get("mix", [preview]))
+    expect(rows >= usable, "data counts each row", rows, usable)
+
+
+def continue_adapter(run):
+    """Train the result further on another file, too slowly to change it."""
+    inputs = run.inputs
+    words = ["--train.epochs=1", "--train.lr=1e-12", "--train.examples=0", "--json", "--out=more"]
+    if run.story.seed % 2:
+        name = inputs.files.write("more", "pairs", 6)
+        words.append("--dpo")
+    else:
+        name = inputs.files.write("more", "chats", 6)
+    output = run.terminal.type("finetune", "run", name, *words, *inputs.layout)
+    Ledger(inputs, output.document, output.log, [name]).check()
+    if inputs.find_result("run").name == "adapter":
+        distance = references.measure_distance(inputs, "more")
+        expect(distance < 1e-6, "a continued adapter begins as the first one", distance)
+
+
+def train_longer(run):
+    inputs = run.inputs
+    shutil.rmtree(inputs.folder / "merged", ignore_errors=True)
+    epochs = f"--train.epochs={run.summary['epochs'] + 1}"
+    output = run.terminal.type("finetune", "--resume=run", epochs, "--json", *inputs.nodes)
+    Ledger(inputs, output.document, run.log + output.log, inputs.files.trained).check()
+    run.check_loss(output.document, output.log)
+
+
+SEQUELS = {
+    "stop": stop_and_resume,
+    "kill": kill_and_resume,
+    "delete data": resume_without_data,
+    "one process": train_in_one_process,
+    "eval": evaluate_run,
+    "eval another file": evaluate_another_file,
+    "generate": generate_answer,
+    "merge": merge_adapter,
+    "gguf": export_gguf,
+    "plan": plan_run,
+    "continue adapter": continue_adapter,
+    "train longer": train_longer,
+}
+#: The sequels that some architectures, adapters or runs do not allow.
+REFUSABLE = ("gguf", "merge", "continue adapter", "train longer")

@@ -1,0 +1,80 @@
+"""What a story changes in the processes of its commands: it logs their rows, and stops them."""
+
+import dataclasses
+import json
+import os
+import time
+from pathlib import Path
+
+from tests import forks
+from tests.stories.log import Entry
+from thinwire.data import large
+from thinwire.train import build, loop, step
+
+#: The environment variable that has the tap, for the workers that are no forks.
+VARIABLE = "STORY_TAP"
+#: The characters from which a story's file takes the way of large ones.
+SMALL_LIMIT = 100
+
+
+@dataclasses.dataclass(frozen=True)
+class Tap:
+    """The changes in one command and its workers.
+
+    Attributes:
+        log: The file that their rows are added to.
+        signal: A signal that the command's process group gets before ``signal_step``, or 0.
+        group: That process group.
+    """
+
+    log: str
+    is_large: bool
+    signal: int = 0
+    signal_step: int = 0
+    group: int = 0
+
+    def install(self):
+        if self.is_large:
+            large.TOKENIZED = SMALL_LIMIT
+        train_step = loop.train_step
+        evaluate_batch = build.Run.evaluate_batch
+
+        def train_and_log(run, number, batch, *arguments, **options):
+            self._log_batch(run, step.load_batch(run, batch), "train", batch.epoch)
+            if self.signal and number == self.signal_step and run.place.rank == 0:
+                os.killpg(self.group, self.signal)
+                time.sleep(0.5)  # A tiny step would be over before the signal has been passed on.
+            return train_step(run, number, batch, *arguments, **options)
+
+        def evaluate_and_log(run, batch, samples, codec):
+            if samples is not run.samples.training:
+                self._log_batch(run, batch, "val" if samples is run.samples.validation else "test")
+            return evaluate_batch(run, batch, samples, codec)
+
+        loop.train_step = train_and_log
+        build.Run.evaluate_batch = evaluate_and_log
+
+    def _log_batch(self, run, batch, split, epoch=None):
+        if run.place.pipeline_rank == 0:
+            Entry.from_batch(batch, split, epoch).append_to(Path(self.log))
+
+
+def run_command(words, tap, card, time_file):
+    """Be a ``thinwire`` command in a fork, and write its CPU seconds to ``time_file``."""
+    tap = dataclasses.replace(tap, group=os.getpid())
+    os.environ[VARIABLE] = json.dumps(vars(tap))
+    tap.install()
+    if card:
+        import fake_gpu
+
+        # A variable of the fork server would cost a server for each card.
+        os.environ["FAKE_GPU_CARDS"] = card
+        fake_gpu.set_card(*card.split(":"), 0)
+    try:
+        return forks.command(words)
+    finally:
+        time_file.write_text(str(sum(os.times()[:4])))
+
+
+def install_in_worker():
+    Tap(**json.loads(os.environ[VARIABLE])).install()
