@@ -250,6 +250,8 @@ def _choose_flaws(story):
     if REFUSED_CHAT in flaws:  # These templates insist that the roles alternate.
         story = dataclasses.replace(story, model="gemma3" if story.sees else "mistral_nemo")
     options = {name: x for name, x in story.options.items() if name != "--model.context"}
+    if story.sees or "--data.long-texts" in options:
+        options.pop("--data.pack", None)  # Its short context would cut off further answers.
     if LONG_QUESTION in flaws:
         # With any of these, a long question is trained, split or dropped as the user asks.
         for name in ("--data.pack", "--data.loss", "--data.long-texts"):

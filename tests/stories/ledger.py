@@ -143,7 +143,8 @@ class Ledger:
         for epoch, times in enumerate(self._epochs):
             wrong = {mark: times[mark] for mark in trained if times[mark] not in promised}
             claim = "an epoch trains each record as often as promised"
-            expect(not wrong, claim, f"{share:.3g} times in epoch {epoch}", len(wrong), wrong)
+            counts = f"{len(wrong)} marks differ, and {len(untrained)} are never trained"
+            expect(not wrong, claim, f"{share:.3g} times in epoch {epoch}", counts, wrong)
 
         is_due = share >= 1 and bool(self._epochs)
         if self._has_whole_samples(name) and trained:
