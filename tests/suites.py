@@ -25,6 +25,8 @@ ROOT = Path(__file__).parents[1]
 TURNS = 8
 EVEN = range(0, TURNS, 2)
 ODD = range(1, TURNS, 2)
+#: The environment variable that tells a suite its turn, by which it may choose its seeds.
+TURN_VARIABLE = "SUITE_TURN"
 #: The environment of the suite ``torch``.
 WITH_TORCH = f"build/torch-{os.environ['TORCH']}" if os.environ.get("TORCH") else "build/plain"
 BOTH_CORES = "-n 2 --dist worksteal"
@@ -161,6 +163,10 @@ SUITES = {
     "nights": Suite(
         "the coordinator in 500 simulated nights", f"{BOTH_CORES} tests/nights/suite.py"
     ),
+    "stories": Suite(
+        "seeded stories of fine-tuning, in which each record is accounted for",
+        f"{BOTH_CORES} tests/stories/suite.py",
+    ),
     "chaos": Suite(
         "runs that are killed, stopped and cut off",
         "tests/machines/faults.py",
@@ -220,11 +226,14 @@ def run(suite: Suite, turn: int | None, more: list[str]) -> tuple[str, str]:
     if count > 1:
         words.append(f"--part={number}/{count}")
         part = f", in part {number + 1} of {count}; the rest is left to other turns"
+    environment = os.environ | suite.environment
+    if turn is not None:
+        environment[TURN_VARIABLE] = str(turn)
     with tempfile.TemporaryDirectory() as folder:
         report = Path(folder, "report.xml")
         command = [suite.python, "-m", "pytest", *words, f"--junitxml={report}"]
         print(shlex.join(command[2:-1]), flush=True)
-        code = subprocess.call(command, cwd=ROOT, env=os.environ | suite.environment)
+        code = subprocess.call(command, cwd=ROOT, env=environment)
         if code not in (0, _NO_TESTS):
             return "FAILED", f"pytest has ended with exit code {code}{part}"
         counts = ElementTree.parse(report).find("testsuite").attrib

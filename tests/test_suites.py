@@ -23,6 +23,15 @@ def test_only_a_suite_that_has_checked_something_passes(
     assert f"{result:8}one: " in capsys.readouterr().out
 
 
+def test_a_suite_is_told_its_turn(tmp_path, monkeypatch):
+    body = f"assert os.environ['{suites.TURN_VARIABLE}'] == '17'"
+    (tmp_path / "test_one.py").write_text(f"import os\ndef test_one(): {body}\n")
+    without_plugins = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    suite = suites.Suite("", f"{tmp_path} -c /dev/null -p no:cacheprovider", "", without_plugins)
+    monkeypatch.setattr(suites, "SUITES", {"one": suite})
+    assert suites.main(["--turn=17"]) == 0
+
+
 @pytest.mark.parametrize("name", suites.SUITES)
 def test_consecutive_turns_run_all_tests_of_a_suite_equally_often(name):
     tests = [f"test {k}" for k in range(100)]
