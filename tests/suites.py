@@ -161,7 +161,7 @@ SUITES = {
         is_light=True,
     ),
     "nights": Suite(
-        "the coordinator in 500 simulated nights", f"{BOTH_CORES} tests/nights/suite.py"
+        "the coordinator in 500 simulated nights", f"{BOTH_CORES} tests/nights/suite.py", parts=2
     ),
     "stories": Suite(
         "seeded stories of fine-tuning, in which each record is accounted for",

@@ -21,6 +21,8 @@ def play_range(mode, seeds):
         reports.append(report)
         if report.faults:
             print(report.describe(), end="\n\n", flush=True)
+        elif mode == "whole":
+            print(f"seed {seed} holds, in {report.cpu_seconds:.0f} s of CPU time", flush=True)
         for part, message in report.refusals.items():
             print(f"seed {seed}: {part} is refused: {message}", flush=True)
     failures = sum(bool(report.faults) for report in reports)

@@ -202,6 +202,9 @@ def draw_story(seed, is_dry):
         return story
 
     options = story.options | _draw(seed, _TRAINING_OPTIONS)
+    needs_adapters = story.kind == "pairs" or story.sees or "--model.dtype" in options
+    if needs_adapters and options.get("--lora.rank") == "none":
+        del options["--lora.rank"]
     sequels = [*_draw(seed, {name: (chance, [True]) for name, chance in _SEQUELS.items()})]
     if story.sees and "delete data" in sequels:  # A run keeps no copy of its images.
         sequels.remove("delete data")

@@ -4,6 +4,7 @@ import collections
 import math
 import re
 
+from tests.stories.choices import LONG_QUESTION
 from tests.stories.log import list_rows
 from tests.stories.verdicts import expect
 
@@ -88,10 +89,17 @@ class Ledger:
         entries = self._facts["left_out"]
         return sum(x["count"] for x in entries if any(name in x["what"] for name in names))
 
+    def _count_dropped(self):
+        return sum(map(int, _DROPPED.findall(self._notes)))
+
     def _check_bad_rows(self):
         bad_rows = self._list_bad_rows()
-        is_counted = self._count_left_out_rows() >= len(bad_rows)
-        expect(is_counted, "bad rows are counted as left out", bad_rows, self._facts["left_out"])
+        # A row whose question fills the context is no fault of the file, and a note counts it.
+        unusable = [record for record in bad_rows if record.flaw != LONG_QUESTION]
+        is_counted = self._count_left_out_rows() >= len(unusable)
+        expect(is_counted, "bad rows are counted as left out", unusable, self._facts["left_out"])
+        is_counted = self._count_dropped() >= len(bad_rows) - len(unusable)
+        expect(is_counted, "long questions are counted in a note", bad_rows, self._notes)
         for entry in self._log:
             for row in entry.rows:
                 used = [mark for mark in self._inputs.find_marks(row.inputs) if mark.record.flaw]
@@ -190,7 +198,7 @@ class Ledger:
         expect(not lost, "each record is trained or held out", len(lost), lost, self._notes)
 
         counted = self._facts["cut"] + rows_left_out - len(self._list_bad_rows())
-        counted += sum(map(int, _DROPPED.findall(self._notes)))
+        counted += self._count_dropped()
         claim = "each record that is cut or dropped is counted"
         expect(len(records) <= counted, claim, [*records], f"{counted} counted", self._notes)
 
@@ -209,7 +217,7 @@ class Ledger:
             # A record that is dropped for its length may leave its places empty.
             records = self._inputs.files.records[name]
             unseen = {*records} - self._held_chats - {mark.record for mark in self._total}
-            dropped = [x for x in unseen if not x.flaw and self._may_be_cut(x)]
+            dropped = [x for x in unseen if x.flaw in ("", LONG_QUESTION) and self._may_be_cut(x)]
             least = taken - len(dropped) * math.ceil(taken / available)
             for times in self._epochs:
                 visits = {mark.record: n for mark, n in times.items() if mark.is_learned}

@@ -6,6 +6,7 @@ from tests.stories.choices import LONG_QUESTION
 from tests.stories.verdicts import expect
 
 _PACKED_CONTEXT = 128  # that so few plain texts get
+_NEED_VALIDATION = {"--train.load-best-model-at-end", "--train.early-stopping-patience"}
 _PLACE = re.compile(r"\.jsonl line \d+")
 
 
@@ -15,6 +16,11 @@ def check_refusal(inputs, message):
     if story.has_too_many_bad_rows and inputs.files.trained[0] in message:
         return
     if _has_file_without_short_rows(inputs) and "context" in message:
+        return
+    # A document of a few lines is trained whole, so nothing is left to choose a best step by.
+    is_best_kept = story.options.keys() & _NEED_VALIDATION
+    may_lack_validation = story.kind == "document" or story.options.get("--data.validation") == 0
+    if is_best_kept and may_lack_validation and "nothing is held out" in message:
         return
     expect(not _PLACE.search(message), "a few bad rows do not stop a run", message)
 

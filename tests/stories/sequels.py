@@ -1,5 +1,6 @@
 """The commands of a whole story: its run of ``finetune``, and those that a user types later."""
 
+import math
 import re
 import shutil
 import signal
@@ -7,6 +8,7 @@ import signal
 import transformers
 
 from tests.models import todays
+from tests.released.store import read_step_losses
 from tests.stories import references
 from tests.stories.choices import RAW
 from tests.stories.ledger import Ledger
@@ -16,6 +18,9 @@ from tests.stories.verdicts import expect
 #: The beginnings of the options that must not change what is learned.
 _NEUTRAL = ("--pipeline.", "--train.recompute", "--train.offload", "--checkpoint.")
 _NOISY = {"--lora.dropout", "--train.neftune-noise-alpha"}
+#: At these learning rates, a difference in rounding doubles with about every step.
+_FIRST_STEPS = 3
+_FEW_STEPS = 12
 _WORD = re.compile("|".join([*todays.WORDS, r"Z\w\w"]))
 
 
@@ -108,8 +113,14 @@ def train_in_one_process(run):
     is_noisy = run.is_half or story.options.keys() & _NOISY or "train_aux_loss" in alone
     is_raw = not story.layout or story.codecs == RAW
     if is_raw and not is_noisy:
-        distance = references.measure_distance(inputs, "alone")
-        expect(distance < 0.01, "a raw layout learns what one process learns", distance)
+        claim = "a raw layout learns what one process learns"
+        losses = [
+            read_step_losses(inputs.folder / name)[:_FIRST_STEPS] for name in ("run", "alone")
+        ]
+        expect(math.dist(*losses) < 1e-3, claim, losses)
+        if alone["steps"] <= _FEW_STEPS:
+            distance = references.measure_distance(inputs, "alone")
+            expect(distance < 0.01, claim, distance)
     elif "val_loss" in alone:
         losses = alone["val_loss"], run.summary["val_loss"]
         expect(abs(losses[0] - losses[1]) < 0.3, "a lossy layout learns nearly the same", losses)

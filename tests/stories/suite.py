@@ -12,8 +12,8 @@ pytestmark = pytest.mark.timeout(900)
 _FIRST_SEED = 100_000  # The seeds below it are for the fixed stories, and for runs by hand.
 _TURN = int(os.environ.get(suites.TURN_VARIABLE, "0"))
 #: Together they take about five minutes on two cores.
-_WHOLE_STORIES = 16
-_DRY_STORIES = 50
+_WHOLE_STORIES = 10
+_DRY_STORIES = 60
 _COUNT = _WHOLE_STORIES + _DRY_STORIES
 _SEEDS = range(_FIRST_SEED + _TURN * _COUNT, _FIRST_SEED + (_TURN + 1) * _COUNT)
 
