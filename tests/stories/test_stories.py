@@ -24,6 +24,7 @@ STORIES = {
     "refused chat in a large file": (481, {"flaws": (choices.REFUSED_CHAT,), "is_large": True}),
     "long question": (1439, {"flaws": (choices.LONG_QUESTION,), "is_large": True}),
     "broken line": (93, {"flaws": (choices.REFUSED_CHAT, choices.BROKEN_LINE)}),
+    "thoughts after a refused chat": (10007, {"flaws": (choices.REFUSED_CHAT,), "reasoning": 1}),
     "five bad rows in 105": (849, {"bad_rows": 5, "rows": 100}),
     "too many bad rows": (63, {"bad_rows": 4, "rows": 12}),
     "missing image": (252, {"flaws": (choices.MISSING_IMAGE,), "bad_rows": 2}),

@@ -103,6 +103,21 @@ class Field:
             return f"the masks of {role} messages"
         return f"{role} messages" if self.key == "content" else f"'{self.key}' of {role} messages"
 
+    def replace_example(self, records: Sequence[Record]) -> Field:
+        """Return the field with the first of these records that has it as its example, if any."""
+        wanted = self.example[self.place]["role"], _is_earlier(self.example, self.place)
+        for record in records:
+            messages = [] if isinstance(record.content, str) else record.content
+            for place, message in enumerate(messages):
+                is_alike = (message["role"], _is_earlier(messages, place)) == wanted
+                if is_alike and self.key in message:
+                    return Field(self.key, messages, place, record.where, record.exchange)
+        return self
+
+
+def _is_earlier(messages: Sequence[Message], place: int) -> bool:
+    return any(later["role"] == USER for later in messages[place + 1 : place + 9])
+
 
 @dataclasses.dataclass
 class Account:
@@ -488,7 +503,7 @@ class RowReader:
             is_usual = message["role"] in (USER, ASSISTANT) or self.wanted.plain
             if is_usual and len(message) == 2:
                 continue
-            is_earlier = any(later["role"] == USER for later in messages[place + 1 : place + 9])
+            is_earlier = _is_earlier(messages, place)
             for key in message:
                 if key not in (*self._uncounted_keys, is_usual and "content"):
                     at = message["role"], key, is_earlier

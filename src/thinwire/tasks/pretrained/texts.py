@@ -20,6 +20,7 @@ from thinwire.data import labels, large, leaks
 from thinwire.data.conversations import ASSISTANT, is_pair
 from thinwire.data.record import Record, RecordList
 from thinwire.data.records import Records
+from thinwire.data.rows import Field
 from thinwire.data.rules import switches
 from thinwire.data.table import LeftOut, count_causes
 from thinwire.models.images.table import FIRST_ID
@@ -469,8 +470,16 @@ def list_left_out(config: Config, dataset: Records, tokenizer: Tokenizer) -> tup
     if KINDS[config.model.kind] == SEQ2SEQ:
         return dataset.account(reading.why_field_unused)
     loss = ASSISTANT if config.train.dpo and tokenizer.writes_turns else config.data.loss
-    left_out = dataset.account(lambda field: tokenizer.explain_unused(field, loss))
     inspected = select_inspected(config, tokenizer, dataset.train)
+
+    def explain_unused(field: Field) -> str | None:
+        try:
+            tokenizer.encode_rows([Record(field.example, None, "", "", field.exchange)], loss, None)
+        except ConfigError:  # The row is left out, and can't stand for the others.
+            field = field.replace_example(inspected)
+        return tokenizer.explain_unused(field, loss)
+
+    left_out = dataset.account(explain_unused)
     calls = list_dropped_calls(inspected, tokenizer)
     if KINDS[config.model.kind] != CAUSAL:
         return (*left_out, *calls)
