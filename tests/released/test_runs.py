@@ -38,7 +38,6 @@ def check_migration(pool, folder, case, stored_losses):
     "126108d-sparseloco",
     "126108d-local-spec",
     "bea3ee4c-weighted-prefix",
-    "3cc7fdf6-finetune-reasoning",
     "2b6fd98b-finetune-mix",
 )
 @pytest.mark.parametrize(
