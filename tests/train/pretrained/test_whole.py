@@ -11,7 +11,7 @@ from thinwire.cli.train import read_arguments
 from thinwire.config.config import ConfigError
 from thinwire.planning.resolve.consistency import complete_config
 from thinwire.planning.resolve.placement import to_data_parallel
-from thinwire.tasks.base import Undivided
+from thinwire.tasks.base import Undivided, list_stages
 from thinwire.tasks.registry import task_of
 
 
@@ -31,5 +31,7 @@ def test_a_model_of_one_block_is_a_replica_in_each_process(tmp_path: Path) -> No
     assert to_data_parallel(
         complete_config(read_arguments([*words[:2], "--train.batch=7"]))
     ).shares == (4, 3)
+    on_a_v = complete_config(read_arguments([*words, "--nproc=2", "--pipeline.schedule=V1F1B"]))
+    assert list_stages(to_data_parallel(on_a_v), 0) == [0]
     with pytest.raises(ConfigError, match="too small for 2 replicas"):
         to_data_parallel(complete_config(read_arguments([*words[:2], "--train.batch=1"])))

@@ -17,7 +17,7 @@ from thinwire.config.config import BY_EPOCHS, BY_FORWARD, Config, ConfigError
 from thinwire.config.plans import build_plan
 from thinwire.planning.estimate import step_time
 from thinwire.planning.resolve import budgets
-from thinwire.planning.resolve.replication import check_replicas
+from thinwire.planning.resolve.replication import V_SHAPED, check_replicas
 from thinwire.tasks.base import (
     Data,
     Model,
@@ -43,13 +43,13 @@ def to_data_parallel(config: Config) -> Config:
     """
     replicas = config.processes
     count = math.gcd(config.pipeline.microbatches, max(1, config.train.batch // replicas))
-    config = dataclasses.replace(
-        config,
-        parallel=dataclasses.replace(config.parallel, data=replicas),
-        pipeline=dataclasses.replace(
-            config.pipeline, stages=1, stages_per_rank=1, microbatches=count, is_open=False
-        ),
+    pipeline = dataclasses.replace(
+        config.pipeline, stages=1, stages_per_rank=1, microbatches=count, is_open=False
     )
+    if pipeline.schedule in V_SHAPED:  # These need two stages.
+        pipeline = dataclasses.replace(pipeline, schedule=LOOPED)
+    parallel = dataclasses.replace(config.parallel, data=replicas)
+    config = dataclasses.replace(config, parallel=parallel, pipeline=pipeline)
     check_replicas(config)
     return config
 
