@@ -1,5 +1,7 @@
 """The model, the files and the words that a story gives to its commands."""
 
+import json
+
 from tests.stories import models
 from tests.stories.choices import RAW
 from tests.stories.files import Files
@@ -75,4 +77,6 @@ def render_chat(tokenizer, messages, tools, **options):
         if "reasoning_content" in message:
             message = message | {"thinking": message["reasoning_content"]}
         chat.append(message)
+    if tools and "<|tool|>" in tokenizer.chat_template and chat[0]["role"] == "system":
+        chat[0] = chat[0] | {"tools": json.dumps(tools)}  # Phi-4-mini's card has them there.
     return tokenizer.apply_chat_template(chat, tools=tools, **options)["input_ids"]

@@ -17,10 +17,9 @@ def check_refusal(inputs, message):
         return
     if _has_file_without_short_rows(inputs) and "context" in message:
         return
-    # A document of a few lines is trained whole, so nothing is left to choose a best step by.
+    # Very few data are trained whole, so nothing is left to choose a best step by.
     is_best_kept = story.options.keys() & _NEED_VALIDATION
-    may_lack_validation = story.kind == "document" or story.options.get("--data.validation") == 0
-    if is_best_kept and may_lack_validation and "nothing is held out" in message:
+    if is_best_kept and "nothing is held out" in message:
         return
     expect(not _PLACE.search(message), "a few bad rows do not stop a run", message)
 

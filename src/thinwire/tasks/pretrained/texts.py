@@ -370,8 +370,9 @@ def loss_notes(config: Config, dataset: Records) -> list[str]:
 
 def template_notes(config: Config, dataset: Records, tokenizer: Tokenizer) -> list[str]:
     """Return a note if a language model learns questions and answers without a chat template."""
-    first = dataset.train[0]
-    if KINDS[config.model.kind] != CAUSAL or not first.exchange:
+    records = dataset.train if isinstance(dataset.train, list) else [dataset.train[0]]
+    first = next((record for record in records if record.exchange), None)
+    if KINDS[config.model.kind] != CAUSAL or first is None:
         return []
     if not tokenizer.hf.chat_template:
         reason = "since the model has none; ask it the bare question, or set --data.chat-template"
