@@ -40,6 +40,7 @@ from thinwire.utils.json_records import parse_record
 
 _TRIED_IMAGES = 2  # The second shows whether an image depends on those before it.
 _TRIED_CHARACTERS = 100
+_ORDINARY_SIZE = (224, 224)  # of an image that every processor should take
 
 
 @dataclasses.dataclass
@@ -103,8 +104,11 @@ def find_unusable_images(
     if not has_vision_tower(load_hf_config(config)):
         return dict.fromkeys(files, f"it {_describe_blindness(config)}")
     processor = Processor(config.model.source, tokenizer.hf)
-    with contextlib.suppress(Exception):  # ``show_images`` reports a fault of the model.
+    try:
         processor.set_options(processor.limit_pixels(config.data.max_pixels)[0])
+        processor.process([make_blank_image(*_ORDINARY_SIZE)])
+    except Exception:  # noqa: BLE001  The fault is the model's, which ``show_images`` reports.
+        return {}
     reasons = {}
     for size, file in {_name_size(file): file for file in files.values()}.items():
         try:
