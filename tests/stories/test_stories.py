@@ -22,6 +22,7 @@ STORIES = {
     "large packed chats": (795, {"is_large": True, "--data.pack": "true"}),
     "large cut chats": (2369, {"is_large": True, "--model.context": 48}),
     "refused chat in a large file": (481, {"flaws": (choices.REFUSED_CHAT,), "is_large": True}),
+    "only a refused chat is held out": (20938, {"rows": 6, "bad_rows": 2, "is_large": True}),
     "long question": (1439, {"flaws": (choices.LONG_QUESTION,), "is_large": True}),
     "broken line": (93, {"flaws": (choices.REFUSED_CHAT, choices.BROKEN_LINE)}),
     "thoughts after a refused chat": (10007, {"flaws": (choices.REFUSED_CHAT,), "reasoning": 1}),

@@ -98,10 +98,13 @@ def screen_dataset(config: Config, tokenizer: Tokenizer, dataset: Records) -> Re
     tokenizer.images = None  # The images of the chats that are left are numbered anew.
     if not parts["train"]:  # The fault is that of the model or of the settings.
         return dataset
+    validation = parts.get("validation")
+    if not validation and isinstance(parts["train"], RecordList):
+        validation = None  # Others are held out instead, which records on disk do not allow.
     screened = dataclasses.replace(
         add_faults(dataset, faults),
         train=parts["train"],
-        validation=parts.get("validation") or None,
+        validation=validation,
         test=parts.get("test") or None,
     )
     tried = Tried.ALL if dataset.complete else Tried.FIRST
