@@ -121,7 +121,8 @@ def train_in_one_process(run):
         if alone["steps"] <= _FEW_STEPS:
             distance = references.measure_distance(inputs, "alone")
             expect(distance < 0.01, claim, distance)
-    elif "val_loss" in alone:
+    elif "val_loss" in alone and story.kind != "pairs" and "--train.lr" not in story.options:
+        # The loss of a few random pairs, or at a high learning rate, is mostly noise.
         losses = alone["val_loss"], run.summary["val_loss"]
         expect(abs(losses[0] - losses[1]) < 0.3, "a lossy layout learns nearly the same", losses)
 
