@@ -52,3 +52,10 @@ def test_each_seed_still_draws_its_mechanism():
     for name, (seed, expected) in STORIES.items():
         story = draw_story(seed, is_dry=True)
         assert expected.items() <= (vars(story) | story.options).items(), name
+
+
+@pytest.mark.long
+def test_packing_chooses_a_context_that_holds_the_chats_with_images(tmp_path):
+    report = assert_story_holds("dry", 30152, tmp_path)
+    assert report.story.sees
+    assert not report.is_refused, report.describe()

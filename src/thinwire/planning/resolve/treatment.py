@@ -114,8 +114,7 @@ def _treat_records(
             sampled = sum(len(record.content.encode()) for record in sample)
             total = len(tokens.ids) * _list_sizes(records).sum() / max(1, sampled)
         context, reason = _choose_packed_context(config, total)
-        if with_chats and records.are_texts:
-            chats = [x for part in with_chats for x in _find_longest(part, ~part.mark_texts())]
+        if chats := _list_unsplit_chats(splits, records.are_texts):
             sizes = encode(chats).starts.diff().numpy()
             context, reason = max((context, reason), _choose_context(config, sizes, 0))
         samples = max(1, round(total / context))
@@ -203,6 +202,16 @@ def _choose_context(
     if longest > context:
         reason += f" and is {fate}"
     return context, reason
+
+
+def _list_unsplit_chats(splits: Records, trains_on_texts: bool) -> list[Record]:
+    """Return some chats that a packed context must hold, also beside training on texts alone."""
+    # A chat with images would be cut instead of split.
+    chats = _sample(RecordList(splits.list_image_chats()))
+    for part in splits.parts.values():
+        if trains_on_texts and not part.are_texts:
+            chats += _find_longest(part, ~part.mark_texts())
+    return chats
 
 
 def _choose_packed_context(config: Config, tokens: float) -> tuple[int, str]:
