@@ -39,7 +39,7 @@ def _has_file_without_short_rows(inputs):
     """Return whether the story's settings may cut or drop every row of some file."""
     story = inputs.story
     context = story.options.get("--model.context")
-    if context is None and story.options.get("--data.long-texts") == "drop":
+    if context is None and story.options.get("--data.long-texts") in ("drop", "truncate"):
         context = _PACKED_CONTEXT
     if context is None or LONG_QUESTION in story.flaws:
         return False
