@@ -80,7 +80,7 @@ SUITES = {
         "kernels and whole runs on two simulated CUDA devices",
         f"{BOTH_CORES} -m gpu",
         environment=_path("tests/fake_gpu") | {"FAKE_GPU": "cuda", "FAKE_GPU_COUNT": "2"},
-        parts=2,
+        parts=4,
     ),
     "simulated-mps": Suite(
         "whole runs on a simulated Apple GPU",
@@ -108,6 +108,7 @@ SUITES = {
         "blocks of published widths on the CUDA build of a plain install, without a card",
         "tests/null_cuda/suite.py",
         needs="plain",
+        parts=2,
         is_light=True,
     ),
     "torch": Suite(
@@ -161,7 +162,7 @@ SUITES = {
         is_light=True,
     ),
     "nights": Suite(
-        "the coordinator in 500 simulated nights", f"{BOTH_CORES} tests/nights/suite.py", parts=2
+        "the coordinator in 500 simulated nights", f"{BOTH_CORES} tests/nights/suite.py", parts=4
     ),
     "stories": Suite(
         "seeded stories of fine-tuning, in which each record is accounted for",
