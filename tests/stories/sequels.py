@@ -11,6 +11,7 @@ from tests.models import todays
 from tests.released.store import read_step_losses
 from tests.stories import references
 from tests.stories.choices import RAW
+from tests.stories.inputs import render_chat
 from tests.stories.ledger import Ledger
 from tests.stories.log import list_texts
 from tests.stories.verdicts import expect
@@ -153,8 +154,7 @@ def generate_answer(run):
         return
     chat = [{"role": "system", "content": "moon"}, {"role": "user", "content": "apple bread"}]
     tokenizer = transformers.AutoTokenizer.from_pretrained(run.inputs.find_result("run"))
-    encoded = tokenizer.apply_chat_template(chat, add_generation_prompt=True, return_tensors="pt")
-    prompt = encoded["input_ids"]
+    prompt = render_chat(tokenizer, chat, None, add_generation_prompt=True, return_tensors="pt")
     model = run.load_model()
     ids = model.generate(input_ids=prompt, max_new_tokens=answer["tokens"], do_sample=False)
     expected = tokenizer.decode(ids[0, prompt.shape[1] :])
