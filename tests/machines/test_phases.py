@@ -66,15 +66,16 @@ def noted(home, name):
 
 
 @pytest.mark.long
-def test_two_machines_each_tokenize_a_chat_once_and_start_one_worker(tmp_path):
+def test_the_starter_alone_tokenizes_a_chat_once_and_each_machine_starts_one_worker(tmp_path):
     distinct = prepare(tmp_path / "first")
     with Cluster(tmp_path) as cluster:
         first = cluster.typed("first", *FINETUNE, *MEETING, "--plugin=spy.py", "--train.examples=0")
         cluster.completes(first, cluster.typed("second", "join", f"127.0.0.1:{cluster.port}"))
+    tokenized = noted(tmp_path / "first", "tokenize_with_mask")
+    assert distinct <= tokenized.total() <= CHATS + CHECKED
+    assert len(tokenized) == distinct
+    assert not noted(tmp_path / "second", "tokenize_with_mask")
     for home in (tmp_path / "first", tmp_path / "second"):
-        tokenized = noted(home, "tokenize_with_mask")
-        assert distinct <= tokenized.total() <= CHATS + CHECKED
-        assert len(tokenized) == distinct
         # One process has measured the machine, and has then trained.
         assert [*noted(home, "_set_up_rank").values()] == [2]
         assert noted(home, "time_blocks")
