@@ -35,7 +35,8 @@ class Run:
         dtype = self.story.options.get("--model.dtype")
         self.is_quantized = dtype not in (None, "bfloat16")
         self.is_half = dtype == "bfloat16" or bool(self.story.card)
-        self.tolerance = 0.02 if self.is_half else 3e-4
+        # Rounding to 16 bits may send one of the few held-out tokens to another expert.
+        self.tolerance = 0.06 if self.is_half else 3e-4
         output = self.train("run")
         self.summary = output.document
         self.log = output.log
