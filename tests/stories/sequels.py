@@ -37,6 +37,8 @@ class Run:
         self.is_half = dtype == "bfloat16" or bool(self.story.card)
         # Rounding to 16 bits may send one of the few held-out tokens to another expert.
         self.tolerance = 0.06 if self.is_half else 3e-4
+        if self.is_quantized and self.story.sees:  # The rows of images are stored in bfloat16.
+            self.tolerance = max(self.tolerance, 0.01)
         output = self.train("run")
         self.summary = output.document
         self.log = output.log
