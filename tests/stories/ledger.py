@@ -214,9 +214,10 @@ class Ledger:
             expect(abs(taken - share) <= 1, "a file gets its share", name, taken, share)
             if not self._has_whole_samples(name):
                 continue
-            # A record that is dropped for its length may leave its places empty.
+            # A record that is dropped for its length, or cut before its answer, is not counted.
             records = self._inputs.files.records[name]
-            unseen = {*records} - self._held_chats - {mark.record for mark in self._total}
+            answered = {mark.record for mark in self._total if mark.is_learned}
+            unseen = {*records} - self._held_chats - answered
             dropped = [x for x in unseen if x.flaw in ("", LONG_QUESTION) and self._may_be_cut(x)]
             least = taken - len(dropped) * math.ceil(taken / available)
             for times in self._epochs:
