@@ -77,6 +77,8 @@ class Ledger:
             is_given = mark.record.file in self._files
             expect(is_given and not self._is_held_out(mark), "what is held out is untrained", mark)
             may_be_learned = mark.is_learned or (learns_prompts and mark.record.kind != "pairs")
+            # In a pair that is written whole, all counts from where a template rewrites its prompt.
+            may_be_learned |= mark.record.kind == "pairs" and self._settings["turns"] == "whole"
             expect(may_be_learned, "a prompt is not learned", mark)
 
     def _list_bad_rows(self):

@@ -26,6 +26,9 @@ def check_prompts(inputs, summary, log):
     story = inputs.story
     if story.sees or story.options.keys() & {"--data.turns", "--data.thinking"}:
         return
+    # Where all tokens count, a chat is written once, and some templates then move its tools.
+    if story.tools and summary["config"]["data"]["loss"] != "assistant":
+        return
     if _OTHER_PROMPTS.search(str(summary["data"]["notes"])):
         return
     tokenizer = transformers.AutoTokenizer.from_pretrained(inputs.find_result("run"))
