@@ -30,7 +30,7 @@ from thinwire.config.config import ConfigError
 from thinwire.config.given import Given
 from thinwire.config.requests import from_json
 from thinwire.config.run_info import Owner, Placement, RunInfo
-from thinwire.launch.agent import meeting
+from thinwire.launch.agent import opening
 from thinwire.launch.coordinator.phases import Running
 from thinwire.planning.arrange.rearranging import make_home, make_request, read_given
 from thinwire.planning.resolve.choosing import build_sampler
@@ -383,8 +383,8 @@ def test_a_returning_machine_whose_memory_is_in_use_is_tried_again_later(run, tr
     ("address", "is_borrowed"), [("203.0.113.7:29600", True), ("127.0.0.1", False), ("desk", False)]
 )
 def test_only_a_number_that_is_not_this_machine_s_may_die(address, is_borrowed, monkeypatch):
-    monkeypatch.setattr(meeting, "is_here", lambda addresses: addresses[0][0] == "127.0.0.1")
-    hint = meeting._format_address_hint(meeting.StartRequest(2, address))
+    monkeypatch.setattr(opening, "is_here", lambda addresses: addresses[0][0] == "127.0.0.1")
+    hint = opening.format_address_hint(opening.StartRequest(2, address))
     assert ("dial 203.0.113.7; if that address has changed" in hint) == is_borrowed
 
 

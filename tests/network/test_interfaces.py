@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from thinwire.config.address import MeetingPoint
-from thinwire.launch.agent import meeting
+from thinwire.launch.agent import opening
 from thinwire.network import interfaces
 
 LAPTOP = {
@@ -91,7 +91,7 @@ def note_for(monkeypatch, host):
     """Return the note of a run that listens at port 7000, and is dialled at port 8000."""
     install(monkeypatch, LAPTOP)
     monkeypatch.setattr(MeetingPoint, "look_up", lambda self, option: [])
-    return meeting._reachability_warning(MeetingPoint(host, 8000), 7000, meeting.StartRequest(2))
+    return opening._reachability_warning(MeetingPoint(host, 8000), 7000, opening.StartRequest(2))
 
 
 def test_start_warns_of_a_private_address_unless_it_is_that_of_a_vpn(monkeypatch):

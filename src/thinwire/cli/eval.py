@@ -70,6 +70,7 @@ def run(arguments: Sequence[str]) -> int:
         eval_runs.check_alike(runs, is_joined=nodes > 1)
         if nodes > 1:
             runs = eval_runs.put_joined_first(runs)
+            start_join.try_meeting(options, network, nodes, runs[0])
         values, folder, request = _build_requests(runs, options, nodes)
         if nodes == 1:
             config = resumed_settings.load_to_evaluate(folder, values)

@@ -87,6 +87,8 @@ def finetune(arguments: Sequence[str]) -> int:
         raise ConfigError(f"--{names[0]} is for several machines; set --nodes to their number")
     if launcher.is_torchrun():
         raise ConfigError("thinwire finetune starts its own processes; run it without torchrun")
+    if nodes > 1:
+        start_join.try_meeting(given, options, nodes)
     watching = show_activity(bool(given.get("json")), "starting", bool(given.get("verbose")))
     with scratch_folder() as scratch, watching:
         return _start_new_run(given, options, nodes, scratch)

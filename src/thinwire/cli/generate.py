@@ -20,7 +20,7 @@ from thinwire.launch.local import launcher
 from thinwire.utils.console.parser import Parser
 
 if TYPE_CHECKING:
-    from thinwire.launch.agent.meeting import LastMeeting
+    from thinwire.launch.agent.opening import LastMeeting
 
 _EXAMPLES = """examples:
   thinwire generate runs/one "The import statement"
@@ -136,6 +136,8 @@ def _make_job(
     if request.converses:
         values.setdefault("link.rate", "none")  # Nobody wants to talk over an emulated link.
     nodes = several_machines.count_nodes(folder, network, request.converses and "address" in values)
+    if nodes > 1:
+        start_join.try_meeting(values, network, nodes, folder)
     if nodes == 1 and request.converses:  # Further processes are of use only for further GPUs.
         stored = stored_settings.read_config(folder)
         ranks = min(stored.ranks, len(stored.get_ranks(0)))

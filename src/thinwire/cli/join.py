@@ -6,17 +6,26 @@ import argparse
 import contextlib
 import os
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from thinwire.cli.start_join import split_script_args
 from thinwire.config import by_name, spelling
-from thinwire.config.address import MeetingPoint, find_address, parse
+from thinwire.config.address import MeetingPoint, parse
 from thinwire.config.config import ConfigError
+from thinwire.config.field import PathKind
 from thinwire.config.quantities import get_ports
 from thinwire.launch.agent import keys
 from thinwire.launch.pairing import pairs, staying
+from thinwire.launch.pairing.options import (
+    ALLOW_CODE,
+    ALLOW_FOLDER,
+    KEEP_DAYS,
+    KEEP_RUNS,
+    Limits,
+    Options,
+)
 from thinwire.network.tls.key import KEY_VARIABLE
 from thinwire.planning.resolve import consistency
 from thinwire.utils import confinement, foreign_code
@@ -28,12 +37,10 @@ _RECEIVED = ("address", "data.mix", "json", "plugin")
 _SCHEMA = {s.name: s for s in by_name.iter_settings() if s.per_machine and s.name not in _RECEIVED}
 #: These apply before the run's settings come.
 _EARLY_SETTINGS = ("link.ports", "pipeline.pause_limit")
-_KEEP_RUNS = 3
-_KEEP_DAYS = 14.0
 _EXAMPLES = """examples:
   thinwire join office:29500 --key KEY             as the first machine has shown it
   thinwire join office --key KEY --stay            pair, and serve its later commands too
-  thinwire join office --stay                      the same after a restart
+  thinwire join office --stay                      the same after a restart, or at a new address
   thinwire join office --key KEY --device cuda:1   with one of this machine's GPUs
   thinwire join office --key KEY -- --data mine    with further options for a script
 """
@@ -87,7 +94,8 @@ def _build_parser() -> Parser:
         "--stay",
         action="store_true",
         help="pair with that machine, and serve its commands one after the other, without code "
-        "and only with the files in a work folder (default: this one; --out names another)",
+        "and only with the files in a work folder (default: this one; --out names another). The "
+        "pair remembers the options",
     )
     add("--allow-code", action="store_true", help="with --stay, run its scripts and plugins")
     add("--allow-folder", action="append", metavar="PATH", help="with --stay, let it use these too")
@@ -95,13 +103,20 @@ def _build_parser() -> Parser:
         "--keep-runs",
         type=within(0, 10_000),
         metavar="N",
-        help=f"with --stay, keep the folders of this many finished runs (default {_KEEP_RUNS})",
+        help=f"with --stay, keep the files of this many finished runs (default {Limits().runs})",
     )
     add(
         "--keep-days",
         type=within(0.0, 10_000.0),
         metavar="DAYS",
-        help=f"with --stay, keep those of an unfinished run this long (default {_KEEP_DAYS:g})",
+        help=f"with --stay, keep the data and checkpoints of an unfinished run this long (default "
+        f"{Limits().days:g}); its backup always stays",
+    )
+    add(
+        "--forget",
+        action="append",
+        metavar="OPTION",
+        help="with --stay, take back an option that the pair remembers, such as allow-folder",
     )
     add("--job", action="store_true", help=argparse.SUPPRESS)  # of a staying process's child
     for name, setting in _SCHEMA.items():
@@ -115,7 +130,7 @@ def _build_parser() -> Parser:
 
 def _check_stay_options(options: argparse.Namespace, script_args: Sequence[str]) -> None:
     if not (options.stay or options.job):
-        for name in ("allow_code", "allow_folder", "keep_runs", "keep_days"):
+        for name in ("allow_code", "allow_folder", "keep_runs", "keep_days", "forget"):
             value = getattr(options, name)
             if value is not None and value is not False:
                 raise ConfigError(f"--{name.replace('_', '-')} is for --stay")
@@ -126,44 +141,45 @@ def _check_stay_options(options: argparse.Namespace, script_args: Sequence[str])
 
 
 def _stay(options: argparse.Namespace, point: MeetingPoint, texts: dict[str, str]) -> int:
-    key = None
-    pair = staying.find_pair(point)
-    if pair is None:
-        point.look_up("join")  # A paired machine may start before its network does.
-        key = keys.read_typed_key(options.key, f"this machine is not paired with {point.typed}")
-    elif options.key or os.environ.get(KEY_VARIABLE):
-        key = keys.read_typed_key(options.key)
+    has_key = options.key or os.environ.get(KEY_VARIABLE)
+    key = keys.read_typed_key(options.key) if has_key else None
+    out = texts.pop("out", None)
+    is_verbose = texts.pop("verbose", None) is not None
+    forgotten = {_parse_forgotten(name) for name in options.forget or ()}
+    if options.no_code:
+        forgotten.add(ALLOW_CODE)
+    typed = _collect_remembered(options, texts)
+    return staying.stay(staying.StayRequest(point, typed, forgotten, out, is_verbose), key)
 
-    # Paths that the owner types are allowed, and keep their meaning in the work folder.
-    allowed = [Path(text).expanduser().absolute() for text in options.allow_folder or ()]
-    for folder in allowed:
+
+def _collect_remembered(options: argparse.Namespace, texts: Mapping[str, str]) -> Options:
+    """Return the typed options that a pair remembers. Their paths keep their meaning anywhere."""
+    typed: dict[str, list[str]] = {}
+    for name, text in texts.items():
+        path = Path(os.path.expanduser(text)).absolute()  # noqa: PTH111  Path refuses ~draft.
+        is_new_folder = _SCHEMA[name].path is PathKind.OUTPUT and text.lower() != "none"
+        is_path = _SCHEMA[name].path is not None and (path.exists() or is_new_folder)
+        typed[name.replace("_", "-")] = [str(path) if is_path else text]
+    for text in options.allow_folder or ():
+        folder = Path(os.path.expanduser(text)).absolute()  # noqa: PTH111
         if not folder.exists():
             raise ConfigError(f"--allow-folder: there is no {folder}")
-    for name in texts.keys() & by_name.PATH_SETTINGS:
-        path = Path(texts[name]).expanduser().absolute()
-        if path.exists() or name == "checkpoint.dir":
-            texts[name] = str(path)
-            allowed.append(path)
+        typed.setdefault(ALLOW_FOLDER, []).append(str(folder))
+    if options.allow_code:
+        typed[ALLOW_CODE] = []
+    for name, limit in ((KEEP_RUNS, options.keep_runs), (KEEP_DAYS, options.keep_days)):
+        if limit is not None:
+            typed[name] = [f"{limit:g}"]
+    return typed
 
-    work_folder = staying.choose_work_folder(texts.pop("out", None), pair)
-    is_verbose = texts.pop("verbose", None) is not None
-    words = ["join", point.typed, "--job", *(f"--allow-folder={folder}" for folder in allowed)]
-    words += [f"--{name}={text}" for name, text in texts.items()]
-    if is_verbose:
-        words.append("--verbose")
-    if not options.allow_code:
-        words.append("--no-code")
-        os.environ["PYTHONSAFEPATH"] = "1"  # Python would import modules from the work folder.
-    request = staying.StayRequest(
-        point,
-        find_address(texts.get("link.interface")),
-        work_folder,
-        words,
-        _KEEP_RUNS if options.keep_runs is None else options.keep_runs,
-        _KEEP_DAYS if options.keep_days is None else options.keep_days,
-        is_verbose,
-    )
-    return staying.stay(request, key)
+
+def _parse_forgotten(text: str) -> str:
+    """Return the name of an option of ``--forget``, as a pair remembers it."""
+    name = text.lstrip("-").replace("_", "-")
+    settings = {setting.replace("_", "-") for setting in _SCHEMA} - {"out", "verbose"}
+    if name not in {ALLOW_CODE, ALLOW_FOLDER, KEEP_RUNS, KEEP_DAYS, *settings}:
+        raise ConfigError(f"--forget {text}: write the name of an option that thinwire pairs shows")
+    return name
 
 
 def _confine(folders: Sequence[str]) -> None:

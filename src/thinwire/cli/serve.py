@@ -18,6 +18,7 @@ from thinwire.cli.arguments import show_torch_loading
 from thinwire.config import plugins
 from thinwire.config.config import ConfigError
 from thinwire.config.requests import GenerateRequest
+from thinwire.launch.agent.opening import LastMeeting
 from thinwire.launch.local import processes
 from thinwire.launch.messages import notify
 from thinwire.launch.pause import Backoff
@@ -106,7 +107,6 @@ def _serve(endpoint: _Endpoint, job: generate.GenerationJob) -> int:
     """Answer requests while the ranks run, and start these again whenever they have failed."""
     with show_torch_loading():
         processes.preload_modules(["thinwire.launch.local.rank"])
-    from thinwire.launch.agent.meeting import LastMeeting
 
     last = LastMeeting()
     engine = _start_server(endpoint, job, last.find_lost_machine)

@@ -9,7 +9,7 @@ import json
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from thinwire.cli import relay
 from thinwire.cli.arguments import load_settings, parse_settings, split_operands
@@ -18,12 +18,13 @@ from thinwire.cli.settings_help import START_HELP
 from thinwire.config import by_name, resumed_settings, spelling, stored_settings
 from thinwire.config.address import MeetingPoint, parse, parse_listen
 from thinwire.config.choices import Arrangement, Recipe, compose
-from thinwire.config.config import JOINED, Config, ConfigError
+from thinwire.config.config import JOINED, Config, ConfigError, LinkConfig
 from thinwire.config.field import Role
 from thinwire.config.given import Given
-from thinwire.config.requests import ArrangeRequest, StoredRunRequest
+from thinwire.config.requests import ArrangeRequest, EvalRequest, StoredRunRequest
 from thinwire.config.run_info import RunInfo
 from thinwire.launch import preparing
+from thinwire.launch.agent.opening import LastMeeting, StartRequest, open_port
 from thinwire.launch.messages import show_activity
 from thinwire.launch.script import entry_point
 from thinwire.planning.arrange import rearranging
@@ -32,9 +33,6 @@ from thinwire.utils.console import outcome
 from thinwire.utils.console.errors import UnknownOptionError
 from thinwire.utils.console.screen import console
 from thinwire.utils.console.streams import lasting
-
-if TYPE_CHECKING:
-    from thinwire.launch.agent import meeting
 
 _EXAMPLES = """examples:
   thinwire start run.toml --nodes 2                 shows the line to type on the other machine
@@ -54,7 +52,8 @@ OPTIONS = {
     "via": "the HOST:PORT of a relay, if the others can't reach this machine; see thinwire relay",
     "listen": "the [IP:]PORT to listen at, if it is not the port of --address",
     "with": "the paired machines to wait for, with commas between their names, or none (default: "
-    "those of the run, and then the ones that were paired last); see thinwire pairs",
+    "those of the run, and then the confirmed ones, oldest first). Naming one confirms it; see "
+    "thinwire pairs",
     "arrange": "auto: measure the machines, and choose replicas or a pipeline, the cuts, "
     "micro-batches and codecs; all: the same, but use every machine, even if fewer are faster; "
     "none (the default): take the settings as they are",
@@ -233,6 +232,35 @@ def _override_stored_port(
     return {}
 
 
+def try_meeting(
+    values: Mapping[str, Any], options: Mapping[str, str], nodes: int, folder: Path | None = None
+) -> None:
+    """Raise ConfigError if another command has the port or the machines, before any slow work.
+
+    A new run also asks now whether a new pair may get its data, while its user is still there.
+
+    Args:
+        values: The settings that have been given.
+        options: The options of ``thinwire start`` that have been given.
+        nodes: The number of machines, this one included.
+        folder: The stored run that the command uses.
+    """
+    if folder is not None:
+        values, options = restore_network_options(folder, values, options)
+    request = StartRequest(
+        nodes,
+        values.get("address"),
+        resume=folder,
+        listen=options.get("listen"),
+        via=options.get("via"),
+        stored_job=None if folder is None else EvalRequest(),
+        paired=options.get("with"),
+    )
+    link = LinkConfig(interface=values.get("link.interface"), ports=values.get("link.ports"))
+    if not (request.via and (request.address or request.listen)):  # That is refused later.
+        open_port(request, link, may_ask=folder is None).listener.close()
+
+
 def coordinate_run(
     given: Given,
     options: Mapping[str, str],
@@ -283,7 +311,7 @@ def coordinate_run(
         fetches = config.checkpoint.copy and not config.parallel.elastic
         if finish_export(config, resume, command, fetches=fetches):
             return 0
-    request = meeting.StartRequest(
+    request = StartRequest(
         nodes=nodes,
         address=address,
         sent=sent,
@@ -318,7 +346,7 @@ def coordinate_stored_job(
     options: Mapping[str, str],
     load_config: Callable[[dict[str, Any]], Config],
     command: str,
-    last: meeting.LastMeeting | None = None,
+    last: LastMeeting | None = None,
 ) -> int:
     """Let other machines join, to evaluate or generate with a run; returns the exit code.
 
@@ -343,7 +371,7 @@ def coordinate_stored_job(
     default = "model" if model and Path(model).is_dir() else ""
     if "model" in options.get("send", default).split(",") or stored_settings.is_kept(model or ""):
         sent.append("model")
-    request = meeting.StartRequest(
+    request = StartRequest(
         nodes=nodes,
         address=address,
         sent=sent,
@@ -354,7 +382,7 @@ def coordinate_stored_job(
         command=command,
         stored_job=job,
         paired=options.get("with"),
-        last=last or meeting.LastMeeting(),
+        last=last or LastMeeting(),
     )
     with show_activity(True, "starting", is_verbose=False):  # stdout has only the results.
         check = functools.partial(preparing.check_setup, request=job)

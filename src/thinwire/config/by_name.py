@@ -23,7 +23,7 @@ from thinwire.config.config import (
     ModelConfig,
     PlanConfig,
 )
-from thinwire.config.field import Bounds, Role
+from thinwire.config.field import Bounds, PathKind, Role
 from thinwire.config.given import Given
 from thinwire.config.model_kind import detect_kind, get_model_source
 from thinwire.config.traffic import TRAFFIC, unify_names
@@ -33,8 +33,6 @@ from thinwire.utils.spec import nearest
 _AUTOMATIC = ("forward", "backward", "gradients")
 _POLICIES = ("lgreco", "gravac", "accordion")
 _ADAPTED = "int4:symmetric,round=stochastic"
-#: The files and folders that a joining machine may name for itself.
-PATH_SETTINGS = ("data.path", "data.validation", "model.path", "checkpoint.dir")
 #: The settings that have a meaning only with ``train.dpo``.
 DPO_SETTINGS = ("train.beta", "train.loss_type", "plan.difference")
 ALIASES = {
@@ -64,6 +62,7 @@ class Setting:
     per_machine: bool
     resumable: bool
     role: Role
+    path: PathKind | None
 
     @property
     def alternatives(self) -> tuple[Any, ...]:
@@ -115,6 +114,11 @@ def _collect_settings() -> tuple[Setting, ...]:
 def list_names(role: Role) -> list[str]:
     """Return the names of the settings that have ``role``, or one of the roles that it joins."""
     return [entry.name for entry in iter_settings() if entry.role in role]
+
+
+def list_path_names(*kinds: PathKind) -> list[str]:
+    """Return the names of the settings that can be paths: all, or those of some ``kinds``."""
+    return [entry.name for entry in iter_settings() if entry.path in (kinds or [*PathKind])]
 
 
 def select(values: Mapping[str, Any], role: Role) -> dict[str, Any]:

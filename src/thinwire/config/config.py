@@ -15,7 +15,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from thinwire.config.field import FRACTION, NOT_NEGATIVE, POSITIVE, PROCESSES, SECONDS, Bounds, Role
+from thinwire.config.field import (
+    FRACTION,
+    NOT_NEGATIVE,
+    POSITIVE,
+    PROCESSES,
+    SECONDS,
+    Bounds,
+    PathKind,
+    Role,
+)
 from thinwire.config.field import setting as setting
 from thinwire.config.given import Given
 from thinwire.config.kinds import CAUSAL as CAUSAL
@@ -94,6 +103,7 @@ class ModelConfig:
         tasks=(*PRETRAINED, VISION),
         per_machine=True,
         resumable=True,
+        path=PathKind.INPUT,
     )
     dtype: str = setting(
         "float32",
@@ -201,6 +211,7 @@ class LoraConfig:
         "model and the other settings of LoRA",
         tasks=PRETRAINED,
         resumable=True,
+        path=PathKind.FIRST_INPUT,
     )
     layout: str | None = setting(
         None,
@@ -240,6 +251,7 @@ class DataConfig:
         "ending such as #train[:500] selects rows. Default: the Python language reference",
         per_machine=True,
         resumable=True,
+        path=PathKind.DATA,
     )
     format: str | None = setting(
         None,
@@ -288,6 +300,7 @@ class DataConfig:
         bounds=FRACTION,
         per_machine=True,
         role=Role.RECIPE,
+        path=PathKind.DATA,
     )
     seed: int = setting(0, "The seed that chooses the validation split", bounds=NOT_NEGATIVE)
     size: int | None = setting(
@@ -328,11 +341,13 @@ class DataConfig:
         tasks=TEXTS,
         per_machine=True,
         resumable=True,
+        path=PathKind.WEIGHTED_DATA,
     )
     chat_template: str | None = setting(
         None,
         "A Jinja chat template, or a file with one. It replaces the tokenizer's, and is exported",
         tasks=TEXTS,
+        path=PathKind.FIRST_INPUT,
     )
     chat_template_kwargs: str | None = setting(
         None,
@@ -760,6 +775,7 @@ class CheckpointConfig:
         None,
         "The folder for the checkpoint shards of this machine's ranks. Default: the run folder",
         per_machine=True,
+        path=PathKind.OUTPUT,
     )
     copy: bool = setting(
         True,
@@ -854,9 +870,14 @@ class Config:
         resumable=True,
     )
     out: str | None = setting(
-        None, "The run folder. Default: a new one under runs/", per_machine=True
+        None,
+        "The run folder. Default: a new one under runs/",
+        per_machine=True,
+        path=PathKind.OUTPUT,
     )
-    plugin: tuple[str, ...] = setting((), PLUGIN_HELP, per_machine=True, resumable=True)
+    plugin: tuple[str, ...] = setting(
+        (), PLUGIN_HELP, per_machine=True, resumable=True, path=PathKind.INPUT
+    )
     compare: bool = setting(
         False, "Also train without compression, in fp32 and bf16, and compare the three runs"
     )
@@ -874,6 +895,7 @@ class Config:
         "A new folder into which the trained model, or its LoRA adapter, is exported with a model "
         "card",
         resumable=True,
+        path=PathKind.FIRST_OUTPUT,
     )
     push: str | None = setting(None, PUSH_HELP, resumable=True)
     log: str | None = setting(

@@ -31,6 +31,17 @@ class Role(enum.Flag):
     ARRANGEMENT = MEETING | PROCESSES | PLACEMENT | MEMORY | TRAFFIC
 
 
+class PathKind(enum.Enum):
+    """Says what a setting names on the disk."""
+
+    DATA = enum.auto()  # a list of files, folders, patterns and ids, each perhaps with a split
+    WEIGHTED_DATA = enum.auto()  # several such lists, each with a weight
+    INPUT = enum.auto()  # a file or a folder that all machines read
+    FIRST_INPUT = enum.auto()  # one that only the first machine reads
+    OUTPUT = enum.auto()  # a folder that each machine writes
+    FIRST_OUTPUT = enum.auto()  # one that only the first machine writes
+
+
 class Bounds(NamedTuple):
     """The numbers that a setting allows, without the ends that it ``excludes``."""
 
@@ -64,6 +75,7 @@ def setting(
     per_machine: bool = False,
     resumable: bool = False,
     role: Role = Role.PLAIN,
+    path: PathKind | None = None,
 ) -> Any:
     """Return a dataclass field that is a setting.
 
@@ -77,8 +89,9 @@ def setting(
         per_machine: Whether the machines of a run may differ in it.
         resumable: Whether a resumed run may change it, in a section that is otherwise fixed.
         role: Whether it belongs to the recipe or to a part of the arrangement.
+        path: What it names on the disk, if it can be a path. ``join --stay`` limits such settings.
     """
     known = {"help": help_text, "choices": choices, "tasks": tasks, "otherwise": otherwise or {}}
     resumable = resumable or role in Role.ARRANGEMENT
     rules = {"bounds": bounds, "per_machine": per_machine, "resumable": resumable, "role": role}
-    return dataclasses.field(default=default, metadata=known | rules)
+    return dataclasses.field(default=default, metadata=known | rules | {"path": path})

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.config.config import KINDS, ModelConfig
+from thinwire.utils import confinement
 
 BUILT_IN = "thinwire_kind"  # in the configuration of a shrunk model
 _CONFIG = "config.json"
@@ -51,6 +52,8 @@ def read_model_json(source: str, name: str = _CONFIG) -> dict[str, Any]:
 
 def read_model_file(source: str, name: str) -> str | None:
     """Return the text of a model's file without importing torch; None if it can't be read."""
+    if not confinement.is_allowed(Path(source, name)):
+        return None
     path: Path | None = Path(source) / name
     try:
         if not Path(source).exists():

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 
 from thinwire.data.splits import Part, find_plain_split
+from thinwire.utils import confinement
 from thinwire.utils.errors import DataError
 
 CARD = "README.md"
@@ -22,6 +23,8 @@ _NAME = re.compile(r"[\w.]+")
 
 def _read_header(folder: Path) -> str:
     """Return the YAML header of the card in ``folder`` if it lists configurations, else ''."""
+    if not confinement.is_allowed(folder / CARD):  # A path is parsed before it is refused.
+        return ""
     with contextlib.suppress(OSError):
         match = _HEADER.match((folder / CARD).read_text(encoding="utf-8-sig", errors="replace"))
         if match and re.search(r"^configs:", match[1], re.MULTILINE):

@@ -307,6 +307,7 @@ def _expand(entry: Entry, left_out: LeftOver, rules: int, validating: bool) -> I
     part, path = entry.place, Path(entry.place).expanduser()
     confinement.check(path)
     if switches(rules).reads_cards and path.is_dir() and (entry.suffix or cards.has_splits(path)):
+        confinement.check_links(path)
         found = cards.find_splits(part, path, entry.config)
         yield from _iter_splits(path.as_posix(), path, found, entry, left_out, validating)
         return
@@ -359,6 +360,9 @@ def _iter_splits(
 
 def expand_glob(pattern: str) -> list[Path]:
     """Return the files and folders that match a pattern, in the same order on every system."""
+    refused = confinement.find_refused_folder(pattern)
+    if refused is not None:  # Whoever reads it is refused, and learns no name in it.
+        return [refused]
     return sorted(map(Path, glob.glob(pattern, recursive=True)), key=disk.by_name)  # noqa: PTH207
 
 
@@ -373,20 +377,12 @@ def _walk(root: Path, left_out: LeftOver) -> Iterator[File]:
     """The files in a folder and in those in it; of the hub's cache, those with their names."""
     if (root / "blobs").is_dir() and (root / "snapshots").is_dir():
         root /= "snapshots"
-    paths: list[Path] = []
-    seen: set[str] = set()
-    for folder, folders, names in os.walk(root, followlinks=True):
-        real = os.path.realpath(folder)
-        if real in seen:  # a link to a folder above
-            folders.clear()
-            continue
-        seen.add(real)
-        paths.extend(Path(folder, name) for name in names)
+    confinement.check(root)
     above = len(root.parts)
-    for path in sorted(paths, key=disk.by_name):
+    for path in sorted(confinement.walk(root), key=disk.by_name):
         if why := _explain_litter(path.parts[above:]):
             left_out.add(path.as_posix(), why)
-        elif path.is_file():
+        elif path.is_file() or not confinement.is_allowed(path):
             yield _make_file(path, path.as_posix())
 
 
@@ -404,6 +400,7 @@ def is_same(path: str, other: str | None, by_content: bool = False) -> bool:
 
 def list_data_files(root: Path) -> list[Path]:
     """Return the data files of a file or folder, without the files that systems leave there."""
+    confinement.check(root)
     return [file.path for file in _walk(root, LeftOver()) if file.path] if root.is_dir() else [root]
 
 

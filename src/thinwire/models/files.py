@@ -60,6 +60,8 @@ class Files:
         confinement.check(source)
         self.source, self.revision = str(source), revision
         self._is_folder = Path(source).is_dir()
+        if self._is_folder:
+            confinement.check_links(Path(source))
         self._fetched: dict[str, Path | None] = {}  # The hub is not asked again for each tensor.
         if not self._is_folder and "@" in self.source and not Path(source).is_absolute():
             self.source, _, self.revision = self.source.partition("@")

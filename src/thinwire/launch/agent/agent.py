@@ -86,6 +86,9 @@ class Agent(RpcEndpoint, ABC):
     def format_resume_command(self, folder: Path) -> str:
         """Return the command that resumes the run in ``folder``."""
 
+    def handle_tick(self) -> None:
+        """Look at this machine, as is done several times a second."""
+
     def handle_ranks_started(self) -> None:
         """React to the start of this machine's ranks."""
 
@@ -106,6 +109,7 @@ class Agent(RpcEndpoint, ABC):
                 await self._wait_for_tick()
                 self._check_task(self.task)
                 self.handle_lost_coordinator()
+                self.handle_tick()
                 self._show_status()
             status_line.alert("")
             status_line.remark("")
@@ -200,6 +204,9 @@ class Agent(RpcEndpoint, ABC):
         if line != self.last_line and self.exit_code is None:
             self.last_line = line
             self.environment.show(Detail(printable(line)) if is_detail else printable(line))
+
+    def on_revoked(self) -> None:
+        """React to the revocation of this machine's pair, just before it is dismissed."""
 
     def on_ping(self) -> None:
         self.send("pong")

@@ -13,11 +13,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from thinwire.config import by_name, kept_data
 from thinwire.config.address import find_address
 from thinwire.config.config import Config, ConfigError
+from thinwire.config.paths import check_paths
 from thinwire.data.files import expand_glob
 from thinwire.launch.agent import leftovers, versions
 from thinwire.launch.agent.agent import Agent
 from thinwire.launch.agent.environment import Environment
 from thinwire.launch.job import RunOffer
+from thinwire.launch.pairing import pairs
 from thinwire.launch.pause import Backoff, Pause
 from thinwire.launch.protocol.conversation import TICK_S, read_clock, safe_join
 from thinwire.launch.script import code, entry_point, placing
@@ -26,7 +28,7 @@ from thinwire.network.tls.key import Key
 from thinwire.network.tls.sockets import Address
 from thinwire.planning.resolve import device
 from thinwire.train.checkpoint.joined_folder import JoinedFolders
-from thinwire.utils import confinement, foreign_code, hub_requests
+from thinwire.utils import foreign_code, hub_requests
 from thinwire.utils.awake import WakeLock
 from thinwire.utils.background import Background
 from thinwire.utils.console import status_line
@@ -53,6 +55,7 @@ class Guest(Agent):
         offer: The run, once the coordinator has greeted this machine.
         stages_dir: The folder that receives this machine's stages, if they are sent.
         received: The run's inputs that this machine may have been sent.
+        deletion: The line on the received data, once they have been deleted.
         moved_to: The working folder, if it is no longer the one in which the command was typed.
         wake_lock: Is held from the greeting on, but in a pause only on the starting machine.
     """
@@ -74,8 +77,11 @@ class Guest(Agent):
         self.offer = RunOffer()
         self.stages_dir: Path | None = None
         self._arguments = arguments
+        self._run_key = key
         self.wake_lock = WakeLock()
         self._claim: FolderLock | None = None
+        self._reads_data = True
+        self.deletion = ""
         self.moved_to = Path()
         self.received = leftovers.ReceivedInputs()
 
@@ -86,6 +92,10 @@ class Guest(Agent):
 
     def check_greeting(self, greeting: Mapping[str, Any]) -> None:
         """Raise ConfigError if this machine can't take part in the run that it is offered."""
+        machine_id = "" if self.is_starter else pairs.find_machine_id()
+        if machine_id:  # A revoked machine is recognized, also if it joins with the key again.
+            pair_id = pairs.make_pair_id(machine_id)
+            self.send("badge", badge=pairs.make_badge(pair_id, self._run_key))
         offered = {*greeting["settings"], "pipeline.microbatches"}  # Their size may replace it.
         differing = offered ^ {entry.name for entry in by_name.iter_settings()}
         if differing:
@@ -156,7 +166,7 @@ class Guest(Agent):
             # A path that means nothing here is one of the same line as before.
             typed = {
                 name: Path(self.overrides[name])
-                for name in self.overrides.keys() & by_name.PATH_SETTINGS
+                for name in self.overrides.keys() & by_name.list_path_names()
             }
             paths = {
                 name: str(path.absolute())
@@ -219,7 +229,9 @@ class Guest(Agent):
         if self.offer.run is not None:  # Otherwise it was the doctor, and training may follow.
             deleted = self.received.delete_data()
             if deleted:
-                yield f"the data from {self.starter_name} ({bytes_text(deleted)}) has been deleted"
+                size = bytes_text(deleted)
+                self.deletion = f"the data from {self.starter_name} ({size}) has been deleted"
+                yield self.deletion
         if self._claim is not None:
             own.append(self.folder)
             if (self.folder / SUMMARY).exists():
@@ -259,8 +271,11 @@ class Guest(Agent):
         self.stages_dir = inputs.stage_folder(sources, values.get("model.path"))
         script = values.pop("script", None)
         folder = values.pop("code", None)
-        config = by_name.build(values | {"out": None})
-        confinement.check(None if offer.script else config.model.path)
+        # With samples, the other paths of the data stay those of the starting machine.
+        samples = [inputs.download_dir(x) for x in sources if x.setting == inputs.SAMPLES_SOURCE]
+        has_samples = Path(paths.get("data.path", "")).parent in samples
+        self._reads_data = not (has_samples or offer.is_generation)
+        config = self.accept_settings(values | {"out": None})
         if offer.script:
             name, *args = offer.script
             for source in sources:
@@ -278,6 +293,12 @@ class Guest(Agent):
         elif self._arguments:
             raise ConfigError("the words after -- are for a script, but this run has none")
         return config
+
+    def accept_settings(self, values: Mapping[str, Any]) -> Config:
+        """Return settings that come from the starting machine. Raises ConfigError."""
+        if not self.offer.script:  # A script opens what it likes.
+            check_paths(values, self._reads_data)
+        return by_name.build(values)
 
     def _set_up_device(self, config: Config) -> None:
         trains = not self.offer.script

@@ -27,6 +27,12 @@ def read_typed_key(text: str | None, reason: str = "") -> Key:
     return _parse_or_generate_key(text)
 
 
+def read_optional_key() -> Key | None:
+    """Ask for a key that the user may leave out. Raises ConfigError."""
+    text = _prompt_for_key("Paste the key, or press Enter if it is paired already: ")
+    return _parse_or_generate_key(text) if text.strip() else None
+
+
 def load_or_create_key(folder: Path | None) -> Key:
     """Return the key that the environment names, or that of the run in ``folder``, or a new one."""
     key = None
@@ -45,9 +51,9 @@ def load_or_create_key(folder: Path | None) -> Key:
     return key or _parse_or_generate_key(None)
 
 
-def _prompt_for_key() -> str:
+def _prompt_for_key(prompt: str = "Paste the key: ") -> str:
     try:
-        return getpass.getpass("Paste the key: ") if sys.stdin.isatty() else input()
+        return getpass.getpass(prompt) if sys.stdin.isatty() else input()
     except (EOFError, ValueError):
         return ""
 

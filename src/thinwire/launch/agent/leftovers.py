@@ -142,20 +142,25 @@ def describe_leftovers(
         )
 
 
-def describe_cached_model(model_id: str) -> Iterator[str]:
-    """Yield a line on a model in Hugging Face's cache, which other programs may use as well."""
+def locate_cached_model(model_id: str) -> Path:
+    """Return the folder that a model has, or would get, in Hugging Face's cache."""
     from huggingface_hub import constants
 
-    folder = Path(constants.HF_HUB_CACHE, f"models--{model_id.replace('/', '--')}")
+    return Path(constants.HF_HUB_CACHE, f"models--{model_id.replace('/', '--')}")
+
+
+def describe_cached_model(model_id: str) -> Iterator[str]:
+    """Yield a line on a model in Hugging Face's cache, which other programs may use as well."""
+    folder = locate_cached_model(model_id)
     if folder.is_dir():
         yield f"the model stays in Hugging Face's cache until you delete {_format_sizes([folder])}"
 
 
 def _format_sizes(folders: Sequence[Path]) -> str:
-    return listed([f"{folder} ({bytes_text(_count_bytes(folder))})" for folder in folders])
+    return listed([f"{folder} ({bytes_text(count_bytes(folder))})" for folder in folders])
 
 
-def _count_bytes(folder: Path) -> int:
+def count_bytes(folder: Path) -> int:
     """Return the bytes of the files below a folder. A file with several names counts once."""
     sizes = {}
     for path in folder.rglob("*"):

@@ -5,23 +5,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import ipaddress
 import json
 import os
-import shlex
-import socket
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from thinwire.config import by_name, kept_data
-from thinwire.config.address import PORT, MeetingPoint, find_address, is_here, parse, parse_listen
+from thinwire.config.address import MeetingPoint, parse
 from thinwire.config.choices import Arrangement
 from thinwire.config.config import CAUSAL, KINDS, PRETRAINED, Config, ConfigError, ResolvedConfig
-from thinwire.config.given import Given
-from thinwire.config.quantities import get_ports
 from thinwire.config.requests import (
-    ArrangeRequest,
     DoctorRequest,
     EvalRequest,
     GenerateRequest,
@@ -33,16 +27,22 @@ from thinwire.launch import preparing
 from thinwire.launch.agent import keys
 from thinwire.launch.agent.environment import Environment, preload_and_check
 from thinwire.launch.agent.joiner import Joiner
+from thinwire.launch.agent.opening import (
+    Opening,
+    StartRequest,
+    format_address_hint,
+    open_port,
+    print_awaited,
+)
 from thinwire.launch.job import RunOffer, Source
 from thinwire.launch.local import processes
 from thinwire.launch.local.scratch import scratch_folder
 from thinwire.launch.messages import has_calm_screen, notify
-from thinwire.launch.pairing import pairs, reception
-from thinwire.launch.pairing.pairs import Pair
-from thinwire.launch.protocol.conversation import SILENT_S, read_clock
+from thinwire.launch.pairing import pairs
+from thinwire.launch.pairing.reception import Invitation, Reception
+from thinwire.launch.protocol.conversation import read_clock
 from thinwire.launch.script import checks, entry_point
 from thinwire.launch.transfer import inputs, prefetch
-from thinwire.network import interfaces
 from thinwire.network.tls import dialling, sockets
 from thinwire.network.tls.key import Key
 from thinwire.network.tls.tickets import Way
@@ -50,78 +50,18 @@ from thinwire.planning.arrange.rearranging import Rearranging, add_resume, make_
 from thinwire.planning.resolve import consistency, device
 from thinwire.planning.resolve.resolve import Launcher, resolve
 from thinwire.tasks.base import Data, share_models
+from thinwire.utils import running
 from thinwire.utils.console.screen import console, waiting
 from thinwire.utils.console.streams import lasting
-from thinwire.utils.console.words import counted, listed, shell_line
+from thinwire.utils.console.words import shell_line
 from thinwire.utils.disk import write_json
 from thinwire.utils.json_records import parse_record
 
 if TYPE_CHECKING:
     from thinwire.launch.coordinator.coordinator import Coordinator, Policy
-    from thinwire.launch.coordinator.roster import Roster
     from thinwire.launch.coordinator.start import Setup
 
 _RELAY_S = 9.0  # for a relay to come up, or to forget this run's earlier coordinator
-
-
-@dataclasses.dataclass
-class LastMeeting:
-    """The key and the machines of a server, which calls ``start_run`` again after a failure."""
-
-    key: Key | None = None
-    roster: Roster | None = None
-
-    def find_lost_machine(self) -> str:
-        """Return the name of a machine that has left or is silent, or else ""."""
-        machines = self.roster.slots.values() if self.roster else ()
-        return next((m.host for m in machines if m.link.ended or m.link.silent > SILENT_S), "")
-
-
-@dataclasses.dataclass(frozen=True)
-class StartRequest:
-    """The options of ``thinwire start`` that are no settings of the run.
-
-    Attributes:
-        nodes: The number of machines to begin with.
-        address: The name and port at which the others reach this machine.
-        sent: Which of ``data``, ``model`` and ``code`` other machines may fetch. Any other
-            word is a path that ``code`` would leave out, and is asked for.
-        script: A program and its arguments, to run instead of training.
-        is_doctor: Whether to measure, as ``doctor`` does, instead of training.
-        listen: The port to listen at, if it differs from that of ``address``.
-        via: The relay at which the others find this machine, and ``token`` its token.
-        arrange_job: The job that chooses the run's settings, once the machines have joined.
-        scratch: The command's temporary folder, if it has read the data already.
-        command: The name that was typed, which the line that resumes the run repeats.
-        stored_job: The job of ``eval``, ``generate`` or ``chat`` with the run in ``resume``.
-        rearranging: Whether and how the run in ``resume`` is arranged again.
-        given: What the user has written for this command.
-        paired: The value of ``--with``, which names paired machines.
-        last: Is updated with the key and the machines, and gives its key to a later start.
-    """
-
-    nodes: int
-    address: str | None = None
-    sent: Collection[str] = ()
-    resume: Path | None = None
-    script: Sequence[str] = ()
-    is_doctor: bool = False
-    listen: str | None = None
-    via: str | None = None
-    token: str = ""
-    arrange_job: ArrangeRequest | None = None
-    scratch: Path | None = None
-    command: str = "start"
-    stored_job: StoredRunRequest | None = None
-    rearranging: Rearranging = Rearranging.NO
-    given: Given = dataclasses.field(default_factory=Given)
-    paired: str | None = None
-    last: LastMeeting = dataclasses.field(default_factory=LastMeeting)
-
-    @property
-    def measures_again(self) -> bool:
-        """Whether the machines of a run that has begun are measured."""
-        return self.rearranging is Rearranging.MEASURED
 
 
 class Result(NamedTuple):
@@ -138,15 +78,31 @@ def start_run(config: Config, request: StartRequest, check: Callable[[Config], N
     The caller shows the summary of a complete run, since its traffic is known only at the end.
     ``check`` is called with the resolved settings. Raises ConfigError.
     """
-    invited = _choose_pairs(request)
-    if invited and not (request.address or request.listen or request.via):
-        request = _meet_as_paired(request, invited[0])
+    opening = open_port(request, config.link)
+    folder = str(request.resume or config.out or "")
+    subject = entry_point.display_name(request.script[0]) if request.script else folder
+    trained = os.path.realpath(folder) if folder and not request.stored_job else ""
+    command = running.Command(f"{request.command} {subject}".strip(), opening.port, trained)
+    with running.register(command) as update:
+
+        def on_hired(names: list[str]) -> None:
+            update(dataclasses.replace(command, pairs=names))
+
+        return _coordinate(config, opening, check, on_hired)
+
+
+def _coordinate(
+    config: Config,
+    opening: Opening,
+    check: Callable[[Config], None],
+    on_hired: Callable[[list[str]], None],
+) -> Result:
+    request = opening.request
     key = _choose_key(request)
     request.last.key = key
-    listener, point = _open_listener(config, request)
     consistency.check_out_folder(config.out)
     if request.via:
-        sockets.run(_check_relay(point, request.token, key))
+        sockets.run(_check_relay(opening.point, request.token, key))
     with waiting(console(config.json), "loading torch …"):
         processes.preload_modules(["numpy", "thinwire.launch.coordinator.scripts"])
         config = _resolve_config(config, request)
@@ -163,37 +119,18 @@ def start_run(config: Config, request: StartRequest, check: Callable[[Config], N
         config = setup.offer.config
         for line in inputs.describe_sent_files(setup.offer.sources, has_calm_screen()):
             notify(line)
-        port = listener.getsockname()[1]
-        meeting = _describe_meeting(request, port)
-        _print_awaited(request, invited, meeting, point, port, key)
+        # Only a machine that trains a run gets all of its data.
+        run_id = setup.offer.run if setup.folder else None
+        title = _format_title(request, setup)
+        meeting = opening.describe_meeting()
+        invitation = Invitation(key, title, meeting, opening.point.typed, run_id or "")
+        print_awaited(opening, invitation)
         if config.parallel.elastic:
             notify("training is elastic: replicas may leave and join, and the others go on")
-        desk = reception.Reception(key, invited, _format_title(request, setup), meeting)
-        code, coordinator = _run_coordinator(setup, request, listener, point, key, desk, download)
+        desk = Reception(invitation, opening.invited, on_hired)
+        request.last.invited = desk.invited
+        code, coordinator = _run_coordinator(setup, request, opening, key, desk, download)
     return _report_traffic_and_result(code, coordinator, setup, request)
-
-
-def _choose_pairs(request: StartRequest) -> list[Pair]:
-    owners = RunInfo.read_if_any(request.resume).placement.owners if request.resume else ()
-    hosts = [pairs.clean_name(owner.host) for owner in owners[1:]]
-    trains_on = request.resume is not None and request.stored_job is None
-    return reception.choose_pairs(request.paired, request.nodes - 1, hosts, trains_on)
-
-
-def _meet_as_paired(request: StartRequest, pair: Pair) -> StartRequest:
-    """Return the request with the address or the relay that a paired machine dials."""
-    address, listen, via, token = map(pair.meeting.get, ("address", "listen", "via", "token"))
-    token = request.token or token or ""
-    return dataclasses.replace(request, address=address, listen=listen, via=via, token=token)
-
-
-def _describe_meeting(request: StartRequest, port: int) -> dict[str, str]:
-    """Return the ``Pair.meeting`` of a command that listens at ``port``."""
-    if request.via:
-        relay = parse(request.via.lower(), "--via", may_be_here=True)
-        return {"via": relay.typed, "token": request.token}
-    address = {"address": request.address} if request.address else {}
-    return {"listen": (request.listen or str(port)).strip(), **address}
 
 
 def _choose_key(request: StartRequest) -> Key:
@@ -203,7 +140,7 @@ def _choose_key(request: StartRequest) -> Key:
     # Run folders get shared, so their key opens no later job of a machine that has pairs.
     if request.stored_job and folder:
         has_key = (folder / keys.KEY_FILE).exists()
-        folder = folder if has_key and not reception.list_staying() else None
+        folder = folder if has_key and not pairs.list_staying() else None
     return keys.load_or_create_key(folder)
 
 
@@ -265,17 +202,16 @@ def prepare_run(config: Config, request: StartRequest, key: Key, fields: dict[st
     if has_other_slots or request.arrange_job or request.rearranging is Rearranging.LAID_OUT:
         placement = dataclasses.replace(placement, owners=())
     typed = request.given if request.measures_again else None
-    hint = _format_address_hint(request)
+    hint = format_address_hint(request)
     return dataclasses.replace(setup, placement=placement, typed=typed, address_hint=hint)
 
 
 def _run_coordinator(
     setup: Setup,
     request: StartRequest,
-    listener: socket.socket,
-    point: MeetingPoint,
+    opening: Opening,
     key: Key,
-    desk: reception.Reception,
+    desk: Reception,
     download: list[Any] | None,
 ) -> tuple[int, Coordinator]:
     """Run the coordinator and this machine's agent; returns the exit code and the coordinator.
@@ -285,6 +221,7 @@ def _run_coordinator(
     from thinwire.launch.coordinator.coordinator import Coordinator
     from thinwire.launch.coordinator.log import log_to_folder
 
+    _, _, listener, point = opening
     host, port, *_ = listener.getsockname()
     address = "127.0.0.1" if host in ("::", "0.0.0.0") else host, port
     coordinators = []  # It has to be made inside the event loop.
@@ -297,7 +234,8 @@ def _run_coordinator(
         coordinators.append(coordinator)
         request.last.roster = coordinator.roster
         door = coordinator.listen(listener, key)
-        desk.open(door)
+        coordinator.revoked = desk.revoked
+        desk.open(door, lambda: len(coordinator.roster.machines) < setup.nodes)
         if request.via:
             agent.relay = point.host, point.port
             report = _make_relay_reporter(point)
@@ -358,61 +296,6 @@ def _resolve_config(config: Config, request: StartRequest) -> Config:
     return config
 
 
-def _print_awaited(
-    request: StartRequest,
-    invited: Sequence[Pair],
-    meeting: Mapping[str, str],
-    point: MeetingPoint,
-    port: int,
-    key: Key,
-) -> None:
-    """Name the paired machines, and show the line for others and what may keep them away."""
-    coming = [pair.name for pair in invited if reception.can_reach(pair, meeting)]
-    for pair in invited:
-        if pair.name not in coming:
-            notify(f"note: {pair.name} is paired, but dials {pair.address}, and will not find this")
-    command = f"thinwire join {shlex.quote(point.typed)} --key {key.text}"
-    missing = request.nodes - 1 - len(coming)
-    if coming and missing <= 0:
-        notify(f"waiting for {listed(coming)}; a machine that is not paired can type: {command}")
-        return
-    if coming:
-        notify(f"waiting for {listed(coming)}")
-    others = counted(missing, "other machine") if missing else "others"
-    notify(f"type on {others}: {command}")
-    line = None if request.via else _reachability_warning(point, port, request)
-    if line:
-        notify(f"note: {line}")
-    if _has_borrowed_address(request):
-        notify(
-            f"note: if the address {point.host} changes, as that of a router may, the others have "
-            "to join at the new one; a name from dynamic DNS avoids that, as does --via"
-        )
-
-
-def _has_borrowed_address(request: StartRequest) -> bool:
-    """Return whether the others dial an IP address that is not this machine's own."""
-    if request.via or not request.address:
-        return False
-    point = parse(request.address, may_be_here=True)
-    try:
-        ipaddress.ip_address(point.host)
-    except ValueError:  # A name may follow its machine.
-        return False
-    return not is_here([(point.host, point.port)])
-
-
-def _format_address_hint(request: StartRequest) -> str:
-    """Return what to check if the others don't arrive, if the address itself may be the cause."""
-    if not (request.address and _has_borrowed_address(request)):
-        return ""
-    host = parse(request.address, may_be_here=True).host
-    return (
-        f"the others dial {host}; if that address has changed, they have to type thinwire join "
-        "with the new one"
-    )
-
-
 def _save_traffic(folder: Path, sums: dict[str, list[int]], coordinator: Coordinator) -> None:
     """Keep the bytes of all sockets for a resumed run, and add them to a complete one's summary."""
     from thinwire.launch.coordinator.totals import extend_traffic
@@ -470,29 +353,6 @@ def _make_relay_reporter(point: MeetingPoint) -> Callable[[OSError | None], None
     return report_relay_state
 
 
-def _reachability_warning(point: MeetingPoint, port: int, request: StartRequest) -> str | None:
-    """Return a note if machines in other networks may not reach this one at ``point``."""
-    interface = interfaces.find_interface(point.host)
-    if interface is None:
-        is_local = sockets.is_loopback(point.host)
-        with contextlib.suppress(ConfigError):
-            is_local = is_here(point.look_up("--address"))
-        hint = "" if request.listen else "; --listen names another port here"
-        forward = f"its port {point.port} must be forwarded to port {port} here{hint}"
-        return None if is_local else f"{point.host} is not this machine's own address, so {forward}"
-    if not interfaces.is_private(point.host) or "VPN" in interfaces.classify(interface, point.host):
-        return None
-    if has_calm_screen():
-        return (
-            "that address is private; other networks need --via, or --address with a forwarded port"
-        )
-    return (
-        f"{point.host} is a private address, which only machines in this network reach. For "
-        f"others, forward port {port} of the router and give its name as --address, or run "
-        "thinwire relay on a public host and give that as --via"
-    )
-
-
 def _save_connection_options(folder: Path, request: StartRequest) -> None:
     """Save how the machines connect, so that a resumed run needs neither options nor the token."""
     from thinwire.train.checkpoint import run_folder
@@ -515,7 +375,7 @@ def load_relay_token(folder: Path | None, via: str) -> str:
             secret = json.loads((folder / run_folder.TOKEN_FILE).read_bytes())
             if secret["relay"] == relay:
                 return str(secret["token"])
-    meetings = (pair.meeting for pair in reception.list_staying() if "via" in pair.meeting)
+    meetings = (pair.meeting for pair in pairs.list_staying() if "via" in pair.meeting)
     return next((m.get("token", "") for m in meetings if _normalize_relay(m["via"]) == relay), "")
 
 
@@ -537,31 +397,6 @@ def _write_secret(path: Path, line: str) -> None:
             file.write(f"{line}\n")
     except OSError as error:
         raise ConfigError(f"can't write {path}: {error.strerror}") from None
-
-
-def _open_listener(config: Config, request: StartRequest) -> tuple[socket.socket, MeetingPoint]:
-    """Open the one port; returns its socket, and the point that the others dial."""
-    host = find_address(config.link.interface)
-    if request.via:
-        point = parse(request.via, "--via", may_be_here=True)
-        ports = [0]
-        host = "127.0.0.1"  # Only this machine's own processes dial it.
-    else:
-        point = parse(request.address or host or interfaces.outward(), may_be_here=True)
-        ports = [point.port] if point.port != PORT else list(get_ports(config.link) or [PORT])
-    if request.listen:
-        listen_host, port = parse_listen(request.listen)
-        host = listen_host or host
-        ports = [port]
-    try:
-        listener = sockets.listening(host, ports)
-    except OSError as error:
-        reason = sockets.reason(error)
-        place = f"port {ports[0]}{f' of {host}' if host else ''}"
-        raise ConfigError(f"{place} can't be used ({reason}); name another with --listen") from None
-    if request.via or (request.listen and request.address and ":" in request.address):
-        return listener, point
-    return listener, MeetingPoint(point.host, listener.getsockname()[1])
 
 
 def _build_offer(

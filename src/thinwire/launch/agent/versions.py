@@ -5,16 +5,20 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Iterator, Mapping
 from importlib import metadata
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import thinwire
 from thinwire.config.config import ConfigError
-from thinwire.launch.agent.environment import Environment
+from thinwire.utils.console.words import printable
 from thinwire.utils.installation import Installation, identify_own
 
+if TYPE_CHECKING:
+    from thinwire.launch.agent.environment import Environment
+
 _CLOCK_S = 60.0
+_MAX_CHARS = 64  # of a version
 #: Raise it when the messages between machines change, since the release number may stay the same.
-_PROTOCOL = 11
+_PROTOCOL = 12
 
 
 @functools.cache
@@ -71,6 +75,18 @@ def compare_greeting(
         )
 
 
+def format_other_version(ours: str, theirs: str, host: str) -> str:
+    """Return the line for a paired machine that has another version of thinwire."""
+    order = _parse_protocol(ours) - _parse_protocol(theirs)
+    difference = f"thinwire is {ours} here and {printable(theirs[:_MAX_CHARS])} on {host}"
+    return f"{difference}{_format_older(order, 'this machine', host)}; install the same"
+
+
+def _parse_protocol(version: str) -> int:
+    protocol = version.rpartition("+")[2][:_MAX_CHARS]
+    return int(protocol) if protocol.isdecimal() else 0
+
+
 def format_other_code(theirs: Installation | None, host: str) -> str:
     """Return a warning if the machine ``host`` has other code than this one, or else ""."""
     ours = identify_own()
@@ -85,8 +101,8 @@ def format_other_code(theirs: Installation | None, host: str) -> str:
 
 def format_older(greeting: Mapping[str, Any]) -> str:
     """Return a clause that names the machine with the older thinwire, if that is known."""
-    theirs = greeting.get("releases", greeting["versions"])["thinwire"].rpartition("+")[2]
-    order = _PROTOCOL - (int(theirs) if theirs.isdecimal() else 0)
+    theirs = greeting.get("releases", greeting["versions"])["thinwire"]
+    order = _PROTOCOL - _parse_protocol(theirs)
     if not order:
         order = _compare_dates(identify_own(), Installation.from_json(greeting["code"]))
     return _format_older(order, greeting.get("name", "this machine"), greeting["host"])

@@ -44,7 +44,8 @@ class BackupSender:
     @property
     def machine(self) -> Machine | None:
         """The machine that gets the backup, if any does."""
-        return self._run.roster.slots.get(_SLOT) if self._is_enabled else None
+        machine = self._run.roster.slots.get(_SLOT) if self._is_enabled else None
+        return None if machine is None or self._run.is_revoked(machine) else machine
 
     def announce_adapter(self) -> None:
         """Say where an adapter goes. Whether other weights do is known only with their size."""

@@ -21,7 +21,7 @@ import itertools
 import math
 import socket
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, NoReturn
 
 from thinwire.config.config import Config, ConfigError
@@ -146,6 +146,7 @@ class Coordinator:
 
     Attributes:
         attempts: How often the policy has started a process group.
+        revoked: The badges of the machines whose pairs have been revoked.
     """
 
     def __init__(
@@ -156,6 +157,7 @@ class Coordinator:
         self.roster = Roster(config, agent.link.name)
         self.phase: Phase = Gathering()
         self.attempts = 0
+        self.revoked: Collection[str] = ()
         self._attempt_numbers = itertools.count(1)
         self._links: dict[bytes, Link] = {}
         self._announced: set[tuple[Machine, str]] = set()
@@ -167,6 +169,10 @@ class Coordinator:
         """Whether the run is complete, with its result on this machine."""
         result = self.phase.result if isinstance(self.phase, Ended) else None
         return result is not None and self.roster.is_local(result)
+
+    def is_revoked(self, machine: Machine) -> bool:
+        """Return whether the pair with a machine has been revoked, so that it gets nothing more."""
+        return machine.badge in self.revoked
 
     def listen(self, listener: socket.socket, key: Key) -> Door:
         """Begin to accept the connections of machines and ranks."""

@@ -163,6 +163,7 @@ class Machine(Peer):
         since: When it last changed its state, or failed.
         offer: The job that it has been told of.
         stays: Whether it is a staying machine, at which nobody mends a refusal.
+        badge: The text by which a machine that has ever stayed for another names itself.
         is_held: Whether it waits for ``admit`` before it fetches any file.
         lack: What it waits for while it prepares itself, if anything.
         exit_cause: Why it has left; ``is_mismatch`` says that the text names it.
@@ -196,6 +197,7 @@ class Machine(Peer):
         self.is_mismatch = False
         self.stop_signal = 0
         self.stays = False
+        self.badge = ""
 
         # These follow from its orders.
         self.state = State.BUSY
@@ -245,6 +247,9 @@ class Machine(Peer):
 
     def on_staying(self) -> None:
         self.stays = True
+
+    def on_badge(self, badge: str) -> None:
+        self.badge = str(badge)
 
     def on_lacking(self, lack: str) -> None:
         self.lack = printable(lack)[:64]

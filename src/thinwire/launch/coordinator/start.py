@@ -82,6 +82,7 @@ class StartPolicy(Policy):
         return {**dataclasses.asdict(machine.offer), "is_held": machine.is_held}
 
     def tick(self, phase: Phase) -> Phase:
+        self._dismiss_revoked_machines(phase)
         self._watch_machines()
         self._admit_machines()
         notices.announce_routes(self.run, self._routes)
@@ -233,6 +234,29 @@ class StartPolicy(Policy):
     def let_go(self, slot: int, reason: str) -> None:
         """Part from the machine of a slot, which is about to lose it."""
         self.run.dismiss(self.roster.slots[slot], 1, reason)
+
+    def dismiss(self, machine: Machine, code: int, reason: str) -> None:
+        """End the command of a machine."""
+        self.run.dismiss(machine, code, reason)
+
+    # Machines whose pairs are revoked.
+
+    def _dismiss_revoked_machines(self, phase: Phase) -> None:
+        for machine in filter(self.run.is_revoked, self.roster.machines):
+            if machine.link.ended or self.has_work_to_hand_over(machine, phase):
+                continue
+            line = f"{machine.host} is dismissed, since its pair has been revoked"
+            self.run.agent.on_say(line + self.format_revocation_hint(machine))
+            machine.send("revoked")
+            self.dismiss(machine, 2, f"{self.run.environment.host} has revoked the pair")
+
+    def has_work_to_hand_over(self, machine: Machine, phase: Phase) -> bool:
+        """Return whether a revoked machine stays until its checkpoint has been copied."""
+        return False
+
+    def format_revocation_hint(self, machine: Machine) -> str:
+        """Return the end of the line on a revoked machine, which says how the run goes on."""
+        return ""
 
     # Machines that arrive.
 

@@ -87,6 +87,22 @@ class TrainingPolicy(AdmissionPolicy):
         self.recovery.interruption = cause
         self.run.announce(Detail(cause))
 
+    def has_work_to_hand_over(self, machine: Machine, phase: Phase) -> bool:
+        if isinstance(phase, Running):  # Ranks that are still loading have nothing new to save.
+            has_begun = self.run.agent.phase_name or phase.machines[0].state is State.ENDED
+            return bool(has_begun) and machine in phase.machines
+        return isinstance(phase, Saving | Fetching) and machine in self.roster.slots.values()
+
+    def format_revocation_hint(self, machine: Machine) -> str:
+        if machine not in self.roster.slots.values():
+            return ""
+        others = [other for other in self.roster.slots.values() if other is not machine]
+        step = self.find_reachable_step(others)
+        hint = f"; step {step} is kept" if step else ""
+        if step < self.info.committed:
+            hint += f"; a part of step {self.info.committed} is only on that machine"
+        return f"{hint}. For other machines, press Ctrl-C, and type: {self.setup.offer.again}"
+
     # Gathering.
 
     def _gather(self, phase: Gathering) -> Phase:
@@ -420,6 +436,10 @@ class TrainingPolicy(AdmissionPolicy):
         has_saved = self.info.committed > phase.saved_step
         phase.saved_step = self.info.committed
         if self.run.agent.phase_name == "training" and self.info.committed < self.info.steps:
+            if any(map(self.run.is_revoked, machines)):
+                self.run.announce("a pair has been revoked; the run saves this step first")
+                machines[0].send("save_and_stop")
+                return Saving(machines)
             # Just after a checkpoint, few steps are lost.
             if has_saved and self.recovery.restore_if_due(read_clock()):
                 cause = "the memory may be free again, so the usual settings are restored"

@@ -1,6 +1,9 @@
 """Lets a machine serve one command of another machine after the other, as ``join --stay``.
 
-Two machines share the secret of their ``pairs``. With it, the ``staying`` one asks the
-``reception`` of each command for that command's key. It then joins as any machine does, in a
-process of its own, which ``job`` limits. ``folders`` deletes what such jobs have left.
+Two machines share the secret of their ``pairs``. A command takes some by ``choosing``, and its
+``reception`` tells them its key in an ``exchange``.
+
+On the other side, ``enrolling`` makes the pair, which keeps its owner's ``options``. The
+``staying`` process asks for work. It joins as any machine does, in a ``job_process`` that ``job``
+limits. ``folders`` notes what such jobs have left, and ``tidying`` deletes what is old.
 """

@@ -1,6 +1,7 @@
 """The question of a staying machine and its answer, each one line of JSON over TLS.
 
-The staying machine dials with the pair's key, or with the run's key in order to be paired.
+The staying machine dials with the pair's key, or with the run's key in order to be paired. All
+releases have to understand each other here, so a field may only be added, and needs a default.
 """
 
 from __future__ import annotations
@@ -16,18 +17,31 @@ from thinwire.network.tls import dialling
 from thinwire.network.tls.key import Key
 from thinwire.network.tls.sockets import ANSWER_S, Address, Socket
 from thinwire.network.tls.tickets import PAIRING, Way
+from thinwire.utils.console.words import printable
 from thinwire.utils.json_records import parse_record
 
 T = TypeVar("T")
+POLL_S = 2.0  # between two questions
+_MAX_CHARS = 300  # of a title or a reason
 
 
 @dataclasses.dataclass(frozen=True)
 class Question:
-    """The id and the name of a machine that asks for work, and the address that it has dialled."""
+    """What a machine says of itself when it asks for work.
+
+    Attributes:
+        machine_id: The id by which it is known if it is paired again.
+        name: Its name.
+        address: The address that it has dialled.
+        version: The version of thinwire that its jobs would run. 2b6fd98b sends none.
+        busy: The job that it is doing for another machine, if any.
+    """
 
     machine_id: str
     name: str
     address: str
+    version: str = ""
+    busy: str = ""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -41,6 +55,7 @@ class Answer:
         title: A few words on the command.
         secret: The key of a new pair, if the question has come with the run's key.
         refusal: Why there is no new pair, in that case.
+        version: The command's version of thinwire. 2b6fd98b sends none.
     """
 
     name: str
@@ -49,10 +64,16 @@ class Answer:
     title: str = ""
     secret: str = ""
     refusal: str = ""
+    version: str = ""
 
 
 class NoAnswerError(OSError):
     """The other machine has accepted the key, but has not answered the question."""
+
+
+def shorten(text: str) -> str:
+    """Return a text of the other machine as it may be shown."""
+    return printable(text[:_MAX_CHARS])
 
 
 async def ask(address: Address, key: Key, question: Question, source: str) -> Answer:

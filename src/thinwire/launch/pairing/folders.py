@@ -1,6 +1,6 @@
-"""Notes which folders the jobs of a staying machine make, and deletes the old ones.
+"""Notes what the jobs of a staying machine have written, and lists what is left of that.
 
-All paths are relative to the work folder, which is the working folder of this process.
+The paths in a record are relative to the work folder, which is the working folder of each job.
 """
 
 from __future__ import annotations
@@ -8,62 +8,132 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
-import shutil
-import time
-from collections.abc import Callable, Iterable, Sequence
+import re
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
+import xxhash
+
+from thinwire.config.run_info import RunInfo
+from thinwire.launch.agent.leftovers import count_bytes
+from thinwire.launch.transfer.inputs import RECEIVED
+from thinwire.train.checkpoint.joined_folder import CLAIM
+from thinwire.utils.console.words import printable
 from thinwire.utils.disk import write_json
 from thinwire.utils.json_records import parse_record
+from thinwire.utils.units import bytes_text
 
 #: The folder with a record for each run, and a log for each job.
 JOBS = Path("thinwire-jobs")
-_LOGS = 20
-_DAY_S = 86400
+_RUNS = "runs"
 
 
 @dataclasses.dataclass(frozen=True)
-class _Record:
-    """The folders that the jobs of one run have used, and whether its training has yet to end."""
+class Record:
+    """What the jobs of one run have written. Those of 2b6fd98b have only the first two fields.
+
+    Attributes:
+        folders: The run folder, and the folders with received files.
+        is_unfinished: Whether the run's training has yet to end.
+        step: The last step of the training that has ended.
+        files: The size of each file that has been received, or copied into the run folder.
+        models: The folders in Hugging Face's cache that the jobs have used.
+        is_copied: Whether the starting machine copies this machine's checkpoints.
+    """
 
     folders: Sequence[str] = ()
     is_unfinished: bool = False
+    step: int | None = None
+    files: Mapping[str, int] = dataclasses.field(default_factory=dict)
+    models: Sequence[str] = ()
+    is_copied: bool = True
 
 
-def record_use(name: str, folders: Iterable[Path], is_unfinished: bool | None) -> None:
-    """Add folders to the record ``name``. With None for ``is_unfinished``, that stays as it is."""
-    path = JOBS / f"{name}.json"
-    record = _read_record(path)
-    if is_unfinished is None:
-        is_unfinished = record.is_unfinished
-    record = _Record(sorted({*record.folders, *map(str, folders)}), is_unfinished)
+def locate_record(identity: object) -> Path:
+    """Return the record's file for a run's id, or for the sources of a job without a run."""
+    return JOBS / f"{xxhash.xxh3_64_hexdigest(ascii(identity).encode())}.json"
+
+
+def read_record(path: Path) -> Record | None:
+    """Return a record, or None if the file is missing or is none."""
+    with contextlib.suppress(OSError, ValueError, TypeError, RecursionError):
+        values = json.loads(path.read_bytes())
+        if re.fullmatch(r"[0-9a-f]{16}", path.stem) and "folders" in values:
+            return parse_record(Record, values)
+    return None
+
+
+def write_record(path: Path, record: Record) -> None:
     with contextlib.suppress(OSError):  # The job reports a full disk by itself.
         write_json(path, dataclasses.asdict(record))
 
 
-def _read_record(path: Path) -> _Record:
-    with contextlib.suppress(OSError, ValueError, TypeError, RecursionError):
-        return parse_record(_Record, json.loads(path.read_bytes()))
-    return _Record()
+def read_records(work: Path) -> dict[Path, Record]:
+    """Return the records in a work folder by their files."""
+    records = {path: read_record(path) for path in (work / JOBS).glob("*.json")}
+    return {path: record for path, record in records.items() if record is not None}
 
 
-def delete_old_folders(runs: int, days: float, is_in_use: Callable[[Path], bool]) -> None:
-    """Keep the folders of the last ``runs`` finished runs, and for ``days`` those of the others."""
-    used_at = {path: path.stat().st_mtime for path in JOBS.glob("*.json")}
-    records = {path: _read_record(path) for path in sorted(used_at, key=used_at.__getitem__)}
-    finished = [path for path, record in records.items() if not record.is_unfinished]
-    unfinished = [path for path in records if path not in finished]
-    old = finished[: max(0, len(finished) - runs)]
-    old += [path for path in unfinished if time.time() > used_at[path] + days * _DAY_S]
-    # Runs of one model share its weights.
-    kept = {folder for path in records.keys() - old for folder in records[path].folders}
-    for path in old:
-        folders = [Path(folder) for folder in records[path].folders if folder not in kept]
-        if any(map(is_in_use, folders)):
-            continue
-        for folder in folders:
-            if Path.cwd() in folder.resolve().parents:
-                shutil.rmtree(folder, ignore_errors=True)
-        path.unlink()
-    for log in sorted(JOBS.glob("*.log"))[:-_LOGS]:
-        log.unlink()
+def is_folder_of(folder: Path, path: Path) -> bool:
+    """Return whether a folder has the run of the record at ``path``. Names are used again."""
+    return locate_record(RunInfo.read_if_any(folder).run).name == path.name
+
+
+def is_result_elsewhere(folder: Path, record: Record) -> bool:
+    """Return whether the starting machine has got the result of the run in ``folder``."""
+    # A join without --stay may have trained the run further.
+    has_ended = record.step is None or RunInfo.read_if_any(folder).committed <= record.step
+    # In elastic training, the machine with the summary has the result.
+    is_here = (folder / "summary.json").exists() or not record.is_copied
+    return has_ended and not record.is_unfinished and not is_here
+
+
+class Leftover(NamedTuple):
+    """A folder that jobs have left on this machine, its bytes, and a few words on its content."""
+
+    path: Path
+    nbytes: int
+    content: str
+
+
+def list_leftovers(work: Path) -> list[Leftover]:
+    """Return what the jobs in a work folder have left on this machine."""
+    records = read_records(work)
+    contents = {}
+    for folder in sorted((work / _RUNS).glob("*-joined*")):
+        record = next((x for path, x in records.items() if is_folder_of(folder, path)), None)
+        if record is not None and is_result_elsewhere(folder, record):
+            contents[folder] = "a finished run, whose result the other machine has got"
+        elif any(folder.glob("**/step-*")):
+            contents[folder] = "a run's checkpoints, which may have no other copy"
+        elif (folder / CLAIM).exists():
+            contents[folder] = "a run without checkpoints"
+        else:
+            contents[folder] = "files that no job has written"
+    contents[work / RECEIVED] = "received data and weights"
+    for record in records.values():
+        contents |= dict.fromkeys(map(Path, record.models), "a model in Hugging Face's cache")
+    sized = (Leftover(path, count_bytes(path), content) for path, content in contents.items())
+    return [leftover for leftover in sized if leftover.nbytes]
+
+
+def format_leftovers(leftovers: Sequence[Leftover]) -> Iterator[str]:
+    """Yield an indented row for each folder."""
+    for path, nbytes, content in leftovers:
+        yield f"  {bytes_text(nbytes):>8}  {printable(str(path))}: {content}"
+
+
+def describe_leftovers(work: Path) -> str:
+    """Return the lines that name what is left on this machine, or "" if nothing is."""
+    rows = [*format_leftovers(list_leftovers(work))]
+    return "\n".join(["left on this machine:", *rows]) if rows else ""
+
+
+def has_other_files(work: Path) -> bool:
+    """Return whether a work folder has anything but the folders of jobs."""
+    with contextlib.suppress(OSError):
+        names = {path.name for path in work.iterdir()} - {JOBS.name, RECEIVED.name, _RUNS}
+        runs = (work / _RUNS).glob("*")
+        return bool(names) or any(not (folder / CLAIM).exists() for folder in runs)
+    return False

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import dataclasses
 import os
 import signal
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-import xxhash
-
 from thinwire.config.config import Config, ConfigError
-from thinwire.config.run_info import STAND_IN
+from thinwire.config.run_info import STAND_IN, RunInfo
+from thinwire.config.stored_settings import KEPT
+from thinwire.launch.agent import leftovers
 from thinwire.launch.agent.joiner import Joiner
 from thinwire.launch.job import Job, RunOffer
 from thinwire.launch.pairing import folders
-from thinwire.launch.transfer.inputs import download_dir
-from thinwire.utils import confinement
+from thinwire.launch.pairing.job_process import Ending, report_ending
+from thinwire.launch.transfer.inputs import download_dir, expected_files
+from thinwire.utils import confinement, running
+from thinwire.utils.console import status_line
 from thinwire.utils.json_records import parse_record
 
 _GREETING_S = 60.0  # The command has answered a moment ago, so it is there or has ended.
@@ -31,16 +34,27 @@ class JobJoiner(Joiner):
 
     redials = False
     _is_orphan = False
+    _is_revoked = False
+    _progress = ""
+    #: The folder for the model's configuration and tokenizer, until the ranks have written it.
+    _awaited_folder: Path | None = None
 
     @property
     def greeting_timeout_s(self) -> float:
         return _GREETING_S
 
-    def handle_lost_coordinator(self) -> None:
+    def handle_tick(self) -> None:
         if os.getppid() != _PARENT and not self._is_orphan:  # The staying process was killed.
             self._is_orphan = True
             self.handle_signal(signal.SIGTERM)
-        super().handle_lost_coordinator()
+        self._record_model_files()
+        # Ranks that train publish their steps by themselves.
+        is_working = self.ranks_began is not None or self.result == 0
+        activity = "working" if is_working else status_line.STATE.text
+        progress = self.status_texts()[1] or activity
+        if progress != self._progress:
+            self._progress = progress
+            running.publish_progress(progress)
 
     def check_greeting(self, greeting: Mapping[str, Any]) -> None:
         self.send("staying")
@@ -51,38 +65,81 @@ class JobJoiner(Joiner):
         super().check_greeting(greeting)
 
     async def prepare_machine(self, scratch: Path) -> None:
-        self._record_use(has_ended=False)  # A transfer may fail halfway.
+        self._record_use()  # A transfer may fail halfway.
         await super().prepare_machine(scratch)
-        self._record_use(has_ended=False)
+        self._record_use()
+        if not (self.folder / KEPT).exists() and self.folder != Path():
+            self._awaited_folder = self.folder / KEPT
 
-    def handle_run_ended(self, code: int) -> None:
-        super().handle_run_ended(code)
+    def on_revoked(self) -> None:
+        self._is_revoked = True
+
+    async def serve(self) -> int:
+        code = await super().serve()
+        if self.next_absence is not None:
+            self._report_end(f"the link to {self.next_absence.starter_name} is lost")
+        return code
+
+    def on_end(self, code: int, line: str) -> None:
+        if self.exit_code is not None:
+            return
+        super().on_end(code, line)
         if self.starter_name:
-            self._record_use(has_ended=code == 0)
+            self._record_model_files()
+            self._record_use(is_complete=code == 0 and self.phase_name == "complete")
+        info = RunInfo.read_if_any(self.folder) if self.offer.run else RunInfo()
+        if not line and code > 128 and info.steps:
+            line = f"stopped at step {info.committed} of {info.steps}"
+        self._report_end(line.removeprefix("error: ").removeprefix("complete; "))
 
-    def _record_use(self, has_ended: bool) -> None:
+    def _report_end(self, line: str) -> None:
+        """Tell the staying process why the job ends, and what it leaves."""
+        keeps_data = bool(self.received.data_folders())
+        report_ending(Ending(line, self.deletion, keeps_data, self._is_revoked))
+
+    def _record_model_files(self) -> None:
+        """Note the files of the model's folder as soon as it appears, when all are thinwire's."""
+        folder = self._awaited_folder
+        if folder is not None and folder.is_dir():
+            self._awaited_folder = None
+            self._record_use(written=filter(Path.is_file, folder.rglob("*")))
+
+    def _record_use(self, is_complete: bool = False, written: Iterable[Path] = ()) -> None:
+        """Add what this job has received or ``written`` to the record of its run."""
         offer = self.offer
-        used = [download_dir(source) for source in offer.sources if source.is_sent]
-        # Without copies, the starting machine lacks this machine's part of the result.
-        if self.folder != Path() and offer.config.checkpoint.copy:
-            used.append(self.folder)
         # Scripts and models without a run are told apart by their files.
-        identity = offer.sources if offer.run in (None, STAND_IN) else offer.run
-        name = xxhash.xxh3_64_hexdigest(ascii(identity).encode())
-        trains = offer.run is not None and not offer.is_stored_job
-        folders.record_use(name, used, not has_ended if trains else None)
+        path = folders.locate_record(offer.sources if offer.run in (None, STAND_IN) else offer.run)
+        record = folders.read_record(path) or folders.Record(step=0)
+        sent = [source for source in offer.sources if source.is_sent]
+        used = [*map(download_dir, sent), *({self.folder} - {Path()})]
+        files = {str(x.path): x.size for source in sent for x in expected_files(source).values()}
+        files |= {str(file): file.stat().st_size for file in written}
+        is_on_hub = any(x.is_id and x.setting == "model.path" for x in offer.sources)
+        models = [leftovers.locate_cached_model(str(offer.config.model.path))] if is_on_hub else []
+        record = dataclasses.replace(
+            record,
+            folders=sorted({*record.folders, *map(str, used)}),
+            files={**record.files, **files},
+            models=sorted({*record.models, *map(str, models)}),
+        )
+        if offer.run is not None and not offer.is_stored_job:
+            step = RunInfo.read_if_any(self.folder).committed if is_complete else record.step
+            is_copied = offer.config.checkpoint.copy
+            record = dataclasses.replace(
+                record, is_unfinished=not is_complete, step=step, is_copied=is_copied
+            )
+        folders.write_record(path, record)
 
     def make_job(self, orders: dict[str, Any]) -> Job:
         job = super().make_job(orders)
-        _check_outputs(job.config, self.config.get_ranks(int(orders["slot"])).start)
-        confinement.check(job.config.model.path)
+        config = self.accept_settings(job.settings)  # The orders may change settings too.
+        _check_outputs(config, self.config.get_ranks(int(orders["slot"])).start)
         confinement.check((job.request or {}).get("statistics"))
         return job
 
 
 def _check_outputs(config: Config, first_rank: int) -> None:
     """Raise ConfigError if this machine would write or upload where the other one says."""
-    confinement.check(config.checkpoint.dir)
     may_take_over = config.parallel.keep_going and not config.parallel.elastic
     if first_rank == 0 or (may_take_over and config.export_to):
         raise ConfigError("a staying machine does not export, upload or log the result of a run")

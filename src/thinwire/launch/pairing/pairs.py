@@ -5,22 +5,28 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
+import itertools
 import json
 import os
 import re
 import secrets
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from thinwire.config.address import parse
+from thinwire.launch.pairing import options
 from thinwire.network.tls.key import Key
+from thinwire.network.tls.tickets import derive
 from thinwire.utils.console import wrapping
 from thinwire.utils.console.errors import ConfigError, blame
 from thinwire.utils.disk import write_atomically
 from thinwire.utils.json_records import parse_record
 
 MAX_PAIRS = 64
+#: The values of ``Pair.consent``. It is implied for the pairs of 2b6fd98b, which did not ask.
+IMPLIED, UNASKED, YES, NO = "implied", "unasked", "yes", "no"
 _MAX_NAME = 64
 _load_key = functools.lru_cache(MAX_PAIRS)(Key)  # Making a certificate takes milliseconds.
 
@@ -40,6 +46,8 @@ class Pair:
         work_folder: On the staying machine, the folder in which jobs run.
         meeting: On the other machine, the ``listen`` and ``address`` at which they have met, or
             the ``via`` and ``token`` of their relay.
+        options: On the staying machine, the values of each option that its owner has typed.
+        consent: On the other machine, whether its user lets all runs use the staying one.
     """
 
     id: str
@@ -51,6 +59,12 @@ class Pair:
     first_key: str = ""
     work_folder: str = ""
     meeting: Mapping[str, str] = dataclasses.field(default_factory=dict, repr=False)
+    options: Mapping[str, Sequence[str]] = dataclasses.field(default_factory=dict)
+    consent: str = IMPLIED
+
+    @property
+    def is_confirmed(self) -> bool:
+        return self.consent in (IMPLIED, YES)
 
     @property
     def path(self) -> Path:
@@ -74,6 +88,13 @@ def clean_name(text: object) -> str:
     return re.sub(r"[^\w.-]+", "-", str(text)[:_MAX_NAME]).strip("-.") or "machine"
 
 
+def choose_name(host: str, others: Iterable[Pair]) -> str:
+    """Return the name of a machine, with a number if one of the ``others`` has it already."""
+    taken = {pair.name.lower() for pair in others}
+    numbered = (f"{host}-{number}" for number in itertools.count(2))
+    return next(name for name in itertools.chain([host], numbered) if name.lower() not in taken)
+
+
 def list_pairs() -> list[Pair]:
     """Return all pairs, the newest first. A damaged one is named, and left out."""
     pairs = []
@@ -83,19 +104,54 @@ def list_pairs() -> list[Pair]:
                 pairs.append(_read_pair(path))
             except (OSError, ValueError, TypeError, RecursionError):
                 wrapping.to_stderr(f"thinwire: note: {path} can't be read; delete it")
-    return sorted(pairs, key=lambda pair: -pair.time)
+    named: list[Pair] = []
+    for pair in sorted(pairs, key=lambda pair: pair.time):
+        # 2b6fd98b has not numbered the machines for which this one stays.
+        name = choose_name(pair.name, (other for other in named if other.stays == pair.stays))
+        named.append(dataclasses.replace(pair, name=name))
+    return named[::-1]
+
+
+def list_staying() -> list[Pair]:
+    """Return the pairs whose other machine stays for this one, the newest first."""
+    return [pair for pair in list_pairs() if not pair.stays]
+
+
+def list_served() -> list[Pair]:
+    """Return the pairs for whose other machine this one stays, the newest first."""
+    return [pair for pair in list_pairs() if pair.stays]
+
+
+def reload_pair(pair: Pair) -> Pair | None:
+    """Return a pair as its file has it now, or None if it has been revoked."""
+    try:
+        return dataclasses.replace(_read_pair(pair.path), name=pair.name)
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError, TypeError, RecursionError):
+        return pair
 
 
 def _read_pair(path: Path) -> Pair:
     pair = parse_record(Pair, json.loads(path.read_bytes()))
     parse(pair.address, may_be_here=True)
     _load_key(pair.secret)
+    options.read_limits(pair.options)
     return dataclasses.replace(pair, id=path.stem)
 
 
 def save_pair(pair: Pair) -> None:
     """Store a pair in place of an earlier one with its id. Raises ConfigError."""
     _write_private(pair.path, json.dumps(dataclasses.asdict(pair), indent=2))
+
+
+def update_pair(pair: Pair, **changes: Any) -> Pair:
+    """Store and return a changed pair. A revoked one stays deleted. Raises ConfigError."""
+    stored = reload_pair(pair)
+    changed = dataclasses.replace(stored or pair, **changes)
+    if stored is not None and changed != stored:
+        save_pair(changed)
+    return changed
 
 
 def revoke_pairs(name: str) -> list[Pair]:
@@ -116,30 +172,70 @@ def format_unknown(name: str, pairs: list[Pair]) -> str:
     return f"no machine named '{name}' is paired with this one (paired: {known})"
 
 
+def find_machine_id() -> str:
+    """Return the id by which others know this machine, or "" if it has never stayed for one."""
+    with contextlib.suppress(OSError, ValueError, RuntimeError):
+        return (get_folder() / "machine-id").read_text("ascii").strip()
+    return ""
+
+
 def load_machine_id() -> str:
-    """Return the id by which others know this machine if it is paired again. Raises ConfigError."""
-    path = get_folder() / "machine-id"
-    with contextlib.suppress(OSError, ValueError):
-        return path.read_text("ascii").strip()
-    machine_id = secrets.token_hex(8)
-    _write_private(path, machine_id)
+    """Return the result of ``find_machine_id``, after making one if needed. Raises ConfigError."""
+    machine_id = find_machine_id()
+    if not machine_id:
+        machine_id = secrets.token_hex(8)
+        _write_private(get_folder() / "machine-id", machine_id)
     return machine_id
+
+
+def make_pair_id(machine_id: str) -> str:
+    """Return the id that a staying machine's pair has on the other machine."""
+    return f"with-{clean_name(machine_id)}"
+
+
+def make_badge(pair_id: str, key: Key) -> str:
+    """Return the text by which a machine names itself in one run, without revealing its id."""
+    return derive(key.secret, pair_id.encode()).hex()
 
 
 def note_shared_key(pair: Pair, key: Key) -> None:
     """Remember that the machine of a pair knows a run's key. Raises ConfigError."""
-    note = get_folder() / "shared-keys" / f"{key.run.hex()}.{pair.id}"
-    if not os.path.exists(note):  # noqa: PTH110  An idle machine asks every two seconds.
-        _write_private(note, "")
+    _write_note(get_folder() / "shared-keys" / f"{key.run.hex()}.{pair.id}")
+
+
+def list_revoked(key: Key) -> list[str]:
+    """Return the ids of the revoked pairs whose machines know a run's key."""
+    with contextlib.suppress(OSError, RuntimeError):
+        folder = get_folder()
+        notes = (folder / "shared-keys").glob(f"{key.run.hex()}.*")
+        ids = [note.name.partition(".")[2] for note in notes]
+        return [pair_id for pair_id in ids if not (folder / f"{pair_id}.json").exists()]
+    return []
 
 
 def is_key_revoked(key: Key) -> bool:
     """Return whether a machine whose pair has been revoked knows a run's key."""
-    with contextlib.suppress(OSError, RuntimeError):
-        folder = get_folder()
-        notes = (folder / "shared-keys").glob(f"{key.run.hex()}.*")
-        return any(not (folder / f"{note.name.partition('.')[2]}.json").exists() for note in notes)
-    return False
+    return bool(list_revoked(key))
+
+
+def note_shared_run(pair: Pair, run_id: str) -> None:
+    """Remember that the machine of a pair has been let into a run. Raises ConfigError."""
+    _write_note(_locate_run_note(pair, run_id))
+
+
+def has_shared_run(pair: Pair, run_id: str) -> bool:
+    """Return whether the machine of a pair has been let into a run."""
+    return os.path.exists(_locate_run_note(pair, run_id))  # noqa: PTH110  It raises no error.
+
+
+def _locate_run_note(pair: Pair, run_id: str) -> Path:
+    # Any machine can claim a name or an id, but not a pair's key.
+    return get_folder() / "shared-runs" / f"{clean_name(run_id)}.{pair.key.run.hex()}"
+
+
+def _write_note(path: Path) -> None:
+    if not os.path.exists(path):  # noqa: PTH110  An idle machine asks every two seconds.
+        _write_private(path, "")
 
 
 def _write_private(path: Path, text: str) -> None:

@@ -9,97 +9,115 @@ import functools
 import secrets
 import socket
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from thinwire.config.address import parse
+from thinwire.launch.agent import versions
 from thinwire.launch.messages import notify
 from thinwire.launch.pairing import exchange, pairs
 from thinwire.launch.pairing.exchange import Answer, Question
-from thinwire.launch.pairing.pairs import MAX_PAIRS, Pair
+from thinwire.launch.pairing.pairs import MAX_PAIRS, NO, UNASKED, Pair
 from thinwire.network.tls import dialling
 from thinwire.network.tls.door import Door
 from thinwire.network.tls.key import Key
 from thinwire.network.tls.sockets import Socket, spawn
 from thinwire.network.tls.tickets import Claim, Reply, Way
+from thinwire.utils import running
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.words import shell_line
 
 _RELAY_S = 2.0  # between two attempts to take a pair's place at the relay
+_WATCH_S = 1.0  # between two looks for revoked pairs
+_OVERDUE_S = 10.0  # A staying machine asks every two seconds.
 
 
-def list_staying() -> list[Pair]:
-    """Return the pairs whose other machine stays for this one, the newest first."""
-    return [pair for pair in pairs.list_pairs() if not pair.stays]
+@dataclasses.dataclass(frozen=True)
+class Invitation:
+    """A command, as staying machines get to know it.
 
-
-def choose_pairs(
-    names: str | None, count: int, earlier_hosts: Collection[str], is_resumed: bool
-) -> list[Pair]:
-    """Return the paired machines that a command waits for. Raises ConfigError.
-
-    Args:
-        names: The value of ``--with``, if it is given.
-        count: The number of other machines that the command needs.
-        earlier_hosts: The other machines that have trained the run.
-        is_resumed: Whether the run trains on, so that these keep their places.
+    Attributes:
+        key: The run's key.
+        title: A few words on the command, which those machines show.
+        meeting: The ``meeting`` of a new pair.
+        address: The address that the command shows for joining.
+        run_id: The id of the run whose data the machines get, or "".
     """
-    staying = list_staying()
-    if names is None:
-        earlier = [pair for pair in staying if pair.name in earlier_hosts]
-        others = [pair for pair in staying if pair not in earlier]
-        taken = len(earlier_hosts) if is_resumed else len(earlier)
-        return earlier[:count] + others[: max(0, count - taken)]
-    if names == "none":
-        return []
-    by_name = {pair.name.lower(): pair for pair in staying}
-    wanted = [*dict.fromkeys(names.lower().replace(",", " ").split())] or [names]
-    for name in wanted:
-        if name not in by_name:
-            raise ConfigError(f"--with: {pairs.format_unknown(name, staying)}")
-    return [by_name[name] for name in wanted]
+
+    key: Key
+    title: str
+    meeting: Mapping[str, str]
+    address: str = ""
+    run_id: str = ""
+
+    def is_dialled_by(self, pair: Pair) -> bool:
+        """Return whether a paired machine finds this command, as far as that is known."""
+        if "via" in self.meeting or "via" in pair.meeting:
+            return self.meeting.get("via") == pair.meeting.get("via")
+        # Only the ports are compared, since one machine has many addresses.
+        meetings = self.meeting, pair.meeting
+        ours, theirs = (each.get("listen", "").rpartition(":")[2] for each in meetings)
+        return ours == theirs
+
+    def format_move(self, pair: Pair) -> str:
+        """Return the advice that makes a paired machine dial this command's present address."""
+        address = "NEW-ADDRESS" if self.address == pair.address else self.address
+        return f"type there: {shell_line('thinwire', 'join', address, '--stay')}"
 
 
-def can_reach(pair: Pair, meeting: Mapping[str, str]) -> bool:
-    """Return whether a paired machine dials a command that has this ``Pair.meeting``."""
-    if "via" in meeting or "via" in pair.meeting:
-        return meeting.get("via") == pair.meeting.get("via")
-    # Only the ports are compared, since one machine has many addresses.
-    ours, theirs = (each.get("listen", "").rpartition(":")[2] for each in (meeting, pair.meeting))
-    return ours == theirs
+def find_employer(pair: Pair) -> running.Command | None:
+    """Return the other command of this machine for which a paired machine works, if any."""
+    return next((x for x in running.list_commands() if pair.name in x.pairs), None)
 
 
 class Reception:
-    """Answers the staying machines that dial a command.
+    """Answers the staying machines that dial a command, and says why one does not come.
 
     Args:
-        key: The run's key.
-        invited: The pairs whose machines are told that key.
-        title: A few words on the command, which those machines show.
-        meeting: The ``meeting`` of a new pair.
+        invitation: The command.
+        invited: The pairs whose machines are told its key.
+        on_hired: Is given the names of those that have come, whenever there is a further one.
+
+    Attributes:
+        invited: These pairs, and those that have been made since.
+        revoked: The badges of the revoked machines that know the key.
     """
 
     def __init__(
-        self, key: Key, invited: Sequence[Pair], title: str, meeting: Mapping[str, str]
+        self,
+        invitation: Invitation,
+        invited: Sequence[Pair],
+        on_hired: Callable[[list[str]], object] = list,
     ) -> None:
-        self._key = key
-        self._invited = [*invited]
-        self._meeting = meeting
-        self._refusal = Answer(socket.gethostname())
-        job = secrets.token_hex(8)
-        self._invitation = dataclasses.replace(self._refusal, key=key.text, job=job, title=title)
+        self.invited = [*invited]
+        self.revoked: set[str] = set()
+        self._invitation = invitation
+        self._key = invitation.key
+        self._on_hired = on_hired
+        self._hired: list[str] = []
+        self._lines: dict[str, str] = {}  # the last one on each pair that has been heard of
+        self._version = versions.get_versions()["thinwire"]
+        self._refusal = Answer(socket.gethostname(), version=self._version)
+        self._welcome = dataclasses.replace(
+            self._refusal, key=self._key.text, job=secrets.token_hex(8), title=invitation.title
+        )
 
-    def open(self, door: Door) -> None:
-        """Begin to answer the machines that come to this door, also through the relay."""
+    def open(self, door: Door, is_waiting: Callable[[], bool] = lambda: True) -> None:
+        """Begin to answer the machines that come to this door, also through the relay.
+
+        ``is_waiting`` returns whether the command still lacks a machine.
+        """
         self._accept: Callable[[Socket], object] = door.accept
         door.serve_pair = self._serve_caller
-        for pair in self._invited:
+        for pair in self.invited:
             spawn(self._listen_at_relay(pair))
+        spawn(self._watch_pairs(is_waiting))
 
     async def _listen_at_relay(self, pair: Pair) -> None:
-        if "via" not in self._meeting:
+        meeting = self._invitation.meeting
+        if "via" not in meeting:
             return
-        point = parse(self._meeting["via"], may_be_here=True)
-        registration = (point.host, point.port), self._meeting["token"], pair.key
+        point = parse(meeting["via"], may_be_here=True)
+        registration = (point.host, point.port), meeting["token"], pair.key
         while True:  # An earlier command of this machine keeps the paired one until it ends.
             with contextlib.suppress(OSError):
                 (await dialling.register(*registration, Way.TRIAL)).close()
@@ -108,9 +126,38 @@ class Reception:
         # The registration of the run itself reports the relay's errors.
         await dialling.listen_via(*registration, self._accept, lambda error: None)
 
+    async def _watch_pairs(self, is_waiting: Callable[[], bool]) -> None:
+        """Notice revoked pairs, and explain the absence of others, until the command ends."""
+        overdue_at = time.monotonic() + _OVERDUE_S
+        while True:
+            await asyncio.sleep(_WATCH_S)
+            revoked = pairs.list_revoked(self._key) if self.invited else []
+            self.revoked.update(pairs.make_badge(pair_id, self._key) for pair_id in revoked)
+            for pair in self.invited if is_waiting() else ():
+                if pair.name not in self._hired and pairs.reload_pair(pair) is None:
+                    self._say(pair, f"the pair with {pair.name} is revoked, so it does not come")
+                elif pair.id not in self._lines and time.monotonic() > overdue_at:
+                    self._explain_absence(pair)
+
+    def _explain_absence(self, pair: Pair) -> None:
+        # The command has named both of these causes when it began.
+        if self._invitation.is_dialled_by(pair) and find_employer(pair) is None:
+            self._say(
+                pair,
+                f"{pair.name} does not ask for work. It dials {pair.address}; check that it is "
+                "awake, and that thinwire join --stay runs there. If this machine's address has "
+                f"changed, {self._invitation.format_move(pair)}",
+            )
+
+    def _say(self, pair: Pair, line: str) -> None:
+        """Show a line on a pair, unless it is empty or is still true."""
+        if line and line != self._lines.get(pair.id):
+            notify(line)
+        self._lines[pair.id] = line
+
     async def _serve_caller(self, plain: Socket, claim: Claim) -> None:
         # The files are read for each caller, so that a revoked pair is refused at once.
-        for pair in (None, *list_staying()):
+        for pair in (None, *pairs.list_staying()):
             key = self._key if pair is None else pair.key
             if claim.is_proven(key.secret):
                 plain.send(Reply.YES)
@@ -122,33 +169,68 @@ class Reception:
     def _reply(self, pair: Pair | None, question: Question) -> Answer:
         try:
             if pair is None:
-                return dataclasses.replace(self._invitation, secret=self._pair(question).secret)
-            if pair.id not in (other.id for other in self._invited):
+                return dataclasses.replace(self._welcome, secret=self._pair(question).secret)
+            address = parse(question.address, may_be_here=True).typed
+            if address != pair.address:  # Later commands have to meet it there too.
+                pairs.update_pair(pair, address=address, meeting=self._invitation.meeting)
+            if pair.secret not in (other.secret for other in self.invited):
                 return self._refusal
-            pairs.note_shared_key(pair, self._key)
+            self._let_in(pair)
         except ConfigError as error:
             return dataclasses.replace(self._refusal, refusal=str(error))
-        return self._invitation
+        self._say(pair, self._find_obstacle(pair, question))
+        return self._welcome
+
+    def _let_in(self, pair: Pair) -> None:
+        """Note that a machine is told the key. Raises ConfigError."""
+        pairs.note_shared_key(pair, self._key)
+        if self._invitation.run_id:
+            pairs.note_shared_run(pair, self._invitation.run_id)
+        if pair.name not in self._hired:
+            self._hired.append(pair.name)
+            self._on_hired(self._hired)
+
+    def _find_obstacle(self, pair: Pair, question: Question) -> str:
+        """Return why a machine that asks does not join now, or ""."""
+        if not question.version:  # Its installation may have been updated since.
+            return (
+                f"note: thinwire join --stay on {pair.name} is of an older version; update "
+                "thinwire there, and restart that command"
+            )
+        if question.version != self._version:
+            difference = versions.format_other_version(self._version, question.version, pair.name)
+            return f"{difference}. Once {pair.name} has this version, it joins by itself"
+        if question.busy:
+            return f"{pair.name} is busy with {exchange.shorten(question.busy)}, and comes after it"
+        return ""
 
     def _pair(self, question: Question) -> Pair:
         """Make and store a new pair with a caller that has the run's key. Raises ConfigError."""
         if pairs.is_key_revoked(self._key):
             raise ConfigError("a revoked machine knows this key; pair during the next command")
-        pair_id = f"with-{pairs.clean_name(question.machine_id)}"
-        taken = {pair.name.lower() for pair in list_staying() if pair.id != pair_id}
-        if len(taken) >= MAX_PAIRS:
+        pair_id = pairs.make_pair_id(question.machine_id)
+        others = {pair.id: pair for pair in pairs.list_staying()}
+        earlier = others.pop(pair_id, None)
+        if len(others) >= MAX_PAIRS:
             raise ConfigError(f"it has {MAX_PAIRS} pairs already")
-        host = pairs.clean_name(question.name)
-        numbered = (f"{host}-{number}" for number in range(2, MAX_PAIRS + 2))
-        name = next(name for name in (host, *numbered) if name.lower() not in taken)
-        address = parse(question.address, may_be_here=True).typed
-        pair = Pair(pair_id, name, False, Key().text, address, time.time(), meeting=self._meeting)
+        pair = Pair(
+            pair_id,
+            pairs.choose_name(pairs.clean_name(question.name), others.values()),
+            stays=False,
+            secret=Key().text,
+            address=parse(question.address, may_be_here=True).typed,
+            time=time.time(),
+            meeting=self._invitation.meeting,
+            # A caller may only claim the id of an earlier pair, so it does not inherit a yes.
+            consent=NO if earlier and earlier.consent == NO else UNASKED,
+        )
         pairs.save_pair(pair)
-        pairs.note_shared_key(pair, self._key)
-        self._invited.append(pair)
+        self._let_in(pair)
+        self._say(pair, "")
+        self.invited.append(pair)
         spawn(self._listen_at_relay(pair))
         notify(
-            f"{name} is now paired, so later commands with --nodes send it their data without a "
-            f"key; undo that with: {shell_line('thinwire', 'pairs', '--revoke', name)}"
+            f"{pair.name} is now paired, so later commands with --nodes need no key there; undo "
+            f"that with: {shell_line('thinwire', 'pairs', '--revoke', pair.name)}"
         )
         return pair

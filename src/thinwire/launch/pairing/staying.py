@@ -5,71 +5,72 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import math
 import os
 import signal
 import socket
-import subprocess
-import sys
-import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from thinwire.config.address import MeetingPoint
-from thinwire.launch.agent import leftovers
+from thinwire.config.address import MeetingPoint, find_address
+from thinwire.launch.agent import versions
 from thinwire.launch.messages import notify
-from thinwire.launch.pairing import exchange, folders, pairs
-from thinwire.launch.pairing.exchange import Answer, NoAnswerError, Question
+from thinwire.launch.pairing import (
+    enrolling,
+    exchange,
+    folders,
+    job_process,
+    options,
+    pairs,
+    tidying,
+)
+from thinwire.launch.pairing.exchange import Answer, Question, shorten
+from thinwire.launch.pairing.job_process import Ending
+from thinwire.launch.pairing.options import Limits, Options
 from thinwire.launch.pairing.pairs import Pair
 from thinwire.launch.pause import Backoff
 from thinwire.network.tls import sockets
-from thinwire.network.tls.dialling import NoThinwire, WrongKey
-from thinwire.network.tls.key import KEY_VARIABLE, Key
+from thinwire.network.tls.dialling import NoRun, NoThinwire, WrongKey
+from thinwire.network.tls.key import Key
 from thinwire.utils.console.errors import ConfigError, blame
 from thinwire.utils.console.streams import lasting
-from thinwire.utils.console.words import printable, shell_line
-from thinwire.utils.lock import FolderInUseError, FolderLock
-from thinwire.utils.signals import handle_signals
+from thinwire.utils.console.words import shell_line
+from thinwire.utils.lock import FolderInUseError, FolderLock, is_held
+from thinwire.utils.signals import clean_up_on_signal, handle_signals
 
-_POLL_S = 2.0
 _TIDY_S = 3600.0
-_LEAVE_S = 15.0  # for a job to leave its run, and to end its workers
 _FIRST_RETRY_S = 4.0  # A command that fails on all machines has ended by then.
 _LAST_RETRY_S = 300.0
-_WORKING = "working on that job …"
-_MAX_CHARS = 300  # of a title or a reason
+_VERSION_S = 5.0  # between two looks at the installation, while a command waits for an update
+_UNREACHED_S = 6.0  # A dial may take four seconds more.
+_JOB_LOCK = "job"  # in the folder of the pairs, and so one for all of this user's jobs
+_JOB_TITLE = "title"
 
 
 @dataclasses.dataclass(frozen=True)
 class StayRequest:
-    """The options of ``thinwire join --stay``.
+    """The line of ``thinwire join --stay``.
 
     Attributes:
         point: The address of the other machine, or of its relay.
-        source: The IP address to dial from, or "" for any.
-        work_folder: The absolute path of the folder in which jobs run.
-        job_words: The arguments of the command that does one job.
-        keep_runs: The number of finished runs whose folders stay.
-        keep_days: How long the folders of an unfinished run stay.
+        options: The typed options, which replace those of the pair.
+        forgotten: The names of the pair's options that are taken back.
+        out: The work folder, if it is typed.
         is_verbose: Whether jobs write to the screen instead of a log.
     """
 
     point: MeetingPoint
-    source: str
-    work_folder: Path
-    job_words: Sequence[str]
-    keep_runs: int
-    keep_days: float
-    is_verbose: bool
+    options: Options = dataclasses.field(default_factory=dict)
+    forgotten: Collection[str] = ()
+    out: str | None = None
+    is_verbose: bool = False
 
-
-def find_pair(point: MeetingPoint) -> Pair | None:
-    """Return the pair for whose other machine this one stays at ``point``, if there is one."""
-    return next((pair for pair in pairs.list_pairs() if pair.id == _make_pair_id(point)), None)
-
-
-def _make_pair_id(point: MeetingPoint) -> str:
-    return f"for-{pairs.clean_name(point.host.lower())}-{point.port}"
+    def merge_options(self, pair: Pair | None) -> Options:
+        """Return the options that hold for a pair from now on."""
+        stored = pair.options if pair else {}
+        kept = {name: values for name, values in stored.items() if name not in self.forgotten}
+        return kept | dict(self.options)
 
 
 def choose_work_folder(out: str | None, pair: Pair | None) -> Path:
@@ -84,10 +85,10 @@ def choose_work_folder(out: str | None, pair: Pair | None) -> Path:
         return Path.home() / "thinwire-work" if is_too_wide else Path.cwd()
 
 
-def _enter_work_folder(folder: Path) -> None:
-    """Work in this folder, which its owner may have deleted meanwhile. Raises OSError."""
-    (folder / folders.JOBS).mkdir(parents=True, exist_ok=True)
-    os.chdir(folder)
+def _enter_work_folder(pair: Pair) -> None:
+    """Work in the pair's folder, which its owner may have deleted meanwhile. Raises OSError."""
+    Path(pair.work_folder, folders.JOBS).mkdir(parents=True, exist_ok=True)
+    os.chdir(pair.work_folder)
 
 
 @lasting()
@@ -97,203 +98,241 @@ def stay(request: StayRequest, key: Key | None) -> int:
     Raises:
         ConfigError: The machines can't be paired, or the pair is revoked on this machine.
     """
-    with blame("can't use the work folder", OSError):
-        _enter_work_folder(request.work_folder)
-    question = Question(pairs.load_machine_id(), socket.gethostname(), request.point.typed)
-    lock_folder = pairs.get_folder() / _make_pair_id(request.point)
+    point = request.point
+    if key is not None:  # Such a line must not pair, and then fail.
+        with blame("can't use the work folder", OSError):
+            work = choose_work_folder(request.out, enrolling.find_pair(point))
+            (work / folders.JOBS).mkdir(parents=True, exist_ok=True)
+    staying = _Staying(request)
     try:
-        lock_folder.mkdir(exist_ok=True)
-        lock = FolderLock(lock_folder)
+        lock = _lock_folder(f"for-{pairs.clean_name(point.host.lower())}-{point.port}")
     except FolderInUseError:
-        raise ConfigError(f"another thinwire join --stay waits for {request.point}") from None
-    except OSError as error:
-        raise ConfigError(f"can't write in {pairs.get_folder()}: {error.strerror}") from None
+        raise ConfigError(f"another thinwire join --stay waits for {point}; end it first") from None
     try:
-        return sockets.run(_Staying(request, question).serve(key))
+        return sockets.run(staying.serve(key))
     finally:
         lock.release()
+
+
+def _lock_folder(name: str) -> FolderLock:
+    """Lock a folder among the pairs. Raises FolderInUseError or ConfigError."""
+    folder = pairs.get_folder() / name
+    with blame(f"can't write in {folder.parent}", OSError):
+        folder.mkdir(parents=True, exist_ok=True)
+        return FolderLock(folder)
+
+
+def _find_other_job() -> str:
+    """Return the title of the job that another staying process of this user runs, or ""."""
+    folder = pairs.get_folder() / _JOB_LOCK
+    with contextlib.suppress(OSError):
+        if is_held(folder):
+            return (folder / _JOB_TITLE).read_text("utf-8") or "another job"
+    return ""
 
 
 class _Staying:
     """Asks the other machine for a job every two seconds, and does each in a child process."""
 
-    def __init__(self, request: StayRequest, question: Question) -> None:
+    def __init__(self, request: StayRequest) -> None:
         self._request = request
-        self._question = question
+        self._question = Question(
+            pairs.load_machine_id(),
+            socket.gethostname(),
+            request.point.typed,
+            versions.get_versions()["thinwire"],
+        )
+        self._use_interface(request.merge_options(enrolling.find_pair(request.point)))
         self._complaint = ""
+        self._reached_at = time.monotonic()
+        self._version_read_at = -math.inf
+
+    def _use_interface(self, chosen: Options) -> None:
+        self._source = find_address(next(iter(chosen.get("link.interface", ())), None))
 
     async def _ask(self, key: Key) -> Answer:
         point = self._request.point
-        address = point.host, point.port
-        return await exchange.ask(address, key, self._question, self._request.source)
+        question = dataclasses.replace(self._question, busy=_find_other_job())
+        return await exchange.ask((point.host, point.port), key, question, self._source)
 
-    def _complain(self, line: str) -> None:
-        """Show a line, unless it is still the last one on the screen."""
-        if line != self._complaint:
-            self._complaint = line
+    def _complain(self, line: str) -> bool:
+        """Show a line unless it is still the last one on the screen, and return whether it did."""
+        is_new = line != self._complaint
+        self._complaint = line
+        if is_new:
             notify(line)
+        return is_new
 
     async def serve(self, key: Key | None) -> int:
-        point = self._request.point
-        pair = find_pair(point)
-        # The same line may be typed again, and its key must not open any later job.
-        if key is not None and (pair is None or pair.first_key != key.run.hex()):
-            pair = await self._pair(key)
-        assert pair is not None
-        work_folder = str(self._request.work_folder)
-        if pair.work_folder != work_folder:
-            pairs.save_pair(dataclasses.replace(pair, work_folder=work_folder))
-        notify(f"staying for {pair.name}, with the work folder {work_folder}; Ctrl-C ends that")
+        request = self._request
+        pair = await enrolling.enrol(request.point, key, self._ask, self._complain)
+        work = choose_work_folder(request.out, pair)
+        pair = dataclasses.replace(pair, work_folder=str(work), options=request.merge_options(pair))
+        self._use_interface(pair.options)
+        with blame("can't use the work folder", OSError):
+            _enter_work_folder(pair)
+        pairs.update_pair(pair, work_folder=pair.work_folder, options=pair.options)
+        for line in _describe_pair(pair):
+            notify(line)
+        with clean_up_on_signal(lambda: _print_leftovers(pair)):
+            await self._do_jobs(pair)
+        stored = pairs.reload_pair(pair)
+        if stored is not None:
+            raise ConfigError(f"another thinwire join --stay now serves {pair.name}")
+        _print_leftovers(pair)
+        raise ConfigError(f"the pair with {pair.name} has been revoked on this machine")
+
+    async def _do_jobs(self, pair: Pair) -> None:
+        """Work for a pair until it is revoked, or another process has taken it over."""
         last_job = ""
         retries: Backoff | None = None  # of the last job, if this machine may join it again
-        tidied_at = -_TIDY_S
-        while pair.path.exists():
+        tidied_at = -math.inf
+        while _is_current(pair):
             now = time.monotonic()
             if now > tidied_at + _TIDY_S:
-                self._delete_old_folders()
+                _delete_old_files(pair)
                 tidied_at = now
             answer = await self._find_job(pair)
             may_retry = retries is not None and now >= retries.due_at
-            if answer is None or (answer.job == last_job and not may_retry):
-                await asyncio.sleep(_POLL_S)
+            ending = None
+            if answer and (answer.job != last_job or may_retry) and self._can_join(pair, answer):
+                ending = await self._run_job(pair, answer)
+            if answer is None or ending is None:
+                await asyncio.sleep(exchange.POLL_S)
                 continue
-            code = await self._run_job(pair, answer)
-            self._delete_old_folders()
+            tidied_at = -math.inf
             if answer.job != last_job or retries is None or time.monotonic() > now + _LAST_RETRY_S:
                 retries = Backoff(_FIRST_RETRY_S, _LAST_RETRY_S)
             retries.postpone(time.monotonic())
-            if code in (0, 2):  # It is done, or one of the machines has refused the other.
+            # One of the machines has refused the other, which only an update here changes.
+            is_refused = ending.code == 2 and not self._read_version()
+            if ending.code == 0 or is_refused:
                 retries = None
             last_job = answer.job
-        raise ConfigError(f"the pair with {pair.name} has been revoked on this machine")
-
-    async def _pair(self, key: Key) -> Pair:
-        """Wait for the command that has this key, and store the pair that it makes."""
-        point = self._request.point
-        while True:
-            try:
-                answer = await self._ask(key)
-                break
-            except WrongKey as error:
-                advice = "type the line that the other machine shows now, with --stay"
-                raise ConfigError(f"{point}: {error}; {advice}") from None
-            except NoAnswerError:
-                self._complain(f"{point} does not pair; is thinwire older there than here?")
-            except OSError as error:
-                advice = "a command with --nodes has to run there, and this machine has to reach it"
-                self._complain(f"waiting for {point} ({sockets.reason(error)}): {advice}")
-            await asyncio.sleep(_POLL_S)
-        name = pairs.clean_name(answer.name)
-        if not answer.secret:
-            raise ConfigError(f"{name} does not pair: {answer.refusal}")
-        with blame(f"the secret from {name}", ValueError):
-            secret = Key(answer.secret).text
-        pair_id = _make_pair_id(point)
-        pair = Pair(pair_id, name, True, secret, point.typed, time.time(), key.run.hex())
-        pairs.save_pair(pair)
-        line = shell_line("thinwire", "join", point.typed, "--stay")
-        notify(f"paired with {name}; after a restart, this needs no key: {line}")
-        return pair
 
     async def _find_job(self, pair: Pair) -> Answer | None:
         """Return the answer of a command that wants this machine, if there is one."""
         try:
             answer = await self._ask(pair.key)
-        except OSError as error:  # Usually no command runs, and its port is closed.
-            # The refusal comes before the encryption, so it is no reason to forget the pair.
-            if isinstance(error, WrongKey) and not isinstance(error, NoThinwire):
-                self._complain(
-                    f"{pair.name} does not know this machine, and may have revoked the pair; to "
-                    "pair again, type the line that it shows, with --stay"
-                )
+        except OSError as error:
+            self._explain_failure(pair, error)
             return None
+        self._reached_at = time.monotonic()
         if answer.refusal:
-            self._complain(f"{pair.name} has no work for this machine: {_shorten(answer.refusal)}")
+            self._complain(f"{pair.name} has no work for this machine: {shorten(answer.refusal)}")
         return answer if answer.key.isalnum() else None
 
-    async def _run_job(self, pair: Pair, answer: Answer) -> int:
-        """Join a command in a child process, and return the exit code of that."""
-        self._complaint = ""
-        log = folders.JOBS / f"{time.strftime('%Y-%m-%d-%H%M%S')}.log"
-        line = f"{time.strftime('%b %d %H:%M')}  {_shorten(answer.title)}, for {pair.name}"
-        notify(line if self._request.is_verbose else f"{line} (log: {log})")
-        signals: list[int] = []
+    def _explain_failure(self, pair: Pair, error: OSError) -> None:
+        moving = "if its address has changed, type here: thinwire join NEW-ADDRESS --stay"
+        # The refusal comes before the encryption, so it is no reason to forget the pair.
+        if isinstance(error, WrongKey) and not isinstance(error, NoThinwire):
+            self._report_revocation(pair)
+        elif isinstance(error, ConnectionRefusedError | NoRun):  # No command runs there.
+            self._reached_at = time.monotonic()
+        elif time.monotonic() > self._reached_at + _UNREACHED_S:
+            self._complain(
+                f"{pair.name} does not answer at {pair.address}, and may be off; {moving}"
+            )
+
+    def _report_revocation(self, pair: Pair) -> None:
+        line = (
+            f"{pair.name} does not know this machine, and may have revoked the pair; to pair "
+            "again, type the line that it shows, with --stay"
+        )
+        if self._complain(line):
+            _print_leftovers(pair)
+
+    def _can_join(self, pair: Pair, answer: Answer) -> bool:
+        """Return whether this machine can join a command now, and say so if it can't."""
+        # A command of 2b6fd98b names no version, and learns of the difference only from a job.
+        if answer.version and answer.version != self._question.version:
+            if time.monotonic() > self._version_read_at + _VERSION_S:
+                self._read_version()
+            ours = self._question.version
+            if answer.version != ours:
+                difference = versions.format_other_version(ours, answer.version, pair.name)
+                self._complain(f"{difference}. This command then goes on by itself")
+                return False
+        other = _find_other_job()
+        if other:
+            self._complain(f"{shorten(answer.title)}, for {pair.name}, waits until {other} ends")
+        return not other
+
+    def _read_version(self) -> bool:
+        """Find out which version jobs run now, and return whether that has changed."""
+        earlier = self._question.version
+        version = job_process.read_installed_version() or earlier
+        self._question = dataclasses.replace(self._question, version=version)
+        self._version_read_at = time.monotonic()
+        return version != earlier
+
+    async def _run_job(self, pair: Pair, answer: Answer) -> Ending | None:
+        """Do a job, unless another staying process has just begun one."""
         try:
-            with handle_signals(lambda signum, _: signals.append(signum)):
-                code = await self._wait_for_child(
-                    answer.key, log, lambda: not signals and pair.path.exists()
-                )
-        except OSError as error:
-            notify(f"that job could not begin: {error}")
-            return 1
+            lock = _lock_folder(_JOB_LOCK)
+        except FolderInUseError:
+            return None
+        self._complaint = ""
+        signals: list[int] = []
+
+        def may_go_on() -> bool:
+            return not signals and _is_current(pair)
+
+        with contextlib.ExitStack() as stack:
+            stack.callback(lock.release)
+            stack.enter_context(handle_signals(lambda signum, _: signals.append(signum)))
+            with contextlib.suppress(OSError):  # The job says why it can't begin.
+                _enter_work_folder(pair)
+                title = f"{shorten(answer.title)}, for {pair.name}"
+                (pairs.get_folder() / _JOB_LOCK / _JOB_TITLE).write_text(title, "utf-8", "replace")
+            ending = await job_process.run_job(pair, answer, self._request.is_verbose, may_go_on)
         if signals:
             signal.raise_signal(signals[0])
-        if code and not self._request.is_verbose:
-            notify(f"that job has ended early: {_read_reason(log, code)}")
-        return code
-
-    async def _wait_for_child(self, key: str, log: Path, may_go_on: Callable[[], bool]) -> int:
-        _enter_work_folder(self._request.work_folder)
-        with contextlib.ExitStack() as stack:
-            output = None
-            if not self._request.is_verbose:
-                stack.enter_context(_show_working())
-                output = stack.enter_context(log.open("ab"))
-            # A job that is killed can't delete its temporary files.
-            temporary = tempfile.TemporaryDirectory(prefix="thinwire-", ignore_cleanup_errors=True)
-            scratch = stack.enter_context(temporary)
-            child = subprocess.Popen(
-                [sys.executable, "-m", "thinwire", *self._request.job_words],
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                env=os.environ | {KEY_VARIABLE: key, "TMPDIR": scratch},
-            )
-            stack.callback(_end_child, child)
-            while child.poll() is None and may_go_on():
-                await asyncio.sleep(0.5)
-        return child.returncode
-
-    def _delete_old_folders(self) -> None:
-        request = self._request
-        with contextlib.suppress(OSError):  # It is tried again after the next job.
-            folders.delete_old_folders(request.keep_runs, request.keep_days, leftovers.is_in_use)
+        if ending.is_revoked:
+            self._report_revocation(pair)
+        self._reached_at = time.monotonic()
+        return ending
 
 
-@contextlib.contextmanager
-def _show_working() -> Iterator[None]:
-    """Let a terminal show in this context that a job is running."""
-
-    def write(text: str) -> None:
-        with contextlib.suppress(OSError):
-            if sys.stderr.isatty():
-                print(text, end="", file=sys.stderr, flush=True)
-
-    write(_WORKING)
-    try:
-        yield
-    finally:
-        write(f"\r{' ' * len(_WORKING)}\r")
+def _is_current(pair: Pair) -> bool:
+    """Return whether a pair is neither revoked, nor moved or renewed by another process."""
+    stored = pairs.reload_pair(pair)
+    return stored is not None and (stored.address, stored.secret) == (pair.address, pair.secret)
 
 
-def _end_child(child: subprocess.Popen[bytes]) -> None:
-    child.terminate()
-    try:
-        child.wait(_LEAVE_S)
-    except subprocess.TimeoutExpired:
-        child.kill()
-        child.wait()
+def _describe_pair(pair: Pair) -> Iterator[str]:
+    """Yield the first lines of a staying process, which say what the other machine may use."""
+    work = pair.work_folder
+    line = f"staying for {pair.name} at {pair.address}, with the work folder {work}"
+    yield f"{line}; Ctrl-C ends that"
+    if folders.has_other_files(Path(work)):
+        yield (
+            f"note: the work folder has other files, and {pair.name} can read them all; --out "
+            "names another folder"
+        )
+    widening = options.select_widening(pair.options)
+    limits = {name: values for name, values in pair.options.items() if name not in widening}
+    if limits:
+        yield f"the pair remembers {shell_line(*options.to_words(limits))}"
+    for name, values in widening.items():
+        access = "run any code here" if name == options.ALLOW_CODE else "use files there too"
+        option = shell_line(*options.to_words({name: values}))
+        line = shell_line("thinwire", "join", pair.address, "--stay", "--forget", name)
+        yield f"note: with {option}, {pair.name} can {access}; take that back with: {line}"
 
 
-def _read_reason(log: Path, code: int) -> str:
-    """Return the last line of a job, which says why it has ended unless it was killed."""
-    with contextlib.suppress(OSError, IndexError), log.open("rb") as file:
-        file.seek(max(0, log.stat().st_size - 4 * _MAX_CHARS))
-        line = file.read().decode(errors="replace").splitlines()[-1]
-        if code > 0:
-            return _shorten(line.removeprefix("thinwire: ").removeprefix("error: "))
-    return "its process was killed"
+def _delete_old_files(pair: Pair) -> None:
+    # The pairs that share a work folder keep as much as each of them wants.
+    sharing = [other for other in pairs.list_served() if other.work_folder == pair.work_folder]
+    wanted = [options.read_limits(other.options) for other in (pair, *sharing)]
+    limits = Limits(max(each.runs for each in wanted), max(each.days for each in wanted))
+    with contextlib.suppress(OSError):  # It is tried again after the next job.
+        _enter_work_folder(pair)
+        for line in tidying.delete_old_files(limits):
+            notify(line)
 
 
-def _shorten(text: str) -> str:
-    return printable(text[:_MAX_CHARS])
+def _print_leftovers(pair: Pair) -> None:
+    lines = folders.describe_leftovers(Path(pair.work_folder))
+    if lines:
+        notify(lines)

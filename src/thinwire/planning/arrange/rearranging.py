@@ -19,7 +19,7 @@ from typing import Any
 from thinwire.config import by_name, spelling, stored_settings
 from thinwire.config.choices import Arrangement, Recipe
 from thinwire.config.config import BY_EPOCHS, BY_REPLICAS, Config, ConfigError
-from thinwire.config.field import Role
+from thinwire.config.field import PathKind, Role
 from thinwire.config.given import Given
 from thinwire.config.requests import ArrangeRequest, Rearrangement
 from thinwire.config.run_info import RUN_FILE, RunInfo
@@ -29,9 +29,8 @@ from thinwire.utils.json_records import parse_record
 #: Given with ``--resume``, these are meant for the next arrangement, and may not suit the last.
 FOR_NEXT = Role.PLACEMENT | Role.MEMORY
 #: A run stores the contents of these files, or paths that are valid in any working folder.
-_PATHS = (
-    *("model.path", "data.path", "data.validation", "data.mix"),
-    *("data.chat_template", "lora.adapter", "plugin"),
+_PATHS = by_name.list_path_names(
+    PathKind.DATA, PathKind.WEIGHTED_DATA, PathKind.INPUT, PathKind.FIRST_INPUT
 )
 
 

@@ -287,6 +287,7 @@ def read_documents(path: str | None) -> tuple[dict[str, bytes], dict[str, int]]:
         if any(part.startswith(".") for part in name.parts):
             skipped["hidden"] += 1
             continue
+        confinement.check(file)
         try:
             content = file.read_bytes()
         except OSError as error:

@@ -30,12 +30,15 @@ from thinwire.train.report.scores import Best, Evaluation, format_metrics
 from thinwire.train.report.timeline import StepTimeLog
 from thinwire.train.report.trace import Trace
 from thinwire.train.report.traffic import Traffic, gather_traffic
+from thinwire.utils import running
 from thinwire.utils.console import status_line
+from thinwire.utils.console.bar import clock_text
 from thinwire.utils.console.screen import LiveLine, say, say_detail
 
 if TYPE_CHECKING:
     from thinwire.train.build import Run
 _COUNTED_EVERY = 10  # steps, unless train.log_every says otherwise
+_PUBLISH_S = 1.0  # between two reports of the progress to other commands
 _RECENT = 50  # steps, from which the time that is left is estimated
 
 
@@ -148,6 +151,7 @@ class Journal:
     #: The metrics of the step that ``loss`` is of.
     metrics: Mapping[str, float] = MappingProxyType({})
     _paused_s = 0.0  # for a probe in the current step
+    _published_at = -math.inf  # when other commands were last told the progress
     _sent = 0  # bytes of the whole run, when the links' counters were last read
     _sent_before = 0  # those of them from earlier arrangements, which the counters lack
 
@@ -522,6 +526,11 @@ class Journal:
             metrics=format_metrics(result.metrics),
         )
         self._live.show(str(progress), is_logged and self._should_print(step), progress)
+        is_due = time.monotonic() > self._published_at + _PUBLISH_S
+        if is_due and self._run_folder.local_rank == 0:
+            self._published_at = time.monotonic()
+            left = clock_text(progress.left_s)
+            running.publish_progress(f"step {step}/{self._steps}, {left} left")
 
     def _write_record(self, record: dict[str, Any]) -> None:
         if self._writer is not None:
