@@ -7,6 +7,7 @@ import contextlib
 import dataclasses
 import json
 import os
+import signal
 import subprocess
 import sys
 import tempfile
@@ -31,6 +32,7 @@ _LEAVE_S = 15.0  # for a job to leave its run, and to end its workers
 _TICK_S = 0.5
 _LOGGED_S = 10.0  # between the first lines of progress, if there is no terminal
 _ENDING = "ending.json"
+_STOPPED = 128 + signal.SIGTERM
 
 
 @dataclasses.dataclass(frozen=True)
@@ -90,7 +92,9 @@ async def run_job(
                 await _follow(title, shown, lambda: child.poll() is None and may_go_on())
             finally:
                 _end_child(child)
-            ending = _read_ending(scratch / _ENDING, child.returncode)
+            # A job that is told to end may be killed before it has done so.
+            code = child.returncode if may_go_on() or child.returncode >= 0 else _STOPPED
+            ending = _read_ending(scratch / _ENDING, code)
     except OSError as error:
         ending = Ending(f"it could not begin ({error})", code=1)
     notify(f"{_format_time()}  {title}: {_describe_ending(ending)}")
