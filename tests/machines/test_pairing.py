@@ -1,35 +1,39 @@
-"""Paired machines: who is told a run's key, what a job may read, and which folders are deleted."""
+"""The side of a command: which paired machines it takes, and which are told its key."""
 
 import asyncio
+import dataclasses
+import io
 import json
 import os
-import signal
-import socket
+import re
+import sys
 import time
 from functools import partial
-from pathlib import Path
 
 import pytest
 
 from tests import forks
+from tests.machines import scripted
+from tests.machines.test_pauses import train
+from tests.released.pairing import find_free_port
 from thinwire.cli import main
-from thinwire.config import by_name, chat_template
-from thinwire.config.address import MeetingPoint
-from thinwire.config.config import ConfigError
-from thinwire.data import files
-from thinwire.launch.agent import keys, leftovers, meeting
-from thinwire.launch.pairing import exchange, folders, job, pairs, reception, staying
-from thinwire.launch.transfer import inputs
-from thinwire.models.files import Files
+from thinwire.config.config import ConfigError, LinkConfig
+from thinwire.config.requests import EvalRequest, as_json
+from thinwire.launch.agent import keys, meeting, opening, versions
+from thinwire.launch.pairing import choosing, exchange, pairs, reception
+from thinwire.launch.pairing.choosing import Need
+from thinwire.launch.pairing.pairs import NO, UNASKED, YES
 from thinwire.network.tls import dialling, sockets
 from thinwire.network.tls.door import Door
 from thinwire.network.tls.key import Key
 from thinwire.network.tls.relay import Relay
-from thinwire.train.checkpoint.joined_folder import JoinedFolders
-from thinwire.utils import confinement
-from thinwire.utils.console.screen import console
+from thinwire.planning.resolve import consistency
+from thinwire.utils import running
 
-ATTIC = exchange.Question("id-1", "attic", "office")
+clock = scripted.clock
+run = scripted.run
+
+ATTIC = exchange.Question("id-1", "attic", "office", versions.get_versions()["thinwire"])
 TOKEN = "a-token-of-this-test"
 
 
@@ -43,7 +47,8 @@ def open_door(key, invited=(), meeting=None):
     """Begin a command's reception on loopback, and return its address and its door."""
     listener = sockets.listening("127.0.0.1", [0])
     door = Door(listener, key, print)
-    reception.Reception(key, invited, "finetune one", meeting or {"listen": "1"}).open(door)
+    invitation = reception.Invitation(key, "finetune one", meeting or {"listen": "1"}, "moved")
+    reception.Reception(invitation, invited).open(door)
     return listener.getsockname(), door
 
 
@@ -51,7 +56,7 @@ def ask(run_key, own_key, question=ATTIC, names=None):
     """Return what a new command with ``run_key`` answers to a machine that has ``own_key``."""
 
     async def command():
-        address, _ = open_door(run_key, reception.choose_pairs(names, 1, (), False))
+        address, _ = open_door(run_key, choosing.choose_pairs(names, Need(1)))
         return await exchange.ask(address, own_key, question, "")
 
     return sockets.run(command())
@@ -106,8 +111,8 @@ def test_with_a_pair_the_key_in_a_run_folder_opens_no_chat(tmp_path):
 
 
 def test_a_paired_machine_that_the_command_does_not_wait_for_gets_no_key():
-    secret, _ = pair()
     pair(exchange.Question("id-2", "cellar", "office"))
+    secret, _ = pair()
     assert [bool(ask(Key(), secret, names=x).key) for x in (None, "none", "attic")] == [0, 0, 1]
 
 
@@ -121,24 +126,161 @@ def test_pairing_again_replaces_the_secret_and_equal_names_are_numbered():
         ask(Key(), old)
 
 
+def store(name, consent, age):
+    """Store a pair that was made ``age`` seconds ago."""
+    fields = {"consent": consent} if consent else {}  # 2b6fd98b has stored none.
+    made = pairs.Pair(f"with-{name}", name, False, Key().text, "office", 1e9 - age, **fields)
+    pairs.save_pair(made)
+    return made
+
+
+def choose(*need, names=None, **more):
+    return [one.name for one in choosing.choose_pairs(names, Need(*need, **more))]
+
+
+def test_confirmed_pairs_serve_first_and_those_of_2b6fd98b_keep_their_order():
+    for age, (name, consent) in enumerate(
+        [("guest", UNASKED), ("late", YES), ("friend", UNASKED), ("own", YES), ("foe", NO)]
+    ):
+        store(name, consent, age)
+    store("older", None, 20)
+    store("newer", None, 10)
+    assert choose(9) == ["newer", "older", "own", "late", "friend", "guest"]
+    assert choose(1) == ["newer"]
+
+
 @pytest.mark.parametrize(
-    ("count", "earlier", "is_resumed", "expected"),
+    ("count", "hosts", "is_resumed", "expected"),
     [
-        (1, [], False, ["cellar"]),
-        (3, [], False, ["cellar", "attic"]),
-        (1, ["attic"], False, ["attic"]),
-        (1, ["friend"], False, ["cellar"]),
+        (1, ["cellar"], False, ["cellar"]),
+        (1, ["friend"], False, ["attic"]),
         (1, ["friend"], True, []),
-        (2, ["friend"], True, ["cellar"]),
+        (2, ["friend"], True, ["attic"]),
+        (2, ["cellar"], True, ["cellar", "attic"]),
     ],
 )
-def test_a_command_waits_for_the_machines_of_its_run_and_then_for_the_newest(
-    count, earlier, is_resumed, expected
-):
+def test_a_command_waits_for_the_machines_of_its_run(count, hosts, is_resumed, expected):
+    store("attic", YES, 2)
+    store("cellar", YES, 1)
+    assert choose(count, "run", hosts, is_resumed) == expected
+
+
+def test_a_guest_serves_its_own_run_but_its_name_opens_no_other(capsys):
+    guest = store("laptop", UNASKED, 2)
+    own = store("laptop-2", YES, 1)
+    pairs.note_shared_run(guest, "shared")
+    pairs.note_shared_run(own, "private")
+    assert choose(1, "shared", ["laptop"], True) == ["laptop"]
+    assert choose(1, "private", ["laptop"], True) == ["laptop-2"]
+    assert choose(1, "shared", ["laptop"], has_other_data=True) == ["laptop-2"]
+    choosing.warn_of_consent([guest, own], Need(2, "shared"))
+    assert not capsys.readouterr().err
+    choosing.warn_of_consent([guest, own], Need(2, "private"))
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.startswith("thinwire: warning: laptop gets this command's data")
+
+
+@pytest.fixture
+def keyboard(monkeypatch):
+    """A function that types on the terminal at which this process runs."""
+    pty = pytest.importorskip("pty")
+    ours, theirs = pty.openpty()
+    with open(theirs, "r+b", buffering=0) as device, open(ours, "wb", buffering=0) as keys:
+        terminal = io.TextIOWrapper(device, write_through=True)
+
+        def type_text(text):
+            monkeypatch.setattr(sys, "stdin", terminal)
+            monkeypatch.setattr(sys, "stderr", terminal)
+            keys.write(text.encode())
+
+        yield type_text
+
+
+@pytest.mark.timeout(20)
+def test_a_terminal_is_asked_once_and_with_overrules_a_no(keyboard):
+    store("guest", UNASKED, 3)
+    store("attic", UNASKED, 2)
+    store("spare", UNASKED, 1)
+    keyboard("\nwhat?\n No\ny\n")
+    assert choose(1) == choose(1) == ["attic"]
+    assert [one.consent for one in pairs.list_pairs()] == [UNASKED, YES, NO]
+    keyboard("\x04")
+    with pytest.raises(ConfigError, match="nothing was sent"):
+        choose(2)
+    assert choose(1, names="Guest") == choose(1) == ["guest"]
+
+
+@pytest.mark.parametrize(("earlier", "expected"), [(YES, UNASKED), (NO, NO)])
+def test_a_machine_that_claims_an_id_inherits_a_no_but_neither_a_yes_nor_a_run(earlier, expected):
     pair()
-    pair(exchange.Question("id-2", "cellar", "office"))
-    chosen = reception.choose_pairs(None, count, earlier, is_resumed)
-    assert [one.name for one in chosen] == expected
+    (first,) = pairs.list_pairs()
+    pairs.note_shared_run(pairs.update_pair(first, consent=earlier), "private")
+    pair()
+    (second,) = pairs.list_pairs()
+    assert (second.consent, pairs.has_shared_run(second, "private")) == (expected, False)
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({"version": "0.1.0+9"}, "0.1.0+9 on attic; attic has the older one; install the same"),
+        ({"version": ""}, "on attic is of an older version"),
+        ({"busy": "serve one, for \x1b[2J"}, "attic is busy with serve one, for \\x1b[2J"),
+    ],
+)
+def test_a_command_says_why_a_machine_that_asks_does_not_join(changes, expected, capsys):
+    secret, _ = pair()
+    ask(Key(), secret, dataclasses.replace(ATTIC, **changes))
+    assert expected in capsys.readouterr().err
+
+
+def test_a_command_explains_an_absence_and_then_meets_at_the_new_address(monkeypatch, capsys):
+    monkeypatch.setattr(reception, "_OVERDUE_S", 0.0)
+    monkeypatch.setattr(reception, "_WATCH_S", 0.01)
+    secret, _ = pair()
+
+    async def command():
+        address, _ = open_door(Key(), pairs.list_staying(), {"listen": "1", "address": "moved"})
+        await asyncio.sleep(0.1)
+        return await exchange.ask(address, secret, dataclasses.replace(ATTIC, address="moved"), "")
+
+    assert sockets.run(command()).key
+    shown = capsys.readouterr().err
+    assert shown.count("attic does not ask for work. It dials office;") == 1
+    assert shown.endswith("type there: thinwire join moved --stay\n")
+    assert opening._meet_as_paired(opening.StartRequest(2), *pairs.list_pairs()).address == "moved"
+
+
+def hold_port(port):
+    """Be a command that has a port, a run folder and the attic."""
+    command = running.Command("finetune runs/one", port, os.path.realpath("one"), ["attic"])
+    with sockets.listening("127.0.0.1", [port]), running.register(command):
+        running.publish_progress("step 3/9, 1:00 left")
+        print("ready", flush=True)
+        time.sleep(60)
+
+
+def test_a_second_command_names_the_first_until_that_is_killed(tmp_path, capsys):
+    pair()
+    port = find_free_port()
+    request = opening.StartRequest(2, listen=f"127.0.0.1:{port}")
+    with forks.Fork(partial(hold_port, port), tmp_path) as first:
+        while "ready" not in first.out.read_text():
+            assert first.poll() is None
+            time.sleep(0.01)
+        name = f"finetune runs/one (process {first.pid}; step 3/9, 1:00 left)"
+        with pytest.raises(ConfigError) as taken:
+            opening.open_port(request, LinkConfig())
+        advice = "wait until it ends, or stop it"
+        assert (
+            str(taken.value) == f"{name} is running here, and has attic and port {port}; {advice}"
+        )
+        with pytest.raises(ConfigError, match=re.escape(f"is in use by {name}")):
+            consistency.check_out_folder(tmp_path / "one")
+        assert main(["pairs", "--revoke", "attic"]) == 0
+        assert f"{name} is running with it" in capsys.readouterr().out
+    assert running.list_commands() == []
+    opening.open_port(request, LinkConfig()).listener.close()
 
 
 def test_a_later_command_is_found_through_the_relay_whose_token_the_pair_has_kept():
@@ -162,7 +304,7 @@ def test_a_later_command_is_found_through_the_relay_whose_token_the_pair_has_kep
 
     key = Key()
     assert sockets.run(pair_and_ask()).key == key.text
-    request = meeting._meet_as_paired(meeting.StartRequest(2), *reception.list_staying())
+    request = opening._meet_as_paired(opening.StartRequest(2), *pairs.list_staying())
     assert (request.token, request.listen) == (TOKEN, None)
 
 
@@ -184,6 +326,8 @@ def test_the_list_has_no_secret_and_a_damaged_pair_is_named(capsys):
         ("join 127.0.0.1 --allow-code", "--allow-code is for --stay"),
         ("join 127.0.0.1 --keep-runs 0", "--keep-runs is for --stay"),
         ("join 127.0.0.1 --stay --allow-code --no-code", "exclude each other"),
+        ("join 127.0.0.1 --forget device", "--forget is for --stay"),
+        ("join 127.0.0.1 --stay --forget colour", "write the name of an option"),
         ("join 127.0.0.1 --stay", "not paired with 127.0.0.1; add the --key"),
     ],
 )
@@ -193,127 +337,38 @@ def test_a_mistake_is_one_line(words, message, capsys, monkeypatch):
     assert message in capsys.readouterr().err
 
 
-def stay(port, key):
-    """Stay, with a job that only shows the version."""
-    point = MeetingPoint("127.0.0.1", port)
-    work = staying.choose_work_folder(None, staying.find_pair(point))
-    staying._POLL_S = 0.05
-    return staying.stay(staying.StayRequest(point, "", work, ["--version"], 3, 14, False), Key(key))
+def revoke(run, machine):
+    machine.says("badge", badge="attic")
+    run.coordinator.revoked = {"attic"}
+    run.wait()
 
 
-def test_a_restarted_machine_does_each_job_once_and_no_job_for_its_first_key(tmp_path):
-    home = tmp_path / "home"
-    home.mkdir()
-    first = Key()
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
-
-    async def command(process, key, expected):
-        door = Door(sockets.listening("127.0.0.1", [port]), key, print)
-        reception.Reception(key, reception.list_staying(), f"job {expected}", {}).open(door)
-        async with asyncio.timeout(60):
-            while expected not in process.err.read_text():
-                await asyncio.sleep(0.02)
-
-    variables = {"HOME": str(home), **forks.with_own_cache(home)}
-    with forks.Fork(partial(stay, port, first.text), home, variables) as process:
-        sockets.run(command(process, first, "one"))
-        sockets.run(command(process, Key(), "two"))
-        assert process.err.read_text().count("job one") == 1
-    elsewhere = tmp_path / "elsewhere"
-    elsewhere.mkdir()
-    with forks.Fork(partial(stay, port, first.text), elsewhere, variables) as process:
-        sockets.run(command(process, Key(), "three"))
-        # Somebody who has only the first run's folder starts a command at this address.
-        pairs.revoke_pairs(pairs.list_pairs()[0].name)
-        sockets.run(command(process, first, "does not know this machine"))
-        process.send_signal(signal.SIGTERM)
-        assert process.wait(30) == -signal.SIGTERM
-    assert [*elsewhere.iterdir()] == []
-    assert "thinwire" in min((home / "thinwire-work" / folders.JOBS).glob("*.log")).read_text()
-
-
-@pytest.fixture
-def work(tmp_path, monkeypatch):
-    """A confined process, whose work folder has a file, a link out of it, and the pairs."""
-    folder = tmp_path / "work"
-    (folder / "linked").mkdir(parents=True)
-    (folder / "pairs").mkdir()
-    for path in (tmp_path / "private.txt", folder / "own.txt", folder / "pairs/secret.txt"):
-        path.write_text("{{ text }}")
-    (folder / "linked/file.txt").symlink_to(tmp_path / "private.txt")
-    monkeypatch.chdir(folder)
-    monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.setenv(confinement._VARIABLE, "")
-    confinement.confine([folder], folder / "pairs")
-    return folder
+def test_a_revoked_machine_is_dismissed_once_the_step_is_saved_and_if_it_returns(run):
+    desk, laptop = machines = train(run)
+    revoke(run, laptop)
+    assert (len(desk.heard("save_and_stop")), laptop.ending) == (1, None)
+    assert run.coordinator.policy.collector._backups.machine is None
+    run.own.phase_name = None
+    run.stop(machines)
+    assert (desk.ending, laptop.ending) == (None, (2, "error: desk has revoked the pair"))
+    again = run.connect("laptop")
+    revoke(run, again)
+    assert again.ending == laptop.ending
+    run.get_ready(desk)
+    assert scripted.slots_of(run.machine("cellar", [(1, 4)])) == [1]
 
 
 @pytest.mark.parametrize(
-    "path",
+    ("settings", "choices", "goes_on"),
     [
-        "../private.txt",
-        "~/private.txt",
-        "../*.txt",
-        "own.txt,../private.txt",
-        "linked",
-        "pairs",
-        "/",
+        ({"parallel.data": 2, "parallel.elastic": True}, {}, True),
+        ({}, {"offer": {"request": as_json(EvalRequest())}, "folder": None}, False),
     ],
 )
-def test_a_job_reads_no_data_outside_the_work_folder(work, path):
-    assert len([*files.find("own.txt", files.LeftOver())]) == 1
-    with pytest.raises(ConfigError, match="outside the work folder"):
-        [*files.find(path, files.LeftOver())]
-
-
-def test_a_job_reads_no_model_and_no_template_outside_the_work_folder(work):
-    assert chat_template.read_file(Path("own.txt"), "template") == "{{ text }}"
-    with pytest.raises(ConfigError, match="outside the work folder"):
-        chat_template.read_file(work.parent / "private.txt", "template")
-    with pytest.raises(ConfigError, match="outside the work folder"):
-        Files(work.parent)
-
-
-@pytest.mark.parametrize("name", ["private.txt", "absent.txt"])
-def test_the_other_machine_does_not_learn_what_is_outside(work, name):
-    path = str(work.parent / name)
-    files = {path: {".": inputs.fingerprint(work / "own.txt")}}
-    source = inputs.Source("data.path", path, "", files, False, False, path, [])
-    with pytest.raises(ConfigError, match="outside the work folder"):
-        sockets.run(inputs.localize_inputs([source], {}, None, console(True)))
-
-
-@pytest.mark.parametrize(
-    ("changes", "rank"),
-    [
-        ({}, 0),
-        ({"checkpoint.dir": ".."}, 1),
-        ({"parallel.keep_going": True, "export_to": "out"}, 1),
-    ],
-)
-def test_a_job_writes_nothing_where_the_other_machine_says(work, changes, rank):
-    job._check_outputs(by_name.build({"export_to": "/elsewhere"}), 1)
-    with pytest.raises(ConfigError):
-        job._check_outputs(by_name.build(changes), rank)
-
-
-def test_old_folders_are_deleted_but_not_shared_busy_unfinished_or_foreign_ones(
-    tmp_path, monkeypatch
+def test_a_revoked_machine_without_a_checkpoint_to_hand_over_is_dismissed_at_once(
+    run, settings, choices, goes_on
 ):
-    monkeypatch.chdir(tmp_path)
-    folders.JOBS.mkdir()
-    Path("foreign").mkdir()
-    _, claim = JoinedFolders(tmp_path / "cache", "attic", "id").claim(Path("busy"), None, None)
-    days = {"abandoned": 15, "busy": 14, "stopped": 13, "old": 3, "recent": 2, "newest": 1}
-    for name, age in days.items():
-        used = [Path(name), Path("weights")]
-        for folder in used:
-            folder.mkdir(exist_ok=True)
-        folders.record_use(name, used, is_unfinished=name in ("abandoned", "stopped"))
-        folders.record_use(name, [], is_unfinished=None)  # as by a chat
-        os.utime(folders.JOBS / f"{name}.json", (0, time.time() - age * 86400))
-    folders.delete_old_folders(2, 14, leftovers.is_in_use)
-    claim.release()
-    left = {path.name for path in Path().iterdir()} - {"cache", folders.JOBS.name}
-    assert left == {"busy", "stopped", "recent", "newest", "weights", "foreign"}
+    run.start(settings, **choices)
+    desk, laptop = run.machines("desk", "laptop")
+    revoke(run, laptop)
+    assert (laptop.ending[0], desk.ending is None) == (2, goes_on)

@@ -1,0 +1,213 @@
+"""The staying process: its jobs, the options that it remembers, and what it says while it waits."""
+
+import asyncio
+import contextlib
+import json
+import os
+import signal
+import sys
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from tests import forks
+from tests.released.pairing import find_free_port
+from thinwire.cli import main
+from thinwire.launch.agent import versions
+from thinwire.launch.pairing import exchange, folders, job_process, pairs, reception, staying
+from thinwire.network.tls import sockets
+from thinwire.network.tls.door import Door
+from thinwire.network.tls.key import Key
+
+#: It stands in for a job. It shows its arguments, and works for as long as the file ``hold`` exists.
+JOB = """
+import json, os, sys, time
+print(*sys.argv[1:], flush=True)
+progress = os.environ["_THINWIRE_PROGRESS"]
+open(progress, "w").write("step 3/9, 1:00 left")
+while os.path.exists(os.path.expanduser("~/hold")):
+    time.sleep(0.02)
+ending = {"line": "the result is on office", "deleted": "the data has been deleted"}
+json.dump(ending, open(os.path.join(os.path.dirname(progress), "ending.json"), "w"))
+"""
+VERSION = versions.get_versions()["thinwire"]
+
+
+def stay(words):
+    """Stay without pauses. The file ``version`` has that of the installation, if it exists."""
+    installed = Path.home() / "version"
+    if installed.exists():
+        versions.get_versions()["thinwire"] = installed.read_text()
+    exchange.POLL_S = job_process._TICK_S = 0.02
+    staying._VERSION_S = job_process._LOGGED_S = 0.0
+    job_process.read_installed_version = installed.read_text
+    job_process._make_command = lambda words: [sys.executable, "-Sc", JOB, *words]
+    return main(words)
+
+
+class Attic:
+    """A staying machine, whose starter is this process."""
+
+    def __init__(self, home, stack):
+        self.home = home
+        self.work = home / "thinwire-work"
+        self.variables = {"HOME": str(home), "XDG_CONFIG_HOME": str(home / ".config")}
+        self._stack = stack
+        home.mkdir()
+
+    def join(self, port, *words, folder=None):
+        line = ["join", f"127.0.0.1:{port}", "--stay", *words]
+        process = forks.Fork(partial(stay, line), folder or self.home, self.variables)
+        return self._stack.enter_context(process)
+
+    def type(self, *words):
+        with forks.Fork(partial(main, words), self.home, self.variables) as process:
+            return process.communicate(30)[0]
+
+    def read_last_job(self):
+        return max((self.work / folders.JOBS).glob("*.log")).read_text().splitlines()[-1]
+
+
+@pytest.fixture
+def attic(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "office"))
+    monkeypatch.delenv("THINWIRE_KEY", raising=False)
+    with contextlib.ExitStack() as stack:
+        yield Attic(tmp_path / "attic", stack)
+
+
+async def shown(process, text):
+    async with asyncio.timeout(30):
+        while text not in process.err.read_text():
+            assert process.poll() is None or text in process.err.read_text()
+            await asyncio.sleep(0.01)
+
+
+def open_command(port, key, title):
+    door = Door(sockets.listening("127.0.0.1", [port]), key, print)
+    invitation = reception.Invitation(key, title, {"listen": str(port)})
+    reception.Reception(invitation, pairs.list_staying()).open(door)
+
+
+def command(port, process, title, key=None, until=None):
+    """Be a command until the staying machine has done its job, or shows a text."""
+
+    async def serve():
+        open_command(port, key or Key(), title)
+        await shown(process, until or f"{title}: done")
+
+    sockets.run(serve())
+    return process.err.read_text()
+
+
+def pair(attic, *words, **options):
+    port = find_free_port()
+    key = Key()
+    process = attic.join(port, "--key", key.text, *words, **options)
+    command(port, process, "one", key)
+    return port, key, process
+
+
+def end(process):
+    process.send_signal(signal.SIGTERM)
+    process.wait(30)
+
+
+def test_a_restarted_machine_does_each_job_once_and_no_job_for_its_first_key(attic, tmp_path):
+    port, first, process = pair(attic)
+    screen = command(port, process, "two")
+    assert screen.count("one: done; the result is on office\nthinwire: the data has been") == 1
+    assert "can read them" not in screen
+    end(process)
+    elsewhere = tmp_path / "elsewhere"
+    elsewhere.mkdir()
+    process = attic.join(port, "--key", first.text, folder=elsewhere)
+    command(port, process, "three")
+    # Somebody who has only the first run's folder starts a command at this address.
+    pairs.revoke_pairs(pairs.list_pairs()[0].name)
+    assert "four" not in command(port, process, "four", first, "does not know this machine")
+    assert [*elsewhere.iterdir()] == []
+
+
+def test_options_outlast_a_restart_and_a_move_until_they_are_taken_back(attic):
+    shared = attic.home / "shared"
+    shared.mkdir()
+    typed = ["--device=cuda:1", "--keep-days=365", "--allow-folder=shared", "--allow-code"]
+    port, _, process = pair(attic, *typed)
+    first = attic.read_last_job()
+    assert first.endswith(f"--job --allow-folder={shared} --device=cuda:1")
+    end(process)
+    (attic.work / "diary.txt").touch()
+
+    moved = find_free_port()
+    process = attic.join(moved)
+    screen = command(moved, process, "two")
+    assert attic.read_last_job() == first.replace(str(port), str(moved))
+    for text in ("can read them all", "remembers --device cuda:1 --keep-days 365"):
+        assert text in screen
+    for name in ("allow-folder", "allow-code"):
+        assert f"with: thinwire join 127.0.0.1:{moved} --stay --forget {name}\n" in screen
+    end(process)
+
+    command(moved, attic.join(moved, "--forget=allow-folder", "--no-code", "--threads=1"), "three")
+    assert attic.read_last_job().endswith("--job --device=cuda:1 --threads=1 --no-code")
+    assert "options: --device cuda:1 --keep-days 365 --threads 1\n" in attic.type("pairs")
+
+
+def test_another_machine_at_the_same_address_inherits_only_the_limits(attic):
+    port, _, process = pair(attic, "--allow-code", "--device=cuda:1")
+    end(process)
+    pairs.revoke_pairs(pairs.list_pairs()[0].name)
+    key = Key()
+    screen = command(port, attic.join(port, "--key", key.text), "two", key)
+    assert "does not take over --allow-code" in screen
+    assert attic.read_last_job().endswith("--job --device=cuda:1 --no-code")
+
+
+def test_another_version_is_named_and_an_update_needs_no_restart(attic, capsys):
+    (attic.home / "version").write_text("0.0.9+11")
+    port = find_free_port()
+    key = Key()
+    process = attic.join(port, "--key", key.text)
+
+    async def serve():
+        open_command(port, key, "one")
+        await shown(process, f"thinwire is 0.0.9+11 here and {VERSION} on")
+        assert not [*attic.work.glob("*/*.log")]
+        (attic.home / "version").write_text(VERSION)
+        await shown(process, "one: done")
+
+    sockets.run(serve())
+    assert capsys.readouterr().err.count(f"thinwire is {VERSION} here and 0.0.9+11 on") == 1
+
+
+def test_the_installed_version_is_read_from_a_new_process():
+    assert job_process.read_installed_version() == VERSION
+
+
+def test_two_starters_take_turns_and_one_is_revoked_alone(attic, tmp_path, monkeypatch):
+    (attic.home / "hold").touch()
+    ports = find_free_port(), find_free_port()
+    keys = Key(), Key()
+
+    async def serve():
+        open_command(ports[0], keys[0], "one")
+        first = attic.join(ports[0], "--key", keys[0].text)
+        await shown(first, "one: step 3/9, 1:00 left")
+        monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "other"))
+        open_command(ports[1], keys[1], "two")
+        second = attic.join(ports[1], "--key", keys[1].text)
+        await shown(second, "-2, waits until one, for ")
+        assert "(log: " not in second.err.read_text()
+        (attic.work / "thinwire-received").mkdir()
+        (attic.work / "thinwire-received/data").write_bytes(bytes(2000))
+        name = pairs.clean_name(os.uname().nodename)
+        left = json.loads(attic.type("pairs", "--revoke", name, "--json"))
+        assert [one["name"] for one in left["pairs"]] == [f"{name}-2"]
+        await shown(first, "has been revoked on this machine")
+        assert "one: stopped\n" in first.err.read_text()
+        assert f"2.00 kB  {attic.work}/thinwire-received: " in first.err.read_text()
+        await shown(second, "two: step 3/9")
+
+    sockets.run(serve())
