@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
+from pathlib import Path
 
+from thinwire.config import by_name
 from thinwire.config.config import Config
+from thinwire.config.spelling import CONFIG_FILE
 from thinwire.launch.coordinator.totals import TrafficTotals, extend_traffic
 from thinwire.launch.script.entry_point import display_name
 from thinwire.train.checkpoint import metrics
 from thinwire.train.report import overview
-from thinwire.train.report.page.report import REPORT
+from thinwire.train.report.page.report import choose_page_path
 from thinwire.utils.console import outcome
 from thinwire.utils.console.screen import console, say
 from thinwire.utils.disk import write_json
@@ -24,9 +28,15 @@ def report_script_run(
     screen = console(config.json)
     screen.print()
     overview.print_traffic(screen, traffic)
+    # The folder was empty at the start, but the script may have written its results there too.
+    paths = [Path(config.out, name) for name in (metrics.SUMMARY, CONFIG_FILE) if config.out]
+    taken = next(filter(os.path.lexists, paths), None)
+    if taken is not None:
+        say(screen, f"note: {taken} is there already, so the report gets a new folder")
+        config = by_name.build({**by_name.to_values(config), "out": None})
     folder = metrics.create_run_folder(config, display_name(script[0]).removesuffix(".py"))
     write_json(folder / metrics.SUMMARY, summary)
     overview.write_report(folder, screen)
-    say(screen, f"report: {folder / REPORT}")
+    say(screen, f"report: {choose_page_path(folder)}")
     if config.json:
         outcome.print_result(summary)

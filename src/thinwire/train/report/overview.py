@@ -294,7 +294,7 @@ def print_results(screen: Console, summary: Mapping[str, Any], folder: Path) -> 
     elif summary["traffic"]["kinds"]:
         say(screen, f"traffic: {_describe_traffic(summary['traffic'])}")
     say_detail(screen, summary["bound"]["brief"])
-    say(screen, f"report: {folder / report.REPORT}")
+    say(screen, f"report: {report.choose_page_path(folder)}")
     inspect_command = shell_line("thinwire", "inspect", str(folder))
     say_detail(screen, f"run folder: {folder}; details: {inspect_command}")
     config = summary["config"]
@@ -334,10 +334,14 @@ def print_traffic(screen: Console, total: Mapping[str, Any]) -> None:
 
 def write_report(folder: Path, screen: Console) -> None:
     """Write a run's HTML report into its folder; a failure only prints a note."""
+    page = report.choose_page_path(folder)
     try:
-        report.write_html([folder], folder / report.REPORT)
+        report.write_html([folder], page)
     except ConfigError as error:
         say(screen, f"note: no report: {error}")
+        return
+    if page.name != report.REPORT:
+        say(screen, report.describe_other_name(page))
 
 
 def build_traffic_table(total: Mapping[str, Any]) -> Table:

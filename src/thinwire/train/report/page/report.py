@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import itertools
 import json
+import os
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -36,6 +38,11 @@ _PAGE = """<!doctype html>
 <script type="application/json" id="data">{data}</script>
 <script>{script}</script></html>
 """
+#: The pages of all releases begin with these lines, by which they are told from a user's files.
+_FIRST_LINES = (
+    b"<!doctype html>",
+    b'<html lang="en"><meta charset="utf-8"><title>thinwire</title>',
+)
 
 
 def render_page(runs: list[dict[str, Any]], live: bool = False) -> bytes:
@@ -53,6 +60,29 @@ def render_page(runs: list[dict[str, Any]], live: bool = False) -> bytes:
 
 def _read_assets(*names: str) -> str:
     return "\n".join((Path(__file__).parent / name).read_text(encoding="utf-8") for name in names)
+
+
+def choose_page_path(folder: Path) -> Path:
+    """Return ``report.html`` in ``folder``, or a numbered name if a user's file has that one."""
+    names = itertools.chain([REPORT], (f"report-{number}.html" for number in itertools.count(2)))
+    return next(folder / name for name in names if not _is_foreign(folder / name))
+
+
+def describe_other_name(page: Path) -> str:
+    """Return the note on why a page is not named ``report.html``."""
+    return f"note: {page.with_name(REPORT)} is not a report of thinwire, so the page is {page}"
+
+
+def _is_foreign(path: Path) -> bool:
+    """Return whether writing to ``path`` would destroy anything but an earlier page."""
+    if not os.path.isfile(path):  # noqa: PTH113  The name may be too long for Path.
+        return False
+    try:
+        with path.open("rb") as file:
+            beginning = file.read(256)
+    except OSError:
+        return True
+    return bool(beginning) and tuple(beginning.splitlines()[:2]) != _FIRST_LINES
 
 
 def write_html(folders: Sequence[Path], out: Path) -> None:
@@ -78,15 +108,18 @@ def run(arguments: Sequence[str]) -> int:
     parser.add_argument(
         "runs", nargs="+", type=Path, metavar="RUN", help="the folder of a run, or a folder of runs"
     )
-    parser.add_argument("-o", "--out", type=Path, default=REPORT, help=f"default {REPORT}")
+    parser.add_argument("-o", "--out", type=Path, help=f"default {REPORT}")
     parser.add_json()
     options = parser.read(arguments)
-    out = options.out / REPORT if options.out.is_dir() else options.out
-    if out.is_file() and out.suffix.lower() not in (".html", ".htm"):
-        raise ConfigError(f"{out} is there, and is no .html; name another file")
+    is_named = options.out is not None and not options.out.is_dir()
+    out = options.out if is_named else choose_page_path(options.out or Path())
+    if _is_foreign(out):
+        raise ConfigError(f"--out {out} is there, and is no report of thinwire; name another file")
     reader = Runs(options.runs)
     runs = reader.read_all()
     _write_page(runs, out)
+    if not is_named and out.name != REPORT:
+        print(describe_other_name(out), file=sys.stderr)
     for reason in reader.skipped:
         print(printable(f"left out: {reason}"), file=sys.stderr)
     if options.json:
