@@ -59,6 +59,15 @@ def test_a_backup_replaces_the_last_one_and_has_only_weights(tmp_path, joined, c
     assert sorted(names) == ["manifest.json"] * 2 + ["model.safetensors"] * 2
 
 
+def test_a_backup_leaves_what_the_user_has_copied_into_its_folder(tmp_path, joined):
+    write_shards(joined / "backup", 2)
+    (joined / "backup/rank-0/tuned").mkdir()
+    write_shards(tmp_path, 5)
+    send(tmp_path, joined, 5)
+    names = sorted(path.name for path in joined.glob("backup/rank-0/*"))
+    assert names == ["step-00000002", "step-00000005", "tuned"]
+
+
 @pytest.mark.parametrize("fault", ["weights", "manifest", "run", "name", "rows", "facts"])
 def test_a_faulty_backup_is_refused_and_the_last_one_stays(tmp_path, joined, fault):
     write_shards(tmp_path, 5, "other" if fault == "run" else "id")

@@ -428,10 +428,11 @@ def _report_and_export(config: Config, folder: Path, command: str) -> None:
 def _validate_run(resume: Path | None, config: Config) -> None:
     """Raise ConfigError for problems that would end the run later, before other machines join."""
     from thinwire.launch.local import processes
-    from thinwire.train.checkpoint import base_model  # which imports torch
+    from thinwire.train.checkpoint import base_model, run_folder  # which import torch
     from thinwire.train.jobs.export import check_destinations
 
     check_destinations(config, resume)
+    run_folder.check_checkpoint_dir(config, resume)
     if resume is not None:
         processes.run_in_fork(lambda: base_model.record_or_check_base(config, resume))
 

@@ -154,12 +154,23 @@ class BackupStore:
             patiently(shard.folder.rename, target)
             flush(target.parent)
         for rank_path in checkpoint_part.rank_folders(self._backup_dir).values():
-            for path in {*rank_path.iterdir()} - {*targets}:
+            for path in checkpoint_part.list_unfinished(rank_path):
                 shutil.rmtree(path, ignore_errors=True)
+            for path in {*checkpoint_part.step_folders(rank_path).values()} - {*targets}:
+                if not _is_users_copy(path):
+                    with contextlib.suppress(OSError):
+                        checkpoint_part.delete_shard(path)
 
     def discard_staging(self) -> None:
         """Delete the files of a backup that has not been committed."""
         shutil.rmtree(self._staging, ignore_errors=True)
+
+
+def _is_users_copy(folder: Path) -> bool:
+    """Return whether a shard has more than weights, so that only the user can have put it here."""
+    with contextlib.suppress(DamagedError):
+        return checkpoint_part.read_shard(folder).content > checkpoint_part.CopyLevel.WEIGHTS
+    return False
 
 
 def _has_same_manifest(folder: Path, shard: Shard) -> bool:

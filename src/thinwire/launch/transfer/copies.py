@@ -27,7 +27,6 @@ from thinwire.train.checkpoint.latest import shards_per_replica
 from thinwire.train.checkpoint.weights import MODEL_FILE
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console
-from thinwire.utils.disk import patiently
 
 _REFERENCES_S = 60.0  # the longest that references may take under ``auto``
 _DISK_FACTOR = 4  # the free space that they need then, in multiples of their size
@@ -118,8 +117,7 @@ class CheckpointCopy:
                 if offer is None or is_outdated or not (is_result or offer.is_complete):
                     return False
                 await self._stage(offer, foreground, is_result, is_best=False)
-            shutil.rmtree(self.copy_dir, ignore_errors=True)
-            patiently(self._staging.rename, self.copy_dir)
+            copied.replace_copy(self.copy_dir, self._staging)
             self._read_copy()
             return True
         finally:
@@ -272,7 +270,7 @@ class CheckpointCopy:
         copied.move_into_place(source, self.shard_root)
         self.step = step
         self.best.keep_only([])
-        shutil.rmtree(self.copy_dir, ignore_errors=True)
+        copied.delete_copy(self.copy_dir)
 
 
 def _validate_sizes(sizes: Any) -> dict[str, int]:

@@ -12,7 +12,9 @@ import copy
 import dataclasses
 import enum
 import functools
+import itertools
 import json
+import logging
 import os
 import re
 import shutil
@@ -28,7 +30,9 @@ from thinwire.store.flush import flush
 from thinwire.train.checkpoint.manifest import find_manifest_fault
 from thinwire.train.checkpoint.weights import MODEL_FILE
 from thinwire.utils.disk import patiently
+from thinwire.utils.lock import LOCK_FILE
 
+_LOG = logging.getLogger(__name__)
 FORMAT = 1  # of the manifest
 MANIFEST = "manifest.json"
 REFERENCES = "references"  # in a rank's folder: rows that its shards name
@@ -37,6 +41,12 @@ BEST_COPY = "best-copy"  # beside them too: in a folder for each step, the weigh
 HELD = ".held-{}"  # in a rank's folder: the shard of this step is being copied
 _STEP = re.compile(r"step-(\d{8,})")
 _RANK = re.compile(r"rank-(\d+)")
+#: The names that a shard or a copy of shards may have although no manifest lists them, as after
+#: damage or an interrupted transfer. Hidden files are temporary, or those of a file manager.
+_OWN_NAME = re.compile(
+    r"\..*|rank-\d+|manifest\.json"
+    r"|(model|optimizer|progress|exchange|frozen|tied|link-.*|learned-.*)\.safetensors"
+)
 _CHUNK = 1 << 20  # bytes read at a time
 
 
@@ -202,7 +212,16 @@ def delete_references(rank_path: Path) -> None:
         if names:
             with contextlib.suppress(OSError):  # That must not fail a run that is complete.
                 _remove_files(shard.folder, shard.manifest, names)
-    shutil.rmtree(rank_path / REFERENCES, ignore_errors=True)
+    _delete_rows(rank_path)
+
+
+def _delete_rows(rank_path: Path) -> None:
+    """Delete a rank's files of reference rows, and their folder if it has nothing else."""
+    folder = rank_path / REFERENCES
+    with contextlib.suppress(OSError):
+        for file in {*folder.glob("*.rows"), *folder.glob(".*.rows.*")}:  # also partly received
+            file.unlink()
+        folder.rmdir()
 
 
 def _remove_files(folder: Path, manifest: dict[str, Any], names: list[str]) -> None:
@@ -235,13 +254,61 @@ def count_saved_bytes(parent: Path) -> int:
     return sum(sizes.values())
 
 
+def has_other_run(rank_path: Path, run_id: str | None) -> bool:
+    """Return whether a rank's folder has a shard of another run than ``run_id``."""
+    return any(shard.manifest["run"] != run_id for shard in iter_shards(rank_path))
+
+
+def delete_rank_folder(rank_path: Path) -> None:
+    """Delete all that a rank writes, as far as possible, and its folder if that is empty then.
+
+    A folder such as ``rank-16`` may as well be the user's, named after the rank of an adapter.
+    """
+    for folder in step_folders(rank_path).values():
+        with contextlib.suppress(OSError):
+            delete_shard(folder)
+    _delete_rows(rank_path)
+    delete_if_unused(rank_path)
+
+
+def delete_if_unused(folder: Path) -> None:
+    """Delete the unfinished shards, marks and lock in a folder, then the folder if it is empty."""
+    for path in [*list_unfinished(folder), *folder.glob(HELD.format("*")), folder / LOCK_FILE]:
+        with contextlib.suppress(OSError):
+            _remove_path(path)
+    with contextlib.suppress(OSError):
+        folder.rmdir()
+
+
 def delete_shard(folder: Path) -> None:
-    """Delete a shard; an interrupted deletion leaves nothing that looks like one."""
+    """Delete a shard; an interrupted deletion leaves nothing that looks like one.
+
+    Files that the user has put into it are moved to a folder beside it.
+    """
+    _rescue_foreign_files(folder)
     hidden = folder.with_name(f".{folder.name}.deleted")
     if os.path.lexists(hidden):
         _remove_path(hidden)
     patiently(folder.rename, hidden)
     _remove_path(hidden)
+
+
+def _rescue_foreign_files(folder: Path) -> None:
+    """Move everything that is no part of a shard out of its folder, and say where it is."""
+    if folder.is_symlink() or not folder.is_dir():
+        return
+    names = {path.name for path in folder.iterdir() if not _OWN_NAME.fullmatch(path.name)}
+    if names:
+        with contextlib.suppress(DamagedError):
+            names -= {name.partition("/")[0] for name in read_shard(folder).manifest["files"]}
+    if not names:
+        return
+    numbered = (folder.with_name(f"kept-from-{folder.name}{-k or ''}") for k in itertools.count())
+    target = next(path for path in numbered if not os.path.lexists(path))
+    target.mkdir()
+    for name in names:
+        patiently((folder / name).rename, target / name)
+    _LOG.warning("note: the checkpoint %s is deleted; your files in it are in %s", folder, target)
 
 
 def _remove_path(path: Path) -> None:

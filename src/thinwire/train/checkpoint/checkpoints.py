@@ -373,7 +373,7 @@ def _delete_if_unlocked(folder: Path) -> None:
     """Delete an unused folder of a rank, unless another run has locked it."""
     with contextlib.suppress(OSError, FolderInUseError):
         lock = FolderLock(folder)
-        shutil.rmtree(folder, ignore_errors=True)
+        checkpoint_part.delete_rank_folder(folder)
         lock.release()
         if sys.platform == "win32":  # where the lock's file stays while it is open
-            shutil.rmtree(folder)
+            checkpoint_part.delete_if_unused(folder)

@@ -46,7 +46,7 @@ class BestCopies:
             with contextlib.suppress(OSError):
                 checkpoint_part.delete_shard(self.folders.pop(step))
         if not self.folders:
-            shutil.rmtree(self._parent, ignore_errors=True)
+            checkpoint_part.delete_if_unused(self._parent)
 
     def drop_after(self, last: int) -> None:
         """Delete the copies of the steps after ``last``."""
@@ -78,12 +78,35 @@ def trim_shards(parent: Path, contents: Mapping[int, CopyLevel]) -> None:
             shutil.rmtree(folder / checkpoint_part.REFERENCES, ignore_errors=True)
 
 
+def delete_copy(copy: Path) -> None:
+    """Delete the shards of a copy. Its folder stays if the user has files there."""
+    for folder in checkpoint_part.rank_folders(copy).values():
+        checkpoint_part.delete_rank_folder(folder)
+    with contextlib.suppress(OSError):
+        copy.rmdir()
+
+
+def replace_copy(copy: Path, staging: Path) -> None:
+    """Replace the shards in ``copy`` by those in ``staging``. Raises OSError."""
+    delete_copy(copy)
+    if copy.exists():
+        move_into_place(staging, copy)
+    else:
+        patiently(staging.rename, copy)
+
+
 def move_into_place(copy: Path, shard_root: Path) -> None:
     """Put a copy among this machine's own shards, as a run on one machine has them."""
-    for shard in [*copy.glob("rank-*/*")]:
+    paths: list[Path] = []
+    # Rank 0 comes last, since its shard says that a copy is there.
+    for folder in reversed(checkpoint_part.rank_folders(copy).values()):
+        paths += checkpoint_part.step_folders(folder).values()
+        paths += folder.glob(checkpoint_part.REFERENCES)
+    for shard in paths:
         target = shard_root / shard.relative_to(copy)
         if (shard / checkpoint_part.MANIFEST).exists() and not _is_intact_shard(target, shard):
-            shutil.rmtree(target, ignore_errors=True)
+            with contextlib.suppress(OSError):
+                checkpoint_part.delete_shard(target)
         if not target.exists():
             target.parent.mkdir(exist_ok=True)
             patiently(shard.rename, target)

@@ -235,15 +235,37 @@ def _create_local_folder(config: Config, run_folder: RunFolder) -> None:
 def _prepare_rank_folder(run_folder: RunFolder, rank: int) -> None:
     """Make this rank's folder, unless another run has it."""
     rank_folder = checkpoint_part.rank_folder(run_folder.shard_root, rank)
-    if not run_folder.resumed and checkpoint_part.step_folders(rank_folder):
-        raise ConfigError(
-            f"--checkpoint.dir {run_folder.shard_root} holds checkpoints of another run in "
-            f"{rank_folder.name}; name a new folder"
-        )
+    # A rank deletes all shards in its folder but its newest ones, also after it has resumed.
+    has_other_run = checkpoint_part.has_other_run(rank_folder, run_folder.run_id)
+    if has_other_run or (not run_folder.resumed and checkpoint_part.step_folders(rank_folder)):
+        raise ConfigError(_describe_other_run(run_folder.shard_root, rank_folder))
     try:
         checkpoint_part.create_rank_folder(rank_folder)
     except OSError as error:
         raise ConfigError(f"can't keep checkpoints in {rank_folder}: {error.strerror}") from None
+
+
+def check_checkpoint_dir(config: Config, resume: Path | None) -> None:
+    """Raise ConfigError if ``checkpoint.dir`` on the starting machine has shards of another run.
+
+    That machine gathers the shards of all ranks there, so no rank's folder may be taken.
+    """
+    if not config.checkpoint.dir:
+        return
+    root = Path(config.checkpoint.dir)
+    run_id = None if resume is None else RunInfo.read(resume).run
+    copies = [root / checkpoint_part.COPY, *checkpoint_part.list_best_copies(root).values()]
+    for parent in (root, *copies):
+        for folder in checkpoint_part.rank_folders(parent).values():
+            if checkpoint_part.has_other_run(folder, run_id):
+                raise ConfigError(_describe_other_run(root, folder))
+
+
+def _describe_other_run(shard_root: Path, rank_folder: Path) -> str:
+    return (
+        f"{shard_root} holds checkpoints of another run in {rank_folder.relative_to(shard_root)}; "
+        "name a new folder with --checkpoint.dir, or move them away"
+    )
 
 
 def _call_and_share_error(rank: int, action: Callable[[], None]) -> None:
