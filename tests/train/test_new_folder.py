@@ -57,6 +57,13 @@ def test_a_killed_replacement_leaves_one_whole_folder(tmp_path, renames, is_link
     assert [path.name for path in (tmp_path / "disk").iterdir()] == ["adapter"]
 
 
+def test_a_subfolder_that_is_written_anew_keeps_the_users_files(tmp_path):
+    fill(tmp_path / "adapter", {"templates/tools.jinja": "old", "templates/own.jinja": "mine"})
+    with new_folder.atomic_folder(tmp_path / "adapter", lambda name: False) as temporary:
+        fill(temporary, {"templates/tools.jinja": "new"})
+    assert content(tmp_path / "adapter/templates") == {"tools.jinja": "new", "own.jinja": "mine"}
+
+
 def test_a_disk_without_hard_links_keeps_the_users_files_too(tmp_path, monkeypatch):
     def refuse(*paths, **options):
         raise PermissionError

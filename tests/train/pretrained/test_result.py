@@ -24,6 +24,7 @@ from thinwire.config import by_name, resumed_settings, spelling
 from thinwire.config.config import ConfigError
 from thinwire.tasks.pretrained.exports import provenance
 from thinwire.train.jobs import publish
+from thinwire.train.jobs.export import export_local_copy
 
 
 @pytest.fixture(scope="module")
@@ -184,6 +185,14 @@ def test_an_adapter_behind_a_link_is_renewed_where_it_lies(run, tmp_path):
     resume(run)
     assert (run / "adapter").is_symlink()
     assert step_in(tmp_path / "served", run) == 4
+
+
+def test_a_renewed_adapter_keeps_files_that_are_named_like_those_of_a_model(run):
+    names = ["adapter_model.safetensors.bak", "model.safetensors", "config.json", "my_vocab.txt"]
+    for name in names:
+        (run / "adapter" / name).write_text("{}")
+    export_local_copy(resumed_settings.load_to_resume(run, {}, None), run)
+    assert [name for name in names if not (run / "adapter" / name).exists()] == []
 
 
 def test_a_folder_that_is_no_export_of_the_run_is_never_replaced(run):

@@ -92,15 +92,24 @@ def _replace_folder(out: Path, new: Path, is_outdated: Callable[[str], bool]) ->
     The user's files are in both folders by then, so ``recover_replacement`` may keep either.
     """
     for path in out.iterdir():
-        target = new / path.name
-        if is_outdated(path.name) or os.path.lexists(target):
-            continue
-        if path.is_dir() and not path.is_symlink():
-            shutil.copytree(path, target, symlinks=True, copy_function=link_or_copy)
-        else:
-            link_or_copy(path, target)
+        if not is_outdated(path.name):
+            _link_missing(path, new / path.name)
     patiently(out.rename, _hidden_path(out, "old"))
     patiently(new.rename, out)
+
+
+def _link_missing(path: Path, target: Path) -> None:
+    """Give ``target`` the file at ``path``, or those files of the folder there that it lacks."""
+    is_folder = path.is_dir() and not path.is_symlink()
+    if is_folder and target.is_dir():
+        for child in path.iterdir():
+            _link_missing(child, target / child.name)
+    elif os.path.lexists(target):
+        return
+    elif is_folder:
+        shutil.copytree(path, target, symlinks=True, copy_function=link_or_copy)
+    else:
+        link_or_copy(path, target)
 
 
 def link_or_copy(source: str | Path, target: str | Path) -> None:

@@ -28,7 +28,6 @@ from thinwire.tasks.base import INITIAL_PREFIX
 from thinwire.tasks.pretrained import gguf
 from thinwire.tasks.pretrained.chats.chat_setup import write_chat_setup
 from thinwire.tasks.pretrained.exports import exporting, provenance
-from thinwire.tasks.pretrained.exports.base_files import matches_any
 from thinwire.tasks.pretrained.gguf import hf_converter, projector
 from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint import base_model, checkpoint_part, metrics, resume, run_data
@@ -48,6 +47,9 @@ from thinwire.utils.signals import clean_up_on_signal
 _CHUNK_BYTES = 2**23  # of a file that one rank sends to another
 _MERGED = "merged"  # the folder in which llama.cpp's converter finds a model
 _SHOWN_CHARACTERS = 100  # of a system prompt
+_WHOLE_MODEL_FILE = re.compile(
+    r"config\.json|model\.safetensors(\.index\.json)?|model-\d{5}-of-\d{5}\.safetensors"
+)
 
 
 def export_run(
@@ -263,7 +265,7 @@ def _write_export(
     held_type = config.model.dtype if as_held else None
     if form in ("hf", gguf.MERGED) or (form == "adapter" and _adapter_exports_base(config, folder)):
         base_model.check_base_unchanged(config, folder)
-    replaces = functools.partial(matches_any, patterns=publish.MODEL_PATTERNS)
+    replaces = functools.partial(_is_outdated, out, form)
     with (
         atomic_folder(out, replaces if _is_export_of_run(out, folder) else None) as temporary,
         clean_up_on_signal(lambda: shutil.rmtree(temporary, ignore_errors=True)),
@@ -303,6 +305,17 @@ def _write_export(
         if exporting.needs_projector(config, folder):
             say(console(True), f"note: {projector.describe_projector(out)}")
             say(screen, f"for images, run: {model_usage.format_image_command(form, out, out)}")
+
+
+def _is_outdated(out: Path, form: str, name: str) -> bool:
+    """Return whether a file of the export in ``out`` must go, even if no new one has its name.
+
+    Only the files of a whole model must, since they may be sharded differently, or give way to an
+    adapter. An adapter's own files and the tokenizer's keep their names throughout a run.
+    """
+    if form == "adapter" and (out / "adapter_config.json").exists():
+        return False  # A whole model beside an adapter is its base, or the user's own merge.
+    return _WHOLE_MODEL_FILE.fullmatch(name) is not None
 
 
 def _write_files(
