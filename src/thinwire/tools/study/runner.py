@@ -22,6 +22,7 @@ from thinwire.config.spelling import to_toml
 from thinwire.tools.study import results
 from thinwire.tools.study.grid import StudyCase
 from thinwire.tools.study.results import Result, from_failure, from_run, get_split, scores
+from thinwire.train.checkpoint import checkpoint_part
 from thinwire.train.checkpoint.metrics import SUMMARY
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.errors import ConfigError
@@ -175,8 +176,8 @@ class Runner:
     def _clear(self, run: _Running) -> None:
         """Delete a run's checkpoints once its result is stored."""
         if not self._keep and run.done:
-            for checkpoints in run.folder.glob("rank-*"):
-                shutil.rmtree(checkpoints)
+            for checkpoints in checkpoint_part.rank_folders(run.folder).values():
+                checkpoint_part.delete_rank_folder(checkpoints)
 
     def _recalibrate(self, run: _Running, summary: Mapping[str, Any]) -> list[dict[str, Any]]:
         """Return the score with the codec off and recomputed batch-normalization statistics, if

@@ -14,7 +14,7 @@ from thinwire.config import plugins
 from thinwire.config.config import PLUGIN_HELP
 from thinwire.tools.study import tables
 from thinwire.tools.study.grid import Grid, StudyPlan, read
-from thinwire.tools.study.results import Result, load
+from thinwire.tools.study.results import RESULTS, Result, load
 from thinwire.utils.console.errors import ConfigError, blame
 from thinwire.utils.console.parser import Parser
 from thinwire.utils.console.screen import console, waiting
@@ -57,6 +57,7 @@ def run(arguments: Sequence[str]) -> int:
         if options.report and not folder.is_dir():
             raise ConfigError(f"--report: there is no study in {folder}; run it first")
         folder.mkdir(parents=True, exist_ok=True)
+        _check_own_files(folder)
         lock = None if options.report else FolderLock(folder)
         status = console(to_stderr=True)
         note = functools.partial(status.print, soft_wrap=True, markup=False)
@@ -73,6 +74,30 @@ def run(arguments: Sequence[str]) -> int:
         return 128 + stopped.number
     print(json.dumps(document, indent=2) if options.json else tables.markdown(document))
     return 0
+
+
+def _check_own_files(folder: Path) -> None:
+    """Raise ConfigError if the study would change a file that no study has written."""
+    for name in (RESULTS, "study.json", "study.md", "study.tex", "study.png"):
+        path = folder / name
+        if path.is_file() and path.stat().st_size and not _is_study_file(path):
+            raise ConfigError(
+                f"{path} was not written by a study; move it away, or name a new folder with --out"
+            )
+
+
+def _is_study_file(path: Path) -> bool:
+    """Return whether a file looks like the one that a study writes under its name."""
+    if path.suffix == ".png":  # A study draws its plot only after it has written its tables.
+        return any(path.with_suffix(suffix).is_file() for suffix in (".json", ".md"))
+    text = path.read_text(encoding="utf-8", errors="replace")
+    if path.name == RESULTS:  # Its only line may be incomplete.
+        return text.startswith('{"key": ') or bool(load(path.parent))
+    if path.suffix == ".json":
+        return text.startswith('{\n  "title": ') and '\n  "baseline": ' in text
+    if path.suffix == ".md":
+        return text.startswith("# ") and "\n| plan | " in text and text.endswith("|\n")
+    return text.startswith("% ") and "\nplan & " in text and text.endswith("\\end{tabular}\n")
 
 
 def _findings(options: Options, runner: Runner) -> dict[str, Any]:

@@ -141,12 +141,23 @@ def _conclude(work: Workload, plot: Path | None, rows: Rows) -> list[str]:
 
 def _parse_plot(options: argparse.Namespace) -> Path | None:
     if options.plot is None:
-        return Path(_PAPER_PLOT) if options.paper else None
+        return _check_default_plot() if options.paper else None
     path = writable(options.plot, "--plot", "speed.png")
     if path.suffix.lower() not in _PLOT_SUFFIXES:
         raise ConfigError(f"--plot: '{options.plot}' does not end in {' or '.join(_PLOT_SUFFIXES)}")
     if importlib.util.find_spec("matplotlib") is None:
         raise ConfigError("--plot needs matplotlib; install it with: pip install matplotlib")
+    return path
+
+
+def _check_default_plot() -> Path:
+    """Return the path of the plot of ``--paper``; raises ConfigError if another file has it."""
+    path = Path(_PAPER_PLOT)
+    # Matplotlib names itself at the beginning of a PNG file; earlier plots have no other mark.
+    with blame(_PAPER_PLOT, OSError):
+        content = path.read_bytes() if path.is_file() else b""
+    if content and b"Software\0Matplotlib" not in content[:256]:
+        raise ConfigError(f"{path} is there, and is no earlier plot; name another file with --plot")
     return path
 
 
