@@ -87,6 +87,7 @@ def test_the_results_of_a_script_stay_in_the_out_folder(tmp_path, name):
 def test_a_folder_that_is_only_named_like_that_of_a_rank_stays(tmp_path):
     files = {"rank-16/adapter_model.safetensors": "mine", "rank-16/references/paper.pdf": "mine"}
     fill(tmp_path, files | {"rank-1/references/a-64.rows": "", "rank-1/.step-00000003/a": ""})
+    (tmp_path / "rank-1/references/.lock").touch()
     for folder in checkpoint_part.rank_folders(tmp_path).values():
         checkpoints._delete_if_unlocked(folder)
     checkpoint_part.delete_references(tmp_path / "rank-16")

@@ -221,6 +221,7 @@ def _delete_rows(rank_path: Path) -> None:
     with contextlib.suppress(OSError):
         for file in {*folder.glob("*.rows"), *folder.glob(".*.rows.*")}:  # also partly received
             file.unlink()
+        (folder / LOCK_FILE).unlink(missing_ok=True)
         folder.rmdir()
 
 
