@@ -49,12 +49,12 @@ def list_cases():
             values = [f"{value}:1" for value in paths + LISTS]
         if setting.name == "data.chat_template":
             values = [x.format("chat_template.jinja") for x in FILES]
-        for value in values if setting.path else ():
-            cases.append(CHATS | {setting.name: [value] if setting.repeated else value})
+        if setting.path:
+            cases += [CHATS | {setting.name: [x] if setting.repeated else x} for x in values]
     cases += [{"data.path": x} for x in (*FOLDERS, *(x.format("text.txt") for x in FILES))]
     cases += [SEEING | {"data.path": f"image-{k}.jsonl"} for k in range(len(FILES))]
     images = {"model.kind": "resnet8"}
-    cases += [images | {"data.path": x} for x in ("../markers/classes", "classes", "images.csv")]
+    cases += [images | {"data.path": x} for x in ("../markers/classes", "classes", "digits")]
     return cases
 
 
@@ -84,9 +84,9 @@ def write_files(root):
         shutil.copy(markers / "0.png", markers / "classes" / name)
         (work / "classes" / name / "0.png").symlink_to(markers / "0.png")
     paths = [x.format("0.png").replace("$ROOT", str(root)) for x in FILES]
-    (work / "images.csv").write_text(
-        "image,label\n" + "".join(f"{x},{len(x) % 2}\n" for x in paths)
-    )
+    (work / "digits").mkdir()
+    for name in ("train-images-idx3-ubyte", "train-labels-idx1-ubyte"):
+        (work / "digits" / name).symlink_to(markers / "0.png")
     for number, path in enumerate(paths):
         content = [{"type": "image", "path": path}, {"type": "text", "text": "What is it?"}]
         chat = [{"role": "user", "content": content}, {"role": "assistant", "content": "A cat."}]
@@ -186,7 +186,7 @@ def test_without_the_limit_the_same_cases_open_markers(tmp_path):
     for name in {*by_name.list_path_names()} - unread:
         assert any("markers" in str(case.get(name)) for case in opening), name
     paths = {case["data.path"] for case in opening}
-    assert {"image-0.jsonl", "image-4.jsonl", "classes", "images.csv", "linked"} <= paths
+    assert {"image-0.jsonl", "image-4.jsonl", "classes", "digits", "linked"} <= paths
 
 
 def test_a_setting_whose_help_speaks_of_a_file_declares_that_it_is_a_path():

@@ -185,7 +185,7 @@ def keyboard(monkeypatch):
     """A function that types on the terminal at which this process runs."""
     pty = pytest.importorskip("pty")
     ours, theirs = pty.openpty()
-    with open(theirs, "r+b", buffering=0) as device, open(ours, "wb", buffering=0) as keys:
+    with os.fdopen(theirs, "r+b", 0) as device, os.fdopen(ours, "wb", 0) as keys:
         terminal = io.TextIOWrapper(device, write_through=True)
 
         def type_text(text):

@@ -20,7 +20,7 @@ from thinwire.network.tls import sockets
 from thinwire.network.tls.door import Door
 from thinwire.network.tls.key import Key
 
-#: It stands in for a job. It shows its arguments, and works for as long as the file ``hold`` exists.
+#: It replaces a job. It shows its arguments, and works for as long as the file ``hold`` exists.
 JOB = """
 import json, os, sys, time
 print(*sys.argv[1:], flush=True)
@@ -207,7 +207,7 @@ def test_two_starters_take_turns_and_one_is_revoked_alone(attic, tmp_path, monke
         assert [one["name"] for one in left["pairs"]] == [f"{name}-2"]
         await shown(first, "has been revoked on this machine")
         assert "one: stopped\n" in first.err.read_text()
-        assert f"2.00 kB  {attic.work}/thinwire-received: " in first.err.read_text()
+        assert f"2 kB  {attic.work}/thinwire-received: " in first.err.read_text()
         await shown(second, "two: step 3/9")
 
     sockets.run(serve())

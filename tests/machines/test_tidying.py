@@ -15,7 +15,7 @@ from thinwire.config.address import MeetingPoint
 from thinwire.config.requests import EvalRequest, as_json
 from thinwire.config.run_info import RunInfo
 from thinwire.launch.job import RunOffer, Source
-from thinwire.launch.pairing import folders, pairs, staying, tidying
+from thinwire.launch.pairing import folders, job, pairs, staying, tidying
 from thinwire.launch.pairing.job import JobJoiner
 from thinwire.launch.pairing.options import Limits
 from thinwire.launch.transfer import inputs
@@ -106,13 +106,13 @@ def test_old_finished_runs_go_whole_each_with_its_lines_and_shared_weights_stay(
     assert [line.split(" in ")[1] for line in lines] == [
         f"{folder}, beyond --keep-runs 1" for folder in (Path("runs/old-joined"), data)
     ]
-    assert sorted(os.listdir("runs")) == ["busy-joined", "new-joined"]
+    assert sorted(path.name for path in Path("runs").iterdir()) == ["busy-joined", "new-joined"]
     tidy()
     assert read_files() == {}
 
 
 @pytest.mark.parametrize(
-    ("job", "steps"),
+    ("fields", "steps"),
     [
         ({"backup": 2}, []),
         ({"backup": 2, "ranks": (0, 1)}, [4]),  # These make a whole model, which is newer.
@@ -121,8 +121,8 @@ def test_old_finished_runs_go_whole_each_with_its_lines_and_shared_weights_stay(
         ({"copies": False, "is_complete": True}, [4]),
     ],
 )
-def test_an_old_run_loses_its_data_but_no_only_copy(job, steps):
-    folder = do_job("one", step=4, **job)
+def test_an_old_run_loses_its_data_but_no_only_copy(fields, steps):
+    folder = do_job("one", step=4, **fields)
     backup = read_files(folder / "backup")
     let_days_pass(13)
     assert tidy(runs=1) == []
@@ -161,6 +161,13 @@ def test_links_edited_files_and_foreign_logs_stay(tmp_path):
     assert {*folders.JOBS.glob("*.log")} == {*logs[2:], folders.JOBS / "0-notes.log"}
 
 
+def test_each_run_keeps_its_own_place_in_the_owners_checkpoint_dir():
+    root = Path("disk")
+    assert job._choose_shard_root(root, "one") == root
+    write_shards(root, 4, "one", (1,))
+    assert [job._choose_shard_root(root, run) for run in ("one", "two")] == [root, root / "run-two"]
+
+
 def test_a_record_of_2b6fd98b_is_tidied_by_the_same_rules():
     finished = do_job("one", "one", 4, 4, is_complete=True)
     stopped = do_job("two", "two", 4, 4)
@@ -180,7 +187,7 @@ def test_own_files_exports_and_backups_survive_any_order_of_events(seed, capsys)
     backups = {}  # of each unfinished run
     steps = dict.fromkeys("abcde", 0)
     point = MeetingPoint("office")
-    pair = pairs.Pair("for-1", "office", True, Key().text, "office", 0, work_folder=os.getcwd())
+    pair = pairs.Pair("for-1", "office", True, Key().text, "office", 0, work_folder=str(Path.cwd()))
     for number in range(40):
         event = draw.choice(["train", "train", "evaluate", "write", "wait", "restart", "tidy"])
         run = draw.choice([*steps])

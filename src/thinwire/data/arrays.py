@@ -25,6 +25,7 @@ import numpy as np
 from thinwire.data import labels
 from thinwire.data.images.image_files import Picture, PicturePart, Pictures
 from thinwire.data.splits import Part
+from thinwire.utils import confinement
 from thinwire.utils.errors import DataError
 
 _IDX = re.compile(r"(?:(.+)-)?(images|labels)[-.]idx[13]-ubyte(?:\.gz)?")
@@ -63,6 +64,7 @@ def _find_idx_files(folder: Path) -> dict[str, dict[str, Path]]:
     for path in sorted(folder.iterdir()):  # a compressed one comes after the plain one
         match = _IDX.fullmatch(path.name)
         if match and path.is_dir():
+            confinement.check(path)
             path = next((file for file in sorted(path.iterdir()) if _IDX.match(file.name)), path)
         if match:
             files.setdefault(match[1] or "", {}).setdefault(match[2], path)
@@ -78,6 +80,7 @@ def _find_cifar_files(folder: Path) -> dict[int, Path]:
 def find_root(folder: Path) -> Path | None:
     """Return ``folder`` or its only subfolder if it has IDX or CIFAR files, and otherwise None."""
     for _ in range(_MOST_NESTED):
+        confinement.check(folder)
         if _find_idx_files(folder) or _find_cifar_files(folder) or (folder / "train.bin").is_file():
             return folder
         inside = [f for f in folder.iterdir() if f.is_dir() and f.name[0] not in "._"]
@@ -154,6 +157,7 @@ def read_idx(path: Path, dimensions: int, check_size: SizeCheck) -> np.ndarray:
     """Return the uint8 values of an IDX file with this many dimensions. Raises as ``read`` does."""
     size = _get_size(path)
     try:
+        confinement.check(path)
         with path.open("rb") as start:  # Browsers unpack a download, and may keep its name.
             magic = start.read(2)
         is_packed = magic == b"\x1f\x8b" or (path.suffix == ".gz" and magic != bytes(2))

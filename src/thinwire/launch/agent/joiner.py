@@ -30,6 +30,7 @@ from thinwire.network.tls.key import Key
 from thinwire.network.tls.node import QUIET_S
 from thinwire.network.tls.sockets import Address, reason, spawn
 from thinwire.planning.arrange.report import format_duration
+from thinwire.train.checkpoint.run_folder import check_checkpoint_dir
 from thinwire.train.checkpoint.stop import Stopped
 from thinwire.utils.console import status_line
 from thinwire.utils.console.bar import Bar
@@ -399,6 +400,7 @@ class Joiner(ShardHolder):
         files = {name: FileRequest(safe_join(root, name), size) for name, size in sizes.items()}
 
         async def fetch_shards() -> None:
+            check_checkpoint_dir(self.config, self.folder)  # They would replace another run's.
             with Bar("fetching the checkpoint", sum(sizes.values()), console(True)) as bar:
                 await self.fetch(files, bar.advance)
 

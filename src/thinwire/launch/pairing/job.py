@@ -15,9 +15,10 @@ from thinwire.config.stored_settings import KEPT
 from thinwire.launch.agent import leftovers
 from thinwire.launch.agent.joiner import Joiner
 from thinwire.launch.job import Job, RunOffer
-from thinwire.launch.pairing import folders
+from thinwire.launch.pairing import folders, pairs
 from thinwire.launch.pairing.job_process import Ending, report_ending
 from thinwire.launch.transfer.inputs import download_dir, expected_files
+from thinwire.train.checkpoint import checkpoint_part
 from thinwire.utils import confinement, running
 from thinwire.utils.console import status_line
 from thinwire.utils.json_records import parse_record
@@ -66,6 +67,10 @@ class JobJoiner(Joiner):
 
     async def prepare_machine(self, scratch: Path) -> None:
         self._record_use()  # A transfer may fail halfway.
+        root = self.overrides.get("checkpoint.dir")
+        if root and self.offer.run:
+            own = _choose_shard_root(Path(root), self.offer.run)
+            self.overrides = {**self.overrides, "checkpoint.dir": str(own)}
         await super().prepare_machine(scratch)
         self._record_use()
         if not (self.folder / KEPT).exists() and self.folder != Path():
@@ -136,6 +141,14 @@ class JobJoiner(Joiner):
         _check_outputs(config, self.config.get_ranks(int(orders["slot"])).start)
         confinement.check((job.request or {}).get("statistics"))
         return job
+
+
+def _choose_shard_root(root: Path, run_id: str) -> Path:
+    """Return the owner's ``checkpoint.dir``, or a folder in it if another run has taken that."""
+    own = root / f"run-{pairs.clean_name(run_id)}"
+    ranks = checkpoint_part.rank_folders(root).values()
+    is_taken = any(checkpoint_part.has_other_run(rank, run_id) for rank in ranks)
+    return own if is_taken or own.exists() else root
 
 
 def _check_outputs(config: Config, first_rank: int) -> None:

@@ -98,7 +98,7 @@ def _iter_received(folder: Path, record: Record) -> Iterator[Path]:
 def _iter_finished_run(folder: Path, record: Record) -> Iterator[Path]:
     """Yield all files that jobs have written in a run folder."""
     yield from _iter_recorded(folder, record)
-    yield from (folder / CLAIM).glob("*")
+    yield from (folder / CLAIM / name for name in (LOCK_FILE, "trial.json"))
     for parent in (folder / BACKUP, folder):
         for rank in _list_ranks(parent):
             yield from _iter_rank(rank, _list_shards(rank))
