@@ -5,20 +5,23 @@ import os
 import re
 import shutil
 import sys
+import tempfile
 from functools import partial
 from pathlib import Path
 
 import pytest
+from huggingface_hub import constants
 
 from tests import forks
 from tests.machines.scripted import Computer
 from tests.models import saved, seeing
+from thinwire.cli import join as cli_join
 from thinwire.config import by_name, chat_template, kept_data, plugins
 from thinwire.config.config import ConfigError
 from thinwire.config.field import PathKind
 from thinwire.data import files
 from thinwire.launch.job import RunOffer
-from thinwire.launch.pairing import job
+from thinwire.launch.pairing import job, pairs
 from thinwire.launch.transfer import inputs
 from thinwire.models.files import Files
 from thinwire.network.tls import sockets
@@ -227,6 +230,15 @@ def test_a_job_reads_no_data_outside_the_work_folder(work, path):
     assert len([*files.find("own.txt", files.LeftOver())]) == 1
     with pytest.raises(ConfigError, match="outside the work folder"):
         [*files.find(path, files.LeftOver())]
+
+
+def test_a_job_may_use_the_work_folder_the_models_and_the_owners_folders(work, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(work / "temporary"))
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(work))
+    cli_join._confine([str(work.parent / "allowed")])
+    allowed = ["own.txt", "../allowed/file", constants.HF_HUB_CACHE]
+    refused = ["../private.txt", "../allowed-too", constants.HF_TOKEN_PATH, pairs.get_folder()]
+    assert [*filter(confinement.is_allowed, allowed + refused)] == allowed
 
 
 def test_a_job_reads_no_model_and_no_template_outside_the_work_folder(work):

@@ -3,8 +3,9 @@
 import asyncio
 import contextlib
 import json
-import os
+import re
 import signal
+import socket
 import sys
 from functools import partial
 from pathlib import Path
@@ -12,13 +13,16 @@ from pathlib import Path
 import pytest
 
 from tests import forks
+from tests.released import pairing
 from tests.released.pairing import find_free_port
 from thinwire.cli import main
+from thinwire.config.stored_settings import read_config
 from thinwire.launch.agent import versions
 from thinwire.launch.pairing import exchange, folders, job_process, pairs, reception, staying
 from thinwire.network.tls import sockets
 from thinwire.network.tls.door import Door
 from thinwire.network.tls.key import Key
+from thinwire.train.checkpoint import reachable
 
 #: It replaces a job. It shows its arguments, and works for as long as the file ``hold`` exists.
 JOB = """
@@ -31,6 +35,7 @@ while os.path.exists(os.path.expanduser("~/hold")):
 ending = {"line": "the result is on office", "deleted": "the data has been deleted"}
 json.dump(ending, open(os.path.join(os.path.dirname(progress), "ending.json"), "w"))
 """
+TINY = ["--quick", "--model.layers=2", "--model.dim=16", "--model.context=16", "--threads=1"]
 VERSION = versions.get_versions()["thinwire"]
 
 
@@ -77,8 +82,8 @@ def attic(tmp_path, monkeypatch):
         yield Attic(tmp_path / "attic", stack)
 
 
-async def shown(process, text):
-    async with asyncio.timeout(30):
+async def shown(process, text, seconds=30):
+    async with asyncio.timeout(seconds):
         while text not in process.err.read_text():
             assert process.poll() is None or text in process.err.read_text()
             await asyncio.sleep(0.01)
@@ -202,7 +207,7 @@ def test_two_starters_take_turns_and_one_is_revoked_alone(attic, tmp_path, monke
         assert "(log: " not in second.err.read_text()
         (attic.work / "thinwire-received").mkdir()
         (attic.work / "thinwire-received/data").write_bytes(bytes(2000))
-        name = pairs.clean_name(os.uname().nodename)
+        name = pairs.clean_name(socket.gethostname())
         left = json.loads(attic.type("pairs", "--revoke", name, "--json"))
         assert [one["name"] for one in left["pairs"]] == [f"{name}-2"]
         await shown(first, "has been revoked on this machine")
@@ -211,3 +216,41 @@ def test_two_starters_take_turns_and_one_is_revoked_alone(attic, tmp_path, monke
         await shown(second, "two: step 3/9")
 
     sockets.run(serve())
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+def test_a_revoked_machine_hands_over_its_step_and_does_not_get_back_in(tmp_path):
+    address = f"127.0.0.1:{find_free_port()}"
+    key = Key().text
+    words = [
+        "start",
+        *TINY,
+        "--nodes=2",
+        "--steps=100000",
+        "--checkpoint.every=100000",
+        "--out=run",
+    ]
+    words += [f"--address={address}", f"--listen={address}"]
+    type_on = partial(pairing.type_on, tmp_path)
+    with (
+        type_on("office", *words, key=key) as office,
+        type_on("attic", "join", address, "--stay", key=key) as attic,
+    ):
+        sockets.run(shown(attic, "start run: step ", 200))
+        (file,) = pairing.locate_pairs(tmp_path, "office").glob("*.json")
+        secret = json.loads(file.read_text())["secret"]
+        with type_on("office", "pairs", "--revoke", "attic") as revoking:
+            assert "dismisses it now" in revoking.communicate(30)[0]
+        sockets.run(shown(attic, "runs/run-joined: a run's checkpoints", 100))
+        step = int(re.search(r"revoked; step (\d+) is kept\.", office.err.read_text())[1])
+        with type_on("attic", "join", address, key=key) as again:
+            assert again.wait(100) == 2
+            assert "office has revoked the pair" in again.err.read_text()
+        screens = [file.read_text() for one in (office, attic) for file in (one.out, one.err)]
+    assert not (tmp_path / "attic/work/runs/run-joined/backup").exists()
+    contents = [path.read_bytes() for path in tmp_path.glob("*/work/**/*") if path.is_file()]
+    assert secret not in "".join(screens)
+    assert not any(secret.encode() in content for content in contents)
+    folder = tmp_path / "office/work/run"
+    assert reachable.find_reachable_step(folder, read_config(folder), set()) == step > 0

@@ -51,7 +51,7 @@ def do_job(run, name="run", step=0, backup=0, is_complete=False, copies=True, ra
     computer = Computer("attic", Path.cwd().parent)
     joiner = JobJoiner(computer, computer.caller.address, None, {}, Path())
     sources = [make_source("data.path", f"{run}.jsonl"), make_source("model.path", "weights")]
-    settings = by_name.to_values(by_name.build({"checkpoint.copy": copies}))
+    settings = by_name.to_values(by_name.build({}))
     joiner.offer = RunOffer(settings, sources, None if step else as_json(EvalRequest()), run=run)
     joiner._record_use()
     for source in sources:
@@ -66,6 +66,7 @@ def do_job(run, name="run", step=0, backup=0, is_complete=False, copies=True, ra
         write_file(folder / "model/config.json", "{}")
         joiner._record_use(written=[folder / "model/config.json"])
     if step:
+        write_file(folder / "config.toml", f"checkpoint.copy = {str(copies).lower()}")
         write_shards(folder, step, run, ranks)
         write_file(folder / "rank-1/references/edge-64.rows", "rows")
         RunInfo.update(folder, committed=step)
@@ -179,7 +180,7 @@ def test_a_record_of_2b6fd98b_is_tidied_by_the_same_rules():
     assert [list_steps(x) for x in (finished, stopped, stopped / "backup")] == [[], [], [4]]
 
 
-@pytest.mark.long_except("0", "1", "2")
+@pytest.mark.long_except("0")
 @pytest.mark.parametrize("seed", range(60))
 def test_own_files_exports_and_backups_survive_any_order_of_events(seed, capsys):
     draw = random.Random(seed)

@@ -157,7 +157,6 @@ def read_idx(path: Path, dimensions: int, check_size: SizeCheck) -> np.ndarray:
     """Return the uint8 values of an IDX file with this many dimensions. Raises as ``read`` does."""
     size = _get_size(path)
     try:
-        confinement.check(path)
         with path.open("rb") as start:  # Browsers unpack a download, and may keep its name.
             magic = start.read(2)
         is_packed = magic == b"\x1f\x8b" or (path.suffix == ".gz" and magic != bytes(2))
@@ -225,6 +224,8 @@ def _read_cifar_file(path: Path, label_bytes: int, classes: int) -> ImageFile:
 
 
 def _get_size(path: Path) -> int:
+    """Return the size of a file that is about to be read."""
+    confinement.check(path)
     if not path.is_file():
         raise DataError(f"{path} is not a file")
     return path.stat().st_size

@@ -16,9 +16,11 @@ from typing import NamedTuple
 import xxhash
 
 from thinwire.config.run_info import RunInfo
+from thinwire.config.spelling import CONFIG_FILE, read_toml
 from thinwire.launch.agent.leftovers import count_bytes
 from thinwire.launch.transfer.inputs import RECEIVED
 from thinwire.train.checkpoint.joined_folder import CLAIM
+from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.words import printable
 from thinwire.utils.disk import write_json
 from thinwire.utils.json_records import parse_record
@@ -39,7 +41,6 @@ class Record:
         step: The last step of the training that has ended.
         files: The size of each file that has been received, or copied into the run folder.
         models: The folders in Hugging Face's cache that the jobs have used.
-        is_copied: Whether the starting machine copies this machine's checkpoints.
     """
 
     folders: Sequence[str] = ()
@@ -47,7 +48,6 @@ class Record:
     step: int | None = None
     files: Mapping[str, int] = dataclasses.field(default_factory=dict)
     models: Sequence[str] = ()
-    is_copied: bool = True
 
 
 def locate_record(identity: object) -> Path:
@@ -85,8 +85,15 @@ def is_result_elsewhere(folder: Path, record: Record) -> bool:
     # A join without --stay may have trained the run further.
     has_ended = record.step is None or RunInfo.read_if_any(folder).committed <= record.step
     # In elastic training, the machine with the summary has the result.
-    is_here = (folder / "summary.json").exists() or not record.is_copied
+    is_here = (folder / "summary.json").exists() or not _is_copied(folder)
     return has_ended and not record.is_unfinished and not is_here
+
+
+def _is_copied(folder: Path) -> bool:
+    """Return whether the starting machine copies the checkpoints in a run folder."""
+    with contextlib.suppress(ConfigError):
+        return bool(read_toml(folder / CONFIG_FILE).get("checkpoint.copy", True))
+    return not (folder / CONFIG_FILE).exists()  # A machine that has not trained has no settings.
 
 
 class Leftover(NamedTuple):

@@ -129,10 +129,7 @@ class JobJoiner(Joiner):
         )
         if offer.run is not None and not offer.is_stored_job:
             step = RunInfo.read_if_any(self.folder).committed if is_complete else record.step
-            is_copied = offer.config.checkpoint.copy
-            record = dataclasses.replace(
-                record, is_unfinished=not is_complete, step=step, is_copied=is_copied
-            )
+            record = dataclasses.replace(record, is_unfinished=not is_complete, step=step)
         folders.write_record(path, record)
 
     def make_job(self, orders: dict[str, Any]) -> Job:

@@ -70,7 +70,7 @@ def _tidy_run(path: Path, record: Record, own: list[Path], reason: str) -> Itera
         elif folders.is_result_elsewhere(folder, record):
             files = [*_iter_finished_run(folder, record)]
         else:
-            files = [*_iter_backed_up(folder)] if record.is_copied else []
+            files = [*_iter_backed_up(folder)]
         nbytes = _delete_files(files, folder)
         if nbytes:
             line = f"deleted {bytes_text(nbytes)} in {printable(str(folder))}, {reason}"
@@ -109,7 +109,7 @@ def _iter_finished_run(folder: Path, record: Record) -> Iterator[Path]:
 def _iter_backed_up(folder: Path) -> Iterator[Path]:
     """Yield the checkpoints of an unfinished run that would add nothing to its backup.
 
-    Without a backup, the starting machine may have no copy of them either.
+    A backup is made from the starting machine's copy, which may be missing without one.
     """
     backup = [{*_list_shards(rank)} for rank in _list_ranks(folder / BACKUP)]
     backup_step = max(set.intersection(*backup), default=0) if backup else 0
