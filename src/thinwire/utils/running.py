@@ -53,8 +53,8 @@ class Command:
 
 
 @contextlib.contextmanager
-def register(command: Command) -> Iterator[Callable[[Command], None]]:
-    """List a command in this context, and yield the function that replaces its record.
+def register(command: Command) -> Iterator[Callable[..., None]]:
+    """List a command in this context, and yield the function that changes fields of its record.
 
     A command also runs if it can't be listed.
     """
@@ -69,12 +69,15 @@ def register(command: Command) -> Iterator[Callable[[Command], None]]:
             stack.callback(os.environ.pop, PROGRESS_VARIABLE, None)
             folder = new
 
-        def update(record: Command) -> None:
+        values = dataclasses.asdict(command)
+
+        def update(**changes: object) -> None:
+            values.update(changes)
             if folder is not None:
                 with contextlib.suppress(OSError):
-                    write_json(folder / _RECORD, dataclasses.asdict(record))
+                    write_json(folder / _RECORD, values)
 
-        update(command)
+        update()
         yield update
 
 

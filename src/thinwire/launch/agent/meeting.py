@@ -79,24 +79,29 @@ def start_run(config: Config, request: StartRequest, check: Callable[[Config], N
     ``check`` is called with the resolved settings. Raises ConfigError.
     """
     opening = open_port(request, config.link)
-    folder = str(request.resume or config.out or "")
+    folder = request.resume or config.out
+    command = running.Command(port=opening.port, **_describe_command(request, folder))
+    with running.register(command) as update_record:
+        return _coordinate(config, opening, check, update_record)
+
+
+def _describe_command(request: StartRequest, folder: Path | str | None) -> dict[str, Any]:
+    """Return the fields by which other commands of this machine know this one."""
     subject = entry_point.display_name(request.script[0]) if request.script else folder
-    trained = os.path.realpath(folder) if folder and not request.stored_job else ""
-    command = running.Command(f"{request.command} {subject}".strip(), opening.port, trained)
-    with running.register(command) as update:
-
-        def on_hired(names: list[str]) -> None:
-            update(dataclasses.replace(command, pairs=names))
-
-        return _coordinate(config, opening, check, on_hired)
+    is_trained = folder and not request.stored_job
+    return {
+        "title": f"{request.command} {subject or ''}".strip(),
+        "folder": os.path.realpath(str(folder)) if is_trained else "",
+    }
 
 
 def _coordinate(
     config: Config,
     opening: Opening,
     check: Callable[[Config], None],
-    on_hired: Callable[[list[str]], None],
+    update_record: Callable[..., None],
 ) -> Result:
+    """Do the work of ``start_run`` with its port. ``update_record`` is that of ``register``."""
     request = opening.request
     key = _choose_key(request)
     request.last.key = key
@@ -117,6 +122,8 @@ def _coordinate(
         download = fields.pop("download")
         setup = prepare_run(config, request, key, fields)
         config = setup.offer.config
+        if setup.folder is not None:  # A new run may have got its name only now.
+            update_record(**_describe_command(request, setup.folder))
         for line in inputs.describe_sent_files(setup.offer.sources, has_calm_screen()):
             notify(line)
         # Only a machine that trains a run gets all of its data.
@@ -127,7 +134,7 @@ def _coordinate(
         print_awaited(opening, invitation)
         if config.parallel.elastic:
             notify("training is elastic: replicas may leave and join, and the others go on")
-        desk = Reception(invitation, opening.invited, on_hired)
+        desk = Reception(invitation, opening.invited, lambda names: update_record(pairs=names))
         request.last.invited = desk.invited
         code, coordinator = _run_coordinator(setup, request, opening, key, desk, download)
     return _report_traffic_and_result(code, coordinator, setup, request)

@@ -98,7 +98,7 @@ async def run_job(
     except OSError as error:
         ending = Ending(f"it could not begin ({error})", code=1)
     notify(f"{_format_time()}  {title}: {_describe_ending(ending)}")
-    if ending.deleted:
+    if ending.deleted and not is_verbose:
         notify(shorten(ending.deleted))
     return ending
 
