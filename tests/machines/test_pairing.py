@@ -332,7 +332,7 @@ def test_the_list_has_no_secret_and_a_damaged_pair_is_named(capsys):
     ],
 )
 def test_a_mistake_is_one_line(words, message, capsys, monkeypatch):
-    monkeypatch.setattr(keys, "_prompt_for_key", str)
+    monkeypatch.setattr(keys, "_prompt_for_key", lambda remark: "")
     assert main(words.split()) == 2
     assert message in capsys.readouterr().err
 
@@ -355,6 +355,7 @@ def test_a_revoked_machine_is_dismissed_once_the_step_is_saved_and_if_it_returns
     revoke(run, again)
     assert again.ending == laptop.ending
     run.get_ready(desk)
+    assert desk.heard("pause")[-1]["awaited"].startswith("waiting for a machine in place of laptop")
     assert scripted.slots_of(run.machine("cellar", [(1, 4)])) == [1]
 
 

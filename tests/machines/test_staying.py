@@ -155,7 +155,8 @@ def test_options_outlast_a_restart_and_a_move_until_they_are_taken_back(attic):
         assert f"with: thinwire join 127.0.0.1:{moved} --stay --forget {name}\n" in screen
     end(process)
 
-    command(moved, attic.join(moved, "--forget=allow-folder", "--no-code", "--threads=1"), "three")
+    process = attic.join(moved, "--forget=allow-folder", "--no-code", "--threads=1")
+    assert f"no longer has --allow-folder {shared} --allow-code" in command(moved, process, "three")
     assert attic.read_last_job().endswith("--job --device=cuda:1 --threads=1 --no-code")
     assert "options: --device cuda:1 --keep-days 365 --threads 1\n" in attic.type("pairs")
 
@@ -242,7 +243,8 @@ def test_a_revoked_machine_hands_over_its_step_and_does_not_get_back_in(tmp_path
         secret = json.loads(file.read_text())["secret"]
         with type_on("office", "pairs", "--revoke", "attic") as revoking:
             assert "dismisses it now" in revoking.communicate(30)[0]
-        sockets.run(shown(attic, "runs/run-joined: a run's checkpoints", 100))
+        assert attic.wait(100) == 2
+        assert "runs/run-joined: the checkpoints of an unfinished run" in attic.err.read_text()
         step = int(re.search(r"revoked; step (\d+) is kept\.", office.err.read_text())[1])
         with type_on("attic", "join", address, key=key) as again:
             assert again.wait(100) == 2

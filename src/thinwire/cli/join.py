@@ -178,7 +178,7 @@ def _parse_forgotten(text: str) -> str:
     name = text.lstrip("-").replace("_", "-")
     settings = {setting.replace("_", "-") for setting in _SCHEMA} - {"out", "verbose"}
     if name not in {ALLOW_CODE, ALLOW_FOLDER, KEEP_RUNS, KEEP_DAYS, *settings}:
-        raise ConfigError(f"--forget {text}: write the name of an option that thinwire pairs shows")
+        raise ConfigError(f"--forget {text}: write the name of an option of join, such as device")
     return name
 
 

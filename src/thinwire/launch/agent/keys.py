@@ -21,7 +21,7 @@ def read_typed_key(text: str | None, reason: str = "") -> Key:
     Raises:
         ConfigError: That is no key. If there is none at all, the error begins with ``reason``.
     """
-    text = text or os.environ.get(KEY_VARIABLE) or _prompt_for_key()
+    text = text or os.environ.get(KEY_VARIABLE) or _prompt_for_key(reason)
     if reason and not text:
         raise ConfigError(f"{reason}; add the --key that a command there shows")
     return _parse_or_generate_key(text)
@@ -29,7 +29,7 @@ def read_typed_key(text: str | None, reason: str = "") -> Key:
 
 def read_optional_key() -> Key | None:
     """Ask for a key that the user may leave out. Raises ConfigError."""
-    text = _prompt_for_key("Paste the key, or press Enter if it is paired already: ")
+    text = _prompt_for_key("if the machines are paired already, only press Enter")
     return _parse_or_generate_key(text) if text.strip() else None
 
 
@@ -51,7 +51,8 @@ def load_or_create_key(folder: Path | None) -> Key:
     return key or _parse_or_generate_key(None)
 
 
-def _prompt_for_key(prompt: str = "Paste the key: ") -> str:
+def _prompt_for_key(remark: str) -> str:
+    prompt = f"{remark[:1].upper()}{remark[1:]}. Paste the key: " if remark else "Paste the key: "
     try:
         return getpass.getpass(prompt) if sys.stdin.isatty() else input()
     except (EOFError, ValueError):

@@ -185,7 +185,8 @@ class AdmissionPolicy(StartPolicy):
     def _open_slot(self, slot: int, since: float, has_left: bool) -> None:
         owners = self.setup.placement.owners
         name = self.roster.format_name(slot, owners[slot].host if owners else "a machine")
-        self.roster.vacate(slot, Vacancy(name, since, has_left))
+        is_revoked = any(map(self.run.is_revoked, self.roster.list_members([slot])))
+        self.roster.vacate(slot, Vacancy(name, since, has_left, is_revoked))
 
     def _miss_absent_owners(self) -> None:
         """Let a resumed run treat a machine that does not come as one that it has lost."""

@@ -18,11 +18,13 @@ class Vacancy(NamedTuple):
         name: The name of the machine that has had it.
         since: When that machine was last heard.
         has_left: Whether it has ended its command, and has not only fallen silent.
+        is_revoked: Whether its pair has been revoked, so that it does not come back.
     """
 
     name: str
     since: float
     has_left: bool = False
+    is_revoked: bool = False
 
 
 class Roster:

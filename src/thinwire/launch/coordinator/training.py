@@ -101,7 +101,7 @@ class TrainingPolicy(AdmissionPolicy):
         hint = f"; step {step} is kept" if step else ""
         if step < self.info.committed:
             hint += f"; a part of step {self.info.committed} is only on that machine"
-        return f"{hint}. For other machines, press Ctrl-C, and type: {self.setup.offer.again}"
+        return f"{hint}. For another pair, press Ctrl-C, and type: {self.setup.offer.again}"
 
     # Gathering.
 
@@ -176,6 +176,8 @@ class TrainingPolicy(AdmissionPolicy):
         if missing:
             verb = "has" if len(missing) == 1 else "have"
             awaited = f"waiting for {self.format_missing()} to come back"
+            if all(vacancy.is_revoked for vacancy in missing):
+                awaited = f"waiting for a machine in place of {self.format_missing()}"
             failure = Failure(1, f"{self.format_missing()} {verb} not come back within {limit}")
         elif lacking:
             awaited = f"waiting for {lacking[0].lack} on {lacking[0].host}"
@@ -230,7 +232,8 @@ class TrainingPolicy(AdmissionPolicy):
         phase.go_on_at = since + max(self.timeout, lost_s)
         wait = format_duration(max(self.timeout, lost_s))
         outlook = f" ({wait}, then without it)"
-        is_news = outlook != phase.outlook
+        may_return = not all(vacancy.is_revoked for vacancy in self.list_missing())
+        is_news = may_return and outlook != phase.outlook
         phase.outlook = outlook
         line = f"the run waits {wait} for {self.format_missing()}, and then tries to do without it"
         if lost_s > self.timeout:

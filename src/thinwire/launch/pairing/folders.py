@@ -113,7 +113,8 @@ def list_leftovers(work: Path) -> list[Leftover]:
         if record is not None and is_result_elsewhere(folder, record):
             contents[folder] = "a finished run, whose result the other machine has got"
         elif any(folder.glob("**/step-*")):
-            contents[folder] = "a run's checkpoints, which may have no other copy"
+            kind = "an unfinished run" if record and record.is_unfinished else "a run"
+            contents[folder] = f"the checkpoints of {kind}, perhaps their only copy"
         elif (folder / CLAIM).exists():
             contents[folder] = "a run without checkpoints"
         else:
@@ -137,10 +138,11 @@ def describe_leftovers(work: Path) -> str:
     return "\n".join(["left on this machine:", *rows]) if rows else ""
 
 
-def has_other_files(work: Path) -> bool:
-    """Return whether a work folder has anything but the folders of jobs."""
+def find_other_file(work: Path) -> str:
+    """Return the name of anything in a work folder but the folders of jobs, or ""."""
     with contextlib.suppress(OSError):
-        names = {path.name for path in work.iterdir()} - {JOBS.name, RECEIVED.name, _RUNS}
-        runs = (work / _RUNS).glob("*")
-        return bool(names) or any(not (folder / CLAIM).exists() for folder in runs)
-    return False
+        others = {*work.iterdir()} - {work / JOBS, work / RECEIVED, work / _RUNS}
+        others |= {path for path in (work / _RUNS).glob("*") if not (path / CLAIM).exists()}
+        if others:
+            return printable(str(min(others).relative_to(work)))
+    return ""

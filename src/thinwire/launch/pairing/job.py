@@ -92,9 +92,13 @@ class JobJoiner(Joiner):
         if self.starter_name:
             self._record_model_files()
             self._record_use(is_complete=code == 0 and self.phase_name == "complete")
-        info = RunInfo.read_if_any(self.folder) if self.offer.run else RunInfo()
-        if not line and code > 128 and info.steps:
-            line = f"stopped at step {info.committed} of {info.steps}"
+        if code > 128:  # The signal that the line names is only that of the staying process.
+            info = RunInfo.read_if_any(self.folder) if self.offer.is_recoverable else RunInfo()
+            line = (
+                f"stopped, with step {info.committed} of {info.steps} saved"
+                if info.committed
+                else ""
+            )
         self._report_end(line.removeprefix("error: ").removeprefix("complete; "))
 
     def _report_end(self, line: str) -> None:

@@ -46,6 +46,7 @@ _VERSION_S = 5.0  # between two looks at the installation, while a command waits
 _UNREACHED_S = 6.0  # A dial may take four seconds more.
 _JOB_LOCK = "job"  # in the folder of the pairs, and so one for all of this user's jobs
 _JOB_TITLE = "title"
+_PAIR_AGAIN = "to pair again, type the line that it shows, with --stay"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -167,11 +168,15 @@ class _Staying:
         request = self._request
         pair = await enrolling.enrol(request.point, key, self._ask, self._complain)
         work = choose_work_folder(request.out, pair)
-        pair = dataclasses.replace(pair, work_folder=str(work), options=request.merge_options(pair))
+        merged = request.merge_options(pair)
+        dropped = {name: x for name, x in pair.options.items() if merged.get(name) != x}
+        pair = dataclasses.replace(pair, work_folder=str(work), options=merged)
         self._use_interface(pair.options)
         with blame("can't use the work folder", OSError):
             _enter_work_folder(pair)
         pairs.update_pair(pair, work_folder=pair.work_folder, options=pair.options)
+        if dropped:
+            notify(f"the pair no longer has {shell_line(*options.to_words(dropped))}")
         for line in _describe_pair(pair):
             notify(line)
         with clean_up_on_signal(lambda: _print_leftovers(pair)):
@@ -226,21 +231,15 @@ class _Staying:
         moving = "if its address has changed, type here: thinwire join NEW-ADDRESS --stay"
         # The refusal comes before the encryption, so it is no reason to forget the pair.
         if isinstance(error, WrongKey) and not isinstance(error, NoThinwire):
-            self._report_revocation(pair)
+            line = f"{pair.name} does not know this machine, and may have revoked the pair"
+            if self._complain(f"{line}; {_PAIR_AGAIN}, after ending this command"):
+                _print_leftovers(pair)
         elif isinstance(error, ConnectionRefusedError | NoRun):  # No command runs there.
             self._reached_at = time.monotonic()
         elif time.monotonic() > self._reached_at + _UNREACHED_S:
             self._complain(
                 f"{pair.name} does not answer at {pair.address}, and may be off; {moving}"
             )
-
-    def _report_revocation(self, pair: Pair) -> None:
-        line = (
-            f"{pair.name} does not know this machine, and may have revoked the pair; to pair "
-            "again, type the line that it shows, with --stay"
-        )
-        if self._complain(line):
-            _print_leftovers(pair)
 
     def _can_join(self, pair: Pair, answer: Answer) -> bool:
         """Return whether this machine can join a command now, and say so if it can't."""
@@ -289,7 +288,8 @@ class _Staying:
         if signals:
             signal.raise_signal(signals[0])
         if ending.is_revoked:
-            self._report_revocation(pair)
+            _print_leftovers(pair)
+            raise ConfigError(f"{pair.name} has revoked the pair; {_PAIR_AGAIN}")
         self._reached_at = time.monotonic()
         return ending
 
@@ -305,10 +305,11 @@ def _describe_pair(pair: Pair) -> Iterator[str]:
     work = pair.work_folder
     line = f"staying for {pair.name} at {pair.address}, with the work folder {work}"
     yield f"{line}; Ctrl-C ends that"
-    if folders.has_other_files(Path(work)):
+    other = folders.find_other_file(Path(work))
+    if other:
         yield (
-            f"note: the work folder has other files, and {pair.name} can read them all; --out "
-            "names another folder"
+            f"note: the work folder has other files, such as {other}, and {pair.name} can read "
+            "them all; --out names another folder"
         )
     widening = options.select_widening(pair.options)
     limits = {name: values for name, values in pair.options.items() if name not in widening}
