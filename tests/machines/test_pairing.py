@@ -328,6 +328,9 @@ def test_the_list_has_no_secret_and_a_damaged_pair_is_named(capsys):
         ("join 127.0.0.1 --stay --allow-code --no-code", "exclude each other"),
         ("join 127.0.0.1 --forget device", "--forget is for --stay"),
         ("join 127.0.0.1 --stay --forget colour", "write the name of an option"),
+        ("join 127.0.0.1 --stay --device gpu", "unknown device 'gpu'"),
+        ("join 127.0.0.1 --stay --allow-folder=", "--allow-folder is empty"),
+        ("join 127.0.0.1 --stay --out=", "--out is empty"),
         ("join 127.0.0.1 --stay", "not paired with 127.0.0.1; add the --key"),
     ],
 )

@@ -28,6 +28,7 @@ from thinwire.train.checkpoint import reachable
 JOB = """
 import json, os, sys, time
 print(*sys.argv[1:], flush=True)
+assert not os.path.exists(os.path.expanduser("~/fail"))
 progress = os.environ["_THINWIRE_PROGRESS"]
 open(progress, "w").write("step 3/9, 1:00 left")
 while os.path.exists(os.path.expanduser("~/hold")):
@@ -188,6 +189,21 @@ def test_another_version_is_named_and_an_update_needs_no_restart(attic, capsys):
     assert capsys.readouterr().err.count(f"thinwire is {VERSION} here and 0.0.9+11 on") == 1
 
 
+def test_a_command_learns_of_a_job_that_fails_before_it_dials(attic, capsys):
+    port, _, process = pair(attic)
+    (attic.home / "fail").touch()
+
+    async def serve():
+        open_command(port, Key(), "two")
+        await shown(process, "two: ended early: the job has failed; see thinwire-jobs/")
+        async with asyncio.timeout(30):
+            while "can't join: the job has failed" not in capsys.readouterr().err:
+                await asyncio.sleep(0.01)
+
+    sockets.run(serve())
+
+
+@pytest.mark.long
 def test_the_installed_version_is_read_from_a_new_process():
     assert job_process.read_installed_version() == VERSION
 

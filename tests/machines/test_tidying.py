@@ -94,7 +94,9 @@ def list_steps(folder):
     return sorted({int(path.name[5:]) for path in folder.glob("rank-*/step-*")})
 
 
-def test_old_finished_runs_go_whole_each_with_its_lines_and_shared_weights_stay():
+def test_old_finished_runs_go_whole_each_with_its_lines_and_shared_weights_stay(tmp_path):
+    (tmp_path / "disk").mkdir()
+    Path("runs").symlink_to(tmp_path / "disk")
     for name in ("old", "busy", "new"):
         do_job(name, name, 4, 4, is_complete=True)
         let_days_pass(1)
@@ -109,7 +111,7 @@ def test_old_finished_runs_go_whole_each_with_its_lines_and_shared_weights_stay(
     ]
     assert sorted(path.name for path in Path("runs").iterdir()) == ["busy-joined", "new-joined"]
     tidy()
-    assert read_files() == {}
+    assert read_files() == read_files(tmp_path / "disk") == {}
 
 
 @pytest.mark.parametrize(

@@ -16,6 +16,7 @@ from thinwire.config.address import MeetingPoint, parse
 from thinwire.config.config import ConfigError
 from thinwire.config.field import PathKind
 from thinwire.config.quantities import get_ports
+from thinwire.data import files
 from thinwire.launch.agent import keys
 from thinwire.launch.pairing import pairs, staying
 from thinwire.launch.pairing.options import (
@@ -27,7 +28,7 @@ from thinwire.launch.pairing.options import (
     Options,
 )
 from thinwire.network.tls.key import KEY_VARIABLE
-from thinwire.planning.resolve import consistency
+from thinwire.planning.resolve import consistency, device
 from thinwire.utils import confinement, foreign_code
 from thinwire.utils.console.errors import blame
 from thinwire.utils.console.parser import Parser, within
@@ -143,7 +144,11 @@ def _check_stay_options(options: argparse.Namespace, script_args: Sequence[str])
 def _stay(options: argparse.Namespace, point: MeetingPoint, texts: dict[str, str]) -> int:
     has_key = options.key or os.environ.get(KEY_VARIABLE)
     key = keys.read_typed_key(options.key) if has_key else None
+    if "device" in texts:  # A job would refuse it only when nobody is here any more.
+        device.check_device_name(texts["device"])
     out = texts.pop("out", None)
+    if out == "":
+        raise ConfigError("--out is empty; name a folder, or leave it out")
     is_verbose = texts.pop("verbose", None) is not None
     forgotten = {_parse_forgotten(name) for name in options.forget or ()}
     if options.no_code:
@@ -156,21 +161,33 @@ def _collect_remembered(options: argparse.Namespace, texts: Mapping[str, str]) -
     """Return the typed options that a pair remembers. Their paths keep their meaning anywhere."""
     typed: dict[str, list[str]] = {}
     for name, text in texts.items():
-        path = Path(os.path.expanduser(text)).absolute()  # noqa: PTH111  Path refuses ~draft.
-        is_new_folder = _SCHEMA[name].path is PathKind.OUTPUT and text.lower() != "none"
-        is_path = _SCHEMA[name].path is not None and (path.exists() or is_new_folder)
-        typed[name.replace("_", "-")] = [str(path) if is_path else text]
+        kind = _SCHEMA[name].path
+        value = text if kind is None else _make_absolute(name, text, kind)
+        typed[name.replace("_", "-")] = [value]
     for text in options.allow_folder or ():
-        folder = Path(os.path.expanduser(text)).absolute()  # noqa: PTH111
-        if not folder.exists():
-            raise ConfigError(f"--allow-folder: there is no {folder}")
-        typed.setdefault(ALLOW_FOLDER, []).append(str(folder))
+        folder = _make_absolute(ALLOW_FOLDER, text, PathKind.OUTPUT)
+        with blame(f"--{ALLOW_FOLDER}", OSError):
+            if not Path(folder).exists():
+                raise ConfigError(f"--{ALLOW_FOLDER}: there is no {folder}")
+        typed.setdefault(ALLOW_FOLDER, []).append(folder)
     if options.allow_code:
         typed[ALLOW_CODE] = []
     for name, limit in ((KEEP_RUNS, options.keep_runs), (KEEP_DAYS, options.keep_days)):
         if limit is not None:
             typed[name] = [f"{limit:g}"]
     return typed
+
+
+def _make_absolute(name: str, text: str, kind: PathKind) -> str:
+    """Return the value of an option as an absolute path, unless it is none, such as an id."""
+    if not text:  # A shell writes that for a variable that is not set.
+        raise ConfigError(f"--{name} is empty; name a path, or leave it out")
+    with blame(f"--{name}", OSError):
+        path = Path(os.path.expanduser(text)).absolute()  # noqa: PTH111  Path refuses ~draft.
+        is_new_folder = kind is PathKind.OUTPUT and text.lower() != "none"
+        if os.path.exists(path) or is_new_folder or files.expand_glob(str(path)):  # noqa: PTH110
+            return str(path)
+        return files.to_absolute(text) if kind is PathKind.DATA else text
 
 
 def _parse_forgotten(text: str) -> str:

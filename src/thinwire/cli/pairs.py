@@ -5,7 +5,6 @@ from __future__ import annotations
 import datetime
 import json
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 from typing import Any
 
 from thinwire.launch.agent import versions
@@ -68,7 +67,7 @@ def _iter_details(pair: Pair) -> Iterator[str]:
     if pair.stays:
         yield f"  work folder: {printable(pair.work_folder)}"
         yield f"  options: {printable(shell_line(*options.to_words(pair.options))) or 'none'}"
-        yield from folders.format_leftovers(_list_leftovers(pair))
+        yield from folders.format_leftovers(folders.list_leftovers(pair))
         return
     if pair.consent in _CONSENTS:
         yield f"  {_CONSENTS[pair.consent].format(pair.name)}"
@@ -80,13 +79,9 @@ def _iter_details(pair: Pair) -> Iterator[str]:
 def _describe_revocation(pair: Pair) -> str:
     """Return the lines on what follows from revoking a pair, if anything does."""
     if pair.stays:
-        return folders.describe_leftovers(Path(pair.work_folder)) if pair.work_folder else ""
+        return folders.describe_leftovers(pair)
     employer = find_employer(pair)
     return f"{employer} is running with it, and dismisses it now" if employer else ""
-
-
-def _list_leftovers(pair: Pair) -> list[folders.Leftover]:
-    return folders.list_leftovers(Path(pair.work_folder)) if pair.work_folder else []
 
 
 def _describe(pair: Pair) -> dict[str, Any]:
@@ -97,6 +92,6 @@ def _describe(pair: Pair) -> dict[str, Any]:
         return values | {"consent": pair.consent}
     disk = [
         {"path": str(path), "bytes": nbytes, "content": content}
-        for path, nbytes, content in _list_leftovers(pair)
+        for path, nbytes, content in folders.list_leftovers(pair)
     ]
     return values | {"work_folder": pair.work_folder, "options": pair.options, "disk": disk}

@@ -35,6 +35,8 @@ class Question:
         address: The address that it has dialled.
         version: The version of thinwire that its jobs would run. 2b6fd98b sends none.
         busy: The job that it is doing for another machine, if any.
+        failed_job: The last job, if that has ended before it could tell its command why.
+        failure: The reason, in that case.
     """
 
     machine_id: str
@@ -42,6 +44,8 @@ class Question:
     address: str
     version: str = ""
     busy: str = ""
+    failed_job: str = ""
+    failure: str = ""
 
 
 @dataclasses.dataclass(frozen=True)

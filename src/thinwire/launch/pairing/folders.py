@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
+import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -18,6 +19,7 @@ import xxhash
 from thinwire.config.run_info import RunInfo
 from thinwire.config.spelling import CONFIG_FILE, read_toml
 from thinwire.launch.agent.leftovers import count_bytes
+from thinwire.launch.pairing.pairs import Pair
 from thinwire.launch.transfer.inputs import RECEIVED
 from thinwire.train.checkpoint.joined_folder import CLAIM
 from thinwire.utils.console.errors import ConfigError
@@ -104,8 +106,11 @@ class Leftover(NamedTuple):
     content: str
 
 
-def list_leftovers(work: Path) -> list[Leftover]:
-    """Return what the jobs in a work folder have left on this machine."""
+def list_leftovers(pair: Pair) -> list[Leftover]:
+    """Return what the jobs in a pair's work folder have left on this machine."""
+    if not pair.work_folder:
+        return []
+    work = Path(pair.work_folder)
     records = read_records(work)
     contents = {}
     for folder in sorted((work / _RUNS).glob("*-joined*")):
@@ -115,10 +120,12 @@ def list_leftovers(work: Path) -> list[Leftover]:
         elif any(folder.glob("**/step-*")):
             kind = "an unfinished run" if record and record.is_unfinished else "a run"
             contents[folder] = f"the checkpoints of {kind}, perhaps their only copy"
-        elif (folder / CLAIM).exists():
+        elif os.path.exists(folder / CLAIM):  # noqa: PTH110  It may not be readable.
             contents[folder] = "a run without checkpoints"
         else:
             contents[folder] = "files that no job has written"
+    for root in pair.options.get("checkpoint.dir", ()):
+        contents[Path(root)] = "the folder of --checkpoint.dir"
     contents[work / RECEIVED] = "received data and weights"
     for record in records.values():
         contents |= dict.fromkeys(map(Path, record.models), "a model in Hugging Face's cache")
@@ -132,9 +139,9 @@ def format_leftovers(leftovers: Sequence[Leftover]) -> Iterator[str]:
         yield f"  {bytes_text(nbytes):>8}  {printable(str(path))}: {content}"
 
 
-def describe_leftovers(work: Path) -> str:
+def describe_leftovers(pair: Pair) -> str:
     """Return the lines that name what is left on this machine, or "" if nothing is."""
-    rows = [*format_leftovers(list_leftovers(work))]
+    rows = [*format_leftovers(list_leftovers(pair))]
     return "\n".join(["left on this machine:", *rows]) if rows else ""
 
 

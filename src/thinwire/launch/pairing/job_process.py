@@ -44,6 +44,7 @@ class Ending:
         deleted: A line on the received data that the job has deleted, or "".
         keeps_data: Whether received data stay on this machine.
         is_revoked: Whether the command has dismissed this machine, since the pair is revoked.
+        failure: Why the job has ended without meeting its command, if it has.
         code: The exit code of the job's process.
     """
 
@@ -51,6 +52,7 @@ class Ending:
     deleted: str = ""
     keeps_data: bool = False
     is_revoked: bool = False
+    failure: str = ""
     code: int = 0
 
 
@@ -94,9 +96,9 @@ async def run_job(
                 _end_child(child)
             # A job that is told to end may be killed before it has done so.
             code = child.returncode if may_go_on() or child.returncode >= 0 else _STOPPED
-            ending = _read_ending(scratch / _ENDING, code)
+            ending = _read_ending(scratch / _ENDING, code, log)
     except OSError as error:
-        ending = Ending(f"it could not begin ({error})", code=1)
+        ending = Ending(failure=f"the job could not begin ({error})", code=1)
     notify(f"{_format_time()}  {title}: {_describe_ending(ending)}")
     if ending.deleted and not is_verbose:
         notify(shorten(ending.deleted))
@@ -161,21 +163,23 @@ def _end_child(child: subprocess.Popen[bytes]) -> None:
         child.wait()
 
 
-def _read_ending(path: Path, code: int) -> Ending:
-    ending = Ending()
+def _read_ending(path: Path, code: int, log: Path) -> Ending:
+    ending = Ending(
+        failure=f"the job has failed; see {log} in the work folder" if 0 < code < 128 else ""
+    )
     with contextlib.suppress(OSError, ValueError, TypeError):
         ending = parse_record(Ending, json.loads(path.read_bytes()))
     return dataclasses.replace(ending, code=code)
 
 
 def _describe_ending(ending: Ending) -> str:
-    line = shorten(ending.line)
+    line = shorten(ending.line or ending.failure)
     if not ending.code:
         return f"done; {line}" if line else "done"
     if ending.code > 128:
         line = line or "stopped"
     elif ending.code > 0:
-        line = f"ended early: {line or 'see its log'}"
+        line = f"ended early: {line}"
     else:
         line = "ended early: its process was killed"
     return f"{line}; its data stay here" if ending.keeps_data else line

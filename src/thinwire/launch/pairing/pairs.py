@@ -103,13 +103,18 @@ def list_pairs() -> list[Pair]:
             try:
                 pairs.append(_read_pair(path))
             except (OSError, ValueError, TypeError, RecursionError):
-                wrapping.to_stderr(f"thinwire: note: {path} can't be read; delete it")
+                _note_damage(path)
     named: list[Pair] = []
     for pair in sorted(pairs, key=lambda pair: pair.time):
         # 2b6fd98b has not numbered the machines for which this one stays.
         name = choose_name(pair.name, (other for other in named if other.stays == pair.stays))
         named.append(dataclasses.replace(pair, name=name))
     return named[::-1]
+
+
+@functools.cache  # A command reads the pairs again and again.
+def _note_damage(path: Path) -> None:
+    wrapping.to_stderr(f"thinwire: note: {path} can't be read; delete it")
 
 
 def list_staying() -> list[Pair]:
@@ -137,6 +142,8 @@ def _read_pair(path: Path) -> Pair:
     parse(pair.address, may_be_here=True)
     _load_key(pair.secret)
     options.read_limits(pair.options)
+    if not 0 <= pair.time < 1 << 33:
+        raise ValueError("its time is no date")
     return dataclasses.replace(pair, id=path.stem)
 
 

@@ -200,6 +200,8 @@ class Reception:
         if question.version != self._version:
             difference = versions.format_other_version(self._version, question.version, pair.name)
             return f"{difference}. Once {pair.name} has this version, it joins by itself"
+        if question.failed_job == self._welcome.job:
+            return f"{pair.name} can't join: {exchange.shorten(question.failure)}"
         if question.busy:
             return f"{pair.name} is busy with {exchange.shorten(question.busy)}, and comes after it"
         return ""

@@ -9,6 +9,7 @@ import math
 import os
 import signal
 import socket
+import tempfile
 import time
 from collections.abc import Collection, Iterator
 from pathlib import Path
@@ -174,6 +175,7 @@ class _Staying:
         self._use_interface(pair.options)
         with blame("can't use the work folder", OSError):
             _enter_work_folder(pair)
+            tempfile.TemporaryFile(dir=folders.JOBS).close()
         pairs.update_pair(pair, work_folder=pair.work_folder, options=pair.options)
         if dropped:
             notify(f"the pair no longer has {shell_line(*options.to_words(dropped))}")
@@ -290,6 +292,10 @@ class _Staying:
         if ending.is_revoked:
             _print_leftovers(pair)
             raise ConfigError(f"{pair.name} has revoked the pair; {_PAIR_AGAIN}")
+        failed_job = answer.job if ending.failure else ""
+        self._question = dataclasses.replace(
+            self._question, failed_job=failed_job, failure=ending.failure
+        )
         self._reached_at = time.monotonic()
         return ending
 
@@ -334,6 +340,6 @@ def _delete_old_files(pair: Pair) -> None:
 
 
 def _print_leftovers(pair: Pair) -> None:
-    lines = folders.describe_leftovers(Path(pair.work_folder))
+    lines = folders.describe_leftovers(pair)
     if lines:
         notify(lines)

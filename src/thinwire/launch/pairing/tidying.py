@@ -32,6 +32,8 @@ _LOG = re.compile(r"\d{4}-\d\d-\d\d-\d{6}\.log")
 _LOGS = 20
 _DAY_S = 86400
 _MANIFEST = "manifest.json"
+#: The files of the shards that a killed rank was writing or deleting.
+_UNFINISHED = (".step-????????/*", ".step-????????.deleted/*")
 #: The files of a machine's stages, which no list names, and the lock of a received folder.
 _STAGE_FILE = re.compile(
     r"\.?[0-9a-f]{16}\.safetensors(\.xxh3)?(\.part)?|thinwire-partial\.json|\.slot|\.lock"
@@ -143,17 +145,17 @@ def _iter_rank(rank: Path, shards: dict[int, list[Path]]) -> Iterator[Path]:
     for files in shards.values():
         yield from files
     if shards.keys() == _list_shards(rank).keys():
-        for pattern in ("references/*.rows", f"**/{LOCK_FILE}", ".held-*", ".step-*/**/*"):
+        for pattern in ("references/*.rows", f"**/{LOCK_FILE}", ".held-*", *_UNFINISHED):
             yield from rank.glob(pattern)
 
 
 def _delete_files(files: Iterable[Path], folder: Path) -> int:
     """Delete files in ``folder``, and the folders that this empties. Return the bytes."""
-    root = Path.cwd() / folder
+    root = folder.parent.resolve() / folder.name  # All runs may lie on another disk.
     nbytes = 0
     for file in files:
         # A link, or a name in a manifest, may lead to files of the owner.
-        if file.resolve() != Path.cwd() / file or not file.resolve().is_relative_to(root):
+        if not file.is_relative_to(folder) or file.resolve() != root / file.relative_to(folder):
             continue
         with contextlib.suppress(OSError):  # Most of these files need not exist.
             size = file.stat().st_size
