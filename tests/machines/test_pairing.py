@@ -17,6 +17,7 @@ from tests.machines import scripted
 from tests.machines.test_pauses import train
 from tests.released.pairing import find_free_port
 from thinwire.cli import main
+from thinwire.config.address import MeetingPoint
 from thinwire.config.config import ConfigError, LinkConfig
 from thinwire.config.requests import EvalRequest, as_json
 from thinwire.launch.agent import keys, meeting, opening, versions
@@ -249,6 +250,16 @@ def test_a_command_explains_an_absence_and_then_meets_at_the_new_address(monkeyp
     assert shown.count("attic does not ask for work. It dials office;") == 1
     assert shown.endswith("type there: thinwire join moved --stay\n")
     assert opening._meet_as_paired(opening.StartRequest(2), *pairs.list_pairs()).address == "moved"
+
+
+def test_a_command_at_another_address_than_the_last_says_so_at_once(capsys):
+    pair(dataclasses.replace(ATTIC, address="moved"))
+    for host, count in (("moved", 0), ("127.0.0.2", 1)):
+        with sockets.listening("127.0.0.1", [0]) as listener:
+            request = opening.StartRequest(2, paired="attic")
+            ours = opening.Opening(request, pairs.list_pairs(), listener, MeetingPoint(host))
+            opening.print_awaited(ours, reception.Invitation(Key(), "", {"listen": "1"}, host))
+        assert capsys.readouterr().err.count(f"type there: thinwire join {host} --stay") == count
 
 
 def hold_port(port):

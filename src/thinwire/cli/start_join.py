@@ -275,8 +275,6 @@ def coordinate_run(
     ``finetune`` has a ``recipe`` for a new run. ``command`` is the name that was typed, which the
     hint on how to resume the run repeats.
     """
-    from thinwire.launch.agent import meeting  # which imports torch
-
     sent = options.get("send", "").replace(",", " ").split()
     if not ({*sent} <= {"data", "model"} or (script and "code" in sent)):
         raise ConfigError(
@@ -328,6 +326,9 @@ def coordinate_run(
         given=given,
         paired=options.get("with"),
     )
+    open_port(request, config.link).listener.close()  # A refusal or a question comes at once.
+    from thinwire.launch.agent import meeting  # which imports torch
+
     # A script's screen is its own.
     activity = show_activity(config.json, "starting", config.verbose)
     with contextlib.nullcontext() if script else activity:
@@ -391,8 +392,6 @@ def coordinate_stored_job(
 
 def _get_relay_token(options: Mapping[str, str], address: str | None, resume: Path | None) -> str:
     """Return the token for ``--via``. Raises ConfigError if the options contradict a relay."""
-    from thinwire.launch.agent import meeting
-
     via = options.get("via")
     token = relay.read_env_token()
     if via is None:
@@ -402,6 +401,8 @@ def _get_relay_token(options: Mapping[str, str], address: str | None, resume: Pa
     if not via.strip():
         raise ConfigError("--via needs the relay's HOST:PORT")
     if not token:
+        from thinwire.launch.agent import meeting  # which imports torch
+
         token = meeting.load_relay_token(resume, via)
     if not token:
         raise ConfigError(f"--via needs the relay's token; type {relay.TOKEN}=… before the command")

@@ -213,6 +213,9 @@ def print_awaited(opening: Opening, invitation: Invitation) -> None:
         elif pair.name not in coming:
             fault = f"{pair.name} is paired, but dials {pair.address}, and will not find this"
             notify(f"note: {fault}; to change that, {invitation.format_move(pair)}")
+        elif pair.shown and pair.address == pair.shown != point.typed:
+            change = f"{pair.name} dials {pair.address}, but this machine is now at {point.typed}"
+            notify(f"note: {change}; if it does not come, {invitation.format_move(pair)}")
     command = f"thinwire join {shlex.quote(point.typed)} --key {invitation.key.text}"
     missing = request.nodes - 1 - len(coming)
     if coming and missing <= 0:

@@ -50,7 +50,7 @@ class JobJoiner(Joiner):
             self.handle_signal(signal.SIGTERM)
         self._record_model_files()
         # Ranks that train publish their steps by themselves.
-        is_working = self.ranks_began is not None or self.result == 0
+        is_working = self.ranks_began is not None or isinstance(self.result, int)
         activity = "working" if is_working else status_line.STATE.text
         progress = self.status_texts()[1] or activity
         if progress != self._progress:

@@ -47,6 +47,7 @@ class Pair:
         meeting: On the other machine, the ``listen`` and ``address`` at which they have met, or
             the ``via`` and ``token`` of their relay.
         options: On the staying machine, the values of each option that its owner has typed.
+        shown: On the other machine, the address that its last command with this pair has shown.
         consent: On the other machine, whether its user lets all runs use the staying one.
     """
 
@@ -60,6 +61,7 @@ class Pair:
     work_folder: str = ""
     meeting: Mapping[str, str] = dataclasses.field(default_factory=dict, repr=False)
     options: Mapping[str, Sequence[str]] = dataclasses.field(default_factory=dict)
+    shown: str = ""
     consent: str = IMPLIED
 
     @property

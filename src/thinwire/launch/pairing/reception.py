@@ -173,6 +173,7 @@ class Reception:
             address = parse(question.address, may_be_here=True).typed
             if address != pair.address:  # Later commands have to meet it there too.
                 pairs.update_pair(pair, address=address, meeting=self._invitation.meeting)
+            pairs.update_pair(pair, shown=self._invitation.address)
             if pair.secret not in (other.secret for other in self.invited):
                 return self._refusal
             self._let_in(pair)
@@ -223,6 +224,7 @@ class Reception:
             address=parse(question.address, may_be_here=True).typed,
             time=time.time(),
             meeting=self._invitation.meeting,
+            shown=self._invitation.address,
             # A caller may only claim the id of an earlier pair, so it does not inherit a yes.
             consent=NO if earlier and earlier.consent == NO else UNASKED,
         )
