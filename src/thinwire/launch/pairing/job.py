@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import os
 import signal
@@ -89,17 +90,20 @@ class JobJoiner(Joiner):
         if self.exit_code is not None:
             return
         super().on_end(code, line)
-        if self.starter_name:
-            self._record_model_files()
-            self._record_use(is_complete=code == 0 and self.phase_name == "complete")
-        if code > 128:  # The signal that the line names is only that of the staying process.
-            info = RunInfo.read_if_any(self.folder) if self.offer.is_recoverable else RunInfo()
-            line = (
-                f"stopped, with step {info.committed} of {info.steps} saved"
-                if info.committed
-                else ""
-            )
-        self._report_end(line.removeprefix("error: ").removeprefix("complete; "))
+        line = line.removeprefix("error: ").removeprefix("complete; ")
+        # The line of a stop names the signal with which the staying process has passed it on.
+        ending = self._describe_stop() if code > 128 else line
+        with contextlib.suppress(OSError):  # The job may have ended for the names of its files.
+            if self.starter_name:
+                self._record_model_files()
+                self._record_use(is_complete=code == 0 and self.phase_name == "complete")
+            self._report_end(ending)
+
+    def _describe_stop(self) -> str:
+        info = RunInfo.read_if_any(self.folder)
+        if self.offer.is_recoverable and info.committed:
+            return f"stopped, with step {info.committed} of {info.steps} saved"
+        return "stopped"
 
     def _report_end(self, line: str) -> None:
         """Tell the staying process why the job ends, and what it leaves."""
