@@ -30,7 +30,7 @@ from thinwire.config import by_name
 from thinwire.config.address import MeetingPoint
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.run_info import RunInfo
-from thinwire.launch.agent import meeting
+from thinwire.launch.agent import meeting, opening
 from thinwire.launch.coordinator.collector import CheckpointCollector
 from thinwire.launch.job import Job
 from thinwire.launch.local import launcher, processes, rank, worker, workers
@@ -272,7 +272,7 @@ class Recorder:
         patch.setattr(worker, "arrange_machines", self.arrange_machines)
         patch.setattr(preview, "preview_data", self.preview_data)
         patch.setattr(meeting, "_run_coordinator", self.run_coordinator)
-        patch.setattr(meeting, "_open_listener", open_listener)
+        patch.setattr(opening, "_open_listener", open_listener)
         patch.setattr(meeting, "preload_and_check", lambda *_, **__: None)
         patch.setattr(reachable, "find_reachable_step", lambda x, *_: RunInfo.read(x).committed)
         patch.setattr(work, "measure_coding", lambda *args: count_bytes(*args[:3]))
@@ -285,7 +285,7 @@ class Recorder:
             patch.setattr(dtypes, "devices", SimpleNamespace(**offered))
 
 
-def open_listener(config, request):
+def open_listener(link, request):
     listener = socket.create_server(("127.0.0.1", 0))
     return listener, MeetingPoint(*listener.getsockname())
 

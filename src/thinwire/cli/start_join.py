@@ -24,7 +24,7 @@ from thinwire.config.given import Given
 from thinwire.config.requests import ArrangeRequest, EvalRequest, StoredRunRequest
 from thinwire.config.run_info import RunInfo
 from thinwire.launch import preparing
-from thinwire.launch.agent.opening import LastMeeting, StartRequest, open_port
+from thinwire.launch.agent.opening import LastMeeting, StartRequest, try_opening
 from thinwire.launch.messages import show_activity
 from thinwire.launch.script import entry_point
 from thinwire.planning.arrange import rearranging
@@ -257,8 +257,7 @@ def try_meeting(
         paired=options.get("with"),
     )
     link = LinkConfig(interface=values.get("link.interface"), ports=values.get("link.ports"))
-    if not (request.via and (request.address or request.listen)):  # That is refused later.
-        open_port(request, link, may_ask=folder is None).listener.close()
+    try_opening(request, link, may_ask=folder is None)
 
 
 def coordinate_run(
@@ -326,7 +325,7 @@ def coordinate_run(
         given=given,
         paired=options.get("with"),
     )
-    open_port(request, config.link).listener.close()  # A refusal or a question comes at once.
+    try_opening(request, config.link)
     from thinwire.launch.agent import meeting  # which imports torch
 
     # A script's screen is its own.

@@ -127,6 +127,14 @@ class Opening(NamedTuple):
         return {"listen": (request.listen or str(self.port)).strip(), **address}
 
 
+def try_opening(request: StartRequest, link: LinkConfig, may_ask: bool = True) -> None:
+    """Ask the question of ``open_port`` early, and raise ConfigError if a command has the port."""
+    if running.list_commands():
+        open_port(request, link, may_ask).listener.close()
+    else:
+        choosing.choose_pairs(request.paired, _describe_need(request), may_ask)
+
+
 def open_port(request: StartRequest, link: LinkConfig, may_ask: bool = True) -> Opening:
     """Choose the paired machines, and listen where they dial. Raises ConfigError.
 
