@@ -114,7 +114,7 @@ def list_leftovers(pair: Pair) -> list[Leftover]:
     records = read_records(work)
     contents = {}
     for folder in sorted((work / _RUNS).glob("*-joined*")):
-        record = next((x for path, x in records.items() if is_folder_of(folder, path)), None)
+        record = records.get(work / locate_record(RunInfo.read_if_any(folder).run))
         if record is not None and is_result_elsewhere(folder, record):
             contents[folder] = "a finished run, whose result the other machine has got"
         elif any(folder.glob("**/step-*")):

@@ -173,7 +173,8 @@ class Reception:
             address = parse(question.address, may_be_here=True).typed
             if address != pair.address:  # Later commands have to meet it there too.
                 pairs.update_pair(pair, address=address, meeting=self._invitation.meeting)
-            pairs.update_pair(pair, shown=self._invitation.address)
+            if pair.shown != self._invitation.address:
+                pairs.update_pair(pair, shown=self._invitation.address)
             if pair.secret not in (other.secret for other in self.invited):
                 return self._refusal
             self._let_in(pair)
