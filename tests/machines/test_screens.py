@@ -27,7 +27,7 @@ def hold(run, step, *_):
     while Path(f"hold-{step}").exists():
         time.sleep(0.05)
 
-@before(tw.TextGenerator, "_run")
+@before(tw.TextGenerator, "predict_tokens")
 def hold_answer(*_):
     while Path("hold-answer").exists():
         Path("answers").touch()

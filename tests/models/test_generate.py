@@ -131,9 +131,9 @@ def test_a_stage_that_does_not_answer_is_named():
 @pytest.mark.parametrize(
     ("reply", "message"),
     [
-        (bytes(15), "15 bytes, less than a header"),
-        (bytes([2]) + bytes(15), "another version: 2"),
-        (bytes([1, 2]) + bytes(14), "is damaged"),
+        (bytes(5), "5 bytes, less than a header"),
+        (bytes([1]) + bytes(15), "another version: 1"),
+        (bytes([2, 2]) + bytes(14), "is damaged"),
     ],
 )
 def test_a_corrupt_reply_is_refused(reply, message):

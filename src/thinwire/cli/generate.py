@@ -56,10 +56,8 @@ def build_parser(
     nproc = "processes to start, each with a stage (default: as in training)"
     parser = build_run_parser(command, description, examples, nproc)
     system = 'the system prompt, or "" for none (default: that of most training chats)'
-    codec = "raw"
     if not defaults.converses:
         system += "; it implies --chat"
-        codec = "as in evaluation, but int8 instead of entropy"
     parser.add_argument("--system", metavar="TEXT", help=system)
     if not defaults.serves:  # There, each request names its model.
         parser.add_argument("--base", action="store_true", help="answer without the run's adapters")
@@ -76,7 +74,8 @@ def build_parser(
     text = "an image that the prompt shows, before it or at an <image>; it implies --chat"
     text = argparse.SUPPRESS if defaults.converses else f"{text}, and may be repeated"
     parser.add_argument("--image", dest="images", action="append", metavar="FILE", help=text)
-    parser.add_argument("--codec", help=f"codec for hidden states (default: {codec})")
+    text = "codec for hidden states, such as int8 for long prompts on a slow link"
+    parser.add_argument("--codec", help=f"{text} (default: raw, or the run's own if it is sparse)")
     several_machines.add_options(parser)
     return parser
 

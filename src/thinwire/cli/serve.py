@@ -144,7 +144,8 @@ def _start_server(
             line = f"serving {listed(names)} at {endpoint.url}  (Ctrl-C ends it)"
             print(line, flush=True)
         elif engine.loads == 1:
-            print(json.dumps({"url": endpoint.url, "models": names}), flush=True)
+            document = {"url": endpoint.url, "models": names, "context": engine.context}
+            print(json.dumps(document), flush=True)
 
     config, folder, request, _ = job
     plugins.load_all(config.plugin, quiet=True)

@@ -101,6 +101,20 @@ def is_direct(x: Tensor, form: str) -> bool:
     return is_few and _get_way(x.device, form, autocast_dtype(x)).is_direct
 
 
+def bind_codes(parts: Parts, rows: Tensor) -> weight_kernels.AddProduct | None:
+    """Return the direct product with the codes for inputs like ``rows``, if that is to be used."""
+    if rows.is_cpu:
+        return None
+    return weight_kernels.bind(parts, rows) if is_direct(rows, find_form(parts)) else None
+
+
+def bind_bfloat16(weight: Tensor, rows: Tensor) -> weight_kernels.AddProduct | None:
+    """Return the same as ``bind_codes``, for a matrix that is in bfloat16."""
+    if weight.dtype != torch.bfloat16 or rows.is_cpu:
+        return None
+    return bind_codes(weight_kernels.wrap_unquantized(weight), rows)
+
+
 def widen(parts: Parts, dtype: torch.dtype, chosen: Tensor | None = None) -> Tensor:
     """Return the values of ``widen_by_torch``, in the fastest way of their device."""
     way = _get_way(parts.codes.device, find_form(parts), dtype)
@@ -211,8 +225,15 @@ def _compare_product(stack: Parts, dtype: torch.dtype, widener: str) -> Comparis
     x = x.to(device)
     found = weight_kernels.multiply(x, stack, addend.to(device), chosen).cpu()
     tolerance = max(torch.finfo(dtype).eps, 1e-5)  # Sums in float32 have an error too.
-    if not (found - expected).norm() <= tolerance * expected.norm():
-        return Comparison(agrees=False)
+    # A bound launch goes around Triton's checks of its arguments. Its second call is the bound one.
+    add_product = weight_kernels.bind(Parts(*(part[_CHOSEN[0]] for part in stack)), x[:1])
+    assert add_product is not None
+    for _ in range(2):
+        bound = addend[:1].to(device, copy=True)
+        add_product(bound, x[:1])
+    for result, exact in ((found, expected), (bound.cpu(), expected[:1])):
+        if not (result - exact).norm() <= tolerance * exact.norm():
+            return Comparison(agrees=False)
     matrix = _enlarge(stack)
     return _time_both(
         lambda: weight_kernels.multiply(x[:1], matrix),

@@ -16,7 +16,7 @@ from peft.utils import ModulesToSaveWrapper
 from torch import Tensor, nn
 from torch.nn import functional
 
-from thinwire.models.held_casts import cast_weight
+from thinwire.models.bound_layers import Forward, bind_product, cast_weight, get_bound, hold_cast
 from thinwire.models.quantized import QuantizedLinear
 from thinwire.models.widening import autocast_dtype
 from thinwire.utils._torch_internals import has_forward_hooks, own_parameters
@@ -31,6 +31,8 @@ class Linear(lora.Linear):
     def forward(self, x: Tensor, *args: Any, **kwargs: Any) -> Tensor:
         if self.disable_adapters or self.merged or args or kwargs:
             return super().forward(x, *args, **kwargs)
+        if bound := get_bound(self, x, _bind_adapter):
+            return bound(x)
         (name,) = self.active_adapters
         rows = x.flatten(0, -2)
         if self.rounds_once and _can_round_once(self.base_layer, rows):
@@ -63,9 +65,42 @@ class Linear(lora.Linear):
         return functional.linear(rows, base.weight, torch.addmm(base.bias, low, up.T))
 
 
+def _bind_adapter(layer: Any, x: Tensor) -> Forward | None:
+    """Return the forward pass for inputs like ``x`` as three products, the base's being last."""
+    base = layer.base_layer
+    if layer.training or _is_wrapped(base):
+        return None
+    (name,) = layer.active_adapters
+    dtype = autocast_dtype(x)
+    width = x.shape[-1]
+    add_product = bind_product(base, x.reshape(-1, width).to(dtype))
+    down = hold_cast(layer.lora_A[name].weight, dtype)
+    up = hold_cast(layer.lora_B[name].weight, dtype)
+    if add_product is None or down is None or up is None:
+        return None
+    shape = *x.shape[:-1], len(up)
+    bias = up.new_zeros(()) if base.bias is None else base.bias.to(dtype)
+    factors = {"alpha": layer.scaling[name], "beta": int(base.bias is not None)}
+    down_t = down.T
+    up_t = up.T
+
+    def forward(x: Tensor) -> Tensor:
+        rows = x.reshape(-1, width).to(dtype)
+        out = torch.addmm(bias, torch.mm(rows, down_t), up_t, **factors)
+        add_product(out, rows)
+        return out.view(shape)
+
+    return forward
+
+
+def _is_wrapped(layer: nn.Module) -> bool:
+    """Return whether a call of a layer does more than the forward pass of its class."""
+    return "forward" in vars(layer) or has_forward_hooks(layer)
+
+
 def _can_round_once(layer: nn.Module, x: Tensor) -> bool:
     """Return whether a call of ``layer`` is only a product in 16 bits on CUDA."""
-    if not x.is_cuda or "forward" in vars(layer) or has_forward_hooks(layer):
+    if not x.is_cuda or _is_wrapped(layer):
         return False
     if type(layer) is QuantizedLinear:
         return autocast_dtype(x).itemsize == 2

@@ -15,8 +15,8 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from thinwire.models import weight_kernels
-from thinwire.models.held_casts import hold_cast
-from thinwire.models.kernel_choice import is_direct
+from thinwire.models.bound_layers import bind_linear, get_bound, hold_cast
+from thinwire.models.kernel_choice import bind_bfloat16, is_direct
 from thinwire.models.quantized import get_scratch, multiply_rows
 from thinwire.models.shells import extend_class
 from thinwire.models.tables import find_token_tables
@@ -91,12 +91,18 @@ class NarrowLinear(nn.Linear):
         for rows in self.weight.split(max(1, len(space) // self.in_features)):
             yield space[: rows.numel()].view_as(rows).copy_(rows)
 
+    def bind_product(self, rows: Tensor) -> weight_kernels.AddProduct | None:
+        """Return the product that widens while it multiplies, if that is the fastest."""
+        return None if rows.dtype == self.weight.dtype else bind_bfloat16(self.weight, rows)
+
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def forward(self, x: Tensor) -> Tensor:
         if _is_autocast_to(self.weight.dtype, x):
             return functional.linear(x, self.weight, self.bias)
         if not x.numel():  # A chunked head gets no positions in the stage's forward pass.
             return x.float().reshape(*x.shape[:-1], self.out_features)  # This keeps the graph.
+        if bound := get_bound(self, x.float(), bind_linear):
+            return bound(x)
         if x.is_cpu or x.is_meta:
             return multiply_rows(x.float(), self)
         x = autocast_input(x.float())
@@ -115,6 +121,10 @@ class WidenedLinear(nn.Linear):
     @property
     def _stored(self) -> Tensor:
         return cast(Tensor, own_parameters(self)["weight"])
+
+    def bind_product(self, rows: Tensor) -> weight_kernels.AddProduct | None:
+        """Return the product that widens while it multiplies, if that is the fastest."""
+        return bind_bfloat16(self._stored, rows) if rows.dtype == torch.float32 else None
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def forward(self, x: Tensor) -> Tensor:

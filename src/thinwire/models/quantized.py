@@ -2,7 +2,7 @@
 
 A weight is wide only while it is multiplied, in the backward pass too. A CPU widens as many rows at
 a time as its cache holds, and an accelerator widens the whole matrix. In generation, a CUDA device
-multiplies a few tokens with the codes directly.
+and a CPU with AVX2 multiply a few tokens with the codes directly.
 
 The buffers tell their format; ``native/nibbles.py`` has the layout of five and six bits.
 """
@@ -22,7 +22,8 @@ from torch.nn import functional
 
 from thinwire.models import weight_kernels
 from thinwire.models._transformers_internals import is_transposed
-from thinwire.models.kernel_choice import is_direct, widen
+from thinwire.models.bound_layers import bind_linear, get_bound
+from thinwire.models.kernel_choice import bind_codes, is_direct, widen
 from thinwire.models.widening import (
     Levels,
     Parts,
@@ -106,6 +107,8 @@ class QuantizedLinear(nn.Module):
         An accelerator adds the product to ``addend`` [rows, outputs] before it rounds, and may
         overwrite that.
         """
+        if addend is None and (bound := get_bound(self, x, bind_linear)):
+            return bound(x)
         if x.is_cpu:
             assert addend is None
             return multiply_rows(x, self)
@@ -116,6 +119,10 @@ class QuantizedLinear(nn.Module):
         else:
             y = _WholeProduct.apply(x, self, addend)  # type: ignore[no-untyped-call]
         return y if self.bias is None else y + self.bias.to(y.dtype)
+
+    def bind_product(self, rows: Tensor) -> weight_kernels.AddProduct | None:
+        """Return the product with the codes for inputs like ``rows``, if that is the fastest."""
+        return bind_codes(self._get_parts(), rows)
 
     def _get_parts(self) -> Parts:
         return Parts(self.codes, self.scales, self.columns, self.outliers)

@@ -52,11 +52,12 @@ def describe_layers(module: nn.Module, setting_types: tuple[type, ...]) -> Hasha
 def extend_class(layer: object, mixin: type) -> None:
     """Let the methods of ``mixin`` override those of one layer."""
     kind: type = type(layer)
-    layer.__class__ = _make_subclass(kind, mixin)
+    layer.__class__ = make_subclass(kind, mixin)
 
 
 @functools.cache
-def _make_subclass(kind: type, mixin: type) -> type:
+def make_subclass(kind: type, mixin: type) -> type:
+    """Return a class of the same name, in which the methods of ``mixin`` come first."""
     return type(kind.__name__, (mixin, kind), {"__module__": mixin.__module__})
 
 

@@ -7,6 +7,7 @@ matrices that ``chosen`` names are then read. Each launch writes only its argume
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -23,6 +24,9 @@ _WIDTH = 1024
 _WIDENED_ROWS = 4
 _MULTIPLIED_ROWS = 8
 _ALIGNMENT = 16  # bytes
+#: Adds the product of ``rows`` [tokens, inputs] and a weight to ``out`` [tokens, outputs], which is
+#: its first argument, is new, and has the same dtype.
+AddProduct = Callable[[Tensor, Tensor], object]
 
 
 def widen(parts: Parts, dtype: torch.dtype, chosen: Tensor | None = None) -> Tensor:
@@ -48,8 +52,7 @@ def multiply(
     outputs = arguments["outputs"]
     if missing := -x.shape[-1] % arguments["GROUP"]:
         x = functional.pad(x, (0, missing))
-    if not x.is_contiguous() or x.data_ptr() % _ALIGNMENT:
-        x = x.clone(memory_format=torch.contiguous_format)
+    x = _align(x)
     out = x.new_empty((*x.shape[:-1], outputs))
     tokens = out.numel() // outputs
     with triton_launch.use_device(out.device):
@@ -67,6 +70,34 @@ def multiply(
             **arguments,
         )
     return out
+
+
+def bind(parts: Parts, like: Tensor) -> AddProduct | None:
+    """Return ``multiply`` for rows ``like`` these, which adds in place on the current device.
+
+    It is None if the rows would need padding.
+    """
+    arguments = _describe_parts(parts, None)
+    if like.shape[-1] % arguments["GROUP"]:
+        return None
+    launch = triton_launch.bind(
+        "multiply_codes",
+        len(like) * -(-arguments["outputs"] // _MULTIPLIED_ROWS),
+        _WIDTH,
+        ("x", "addend", "out"),
+        fuses=True,
+        has_addend=1,
+        tokens=len(like),
+        ROWS=_MULTIPLIED_ROWS,
+        **arguments,
+    )
+    return lambda out, rows: launch(_align(rows), out, out)
+
+
+def _align(x: Tensor) -> Tensor:
+    if x.is_contiguous() and not x.data_ptr() % _ALIGNMENT:
+        return x
+    return x.clone(memory_format=torch.contiguous_format)
 
 
 def wrap_unquantized(weight: Tensor) -> Parts:

@@ -9,7 +9,7 @@ import contextlib
 import dataclasses
 import functools
 import itertools
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -167,15 +167,42 @@ def _raw(x: Tensor) -> Tensor:
     return x.view(torch.int16) if x.dtype == torch.bfloat16 else x
 
 
-def launch(
-    name: str, count: int, width: int = _TILE, fuses: bool = False, **arguments: Any
-) -> None:
+def launch(name: str, count: int, width: int = _TILE, fuses: bool = False, **arguments: Any) -> Any:
     """Queue ``count`` instances of a program, each of which works on ``width`` values.
 
     Only a program that ``fuses`` may round a product and a sum as one operation.
+
+    Returns:
+        The compiled kernel, or None under Triton's interpreter.
     """
     warps = min(8, max(1, width // _BLOCK))
-    program(name)[(count,)](**arguments, num_warps=warps, enable_fp_fusion=fuses)
+    return program(name)[(count,)](**arguments, num_warps=warps, enable_fp_fusion=fuses)
+
+
+def bind(
+    name: str, count: int, width: int, varying: Sequence[str], fuses: bool, **fixed: Any
+) -> Callable[..., None]:
+    """Return a function that launches a program with the tensors that ``varying`` names.
+
+    These must follow each other in the program's arguments, and keep their dtypes and alignment.
+    After the first call, the compiled kernel is launched without Triton's search for it.
+    """
+    names = program(name).arg_names
+    first = names.index(varying[0])
+    before = [fixed[argument] for argument in names[:first]]
+    after = [fixed[argument] for argument in names[first + len(varying) :]]
+    launch_compiled = None
+
+    def launch_bound(*tensors: Tensor) -> None:
+        nonlocal launch_compiled
+        if launch_compiled is not None:
+            launch_compiled(*before, *tensors, *after)
+            return
+        named = dict(zip(varying, tensors, strict=True))
+        if (kernel := launch(name, count, width, fuses, **fixed, **named)) is not None:
+            launch_compiled = kernel[count, 1, 1]
+
+    return launch_bound
 
 
 @functools.cache

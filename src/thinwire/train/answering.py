@@ -32,14 +32,14 @@ class _ChainedStages(nn.Module):
         self.config = getattr(stages[0], "config", None)
         self.images = getattr(stages[0], "images", None)
 
-    def new_cache(self) -> list[Any]:
-        return [stage.new_cache() for stage in self.stages]
+    def new_cache(self) -> tuple[Any, ...]:
+        return tuple(stage.new_cache() for stage in self.stages)
 
     def get_output_embeddings(self) -> nn.Module | None:
         head: nn.Module | None = self.stages[-1].get_output_embeddings()
         return head
 
-    def forward(self, x: Tensor, *, cache: list[Any], **options: Any) -> Tensor:
+    def forward(self, x: Tensor, *, cache: tuple[Any, ...], **options: Any) -> Tensor:
         for stage, stage_cache in zip(self.stages, cache, strict=True):
             x = stage(x, cache=stage_cache, **options)
         return x
@@ -89,7 +89,7 @@ class Answerer:
             yield None
             return
         stage: Any = run.stages[0] if len(run.stages) == 1 else _ChainedStages(run.stages)
-        generator = TextGenerator(stage, self._transport, "raw", deadline=self._timeout)
+        generator = TextGenerator(stage, self._transport, deadline=self._timeout)
         rows = run.pipeline.tied_rows
         fresh_rows = contextlib.nullcontext() if rows is None else rows.generating()
         with use_eval_mode(stage), fresh_rows, contextlib.closing(generator):

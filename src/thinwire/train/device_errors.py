@@ -6,7 +6,7 @@ import re
 
 import torch
 
-from thinwire.train.out_of_memory import find_oom_error
+from thinwire.utils.allocation import find_oom_error
 from thinwire.utils.console.words import describe_error, one_line
 from thinwire.utils.devices import MissingDeviceError
 from thinwire.utils.errors import iter_causes

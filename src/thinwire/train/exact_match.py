@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
-
-import torch
 
 from thinwire import ranks
 from thinwire.config.config import ConfigError
 from thinwire.models import TextGenerator
+from thinwire.models.generate.batches import answer_batch, group_prompts
 from thinwire.tasks.base import Reply
 from thinwire.tasks.pretrained.chats.replies import ReplyParser
 from thinwire.tasks.pretrained.preferences.tokens import extract_pair_prompt
@@ -22,15 +20,13 @@ from thinwire.tasks.pretrained.texts import Texts, read_eval_records
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.train.answering import Answerer, report_missing_cache, why_cannot_generate
 from thinwire.train.build import Run
-from thinwire.utils.console.bar import tracked
+from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console
 from thinwire.utils.console.words import counted
 
 _EXTRA_TOKENS = 8  # tokens more than the expected answer has, after which an answer is cut
 _EXTRA_THOUGHT_TOKENS = 256  # more than twice the expected tokens, if the model is to think
 _MAX_CHARS = 200  # characters of a text
-_MAX_ROWS = 32  # of a batch of prompts
-_MAX_POSITIONS = 1024  # of a batch of prompts, for all of which logits are computed
 
 
 def score_exact_match(run: Run, folder: Path, split: str, max_prompts: int) -> dict[str, Any]:
@@ -166,28 +162,21 @@ def _limit_tokens(prompt: Prompt, parser: ReplyParser) -> int:
     return len(prompt.answer) + _EXTRA_TOKENS
 
 
-def _batch_by_length(prompts: Sequence[Prompt]) -> Iterator[list[int]]:
-    """Yield the indices of prompts of equal length, which need no padding."""
-    order = sorted(range(len(prompts)), key=lambda k: (len(prompts[k].ids), len(prompts[k].answer)))
-    for length, group in itertools.groupby(order, lambda k: len(prompts[k].ids)):
-        rows = min(_MAX_ROWS, max(1, _MAX_POSITIONS // length))
-        while batch := list(itertools.islice(group, rows)):
-            yield batch
-
-
 def _generate_answers(
     generator: TextGenerator, prompts: Sequence[Prompt], parser: ReplyParser, max_length: int
 ) -> list[dict[str, Any]]:
-    limits = [_limit_tokens(prompt, parser) for prompt in prompts]
-    batches = list(_batch_by_length(prompts))
-    answers = {}
-    for batch in tracked("generating", batches, len(batches)):
-        ids = torch.tensor([prompts[k].ids for k in batch])
-        max_tokens = min(max(limits[k] for k in batch), max_length - ids.shape[1])
-        replies = generator.answers(ids, max_tokens, parser.stop_tokens)
-        for k, tokens in zip(batch, replies, strict=True):
-            answers[k] = _compare_reply(prompts[k], tokens[: limits[k]], parser)
-    return [answers[k] for k in range(len(prompts))]
+    ids = [prompt.ids for prompt in prompts]
+    limits = [min(_limit_tokens(x, parser), max_length - len(x.ids)) for x in prompts]
+    replies: dict[int, list[int]] = {}
+
+    def is_done(number: int, tokens: list[int]) -> bool:
+        return tokens[-1] in parser.stop_tokens or len(tokens) >= limits[number]
+
+    with Bar("generating", len(prompts)) as bar:
+        for batch in group_prompts(ids, limits, generator.count_batch_positions()):
+            replies |= answer_batch(generator, batch, is_done)
+            bar.advance(len(batch))
+    return [_compare_reply(prompt, replies[k], parser) for k, prompt in enumerate(prompts)]
 
 
 def _compare_reply(prompt: Prompt, tokens: list[int], parser: ReplyParser) -> dict[str, Any]:

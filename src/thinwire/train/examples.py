@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import math
 import time
+from collections.abc import Sequence
 from typing import Any
 
-import torch
 from rich.console import Console
 
 from thinwire.config.run_info import RunInfo
 from thinwire.models import TextGenerator
+from thinwire.models.generate.batches import answer_batch, group_prompts
 from thinwire.models.tracing.caches import describe_missing_cache
 from thinwire.tasks.pretrained.chats.replies import ReplyParser
 from thinwire.tasks.pretrained.texts import Texts
@@ -95,37 +95,46 @@ class BeforeAfterAnswers:
     def _generate_answers(self) -> dict[str, str]:
         """Return the greedy answer to each prompt; the ranks behind the first only serve it."""
         run = self._run
-        answers: dict[str, str] = {}
         if self._answerer is None:
-            return answers
+            return {}
         with self._answerer.open_generator() as generator:
             if generator is None:
-                return answers
+                return {}
             assert isinstance(run.data, Texts)
-            prompts = run.data.prompts
-            for prompt, ids in prompts:
-                limit = self._answerer.max_length - len(ids)
-                seconds = _TIME_LIMIT_S / len(prompts)
-                answers[prompt] = _generate_answer(generator, self._parser, ids, limit, seconds)
-        return answers
+            texts = [text for text, _ in run.data.prompts]
+            prompts = [ids for _, ids in run.data.prompts]
+            replies = _generate_replies(generator, self._parser, prompts, self._answerer.max_length)
+        return dict(zip(texts, replies, strict=True))
 
 
-def _generate_answer(
-    generator: TextGenerator, parser: ReplyParser, prompt: list[int], limit: int, seconds: float
-) -> str:
+def _generate_replies(
+    generator: TextGenerator, parser: ReplyParser, prompts: Sequence[list[int]], max_length: int
+) -> list[str]:
+    """Return the answer to each prompt, as far as it gets within the limits."""
+    thought_tokens = [0] * len(prompts)
+    answers: dict[int, list[int]] = {}
+    deadline = 0.0
+
+    def is_done(number: int, tokens: list[int]) -> bool:
+        nonlocal deadline
+        prompt = prompts[number]
+        now = time.monotonic()
+        if len(tokens) == 1:  # Each answer adds its share of the time, which excludes its prompt.
+            deadline = max(deadline, now) + _TIME_LIMIT_S / len(prompts)
+        if parser.parse(prompt, tokens, is_final=False).is_thinking:
+            thought_tokens[number] = len(tokens)
+        limit = min(thought_tokens[number], _MAX_THOUGHT_TOKENS) + _MAX_TOKENS
+        is_full = len(tokens) >= min(limit, max_length - len(prompt))
+        return is_full or tokens[-1] in parser.stop_tokens or now > deadline
+
+    lengths = [_MAX_TOKENS] * len(prompts)
+    for batch in group_prompts(prompts, lengths, generator.count_batch_positions()):
+        answers |= answer_batch(generator, batch, is_done)
+    return [_format_reply(parser, prompt, answers[k]) for k, prompt in enumerate(prompts)]
+
+
+def _format_reply(parser: ReplyParser, prompt: list[int], tokens: list[int]) -> str:
     """Return the answer without its thought, or say that the thought has not ended in time."""
-    tokens: list[int] = []
-    thought_tokens = 0
-    deadline = time.monotonic() + seconds
-    max_tokens = min(_MAX_THOUGHT_TOKENS + _MAX_TOKENS, limit)
-    stream = generator.tokens(torch.tensor(prompt), max_tokens, parser.stop_tokens)
-    with contextlib.closing(stream):
-        for token in stream:
-            tokens.append(token.id)
-            if parser.parse(prompt, tokens, is_final=False).is_thinking:
-                thought_tokens = len(tokens)
-            if len(tokens) - thought_tokens >= _MAX_TOKENS or time.monotonic() > deadline:
-                break
     reply = parser.parse(prompt, tokens)
     has_ended = not parser.stop_tokens.isdisjoint(tokens)
     text = reply.answer.strip()

@@ -15,15 +15,11 @@ from thinwire.config import by_name
 from thinwire.config.config import KINDS, PRETRAINED, TEXTS, Config, ConfigError
 from thinwire.pipeline.ahead_schedule import AHEAD
 from thinwire.utils import devices
+from thinwire.utils.allocation import find_oom_error, is_cpu_oom
 from thinwire.utils.console.errors import DoesNotFitError
 from thinwire.utils.console.words import listed
-from thinwire.utils.errors import iter_causes
 from thinwire.utils.units import bytes_text
 
-#: torch's allocator for RAM raises a plain RuntimeError, so only its text tells.
-_IN_RAM = re.compile("DefaultCPUAllocator")
-#: MPS, CUDA's driver and its libraries raise a plain RuntimeError.
-_ON_DEVICE = re.compile("backend out of memory|error: out of memory|STATUS_ALLOC_FAILED")
 _AMOUNT = re.compile(r"allocate ([\d.]+) (bytes|[KMG]i?B)")
 _SHIFTS = {"b": 0, "K": 10, "M": 20, "G": 30}
 _ACCOUNT = "thinwire_account"  # the attribute of a failed allocation that holds its _Account
@@ -41,20 +37,6 @@ class _Account:
     is_loading: bool
 
 
-def find_oom_error(error: BaseException | None) -> BaseException | None:
-    """Return the failed allocation among an error and its causes; None if there is none."""
-    for cause in iter_causes(error):
-        if _is_cpu_oom(cause) or isinstance(cause, torch.OutOfMemoryError):
-            return cause
-        if type(cause).__module__ in ("builtins", "torch") and _ON_DEVICE.search(str(cause)):
-            return cause
-    return None
-
-
-def _is_cpu_oom(error: BaseException) -> bool:
-    return isinstance(error, MemoryError) or bool(_IN_RAM.search(str(error)))
-
-
 @contextlib.contextmanager
 def annotate_oom(
     device: torch.device,
@@ -69,7 +51,7 @@ def annotate_oom(
         yield
     except Exception as error:
         failed = find_oom_error(error)
-        if failed is not None and _is_cpu_oom(failed) == (device.type == "cpu"):
+        if failed is not None and is_cpu_oom(failed) == (device.type == "cpu"):
             holders = _describe_memory_use(device, stages, optimizer)
             account = _Account(holders, is_loading=not stages)
             failed.add_note(f"memory: {account.holders}")
@@ -257,7 +239,7 @@ def _describe_oom(error: BaseException) -> str | None:
     account = getattr(failed, _ACCOUNT, None)
     if account:
         where = account.holders
-    elif _is_cpu_oom(failed):
+    elif is_cpu_oom(failed):
         where = "in RAM"
     else:
         where = "on the device"

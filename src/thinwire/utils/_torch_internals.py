@@ -33,6 +33,8 @@ is_wrapper_subclass = _is_wrapper
 preserving_versions = _unsafe_preserve_version_counter
 as_plain_tensors = torch._C.DisableTorchFunctionSubclass
 copy_each = torch._foreach_copy_
+#: Unlike ``rms_norm``, it keeps its dtype under autocast. Its first result is the output.
+fused_rms_norm = torch._fused_rms_norm
 
 CPU_ATTENTION = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu.default
 CPU_ATTENTION_BACKWARD = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu_backward.default

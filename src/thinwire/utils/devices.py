@@ -422,6 +422,12 @@ def memory(device: torch.device) -> Memory | None:
     return None
 
 
+def count_free_bytes(device: torch.device) -> int | None:
+    """Return the free memory of an accelerator or of the host, or None if it is unknown."""
+    own = memory(device)
+    return available_memory() if own is None else own.free
+
+
 def has_fixed_segments(device: torch.device) -> bool:
     """Return whether ``device`` is a CUDA device without expandable segments, once it is active.
 

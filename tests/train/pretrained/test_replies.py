@@ -11,12 +11,13 @@ from types import SimpleNamespace
 
 import pytest
 import tokenizers
+import torch
 import transformers
 
 from tests.models import todays
 from thinwire.config import by_name
 from thinwire.config.requests import GenerateRequest
-from thinwire.models import Token
+from thinwire.models import TextGenerator, Token
 from thinwire.tasks.base import Reply
 from thinwire.tasks.pretrained.chats.chat_setup import load_chat_setup
 from thinwire.tasks.pretrained.chats.rendering import ChatTemplate
@@ -141,14 +142,26 @@ def test_a_model_that_stops_in_the_thought_of_its_prompt_has_answered():
 def script_generator(reply, prompts):
     """Return a generator that always says the tokens of ``reply``, and notes its prompts."""
 
-    def say_tokens(prompt, most, ends):
+    def say_tokens(prompt, most, ends, progress):
         prompts.append(prompt.tolist())
         yield from (Token(token, 0.0, 0.0) for token in reply[:most])
 
-    def answer_batch(batch, most, ends):
-        return [reply[:most] for _ in batch]
+    return SimpleNamespace(tokens=say_tokens, sent_bytes=0)
 
-    return SimpleNamespace(tokens=say_tokens, answers=answer_batch, sent_bytes=0)
+
+def script_model(reply):
+    """Return a real generator whose model says the tokens of ``reply`` after any prompt."""
+
+    class Stage:
+        stage_index, num_stages = 0, 1
+
+        def new_cache(self):
+            return iter(reply)
+
+        def __call__(self, x, *, cache):
+            return torch.eye(max(reply) + 1)[next(cache)].expand(*x.shape, -1)
+
+    return TextGenerator(Stage())
 
 
 @pytest.mark.long_except("gpt-oss")
@@ -212,14 +225,15 @@ def think_and_answer(tokenizer, length):
 )
 def test_a_thought_does_not_take_the_tokens_of_an_example_unnoticed(length, shown):
     tokenizer, _, parser = build_parser("qwen3")
-    generator = script_generator(think_and_answer(tokenizer, length), [])
-    assert examples._generate_answer(generator, parser, [0], 4096, 1000).startswith(shown)
+    generator = script_model(think_and_answer(tokenizer, length))
+    (answer,) = examples._generate_replies(generator, parser, [[0]], 4096)
+    assert answer.startswith(shown)
 
 
 @pytest.mark.parametrize(("length", "is_exact"), [(100, True), (1000, False)])
 def test_an_answer_matches_after_another_thought(length, is_exact):
     tokenizer, _, parser = build_parser("qwen3")
-    generator = script_generator(think_and_answer(tokenizer, length), [])
+    generator = script_model(think_and_answer(tokenizer, length))
     prompt = Prompt("Where to?", [0], think_and_answer(tokenizer, 5))
     (result,) = exact_match._generate_answers(generator, [prompt], parser, 4096)
     assert (result["expected"], result["exact"]) == (ANSWER, is_exact)

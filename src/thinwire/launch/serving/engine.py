@@ -8,6 +8,7 @@ import json
 import os
 import secrets
 from collections.abc import AsyncGenerator, Callable
+from typing import Any
 
 from thinwire.launch.serving.request import ApiError
 from thinwire.train.jobs.serve import SERVER_VARIABLE, Order
@@ -26,11 +27,13 @@ class Engine:
 
     Attributes:
         has_base: Whether the ranks can switch to the base model.
+        context: The tokens of a prompt and its answer that the ranks' memory holds.
         loads: How often ranks have loaded the model.
     """
 
     def __init__(self, find_lost_machine: Callable[[], str], on_ready: Callable[[], None]) -> None:
         self.has_base = False
+        self.context = 0
         self.loads = 0
         self._find_lost_machine = find_lost_machine
         self._on_ready = on_ready
@@ -39,7 +42,7 @@ class Engine:
         self._turn = asyncio.Lock()
         self._requests = 0  # that wait, or are being answered
         self._number = 0  # of the last order
-        self._tokens = asyncio.Queue[tuple[int, int]]()
+        self._tokens = asyncio.Queue[list[Any]]()  # the rank's replies, without their number
 
     async def listen(self) -> None:
         """Let the workers that this process starts from now on connect."""
@@ -51,14 +54,14 @@ class Engine:
             greeting = await asyncio.wait_for(reader.readline(), _GREETING_S)
             if not secrets.compare_digest(greeting[:34], f'["{self._secret}'.encode()):
                 return
-            _, self.has_base = json.loads(greeting)
+            _, self.has_base, self.context = json.loads(greeting)
             self._rank = rank
             self.loads += 1
             self._on_ready()
             async for line in reader:
-                number, token, cached = json.loads(line)
+                number, *reply = json.loads(line)
                 if number == self._number:  # Others were on their way when an answer was ended.
-                    self._tokens.put_nowait((token, cached))
+                    self._tokens.put_nowait(reply)
 
     def check_available(self) -> asyncio.StreamWriter:
         """Return the connection to the first rank. Raises ApiError if no answer can be had now."""
@@ -75,7 +78,7 @@ class Engine:
         """Yield each token with the number of cached positions, until this is closed.
 
         Raises:
-            ApiError: The queue is full, or a machine or a rank is lost.
+            ApiError: The queue is full, memory has run out, or a machine or a rank is lost.
         """
         if self._requests > _MAX_WAITING:
             message = f"{_MAX_WAITING} requests are waiting already. Try again later."
@@ -87,7 +90,7 @@ class Engine:
                 self._send(rank, order)
                 try:
                     while True:
-                        yield await self._wait_for_token(rank)
+                        yield _parse_reply(await self._wait_for_token(rank))
                 finally:
                     self._send(rank, Order())
         finally:
@@ -99,7 +102,7 @@ class Engine:
         if not rank.is_closing():
             rank.write(json.dumps(vars(order) | {"number": self._number}).encode() + b"\n")
 
-    async def _wait_for_token(self, rank: asyncio.StreamWriter) -> tuple[int, int]:
+    async def _wait_for_token(self, rank: asyncio.StreamWriter) -> list[Any]:
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_CHECK_S):
@@ -108,3 +111,11 @@ class Engine:
                 message = "The model has failed during this answer, and is being loaded again."
                 raise ApiError(503, message, code="model_loading")
             self.check_available()
+
+
+def _parse_reply(reply: list[Any]) -> tuple[int, int]:
+    if len(reply) == 1:  # A status of 5xx would invite the client to repeat its request.
+        message = f"The messages are too long for the free memory: {reply[0]}."
+        raise ApiError(400, message, "messages", "context_length_exceeded")
+    token, cached = reply
+    return token, cached

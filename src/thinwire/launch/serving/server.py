@@ -33,6 +33,7 @@ _MAX_BODY = 4 << 20  # bytes
 #: A prompt with more characters for each token of the context is refused before it is tokenized.
 _MAX_TOKEN_CHARS = 32
 _CLIENT_S = 30.0  # for a client to send its body, or to take the next piece of a stream
+_KEEP_ALIVE_S = 2.0  # of silence in a stream, after which it gets a comment
 _RETRY_S = 5
 _BASE = "base"
 _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -127,7 +128,7 @@ class Server:
 
     def _describe_model(self, name: str) -> dict[str, Any]:
         model = {"id": name, "object": "model", "created": self._created, "owned_by": "thinwire"}
-        return model | {"max_model_len": self._served.generation.max_length}
+        return model | {"max_model_len": self._engine.context}
 
     def _find_model(self, name: str | None) -> str:
         self._engine.check_available()
@@ -169,7 +170,7 @@ class Server:
         top_p = defaults.top_p if chat.top_p is None else chat.top_p
         order = Order(
             prompt=prompt,
-            max_tokens=min(chat.max_tokens or defaults.tokens, generation.max_length - len(prompt)),
+            max_tokens=min(chat.max_tokens or defaults.tokens, self._engine.context - len(prompt)),
             ends=[*generation.stop_tokens(as_message=True)],
             temperature=temperature if top_p else 0.0,  # No mass leaves the most likely token.
             top_p=top_p or 1.0,
@@ -180,20 +181,21 @@ class Server:
 
     def _encode(self, chat: ChatRequest) -> list[int]:
         generation = self._served.generation
+        max_length = self._engine.context
         messages = chat.make_chat(self._system)
         characters = sum(len(message["content"]) for message in messages)
         size = f"{characters:,} characters"
-        if characters <= _MAX_TOKEN_CHARS * generation.max_length:
+        if characters <= _MAX_TOKEN_CHARS * max_length:
             try:
                 prompt: list[int] = generation.encode_chat(messages).tolist()
             except ConfigError as error:
                 raise refuse(self._blame(chat), f"can't be put into a prompt: {error}") from None
             if not prompt:
                 raise refuse("messages", "give an empty prompt")
-            if len(prompt) < generation.max_length:
+            if len(prompt) < max_length:
                 return prompt
             size = f"{len(prompt):,} tokens"
-        context = f"The model's context has {generation.max_length:,} tokens, answer included"
+        context = f"The model's context has {max_length:,} tokens, answer included"
         message = f"{context}, but 'messages' have {size}."
         raise ApiError(400, message, "messages", "context_length_exceeded")
 
@@ -243,26 +245,47 @@ async def _read_body(request: web.Request) -> bytes:
 async def _stream(
     request: web.Request, answer: Answer, deltas: AsyncGenerator[dict[str, Any], None]
 ) -> web.StreamResponse:
-    """Send an answer as server-sent events. Until its first token, an error has its own status."""
+    """Send an answer as server-sent events. Until the first byte, an error has its own status."""
     headers = {"Content-Type": "text/event-stream", "Cache-Control": "no-cache"}
     response = web.StreamResponse(headers=headers)
+    writing = asyncio.Lock()
+    written_at = time.monotonic()
+
+    async def write(text: str) -> None:
+        nonlocal written_at
+        # The others in the queue wait for this client.
+        async with writing, asyncio.timeout(_CLIENT_S):
+            await response.prepare(request)
+            await response.write(text.encode())
+        written_at = time.monotonic()
 
     async def send(*events: str) -> None:
-        await response.prepare(request)
-        async with asyncio.timeout(_CLIENT_S):  # The others in the queue wait for this client.
-            await response.write("".join(f"data: {event}\n\n" for event in events).encode())
+        await write("".join(f"data: {event}\n\n" for event in events))
 
-    with contextlib.suppress(OSError):  # The client has hung up, or reads nothing.
-        try:
-            async for delta in deltas:
-                chunks = answer.format_chunks(delta)
-                if chunks:
-                    await send(*map(json.dumps, chunks))
-            await send("[DONE]")
-        except ApiError as error:
-            if not response.prepared:
-                raise
+    async def keep_alive() -> None:
+        """Keep clients and proxies from giving up in the queue, a long prompt or a tool's call."""
+        with contextlib.suppress(OSError):
+            while True:
+                await asyncio.sleep(written_at + _KEEP_ALIVE_S - time.monotonic())
+                if time.monotonic() >= written_at + _KEEP_ALIVE_S:
+                    await write(": keep-alive\n\n")
+
+    keeping_alive = asyncio.create_task(keep_alive())
+    try:
+        async for delta in deltas:
+            chunks = answer.format_chunks(delta)
+            if chunks:
+                await send(*map(json.dumps, chunks))
+        await send("[DONE]")
+    except ApiError as error:
+        if not response.prepared:
+            raise
+        with contextlib.suppress(OSError):
             await send(json.dumps(error.to_json()))
+    except OSError:  # The client has hung up, or reads nothing.
+        pass
+    finally:
+        keeping_alive.cancel()
     return response
 
 

@@ -53,8 +53,13 @@ class _Generator:
         self._model, self._sampling = model.assemble_model().eval(), sampling
         self._stage = model.only_stage
 
-    def tokens(self, prompt: Tensor, most: int, end: Collection[int] = ()) -> Iterator[Token]:
-        """Yield up to ``most`` tokens that answer ``prompt``, stopping after one of ``end``."""
+    def tokens(
+        self, prompt: Tensor, most: int, end: Collection[int] = (), *, progress: object = None
+    ) -> Iterator[Token]:
+        """Yield up to ``most`` tokens that answer ``prompt``, stopping after one of ``end``.
+
+        The prompt is one pass, so there is no ``progress`` to report.
+        """
         settings = {"max_new_tokens": most, "max_length": None, **self._sampling}
         settings |= {"eos_token_id": sorted(end)} if end else {}
         prompt = prompt.to(next(self._model.parameters()).device)

@@ -39,6 +39,10 @@ _HELP = f"""/base, /tuned   let the base model answer, or the fine-tuned one
 {_QUOTES}             begin and end a message of several lines"""
 
 
+class PromptStopped(Exception):
+    """Says that ``Show`` has stopped an answer while its prompt was being read."""
+
+
 class ChatModel(NamedTuple):
     """The functions of a loaded model; ``switch(True)`` selects the base model."""
 
@@ -233,7 +237,10 @@ class Conversation:
                 turn = self._model.answer(prompt, print_pieces)
             printer.finish()
             was_stopped = not print_pieces("", "\n" if self._is_tty else "")
-        except ConfigError as error:  # The conversation has outgrown the model.
+        except PromptStopped:
+            say(self._screen, "The message was not read to its end, and is left out.")
+            return
+        except ConfigError as error:  # The conversation has outgrown the model or the memory.
             raise ConfigError(f"{error}; /clear begins a new conversation") from None
         except OSError as error:
             if error.errno not in FULL_DISK:

@@ -5,21 +5,22 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import statistics
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import torch
+from rich.console import Console
 from torch import Tensor
 
 import thinwire as tw
 from thinwire import ranks
-from thinwire.codecs.budget import BudgetCodec
 from thinwire.config.config import Config, ConfigError, LoraConfig, ResolvedConfig
 from thinwire.config.requests import GenerateRequest
 from thinwire.data import image_chats
 from thinwire.data.record import Record
 from thinwire.models import TextGenerator, Token
+from thinwire.models.generate import StageMemoryError
 from thinwire.models.linear_attention import compile_kernels
 from thinwire.planning import precision
 from thinwire.planning.waiting import wait_for_all_ranks
@@ -40,6 +41,7 @@ from thinwire.train.jobs import conversation, result, serve
 from thinwire.train.jobs.start import ProcessInfo
 from thinwire.train.place import RankPlace
 from thinwire.utils.console import status_line
+from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.errors import blame
 from thinwire.utils.console.reply_printer import ReplyPrinter
 from thinwire.utils.console.screen import console, say, say_detail, waiting
@@ -67,8 +69,7 @@ def run_generation(
     transport, _, _ = build_transports(config, place)
     if run_folder.is_stand_in and not config.lora.adapter:  # There is no base to switch to.
         config = ResolvedConfig.freeze(config, lora=LoraConfig())
-    forward = config.plan.forward
-    codec = request.codec or _choose_codec(forward, request.converses)
+    codec = request.codec or _choose_codec(config.plan.forward)
     local = generation.make_local_generator(request.temperature, request.top_p, request.seed)
     if local is None:
         report_missing_cache([module], screen)
@@ -82,10 +83,11 @@ def run_generation(
         deadline=config.pipeline.first_deadline,
         processor_for=generation.processor_for,
     )
-    if request.base:
-        switch_weights(True)
     if local is None:  # Even a single text is computed again after an overflow.
         generator.keep_caches(switch_weights)
+        switch_weights = generator.switch_weights  # Each cache is marked with its weights.
+    if request.base and not place.rank:
+        switch_weights(True)
 
     def answer_prompt(prompt: Tensor, show: conversation.Show) -> dict[str, Any]:
         answer = _generate_answer(generator, generation, request, prompt, show)
@@ -98,20 +100,45 @@ def run_generation(
     else:
         for note in generation.notes:
             say(screen, f"note: {note}")
-        if request.serves:
-            serve.answer_orders(generator, has_base=config.lora.rank is not None)
-        elif request.converses:
-            model = conversation.ChatModel(
-                generation.encode_chat, answer_prompt, generator.switch_weights
-            )
+        if request.converses:
+            generation.max_length = _agree_on_context(generator, generation.max_length, screen)
             marker = process.answering if process else None
-            chat = conversation.Conversation(config, request, model, marker)
-            document = chat.run_loop(conversation.choose_system_prompt(request, generation))
+            document = _converse(config, request, generation, generator, answer_prompt, marker)
         else:
             document = _answer_once(generation, request, answer_prompt, config.json, shown)
     generator.close()
     transport.close()
     return document
+
+
+def _converse(
+    config: Config,
+    request: GenerateRequest,
+    generation: GenerationSetup,
+    generator: TextGenerator,
+    answer: conversation.Answer,
+    marker: Path | None,
+) -> dict[str, Any]:
+    """Answer the server's orders or the user's messages, until there are no more."""
+    if request.serves:
+        has_base = config.lora.rank is not None
+        serve.answer_orders(generator, has_base, generation.max_length)
+        return {}
+    model = conversation.ChatModel(generation.encode_chat, answer, generator.switch_weights)
+    chat = conversation.Conversation(config, request, model, marker)
+    document = chat.run_loop(conversation.choose_system_prompt(request, generation))
+    return document | {"context": generation.max_length}
+
+
+def _agree_on_context(generator: TextGenerator, max_length: int, screen: Console) -> int:
+    """Return and announce how many tokens a conversation may have on these machines."""
+    with waiting(screen, "trying how long a context fits …"):
+        context = generator.agree_on_context(max_length)
+    line = f"context: {counted(context, 'token')}"
+    if context < max_length:
+        line += f" of the model's {max_length:,}, since the free memory holds no more"
+    say(screen, line)
+    return context
 
 
 def prepare_generation(config: Config, folder: Path, request: GenerateRequest) -> GenerationSetup:
@@ -260,16 +287,11 @@ def _continue_text(
     return document
 
 
-def _choose_codec(forward: str, is_exact: bool = False) -> str:
-    """Return the codec for the hidden states of a run that was trained with this scheme.
-
-    With ``is_exact`` they are sent as they are, unless the scheme has become a part of the model.
-    """
-    if forward == "off" or (is_exact and not tw.scheme(forward).sparse):
+def _choose_codec(forward: str) -> str:
+    """Return the lossless codec, unless the run's scheme has become a part of its model."""
+    if forward == "off" or not tw.scheme(forward).sparse:
         return "raw"
-    stateless = tw.scheme(forward).stateless()
-    # A single token has no others with which to share a budget.
-    return "int8" if isinstance(stateless.codec_at(0), BudgetCodec) else str(stateless)
+    return str(tw.scheme(forward).stateless())
 
 
 class _Answer:
@@ -322,15 +344,37 @@ def _generate_answer(
         shown = Reply(shown.thought + thought, shown.answer + text)
         return show(thought, text)
 
-    with contextlib.closing(generator.tokens(prompt, min(request.tokens, room), ends)) as tokens:
+    bar = Bar("reading the prompt", len(prompt), console(to_stderr=True))
+    sent = 0
+
+    def report_progress(positions: int) -> bool:
+        nonlocal sent
+        bar.advance(positions - sent)
+        sent = positions
+        return show("", "")
+
+    tokens = generator.tokens(prompt, min(request.tokens, room), ends, progress=report_progress)
+    with bar, contextlib.closing(tokens), _explain_memory():
         for token in tokens:
+            if not answer.tokens:
+                bar.advance(len(prompt))
             answer.tokens.append(token)
             answer.first_bytes = answer.first_bytes or generator.sent_bytes
             answer.has_ended = token.id in ends
             if not show_new_text(is_final=False):
                 break
+    if not answer.tokens:
+        raise conversation.PromptStopped
     show_new_text(is_final=True)
     return answer
+
+
+@contextlib.contextmanager
+def _explain_memory() -> Iterator[None]:
+    try:
+        yield
+    except StageMemoryError as error:
+        raise ConfigError(f"{error}; shorten the text, or free some memory") from None
 
 
 def _summarize_answer(

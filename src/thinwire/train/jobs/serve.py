@@ -1,9 +1,10 @@
 """The first rank's side of ``thinwire serve``: it takes prompts from the server, and sends tokens.
 
 The server runs in the process that has started this rank, and listens on loopback. Each message is
-a line of JSON. The rank begins with the secret from its environment, and whether it has the base
-model too. It answers each ``Order`` with one ``[number, token, cached positions]`` for each token.
-Any later order ends that answer.
+a line of JSON. The rank begins with the secret from its environment, whether it has the base
+model too, and its context. It answers each ``Order`` with one ``[number, token, cached positions]``
+for each token, or with ``[number, reason]`` if memory runs out. Any later order ends that answer,
+also in the middle of its prompt.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from collections.abc import Sequence
 import torch
 
 from thinwire.models import TextGenerator
+from thinwire.models.generate import StageMemoryError
 from thinwire.utils.json_records import parse_record
 
 #: Has the server's port and its secret. Unlike the job, it does not reach other machines.
@@ -40,28 +42,33 @@ class Order:
     is_base: bool = False
 
 
-def answer_orders(generator: TextGenerator, has_base: bool) -> None:
+def answer_orders(generator: TextGenerator, has_base: bool, context: int) -> None:
     """Generate for the server until that closes the connection."""
     port, secret = os.environ[SERVER_VARIABLE].split()
     orders = queue.SimpleQueue[Order | None]()
     with socket.create_connection(("127.0.0.1", int(port))) as server:
         server.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         threading.Thread(target=_read_orders, args=(server, orders), daemon=True).start()
-        _send(server, secret, has_base)
+        _send(server, secret, has_base, context)
         is_base = False
         for order in iter(orders.get, None):
-            if not order.prompt:
+            if not order.prompt or not orders.empty():  # Its client may have left already.
                 continue
             if order.is_base != is_base:
                 is_base = order.is_base
                 generator.switch_weights(is_base)
             generator.set_sampling(order.temperature, order.top_p, order.seed)
-            tokens = generator.tokens(torch.tensor(order.prompt), order.max_tokens, order.ends)
-            with contextlib.closing(tokens):
+            prompt = torch.tensor(order.prompt)
+            tokens = generator.tokens(
+                prompt, order.max_tokens, order.ends, progress=lambda _: orders.empty()
+            )
+            try:
                 for token in tokens:
                     _send(server, order.number, token.id, generator.cached_positions)
                     if not orders.empty():
                         break
+            except StageMemoryError as error:
+                _send(server, order.number, str(error))
 
 
 def _read_orders(server: socket.socket, orders: queue.SimpleQueue[Order | None]) -> None:

@@ -1,0 +1,41 @@
+"""Recognizes a failed allocation on any device."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Iterator
+
+import torch
+
+from thinwire.utils.errors import iter_causes
+
+#: torch's allocator for RAM raises a plain RuntimeError, so only its text tells.
+_IN_RAM = re.compile("DefaultCPUAllocator")
+#: MPS, CUDA's driver and its libraries raise a plain RuntimeError.
+_ON_DEVICE = re.compile("backend out of memory|error: out of memory|STATUS_ALLOC_FAILED")
+
+
+def find_oom_error(error: BaseException | None) -> BaseException | None:
+    """Return the failed allocation among an error and its causes; None if there is none."""
+    for cause in iter_causes(error):
+        if is_cpu_oom(cause) or isinstance(cause, torch.OutOfMemoryError):
+            return cause
+        if type(cause).__module__ in ("builtins", "torch") and _ON_DEVICE.search(str(cause)):
+            return cause
+    return None
+
+
+def is_cpu_oom(error: BaseException) -> bool:
+    """Return whether an error is a failed allocation in RAM."""
+    return isinstance(error, MemoryError) or bool(_IN_RAM.search(str(error)))
+
+
+@contextlib.contextmanager
+def suppress_oom() -> Iterator[None]:
+    """Leave the block if an allocation fails. Its tensors are freed only behind the block."""
+    try:
+        yield
+    except Exception as error:
+        if find_oom_error(error) is None:
+            raise
