@@ -23,10 +23,13 @@ from tests.machines.test_chat import FINETUNE, QUESTIONS, TOKENS, expected_turns
 from tests.models import todays
 from thinwire.cli import generate, main, serve
 from thinwire.launch.serving import engine
+from thinwire.launch.serving import server as http_server
 from thinwire.launch.serving.request import ApiError, parse_request
+from thinwire.models.generate import StageMemoryError
 from thinwire.train.jobs.serve import answer_orders
 
 HELLO = [{"role": "user", "content": "Hello"}]
+CONTEXT = 1500  # that the scripted ranks announce
 PATH = "/v1/chat/completions"
 PARAMETERS = {"city": {"type": "string", "description": "a"}}
 PARAMETERS |= {"days": {"type": "integer", "description": "b"}}
@@ -86,9 +89,9 @@ class Endpoint:
             response = connection.getresponse()
             return response.status, json.load(response)
 
-    def script(self, tokens, pause_s=0):
-        """Let the scripted ranks answer with these tokens."""
-        (self.folder / "script.json").write_text(json.dumps([tokens, pause_s]))
+    def script(self, tokens, pause_s=0, pieces=0):
+        """Let the scripted ranks answer with these tokens, or run out of memory for None."""
+        (self.folder / "script.json").write_text(json.dumps([tokens, pause_s, pieces]))
 
 
 class ScriptedGenerator:
@@ -102,9 +105,15 @@ class ScriptedGenerator:
     def set_sampling(self, temperature, top_p, seed):
         pass
 
-    def tokens(self, prompt, most, ends):
-        tokens, pause_s = json.loads(Path("script.json").read_text())
+    def tokens(self, prompt, most, ends, progress):
+        tokens, pause_s, pieces = json.loads(Path("script.json").read_text())
         Path("prompt.json").write_text(json.dumps(prompt.tolist()))
+        for piece in range(pieces):
+            time.sleep(0.05)
+            if not progress(piece):
+                return
+        if tokens is None:
+            raise StageMemoryError("stage 1 has run out of memory")
         count = 0
         try:
             for token in tokens[:most]:
@@ -117,8 +126,9 @@ class ScriptedGenerator:
 
 def serve_script(*words):
     """Run the command, with scripted ranks in its own process and a queue of two."""
-    generate.launcher.launch = lambda *_: answer_orders(ScriptedGenerator(), True)
+    generate.launcher.launch = lambda *_: answer_orders(ScriptedGenerator(), True, CONTEXT)
     engine._MAX_WAITING = 2
+    http_server._KEEP_ALIVE_S = 0.2
     return forks.command(("serve", "model", "--port=0", *words))
 
 
@@ -235,6 +245,25 @@ def test_a_client_that_hangs_up_ends_its_answer_and_a_full_queue_refuses(qwen):
     assert "broken off" in qwen.process.err.read_text()
 
 
+def test_a_long_prompt_gets_keep_alives_and_ends_when_its_client_hangs_up(qwen):
+    qwen.script([], pieces=10_000)  # These would take longer than the next request may.
+    streamed = qwen.send({"messages": HELLO, "stream": True})
+    with contextlib.closing(streamed), streamed.getresponse() as response:
+        assert [response.readline() for _ in range(4)] == [b": keep-alive\n", b"\n"] * 2
+    say(qwen, "Hi<|im_end|>", pause_s=0.1)
+    assert qwen.collect().message.content == "Hi"
+
+
+def test_the_context_is_that_of_the_ranks_and_a_lack_of_memory_fails_one_answer(qwen):
+    assert {model.max_model_len for model in qwen.client.models.list()} == {CONTEXT}
+    qwen.script(None)
+    status, document = qwen.post({"messages": HELLO})
+    assert (status, document["error"]["code"]) == (400, "context_length_exceeded")
+    assert "stage 1 has run out of memory" in document["error"]["message"]
+    say(qwen, "Hi<|im_end|>")
+    assert qwen.create().choices[0].message.content == "Hi"
+
+
 def test_bad_requests_get_an_error_in_openais_form_and_the_next_one_works(qwen):
     say(qwen, "Hi<|im_end|>")
     good = {"messages": HELLO}
@@ -244,7 +273,7 @@ def test_bad_requests_get_an_error_in_openais_form_and_the_next_one_works(qwen):
 
     for (status, document), expected in [
         (qwen.post(b"{"), (400, None)),
-        (qwen.post(long(2000)), (400, "context_length_exceeded")),
+        (qwen.post(long(CONTEXT // 2)), (400, "context_length_exceeded")),
         (qwen.post(long(500_000)), (400, "context_length_exceeded")),
         (qwen.post(long(1_000_000)), (413, None)),
         (qwen.post(good | {"model": "other"}), (404, "model_not_found")),

@@ -1,10 +1,25 @@
 """``TextGenerator`` samples as documented, and reports bad input and broken links."""
 
+import contextlib
+import random
+import threading
+
 import pytest
 import torch
 from torch.nn import functional
 
 import thinwire as tw
+from thinwire.models.generate.batches import answer_batch, group_prompts
+from thinwire.models.generate.messages import (
+    Capacity,
+    Opening,
+    Piece,
+    Sampling,
+    decode_message,
+    encode_message,
+)
+from thinwire.models.generate.worker import Worker
+from thinwire.models.images.table import FIRST_ID
 from thinwire.tools.check.ranks import DEADLINE, together
 from thinwire.utils.errors import FrameError
 
@@ -126,6 +141,124 @@ def test_a_stage_that_does_not_answer_is_named():
     generator = tw.TextGenerator(counting(0, 2), tw.MemoryTransport(2), "raw", deadline=0.001)
     with pytest.raises(tw.LinkError, match="stage 0: no token from stage 1"):
         ids(generator, [1], 1)
+
+
+def test_equally_likely_tokens_enter_the_nucleus_in_order():
+    generator = tw.TextGenerator(
+        Stage(lambda x: torch.zeros(*x.shape, 4)), temperature=1, top_p=0.5
+    )
+    answers = generator.answers(torch.zeros(50, 1, dtype=torch.int64), 1, ())
+    assert {token for (token,) in answers} == {0, 1}
+
+
+def on_two_stages(first, last, use):
+    """Return the result of ``use`` for stages that compute the functions ``first`` and ``last``."""
+
+    def work(rank, transport):
+        stage = Stage((first, last)[rank], rank, 2)
+        with contextlib.closing(tw.TextGenerator(stage, transport, deadline=DEADLINE)) as generator:
+            return generator.serve() if rank else use(generator)
+
+    return together(work, 2)[0]
+
+
+@pytest.mark.parametrize(("dtype", "size"), [("float32", 4), ("bfloat16", 2), ("float16", 2)])
+def test_a_prompt_crosses_exactly_in_pieces_and_no_wider_than_it_was_computed(dtype, size):
+    table = torch.randn(1200, 64, generator=torch.Generator().manual_seed(0))
+    table = table.to(getattr(torch, dtype)).float()
+    received = []
+
+    def use(generator):
+        generator.answers(torch.arange(1200).expand(2, -1), 1, ())
+        return generator.sent_bytes
+
+    sent = on_two_stages(lambda x: table[x], lambda x: received.append(x) or x, use)
+    assert [x.shape[1] for x in received] == [256] * 4 + [176]
+    assert torch.equal(torch.cat(received, 1), table.expand(2, -1, -1))
+    assert sent // table.numel() == size  # Equal rows are sent once.
+
+
+def test_the_first_stage_computes_ahead_but_stops_soon():
+    computed = []
+    is_ahead = threading.Event()
+
+    def first(x):
+        computed.append(x.shape[1])
+        if len(computed) == 3:
+            is_ahead.set()
+        return functional.one_hot(x, VOCABULARY).float()
+
+    def last(x):
+        assert is_ahead.wait(DEADLINE)
+        return x
+
+    def use(generator):
+        prompt = torch.ones(100_000, dtype=torch.int64)
+        assert not [*generator.tokens(prompt, 1, progress=lambda sent: sent < 2000)]
+        return ids(generator, [5], 1)
+
+    assert on_two_stages(first, last, use) == [5]
+    assert computed == [512] * 4 + [1]
+
+
+def test_a_cache_of_an_unknown_kind_gets_its_prompt_in_one_pass():
+    lengths = []
+    stage = Stage(lambda x: lengths.append(x.shape[1]) or torch.zeros(*x.shape, 2))
+    stage.new_cache = list
+    answers = answer_batch(tw.TextGenerator(stage), {0: [1] * 600, 1: [1] * 604}, lambda *_: True)
+    assert answers == {0: [0], 1: [0]}
+    assert lengths == [600, 1, 1, 1, 1]
+
+
+@pytest.mark.parametrize("failing", [0, 1, 2])
+def test_a_stage_that_runs_out_of_memory_fails_one_text_and_halves_a_batch(failing):
+    def work(rank, transport):
+        stage = counting(rank, 3)
+        forward = stage.forward
+
+        def forward_if_small(x):
+            if rank == failing and x.shape[:2].numel() > 4:
+                raise torch.OutOfMemoryError("out of memory")
+            return forward(x)
+
+        stage.forward = forward_if_small
+        with contextlib.closing(tw.TextGenerator(stage, transport, deadline=DEADLINE)) as first:
+            if rank:
+                return first.serve()
+            with pytest.raises(torch.OutOfMemoryError, match=f"stage {failing} .* 5,000 tokens"):
+                ids(first, [1] * 5000, 1)
+            prompts = {number: [0, number] for number in range(5)}
+            return answer_batch(first, prompts, lambda *_: True)
+
+    assert together(work, 3)[0] == {number: [number + 3] for number in range(5)}
+
+
+def test_prompts_share_a_batch_while_their_answers_overlap_and_memory_lasts():
+    prompts = [[1] * length for length in (30, 10, 12, 100, 20, 101, 102)]
+    prompts.append([1] * 31 + [FIRST_ID])  # Its image would come after the shortest prompt.
+    batches = [[*batch] for batch in group_prompts(prompts, [10] * 8, max_positions=250)]
+    assert batches == [[1, 2, 4, 0], [7], [3, 5], [6]]
+
+
+def test_any_damage_of_a_message_is_taken_or_refused():
+    draw = random.Random(0)
+    raw = tw.codec("raw")
+    states = torch.ones(1, 2, VOCABULARY)
+    messages = [Opening(1, 2), Piece(2, True, inputs=states), Capacity(9, inputs=states[:, :1])]
+    messages += [Sampling(1.0, 0.5, 0)]
+    refused = 0
+    for _ in range(500):
+        worker = Worker(counting(1, 2), Sampling(0.0, 1.0, 0), None)
+        worker.handle(messages[0])
+        kind, payload = encode_message(draw.choice(messages), raw)
+        damaged = bytearray(payload[: draw.choice([None, None, draw.randrange(len(payload))])])
+        if damaged:
+            damaged[draw.randrange(min(30, len(damaged)))] = draw.choice([0, 1, 7, 255])
+        try:
+            worker.handle(decode_message(kind, bytes(damaged), raw))
+        except FrameError:
+            refused += 1
+    assert 100 < refused < 500
 
 
 @pytest.mark.parametrize(

@@ -119,7 +119,7 @@ def cast_weight(weight: Any, dtype: torch.dtype) -> Tensor:
 
 def bind_product(layer: Any, rows: Tensor) -> AddProduct | None:
     """Return the product of a linear layer for inputs like ``rows``, if it has a direct one."""
-    if hasattr(layer, "bind_product"):
+    if "bind_product" in vars(type(layer)):  # A subclass may compute something else.
         add_product: AddProduct | None = layer.bind_product(rows)
         return add_product
     if type(layer) not in (nn.Linear, _CastLinear):
@@ -128,7 +128,7 @@ def bind_product(layer: Any, rows: Tensor) -> AddProduct | None:
     if weight is None:
         return None
     matrix = weight.T
-    return lambda out, rows: out.addmm_(rows, matrix)
+    return lambda addend, rows: addend.addmm_(rows, matrix)
 
 
 def bind_linear(layer: Any, x: Tensor) -> Forward | None:
@@ -144,9 +144,7 @@ def bind_linear(layer: Any, x: Tensor) -> Forward | None:
         start += layer.bias
 
     def forward(x: Tensor) -> Tensor:
-        out = start.clone()
-        add_product(out, x.reshape(-1, width).to(dtype))
-        return out.view(shape)
+        return add_product(start.clone(), x.reshape(-1, width).to(dtype)).view(shape)
 
     return forward
 

@@ -228,9 +228,8 @@ def _compare_product(stack: Parts, dtype: torch.dtype, widener: str) -> Comparis
     # A bound launch goes around Triton's checks of its arguments. Its second call is the bound one.
     add_product = weight_kernels.bind(Parts(*(part[_CHOSEN[0]] for part in stack)), x[:1])
     assert add_product is not None
-    for _ in range(2):
-        bound = addend[:1].to(device, copy=True)
-        add_product(bound, x[:1])
+    add_product(torch.zeros_like(addend[:1], device=device), torch.zeros_like(x[:1]))
+    bound = add_product(addend[:1].to(device), x[:1])
     for result, exact in ((found, expected), (bound.cpu(), expected[:1])):
         if not (result - exact).norm() <= tolerance * exact.norm():
             return Comparison(agrees=False)

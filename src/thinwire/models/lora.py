@@ -86,9 +86,8 @@ def _bind_adapter(layer: Any, x: Tensor) -> Forward | None:
 
     def forward(x: Tensor) -> Tensor:
         rows = x.reshape(-1, width).to(dtype)
-        out = torch.addmm(bias, torch.mm(rows, down_t), up_t, **factors)
-        add_product(out, rows)
-        return out.view(shape)
+        addend = torch.addmm(bias, torch.mm(rows, down_t), up_t, **factors)
+        return add_product(addend, rows).view(shape)
 
     return forward
 

@@ -24,9 +24,9 @@ _WIDTH = 1024
 _WIDENED_ROWS = 4
 _MULTIPLIED_ROWS = 8
 _ALIGNMENT = 16  # bytes
-#: Adds the product of ``rows`` [tokens, inputs] and a weight to ``out`` [tokens, outputs], which is
-#: its first argument, is new, and has the same dtype.
-AddProduct = Callable[[Tensor, Tensor], object]
+#: Takes a contiguous ``addend`` [tokens, outputs], which it may overwrite, and ``rows``
+#: [tokens, inputs] of the same dtype. It returns the addend plus the rows' product with a weight.
+AddProduct = Callable[[Tensor, Tensor], Tensor]
 
 
 def widen(parts: Parts, dtype: torch.dtype, chosen: Tensor | None = None) -> Tensor:
@@ -73,7 +73,7 @@ def multiply(
 
 
 def bind(parts: Parts, like: Tensor) -> AddProduct | None:
-    """Return ``multiply`` for rows ``like`` these, which adds in place on the current device.
+    """Return ``multiply`` for rows ``like`` these, which runs on the current device.
 
     It is None if the rows would need padding.
     """
@@ -91,7 +91,13 @@ def bind(parts: Parts, like: Tensor) -> AddProduct | None:
         ROWS=_MULTIPLIED_ROWS,
         **arguments,
     )
-    return lambda out, rows: launch(_align(rows), out, out)
+
+    def add_product(addend: Tensor, rows: Tensor) -> Tensor:
+        out = torch.empty_like(addend)  # Several threads read each value of the addend.
+        launch(_align(rows), addend, out)
+        return out
+
+    return add_product
 
 
 def _align(x: Tensor) -> Tensor:

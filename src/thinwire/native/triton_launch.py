@@ -187,11 +187,9 @@ def bind(
     These must follow each other in the program's arguments, and keep their dtypes and alignment.
     After the first call, the compiled kernel is launched without Triton's search for it.
     """
-    names = program(name).arg_names
-    first = names.index(varying[0])
-    before = [fixed[argument] for argument in names[:first]]
-    after = [fixed[argument] for argument in names[first + len(varying) :]]
     launch_compiled = None
+    before: list[Any] = []
+    after: list[Any] = []
 
     def launch_bound(*tensors: Tensor) -> None:
         nonlocal launch_compiled
@@ -199,7 +197,12 @@ def bind(
             launch_compiled(*before, *tensors, *after)
             return
         named = dict(zip(varying, tensors, strict=True))
-        if (kernel := launch(name, count, width, fuses, **fixed, **named)) is not None:
+        kernel = launch(name, count, width, fuses=fuses, **fixed, **named)
+        if kernel is not None:
+            names = program(name).arg_names
+            first = names.index(varying[0])
+            before.extend(fixed[argument] for argument in names[:first])
+            after.extend(fixed[argument] for argument in names[first + len(varying) :])
             launch_compiled = kernel[count, 1, 1]
 
     return launch_bound

@@ -205,4 +205,7 @@ def _decode_states(data: memoryview, codec: AnyCodec) -> Tensor:
         raise FrameError(f"a message has values of the unknown type {max(dtypes)}")
     dtype, sent_dtype = (_DTYPES[number] for number in dtypes)
     payload = torch.frombuffer(bytearray(data[_STATES.size :]), dtype=torch.uint8)
-    return codec.decode(payload, (rows, positions, width), sent_dtype).to(dtype)
+    try:
+        return codec.decode(payload, (rows, positions, width), sent_dtype).to(dtype)
+    except ValueError as error:
+        raise FrameError(f"a message has invalid hidden states: {error}") from None
