@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+from unittest import mock
 
 import peft
 import torch
@@ -9,6 +10,8 @@ import transformers
 
 from tests.models import seeing
 from thinwire.cli.train import parse_train_args
+from thinwire.models.generate import pieces
+from thinwire.models.generate.batches import answer_batch, group_prompts
 from thinwire.pipeline.single_process import process_group
 from thinwire.planning.resolve.choosing import choose_defaults
 from thinwire.planning.resolve.images import suit_images
@@ -143,5 +146,11 @@ def check_answers(folder, run, model, chats):
     expected = [model.generate(**x, max_new_tokens=6, do_sample=False)[0, -6:] for x in asked]
     with Answerer(run).open_generator() as generator:
         found = [generator.answers(torch.tensor([ids]), 6, ())[0] for _, ids in run.data.prompts]
+        # In pieces that cut the images, and in batches, the answers are the same.
+        prompts = [ids for _, ids in run.data.prompts]
+        with mock.patch.object(pieces, "PIECE_TOKENS", 7):
+            for batch in group_prompts(prompts, [100] * len(prompts), 10_000):
+                answers = answer_batch(generator, batch, lambda _, tokens: len(tokens) == 6)
+                assert answers == {number: found[number] for number in batch}
     # Long prompts come last among the examples.
     assert sorted(found) == sorted(x.tolist() for x in expected), (found, expected)
