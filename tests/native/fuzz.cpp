@@ -18,6 +18,7 @@
 
 #include "expected_types.h"
 #include "fuzz_input.h"
+#include "weight_types.h"
 
 extern "C" {
 int64_t tw_tokens_norms(const tw::Tokens* x, float* factors, float* energies);
@@ -58,6 +59,8 @@ int64_t tw_expected_encode(const tw_format*, const tw_known*, int dtype, const v
                            int64_t ordinary, uint8_t* payload, float* energies, int threads);
 int64_t tw_expected_decode(const tw_format*, const tw_known*, const uint8_t* payload, const tw_becomes*, int dtype,
                            void* y, int threads);
+void tw_measure_columns(const tw::WideMatrix* x, float* largest, int threads);
+void tw_quantize_matrix(const tw::WideMatrix* x, const float* importance, const tw::HeldMatrix* held, int threads);
 }
 
 namespace {
@@ -687,6 +690,48 @@ bool fuzz_tokenwise(Random& random) {
   });
 }
 
+// The buffers of a frozen matrix, of any bytes but for their columns and levels.
+struct DrawnMatrix {
+  int64_t format, outputs, inputs, groups, column_count;
+  Memory codes, scales, columns, outliers, levels;
+  tw::HeldMatrix held;
+
+  DrawnMatrix(Random& random, int64_t format_)
+      : format(format_), outputs(random.within(1, random.once_in(20) ? 400 : 40)), inputs(random.within(1, 700)),
+        groups(outputs * ((inputs - 1) / tw::group_size(format) + 1)),
+        column_count(format == tw::kPlainBf16 ? 0 : random.below(4)),
+        codes(random, format == tw::kPlainBf16 ? 2 * outputs * inputs : groups * tw::group_bytes(format), 2),
+        scales(random, groups * (format == tw::kMxfp4 ? 1 : 2), 2), columns(random, 8 * column_count, 8),
+        outliers(random, 2 * outputs * column_count, 2), levels(random, 64, 4),
+        held{format,        outputs, inputs, column_count, codes.data(), scales.data(), columns.as<int64_t>(),
+             outliers.as<uint16_t>(), levels.as<float>()} {
+    for (const Memory* memory : {&codes, &scales, &outliers}) fill_bytes(random, memory->data(), memory->nbytes());
+    for (int64_t k = 0; k < column_count; ++k) columns.as<int64_t>()[k] = random.below(inputs);
+    for (int k = 0; k < 16; ++k) levels.as<float>()[k] = static_cast<float>(k - 7) / 8;
+  }
+};
+
+bool fuzz_quantize(Random& random) {
+  const DrawnMatrix m(random, random.within(tw::kInt8, tw::kNf4));
+  const int dtype = static_cast<int>(random.below(3)), threads = static_cast<int>(random.within(1, 2));
+  const int64_t gap = random.below(3);
+  tw::WideMatrix x{nullptr, dtype, m.outputs, m.inputs, m.inputs + gap, 1};
+  if (random.once_in(2)) x.output_stride = 1, x.input_stride = m.outputs + gap;
+  const int64_t count = (m.outputs - 1) * x.output_stride + (m.inputs - 1) * x.input_stride + 1;
+  const int64_t width = m.groups / m.outputs * tw::group_size(m.format);
+  Memory values(random, count * itemsize(dtype), 4), largest(random, 4 * m.inputs, 4), importance(random, 4 * width, 4);
+  fill_values(random, values.data(), count, dtype);
+  x.values = values.data();
+  for (int64_t j = 0; j < width; ++j) importance.as<float>()[j] = static_cast<float>(random.below(1025)) / 1024;
+  return alike_at_every_level("quantize: levels disagree", {&largest, &m.codes, &m.scales, &m.outliers}, [&] {
+    float* const first = largest.as<float>();
+    tw_measure_columns(&x, first, threads);
+    if (!std::all_of(first, first + m.inputs, [](float value) { return std::isfinite(value); })) return false;
+    tw_quantize_matrix(&x, importance.as<float>(), &m.held, threads);
+    return true;
+  });
+}
+
 // Returns whether the input was accepted.
 struct Target {
   const char* name;
@@ -705,6 +750,7 @@ Target targets[] = {
     {"expected", fuzz_expected, 0, 0},
     {"entropy", fuzz_entropy, 0, 0},
     {"tokenwise", fuzz_tokenwise, 0, 0},
+    {"quantize", fuzz_quantize, 0, 0},
 };
 constexpr uint64_t kTargets = sizeof targets / sizeof *targets;
 

@@ -24,6 +24,7 @@ from thinwire.models import weight_kernels
 from thinwire.models._transformers_internals import is_transposed
 from thinwire.models.bound_layers import bind_linear, get_bound
 from thinwire.models.kernel_choice import bind_codes, is_direct, widen
+from thinwire.models.weight_encoding import encode
 from thinwire.models.widening import (
     Levels,
     Parts,
@@ -31,8 +32,6 @@ from thinwire.models.widening import (
     empty_parts,
     find_form,
     get_group,
-    mxfp4_levels,
-    nf4_levels,
     read_scales,
 )
 from thinwire.native import nibbles
@@ -40,11 +39,7 @@ from thinwire.utils.weight_formats import FORMATS
 
 #: How many values share a scale, by format.
 GROUPS = {name: form.group for name, form in FORMATS.items()}
-_CODED, _WIDENED = 1 << 16, 1 << 22  # values at a time
-_MXFP4_BIAS = 127 - 3  # A scale is 2 ** (byte - 127), and the levels are below 2 ** 3.
-# A group's largest magnitude is tried at these distances from the outermost code. That takes a
-# sixth off what SmolLM2-135M diverges by in five bits, and more trials gain nothing.
-_PEAK_OFFSETS = (-1.0, -0.5, 0.0, 0.5)
+_WIDENED = 1 << 22  # values at a time
 
 
 @functools.cache
@@ -213,38 +208,6 @@ def quantize(
         layer.register_buffer(name, tensor.to(device, copy=bool(parts)), persistent=False)
 
 
-def encode(weight: Tensor, form: str) -> dict[str, Tensor]:
-    """Return the buffers of a ``QuantizedLinear`` for ``weight``, [outputs, inputs].
-
-    Raises:
-        ValueError: A value is not finite.
-    """
-    outputs, inputs = weight.shape
-    parts = empty_parts(weight.shape, form, "cpu")
-    codes, scales, columns = parts["codes"], parts["scales"], parts["columns"]
-    group = get_group(codes)
-    count = max(1, _CODED // inputs)
-    largest = functools.reduce(torch.maximum, (rows.abs().amax(0) for rows in weight.split(count)))
-    if not largest.isfinite().all():
-        raise ValueError("a weight has values that are not finite")
-    columns.copy_(largest.argsort(descending=True, stable=True)[: len(columns)])
-    parts["outliers"].copy_(weight[:, columns])
-    # Without data, the size of a column's weights is the best guess at the size of its inputs.
-    importance = functional.pad(largest.float(), (0, -inputs % group)).view(-1, group)
-    importance = (importance / importance.max()).square()
-    for first in range(0, outputs, count):
-        rows = slice(first, first + count)
-        values = functional.pad(
-            weight[rows].float().index_fill(1, columns, 0), (0, -inputs % group)
-        )
-        groups = values.contiguous().unflatten(1, (-1, group))
-        if nibbles.has_planes(codes):
-            codes[rows], scales[rows] = _encode_planes(groups, importance, FORMATS[form].width)
-        else:
-            codes[rows], scales[rows] = _encode(groups, form)
-    return parts
-
-
 def check_parts(parts: Mapping[str, Tensor], shape: Sequence[int], form: str) -> None:
     """Raise ValueError unless ``parts`` are valid buffers for matrices of ``shape``."""
     expected = empty_parts(shape, form)
@@ -261,68 +224,6 @@ def check_parts(parts: Mapping[str, Tensor], shape: Sequence[int], form: str) ->
     columns = parts["columns"].sort().values
     if ((columns < 0) | (columns >= shape[-1])).any() or not columns.diff().all():
         raise ValueError(f"its columns are not distinct indices below {shape[-1]}")
-
-
-def _encode(groups: Tensor, form: str) -> tuple[Tensor, Tensor]:
-    largest = groups.abs().amax(-1, keepdim=True).clamp(min=1e-30)
-    if form == "int8":
-        scales = (largest / 127).bfloat16()
-        return (groups / scales).round_().clamp_(-127, 127), scales
-    if form == "nf4":
-        scales = largest.bfloat16()
-        nearest = _find_nearest(groups / scales, nf4_levels())
-    else:
-        # In MXFP4 the largest value becomes the level 4 or 6, so published values stay exact.
-        scales = (largest.frexp().exponent + _MXFP4_BIAS).to(torch.uint8)
-        nearest = _find_nearest(groups.abs() / read_scales(scales)[1], mxfp4_levels()[:8])
-        nearest |= (groups < 0).view(torch.uint8) << 3
-    return nearest[..., ::2] << 4 | nearest[..., 1::2], scales
-
-
-def _find_nearest(values: Tensor, levels: Tensor) -> Tensor:
-    """Return the index of the nearest of ascending ``levels`` for each value, as uint8."""
-    nearest = torch.zeros_like(values, dtype=torch.uint8)
-    for border in ((levels[1:] + levels[:-1]) / 2).tolist():
-        nearest += (values > border).view(torch.uint8)
-    return nearest
-
-
-def _encode_planes(groups: Tensor, importance: Tensor, width: int) -> tuple[Tensor, Tensor]:
-    """Round to int8 codes of which only the highest ``width`` bits are used.
-
-    Of a few scales, a group takes the one with the least squared error, in which each column
-    counts by its ``importance`` [groups, 32].
-    """
-    half = 1 << (width - 1)
-    values = groups.permute(2, 0, 1).contiguous()  # [32, rows, groups], which is summed faster
-    importance = importance.T[:, None].contiguous()
-    highest = values.amax(0).clamp(min=1e-30)
-    lowest = values.amin(0)
-    # Only negative codes reach ``half``, so the scale's sign gives it to the largest magnitude.
-    peak = lowest.where(highest < -lowest, highest).neg_()
-    shares = values / peak
-    weighted = shares * importance
-    best_gain = torch.zeros_like(peak)
-    best_step = torch.full_like(peak, 1 / half)
-    for offset in _PEAK_OFFSETS:
-        codes = (shares * (half + offset)).round_().clamp_(-half, half - 1)
-        overlap = _sum_in_order(codes * weighted)
-        step = overlap / _sum_in_order(codes.square_().mul_(importance))  # by least squares
-        gain = overlap * step  # It is NaN for a group of zeros, which keeps the first step.
-        best_step = step.where(gain > best_gain, best_step)
-        best_gain = best_gain.fmax(gain)
-    steps = (best_step * peak).bfloat16()[..., None]
-    unit = 128 // half
-    codes = (groups / steps).round_().clamp_(-half, half - 1).mul_(unit)
-    return nibbles.split_planes(codes.to(torch.int8), width), steps / unit
-
-
-def _sum_in_order(x: Tensor) -> Tensor:
-    """Sum over the first dimension, in place. ``sum`` rounds differently from CPU to CPU."""
-    while len(x) > 1:
-        first, second = x.chunk(2)
-        x = first.add_(second)
-    return x[0]
 
 
 def find_quantizable(model: nn.Module) -> set[str]:

@@ -33,8 +33,8 @@ from thinwire.launch.local import processes
 from thinwire.launch.transfer.receiving import DIGEST
 from thinwire.models.files import Files, NoWeights, Partial, open_tensors, read, tensor_file
 from thinwire.models.holding import Holding
-from thinwire.models.quantized import encode
 from thinwire.models.stored_weights import StoredWeights, plain_name, untie_as_stored
+from thinwire.models.weight_encoding import encode
 from thinwire.models.widening import empty_parts
 from thinwire.tasks.base import Data, find_pipeline_rank, list_stages
 from thinwire.tasks.pretrained.facts import load_facts

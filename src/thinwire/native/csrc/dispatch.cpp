@@ -171,7 +171,7 @@ void clear_rest(void* y, int64_t rows, int64_t n, int64_t stride, const int64_t*
 }  // namespace
 
 // Raised whenever a function's arguments or a struct's layout change.
-TW_EXPORT int tw_abi_version() { return 11; }
+TW_EXPORT int tw_abi_version() { return 12; }
 
 // The levels that this machine can run, best first.
 TW_EXPORT int tw_level_count() { return levels().count; }
@@ -349,3 +349,4 @@ static const tw::TopKKernels& topk_kernels() { return levels().active->topk(); }
 #include "tile_api.h"
 #include "tokens_api.h"
 #include "topk_api.h"
+#include "weight_api.h"

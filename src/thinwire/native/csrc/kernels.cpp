@@ -16,6 +16,7 @@ namespace tw {
 namespace TW_NS {
 
 const LinearKernels& linear_table();  // in linear.cpp
+const WeightKernels& weight_table();  // in weights.cpp
 const ExpectKernels& expect_table();  // in others.cpp, like those that follow
 const TileKernels& tile_table();
 const TokenKernels& token_table();
@@ -321,6 +322,7 @@ extern "C" const tw::Kernels* TW_JOIN(tw_kernels_, TW_LEVEL)() {
   using namespace tw::TW_NS;
   static const tw::Kernels table = {TW_STRING(TW_LEVEL), row_nbytes, encode,     decode,    delta_encode,
                                     delta_decode,        energies,   total,      topk_table, tile_table,
-                                    expect_table,        cast,       token_table, linear_table};
+                                    expect_table,        cast,       token_table, linear_table,
+                                    weight_table};
   return &table;
 }
