@@ -16,7 +16,7 @@ from tests.models import saved
 from tests.models.families import tokens
 from tests.models.test_checkpoints import rewrite
 from tests.train.pretrained.test_adapters import CLASSES, EXPERTS, Run, base, configured
-from thinwire.models import quantized
+from thinwire.models import dequantizing, quantized, weight_encoding
 from thinwire.tasks.pretrained.model import Pretrained
 
 
@@ -162,6 +162,42 @@ def test_published_mxfp4_keeps_its_values_and_its_size_except_in_older_runs(rule
             quantized.quantize(layer := torch.nn.Linear(1, 1), matrix.T, "nf4")
             matrix.copy_(layer.weight.T)
     assert torch.equal(held_experts(stage), expected)
+
+
+def test_published_mxfp4_is_loaded_without_decoding_or_encoding(tmp_path, monkeypatch):
+    folder = in_mxfp4(tmp_path)
+    monkeypatch.delattr(dequantizing, "_decode_mxfp4")
+    monkeypatch.delattr(weight_encoding, "mxfp4_levels")
+    assert held_experts(tw.load(folder, 0, 2, dtype="int8")).any()
+
+
+def test_mxfp4_of_any_scale_has_the_values_that_quantizing_it_again_would_give(tmp_path):
+    name = "model.layers.0.mlp.experts.down_proj"
+    blocks = torch.randint(256, (4, 64, 1, 16), dtype=torch.uint8)
+    scales = torch.arange(256).clamp(max=254).to(torch.uint8).view(4, 64, 1)
+    blocks[scales > 252] &= 0xBB  # Larger levels would overflow.
+    blocks[0, 0] = 0x80  # zeros of both signs
+    blocks[3, 0] = 0x08
+    folder = in_mxfp4(tmp_path)
+    rewrite(folder, lambda w: w.update({f"{name}_blocks": blocks, f"{name}_scales": scales}))
+    found = held_experts(tw.load(folder, 0, 2, dtype="int8"))
+    for held, matrix in zip(found, convert_moe_packed_tensors(blocks, scales), strict=True):
+        quantized.quantize(layer := torch.nn.Linear(1, 1), matrix.T.float(), "mxfp4")
+        assert torch.equal(held, layer.weight.T)
+
+
+@pytest.mark.parametrize(
+    ("scales", "says"),
+    [
+        (torch.full((4, 64, 1), 255, dtype=torch.uint8), "not finite"),
+        (torch.ones(4, 64, 2, dtype=torch.uint8), "cannot be dequantized from mxfp4.*scales"),
+    ],
+)
+def test_mxfp4_with_invalid_scales_is_refused(scales, says, tmp_path):
+    folder = in_mxfp4(tmp_path)
+    rewrite(folder, lambda w: w.update({"model.layers.0.mlp.experts.down_proj_scales": scales}))
+    with pytest.raises(ValueError, match=says):
+        tw.load(folder, 0, 2, dtype="int8")
 
 
 def test_experts_that_an_mxfp4_checkpoint_has_unpacked_get_the_type_of_the_run(tmp_path):

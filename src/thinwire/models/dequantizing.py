@@ -1,14 +1,15 @@
 """Dequantizes the tensors of a checkpoint that is stored in bitsandbytes' formats, FP8 or MXFP4.
 
 FP8 and MXFP4 go through the conversions of transformers. The formats of bitsandbytes are decoded
-here, so that reading them needs neither that package nor a device that it supports.
+here, so that reading them needs neither that package nor a device that it supports. Experts that
+are also held in MXFP4 are not decoded at all.
 """
 
 from __future__ import annotations
 
 import json
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from types import SimpleNamespace
 from typing import Any
 
@@ -16,10 +17,17 @@ import torch
 from torch import Tensor
 
 from thinwire.models.files import Files, read, tensor_file
+from thinwire.models.weight_encoding import encode
+from thinwire.models.widening import empty_parts
+from thinwire.utils.weight_formats import MXFP4
 
 KEY = "quantization_config"
 _STATES = (".quant_state.bitsandbytes__nf4", ".quant_state.bitsandbytes__fp4")
 _MAPS = ("absmax", "quant_map", "nested_absmax", "nested_quant_map")
+# With these scale bytes, ``encode`` keeps every value of MXFP4. It rounds values below 1e-30, and
+# refuses those that overflow.
+_LEAST_EXACT_SCALE = 25
+_GREATEST_EXACT_SCALE = 252
 
 
 def get_method(settings: Any, source: object) -> str | None:
@@ -95,6 +103,31 @@ class Dequantized:
         tensor: Tensor = parts["weight"]
         return tensor
 
+    def read_mxfp4(self, name: str, shape: Sequence[int]) -> dict[str, Tensor] | None:
+        """Return the buffers of ``QuantizedExperts`` for a tensor that is stored in MXFP4.
+
+        Returns None unless its parts are intact and of ``shape``, [experts, outputs, inputs]. Then
+        ``read`` decodes them, or says what is wrong.
+
+        Raises:
+            ValueError: A value is not finite.
+        """
+        if self.method != MXFP4 or self.parts.get(name, {}).keys() != {"blocks", "scales"}:
+            return None
+        stored = read(self._files, self.parts[name], self._file_of, lambda name, tensor: tensor)
+        blocks = stored["blocks"]
+        scales = stored["scales"]
+        parts = empty_parts(shape, MXFP4, "cpu")
+        if blocks.shape != parts["codes"].shape or scales.shape != blocks.shape[:-1]:
+            return None
+        if {blocks.dtype, scales.dtype} != {torch.uint8} or 2 * blocks[0, 0].numel() != shape[-1]:
+            return None
+        for expert in range(len(blocks)):  # One at a time needs little temporary memory.
+            codes, exponents = _convert_mxfp4(blocks[expert], scales[expert])
+            parts["codes"][expert] = codes
+            parts["scales"][expert] = exponents
+        return parts
+
     def _decode(self, parts: Mapping[str, Tensor]) -> Tensor:
         if self.method == "fp8":
             block = self._settings.get("weight_block_size", (128, 128))
@@ -158,6 +191,21 @@ def _decode_mxfp4(blocks: Tensor, scales: Tensor) -> Tensor:
     if blocks.shape[:-1] != scales.shape:
         raise ValueError(f"it has {(*blocks.shape[:-1],)} blocks but {(*scales.shape,)} scales")
     return convert_moe_packed_tensors(blocks, scales, rows_per_chunk=2**16)
+
+
+def _convert_mxfp4(blocks: Tensor, scales: Tensor) -> tuple[Tensor, Tensor]:
+    """Return our codes and scales for one matrix, whose ``blocks`` are [outputs, groups, 16]."""
+    # A checkpoint has the first of two values in the low half of their byte, and we in the high.
+    codes = (blocks >> 4).add_(blocks, alpha=16)
+    exponents = scales[..., None].clone()
+    is_extreme = (scales < _LEAST_EXACT_SCALE) | (scales > _GREATEST_EXACT_SCALE)
+    if is_extreme.any():
+        # These groups are rare, and mostly zeros. Each is encoded as a row of its own.
+        values = _decode_mxfp4(blocks[is_extreme][None, :, None], scales[is_extreme][None, :, None])
+        encoded = encode(values[0].T, MXFP4)
+        codes[is_extreme] = encoded["codes"][:, 0]
+        exponents[is_extreme] = encoded["scales"][:, 0]
+    return codes, exponents
 
 
 def _decode_4bit(parts: Mapping[str, Tensor]) -> Tensor:

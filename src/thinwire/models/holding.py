@@ -76,6 +76,10 @@ class Holding:
         """Return the format of a quantized tensor."""
         return choose_form(self._owners[name], name, self._form)
 
+    def is_mxfp4(self, name: str) -> bool:
+        """Return whether a tensor is held in MXFP4, in the layout that a checkpoint decodes to."""
+        return self.quantized.get(name, False) and self.get_form(name) == MXFP4
+
     def identify(self, name: str) -> tuple[object, ...]:
         """Return a key that a tensor has in all stages that hold it alike, with any adapters."""
         form = self.get_form(name) if name in self.quantized else self.tensors[name].dtype

@@ -300,7 +300,10 @@ def materialise(
     received = dict(model.named_parameters()) if files.partial else {}
     what = f"loading and quantizing to {form}" if form else "loading the weights"
     unread = {name: tensor for name, tensor in tensors.items() if name not in read_tensors}
-    for name, x in _read_with_bar(what, stored, unread, holding.narrow):
+    for name, x in _read_with_bar(what, stored, unread, holding):
+        if isinstance(x, dict):
+            holding.quantize(name, tensors.pop(name), device, x)
+            continue
         if name in received and not x.is_floating_point():
             raise ValueError(f"{files.source}: {name} was received as {x.dtype}, not as floats")
         if name in holding.quantized and x.shape == tensors[name].shape:
@@ -331,12 +334,19 @@ def materialise(
 
 
 def _read_with_bar(
-    what: str, stored: StoredWeights, tensors: Mapping[str, Tensor], narrowed: Collection[str]
-) -> Iterator[tuple[str, Tensor]]:
-    """Yield the stored ones of ``tensors``, and show the share of their values that is done."""
+    what: str, stored: StoredWeights, tensors: Mapping[str, Tensor], holding: Holding
+) -> Iterator[tuple[str, Tensor | dict[str, Tensor]]]:
+    """Yield the stored ones of ``tensors``, and show the share of their values that is done.
+
+    Experts that are stored and held in MXFP4 come as their buffers.
+    """
     sizes = {name: tensor.numel() for name, tensor in tensors.items() if name in stored}
     with Bar(what, sum(sizes.values())) as bar:
-        for name, x in stored.read(sizes, narrowed):
+        for name in [*filter(holding.is_mxfp4, sizes)]:
+            if parts := stored.read_mxfp4(name, holding.shape(name)):
+                yield name, parts
+                bar.advance(sizes.pop(name))
+        for name, x in stored.read(sizes, holding.narrow):
             yield name, x
             bar.advance(sizes[name])
 

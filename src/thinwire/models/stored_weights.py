@@ -10,7 +10,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -96,6 +96,17 @@ class StoredWeights:
             tensors = self._convert_group(group, all(name in narrow for name in wanted))
             for name in wanted:
                 yield (name, self._slice(name, tensors.get(plain_name(name), tensors[group.first])))
+
+    def read_mxfp4(self, name: str, shape: Sequence[int]) -> dict[str, Tensor] | None:
+        """Return the buffers of experts that are stored in MXFP4 and need no conversion, or None.
+
+        ``Dequantized.read_mxfp4`` has the details.
+        """
+        group = self._groups.get(plain_name(name))
+        if group is None or group.converter is not None:
+            return None
+        (stored,) = group.sources
+        return self._stored.read_mxfp4(stored, shape)
 
     def _slice(self, name: str, stored: Tensor) -> Tensor:
         """Return a stage's part of a tensor; one of a wrong shape stays whole, to be refused."""

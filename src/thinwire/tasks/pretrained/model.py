@@ -651,6 +651,8 @@ class Pretrained(Model):
             return value.bfloat16() if name in holding.vocabulary else value
         with wrap_model_errors(source := self.config.model.source):
             parts = read_received(Files(source), name, holding.shape(name), holding.get_form(name))
+            if parts is None and holding.is_mxfp4(name):
+                parts = self.stored_weights.read_mxfp4(name, holding.shape(name))
         weight = like if parts else self.read_base_tensor(name, like)
         with wrap_model_errors(source):
             return holding.round_weight(name, weight, parts)
