@@ -8,10 +8,12 @@ import pytest
 import torch
 
 import thinwire as tw
-from thinwire.config.config import Config, LinkConfig
+from thinwire.config.config import Config, LinkConfig, ModelConfig
 from thinwire.launch.local import worker
 from thinwire.planning import threads as run_threads
 from thinwire.planning.resolve import consistency
+from thinwire.train import build
+from thinwire.train.place import RankPlace
 
 
 def failed_allocation() -> RuntimeError:
@@ -74,6 +76,21 @@ def test_ranks_of_one_host_share_its_idle_cores(ranks, busy, threads, monkeypatc
     monkeypatch.setattr(run_threads, "_read_cpu_times", lambda cores: next(ticks))
     monkeypatch.setattr(run_threads.ranks, "gather_json", lambda own: [own] * ranks + [elsewhere])
     assert run_threads.share_idle_cores(consistency.complete_config(Config()), 1) == threads
+
+
+@pytest.mark.parametrize(("dtype", "threads"), [("int6", 2), ("float32", 1)])
+def test_stages_in_one_process_are_quantized_on_all_its_cores(dtype, threads, monkeypatch) -> None:
+    monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
+    for module in (run_threads, build):
+        monkeypatch.setattr(module, "get_allowed_cores", lambda: {0, 1})
+    monkeypatch.setattr(run_threads, "_count_idle_cores", len)
+    counts = [1]
+    monkeypatch.setattr(torch, "get_num_threads", lambda: counts[-1])
+    monkeypatch.setattr(torch, "set_num_threads", counts.append)
+    config = Config(model=ModelConfig(dtype=dtype), link=LinkConfig(transport="memory"))
+    with build._use_idle_cores_to_quantize(config, RankPlace(0, 1, torch.device("cpu"))):
+        assert torch.get_num_threads() == threads
+    assert torch.get_num_threads() == 1
 
 
 @pytest.fixture(autouse=True)

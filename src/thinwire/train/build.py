@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 import thinwire as tw
 from thinwire import optim, ranks
-from thinwire.config.config import Config, ConfigError, ResolvedConfig, TrainConfig
+from thinwire.config.config import QUANTIZED, Config, ConfigError, ResolvedConfig, TrainConfig
 from thinwire.config.plans import build_plan
 from thinwire.config.quantities import get_latency, get_rate
 from thinwire.models.activation_checkpointing import Checkpointing
@@ -29,6 +29,7 @@ from thinwire.pipeline.stage import IMAGE_IDS
 from thinwire.planning import precision
 from thinwire.planning.estimate import memory, storage
 from thinwire.planning.resolve.choosing import build_sampler
+from thinwire.planning.threads import count_idle_threads
 from thinwire.planning.waiting import wait_for_all_ranks
 from thinwire.tasks.base import Data, Model, Task, list_stages
 from thinwire.tasks.batches import Batch, BatchSampler, Samples, Splits
@@ -45,6 +46,7 @@ from thinwire.train.slices import TensorParallelShards
 from thinwire.train.tied_embedding import TiedEmbedding, choose_embedding_owner
 from thinwire.train.trial_step import dry_run_longest_batches
 from thinwire.utils import devices
+from thinwire.utils.cgroups import get_allowed_cores
 from thinwire.utils.console.words import Detail, counted
 
 _SCAN_CHUNK = 256  # samples at a time, in the search for one with a target
@@ -497,7 +499,8 @@ def build_stages(config: Config, model: Model, place: RankPlace) -> list[BuiltIn
     """Build this rank's stages on its device. Their weights do not depend on the cuts."""
     indices = list_stages(config, place.pipeline_rank)
     with out_of_memory.annotate_oom(place.device):
-        stages = precision.load_stages(model, indices, config, place.device)
+        with _use_idle_cores_to_quantize(config, place):
+            stages = precision.load_stages(model, indices, config, place.device)
         model.reduce_memory(stages)
     tokens = config.recompute_above(place.rank)
     if tokens:
@@ -506,6 +509,25 @@ def build_stages(config: Config, model: Model, place: RankPlace) -> list[BuiltIn
     for stage in stages:
         model.wrap_stage(stage)
     return stages
+
+
+@contextlib.contextmanager
+def _use_idle_cores_to_quantize(config: Config, place: RankPlace) -> Iterator[None]:
+    """Give a rank with a quantized base its whole share of the idle cores, within the block.
+
+    It computes with fewer threads if its stages share a process, or if it resumes a run that had
+    fewer. The codes do not depend on the threads.
+    """
+    before = torch.get_num_threads()
+    has_all_cores = before * place.local_world_size >= len(get_allowed_cores())
+    if has_all_cores or config.model.dtype not in QUANTIZED:
+        yield
+        return
+    torch.set_num_threads(max(before, count_idle_threads(config) // place.local_world_size))
+    try:
+        yield
+    finally:
+        torch.set_num_threads(before)
 
 
 def _build_schedule(

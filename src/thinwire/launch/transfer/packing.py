@@ -36,12 +36,14 @@ from thinwire.models.holding import Holding
 from thinwire.models.stored_weights import StoredWeights, plain_name, untie_as_stored
 from thinwire.models.weight_encoding import encode
 from thinwire.models.widening import empty_parts
+from thinwire.planning.threads import default_threads
 from thinwire.tasks.base import Data, find_pipeline_rank, list_stages
 from thinwire.tasks.pretrained.facts import load_facts
 from thinwire.tasks.pretrained.model import Pretrained, build_meta_model, quantization_args
 from thinwire.tasks.registry import task_of
 from thinwire.utils.console.words import one_line
 from thinwire.utils.disk import patiently
+from thinwire.utils.weight_formats import MXFP4
 
 JOB = "job.json"
 ERROR = "error.txt"
@@ -160,7 +162,13 @@ def read_tensors_by_file(
             yield file, {name: x.bfloat16() if form else x}
             continue
         if stored is None:
-            stored = StoredWeights(build_meta_model(config, source=folder), files)
+            model = build_meta_model(config, source=folder)
+            stored = StoredWeights(model, files)
+        if form == MXFP4 and is_transposed:
+            parts = stored.read_mxfp4(name, model.get_parameter(name).mT.shape)
+            if parts is not None:
+                yield file, parts
+                continue
         ((_, x),) = stored.read([name])
         if is_transposed:
             x = x.mT
@@ -184,6 +192,8 @@ def write_stage_files(spool: Path) -> int:
     job = json.loads((spool / JOB).read_bytes())
     config = by_name.build(job["settings"])
     items = {file: TensorEntry(*fields) for file, fields in job["items"].items()}
+    # The parent has only one thread, so that it can fork. Quantizing should take all cores.
+    torch.set_num_threads(default_threads(config, 1))
     waiting: dict[Path, int] = {}  # the sizes of the files that have not been sent yet
     try:
         plugins.load_all(config.plugin, quiet=True)
