@@ -61,6 +61,8 @@ int64_t tw_expected_decode(const tw_format*, const tw_known*, const uint8_t* pay
                            void* y, int threads);
 void tw_measure_columns(const tw::WideMatrix* x, float* largest, int threads);
 void tw_quantize_matrix(const tw::WideMatrix* x, const float* importance, const tw::HeldMatrix* held, int threads);
+int tw_has_product();
+void tw_add_product(const tw::HeldMatrix* held, const float* x, float* y, int64_t tokens, int threads);
 }
 
 namespace {
@@ -732,6 +734,25 @@ bool fuzz_quantize(Random& random) {
   });
 }
 
+// Its results are not noted, since not every machine has the product.
+bool fuzz_product(Random& random) {
+  const DrawnMatrix m(random, random.within(tw::kInt8, tw::kPlainBf16));
+  const int64_t tokens = random.below(10);
+  Memory x(random, 4 * tokens * m.inputs, 4), y(random, 4 * tokens * m.outputs, 4);
+  fill_values(random, x.data(), tokens * m.inputs, TW_F32);
+  std::vector<float> expected;
+  at_every_level([&](bool is_first) {
+    if (!tw_has_product()) return;
+    float* const found = y.as<float>();
+    std::fill_n(found, tokens * m.outputs, 0.0f);
+    tw_add_product(&m.held, x.as<float>(), found, tokens, static_cast<int>(random.within(1, 2)));
+    if (is_first) expected.assign(found, found + tokens * m.outputs);
+    const auto is_same = [](float a, float b) { return a == b || (std::isnan(a) && std::isnan(b)); };
+    require(std::equal(expected.begin(), expected.end(), found, is_same), "tw_add_product: levels disagree");
+  });
+  return true;
+}
+
 // Returns whether the input was accepted.
 struct Target {
   const char* name;
@@ -751,6 +772,7 @@ Target targets[] = {
     {"entropy", fuzz_entropy, 0, 0},
     {"tokenwise", fuzz_tokenwise, 0, 0},
     {"quantize", fuzz_quantize, 0, 0},
+    {"product", fuzz_product, 0, 0},
 };
 constexpr uint64_t kTargets = sizeof targets / sizeof *targets;
 

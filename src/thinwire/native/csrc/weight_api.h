@@ -47,3 +47,17 @@ TW_EXPORT void tw_quantize_matrix(const tw::WideMatrix* x, const float* importan
   const RowPieces pieces(x->outputs, x->inputs, kValuesPerPiece, 32 * threads);
   pieces.run(threads, [&](int64_t, int64_t first, int64_t end) { quantize(*x, importance, *held, first, end); });
 }
+
+// Whether the level in use multiplies tokens with codes.
+TW_EXPORT int tw_has_product() { return levels().active->weights().add_product != nullptr; }
+
+// Adds x [tokens, inputs] times the transposed matrix to y [tokens, outputs]. tw_has_product has said yes, though
+// perhaps at another level.
+TW_EXPORT void tw_add_product(const tw::HeldMatrix* held, const float* x, float* y, int64_t tokens, int threads) {
+  // A piece takes about 50 microseconds or more, and so does waking a thread.
+  constexpr int64_t kProductsPerPiece = 1 << 19;
+  if (tokens == 0) return;
+  const auto add_product = (tw_has_product() ? levels().active : levels().all[0])->weights().add_product;
+  const RowPieces pieces(held->outputs, held->inputs * tokens, kProductsPerPiece, threads > 1 ? 4 * threads : 1);
+  pieces.run(threads, [&](int64_t, int64_t first, int64_t end) { add_product(*held, x, y, tokens, first, end); });
+}

@@ -39,6 +39,8 @@ struct WeightKernels {
   void (*measure_columns)(const WideMatrix& x, int64_t first, int64_t end, float* largest);
   // `importance` has a value for each input, padded to whole groups. Only kInt6 and kInt5 read it.
   void (*quantize)(const WideMatrix& x, const float* importance, const HeldMatrix& held, int64_t first, int64_t end);
+  // Adds x [tokens, inputs] times the transposed matrix to y [tokens, outputs]. Levels without AVX2 have none.
+  void (*add_product)(const HeldMatrix& held, const float* x, float* y, int64_t tokens, int64_t first, int64_t end);
 };
 
 }  // namespace tw
