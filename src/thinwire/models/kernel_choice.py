@@ -26,13 +26,16 @@ from thinwire.models.widening import (
     empty_parts,
     find_form,
     get_group,
+    mxfp4_levels,
+    nf4_levels,
     widen_by_bnb,
     widen_by_torch,
 )
-from thinwire.native import library, triton_use
+from thinwire.native import library, triton_use, weight_products
 from thinwire.utils import devices
 from thinwire.utils.console import status_line
 from thinwire.utils.console.words import describe_error
+from thinwire.utils.weight_formats import MXFP4
 
 _LOG = logging.getLogger(__name__)
 TORCH, TRITON, BITSANDBYTES, DIRECT = "torch", "triton", "bitsandbytes", "direct"
@@ -103,16 +106,36 @@ def is_direct(x: Tensor, form: str) -> bool:
 
 def bind_codes(parts: Parts, rows: Tensor) -> weight_kernels.AddProduct | None:
     """Return the direct product with the codes for inputs like ``rows``, if that is to be used."""
+    form = find_form(parts)
     if rows.is_cpu:
-        return None
-    return weight_kernels.bind(parts, rows) if is_direct(rows, find_form(parts)) else None
+        levels = mxfp4_levels() if form == MXFP4 else nf4_levels()
+        return _adapt_native(weight_products.bind_product(*parts, levels, rows.shape[1]), rows)
+    return weight_kernels.bind(parts, rows) if is_direct(rows, form) else None
 
 
 def bind_bfloat16(weight: Tensor, rows: Tensor) -> weight_kernels.AddProduct | None:
     """Return the same as ``bind_codes``, for a matrix that is in bfloat16."""
-    if weight.dtype != torch.bfloat16 or rows.is_cpu:
+    if weight.dtype != torch.bfloat16:
         return None
+    if rows.is_cpu:
+        return _adapt_native(weight_products.bind_bf16_product(weight), rows)
     return bind_codes(weight_kernels.wrap_unquantized(weight), rows)
+
+
+def _adapt_native(
+    kernel: Callable[[Tensor, Tensor], None] | None, like: Tensor
+) -> weight_kernels.AddProduct | None:
+    """Return a native product, which computes in float32, for rows ``like`` these."""
+    dtype = like.dtype
+    if kernel is None or len(like) > weight_products.MOST_TOKENS or dtype == torch.float64:
+        return None
+
+    def add_product(addend: Tensor, rows: Tensor) -> Tensor:
+        out = addend.float()
+        kernel(out, rows.float().contiguous())
+        return out.to(dtype)
+
+    return add_product
 
 
 def widen(parts: Parts, dtype: torch.dtype, chosen: Tensor | None = None) -> Tensor:
