@@ -1,16 +1,19 @@
-"""A kernel of another package is tried before it is used, and may take long to compile."""
+"""A kernel of another package must agree with plain torch, and may take long to compile."""
 
 import functools
+import inspect
 import sys
 
 import pytest
 import torch
 
 from tests.chaos import KEY, Cluster
+from tests.devices.common import KIND, on_an_accelerator
 from tests.forks import Fork, command, with_device
 from tests.models import todays
-from tests.models.test_linear_attention import install
+from tests.models.test_linear_attention import find_original, install
 from thinwire.models import linear_attention
+from thinwire.models.delta_rule import apply_delta_rule
 
 LAYERS = {"num_hidden_layers": 2, "layer_types": ["linear_attention"] * 2}
 NAME = "torch_chunk_gated_delta_rule"
@@ -56,6 +59,96 @@ def test_plain_torch_replaces_a_kernel_that_fails(kernel, device, monkeypatch, c
     assert all(map(torch.equal, compute_gradients(), expected))
     notes = [line for line in caplog.messages if "(RuntimeError: no compiler)" in line]
     assert len(notes) == (0 if device.type == "cpu" else 1)  # A CPU never calls the kernel.
+
+
+def needs_accelerator(test):
+    return functools.reduce(lambda marked, mark: mark(marked), on_an_accelerator, test)
+
+
+def change_gradient(x, factor):
+    return x.detach() + factor * (x - x.detach())
+
+
+def make_kernel(name="", factor=1.0, calls=None):
+    """Return a delta rule in which a result, the first state or a gradient has a factor."""
+
+    def kernel(q, k, v, g, beta, initial_state, output_final_state, use_qk_l2norm_in_kernel):
+        calls.append(q.shape[1])
+        inputs = {"q": q, "k": k, "v": v, "g": g, "beta": beta}
+        inputs = [change_gradient(x, factor) if n == name else x for n, x in inputs.items()]
+        if name == "initial_state":
+            initial_state = factor * initial_state
+        options = initial_state, output_final_state, use_qk_l2norm_in_kernel
+        output, state = apply_delta_rule(*inputs, 64, *options)
+        return (
+            factor * output if name == "output" else output,
+            factor * state if name == "final_state" else state,
+        )
+
+    return kernel
+
+
+@needs_accelerator
+@pytest.mark.parametrize(
+    ("name", "factor", "positions"),
+    [
+        ("", 1, 5),
+        ("", 1, 1),
+        *((name, factor, 5) for name in ("q", "k", "v", "g", "beta") for factor in (0, 1.05)),
+        *((name, 1.05, n) for name in ("output", "final_state") for n in (1, 5)),
+        *(("initial_state", 0, positions) for positions in (1, 5)),
+    ],
+)
+def test_only_a_right_kernel_is_used(name, factor, positions, monkeypatch, caplog):
+    monkeypatch.setattr(linear_attention, "_failed", set())
+    model = todays.build("qwen3.5", **LAYERS)
+    calls = []
+    install(monkeypatch, model, NAME, make_kernel(name, factor, calls))
+    linear_attention.guard_kernels(model)
+    rule = getattr(inspect.getmodule(type(model)), NAME)
+    # Zeros would hide each of these faults.
+    zeros = functools.partial(torch.zeros, device=KIND, requires_grad=True)
+    x = zeros(1, positions, 2, 128, dtype=torch.bfloat16)
+    gates = {"g": zeros(1, positions, 2), "beta": zeros(1, positions, 2, dtype=torch.bfloat16)}
+    options = {"output_final_state": True, "use_qk_l2norm_in_kernel": True}
+    random_state = torch.get_rng_state()
+    for _ in range(2):
+        rule(x, x, x, **gates, initial_state=zeros(1, 2, 128, 128), **options)
+    assert torch.equal(torch.get_rng_state(), random_state)
+    assert calls[1:] == ([] if name else [positions] * 2)  # The first call is the trial.
+    assert sum("differs from that of plain torch" in x for x in caplog.messages) == bool(name)
+
+
+@needs_accelerator
+@pytest.mark.parametrize("factor", [1.0, 1.1])
+@pytest.mark.parametrize(
+    ("family", "sizes"), [("qwen3.5", {}), ("nemotron-h", {"hybrid_override_pattern": "M*"})]
+)
+def test_each_kernel_of_a_layer_has_a_trial(family, sizes, factor, monkeypatch, caplog):
+    class Forgetful(set):
+        def add(self, package):
+            pass  # Each failure then gets its own note.
+
+    def scale(function, *args, **kwargs):
+        result = function(*args, **kwargs)
+        return (factor * result[0], result[1]) if isinstance(result, tuple) else factor * result
+
+    monkeypatch.setattr(linear_attention, "_failed", Forgetful())
+    model = todays.build(family, **sizes).to(KIND)
+    for source, name, _ in [*linear_attention._find_kernels(model)]:
+        original = find_original(source, name)
+        kernel = functools.wraps(original)(functools.partial(scale, original))
+        install(monkeypatch, model, name, kernel)
+    linear_attention.avoid_whole_layer_kernels(model)
+    linear_attention.guard_kernels(model)
+    ids = torch.arange(9, device=KIND)[None]
+    model(ids, use_cache=False)
+    with torch.no_grad():
+        model.generate(ids, min_new_tokens=2, max_new_tokens=2)
+    # A convolution and a recurrence each have a kernel for texts, and one for single tokens.
+    notes = [line for line in caplog.messages if "a kernel of" in line]
+    assert len(notes) == (0 if factor == 1 else 4)
+    assert all("its output differs" in line for line in notes)
 
 
 def join_with_packages(folder, port):

@@ -9,6 +9,7 @@ from transformers.models.gpt_oss import modeling_gpt_oss
 from tests.models import todays
 from tests.train.pretrained.test_adapters import configured
 from thinwire.models import attention_sinks
+from thinwire.models.attention_kernels import Heads
 from thinwire.tasks.pretrained.model import build_meta_model
 
 POSITIONS = 37
@@ -49,7 +50,24 @@ def test_another_kind_of_sink_fails_the_trial():
         return attend(layer, query, key, 2 * value, *args, **kwargs)
 
     layer = modeling_gpt_oss.GptOssAttention(todays.config_of("gpt-oss"), 0)
-    assert not attention_sinks._agrees_with_eager(with_twice_the_values, layer)
+    kind = attention_sinks._Kind(torch.device("cpu"), torch.float32, Heads(4, 2, 8, 8), False)
+    assert attention_sinks._passes_trial(modeling_gpt_oss.eager_attention_forward, layer, kind)
+    assert not attention_sinks._passes_trial(with_twice_the_values, layer, kind)
+
+
+def test_eager_attention_replaces_a_kernel_with_wrong_gradients(device, monkeypatch, caplog):
+    def attend(query, *args, **kwargs):
+        return attention(2 * query.detach() - query, *args, **kwargs)
+
+    attention = torch.nn.functional.scaled_dot_product_attention
+    monkeypatch.setattr(torch.nn.functional, "scaled_dot_product_attention", attend)
+    monkeypatch.setattr(attention_sinks, "_faults", {})
+    model = todays.build("gpt-oss", num_hidden_layers=2)
+    model.set_experts_implementation("eager")
+    attention_sinks.fuse_attention_with_sinks(model)
+    _, keeps_scores = train(model, device)
+    assert keeps_scores
+    assert sum("its gradient of query differs" in line for line in caplog.messages) == 1
 
 
 @pytest.mark.parametrize(("rules", "is_fused"), [(6, False), (7, True)])

@@ -8,6 +8,7 @@ values.
 from __future__ import annotations
 
 import functools
+import logging
 import re
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
@@ -18,7 +19,9 @@ from torch.nn import functional
 
 from thinwire.models._transformers_internals import get_sdpa, ungroup_heads
 from thinwire.models.activation_checkpointing import hide_from_checkpointing
+from thinwire.models.kernel_trial import Draw, find_fault
 
+_LOG = logging.getLogger(__name__)
 MATH = "math"
 _TRIED_POSITIONS = 64  # Some fused kernels take no fewer.
 
@@ -67,9 +70,62 @@ def find_kernel(
         if name != MATH or heads.keys == heads.queries:
             return Kernel(name)
         name = _try_kernel(device, dtype, heads._replace(keys=heads.queries), is_masked)
+        if name == MATH or not _passes_with_repeats(device, dtype, heads, is_masked):
+            return Kernel(MATH)
     except (RuntimeError, TypeError):  # The device lacks the dtype, or is full.
         return None
-    return Kernel(name, repeats=name != MATH)
+    return Kernel(name, repeats=True)
+
+
+@functools.cache
+def _passes_with_repeats(
+    device: torch.device, dtype: torch.dtype, heads: Heads, is_masked: bool
+) -> bool:
+    """Return whether the fused kernel for repeated keys has the results of grouped queries."""
+
+    def attend(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+        return _call_sdpa(query, key, value, is_masked)
+
+    def attend_fused(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+        return attend(query, *_repeat_heads(query, key, value))
+
+    draw_inputs = functools.partial(draw_attention, heads, dtype)
+    fault = find_fault(attend_fused, attend, draw_inputs, device, trains=True)
+    if fault is not None:
+        _note_once(device, fault)
+    return fault is None
+
+
+@functools.cache
+def _note_once(device: torch.device, fault: str) -> None:
+    _LOG.warning(
+        "note: fused attention fails on %s (%s), so plain torch replaces it", device, fault
+    )
+
+
+def draw_attention(heads: Heads, dtype: torch.dtype, draw: Draw) -> dict[str, Tensor]:
+    """Return the queries, keys and values of a trial."""
+    return {
+        "query": draw(1, heads.queries, _TRIED_POSITIONS, heads.key_size).to(dtype),
+        "key": draw(1, heads.keys, _TRIED_POSITIONS, heads.key_size).to(dtype),
+        "value": draw(1, heads.keys, _TRIED_POSITIONS, heads.value_size).to(dtype),
+    }
+
+
+def _call_sdpa(query: Tensor, key: Tensor, value: Tensor, is_masked: bool) -> Tensor:
+    """Attend to earlier positions, which a mask or a flag selects."""
+    mask = None
+    if is_masked:
+        mask = query.new_ones(1, 1, query.shape[2], key.shape[2], dtype=torch.bool).tril()
+    is_grouped = key.shape[1] != query.shape[1]
+    return functional.scaled_dot_product_attention(
+        query, key, value, attn_mask=mask, is_causal=not is_masked, enable_gqa=is_grouped
+    )
+
+
+def _repeat_heads(query: Tensor, key: Tensor, value: Tensor) -> tuple[Tensor, Tensor]:
+    groups = query.shape[1] // key.shape[1]
+    return key.repeat_interleave(groups, dim=1), value.repeat_interleave(groups, dim=1)
 
 
 @functools.cache
@@ -79,20 +135,9 @@ def _try_kernel(device: torch.device, dtype: torch.dtype, heads: Heads, is_maske
     torch's ``_fused_sdp_choice`` would be shorter, but not every backend has it.
     """
 
-    def zeros(count: int, size: int) -> Tensor:
-        shape = 1, count, _TRIED_POSITIONS, size
-        return torch.zeros(shape, dtype=dtype, device=device, requires_grad=True)
-
+    zeros = functools.partial(torch.zeros, dtype=dtype, device=device, requires_grad=True)
     with torch.inference_mode(False), torch.enable_grad(), hide_from_checkpointing():
-        pairs = 1, 1, _TRIED_POSITIONS, _TRIED_POSITIONS
-        output = functional.scaled_dot_product_attention(
-            zeros(heads.queries, heads.key_size),
-            zeros(heads.keys, heads.key_size),
-            zeros(heads.keys, heads.value_size),
-            attn_mask=torch.ones(pairs, dtype=torch.bool, device=device) if is_masked else None,
-            is_causal=not is_masked,
-            enable_gqa=heads.keys != heads.queries,
-        )
+        output = _call_sdpa(**draw_attention(heads, dtype, zeros), is_masked=is_masked)
     operations = " ".join(_iter_operations(output.grad_fn))
     if "Softmax" in operations:
         return MATH
@@ -128,9 +173,7 @@ def _attend(
 ) -> Any:
     """Call transformers' ``sdpa`` on tensors of the shape [rows, heads, positions, features]."""
     if _needs_repeats(query, key, value, attention_mask is not None):
-        groups = query.shape[1] // key.shape[1]
-        key = key.repeat_interleave(groups, dim=1)
-        value = value.repeat_interleave(groups, dim=1)
+        key, value = _repeat_heads(query, key, value)
         module = ungroup_heads(module)
     return sdpa(module, query, key, value, attention_mask, *args, **kwargs)
 

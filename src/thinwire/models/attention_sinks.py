@@ -8,22 +8,38 @@ Here the sink is one more key, whose value is zero and whose score comes from on
 from __future__ import annotations
 
 import functools
+import logging
 import sys
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
 from thinwire.models._transformers_internals import EAGER_ATTENTION
+from thinwire.models.attention_kernels import Heads, draw_attention, infer_dtype
+from thinwire.models.kernel_trial import Draw, find_fault
 from thinwire.models.shells import make_shell
 from thinwire.models.widening import autocast_input
 
+_LOG = logging.getLogger(__name__)
 _ADDED_FEATURES = 8  # One is needed, but CUDA's kernels take only multiples of 8.
 _MASK_ALIGNMENT = 16  # CUDA's kernel copies a mask whose rows are not aligned.
-_TRIED_SHAPE = 5, 8  # the positions and the features of a head in the trial
 _Attention = Callable[..., tuple[Tensor, Tensor | None]]
+
+
+class _Kind(NamedTuple):
+    """The calls for which one trial holds."""
+
+    device: torch.device
+    dtype: torch.dtype
+    heads: Heads
+    trains: bool
+
+
+#: The results of this process's trials, by the function that is replaced.
+_faults: dict[tuple[_Attention, _Kind], str | None] = {}
 
 
 def fuse_attention_with_sinks(model: nn.Module) -> None:
@@ -31,7 +47,11 @@ def fuse_attention_with_sinks(model: nn.Module) -> None:
     for layer in model.modules():
         source = sys.modules[type(layer).__module__]
         if isinstance(getattr(layer, "sinks", None), Tensor) and hasattr(source, EAGER_ATTENTION):
-            vars(layer)["fuses_sinks"] = _agrees_with_eager(_replace_eager(source), layer)
+            # Estimates rely on this result. Each device has a further trial at its first call.
+            heads = layer.sinks.numel()
+            keys = heads // getattr(layer, "num_key_value_groups", 1)
+            kind = _Kind(torch.device("cpu"), torch.float32, Heads(heads, keys, 8, 8), trains=False)
+            vars(layer)["fuses_sinks"] = _passes_trial(_replace_eager(source), layer, kind)
 
 
 @functools.cache
@@ -42,28 +62,42 @@ def _replace_eager(source: Any) -> _Attention:
     """
     eager: _Attention = getattr(source, EAGER_ATTENTION)
 
-    def attend(layer: nn.Module, query: Tensor, *args: Any, **kwargs: Any) -> Any:
+    def attend(layer: nn.Module, query: Tensor, key: Tensor, *args: Any, **kwargs: Any) -> Any:
         # A single new token has few scores, and its cached keys are not worth a copy.
         is_fused = getattr(layer, "fuses_sinks", False) and query.shape[2] > 1
-        return (attend_with_sinks if is_fused else eager)(layer, query, *args, **kwargs)
+        if is_fused and not (query.is_meta or torch.compiler.is_compiling()):
+            heads = Heads(query.shape[1], key.shape[1], key.shape[3], key.shape[3])
+            dtype = torch.float32 if query.is_cpu else infer_dtype(query)
+            is_fused = _passes_trial(
+                eager, layer, _Kind(query.device, dtype, heads, query.requires_grad)
+            )
+        return (attend_with_sinks if is_fused else eager)(layer, query, key, *args, **kwargs)
 
     setattr(source, EAGER_ATTENTION, attend)
     return eager
 
 
-def _agrees_with_eager(eager: _Attention, layer: Any) -> bool:
-    draw = functools.partial(torch.randn, generator=torch.Generator().manual_seed(0))
-    heads = layer.sinks.numel()
-    twin = make_shell(layer)
-    twin.sinks = nn.Parameter(draw(layer.sinks.shape))
-    query = draw(1, heads, *_TRIED_SHAPE)
-    key, value = draw(2, 1, heads // getattr(layer, "num_key_value_groups", 1), *_TRIED_SHAPE)
-    try:
-        expected, _ = eager(twin, query, key, value, None, scaling=0.5)
-        output, _ = attend_with_sinks(twin, query, key, value, None, scaling=0.5)
-        return torch.allclose(output, expected, atol=1e-4)
-    except Exception:  # noqa: BLE001  Another kind of sink fails in any way.
-        return False
+def _passes_trial(eager: _Attention, layer: Any, kind: _Kind) -> bool:
+    def draw_inputs(draw: Draw) -> dict[str, Tensor]:
+        return draw_attention(kind.heads, kind.dtype, draw) | {"sinks": draw(kind.heads.queries)}
+
+    def call(
+        attention: _Attention, query: Tensor, key: Tensor, value: Tensor, sinks: Tensor
+    ) -> Any:
+        twin = make_shell(layer)
+        vars(twin)["sinks"] = sinks
+        mask = query.new_full((1, 1, query.shape[2], key.shape[2]), -torch.inf).triu(1)
+        return attention(twin, query, key, value, mask, scaling=0.75 * key.shape[3] ** -0.5)[0]
+
+    if (eager, kind) not in _faults:
+        fused = functools.partial(call, attend_with_sinks)
+        plain = functools.partial(call, eager)
+        fault = find_fault(fused, plain, draw_inputs, kind.device, kind.trains)
+        if fault is not None and not any(_faults.values()):
+            line = "note: fused attention with sinks fails on %s (%s), so plain torch replaces it"
+            _LOG.warning(line, kind.device, fault)
+        _faults[eager, kind] = fault
+    return _faults[eager, kind] is None
 
 
 def attend_with_sinks(

@@ -1,18 +1,20 @@
 """The CUDA kernels of other packages, which transformers calls in linear attention and Mamba.
 
 transformers takes any kernel that can be imported. Such a kernel may still fail, for lack of a
-compiler or of support for a card or a dtype, so each is tried before it is used.
+compiler or of support for a card or a dtype, and some releases have computed wrong gradients on
+some cards. So each is compared with plain torch before it is used.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import inspect
 import logging
 import platform
 import sys
 import warnings
-from collections.abc import Callable, Hashable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from types import ModuleType
 from typing import Any
 
@@ -20,19 +22,22 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.models._transformers_internals import OptionalKernel, find_optional_kernel
-from thinwire.models.activation_checkpointing import hide_from_checkpointing
+from thinwire.models.kernel_trial import Draw, find_fault
 from thinwire.models.plain_kernels import SLOW_FUNCTIONS, choose_plain
 from thinwire.native.triton_use import start_triton
 from thinwire.utils import devices
-from thinwire.utils._torch_internals import list_tensors, tree_map_only
+from thinwire.utils._torch_internals import list_tensors
 from thinwire.utils.console import status_line
-from thinwire.utils.console.words import describe_error
 
 _LOG = logging.getLogger(__name__)
 _NEED_NVCC = ("causal-conv1d", "mamba-ssm")  # pip builds these from their source.
 _CONVOLUTION = "causal-conv1d"  # It saves little, since torch has a kernel for that too.
 _TEXT_BOUNDS = ("cu_seqlens", "seq_idx")  # With these, a kernel keeps a row's texts apart.
-_TRIED_POSITIONS = 256  # These are several chunks of any kernel.
+_TRIED_ROWS = 2
+_TRIED_POSITIONS = 144  # These are two chunks of 64 and a rest; a larger ``chunk_size`` is added.
+#: The arguments that have no rows, and those that have rows but no positions.
+_WEIGHTS = ("weight", "bias", "A", "D", "dt_bias", "delta_bias")
+_STATES = ("state", "conv_state", "initial_state", "initial_states")
 _COMPILING_S = 4 * 3600.0  # A trial counts as progress for so long.
 #: The packages whose failure this process has reported.
 _failed: set[str] = set()
@@ -44,65 +49,119 @@ class _TriedKernel:
     def __init__(self, function: Callable[..., Any], kernel: OptionalKernel) -> None:
         self.kernel = kernel
         self._function = torch.compiler.disable(function)
+        parameters = inspect.signature(kernel.fallback).parameters
+        self._names = [name for name in parameters if name not in _TEXT_BOUNDS]
         self._works: dict[Hashable, bool] = {}
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         tensors = list_tensors((args, kwargs))
+        device = tensors[0].device
         trains = torch.is_grad_enabled() and any(x.requires_grad for x in tensors)
-        if self.kernel.is_installed and self._can_run(args, kwargs, trains):
+        has_kernel = self.kernel.is_installed and device.type not in ("cpu", "meta")
+        if has_kernel and self._can_run(args, kwargs, device, trains):
             return self._function(*args, **kwargs)
-        if any(kwargs.get(name) is not None for name in _TEXT_BOUNDS):
-            return self._function(*args, **kwargs)  # transformers knows whether to refuse these.
-        return choose_plain(self.kernel.fallback, tensors[0].device, trains)(*args, **kwargs)
+        if all(kwargs.get(name) is None for name in _TEXT_BOUNDS):
+            return choose_plain(self.kernel.fallback, device, trains)(*args, **kwargs)
+        if has_kernel:
+            package = self.kernel.distribution
+            raise ValueError(f"packed sequences need a kernel of {package}, which fails here")
+        return self._function(*args, **kwargs)  # transformers knows whether to refuse these.
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _can_run(self, args: Any, kwargs: Any, trains: bool) -> bool:
-        tensors = list_tensors((args, kwargs))
-        device = tensors[0].device
-        kind = device, trains, *(x.dtype for x in tensors)
+    def _can_run(self, args: Any, kwargs: Any, device: torch.device, trains: bool) -> bool:
+        named = dict(zip(self._names, args, strict=False))
+        named |= {name: kwargs[name] for name in self._names if name in kwargs}
+        shapes = _choose_shapes(named)
+        # A compiler makes a program for each such kind, and any of these may be the wrong one.
+        facts = [(k, x.dtype if isinstance(x, Tensor) else str(x)) for k, x in named.items()]
+        kind = device, trains, *shapes.values(), *facts
         if kind not in self._works:
-            is_accelerator = device.type not in ("cpu", "meta")
-            self._works[kind] = is_accelerator and self._passes_trial(args, kwargs, device)
+            is_trusted = all(self._works.values())  # After a failure, no further trial is made.
+            passes = is_trusted and self._passes_trial(named, len(args), shapes, device, trains)
+            self._works[kind] = passes
         return self._works[kind]
 
-    def _passes_trial(self, args: Any, kwargs: Any, device: torch.device) -> bool:
+    def _passes_trial(
+        self,
+        named: Mapping[str, Any],
+        positional: int,
+        shapes: Mapping[str, Sequence[int]],
+        device: torch.device,
+        trains: bool,
+    ) -> bool:
+        def call(function: Callable[..., Any], **inputs: Tensor) -> Any:
+            # A kernel has its own names for the arguments that are passed by position.
+            arguments = {**named, **inputs}
+            args = [arguments.pop(name) for name in self._names[:positional]]
+            return function(*args, **arguments)
+
+        def run_kernel(**inputs: Tensor) -> Any:
+            if package != _CONVOLUTION and sys.modules.get("triton"):  # The others use it.
+                start_triton()
+            return call(self._function, **inputs)
+
         package = self.kernel.distribution
         activity = f"compiling the kernels of {package}, which takes minutes the first time"
-        try:
-            # The warnings of a compiler are meant for the authors of the kernel.
-            with (
-                status_line.doing(activity, _COMPILING_S),
-                warnings.catch_warnings(action="ignore"),
-            ):
-                if package != _CONVOLUTION and sys.modules.get("triton"):  # The others use it.
-                    start_triton()
-                _run_on_copies(self._function, args, kwargs)
-                devices.synchronize(device)
-        except torch.OutOfMemoryError:
-            raise  # Plain torch would need even more.
-        except Exception as error:  # noqa: BLE001  A compiler or a kernel can raise anything.
-            if package not in _failed:
-                _LOG.warning(
-                    "note: a kernel of %s fails on %s (%s), so slower plain torch replaces it",
-                    package,
-                    device,
-                    describe_error(error),
-                )
+        plain = functools.partial(call, self.kernel.fallback)
+        draw_inputs = functools.partial(_draw_inputs, named, shapes)
+        # The warnings of a compiler are meant for the authors of the kernel.
+        with status_line.doing(activity, _COMPILING_S), warnings.catch_warnings(action="ignore"):
+            fault = find_fault(run_kernel, plain, draw_inputs, device, trains)
+        if fault is not None and package not in _failed:
             _failed.add(package)
-            return False
-        return True
+            line = "note: a kernel of %s fails on %s (%s), so slower plain torch replaces it"
+            _LOG.warning(line, package, device, fault)
+        return fault is None
 
 
-def _run_on_copies(function: Callable[..., Any], args: Any, kwargs: Any) -> None:
-    """Run a function forward, and backward if it has gradients. It may change its arguments."""
-    args, kwargs = tree_map_only(
-        Tensor, lambda x: x.detach().requires_grad_(x.requires_grad).clone(), (args, kwargs)
-    )
-    with hide_from_checkpointing():
-        outputs = [y for y in list_tensors(function(*args, **kwargs)) if y.requires_grad]
-    if outputs:
-        with torch.autocast(outputs[0].device.type, enabled=False):
-            torch.autograd.backward(outputs, [*map(torch.ones_like, outputs)])
+def _find_position_axis(named: Mapping[str, Any]) -> int | None:
+    """Return the axis along which a call has several positions, or None if it makes one step."""
+    name, first = next(iter(named.items()))
+    if name in _STATES:
+        return None
+    # Heads follow their positions, and channels precede them.
+    axis = 1 if first.dim() == 4 else first.dim() - 1
+    return None if first.shape[axis] == 1 else axis
+
+
+def _choose_shapes(named: Mapping[str, Any]) -> dict[str, tuple[int, ...]]:
+    """Return the shapes of a trial, which has a call's heads but its own rows and positions."""
+    axis = _find_position_axis(named)
+    shapes = {}
+    for name, x in named.items():
+        if not (isinstance(x, Tensor) and x.is_floating_point()):
+            continue
+        shape = [*x.shape]
+        if name not in _WEIGHTS:
+            shape[0] = _TRIED_ROWS
+        if name not in _WEIGHTS + _STATES and axis is not None:
+            # Mamba's B and C may have groups before their features.
+            shape[1 if axis == 1 else -1] = _TRIED_POSITIONS + named.get("chunk_size", 0)
+        shapes[name] = tuple(shape)
+    return shapes
+
+
+def _draw_inputs(
+    named: Mapping[str, Any], shapes: Mapping[str, Sequence[int]], draw: Draw
+) -> dict[str, Tensor]:
+    """Return random tensors for a call, in ranges in which each of them affects the results."""
+    axis = _find_position_axis(named)
+    positions = 1 if axis is None else next(iter(shapes.values()))[axis]
+    inputs = {}
+    for name, shape in shapes.items():
+        x = draw(shape)
+        if name in ("g", "A"):  # The first state then outlasts all these logarithms of decays.
+            x = -x.abs() / positions
+        elif name in ("beta", "dt"):
+            x = x.sigmoid()
+        elif name == "key":  # The delta rule diverges with longer keys, unless it normalizes them.
+            x = x / (2 * shape[-1]) ** 0.5
+        elif name == "initial_state":  # A larger one would hide the updates by such keys.
+            x = x / shape[-2] ** 0.5
+        like = named[name]  # The layout of a tensor may choose among several kernels.
+        empty = torch.empty_permuted(shape, like.dim_order(), dtype=like.dtype, device="cpu")
+        inputs[name] = empty.copy_(x)
+    return inputs
 
 
 def guard_kernels(model: nn.Module) -> None:
