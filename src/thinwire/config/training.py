@@ -227,7 +227,7 @@ class TrainConfig:
     probe_base: bool = setting(
         True,
         "Before the first step, measure the KL divergence of quantized weights from the original "
-        "ones, which reads these a few times more",
+        "ones, which reads these once more",
         tasks=(CAUSAL,),
         resumable=True,
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 from collections.abc import Iterator
 
 from rich.console import Console
@@ -12,10 +13,13 @@ from torch import Tensor
 from thinwire import ranks
 from thinwire.config.config import QUANTIZED
 from thinwire.config.run_info import RunInfo
+from thinwire.models.block_order import RecordedStage
 from thinwire.models.files import Files
 from thinwire.models.stage import ModelStage
 from thinwire.models.stored_weights import StoredWeights
 from thinwire.models.substitution import list_quantized, substitute_weights
+from thinwire.tasks.pretrained.adapters import block_prefix
+from thinwire.tasks.pretrained.estimates.footprint import block_names
 from thinwire.tasks.pretrained.model import build_meta_model
 from thinwire.train import probe
 from thinwire.train.build import Run
@@ -45,13 +49,9 @@ def probe_base(run: Run, run_folder: RunFolder, screen: Console, step: int) -> N
     # The run's own model no longer has the names of the quantized tensors.
     originals = StoredWeights(build_meta_model(config), files)
     what = f"comparing {dtype} with the original weights"
-    batches = probe.choose_batches(run, run.samples.training)
-    passes = run.model.forward_passes * sum(len(probe.list_shapes(run, *x)) for x in batches)
     layers = sum(len(list_quantized(stage)) for stage in run.stages)
-    with waiting(screen, f"{what} …"), Bar(what, passes * layers) as bar:
-        divergence = probe.compare_ways(
-            run, batches, exact=lambda: _use_originals(run, originals, bar)
-        )
+    with waiting(screen, f"{what} …"), Bar(what, layers) as bar:
+        divergence = _compare_with_originals(run, _Originals(originals, bar))
     if divergence is None:
         say(screen, f"note: the cost of {dtype} is not known, since the outputs are not finite")
         return
@@ -60,15 +60,64 @@ def probe_base(run: Run, run_folder: RunFolder, screen: Console, step: int) -> N
     say(screen, describe_base_cost(figures))
 
 
-@contextlib.contextmanager
-def _use_originals(run: Run, originals: StoredWeights, bar: Bar) -> Iterator[None]:
-    def read(name: str) -> Tensor:
-        ((_, weight),) = originals.read([name])
-        bar.advance()
-        return weight
+def _compare_with_originals(run: Run, originals: _Originals) -> probe.Divergence | None:
+    """Let one stage after the other compute ahead with the original weights, and then compare."""
+    stages = {stage.stage_index: stage for stage in run.stages if isinstance(stage, ModelStage)}
+    recorded = {k: RecordedStage(x, block_names(list_quantized(x))) for k, x in stages.items()}
+    batches = probe.choose_batches(run, run.samples.training)
+    probes = [probe.make_probe(run, *batch) for batch in batches]
+    # These change a stage between its calls, so one call does not stand for the others.
+    has_state = run.data.images is not None or run.pipeline.tied_rows is not None
+
+    @contextlib.contextmanager
+    def substitute_all() -> Iterator[None]:
+        # A stage calls its layers only where it could not compute ahead.
+        with contextlib.ExitStack() as stack:
+            for stage in stages.values():
+                stack.enter_context(originals.substitute(stage))
+            yield
 
     with contextlib.ExitStack() as stack:
-        for stage in run.stages:
-            assert isinstance(stage, ModelStage)
-            stack.enter_context(substitute_weights(stage, list_quantized(stage), read))
-        yield
+        for recording in recorded.values():
+            stack.enter_context(recording.intercept())
+        for index in range(run.config.num_stages):
+            if index in stages:
+                recorded[index].start_recording()
+            for own_probe in probes:  # The earlier stages give this one its exact inputs.
+                if index == 0:
+                    own_probe.run_first_pass(timeout=probe.SLOW_PASS_S)
+                else:
+                    own_probe.run_second_pass(timeout=probe.SLOW_PASS_S)
+            if index in stages:
+                substitute = functools.partial(originals.substitute, stages[index])
+                recorded[index].compute_ahead(substitute, tries_all=has_state)
+        return probe.finish_probes(probes, exact=substitute_all)
+
+
+class _Originals:
+    """Reads the original weights, and shows how many of them have been read."""
+
+    def __init__(self, stored: StoredWeights, bar: Bar) -> None:
+        self._stored = stored
+        self._bar = bar
+        self._read_names: set[str] = set()
+        self._kept: dict[str, Tensor] = {}
+
+    @contextlib.contextmanager
+    def substitute(self, stage: ModelStage, block: str | None = None) -> Iterator[None]:
+        """Let a stage compute with the originals, and keep those of one ``block`` in RAM."""
+        with substitute_weights(stage, list_quantized(stage), functools.partial(self._read, block)):
+            yield
+        self._kept = {name: x for name, x in self._kept.items() if block_prefix(name) is None}
+
+    def _read(self, block: str | None, name: str) -> Tensor:
+        if name in self._kept:
+            return self._kept[name]
+        ((_, weight),) = self._stored.read([name])
+        # The few layers outside the blocks compute in every pass.
+        if block_prefix(name) in (None, f"{block}."):
+            self._kept[name] = weight
+        if name not in self._read_names:
+            self._read_names.add(name)
+            self._bar.advance()
+        return weight

@@ -91,10 +91,24 @@ def compare_ways(
 
     The errors of the links do not count. The result is None if a pass is not finite.
     """
+    # Each probe is finished and freed before the next one is made.
+    return finish_probes((make_probe(run, *batch) for batch in batches), lossy, exact)
+
+
+def make_probe(run: Run, batch: Batch, shapes: list[Shape] | None) -> Probe:
+    """Return a probe of all rows of a batch, none of whose passes has been made."""
+    rows = [range(shape[0]) for shape in list_shapes(run, batch, shapes)]
+    return Probe(run, batch, shapes, ProbePass(rows))
+
+
+def finish_probes(
+    probes: Iterable[Probe],
+    lossy: Way = contextlib.nullcontext,
+    exact: Way = contextlib.nullcontext,
+) -> Divergence | None:
+    """Return the divergence over the tokens of several probes, as ``compare_ways`` does."""
     results = []
-    for batch, shapes in batches:
-        rows = [range(shape[0]) for shape in list_shapes(run, batch, shapes)]
-        probe = Probe(run, batch, shapes, ProbePass(rows))
+    for probe in probes:
         probe.finish(lossy, exact, SLOW_PASS_S)
         if probe.result is None:
             return None
@@ -135,6 +149,25 @@ class Probe:
     first: ProbePass
     is_training: bool = False
     result: Divergence | None = None
+    _first_loss: float | None = None  # once ``run_first_pass`` has been called
+
+    def run_first_pass(self, lossy: Way = contextlib.nullcontext, timeout: float = 0.0) -> None:
+        """Make the first pass, which ``finish`` does otherwise (collective in a replica)."""
+        # Only small errors of the links cancel, and a codec that the user names may be coarse.
+        plan = self.run.config.plan
+        is_fine = is_default_pair(plan.forward, plan.backward) and not plan.edges
+        codec = self.first.of_links or is_fine
+        with lossy(), self.run.pipeline.preserve_step_state(timeout):
+            result = self.run.evaluate_split(self.batch, self.shapes, codec, self.first)
+        self._first_loss = result.loss_sum
+
+    def run_second_pass(
+        self, exact: Way = contextlib.nullcontext, timeout: float = 0.0
+    ) -> tuple[ProbePass, float]:
+        """Make the second pass, and return it with its loss (collective in a replica)."""
+        second = self.first.make_second()
+        with exact(), self.run.pipeline.preserve_step_state(timeout):
+            return second, self.run.evaluate_split(*self._select_rows(), False, second).loss_sum
 
     def finish(
         self,
@@ -146,21 +179,13 @@ class Probe:
 
         Messages may take ``timeout`` seconds longer than in a step.
         """
-        run = self.run
-        pipeline = run.pipeline
-        loss = 0.0
-        if not self.is_training:
-            # Only small errors of the links cancel, and a codec that the user names may be coarse.
-            plan = run.config.plan
-            is_fine = is_default_pair(plan.forward, plan.backward) and not plan.edges
-            codec = self.first.of_links or is_fine
-            with lossy(), pipeline.preserve_step_state(timeout):
-                loss += run.evaluate_split(self.batch, self.shapes, codec, self.first).loss_sum
-        batch, shapes = self._select_rows()
-        second = self.first.make_second()
-        with exact(), pipeline.preserve_step_state(timeout):
-            loss += run.evaluate_split(batch, shapes, False, second).loss_sum
+        pipeline = self.run.pipeline
+        if not self.is_training and self._first_loss is None:
+            self.run_first_pass(lossy, timeout)
+        second, loss = self.run_second_pass(exact, timeout)
+        loss += self._first_loss or 0.0
 
+        batch, _ = self._select_rows()
         is_target = batch.target != IGNORED
         sums = []
         if second.outputs:  # This rank has the last stage.

@@ -1,5 +1,6 @@
 """A run's KL divergences are those that torch finds, and its links hold their bound."""
 
+import collections
 import json
 import re
 import time
@@ -15,8 +16,9 @@ from tests.train import one_process
 from tests.train.pretrained.finetuning import chat, summary_of, write_rows
 from tests.train.pretrained.test_preferences import options_of
 from tests.train.pretrained.test_prefixes import losses, options, write_chats
+from thinwire.models.block_order import RecordedStage
 from thinwire.pipeline.link import LinkReceiver
-from thinwire.train import probe
+from thinwire.train import base_probe, probe
 from thinwire.train.checkpoint.metrics import read_metrics
 from thinwire.train.link_harm import LinkHarm
 from thinwire.train.link_probes import list_probed_steps
@@ -263,3 +265,34 @@ def test_the_time_of_a_probe_is_recorded_apart_from_that_of_its_step(words, tmp_
     (step,) = [record for record in read_metrics(tmp_path / "run") if "step_ms" in record]
     assert step["timers_ms"].pop("probe") > 3600e3
     assert max(step["step_ms"], *step["timers_ms"].values()) < 3600e3
+
+
+@pytest.mark.long_except("qwen3")
+@pytest.mark.parametrize(
+    "family", ["qwen3", "qwen3.5-moe", "gpt-oss", "gemma4", "gemma4-e4b", "nemotron-h"]
+)
+def test_the_probe_of_the_base_reads_each_weight_once(family, tmp_path, monkeypatch):
+    base = todays.save(family, tmp_path / "base")
+    todays.write_chats(tmp_path / "chats.jsonl", 6, longest=30)
+    words = [f"--model.path={base}", f"--data.path={tmp_path}/chats.jsonl", "--data.validation=0"]
+    words += ["--model.dtype=nf4", "--lora.rank=2", "--steps=1", "--train.batch=4"]
+    words += ["--data.pack=false", "--data.loss=assistant"]
+    words += ["--link.transport=memory", "--pipeline.stages=2", "--pipeline.microbatches=2"]
+    reads = collections.Counter()
+
+    def compare(run, originals):
+        read = originals._stored.read
+        originals._stored.read = lambda names: reads.update(names) or read(names)
+        return compare_with_originals(run, originals)
+
+    compare_with_originals = base_probe._compare_with_originals
+    monkeypatch.setattr(base_probe, "_compare_with_originals", compare)
+    one_process.train(tmp_path / "once", words)
+    # Blocks that share their keys fail the trial, so their stage reads for each micro-batch.
+    assert set(reads.values()) == ({1, 4} if family == "gemma4-e4b" else {1})
+    monkeypatch.setattr(RecordedStage, "compute_ahead", lambda *_, **__: None)
+    reads.clear()
+    one_process.train(tmp_path / "often", words)
+    assert min(reads.values()) > 1
+    once, often = (summary_of(tmp_path / run)["base_divergence"] for run in ("once", "often"))
+    assert once == often

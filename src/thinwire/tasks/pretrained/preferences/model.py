@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import inspect
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -87,7 +88,7 @@ class PreferenceModel(Pretrained):
 
     def use_reference_head(self) -> contextlib.AbstractContextManager[None]:
         """Return a context in which the last stage has the reference's weights."""
-        passes = self.stages[-1].forward
+        passes = inspect.unwrap(self.stages[-1].forward)  # The base's probe wraps it.
         assert isinstance(passes, reference.ReferencePass)
         return passes.use_reference()
 
