@@ -80,6 +80,15 @@ def plan_download(
     Raises:
         HubError: The hub refuses one of the files, or the disk can't hold the download.
     """
+    files = list_lacking(model, wanted, revision, is_patient)
+    _check_space(model, sum(file.lacking for file in files))
+    return files
+
+
+def list_lacking(
+    model: str, wanted: Wanted, revision: str | None, is_patient: bool = True
+) -> list[HubFile]:
+    """Return the same as ``plan_download``, whatever the disk can hold. Raises HubError."""
     files = []
     for name, tensors in sorted(wanted.items()):
         with explain_errors(model, name, revision):
@@ -92,7 +101,6 @@ def plan_download(
                 file = dataclasses.replace(file, spans=find_spans(_open_ranged(file), tensors))
         if not _has_spans(file):
             files.append(file)
-    _check_space(model, sum(file.lacking for file in files))
     return files
 
 

@@ -131,9 +131,9 @@ class StoredWeights:
         file_of = self._files.weights()
         return {file_of[stored] for stored in self.sources(names, ())}
 
-    def fetch(self, names: Collection[str], is_export: bool = False) -> None:
+    def fetch(self, names: Collection[str]) -> None:
         """Download together what ``read`` needs for these tensors. Raises HubError."""
-        self._files.fetch_tensors(self.sources(names, ()), is_export)
+        self._files.fetch_tensors(self.sources(names, ()))
 
     def _group_names(self, names: Collection[str]) -> list[tuple[_Group, list[str]]]:
         by_group: dict[str, list[str]] = {}

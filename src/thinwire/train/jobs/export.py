@@ -186,12 +186,22 @@ def gather_and_export(config: Config, place: RankPlace, run_folder: RunFolder) -
             _send_file(files[shard])
 
     def collect_weights(scratch: Path) -> Mapping[str, Tensor]:
+        received = sum(size for _, size in remote.values())
+        if received:  # These files stay until the export is complete.
+            check_space(scratch, received + _estimate_export([*files.values()], received))
         return _open_model_files([*files.values(), *_receive_files([*remote.values()], scratch)])
 
     if place.rank == 0:
         _write_final_export(config, run_folder.folder, collect_weights, latest.key.step)
     elif run_folder.local_rank == 0:
         _mark_export_done(run_folder.folder)
+
+
+def _estimate_export(local_files: Sequence[Path], remote_bytes: int) -> int:
+    """Return the bytes of a run's weights, taking the others' files to be like the local ones."""
+    weights = sum(x.nbytes for x in to_layout(_open_model_files(local_files)).values())
+    local_bytes = sum(path.stat().st_size for path in local_files)
+    return weights + remote_bytes * weights // max(1, local_bytes)
 
 
 def export_local_copy(config: Config, folder: Path) -> None:
@@ -239,7 +249,6 @@ def _send_file(path: Path) -> None:
 def _receive_files(files: Sequence[tuple[int, int]], folder: Path) -> list[Path]:
     """Store files in ``folder`` as they arrive; each is given by its sender and its size."""
     total = sum(size for _, size in files)
-    check_space(folder, total)
     paths = [folder / f"{index}.safetensors" for index in range(len(files))]
     with Bar("collecting the weights", total) as bar:
         for path, (sender, size) in zip(paths, files, strict=True):
@@ -399,7 +408,8 @@ def _merge_and_convert(
     merged = scratch / _MERGED
     # The converter would round to nearest, which loses small changes in bfloat16.
     stored_as = torch.bfloat16 if dtype == "bf16" else None
-    exporting.export_run(config, weights, "hf", folder, merged, stored_as, as_held)
+    bits = hf_converter.count_written_bits(dtype)
+    exporting.export_run(config, weights, "hf", folder, merged, stored_as, as_held, bits)
     try:
         with waiting(console(config.json), "converting the model with llama.cpp …"):
             exporting.convert_to_gguf(config, folder, merged, scratch.parent, dtype)

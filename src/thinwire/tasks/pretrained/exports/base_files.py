@@ -10,17 +10,19 @@ import contextlib
 import fnmatch
 import json
 import shutil
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
 import torch
+from safetensors import SafetensorError
 
 from thinwire.models.dequantizing import KEY, Dequantized
-from thinwire.models.files import INDEX, WHOLE, Files, open_tensors
+from thinwire.models.files import INDEX, WHOLE, Files, open_ranged, open_tensors
 from thinwire.models.hub import HubError
 from thinwire.models.loading import load_config
-from thinwire.models.tensor_files import TensorFiles, check_space, to_layout, write_tensors
+from thinwire.models.ranged_file import RangedTensor
+from thinwire.models.tensor_files import TensorFiles, to_layout, write_tensors
 from thinwire.utils import hub_cache
 from thinwire.utils.console.errors import blame
 
@@ -73,6 +75,28 @@ def _copy_matching(source: str, out: Path, patterns: tuple[str, ...]) -> None:
         if path.is_file() and matches_any(name, patterns):
             (out / name).parent.mkdir(exist_ok=True)
             shutil.copyfile(path, out / name)
+
+
+def count_processor_bytes(source: str) -> int:
+    """Return the bytes of those files of ``copy_processor_files`` that this machine has."""
+    paths = Files(source).need("config.json").parent.iterdir()
+    patterns = ("config.json", *PROCESSOR_FILES, *_LICENCES)
+    return sum(x.stat().st_size for x in paths if x.is_file() and matches_any(x.name, patterns))
+
+
+def read_headers(files: Files, names: Collection[str]) -> list[RangedTensor]:
+    """Return stored tensors without their values, which are not downloaded for that."""
+    tensors = []
+    for name, wanted in files.group_by_shard(names).items():
+        shard = files.open_remote(name)
+        is_here = files.commit is None or hub_cache.is_cached(files.source, name, files.commit)
+        # A damaged file is reported when it is read. A hub may also withhold a header.
+        with contextlib.suppress(SafetensorError):
+            if shard is None and is_here:
+                shard = open_ranged(files.need(name))
+            if shard is not None:
+                tensors += map(shard.get_slice, wanted or shard.keys())
+    return tensors
 
 
 def fetch_matching(files: Files, patterns: Sequence[str]) -> None:
@@ -177,7 +201,6 @@ def copy_weights(files: Files, model: Any, out: Path) -> None:
         weights, quantized = files.weights(), Dequantized(files).parts
         files.fetch_shards(weights.values(), is_export=True)
         paths = [files.need(name) for name in sorted({*weights.values()})]
-    check_space(out, sum(path.stat().st_size for path in paths))
     for path in paths:
         with open_tensors(path) as file:
             common = (shapes.keys() & file.keys()) - quantized.keys()  # whose shapes are packed

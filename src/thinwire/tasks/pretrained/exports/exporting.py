@@ -24,11 +24,12 @@ from thinwire.models.dequantizing import read_quantization
 from thinwire.models.files import SHRUNK, WHOLE, Files
 from thinwire.models.loading import classifies
 from thinwire.models.shrinking.layers import LAYOUT
-from thinwire.models.tensor_files import check_space, write_tensors
+from thinwire.models.tensor_files import write_tensors
 from thinwire.tasks.pretrained import gguf
 from thinwire.tasks.pretrained.adapters import find_new_layers, is_within_layers
 from thinwire.tasks.pretrained.chats.chat_setup import load_chat_setup
 from thinwire.tasks.pretrained.exports import base_files, unloaded
+from thinwire.tasks.pretrained.exports.disk_needs import DiskNeeds
 from thinwire.tasks.pretrained.exports.trained import (
     ADAPTER_FILE,
     PEFT_PREFIX,
@@ -65,14 +66,17 @@ def export_run(
     out: Path,
     dtype: torch.dtype | None = None,
     as_held: bool = False,
+    converted_bits: float = 0.0,
 ) -> None:
     """Write the run in ``folder`` to ``out``, as a model of transformers or an adapter of PEFT.
 
     A model is written block by block, in ``dtype`` if that is given. With ``as_held``, its base is
-    rounded as in the run.
+    rounded as in the run. The disk must also have ``converted_bits`` for each weight, which the
+    caller will write beside the model.
 
     Raises:
-        ConfigError: The run has trained no adapter, or the base that it is merged into is gone.
+        ConfigError: The run has trained no adapter, the base that it is merged into is gone, or a
+            disk has too little space.
     """
     if form == "adapter" and config.lora.rank is None:
         raise ConfigError(f"{folder} has trained all weights, no adapter; use --to hf")
@@ -86,7 +90,7 @@ def export_run(
         if (folder / BACKUP).exists() and is_local and not is_base_readable(base):
             _print_note("the whole base is not here; name your copy of it to load the adapter")
     else:
-        _write_model(config, weights, folder, out, dtype, as_held)
+        _write_model(config, weights, folder, out, dtype, as_held, converted_bits)
 
 
 def check_gguf_exportable(
@@ -235,6 +239,7 @@ def _write_model(
     out: Path,
     dtype: torch.dtype | None,
     as_held: bool,
+    converted_bits: float,
 ) -> None:
     source = _export_config_source(config, folder)
     trained = open_trained_model(config, weights, folder, as_held)
@@ -244,14 +249,26 @@ def _write_model(
     layout, tensors = trained.to_saved_format(dtype)
     if dtype is not None:
         layout = {name: x.to(dtype) if x.is_floating_point() else x for name, x in layout.items()}
+    needs = DiskNeeds(out)
+    needs.add_download(trained.base, trained.list_base_tensors(trained.layout))
+    needs.written += base_files.count_processor_bytes(source)
+    needs.written += sum(x.nbytes + int(x.numel() * converted_bits / 8) for x in layout.values())
     # A classifier has no use for the heads of its base, nor has a part of a model for the rest.
     others, failure = None, None
     if is_whole and not is_shrunk and not classifies(model):
         try:
             others = unloaded.UnloadedTensors(config, folder, model, dtype)
+            others.add_needs(needs)
+        except ConfigError as error:
+            others = None
+            failure = error
+    needs.check()
+    trained.fetch_base(trained.layout)
+    if others is not None:
+        try:
+            others.fetch()
         except ConfigError as error:
             failure = error
-    if others is not None:
         layout |= others.layout
         tensors = itertools.chain(tensors, others.iter_tensors())
     if is_shrunk:
@@ -259,22 +276,29 @@ def _write_model(
         _print_note("the model is shrunk; tw.load(folder, 0, 1) reads it, from_pretrained does not")
     else:
         write_tensors(layout, tensors, out / WHOLE, shard_bytes=_SHARD_BYTES)
-    for name, rate in dropout_rates(original).items():
-        setattr(model.config, name, rate)  # the run's own is no part of the model
-    model.config.dtype, model.config.architectures = dtype or model.dtype, [type(model).__name__]
-    if model.can_generate():
-        model.generation_config.save_pretrained(out)
-    base_files.copy_processor_files(source, out)
-    if is_whole:
-        base_files.copy_config(source, model.config, out, dtype=model.config.dtype)
-    else:  # It is a part of the checkpoint.
-        model.config.save_pretrained(out)
+    _write_settings(model, original, source, out, dtype)
     has_mtp = others is not None and unloaded.has_mtp_layers(others.layout, model.config)
     if not has_mtp and unloaded.drop_mtp_layers(out / "config.json") and failure is not None:
         _print_note(
             "the export has no layers for multi-token prediction, since only the base has them "
             f"({failure})"
         )
+
+
+def _write_settings(
+    model: Any, original: Any, source: str, out: Path, dtype: torch.dtype | None
+) -> None:
+    """Write all files of a model but its weights; ``original`` is the configuration of its base."""
+    for name, rate in dropout_rates(original).items():
+        setattr(model.config, name, rate)  # the run's own is no part of the model
+    model.config.dtype, model.config.architectures = dtype or model.dtype, [type(model).__name__]
+    if model.can_generate():
+        model.generation_config.save_pretrained(out)
+    base_files.copy_processor_files(source, out)
+    if model.config.model_type == original.model_type:
+        base_files.copy_config(source, model.config, out, dtype=model.config.dtype)
+    else:  # It is a part of the checkpoint.
+        model.config.save_pretrained(out)
 
 
 def _write_adapter(config: Config, weights: Mapping[str, Tensor], folder: Path, out: Path) -> None:
@@ -284,14 +308,19 @@ def _write_adapter(config: Config, weights: Mapping[str, Tensor], folder: Path, 
     model: Any = None
     if KINDS[config.model.kind] not in (CAUSAL, SEQ2SEQ):  # Only a classifier changes its base.
         model = build_meta_model(config, source=config_source(config, folder))
-    if classifies(model) and not is_base_readable(base):
+    is_readable = classifies(model) and is_base_readable(base)
+    copies_base = is_readable and _needs_own_base(
+        model.config, load_hf_config(config, source=config.model.source)
+    )
+    _check_adapter_space(config, weights, folder, out, copies_base)
+    if classifies(model) and not is_readable:
         _print_note(f"{base.source} can't be read; load the base with the adapter's config.json")
         dtype = torch.float32 if read_quantization(Files(source)) is None else None
         base_files.copy_config(source, model.config, out, dtype)
     elif classifies(model):
         new_layers = find_new_layers(model, config)
         weights = {**weights, **_untrained_new_weights(config, weights, folder, new_layers)}
-        if _needs_own_base(model.config, load_hf_config(config, source=config.model.source)):
+        if copies_base:
             # PEFT and transformers take the classes from the base alone, so the folder holds one.
             model.config.architectures = [type(model).__name__]
             base_files.copy_config(source, model.config, out)
@@ -308,16 +337,41 @@ def _write_adapter(config: Config, weights: Mapping[str, Tensor], folder: Path, 
     peft_model.active_peft_config.revision = revision
     if name == str(out.absolute()) and peft_model.active_peft_config.target_parameters:
         _print_note("AutoPeftModel would adapt the experts twice; load the folder with pipeline()")
-    check_space(out, sum(tensor.nbytes for tensor in weights.values()))
     state_dict = trained.adapter_state_dict()
     peft_model.save_pretrained(out, state_dict=state_dict, save_embedding_layers=False)
-    if rows:  # The run's model has no wrappers of PEFT for them.
-        tensors = load((out / ADAPTER_FILE).read_bytes())
-        tensors |= {f"{PEFT_PREFIX}{layer}{ROWS_SUFFIX}": x for layer, x in rows.items()}
-        save_file(tensors, out / ADAPTER_FILE, metadata={"format": "pt"})
+    if rows:
+        _add_token_rows(rows, out / ADAPTER_FILE)
     base_files.copy_processor_files(source, out)
     if KINDS[config.model.kind] == CAUSAL:
         _note_vllm_obstacles(peft_model.active_peft_config, weights, folder)
+
+
+def _add_token_rows(rows: Mapping[str, Tensor], path: Path) -> None:
+    """Add trained rows to an adapter's file. The run's model has no wrappers of PEFT for them."""
+    tensors = load(path.read_bytes())
+    tensors |= {f"{PEFT_PREFIX}{layer}{ROWS_SUFFIX}": x for layer, x in rows.items()}
+    save_file(tensors, path, metadata={"format": "pt"})
+
+
+def _check_adapter_space(
+    config: Config, weights: Mapping[str, Tensor], folder: Path, out: Path, copies_base: bool
+) -> None:
+    """Raise NoSpaceError unless the disks can hold an adapter, and its part of the base."""
+    source = config.model.source
+    needs = DiskNeeds(out)
+    needs.written += sum(tensor.nbytes for tensor in weights.values())
+    needs.written += base_files.count_processor_bytes(config_source(config, folder))
+    if copies_base:
+        needs.add_download(source)
+        with wrap_model_errors(source):
+            base = Files(source)
+            needs.written += sum(
+                x.end - x.start for x in base_files.read_headers(base, base.weights())
+            )
+    if config.lora.tokens is not None and not read_backup_rows(folder):
+        trained = open_trained_model(config, weights, folder)
+        needs.add_download(source, trained.list_base_tensors(trained.token_matrices))
+    needs.check()
 
 
 def _note_vllm_obstacles(settings: Any, weights: Mapping[str, Tensor], folder: Path) -> None:

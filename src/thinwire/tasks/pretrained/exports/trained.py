@@ -77,11 +77,24 @@ class TrainedModel:
 
     def fetch_base(self, names: Iterable[str]) -> None:
         """Download what this machine lacks for tensors of ``skeleton``, and say so."""
+        stored = self.list_base_tensors(names)
+        if stored:
+            with wrap_model_errors(self.base):
+                Files(self.base).fetch_tensors(stored, is_export=True)
+
+    def list_base_tensors(self, names: Iterable[str]) -> list[str]:
+        """Return the stored names of all that the base provides for tensors of ``skeleton``."""
         wrapped = [self._peft_names[name] for name in names]
         frozen = [name for name in wrapped if id(self._tensors[name]) not in self._saved_as]
-        if frozen:  # A run that has trained all weights needs no base.
-            with wrap_model_errors(self.base):
-                self._run.stored_weights.fetch(frozen, is_export=True)
+        if not frozen:  # A run that has trained all weights needs no base.
+            return []
+        with wrap_model_errors(self.base):
+            return [*self._run.stored_weights.sources(frozen, ())]
+
+    @property
+    def token_matrices(self) -> list[str]:
+        """The tensors of ``skeleton`` that have trainable rows."""
+        return [*map(plain_name, self._token_layers)]
 
     def iter_tensors(
         self, names: Iterable[str] | None = None, widens: bool = True
@@ -140,9 +153,9 @@ class TrainedModel:
 
         transformers reverts its conversions, for example into one tensor for each expert. These may
         join the tensors of several layers, so they are given a block at a time. If they will be
-        stored in the ``dtype`` bfloat16, the trained ones are rounded here.
+        stored in the ``dtype`` bfloat16, the trained ones are rounded here. Reading them needs
+        ``fetch_base``.
         """
-        self.fetch_base(self.layout)
         blocks: dict[str, list[str]] = {}
         for name in self.layout:
             blocks.setdefault(block_prefix(name) or name.rsplit(".", 2)[0], []).append(name)
@@ -187,7 +200,7 @@ class TrainedModel:
 
     def read_base_rows(self) -> dict[str, Tensor]:
         """Return the base's rows of the trainable tokens, by the name of their matrix."""
-        self.fetch_base(map(plain_name, self._token_layers))
+        self.fetch_base(self.token_matrices)
         rows = {}
         seen = set()
         for name, layer in self._token_layers.items():

@@ -7,6 +7,7 @@ them by ``config.json``, and fail if their tensors are missing.
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Collection, Iterator
 from pathlib import Path
@@ -22,7 +23,8 @@ from thinwire.config.stored_settings import is_kept
 from thinwire.models._transformers_internals import match_names
 from thinwire.models.dequantizing import Dequantized
 from thinwire.models.files import Files
-from thinwire.tasks.pretrained.exports import provenance
+from thinwire.tasks.pretrained.exports import base_files, provenance
+from thinwire.tasks.pretrained.exports.disk_needs import DiskNeeds
 from thinwire.tasks.pretrained.model import wrap_model_errors
 
 #: The entries of a configuration that count or enable the layers for multi-token prediction.
@@ -41,10 +43,10 @@ class UnloadedTensors:
         dtype: The type of the export's weights. Default: the model's, or a wider stored one.
 
     Attributes:
-        layout: A meta tensor for each of them.
+        layout: A meta tensor for each of them, once they are fetched.
 
     Raises:
-        ConfigError: The base is gone, damaged, or not the one that the run began with.
+        ConfigError: The base is gone or damaged.
     """
 
     def __init__(self, config: Config, folder: Path, model: Any, dtype: torch.dtype | None) -> None:
@@ -58,12 +60,27 @@ class UnloadedTensors:
         names = self._stored.names - {stored for stored, *_ in loaded}
         if self._stored.method is not None:  # These scales quantize activations.
             names = {name for name in names if not name.endswith("_scale")}
-        if names and config.lora.rank is None:  # The base of an adapter has been checked.
+        self._names = sorted(names)
+        self._sources = [stored for name in names for stored in self._stored.list_sources(name)]
+        # The base of an adapter has been checked.
+        self._unchecked_run = folder if names and config.lora.rank is None else None
+        self.layout: dict[str, Tensor] = {}
+
+    def add_needs(self, needs: DiskNeeds) -> None:
+        """Count the download and the written bytes of these tensors. Raises ConfigError."""
+        needs.add_download(self._source, self._sources)
+        with wrap_model_errors(self._source):
+            stored = base_files.read_headers(Files(self._source), self._sources)
+        needs.written += self._dtype.itemsize * sum(math.prod(x.get_shape()) for x in stored)
+
+    def fetch(self) -> None:
+        """Download the tensors. Raises ConfigError, also if the base is not that of the run."""
+        folder = self._unchecked_run
+        if folder is not None:
             provenance.check_base(self._source, RunInfo.read_if_any(folder).base, str(folder))
         with wrap_model_errors(self._source):
-            sources = [stored for name in names for stored in self._stored.list_sources(name)]
-            Files(self._source).fetch_tensors(sources, is_export=True)
-        self.layout = {name: self._read_tensor(name).to("meta") for name in sorted(names)}
+            Files(self._source).fetch_tensors(self._sources, is_export=True)
+        self.layout = {name: self._read_tensor(name).to("meta") for name in self._names}
 
     def iter_tensors(self) -> Iterator[tuple[str, Tensor]]:
         """Yield the tensors of ``layout``, one at a time."""

@@ -26,6 +26,8 @@ MIXED_TYPES = {
     "q5_k_m": 6.0,
     "q6_k": 7.0,
 }
+#: The bits of a weight in each type.
+BITS = {"f32": 32, "f16": 16, "bf16": 16, "q8_0": 8.5, "q5_0": 5.5, "q4_0": 4.5, **MIXED_TYPES}
 BELOW_8_BITS = (*NARROW_TYPES, *MIXED_TYPES)
 #: The values of ``--dtype``.
 TYPE_NAMES = tuple(dict.fromkeys([*DTYPES, *DTYPES.values(), *BELOW_8_BITS]))

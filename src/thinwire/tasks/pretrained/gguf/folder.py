@@ -5,16 +5,19 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from thinwire.models.files import Files
 from thinwire.models.tensor_files import to_layout
 from thinwire.tasks.pretrained.chats.chat_setup import ChatSetup
 from thinwire.tasks.pretrained.exports import base_files
+from thinwire.tasks.pretrained.exports.disk_needs import DiskNeeds
 from thinwire.tasks.pretrained.exports.trained import TrainedModel
+from thinwire.tasks.pretrained.gguf import hf_converter
 from thinwire.tasks.pretrained.gguf.families import build_converter
 from thinwire.tasks.pretrained.gguf.modelfile import write_modelfile
 from thinwire.tasks.pretrained.gguf.server_defaults import general_metadata, pin_templates
 from thinwire.tasks.pretrained.gguf.tensors import MergedTensors, iter_lora_factors
 from thinwire.tasks.pretrained.gguf.vocabulary import Vocabulary
-from thinwire.tasks.pretrained.gguf.writing import write_gguf
+from thinwire.tasks.pretrained.gguf.writing import estimate_disk_bytes, write_gguf
 from thinwire.tasks.pretrained.tokens import Tokenizer
 
 
@@ -39,7 +42,8 @@ def write_gguf_folder(
         alpha: LoRA's alpha, with which only the adapter is written. Default: the merged model.
 
     Raises:
-        ConfigError: llama.cpp can't run the model, which is found before a weight is read.
+        ConfigError: llama.cpp can't run the model, or a disk has too little space. Both are found
+            before a weight is read.
     """
     config = trained.skeleton.config
     model = build_converter(config)
@@ -50,12 +54,19 @@ def write_gguf_folder(
     vocabulary = Vocabulary(
         tokenizer.hf, size, setup.stop_tokens, template, alpha is not None, model.name
     )
+    needs = DiskNeeds(out)
     if alpha is None:
         path = out / f"model-{dtype}.gguf"
         metadata = {"general.type": "model", **model.metadata, **vocabulary.metadata, **templates}
         metadata |= general_metadata(trained.base, tokenizer.source)
         layout, tensors, mxfp4 = merged.layout, iter(merged), merged.list_mxfp4()
         changed = merged.list_trained()
+        needs.add_download(trained.base, trained.list_base_tensors(merged.sources))
+        # The projector is written afterwards, in f16 and from whole files.
+        if Files(source).has_vision_config() and hf_converter.find_converter() is not None:
+            tower = trained.layout.keys() - merged.sources
+            needs.written += 2 * sum(trained.layout[name].numel() for name in tower)
+            needs.add_download(trained.base)
     else:
         path = out / f"adapter-{dtype}.gguf"
         metadata = {"general.type": "adapter", "adapter.type": "lora", "adapter.lora.alpha": alpha}
@@ -64,6 +75,10 @@ def write_gguf_folder(
         changed = []  # The factors are the change itself, which rounding to nearest keeps.
         if default := templates.get("tokenizer.chat_template"):  # llama.cpp takes the base's.
             (out / "chat_template.jinja").write_bytes(default.encode())
+    needs.written += estimate_disk_bytes(layout, dtype, mxfp4)
+    # The vocabulary takes about as much as the tokenizer's files.
+    needs.written += base_files.count_processor_bytes(source)
+    needs.check()
     notes = [*model.notes, *vocabulary.notes]
     notes += write_modelfile(path, tokenizer, setup, model.name, vocabulary.bos, alpha is not None)
     base_files.copy_licences(source, out)

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 from thinwire.config.config import ConfigError
-from thinwire.tasks.pretrained.gguf import DTYPES, llama_quantize
+from thinwire.tasks.pretrained.gguf import BITS, DTYPES, llama_quantize
 from thinwire.tasks.pretrained.gguf.programs import run_program
 from thinwire.utils.console.words import shell_line
 
@@ -112,6 +112,11 @@ def convert(merged: Path, path: Path, dtype: str, is_projector: bool = False) ->
         return llama_quantize.quantize(source, path, dtype, "update llama.cpp, or use --dtype q8_0")
     finally:
         source.unlink(missing_ok=True)
+
+
+def count_written_bits(dtype: str) -> float:
+    """Return the bits that ``convert`` writes for a weight, with those of its temporary file."""
+    return BITS[dtype] if dtype in DTYPES else BITS[dtype] + BITS["f16"]
 
 
 def format_commands(merged: Path, dtype: str) -> str:

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from thinwire.models.columns import take_part
 from thinwire.models.stored_weights import plain_name
-from thinwire.models.tensor_files import check_space
+from thinwire.tasks.pretrained.exports.disk_needs import DiskNeeds
 from thinwire.tasks.pretrained.exports.trained import TrainedModel
 from thinwire.tasks.pretrained.gguf.families import build_converter
 from thinwire.tasks.pretrained.gguf.tensors import MergedTensors
@@ -65,8 +65,12 @@ class RoundedWeights:
         if not sizes:
             return
         folder = Path(tempfile.gettempdir())
-        check_space(folder, sum(sizes))
-        trained.fetch_base(entry.source for entry in layout)
+        sources = [entry.source for entry in layout]
+        needs = DiskNeeds(folder)
+        needs.written = sum(sizes)
+        needs.add_download(trained.base, trained.list_base_tensors(sources))
+        needs.check()
+        trained.fetch_base(sources)
         with blame(str(folder), OSError), tempfile.TemporaryFile() as file:
             for entry in tracked(f"rounding to {dtype}", layout, len(layout)):
                 _write_entry(trained, entry, file)

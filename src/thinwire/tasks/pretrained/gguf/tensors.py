@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
 from torch import Tensor
 
@@ -39,6 +39,11 @@ class MergedTensors:
         """Return the tensors that training may have changed."""
         names = filter(self._trained.is_trained, self._targets)
         return [target for name in names for target in self._targets[name]]
+
+    @property
+    def sources(self) -> Collection[str]:
+        """The tensors of the trained model that the file has, which are not those of a tower."""
+        return self._targets.keys()
 
     def __iter__(self) -> Iterator[tuple[str, Tensor]]:
         yield from self._model.constants.items()

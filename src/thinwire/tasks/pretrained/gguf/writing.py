@@ -66,7 +66,7 @@ def write_gguf(
     if dtype not in MIXED_TYPES:
         return _write_file(path, architecture, metadata, layout, tensors, dtype, mxfp4, trained)
     # llama-quantize reads a whole file, and refuses one that is quantized already.
-    check_space(path.parent, estimate_file_size(layout, "f16") + estimate_file_size(layout, dtype))
+    check_space(path.parent, estimate_disk_bytes(layout, dtype))
     source = path.with_name(".unquantized.gguf")
     try:
         _write_file(source, architecture, metadata, layout, tensors, "f16")
@@ -168,6 +168,14 @@ def estimate_file_size(
         else:
             total += _tensor_bytes(tensor, widest)
     return total
+
+
+def estimate_disk_bytes(
+    layout: Mapping[str, Tensor], dtype: str, mxfp4: Collection[str] = ()
+) -> int:
+    """Return the bytes that ``write_gguf`` needs, with those of its temporary file."""
+    temporary = estimate_file_size(layout, "f16") if dtype in MIXED_TYPES else 0
+    return temporary + estimate_file_size(layout, dtype, mxfp4)
 
 
 def _choose_type(name: str, tensor: Tensor, requested: Type) -> Type:
