@@ -11,7 +11,8 @@ from tests.train.pretrained.finetuning import prepare
 from thinwire.cli import main
 from thinwire.config import spelling
 from thinwire.planning.arrange.report import format_duration
-from thinwire.planning.estimate import storage
+from thinwire.planning.estimate import loading, storage
+from thinwire.utils.units import bytes_text
 
 pytestmark = pytest.mark.long
 
@@ -169,3 +170,20 @@ def test_a_wrong_description_is_refused_in_one_line(home, monkeypatch, capfd, wo
     monkeypatch.chdir(home)
     assert main(["plan", "base", "chats.jsonl", *words]) == 2
     assert says in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(("dtype", "encoding_s"), [("bfloat16", 0), ("int6", 1e-6)])
+def test_a_plan_counts_loading_and_the_export(dtype, encoding_s, home, monkeypatch, capfd):
+    monkeypatch.chdir(home)
+    monkeypatch.setattr(loading.timeit, "repeat", lambda *_, **__: [1e-6 * 1024 * 4096])
+    words = ["plan", "base", "chats.jsonl", "--cards=3060", f"--model.dtype={dtype}"]
+    assert main([*words, "--json"]) == 0
+    plan = json.loads(capfd.readouterr().out)
+    model = transformers.AutoModelForCausalLM.from_pretrained(home / "base")
+    matrices = sum(x.numel() for x in model.model.layers.parameters() if x.dim() == 2)
+    expected = (home / "base/model.safetensors").stat().st_size / 500e6 + encoding_s * matrices
+    assert plan["loading_seconds"] == pytest.approx(expected)
+    assert main(words) == 0
+    out = " ".join(capfd.readouterr().out.split())
+    assert f"takes about {format_duration(expected)} more to read" in out
+    assert f"a merged export needs {bytes_text(plan['merged_bytes'])} more in float32" in out

@@ -12,7 +12,7 @@ from thinwire.cli import start_join
 from thinwire.cli.arguments import remove_options
 from thinwire.cli.finetune_line import make_recipe
 from thinwire.config.choices import Arrangement, Recipe
-from thinwire.config.config import ConfigError, LinkConfig
+from thinwire.config.config import CAUSAL, KINDS, QUANTIZED, ConfigError, LinkConfig
 from thinwire.config.given import Given
 from thinwire.config.requests import ArrangeRequest, Reason
 from thinwire.data.doubts import describe_system
@@ -103,6 +103,7 @@ def _print_plan(plan: Document, given: Given, recipe: Recipe, surveyor: Copies) 
     say(screen, steps)
     files = [*_describe_files(plan, given["model.path"], surveyor), *_describe_cache(plan)]
     result = [*_describe_result(plan), *_describe_nf4(plan), *_describe_images(plan)]
+    result += _describe_loading(plan)
     for paragraph in result, files, plan["notes"]:
         screen.print()
         for line in paragraph:
@@ -250,6 +251,18 @@ def _describe_images(plan: Document) -> Iterator[str]:
     )
 
 
+def _describe_loading(plan: Document) -> Iterator[str]:
+    """Say how long each command waits for the weights."""
+    from thinwire.planning.arrange.report import format_duration
+
+    if plan["loading_seconds"] is not None:
+        work = "read and quantize" if plan["dtype"] in QUANTIZED else "read"
+        yield (
+            "Each start of the run, and of chat, serve or eval, takes about "
+            f"{format_duration(plan['loading_seconds'])} more to {work} the weights."
+        )
+
+
 def _describe_files(plan: Document, model: str, surveyor: Copies) -> Iterator[str]:
     """Say what is downloaded or sent before the first step, and what the disk has to hold."""
     from thinwire.planning.arrange.report import format_duration
@@ -288,7 +301,13 @@ def _describe_files(plan: Document, model: str, surveyor: Copies) -> Iterator[st
             f"the cached activations of {100 * plan['best']['cached_share']:.0f} % of the samples"
         )
         parts.append(f"{bytes_text(plan['reference_bytes'])} for {cached}")
-    yield f"disk: {'each machine needs ' if others else ''}up to {listed(parts)}"
+    export = f"{bytes_text(plan['merged_bytes'])} more in float32"
+    if KINDS[plan["model_kind"]] == CAUSAL:
+        export += f", or {bytes_text(plan['export_bytes'])} as GGUF in q8_0"
+    if others:
+        export = f"the whole model on {first}, and {export}"
+    each = "each machine needs " if others else ""
+    yield f"disk: {each}up to {listed(parts)}; a merged export needs {export}"
 
 
 def _describe_cache(plan: Document) -> Iterator[str]:
@@ -345,7 +364,7 @@ def _list_assumptions(
         yield "This machine is busy, so it was timed as slower than it is."
     if plan["is_sampled"]:
         yield "The data are large, so their tokens are estimated from a sample; a run counts them."
-    yield "The times leave out loading, validation and checkpoints."
+    yield "The times of training leave out validation and checkpoints."
     if count == 1:
         yield "To see whether a second machine is worth it, add its link, as --upload 20mbit."
     elif "links" not in options:

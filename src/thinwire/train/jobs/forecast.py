@@ -19,6 +19,7 @@ from thinwire.planning.arrange.search import Search
 from thinwire.planning.estimate import cache_room, disk, storage
 from thinwire.planning.estimate.card_times import estimate_block_times
 from thinwire.planning.estimate.images import estimate_encoding
+from thinwire.planning.estimate.loading import estimate_loading_seconds
 from thinwire.planning.measure.absent import Copies, DataSheets
 from thinwire.planning.resolve.budgets import is_caching_budget
 from thinwire.planning.resolve.images import check_image_settings
@@ -59,6 +60,7 @@ def forecast_run(request: ArrangeRequest, surveyor: Copies, scratch: Path) -> di
     on_all = [x for x in (best, *candidates) if len(x.count_processes(search.sites)) == machines]
     on_all = [x for x in on_all if x.every <= 1 or search.fixed.every]
     files = disk.measure_model_files(config.model.source)
+    model_bytes = None if files is None else sum(files.sizes.values())
     blocks = _list_blocks_by_machine(search, best)
     tower = data.images.table.interface.weights if data.images else ()
     downloads = files and [disk.measure_download(fit, files, x, tower) for x in blocks]
@@ -69,6 +71,7 @@ def forecast_run(request: ArrangeRequest, surveyor: Copies, scratch: Path) -> di
     return report.results_to_dict(search, candidates, best, changes) | {
         "fits": True,
         "is_sampled": isinstance(data, Texts) and isinstance(data.train, StoredSplit),
+        "model_kind": fit.config.model.kind,
         "dtype": fit.config.model.dtype,
         "batch": search.work.batch,
         "batch_counts": fit.work.sample_noun,
@@ -78,12 +81,14 @@ def forecast_run(request: ArrangeRequest, surveyor: Copies, scratch: Path) -> di
         "nf4": in_nf4,
         "alone": alone,
         "all": _describe_way(fit, search, on_all[0], surveyor) if on_all else None,
-        "model_bytes": files and sum(files.sizes.values()),
+        "model_bytes": model_bytes,
+        "loading_seconds": estimate_loading_seconds(fit, blocks, model_bytes),
         "download_bytes": files and files.lacking,
         "machine_download_bytes": downloads,
         "others_weight_bytes": sum(search.work.blocks[i].weights for x in blocks[1:] for i in x),
         "checkpoint_bytes": cache_room.estimate_checkpoint_bytes(fit.config, fit.model),
-        "export_bytes": cache_room.estimate_export_bytes(fit.model) if search.room else None,
+        "export_bytes": cache_room.estimate_export_bytes(fit.model),
+        "merged_bytes": 4 * fit.model.num_parameters,
         "free_disk_bytes": search.room and search.room.spaces[0].disk,
         "reference_bytes": _count_reference_bytes(search, best),
         "more_disk": more_disk,
