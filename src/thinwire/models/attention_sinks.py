@@ -46,9 +46,10 @@ def fuse_attention_with_sinks(model: nn.Module) -> None:
     """Let each layer with sinks use a fused kernel, if that gives its own results in a trial."""
     for layer in model.modules():
         source = sys.modules[type(layer).__module__]
-        if isinstance(getattr(layer, "sinks", None), Tensor) and hasattr(source, EAGER_ATTENTION):
+        sinks = getattr(layer, "sinks", None)
+        if isinstance(sinks, Tensor) and hasattr(source, EAGER_ATTENTION):
             # Estimates rely on this result. Each device has a further trial at its first call.
-            heads = layer.sinks.numel()
+            heads = sinks.numel()
             keys = heads // getattr(layer, "num_key_value_groups", 1)
             kind = _Kind(torch.device("cpu"), torch.float32, Heads(heads, keys, 8, 8), trains=False)
             vars(layer)["fuses_sinks"] = _passes_trial(_replace_eager(source), layer, kind)

@@ -7,7 +7,8 @@ import pytest
 from huggingface_hub import constants
 
 from tests import hubs
-from tests.models import saved, todays
+from tests.models import saved
+from tests.train.pretrained.gguf_runs import save_todays_base
 from tests.train.pretrained.test_adapters import Run
 from thinwire.tasks.pretrained.exports import exporting
 from thinwire.utils.console.errors import NoSpaceError
@@ -55,7 +56,7 @@ def test_an_export_needs_room_for_its_download_and_its_files(export, tmp_path, m
         monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
         export(run, tmp_path / name)
 
-    todays.save("qwen3", tmp_path / "base", num_hidden_layers=2, intermediate_size=2048)
+    save_todays_base(tmp_path, "qwen3", num_hidden_layers=2, intermediate_size=2048)
     saved.chats(tmp_path / "chats.jsonl")
     with hubs.of_folder(tmp_path / "base", tmp_path / "cache", monkeypatch) as hub:
         if export is export_adapter:  # That of a classifier holds a copy of its base.

@@ -86,7 +86,7 @@ def count_processor_bytes(source: str) -> int:
 
 def read_headers(files: Files, names: Collection[str]) -> list[RangedTensor]:
     """Return stored tensors without their values, which are not downloaded for that."""
-    tensors = []
+    tensors: list[RangedTensor] = []
     for name, wanted in files.group_by_shard(names).items():
         shard = files.open_remote(name)
         is_here = files.commit is None or hub_cache.is_cached(files.source, name, files.commit)
