@@ -151,7 +151,7 @@ def bind_linear(layer: Any, x: Tensor) -> Forward | None:
 
 def _iter_foreign_layers(stage: Any) -> Iterator[tuple[nn.Module, type, type]]:
     for layer in stage.modules() if isinstance(stage, nn.Module) else ():
-        kind = type(layer)
+        kind: type = type(layer)
         if kind is nn.Linear and layer.weight.itemsize == 4:
             yield layer, kind, _CastLinear
         elif fused_norms.may_be_rms_norm(layer) and not isinstance(layer, _FusedNorm):

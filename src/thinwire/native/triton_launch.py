@@ -187,7 +187,7 @@ def bind(
     These must follow each other in the program's arguments, and keep their dtypes and alignment.
     After the first call, the compiled kernel is launched without Triton's search for it.
     """
-    launch_compiled = None
+    launch_compiled: Callable[..., None] | None = None
     before: list[Any] = []
     after: list[Any] = []
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
-from collections.abc import Iterator
 
 import torch
 
@@ -31,11 +29,11 @@ def is_cpu_oom(error: BaseException) -> bool:
     return isinstance(error, MemoryError) or bool(_IN_RAM.search(str(error)))
 
 
-@contextlib.contextmanager
-def suppress_oom() -> Iterator[None]:
-    """Leave the block if an allocation fails. Its tensors are freed only behind the block."""
-    try:
-        yield
-    except Exception as error:
-        if find_oom_error(error) is None:
-            raise
+class SuppressOom:
+    """Leaves its block if an allocation fails. The block's tensors are freed only behind it."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
+        return isinstance(error, Exception) and find_oom_error(error) is not None

@@ -11,7 +11,7 @@ from torch import Tensor
 from thinwire.models.generate import cache_layers
 from thinwire.models.generate.pieces import PIECE_TOKENS
 from thinwire.utils import devices
-from thinwire.utils.allocation import suppress_oom
+from thinwire.utils.allocation import SuppressOom
 
 _TRIED_SHARE = 0.9  # of the free memory; the rest is for held casts and the allocator's gaps
 _COUNTED_SHARE = 0.5  # of the free memory, if only the cache is counted
@@ -60,8 +60,8 @@ def find_context(
     context = PIECE_TOKENS  # If even this fails, so does only its answer.
     length = 2 * PIECE_TOKENS
     for _ in range(_MAX_TRIALS):
-        taken = None
-        with suppress_oom():
+        taken: int | None = None
+        with SuppressOom():
             taken = measure_bytes(min(length, most))
         devices.release_memory(device)
         if taken is None:

@@ -29,7 +29,7 @@ from thinwire.models.generate.sampling import Sampler
 from thinwire.models.generate.texts import Texts
 from thinwire.models.images.inserting import StageImages
 from thinwire.utils import devices
-from thinwire.utils.allocation import suppress_oom
+from thinwire.utils.allocation import SuppressOom
 from thinwire.utils.errors import FrameError
 
 #: Takes the tokens so far [1, positions] and the logits [1, vocabulary], and returns other logits.
@@ -82,7 +82,7 @@ class Worker:
     def handle(self, message: Message) -> Message:
         """Do what a message asks, and return what goes to the next stage. Raises FrameError."""
         if isinstance(message, Opening | Piece):
-            with suppress_oom():
+            with SuppressOom():
                 return self._open(message) if isinstance(message, Opening) else self._run(message)
             message = Failure(self._stage.stage_index)
         if isinstance(message, Failure) and self._failure is None:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import torch
 
 from thinwire.config.config import QUANTIZED
-from thinwire.models import quantized
+from thinwire.models.weight_encoding import encode
 from thinwire.planning.arrange.fitting import SizedRun
 from thinwire.tasks.pretrained.model import Pretrained
 
@@ -49,5 +49,5 @@ def _time_encoding(dtype: str | None) -> float:
     if dtype is None or dtype not in QUANTIZED:
         return 0.0
     weight = torch.randn(_SAMPLE, generator=torch.Generator().manual_seed(0)).bfloat16()
-    times = timeit.repeat(lambda: quantized.encode(weight, dtype), repeat=2, number=1)
+    times = timeit.repeat(lambda: encode(weight, dtype), repeat=2, number=1)
     return min(times) / weight.numel()
