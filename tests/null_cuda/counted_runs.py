@@ -6,8 +6,11 @@ import itertools
 import json
 import logging
 import random
+import re
+from typing import NamedTuple
 from unittest import mock
 
+import peft
 import torch
 import transformers
 
@@ -15,11 +18,13 @@ from tests.models import todays
 from tests.null_cuda.counter import Counter
 from thinwire.config import by_name
 from thinwire.config.choices import RANK
+from thinwire.config.given import Given
 from thinwire.models import experts, kernel_choice
 from thinwire.models.kernel_choice import Way
 from thinwire.models.routers import count_active_experts
 from thinwire.pipeline.single_process import process_group
 from thinwire.planning import arithmetic
+from thinwire.planning.resolve.preset import choose_recipe
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.tasks.registry import task_of
 from thinwire.train.answering import Answerer
@@ -32,6 +37,14 @@ WAYS = {"torch": Way("torch"), "bitsandbytes": Way("bitsandbytes"), "triton": Wa
 TEXTS = 2  # in a step, each in a pass of its own
 WORDS = 1000  # in a text, each of which is a token
 PROMPT = 512  # tokens
+
+
+class CountedRun(NamedTuple):
+    """The counters of a step and of a token, and the result of ``list_adapted_layers``."""
+
+    step: Counter
+    token: Counter
+    adapted: list[tuple]
 
 
 def write_texts(folder):
@@ -56,9 +69,17 @@ def count_weights(model, active_experts):
     return sum(sizes.values())
 
 
-@contextlib.contextmanager
-def open_run(folder, dtype):
-    """Build the run of ``folder/model`` on ``folder/texts.jsonl``, with ``finetune``'s adapters."""
+def list_adapted_layers(model):
+    """Return the block, the name and the rank of each layer that has an adapter."""
+    return sorted(
+        (*re.findall(r"\.(\d+)\.(.+)", name), layer.r["default"])
+        for name, layer in model.named_modules()
+        if isinstance(layer, peft.tuners.lora.LoraLayer)
+    )
+
+
+def make_settings(folder, dtype):
+    """Return the settings that train ``folder/model`` with the adapters that ``finetune`` takes."""
     settings = {
         "model.kind": "causal-lm",
         "model.path": str(folder / "model"),
@@ -67,35 +88,44 @@ def open_run(folder, dtype):
         "data.path": str(folder / "texts.jsonl"),
         "data.pack": False,
         "data.validation": 0,
-        "lora.rank": RANK,
-        "lora.alpha": 2.0 * RANK,
         "train.batch": TEXTS,
         "train.recompute": True,
         "train.precision": "fastest",
-        "pipeline.stages": 1,
         "plan.forward": "raw",
         "plan.backward": "raw",
         "link.rate": "none",
-        "nproc": 1,
         "device": "cuda",
     }
-    config = resolve(by_name.build(settings))
-    place = RankPlace(0, 1, devices.activate(torch.device("cuda:0")))
-    with contextlib.ExitStack() as stack:
-        stack.enter_context(process_group())
-        if dtype == "mxfp4":  # The file's experts pass for those of such a checkpoint.
-            stack.enter_context(mock.patch.object(experts, "is_mxfp4", is_expert_projection))
-        run = build_run(config, task_of(config).load_data(config), place, folder / "rank")
-        stack.callback(run.close)
-        yield run
+    recipe = choose_recipe(Given(settings, arrange="auto"), {})
+    adapters = {"lora.rank": recipe.rank, "lora.alpha": recipe.alpha}
+    return settings | adapters | {"lora.targets": recipe.targets}
+
+
+def hold_experts(dtype):
+    """Return a context in which, for ``mxfp4``, the experts pass for those of such a checkpoint."""
+    if dtype != "mxfp4":
+        return contextlib.nullcontext()
+    return mock.patch.object(experts, "is_mxfp4", is_expert_projection)
 
 
 def is_expert_projection(model, name):
     return name.rpartition(".")[2] in experts._PROJECTIONS
 
 
+@contextlib.contextmanager
+def open_run(folder, dtype):
+    """Build the run of ``folder/model`` on ``folder/texts.jsonl``, with ``finetune``'s adapters."""
+    place = RankPlace(0, 1, devices.activate(torch.device("cuda:0")))
+    settings = make_settings(folder, dtype) | {"pipeline.stages": 1, "nproc": 1}
+    config = resolve(by_name.build(settings))
+    with process_group(), hold_experts(dtype):
+        run = build_run(config, task_of(config).load_data(config), place, folder / "rank")
+        with contextlib.closing(run):
+            yield run
+
+
 def count_thinwire(folder, dtype, paths, card):
-    """Yield each of ``paths`` with the counters of a step and of a token."""
+    """Yield each of ``paths`` with the counts of its run."""
     with (
         mock.patch.object(kernel_choice, "choose_way", return_value=WAYS[paths[0]]) as choose,
         mock.patch.object(arithmetic, "find_fastest_dtype", return_value=card.fastest),
@@ -120,13 +150,29 @@ def count_thinwire(folder, dtype, paths, card):
                     next(tokens)
                 tokens.close()
             token.counts["weights"] = count_weights(stage, active)
-            yield path, step, token
+            yield path, CountedRun(step, token, list_adapted_layers(stage))
+
+
+def make_peer_options(is_quantized):
+    """Return the options with which transformers loads a model in 16 bits, or for QLoRA."""
+    # The hub's kernels would be downloaded.
+    options = {"dtype": torch.bfloat16, "device_map": 0, "use_kernels": False}
+    if is_quantized:
+        options["quantization_config"] = transformers.BitsAndBytesConfig(
+            load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_compute_dtype=torch.bfloat16
+        )
+    return options
+
+
+def make_peer_adapters():
+    """Return PEFT's settings for all linear layers in the blocks of a language model."""
+    layers = r".*(?<!encoder)\.layers\.\d+\..*_?proj(_[a-z]+)?"
+    return peft.LoraConfig(r=RANK, lora_alpha=2 * RANK, target_modules=layers)
 
 
 def count_trl(folder, card):
-    """Return the counters of a step of TRL's QLoRA, and of a token of its model's ``generate``."""
+    """Return the counts of a step of TRL's QLoRA, and of a token of its model's ``generate``."""
     import datasets
-    import peft
     import trl
 
     logging.disable(logging.WARNING)
@@ -145,9 +191,6 @@ def count_trl(folder, card):
         def on_step_end(self, *args, **named):
             counting.close()
 
-    nf4 = transformers.BitsAndBytesConfig(
-        load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_compute_dtype=torch.bfloat16
-    )
     settings = trl.SFTConfig(
         str(folder / "trl"),
         max_steps=2,
@@ -155,23 +198,17 @@ def count_trl(folder, card):
         gradient_accumulation_steps=TEXTS,
         train_sampling_strategy="sequential",
         max_length=None,
-        model_init_kwargs={
-            "dtype": torch.bfloat16,
-            "device_map": 0,
-            "quantization_config": nf4,
-            "use_kernels": False,  # They would be downloaded from the hub.
-        },
+        model_init_kwargs=make_peer_options(is_quantized=True),
         save_strategy="no",
         report_to=[],
         disable_tqdm=True,
     )
-    layers = r".*(?<!encoder)\.layers\.\d+\..*_?proj(_[a-z]+)?"  # of the language model
     trainer = trl.SFTTrainer(
         str(folder / "model"),
         settings,
         train_dataset=datasets.Dataset.from_json(str(folder / "texts.jsonl"), cache_dir=folder),
         processing_class=transformers.AutoTokenizer.from_pretrained(folder / "model"),
-        peft_config=peft.LoraConfig(r=RANK, lora_alpha=2 * RANK, target_modules=layers),
+        peft_config=make_peer_adapters(),
         callbacks=[SecondStep()],
     )
     trainer.remove_callback(transformers.PrinterCallback)
@@ -186,8 +223,9 @@ def count_trl(folder, card):
         with counter.counting():
             generate(max_new_tokens=count)
     token.counts.subtract(shorter.counts)
-    del token.counts["waits"]  # They vary by one from text to text, which scaling would multiply.
+    # These vary a little from text to text, which scaling would multiply.
+    del token.counts["waits"], token.counts["launches"]
     token.bytes_by_name.subtract(shorter.bytes_by_name)
     scales = [x.quant_state.absmax for x in model.parameters() if hasattr(x, "quant_state")]
     token.counts["weights"] = count_weights(model, 0) + sum(x.nbytes for x in scales)
-    return step, token
+    return CountedRun(step, token, list_adapted_layers(model))

@@ -78,6 +78,17 @@ def accept_any_values(compare, device, form, dtype):
     return comparisons | ran
 
 
+@wraps("thinwire.models.tracing.caches", "_try_cache")
+def accept_any_cache(try_cache, *args):
+    try_cache(*args)  # It compiles the kernels of generation, but its errors mean nothing here.
+    return sys.modules[try_cache.__module__]._Continues.SEVERAL
+
+
+@wraps("thinwire.models.fused_norms", "agrees")
+def accept_fused_norms(*args, **kwargs):
+    return True
+
+
 @wraps("thinwire.models.quantized", "encode")
 def encode_without_reading(encode, weight, form):
     parts = sys.modules[encode.__module__].empty_parts(weight.shape, form, "cpu")
