@@ -1,5 +1,6 @@
 """The scripts keep up with the product, and what they measure with is right."""
 
+import argparse
 import json
 import re
 import subprocess
@@ -113,6 +114,17 @@ def test_the_smallest_cards_hold_half_of_the_weights(tmp_path: Path) -> None:
         row = table.describe_model("wide", ["int8", "bfloat16"], 64, tmp_path)
     # Half of the 12.0 billion weights take 6 GB in int8, and 12 GB in bfloat16.
     assert row == ["wide", "8 GB", "16 GB", "yes", "yes", "yes"]
+
+
+@pytest.mark.long
+def test_the_time_to_load_is_scaled_to_half_of_the_quantized_weights() -> None:
+    pytest.importorskip("transformers")
+    from benchmarks.finetune.card_counts import load_time
+
+    with mock.patch.object(load_time, "time_encoding", return_value=2e-9):
+        (row,) = load_time.measure_rows("qwen3", argparse.Namespace(dtypes=["int6"]))
+    # Qwen3-8B has 6.95 billion weights outside its embedding and its head.
+    assert row["one_thread"] == {"threads": 1, "ns_a_weight": 2, "seconds": 6.9}
 
 
 @pytest.mark.long

@@ -67,6 +67,13 @@ def with_card(card):
         # A real card must never get the choices that Triton's tuner makes here.
         "TRITON_CACHE_DIR": str(PLAIN / "triton-cache"),
         "PYTHONPATH": f"{HERE / 'site'}:{HERE.parents[1] / 'src'}",
+        **describe_card(card),
+    }
+
+
+def describe_card(card):
+    """Return the environment variables that tell the runtime which card it is."""
+    return {
         "NULL_CUDA_NAME": card.name,
         "NULL_CUDA_GIB": str(card.gib),
         "NULL_CUDA_CAPABILITY": str(card.capability),

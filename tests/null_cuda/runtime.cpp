@@ -233,6 +233,12 @@ cudaError_t cudaFree(void* start) { used_bytes -= addresses().unmap(start); retu
 cudaError_t cudaHostAlloc(void** start, size_t size, unsigned) {
   return answer(start, addresses().map(size, cudaMemoryTypeHost));
 }
+// The host reads zeros where null_values.py is switched off, and not what its buffer has held.
+cudaError_t cudaMemcpyAsync(void* target, const void*, size_t size, cudaMemcpyKind kind,
+                            cudaStream_t) {
+  if (kind == cudaMemcpyDeviceToHost) memset(target, 0, size);
+  return cudaSuccess;
+}
 cudaError_t cudaMemGetInfo(size_t* free, size_t* total) {
   has_context = true;
   answer(total, card().totalGlobalMem);

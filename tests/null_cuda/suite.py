@@ -75,14 +75,23 @@ def test_the_card_is_as_large_as_it_says():
     assert "CUDA out of memory. Tried to allocate 1.88 GiB" in done.stderr
 
 
+def run_benchmark(folder, *words):
+    """Return the rows that ``card_counts`` stores for these arguments."""
+    command = [sys.executable, "-m", "benchmarks.finetune.card_counts", *words]
+    subprocess.run([*command, f"--json={folder / 'rows.json'}"], cwd=PLAIN.parents[1], check=True)
+    return json.loads((folder / "rows.json").read_text())
+
+
+def test_both_sides_of_the_counts_adapt_all_seven_layers_of_each_block(tmp_path):
+    rows = run_benchmark(tmp_path, "--only=qwen3", "--dtypes=nf4", "--paths", "triton", "trl")
+    assert [row["adapted_layers"] for row in rows] == [7 * 36, 7 * 36]
+
+
 @pytest.mark.parametrize(
     ("family", "dtype"), [("qwen3", "int8"), ("qwen3.5", "nf4"), ("gemma4", "int6")]
 )
 def test_a_token_and_widening_move_little_more_than_they_must(family, dtype, tmp_path):
-    command = [sys.executable, "-m", "benchmarks.finetune.card_counts", "--paths=triton"]
-    command += [f"--only={family}", f"--dtypes={dtype}", f"--json={tmp_path / 'counts.json'}"]
-    subprocess.run(command, cwd=PLAIN.parents[1], check=True)
-    (row,) = json.loads((tmp_path / "counts.json").read_text())
+    (row,) = run_benchmark(tmp_path, "--paths=triton", f"--only={family}", f"--dtypes={dtype}")
     assert 1 <= row["token_ratio"] <= 1.5
     assert 1 <= row["widening_ratio"] <= 1.2
     assert row["token"]["waits"] == 1  # for its logits

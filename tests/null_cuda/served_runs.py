@@ -1,0 +1,136 @@
+"""Loads a tuned model as ``thinwire serve`` does, in one process for each null card.
+
+A job takes the place of the server's requests, and returns the figures of its rank.
+"""
+
+import contextlib
+import json
+import os
+import pickle
+import socket
+import subprocess
+import sys
+from pathlib import Path
+from typing import NamedTuple
+from unittest import mock
+
+import torch
+
+import thinwire as tw
+from tests.null_cuda import counted_runs
+from tests.null_cuda.build import describe_card
+from thinwire.config import by_name, resumed_settings, spelling
+from thinwire.config.requests import GenerateRequest
+from thinwire.config.run_info import STAND_IN, RunInfo
+from thinwire.launch.local import launcher
+from thinwire.planning import arithmetic
+from thinwire.planning.arrange.cards import Card, parse_cards
+from thinwire.train.jobs import generate
+
+TIMEOUT_S = 1800
+
+
+class Rank(NamedTuple):
+    """A rank whose stage is loaded, as its job gets it."""
+
+    generator: tw.TextGenerator
+    stage: torch.nn.Module
+    context: int | None  # that the stages have agreed on
+    card: Card
+    folder: Path
+
+
+def run_job(job, folder, dtype, cards, cuts=None):
+    """Serve ``folder/model`` on these cards, and return each rank's figures.
+
+    Args:
+        job: A function that can be pickled. It takes a ``Rank``, and fills a dictionary.
+        folder: The folder of the model, which also gets the run.
+        dtype: The format of the weights.
+        cards: The null card of each stage.
+        cuts: The setting ``pipeline.cuts``.
+
+    Returns:
+        The dictionaries, with ``is_out_of_memory``. They may be incomplete if any rank says so.
+    """
+    counted_runs.write_texts(folder)
+    settings = counted_runs.make_settings(folder, dtype)
+    settings |= {"pipeline.stages": len(cards), "nproc": len(cards), "pipeline.cuts": cuts}
+    # A stored run that names no rules has the oldest ones, and with them PEFT's own layers.
+    settings["data.rules"] = by_name.build(settings).data.rules
+    # Such a run needs no checkpoint, so its adapters keep their first values.
+    (folder / "run").mkdir()
+    (folder / "run" / spelling.CONFIG_FILE).write_text(spelling.format_toml(settings))
+    RunInfo.create(folder / "run", STAND_IN, system="", chats=True)
+    (folder / "job").write_bytes(pickle.dumps(job))
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    # These are torchrun's variables for one rank on each machine, so no card looks shared.
+    group = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "WORLD_SIZE": str(len(cards))}
+    group |= {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    command = [sys.executable, "-m", __name__, folder, dtype]
+    with contextlib.ExitStack() as cleanup:
+        output = cleanup.enter_context((folder / "output").open("w"))
+        processes = []
+        for rank, card in enumerate(cards):
+            variables = os.environ | group | describe_card(card) | {"RANK": str(rank)}
+            process = subprocess.Popen(command, env=variables, stdout=output, stderr=output)
+            cleanup.callback(process.kill)
+            processes.append(process)
+        codes = [process.wait(TIMEOUT_S) for process in processes]
+    ranks = [json.loads(path.read_text()) for path in sorted(folder.glob("rank-*.json"))]
+    printed = (folder / "output").read_text()
+    assert len(ranks) == len(cards), printed
+    assert not any(codes) or any(rank["is_out_of_memory"] for rank in ranks), printed
+    return ranks
+
+
+def watch_context():
+    """Return a list that gets the context on which the stages agree after loading."""
+    agreed = []
+    if not hasattr(tw.TextGenerator, "agree_on_context"):
+        return agreed
+    agree = tw.TextGenerator.agree_on_context
+
+    def agree_and_record(generator, most):
+        agreed.append(agree(generator, most))
+        return agreed[-1]
+
+    tw.TextGenerator.agree_on_context = agree_and_record
+    return agreed
+
+
+def serve_rank(folder, dtype):
+    """Load this process's stage, run the job with it, and return the exit code."""
+    job = pickle.loads((folder / "job").read_bytes())
+    (card,) = parse_cards(os.environ["NULL_CUDA_NAME"])
+    agreed = watch_context()
+    serve = tw.TextGenerator.serve
+
+    def run_and_record(generator, *args, **kwargs):
+        stage = created.call_args.args[0]
+        figures = {}
+        failures = torch.cuda.memory_stats()["num_ooms"]  # Loading may have recovered from some.
+        try:
+            with mock.patch.object(tw.TextGenerator, "serve", serve):
+                job(Rank(generator, stage, min(agreed, default=None), card, folder), figures)
+        finally:  # The allocator knows, whichever error reaches the job.
+            figures["is_out_of_memory"] = torch.cuda.memory_stats()["num_ooms"] > failures
+            (folder / f"rank-{os.environ['RANK']}.json").write_text(json.dumps(figures))
+        if stage.stage_index:
+            serve(generator)  # The first rank closes its generator when its job has returned.
+
+    with (
+        mock.patch.object(generate, "TextGenerator", wraps=tw.TextGenerator) as created,
+        mock.patch.object(generate.serve, "answer_orders", run_and_record),
+        mock.patch.object(tw.TextGenerator, "serve", run_and_record),
+        mock.patch.object(arithmetic, "find_fastest_dtype", return_value=card.fastest),
+        counted_runs.hold_experts(dtype),
+    ):
+        config = resumed_settings.load_to_generate(folder / "run", {})
+        request = GenerateRequest("", chat=True, converses=True, serves=True)
+        return launcher.launch(config, folder / "run", request)
+
+
+if __name__ == "__main__":
+    sys.exit(serve_rank(Path(sys.argv[1]), sys.argv[2]))
