@@ -2,6 +2,7 @@
 
 Random matrices of each of the model's widths are encoded, on one thread and on all. The best of
 three times on the clock is scaled to the model's weights. Reading the files is not included.
+Other programs distort these times, most of all those of several threads.
 """
 
 from __future__ import annotations
