@@ -7,7 +7,6 @@ served all that it reads twice. The products of other packages' Triton kernels a
 import collections
 import contextlib
 import ctypes
-import inspect
 import math
 from unittest import mock
 
@@ -16,7 +15,7 @@ from bitsandbytes.backends.cuda import ops as bnb_ops
 from null_values import find_kind, list_tensors, view_on_host
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.flop_counter import flop_registry
-from triton.runtime.jit import JITFunction
+from triton.compiler import CompiledKernel
 
 from thinwire.models import kernel_choice
 
@@ -94,10 +93,12 @@ class Counter(TorchDispatchMode):
         """Count what happens in this context."""
         wideners = {name: self.watch_widener(x) for name, x in kernel_choice._WIDENERS.items()}
         fallback = self.watch_fallback(bnb_ops._dequant_linear_fallback)
+        # Each launch of Triton calls this, also one that is bound to its compiled kernel.
+        describe_launch = self.watch_triton(CompiledKernel.launch_metadata)
         waits = RUNTIME.null_cuda_waits()
         with (
             mock.patch.dict(kernel_choice._WIDENERS, wideners),
-            mock.patch.object(JITFunction, "run", self.watch_triton(JITFunction.run)),
+            mock.patch.object(CompiledKernel, "launch_metadata", describe_launch),
             mock.patch.object(bnb_ops, "_dequant_linear_fallback", fallback),
             self,
         ):
@@ -126,9 +127,10 @@ class Counter(TorchDispatchMode):
                 self.counts["waits"] += 1
         return result
 
-    def watch_triton(self, run):
-        def run_and_count(kernel, *args, grid, warmup, **kwargs):
-            named = dict(zip(inspect.signature(kernel.fn).parameters, args, strict=False)) | kwargs
+    def watch_triton(self, describe):
+        def describe_and_count(compiled, grid, stream, *args):
+            kernel = compiled.src.fn
+            named = dict(zip(kernel.arg_names, args, strict=True))
             nbytes = count_bytes([*named.values()])
             if named.get("is_stack"):  # Only the chosen experts are read.
                 chosen = view_on_host(named["chosen"]).unique()
@@ -138,9 +140,9 @@ class Counter(TorchDispatchMode):
             if kernel.__name__ == "multiply_codes":
                 flops = 2 * named["out"].numel() * named["x"].shape[-1]
             self.add(kernel.__name__, nbytes, flops)
-            return run(kernel, *args, grid=grid, warmup=warmup, **kwargs)
+            return describe(compiled, grid, stream, *args)
 
-        return run_and_count
+        return describe_and_count
 
     def watch_widener(self, widen):
         def widen_and_count(parts, dtype, chosen=None):

@@ -4,9 +4,9 @@ A job takes the place of the server's requests, and returns the figures of its r
 """
 
 import contextlib
+import functools
 import json
 import os
-import pickle
 import socket
 import subprocess
 import sys
@@ -17,7 +17,7 @@ from unittest import mock
 import torch
 
 import thinwire as tw
-from tests.null_cuda import counted_runs
+from tests.null_cuda import counted_runs, served_jobs
 from tests.null_cuda.build import describe_card
 from thinwire.config import by_name, resumed_settings, spelling
 from thinwire.config.requests import GenerateRequest
@@ -35,7 +35,7 @@ class Rank(NamedTuple):
 
     generator: tw.TextGenerator
     stage: torch.nn.Module
-    context: int | None  # that the stages have agreed on
+    context: int | None  # that the stages have agreed on, which only the first one knows
     card: Card
     folder: Path
 
@@ -44,7 +44,7 @@ def run_job(job, folder, dtype, cards, cuts=None):
     """Serve ``folder/model`` on these cards, and return each rank's figures.
 
     Args:
-        job: A function that can be pickled. It takes a ``Rank``, and fills a dictionary.
+        job: A ``partial`` of a function in ``served_jobs``. It takes a ``Rank``, and fills a dictionary.
         folder: The folder of the model, which also gets the run.
         dtype: The format of the weights.
         cards: The null card of each stage.
@@ -62,7 +62,7 @@ def run_job(job, folder, dtype, cards, cuts=None):
     (folder / "run").mkdir()
     (folder / "run" / spelling.CONFIG_FILE).write_text(spelling.format_toml(settings))
     RunInfo.create(folder / "run", STAND_IN, system="", chats=True)
-    (folder / "job").write_bytes(pickle.dumps(job))
+    (folder / "job.json").write_text(json.dumps([job.func.__name__, job.keywords]))
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     # These are torchrun's variables for one rank on each machine, so no card looks shared.
@@ -85,35 +85,20 @@ def run_job(job, folder, dtype, cards, cuts=None):
     return ranks
 
 
-def watch_context():
-    """Return a list that gets the context on which the stages agree after loading."""
-    agreed = []
-    if not hasattr(tw.TextGenerator, "agree_on_context"):
-        return agreed
-    agree = tw.TextGenerator.agree_on_context
-
-    def agree_and_record(generator, most):
-        agreed.append(agree(generator, most))
-        return agreed[-1]
-
-    tw.TextGenerator.agree_on_context = agree_and_record
-    return agreed
-
-
 def serve_rank(folder, dtype):
     """Load this process's stage, run the job with it, and return the exit code."""
-    job = pickle.loads((folder / "job").read_bytes())
+    name, arguments = json.loads((folder / "job.json").read_text())
+    job = functools.partial(getattr(served_jobs, name), **arguments)
     (card,) = parse_cards(os.environ["NULL_CUDA_NAME"])
-    agreed = watch_context()
     serve = tw.TextGenerator.serve
 
-    def run_and_record(generator, *args, **kwargs):
+    def run_and_record(generator, has_base=False, context=None):
         stage = created.call_args.args[0]
         figures = {}
         failures = torch.cuda.memory_stats()["num_ooms"]  # Loading may have recovered from some.
         try:
             with mock.patch.object(tw.TextGenerator, "serve", serve):
-                job(Rank(generator, stage, min(agreed, default=None), card, folder), figures)
+                job(Rank(generator, stage, context, card, folder), figures)
         finally:  # The allocator knows, whichever error reaches the job.
             figures["is_out_of_memory"] = torch.cuda.memory_stats()["num_ooms"] > failures
             (folder / f"rank-{os.environ['RANK']}.json").write_text(json.dumps(figures))

@@ -111,9 +111,9 @@ def take_all_tokens_as_trained(*args):
     return {}  # Rows of zeros would all look untrained.
 
 
-@wraps("thinwire.train.examples", "_generate_answer")
-def answer_briefly(generate, generator, parser, prompt, limit, seconds):
-    return generate(generator, parser, prompt, 2, seconds)
+@wraps("thinwire.train.examples", "_generate_replies")
+def answer_briefly(generate, generator, parser, prompts, max_length):
+    return generate(generator, parser, prompts, min(map(len, prompts), default=0) + 2)
 
 
 @wraps("triton.runtime.autotuner", "Autotuner.prune_configs")
