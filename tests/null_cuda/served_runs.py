@@ -44,7 +44,7 @@ def run_job(job, folder, dtype, cards, cuts=None):
     """Serve ``folder/model`` on these cards, and return each rank's figures.
 
     Args:
-        job: A ``partial`` of a function in ``served_jobs``. It takes a ``Rank``, and fills a dictionary.
+        job: A ``partial`` of a function in ``served_jobs``. It fills a dictionary.
         folder: The folder of the model, which also gets the run.
         dtype: The format of the weights.
         cards: The null card of each stage.

@@ -73,6 +73,8 @@ def _fuse(layer: nn.Module, x: Tensor, form: _Form) -> Callable[[Tensor], Tensor
     scale = getattr(layer, "weight", None)
     if scale is not None:  # The kernel takes a single dtype.
         scale = scale.to(torch.promote_types(dtype, torch.float32)).add(form.offset).to(dtype)
+    if x.dtype == dtype:
+        return lambda x: fused_rms_norm(x, shape, scale, epsilon)[0]
     return lambda x: fused_rms_norm(x.to(dtype), shape, scale, epsilon)[0]
 
 

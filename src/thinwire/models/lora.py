@@ -85,7 +85,9 @@ def _bind_adapter(layer: Any, x: Tensor) -> Forward | None:
     up_t = up.T
 
     def forward(x: Tensor) -> Tensor:
-        rows = x.reshape(-1, width).to(dtype)
+        rows = x.reshape(-1, width)
+        if rows.dtype is not dtype:  # Even a cast that does nothing takes microseconds.
+            rows = rows.to(dtype)
         addend = torch.addmm(bias, torch.mm(rows, down_t), up_t, **factors)
         return add_product(addend, rows).view(shape)
 

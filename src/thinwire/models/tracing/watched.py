@@ -213,7 +213,8 @@ class Watched(Adapter):
         run_whole = functools.partial(
             self._inputs.call, stage.whole, stage.whole_class, given, lengths
         )
-        gate = next(iter_gates(stage), None)
+        # A whole model has no gates, and a search for one would take a sixth of a token's time.
+        gate = None if section == Section() else next(iter_gates(stage), None)
         received = _get_received(begin, inputs)
         if gate is None:
             output = run_whole(cache)
