@@ -100,6 +100,8 @@ class ModelStage(nn.Module):
     #: Lets the stage compute in float32 after an overflow of float16, if it may do so by itself.
     #: It returns whether it has changed.
     leave_float16: Internal[Callable[[], bool]] = staticmethod(lambda: False)
+    #: The dtype in which generation's last output was computed, if a run widens it to float32.
+    widened_from: Internal[torch.dtype | None] = None
     #: Arguments that the model gets in the current pass, instead of those of the adapter.
     _arguments: Mapping[str, Any] = {}
     #: Set by a run with images, which gives ``forward`` the tokens with their ids as ``image_ids``.

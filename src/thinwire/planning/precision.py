@@ -102,6 +102,8 @@ def _wrap_forward(
             inputs = tuple(_cast_hidden(x, dtype) for x in inputs)
         with autocast():
             outputs = forward(*inputs, **kwargs)
+        if kwargs.get("cache") is not None and not sends_bf16:  # Generation sends no added bits.
+            vars(stage)["widened_from"] = outputs.dtype
         if declared:
             return _cast_like(outputs, declared)
         return converting.cast_floats(outputs, torch.bfloat16 if sends_bf16 else torch.float32)

@@ -212,7 +212,9 @@ class Worker:
         with last_logits, bound:
             output = self._stage(devices.upload(inputs, self._device), cache=cache, **self._options)
         wanted = 1 if self._is_last else count
-        return output[:, -wanted:].cpu()  # This is the only wait for the device.
+        dtype = getattr(self._stage, "widened_from", None) or output.dtype
+        # This is the only wait for the device.
+        return output[:, -wanted:].to(dtype).cpu().to(output.dtype)
 
     def _sample_token(self, logits: Tensor) -> int:
         if self._processor is None:
