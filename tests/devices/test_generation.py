@@ -53,7 +53,7 @@ def test_a_small_card_keeps_the_context_that_it_announces(tmp_path):
         done = subprocess.run(
             [sys.executable, "-m", "thinwire", *line.split()],
             cwd=tmp_path,
-            env=os.environ | {"FAKE_GPU_BYTES": "40e6"},
+            env=os.environ | {"FAKE_GPU_BYTES": "30e6"},
             input=" apple" * words,
             capture_output=True,
             text=True,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Any
 
@@ -15,8 +16,9 @@ from thinwire.utils.allocation import SuppressOom
 
 _TRIED_SHARE = 0.9  # of the free memory; the rest is for held casts and the allocator's gaps
 _COUNTED_SHARE = 0.5  # of the free memory, if only the cache is counted
-_MAX_TRIALS = 5
-_MIN_GAIN = 1.05  # A further trial must promise so many times the context.
+_MAX_TRIALS = 8  # Each takes about a second with a large model.
+_GROWTH = 3  # The next trial has at most so many times the tokens that are known to fit.
+_PRECISION = 1.15  # The search ends once so many times these tokens are known to fail.
 
 
 def count_positions(layers: list[Any], device: torch.device, most: int) -> int:
@@ -37,8 +39,8 @@ def find_context(
 ) -> int:
     """Return how many tokens of one text fit an accelerator, by passes behind a filled cache.
 
-    Memory grows at most in proportion to the length. So a pass that takes a share of the free
-    memory proves a longer context, which is tried next, and only the first trial can run out.
+    Memory grows at most in proportion to the length. So a pass that takes only a share of the free
+    memory proves a longer context, and most models need one or two trials.
 
     Args:
         compute: Runs the stage on some positions with a cache.
@@ -57,20 +59,23 @@ def find_context(
 
     devices.release_memory(device)
     before = _read_memory(device)
-    context = PIECE_TOKENS  # If even this fails, so does only its answer.
-    length = 2 * PIECE_TOKENS
+    budget = _TRIED_SHARE * before.free
+    fitting = PIECE_TOKENS  # If even this fails, so does only its answer.
+    failing = math.inf
+    length = min(2 * PIECE_TOKENS, most)
     for _ in range(_MAX_TRIALS):
-        taken: int | None = None
+        taken = math.inf
         with SuppressOom():
-            taken = measure_bytes(min(length, most))
+            taken = max(1, measure_bytes(length))
         devices.release_memory(device)
-        if taken is None:
+        if taken <= budget:
+            fitting = int(min(length * budget / taken, failing))
+        else:
+            failing = length
+        if fitting >= most or failing <= _PRECISION * fitting:
             break
-        context = max(context, int(length * _TRIED_SHARE * before.free / max(1, taken)))
-        if context >= most or context < _MIN_GAIN * length:
-            break
-        length = context
-    return min(context, most)
+        length = int(min(_GROWTH * fitting, math.sqrt(fitting * failing), most))
+    return min(fitting, most)
 
 
 def _read_memory(device: torch.device) -> devices.Memory:

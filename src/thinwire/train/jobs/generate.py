@@ -276,14 +276,14 @@ def _continue_text(
 
     def print_piece(thought: str, text: str) -> bool:
         nonlocal unprinted
-        if not quiet:
+        if text and not quiet:  # Until then, the line may have a progress bar.
             print(unprinted + text, end="", flush=True)
-        unprinted = ""
+            unprinted = ""
         return True
 
     document = answer(generation.encode(request.prompt, as_message=False), print_piece)
     if not quiet:
-        print()
+        print(unprinted)
     return document
 
 
