@@ -139,7 +139,7 @@ def test_a_prompt_that_changes_anywhere_gets_the_answer_of_transformers(tmp_path
             prompt = torch.tensor([*text[:kept], 40 + number, 50])
             tokens = [token.id for token in first.tokens(prompt, TOKENS)]
             assert tokens == greedy(model, prompt, eos_token_id=None)
-            # A window returns only to a saved state, and a prompt this short saves none.
-            is_forgotten = "sliding_window" in changes and kept < len(text) - 1
-            assert first.cached_positions == (0 if is_forgotten else kept)
+            # A window returns only to a saved state, which is in the middle of so short a prompt.
+            is_forgotten = "sliding_window" in changes and kept == 3
+            assert first.cached_positions == (1 if is_forgotten else kept)
             text = [*prompt.tolist(), *tokens]

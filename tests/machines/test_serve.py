@@ -252,6 +252,7 @@ def test_a_long_prompt_gets_keep_alives_and_ends_when_its_client_hangs_up(qwen):
         assert [response.readline() for _ in range(4)] == [b": keep-alive\n", b"\n"] * 2
     say(qwen, "Hi<|im_end|>", pause_s=0.1)
     assert qwen.collect().message.content == "Hi"
+    assert "its client has hung up" in qwen.process.err.read_text()
 
 
 def test_the_context_is_that_of_the_ranks_and_a_lack_of_memory_fails_one_answer(qwen):

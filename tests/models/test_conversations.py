@@ -9,6 +9,7 @@ import threading
 import peft
 import pytest
 import torch
+import transformers
 
 import thinwire as tw
 from tests.models import todays
@@ -125,7 +126,8 @@ def test_any_order_of_requests_gets_the_tokens_of_transformers(family, has_adapt
 def test_a_chat_is_read_once_despite_side_requests(family):
     draw = random.Random(0)
     with open_generator(todays.build(family), 2) as (generator, _):
-        ask(generator, draw_message(draw, 300, 300))  # an earlier and longer chat
+        for _ in range(2):  # earlier and longer chats
+            ask(generator, draw_message(draw, 200, 200))
         chat = draw_message(draw, 150, 150)
         for turn in range(3):
             prompt = torch.tensor([*chat, *OPENING])
@@ -134,6 +136,52 @@ def test_a_chat_is_read_once_despite_side_requests(family):
             for _ in range(2):
                 ask(generator, draw_message(draw, 40, 40))
             chat += [*tokens, END, *draw_message(draw, 8, 8)]
+
+
+def test_a_displaced_chat_is_dropped_after_many_others():
+    with open_generator(todays.build("qwen3"), 1) as (generator, _):
+        cached = []
+        for others in (0, 4, 7):
+            for token in range(others):
+                ask(generator, [100 + 10 * others + token] * 40)
+            ask(generator, [30] * 100)
+            cached.append(generator.cached_positions)
+    assert cached == [0, 99, 0]
+
+
+def test_a_long_answer_to_a_short_question_outlasts_a_side_request():
+    system = draw_message(random.Random(0), 20, 20)
+    question = [*system, 40, END, *OPENING]
+    with open_generator(todays.build("qwen3", num_hidden_layers=1), 1) as (generator, _):
+        answer = [token.id for token in generator.tokens(torch.tensor(question), 40, END)]
+        ask(generator, [*system, 50, END, *OPENING])
+        ask(generator, [*question, *answer, 60])
+        assert generator.cached_positions == len(question) + 39
+
+
+def test_long_rope_takes_pieces_behind_its_short_context():
+    factors = {"short_factor": [1.0] * 8, "long_factor": [4.0] * 8}
+    config = transformers.Phi3Config(
+        vocab_size=512,
+        pad_token_id=0,
+        hidden_size=32,
+        intermediate_size=32,
+        num_hidden_layers=2,
+        num_attention_heads=2,
+        initializer_range=0.3,
+        sliding_window=1000,
+        original_max_position_embeddings=60,
+        rope_parameters={"rope_type": "longrope", "rope_theta": 1e4, **factors},
+    )
+    torch.manual_seed(0)
+    model = transformers.Phi3ForCausalLM(config).eval()
+    with open_generator(model, 1) as (generator, (passes,)):
+        for length in (59, 150, 149):
+            passes.clear()
+            prompt = [*range(30, 30 + length)]
+            assert ask(generator, prompt) == answer_from_scratch(model, prompt)
+            assert max(passes) <= 2 * PIECE
+        assert generator.cached_positions == 150 - 32
 
 
 def test_each_variant_keeps_its_own_cache():

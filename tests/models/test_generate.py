@@ -96,6 +96,15 @@ def test_a_text_ends_with_its_end_token_or_at_its_length(end, expected):
     assert on_three_stages(lambda generator: ids(generator, [5, 1], 3, end)) == expected
 
 
+def test_a_text_is_not_continued_after_another_has_begun():
+    generator = tw.TextGenerator(counting(0, 1))
+    earlier = generator.tokens(torch.tensor([1]), 3)
+    next(earlier)
+    ids(generator, [5], 1)
+    with pytest.raises(RuntimeError, match="has begun another"):
+        next(earlier)
+
+
 def test_each_row_of_a_batch_ends_by_itself():
     prompts = torch.tensor([[0, 1], [0, 4], [0, 0]])
     answers = on_three_stages(lambda generator: generator.answers(prompts, 3, [7]))

@@ -168,14 +168,18 @@ def _generate_answers(
     ids = [prompt.ids for prompt in prompts]
     limits = [min(_limit_tokens(x, parser), max_length - len(x.ids)) for x in prompts]
     replies: dict[int, list[int]] = {}
+    counted_prompts: set[int] = set()
 
     def is_done(number: int, tokens: list[int]) -> bool:
-        return tokens[-1] in parser.stop_tokens or len(tokens) >= limits[number]
+        has_ended = tokens[-1] in parser.stop_tokens or len(tokens) >= limits[number]
+        if has_ended and number not in counted_prompts:  # A batch may be answered again.
+            counted_prompts.add(number)
+            bar.advance()
+        return has_ended
 
     with Bar("generating", len(prompts)) as bar:
         for batch in group_prompts(ids, limits, generator.count_batch_positions()):
             replies |= answer_batch(generator, batch, is_done)
-            bar.advance(len(batch))
     return [_compare_reply(prompt, replies[k], parser) for k, prompt in enumerate(prompts)]
 
 

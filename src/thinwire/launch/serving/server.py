@@ -219,6 +219,11 @@ class Server:
                     yield answer.add_token(token)
                     if answer.finish_reason:
                         return
+        except asyncio.CancelledError:
+            if not answer.tokens:
+                prompt = counted(len(answer.order.prompt), "token")
+                notify(printable(f"{answer.name}: a prompt of {prompt}; its client has hung up"))
+            raise
         finally:
             if answer.tokens:
                 notify(printable(_format_outcome(answer, time.monotonic() - first_at)))

@@ -201,6 +201,7 @@ class TextGenerator:
 
         Raises:
             ValueError: ``prompt`` is empty or not one-dimensional.
+            RuntimeError: Another text has been begun since the last token.
             torch.OutOfMemoryError: A stage ran out of memory. The generator can still be used.
             LinkError: A message timed out, or a rank is gone.
             FrameError: A message is corrupt.
@@ -217,9 +218,12 @@ class TextGenerator:
             if not reply.ids:  # The caller has stopped the prompt.
                 return
             now = time.perf_counter()
+            opening = self._opening
             yield Token(reply.ids[0], now - began, reply.busy_us / 1e6)
             if reply.ids[0] in ends:
                 return
+            if opening is not self._opening:
+                raise RuntimeError("a text can't be continued once the generator has begun another")
             began = now
             texts = torch.cat([texts, torch.tensor([reply.ids])], 1)
 
@@ -278,6 +282,7 @@ class TextGenerator:
             source,
             shared,
             cached=shared,
+            message_end=pieces.find_message_end(texts[0], ends),
             unbroken=pieces.count_unbroken(self._stage, texts),
             answer_start=length - answered,
             max_tokens=min(max_tokens, _MAX_COUNT),
@@ -293,7 +298,7 @@ class TextGenerator:
         )
         self._marks = set()
         if reply.needs_marks and rows == 1:
-            self._marks.add(pieces.find_message_end(texts[0], ends))
+            self._marks.add(opening.message_end)
             if shared - self._position >= pieces.PIECE_TOKENS:  # Further prompts may branch there.
                 self._marks.add(shared)
 

@@ -38,6 +38,7 @@ class Opening:
         source: The number of the stored text that the prompt continues; 0 is the last one.
         shared: The positions that the prompt has in common with that text.
         cached: How many of these are in the caches of all stages so far.
+        message_end: A prompt that shares so many positions with this one is its next turn.
         unbroken: No pass may end before this position.
         takes_pieces: Whether all stages so far can continue a cache by several positions.
         needs_marks: Whether a stage so far has layers that only a saved state can rewind.
@@ -51,6 +52,7 @@ class Opening:
     source: int = 0
     shared: int = 0
     cached: int = 0
+    message_end: int = 0
     unbroken: int = 0
     takes_pieces: bool = True
     needs_marks: bool = False
@@ -140,7 +142,7 @@ class Kind(enum.IntEnum):
 
 #: The type of each kind, and the layout of its fields other than ``ids`` and ``inputs``.
 _LAYOUTS: dict[Kind, tuple[type[Message], struct.Struct]] = {
-    Kind.OPENING: (Opening, struct.Struct("<HIBIII??II")),
+    Kind.OPENING: (Opening, struct.Struct("<HIBIIII??II")),
     Kind.PIECE: (Piece, struct.Struct("<I??Q")),
     Kind.TOKENS: (Tokens, struct.Struct("<Q")),
     Kind.FAILURE: (Failure, struct.Struct("<I")),

@@ -30,7 +30,8 @@ def find_message_end(prompt: Tensor, ends: Collection[int]) -> int:
     """
     first = max(0, len(prompt) - OPENING_TOKENS)
     tail = enumerate(prompt[first:-1].tolist(), first + 1)
-    return max((behind for behind, token in tail if token in ends), default=first)
+    guess = max(first, len(prompt) // 2)
+    return max((behind for behind, token in tail if token in ends), default=guess)
 
 
 def find_rope_switches(stage: Any) -> set[int]:
@@ -45,19 +46,17 @@ def find_rope_switches(stage: Any) -> set[int]:
 def count_unbroken(stage: Any, ids: Tensor) -> int:
     """Return how many positions of the prompts ``ids`` [rows, positions] need a single pass."""
     length = ids.shape[1]
-    # These encode all positions of a pass by its last one.
-    limits = find_rope_switches(stage)
-    if any(rope.get("rope_type") == "dynamic" for rope in _list_ropes(stage)):
-        limits.add(_get_text_config(stage).max_position_embeddings)
-    if any(length > limit for limit in limits):
-        return length
+    # Long and dynamic RoPE encode all positions of a pass by its last one.
+    counts = [switch + 1 for switch in find_rope_switches(stage) if length > switch]
+    is_dynamic = any(rope.get("rope_type") == "dynamic" for rope in _list_ropes(stage))
+    if is_dynamic and length > _get_text_config(stage).max_position_embeddings:
+        counts.append(length)
     images = getattr(stage, "images", None)
-    if images is None:
-        return 0
-    # The mask for tokens that see later ones of their image is made only for a first pass.
-    _, ahead = images.table.look_up(ids)
-    last_seen = (torch.arange(length) + ahead)[ahead > 0]
-    return int(last_seen.max()) + 1 if len(last_seen) else 0
+    if images is not None:
+        # The mask for tokens that see later ones of their image is made only for a first pass.
+        _, ahead = images.table.look_up(ids)
+        counts += (torch.arange(length) + ahead + 1)[ahead > 0].tolist()
+    return max(counts, default=0)
 
 
 def _get_text_config(stage: Any) -> Any:

@@ -23,7 +23,10 @@ from thinwire.utils.ram import available_memory
 
 #: A template opens an answer with fewer tokens than these, and may change them in the next turn.
 OPENING_TOKENS = 32
-_MAX_DISPLACED = 2  # An earlier long chat must not keep a new one out.
+#: A displaced text is kept until later ones have twice its tokens and so many more. All texts
+#: together then have little more than three times the tokens of the longest.
+_GRACE_TOKENS = 1024
+_LEAST_TOKENS = 256  # A shorter text counts as so many, since its recurrent states are as large.
 _MAX_STATES = 4  # of a text; a half of Gemma 4 31B has 0.4 GB in each
 _RAM_SHARE = 0.25  # of the available memory, which one copy of layers may take
 _Layers = dict[int, SavedLayer]  # by their index in the cache
@@ -42,7 +45,7 @@ class Text:
         dtype: The dtype of the inputs, which may be stored in a narrower one.
         states: The layers that can't be cut, as they were at some positions.
         plain_layers: The other layers, once the text is displaced.
-        credit: The tokens that other displaced texts may lose before this one is dropped.
+        credit: The tokens that texts displaced after this one may have before it is dropped.
     """
 
     opening: Opening = dataclasses.field(default_factory=lambda: Opening(rows=0, length=0))
@@ -82,10 +85,11 @@ class Text:
         return int(is_equal.cumprod(0).sum())
 
     def count_lost(self, shared: int) -> int:
-        """Return how much of the prompt another one lacks, which shares so many positions."""
-        if self.opening.rows != 1:  # No prompt continues a batch.
+        """Return how many useful positions a prompt would drop that shares so many."""
+        # No prompt continues a batch, nor an answer that its next turn has changed.
+        if self.opening.rows != 1 or shared >= self.opening.message_end:
             return 0
-        return min(self.opening.length, self.length) - shared
+        return self.length - shared
 
     def forget_cache(self) -> None:
         """Keep only the inputs."""
@@ -173,25 +177,21 @@ class Texts:
         return position
 
     def _displace_current(self, shared: int) -> None:
-        """Keep the current text, unless the next one continues it or others are worth more."""
+        """Keep the current text, unless the next one continues it, and let the older ones age."""
         text = self.current
-        text.credit = text.count_lost(shared)
-        if not self.are_kept or text.credit <= OPENING_TOKENS:
+        lost = text.count_lost(shared)
+        if not self.are_kept or lost <= OPENING_TOKENS:
             return
-        self._displaced.append(text)
-        if len(self._displaced) > _MAX_DISPLACED:
-            # The others pay for the dropped text, so that a chat which never returns goes too.
-            dropped = min(self._displaced, key=lambda other: other.credit)
-            self._displaced.remove(dropped)
-            for other in self._displaced:
-                other.credit -= dropped.credit
-        if text in self._displaced:
-            self.save_state()
-            plain_layers = self._copy_layers(plain=True)
-            if plain_layers is None:
-                text.forget_cache()
-            else:
-                text.plain_layers = plain_layers
+        for older in self._displaced:
+            older.credit -= max(lost, _LEAST_TOKENS)
+        text.credit = 2 * lost + _GRACE_TOKENS
+        self._displaced = [x for x in (*self._displaced, text) if x.credit > 0]
+        self.save_state()
+        plain_layers = self._copy_layers(plain=True)
+        if plain_layers is None:
+            text.forget_cache()
+        else:
+            text.plain_layers = plain_layers
 
     def _copy_layers(self, plain: bool) -> _Layers | None:
         """Return copies of the plain layers or of the others, or None if the host lacks memory."""

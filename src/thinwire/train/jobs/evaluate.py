@@ -269,7 +269,7 @@ class _Scorer:
         """Score generated answers, if they are asked for."""
         if not (self.request.generate and len(samples)):
             return {}
-        with run.annotate_oom():
+        with waiting(self.screen, "generating …"), run.annotate_oom():
             try_float16(run, samples)
             return exact_match.score_exact_match(
                 run, self.run_folder.folder, self.request.split, self.request.generate
