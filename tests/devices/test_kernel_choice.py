@@ -12,7 +12,7 @@ from tests.devices.test_quantized import quantized_layer
 from tests.models.test_bitsandbytes_kernel import fake_bitsandbytes
 from tests.models.test_experts import FAMILIES, TOKENS, save, with_lora
 from thinwire.models import kernel_choice, narrow, quantized
-from thinwire.models.widening import Parts, widen_by_torch
+from thinwire.models.widening import Parts, nf4_levels, widen_by_torch
 from thinwire.native import library, triton_launch, triton_use
 from thinwire.tools.selftest import device_checks
 
@@ -137,7 +137,7 @@ def test_selftest_shows_the_times_and_fails_for_wrong_results(card):
 
 @pytest.mark.parametrize(("factor", "taken"), [(1, "bitsandbytes"), (1.001, "torch")])
 def test_without_triton_bitsandbytes_widens_nf4_if_it_is_right(factor, taken, monkeypatch, caplog):
-    module = fake_bitsandbytes(quantized.nf4_levels() * factor)
+    module = fake_bitsandbytes(nf4_levels() * factor)
     monkeypatch.setitem(sys.modules, "bitsandbytes.functional", module)
     monkeypatch.setattr(triton_use, "why_no_weight_kernels", lambda _: "Triton is not installed")
     device = torch.device(KIND, 0)

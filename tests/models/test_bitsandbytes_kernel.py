@@ -8,6 +8,7 @@ import torch
 from torch import nn
 
 from thinwire.models import kernel_choice, quantized, widening
+from thinwire.models.widening import nf4_levels
 
 CPU = torch.device("cpu")
 
@@ -39,7 +40,7 @@ def fake_bitsandbytes(levels):
 
 
 def test_a_cpu_does_not_ask_bitsandbytes(monkeypatch, caplog):
-    module = fake_bitsandbytes(quantized.nf4_levels())
+    module = fake_bitsandbytes(nf4_levels())
     monkeypatch.setitem(sys.modules, "bitsandbytes.functional", module)
     layer = nn.Linear(64, 8)
     quantized.quantize(layer, torch.randn(8, 64), "nf4")
