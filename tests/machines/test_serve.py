@@ -29,7 +29,7 @@ from thinwire.models.generate import StageMemoryError
 from thinwire.train.jobs.serve import answer_orders
 
 HELLO = [{"role": "user", "content": "Hello"}]
-CONTEXT = 1500  # that the scripted ranks announce
+CONTEXT = 1900  # that the scripted ranks announce
 PATH = "/v1/chat/completions"
 PARAMETERS = {"city": {"type": "string", "description": "a"}}
 PARAMETERS |= {"days": {"type": "integer", "description": "b"}}
