@@ -253,7 +253,7 @@ def test_any_damage_of_a_message_is_taken_or_refused():
     draw = random.Random(0)
     raw = tw.codec("raw")
     states = torch.ones(1, 2, VOCABULARY)
-    messages = [Opening(1, 2), Piece(2, True, inputs=states), Capacity(9, inputs=states[:, :1])]
+    messages = [Opening(1, 2), Piece(2, True, inputs=states), Capacity(9, inputs=states)]
     messages += [Sampling(1.0, 0.5, 0)]
     refused = 0
     for _ in range(500):

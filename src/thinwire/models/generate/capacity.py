@@ -14,6 +14,8 @@ from thinwire.models.generate.pieces import PIECE_TOKENS
 from thinwire.utils import devices
 from thinwire.utils.allocation import SuppressOom
 
+#: With a single key, attention is an outer product, for which torch would compile a kernel.
+SAMPLE_POSITIONS = 2
 _TRIED_SHARE = 0.9  # of the free memory; the rest is for held casts and the allocator's gaps
 _COUNTED_SHARE = 0.5  # of the free memory, if only the cache is counted
 _MAX_TRIALS = 8  # Each takes about a second with a large model.
@@ -31,7 +33,7 @@ def count_positions(layers: list[Any], device: torch.device, most: int) -> int:
 
 
 def find_context(
-    compute: Callable[[Tensor, Any], None],
+    compute: Callable[[Tensor, Any], object],
     new_cache: Callable[[], Any],
     sample: Tensor,
     device: torch.device,
@@ -45,7 +47,7 @@ def find_context(
     Args:
         compute: Runs the stage on some positions with a cache.
         new_cache: Returns an empty cache, which must take pieces.
-        sample: One position of the stage's input.
+        sample: The stage's input for ``SAMPLE_POSITIONS`` positions.
         device: The stage's device.
         most: The longest context that is wanted.
     """
@@ -54,7 +56,7 @@ def find_context(
         cache = new_cache()
         compute(sample, cache)
         _fill_cache(cache, length - PIECE_TOKENS)
-        compute(sample.repeat_interleave(PIECE_TOKENS, dim=1), cache)
+        compute(sample.repeat_interleave(PIECE_TOKENS // SAMPLE_POSITIONS, dim=1), cache)
         return _read_memory(device).peak - before.used
 
     devices.release_memory(device)
@@ -85,11 +87,11 @@ def _read_memory(device: torch.device) -> devices.Memory:
 
 
 def _fill_cache(cache: Any, length: int) -> None:
-    """Extend a cache of one position to ``length``, without computing."""
+    """Extend a cache of the sample to ``length``, without computing."""
     library_cache = cache_layers.find_library_cache(cache)
     for layer in filter(cache_layers.count_position_bytes, library_cache.layers):
         # A window is a view of its last update, and holds the memory of all of that.
         step = PIECE_TOKENS if layer.is_sliding else length
-        for first in range(1, length, step):
+        for first in range(SAMPLE_POSITIONS, length, step):
             cache_layers.repeat_position(layer, min(step, length - first))
     library_cache.past_positions = length

@@ -21,6 +21,7 @@ from torch import Tensor
 from thinwire.codecs import codec
 from thinwire.models.carried_ids import CodecBesideIds
 from thinwire.models.generate import pieces
+from thinwire.models.generate.capacity import SAMPLE_POSITIONS
 from thinwire.models.generate.messages import (
     MAX_ROWS,
     AnyCodec,
@@ -364,7 +365,8 @@ class TextGenerator:
         )
 
     def _ask_capacity(self, context: int) -> Capacity:
-        self._pass_on(Capacity(context, inputs=torch.zeros(1, 1, dtype=torch.int64)))
+        sample = torch.zeros(1, SAMPLE_POSITIONS, dtype=torch.int64)
+        self._pass_on(Capacity(context, inputs=sample))
         reply = self._receive(Capacity)
         return dataclasses.replace(reply, context=min(reply.context, context))
 

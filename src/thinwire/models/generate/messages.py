@@ -102,7 +102,7 @@ class Capacity:
     Attributes:
         context: The tokens of one text.
         batch_positions: The tokens of all rows of a batch.
-        inputs: One position, with which a stage can try passes.
+        inputs: A few positions, with which a stage can try passes.
     """
 
     context: int

@@ -227,30 +227,23 @@ class Worker:
 
     def _measure_capacity(self, asked: Capacity) -> Capacity:
         sample = asked.inputs
-        if sample is None or sample.shape[:2] != (1, 1):
-            raise FrameError("a question about the memory has come without one position")
+        if sample is None or sample.shape[:2] != (1, capacity.SAMPLE_POSITIONS):
+            raise FrameError("a question about the memory has come without its sample")
         self.texts.clear()
+        self._layers.clear()
         self._options = {}
         cache = self._stage.new_cache()
-        output = self._compute(sample, cache)
-        self._layers.clear()
+        output = self._compute(sample, cache, capacity.SAMPLE_POSITIONS)
         layers = cache_layers.list_layers(cache)
         batch_positions = capacity.count_positions(layers, self._device, asked.batch_positions)
         if layers and asked.context > PIECE_TOKENS and devices.memory(self._device):
             context = capacity.find_context(
-                self._try_pass, self._stage.new_cache, sample, self._device, asked.context
+                self._compute, self._stage.new_cache, sample, self._device, asked.context
             )
         else:  # A trial in RAM would take minutes, and the system may end it instead of refusing.
             growing = [layer for layer in layers if not getattr(layer, "is_sliding", False)]
             context = capacity.count_positions(growing, self._device, asked.context)
         return Capacity(context, batch_positions, None if self._is_last else output)
-
-    def _try_pass(self, inputs: Tensor, cache: Any) -> None:
-        """Compute some positions, and keep nothing of that but the cache."""
-        try:
-            self._compute(inputs, cache)
-        finally:
-            self._layers.clear()
 
 
 @contextlib.contextmanager
