@@ -101,11 +101,12 @@ class NarrowLinear(nn.Linear):
             return functional.linear(x, self.weight, self.bias)
         if not x.numel():  # A chunked head gets no positions in the stage's forward pass.
             return x.float().reshape(*x.shape[:-1], self.out_features)  # This keeps the graph.
-        if bound := get_bound(self, x.float(), bind_linear):
+        x = x.float()
+        if bound := get_bound(self, x, bind_linear):
             return bound(x)
         if x.is_cpu or x.is_meta:
-            return multiply_rows(x.float(), self)
-        x = autocast_input(x.float())
+            return multiply_rows(x, self)
+        x = autocast_input(x)
         y = _multiply_narrow(x, self.weight)
         return y if self.bias is None else y + self.bias.to(y.dtype)
 
