@@ -9,18 +9,18 @@ from __future__ import annotations
 
 import collections
 import contextlib
-import dataclasses
 import functools
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from thinwire.models.shells import extend_class
-from thinwire.utils._torch_internals import list_tensors, tree_map_only
+from thinwire.utils._torch_internals import list_tensors
 from thinwire.utils.console.words import describe_error
+from thinwire.utils.host_copies import restore_from_host, save_to_host
 from thinwire.utils.training_modes import use_eval_mode
 
 _LOG = logging.getLogger(__name__)
@@ -28,24 +28,8 @@ _LOG = logging.getLogger(__name__)
 _Substitute = Callable[[str], contextlib.AbstractContextManager[object]]
 
 
-@dataclasses.dataclass
-class _Parked:
-    """A copy of a tensor on the host, and the device that it came from."""
-
-    values: Tensor
-    device: torch.device
-
-
-def _park(tree: Any) -> Any:
-    return tree_map_only(Tensor, lambda x: _Parked(x.to("cpu", copy=True), x.device), tree)
-
-
-def _unpark(tree: Any, device: str | None = None) -> Any:
-    return tree_map_only(_Parked, lambda x: x.values.to(device or x.device, copy=True), tree)
-
-
 def _are_equal(first: Any, second: Any) -> bool:
-    ours, theirs = (list_tensors(_unpark(tree, "cpu")) for tree in (first, second))
+    ours, theirs = (list_tensors(restore_from_host(tree, "cpu")) for tree in (first, second))
     return len(ours) == len(theirs) and all(map(torch.equal, ours, theirs))
 
 
@@ -84,13 +68,13 @@ class RecordedStage:
         self._calls = []
 
     def _call(self, *args: Any, **kwargs: Any) -> Any:
-        call = _park((args, kwargs))
+        call = save_to_host((args, kwargs))
         for known, outputs in self._answers:
             if _are_equal(known, call):
-                return _unpark(outputs)
+                return restore_from_host(outputs)
         outputs = self._forward(*args, **kwargs)
         if self._calls is not None:
-            self._calls.append((call, _park(outputs)))
+            self._calls.append((call, save_to_host(outputs)))
         return outputs
 
     def compute_ahead(self, substitute: _Substitute, tries_all: bool) -> None:
@@ -115,7 +99,7 @@ class RecordedStage:
             return
         for call, outputs in zip(calls, self._run_by_blocks(calls, substitute), strict=True):
             # After an overflow of float16, the pipeline repeats the call in float32.
-            if all(x.isfinite().all() for x in list_tensors(_unpark(outputs, "cpu"))):
+            if all(x.isfinite().all() for x in list_tensors(restore_from_host(outputs, "cpu"))):
                 self._answers.append((call, outputs))
 
     def _run_by_blocks(self, calls: Sequence[Any], substitute: _Substitute) -> list[Any]:
@@ -128,9 +112,9 @@ class RecordedStage:
             nonlocal current
             if name == active:
                 current = compute()
-                waiting.append(_park(current))
+                waiting.append(save_to_host(current))
             elif name == self._blocks[0]:  # A pass begins.
-                current = _unpark(waiting.popleft())
+                current = restore_from_host(waiting.popleft())
             return current
 
         results = []
@@ -143,10 +127,10 @@ class RecordedStage:
                 stack.callback(delattr, block, "run_or_skip")
             for active in self._blocks:
                 with substitute(active):
-                    for args, kwargs in map(_unpark, calls):
+                    for args, kwargs in map(restore_from_host, calls):
                         outputs = self._forward(*args, **kwargs)
                         if active == self._blocks[-1]:
-                            results.append(_park(outputs))
+                            results.append(save_to_host(outputs))
         return results
 
 

@@ -7,15 +7,12 @@ such as a sliding window or a recurrent state, returns to an earlier position on
 from __future__ import annotations
 
 import copy
-import dataclasses
 import sys
 from typing import Any
 
-import torch
-from torch import Tensor
-
 from thinwire.models.tracing.caches import StageCache
-from thinwire.utils._torch_internals import list_tensors, tree_map_only
+from thinwire.utils._torch_internals import list_tensors
+from thinwire.utils.host_copies import restore_from_host, save_to_host
 
 _PLAIN = "DynamicLayer"
 _SLIDING = "DynamicSlidingWindowLayer"
@@ -79,28 +76,16 @@ def repeat_position(layer: Any, count: int) -> None:
     layer.update(layer.keys[..., -1:, :].expand(shape), layer.values[..., -1:, :].expand(shape))
 
 
-@dataclasses.dataclass(frozen=True)
-class _SavedTensor:
-    values: Tensor
-    device: torch.device
-
-
 class SavedLayer:
     """A copy of a layer in the host's memory, which can be restored any number of times."""
 
     def __init__(self, layer: Any) -> None:
         self._copies = not is_plain(layer)  # A plain layer never writes into its tensors.
         self._layer = copy.copy(layer)
-        vars(self._layer).update(tree_map_only(Tensor, self._save, vars(layer)))
+        vars(self._layer).update(save_to_host(vars(layer), copy=self._copies))
 
     def restore(self) -> Any:
         """Return a new layer on the device of the original."""
         layer = copy.copy(self._layer)
-        vars(layer).update(tree_map_only(_SavedTensor, self._load, vars(layer)))
+        vars(layer).update(restore_from_host(vars(layer), copy=self._copies))
         return layer
-
-    def _save(self, x: Tensor) -> _SavedTensor:
-        return _SavedTensor(x.to("cpu", copy=self._copies), x.device)
-
-    def _load(self, saved: _SavedTensor) -> Tensor:
-        return saved.values.to(saved.device, copy=self._copies)
