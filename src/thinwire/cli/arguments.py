@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.cli.settings_help import TRAIN_HELP, SettingsHelp
-from thinwire.config import adapter_config, by_name, foreign, spelling
+from thinwire.config import adapter_config, by_name, chat_setup, foreign, spelling
 from thinwire.config.by_name import Setting
 from thinwire.config.config import ConfigError
 from thinwire.config.given import Given
@@ -161,7 +161,7 @@ def load_settings(path: str | None, overrides: Mapping[str, Any]) -> Given:
 def merge_settings(settings: dict[str, Any], overrides: Mapping[str, Any]) -> Given:
     """Return what the user gives by the ``settings`` of a file, and the options that override them.
 
-    A model on the hub stands for its present commit, and an adapter for its own settings.
+    A model on the hub stands for its present commit, and an export for its own settings.
     """
     # Some settings say the same in another way. The file's way must not win over an option.
     if "train.epochs" in overrides:
@@ -173,8 +173,8 @@ def merge_settings(settings: dict[str, Any], overrides: Mapping[str, Any]) -> Gi
         settings.pop("train.warmup_limit", None)
     if overrides.keys() & {"model.path", "model.revision", "lora.adapter"}:
         settings.pop("model.commit", None)
-    values = adapter_config.complete_settings({**settings, **overrides})
-    return Given(pin_commit(values), typed=[*overrides])
+    values = pin_commit(adapter_config.complete_settings({**settings, **overrides}))
+    return Given(chat_setup.complete_settings(values), typed=[*overrides])
 
 
 def settings_by_name() -> dict[str, Setting]:

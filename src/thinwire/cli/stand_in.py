@@ -55,10 +55,6 @@ def open_as_run(source: str, options: Mapping[str, Any], scores: bool = False) -
         folder.mkdir()
         values["data.path"] = str(folder)  # A run has to name data, but these are never read.
         values |= _choose_dtype(values, options)
-        # An export for transformers has the system prompt of its run only in the text of its card.
-        owner = run_exports.find_owner(Path(source))
-        if owner is not None and "data.system" not in values:
-            values["data.system"] = RunInfo.read_if_any(owner).system or None
         (folder / spelling.CONFIG_FILE).write_text(spelling.format_toml(values), encoding="utf-8")
         # As after training on chats, a prompt is tokenized as transformers does it.
         RunInfo.create(folder, STAND_IN, system=values.get("data.system") or "", chats=True)

@@ -11,12 +11,9 @@ from typing import Any
 
 from thinwire.config.config import ConfigError, LoraConfig
 from thinwire.config.model_kind import get_model_source, read_model_file, read_model_json
-from thinwire.config.run_info import RunInfo
 from thinwire.utils.console.words import typed
 
 _CONFIG = "adapter_config.json"
-#: The file in which an adapter has its system prompt, and whether it is asked with thinking on.
-CHAT_FILE = "thinwire_chat.json"
 #: The entries of PEFT's ``LoraConfig`` that ``lora.layout`` may have.
 _LAYOUT = (
     *("target_modules", "target_parameters", "exclude_modules", "modules_to_save"),
@@ -88,36 +85,7 @@ def complete_settings(given: Mapping[str, Any]) -> dict[str, Any]:
     commit = _read_base_commit(source, stored, given)
     typed_values = {name: value for name, value in given.items() if value is not None}
     values |= _derive_inputs(source, stored, get_model_source(values | typed_values | commit))
-    values = values | _derive_asking(source, given) | dict(given) | commit
-    if values.get("data.system", "") is None:  # A file of settings would leave None out.
-        values["data.system"] = ""
-    return values
-
-
-def _derive_asking(source: str, given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the system prompt and the thinking mode with which the adapter is asked."""
-    text = read_model_file(source, CHAT_FILE)
-    record = read_model_json(source, CHAT_FILE)
-    if text is None:
-        record = {"system": _read_run_system(source)}
-    values = {}
-    if "data.system" not in given:
-        system = record.get("system")
-        if not isinstance(system, str):
-            raise ConfigError(f"{source}: its {CHAT_FILE} is damaged; set --data.system")
-        if system:
-            values["data.system"] = system
-    # Supervised answers without reasoning would teach the model not to think with thinking on.
-    if record.get("thinks") is True and given.get("train.dpo"):
-        values["data.thinking"] = "on"
-    return values
-
-
-def _read_run_system(source: str) -> str:
-    """Return the system prompt of an adapter of an earlier release, if it is in its run folder."""
-    info = RunInfo.read_if_any(Path(source).resolve().parent)
-    card = read_model_file(source, "README.md") or ""
-    return (info.system or "") if f'\nthinwire_run: "{info.run}"\n' in card else ""
+    return values | dict(given) | commit
 
 
 def _read_base_commit(

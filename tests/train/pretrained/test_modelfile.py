@@ -5,9 +5,8 @@ import json
 import pytest
 
 from tests.train.pretrained.gguf_runs import CHATML
-from thinwire.tasks.pretrained.chats.chat_setup import ChatSetup
+from thinwire.config.chat_setup import ChatSetup, read_sampling
 from thinwire.tasks.pretrained.gguf.modelfile import list_template_notes
-from thinwire.tasks.pretrained.gguf.sampling import read_sampling
 
 
 @pytest.mark.parametrize(
@@ -35,7 +34,7 @@ def test_a_note_names_what_ollama_may_lack(template, arguments, system, beginnin
         ({"eos_token_id": 1}, {}),
         (
             {"do_sample": False, "repetition_penalty": 1.1},
-            {"temperature": 0, "repeat_penalty": 1.1},
+            {"temperature": 0, "repetition_penalty": 1.1},
         ),
         (
             {"do_sample": True, "temperature": 0.6, "top_p": None},

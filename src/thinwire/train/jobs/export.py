@@ -26,7 +26,7 @@ from thinwire.models.files import Files
 from thinwire.models.tensor_files import TensorFiles, check_space, to_layout, write_tensors
 from thinwire.tasks.base import INITIAL_PREFIX
 from thinwire.tasks.pretrained import gguf
-from thinwire.tasks.pretrained.chats.chat_setup import write_chat_setup
+from thinwire.tasks.pretrained.chats.chat_setup import load_chat_setup
 from thinwire.tasks.pretrained.exports import exporting, provenance
 from thinwire.tasks.pretrained.gguf import hf_converter, projector
 from thinwire.tasks.registry import task_of
@@ -356,8 +356,8 @@ def _write_files(
         else:
             task_of(config).export(config, weights, form, folder, temporary, stored_as)
         publish.update_base_path(temporary, out)
-    if form == "adapter" and KINDS[config.model.kind] == CAUSAL:
-        write_chat_setup(config, folder, temporary)
+    if form in ("adapter", "hf") and KINDS[config.model.kind] == CAUSAL:
+        load_chat_setup(config, folder).write(temporary)
 
 
 def _add_projector(config: Config, folder: Path, form: str, scratch: Path) -> None:

@@ -6,11 +6,12 @@ import re
 from pathlib import Path
 from typing import NamedTuple
 
+from thinwire.config.chat_setup import ChatSetup
 from thinwire.config.config import CAUSAL, IMAGE_CLASSIFIER, KINDS, PRETRAINED, SEQ2SEQ, Config
 from thinwire.config.stored_settings import has_learned_answers
 from thinwire.models.files import SHRUNK
 from thinwire.tasks.pretrained import gguf
-from thinwire.tasks.pretrained.chats.chat_setup import ChatSetup, load_chat_setup
+from thinwire.tasks.pretrained.chats.chat_setup import load_chat_setup
 from thinwire.tasks.pretrained.exports.exporting import config_source, needs_projector
 from thinwire.tasks.pretrained.gguf import projector
 from thinwire.tasks.pretrained.model import choose_auto_class, load_hf_config
@@ -37,7 +38,7 @@ def describe_usage(config: Config, folder: Path, form: str, export: Path) -> Usa
     """Return how the folder ``export``, which holds the run in ``folder`` as ``form``, is used."""
     if KINDS[config.model.kind] not in PRETRAINED:
         return Usage("", "")
-    setup = ChatSetup(None, {}, "", ())
+    setup = ChatSetup()
     if KINDS[config.model.kind] == CAUSAL:
         setup = load_chat_setup(config, folder)
     paragraphs = []

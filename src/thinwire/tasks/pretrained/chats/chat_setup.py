@@ -1,39 +1,15 @@
-"""The one record of how a run's model is to be asked, for examples, chats and exports."""
+"""Finds out how the model of a run is asked."""
 
 from __future__ import annotations
 
-import contextlib
-import dataclasses
-import json
 from pathlib import Path
-from typing import Any
 
-from thinwire.config.adapter_config import CHAT_FILE
+from thinwire.config.chat_setup import ChatSetup, read_sampling, read_stop_tokens
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.run_info import RunInfo
 from thinwire.config.spelling import BACKUP
-from thinwire.models.files import Files
-from thinwire.models.hub import HubError
 from thinwire.tasks.pretrained import texts
 from thinwire.tasks.pretrained.tokens import Tokenizer
-from thinwire.utils.disk import write_json
-
-
-@dataclasses.dataclass(frozen=True)
-class ChatSetup:
-    """How a model was asked in training.
-
-    Attributes:
-        template: The chat template, or several by name. It has ``arguments`` as its defaults.
-        arguments: The template's arguments, such as ``{"enable_thinking": False}``.
-        system: The system prompt that most training chats share, or "".
-        stop_tokens: The tokens that end an answer, first the one that training ends it with.
-    """
-
-    template: str | dict[str, str] | None
-    arguments: dict[str, Any]
-    system: str
-    stop_tokens: tuple[int, ...]
 
 
 def load_chat_setup(config: Config, folder: Path, tokenizer: Tokenizer | None = None) -> ChatSetup:
@@ -42,21 +18,17 @@ def load_chat_setup(config: Config, folder: Path, tokenizer: Tokenizer | None = 
     ``tokenizer`` is the result of ``Tokenizer.of_run``, if the caller has loaded it.
     """
     tokenizer = tokenizer or Tokenizer.of_run(config, folder)
-    stops = (tokenizer.end_of_turn, tokenizer.eos_id, *_read_stop_tokens(tokenizer.source))
+    stops = (tokenizer.end_of_turn, tokenizer.eos_id, *read_stop_tokens(tokenizer.source))
+    thinking = tokenizer.thinking
     return ChatSetup(
-        tokenizer.hf.chat_template or None,
-        dict(tokenizer.arguments),
-        find_system_prompt(config, folder) or "",
-        tuple(dict.fromkeys(token for token in stops if token is not None)),
+        template=tokenizer.hf.chat_template or None,
+        arguments=dict(tokenizer.arguments),
+        system=find_system_prompt(config, folder) or "",
+        stop_tokens=tuple(dict.fromkeys(token for token in stops if token is not None)),
+        thinks=thinking is not None and thinking.is_on(tokenizer.arguments, False),
+        date=tokenizer.date,
+        sampling=read_sampling(tokenizer.source),
     )
-
-
-def write_chat_setup(config: Config, folder: Path, adapter: Path) -> None:
-    """Write into an ``adapter`` what its chat template does not say of how it is asked."""
-    tokenizer = Tokenizer.of_run(config, folder)
-    thinks = tokenizer.thinking is not None and tokenizer.thinking.is_on(tokenizer.arguments, False)
-    system = find_system_prompt(config, folder) or ""
-    write_json(adapter / CHAT_FILE, {"system": system, "thinks": thinks})
 
 
 def find_system_prompt(config: Config, folder: Path) -> str | None:
@@ -69,17 +41,3 @@ def find_system_prompt(config: Config, folder: Path) -> str | None:
         return texts.common_system_prompt(texts.read_records(config).train)
     except ConfigError:
         return config.data.system
-
-
-def _read_stop_tokens(source: str) -> list[int]:
-    """Return the tokens at which transformers' ``generate`` stops with the model in ``source``."""
-    # Whoever loads the model reports a damaged file.
-    with contextlib.suppress(HubError, OSError, ValueError, AttributeError):
-        file = Files(source).find_first("generation_config.json", "config.json")
-        if file is not None:
-            settings = json.loads(file.read_bytes())
-            # A model with a vision tower has the token in the section of its language model.
-            eos = (settings.get("text_config", {}) | settings).get("eos_token_id")
-            tokens = eos if isinstance(eos, list) else [eos]
-            return [token for token in tokens if isinstance(token, int)]
-    return []

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from thinwire.config.chat_setup import ChatSetup
 from thinwire.models.files import Files
 from thinwire.models.tensor_files import to_layout
-from thinwire.tasks.pretrained.chats.chat_setup import ChatSetup
 from thinwire.tasks.pretrained.exports import base_files
 from thinwire.tasks.pretrained.exports.disk_needs import DiskNeeds
 from thinwire.tasks.pretrained.exports.trained import TrainedModel

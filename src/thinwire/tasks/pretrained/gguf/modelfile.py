@@ -13,10 +13,9 @@ import contextlib
 import re
 from pathlib import Path
 
-from thinwire.tasks.pretrained.chats.chat_setup import ChatSetup
+from thinwire.config.chat_setup import ChatSetup
 from thinwire.tasks.pretrained.chats.rendering import ChatTemplate, TemplateError
 from thinwire.tasks.pretrained.gguf import BASE, MODELFILE
-from thinwire.tasks.pretrained.gguf.sampling import read_sampling
 from thinwire.tasks.pretrained.tokens import Tokenizer
 
 _MARK = "Xq7Zj"  # No template writes this text by itself.
@@ -68,7 +67,8 @@ def write_modelfile(
     if setup.system:
         lines.append(f'SYSTEM """{_to_modelfile_text(setup.system)}"""')
     # Ollama before 0.30 would otherwise penalize repetitions, which no other program does.
-    sampling = {"repeat_penalty": 1.0} | read_sampling(tokenizer.source)
+    sampling = dict(setup.sampling)
+    sampling = {"repeat_penalty": sampling.pop("repetition_penalty", 1.0)} | sampling
     lines += [f"PARAMETER {name} {value}" for name, value in sampling.items()]
     for stop in filter(None, dict.fromkeys(stops)):
         quote = '"""' if re.search(r'["\n]', stop) else '"'

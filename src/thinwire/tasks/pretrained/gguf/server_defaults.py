@@ -7,20 +7,18 @@ from collections.abc import Mapping
 from pathlib import PurePath
 from typing import Any
 
-from thinwire.tasks.pretrained.gguf.sampling import read_sampling
-
-#: The settings of sampling that GGUF names otherwise than a Modelfile does.
-_SAMPLING_KEYS = {"temperature": "temp", "repeat_penalty": "penalty_repeat"}
+#: The settings of sampling that GGUF names otherwise than transformers does.
+_SAMPLING_KEYS = {"temperature": "temp", "repetition_penalty": "penalty_repeat"}
 #: llama.cpp takes a file with such a name for one of that family, and changes its tokenizer.
 _RESERVED_NAMES = re.compile("phi-?3|modern-bert", re.IGNORECASE)
 _ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n", "\r": r"\r"})
 
 
-def general_metadata(base: str, source: str) -> dict[str, Any]:
-    """Return the name of the model ``base``, and the sampling defaults of the files ``source``."""
+def general_metadata(base: str, sampling: Mapping[str, float]) -> dict[str, Any]:
+    """Return the name of the model ``base``, and the defaults of its ``sampling``."""
     name = PurePath(base).name.partition("@")[0]
     values: dict[str, Any] = {"general.name": _RESERVED_NAMES.sub("", name) or "model"}
-    for key, value in read_sampling(source).items():
+    for key, value in sampling.items():
         values[f"general.sampling.{_SAMPLING_KEYS.get(key, key)}"] = value
     return values
 
