@@ -1,4 +1,4 @@
-"""``thinwire serve`` gives OpenAI's client the answers of transformers, and refuses the rest."""
+"""``thinwire serve`` takes what clients send, and gives them the answers of transformers."""
 
 import contextlib
 import http.client
@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
+import jsonschema
 import psutil
 import pytest
 import transformers
@@ -30,6 +31,7 @@ from thinwire.train.jobs.serve import answer_orders
 
 HELLO = [{"role": "user", "content": "Hello"}]
 CONTEXT = 1900  # that the scripted ranks announce
+NO_THINKING = {"enable_thinking": False}
 PATH = "/v1/chat/completions"
 PARAMETERS = {"city": {"type": "string", "description": "a"}}
 PARAMETERS |= {"days": {"type": "integer", "description": "b"}}
@@ -102,8 +104,8 @@ class ScriptedGenerator:
     def switch_weights(self, is_base):
         pass
 
-    def set_sampling(self, temperature, top_p, seed):
-        pass
+    def set_sampling(self, sampling):
+        Path("sampling.json").write_text(json.dumps(vars(sampling)))
 
     def tokens(self, prompt, most, ends, progress):
         tokens, pause_s, pieces = json.loads(Path("script.json").read_text())
@@ -135,6 +137,9 @@ def serve_script(*words):
 @contextlib.contextmanager
 def scripted_server(folder, family, *words, **changes):
     todays.save(family, folder / "model", num_hidden_layers=2, **changes)
+    settings = transformers.GenerationConfig.from_pretrained(folder / "model")
+    settings.update(do_sample=True, top_k=20, top_p=0.95)
+    settings.save_pretrained(folder / "model")
     with forks.Fork(partial(serve_script, *words), folder) as process:
         server = Endpoint(process, folder)
         server.tokenizer = transformers.AutoTokenizer.from_pretrained(folder / "model")
@@ -180,7 +185,8 @@ def test_the_prompt_and_its_usage_are_those_of_transformers(qwen, system, expect
     extra = {"chat_template_kwargs": arguments}
     options = {"stream": True, "stream_options": {"include_usage": True}, "extra_body": extra}
     *_, last = qwen.create(opening + parts, **options)
-    messages = [{"role": "system", "content": expected}] * bool(expected) + HELLO
+    messages = [{"role": "system", "content": expected}] * bool(expected)
+    messages.append({"role": "user", "content": "Hel\nlo"})
     prompt = qwen.tokenizer.apply_chat_template(messages, add_generation_prompt=True, **arguments)
     assert json.loads((qwen.folder / "prompt.json").read_text()) == prompt["input_ids"]
     usage = last.usage
@@ -228,6 +234,26 @@ def test_calls_of_tools_are_parsed_and_a_damaged_one_stays_text(qwen):
 def test_the_calls_of_other_families_are_parsed(tmp_path, family):
     with scripted_server(tmp_path, family) as server:
         check_calls(server)
+
+
+def test_unknown_fields_are_noted_once_and_sampling_has_the_models_defaults(qwen):
+    say(qwen, "Hi<|im_end|>")
+    tools = [{"type": "function", "function": FUNCTION | {"strict": True}}, {"type": "web_search"}]
+    messages = [HELLO[0] | {"cache_control": {"type": "ephemeral"}}]
+    for extra, top_k in [({}, 20), ({"top_k": 3}, 3)]:
+        fields = {"presence_penalty": 0.5, "temperature": 1, "extra_body": extra}
+        assert qwen.create(messages, tools=tools, **fields).choices[0].message.content == "Hi"
+        sampling = json.loads((qwen.folder / "sampling.json").read_text())
+        assert (sampling["top_k"], sampling["top_p"]) == (top_k, 0.95)
+    screen = qwen.process.err.read_text()
+    for name in ("presence_penalty", "messages.cache_control", "strict", "web_search"):
+        assert screen.count(f"'{name}'") == 1
+
+
+def test_an_answer_that_has_left_its_grammar_is_an_error(qwen):
+    say(qwen, "{<|im_end|>")
+    status, document = qwen.post({"messages": HELLO, "response_format": {"type": "json_object"}})
+    assert (status, document["error"]["param"]) == (400, "response_format")
 
 
 def test_a_client_that_hangs_up_ends_its_answer_and_a_full_queue_refuses(qwen):
@@ -288,6 +314,11 @@ def test_bad_requests_get_an_error_in_openais_form_and_the_next_one_works(qwen):
         assert (status, document["error"]["code"]) == expected
     _, document = qwen.post(good | {"chat_template_kwargs": {"tokenize": True}, "tools": TOOLS})
     assert document["error"]["param"] == "chat_template_kwargs"
+    assert (
+        "This model's maximum context length is" in qwen.post(long(CONTEXT))[1]["error"]["message"]
+    )
+    assert qwen.post(good, Host="host.docker.internal:8000")[0] == 200
+    assert qwen.post(b"", PATH, "OPTIONS", Origin="https://example.org")[0] == 403
     with socket.create_connection(("127.0.0.1", qwen.port)) as plain:
         plain.sendall(b"\x16\x03\x01 no HTTP\r\n\r\n")
         assert b" 400 " in plain.recv(100)
@@ -298,11 +329,10 @@ def test_bad_requests_get_an_error_in_openais_form_and_the_next_one_works(qwen):
     ("fields", "name"),
     [
         ({"n": 2}, "n"),
-        ({"presence_penalty": 0.5}, "presence_penalty"),
-        ({"response_format": {"type": "json_object"}}, "response_format"),
-        ({"reasoning_effort": "low"}, "reasoning_effort"),
+        ({"logprobs": True}, "logprobs"),
+        ({"response_format": {"type": "json_schema"}}, "response_format.json_schema"),
         ({"tool_choice": "required"}, "tool_choice"),
-        ({"tools": [{"function": {"name": "f", "strict": True}}]}, "tools[0].function.strict"),
+        ({"tools": TOOLS, "tool_choice": {"function": {"name": "other"}}}, "tool_choice"),
         ({"temperature": float("nan")}, "temperature"),
         ({"max_tokens": True}, "max_tokens"),
         ({"max_tokens": 0}, "max_tokens"),
@@ -326,7 +356,9 @@ def test_any_damage_of_a_request_is_taken_or_refused():
     call = {"id": "1", "type": "function", "function": {"name": "f", "arguments": "{}"}}
     answer = {"role": "assistant", "content": None, "tool_calls": [call], "annotations": []}
     fields = {"messages": [*HELLO, answer], "tools": TOOLS, "stop": ["a"], "top_p": 1, "n": 1}
-    fields |= {"stream_options": {"include_usage": True}, "tool_choice": "auto", "user": "me"}
+    fields |= {"stream_options": {"include_usage": True}, "user": "me"}
+    fields |= {"tool_choice": {"function": {"name": "forecast"}}, "top_k": 5}
+    fields |= {"response_format": {"type": "json_schema", "json_schema": {"schema": {}}}}
     values = [None, True, -1, 1e400, "", "\ud800", "[1]", [], [[]], {}, {"type": []}]
     generator = random.Random(0)
 
@@ -344,7 +376,7 @@ def test_any_damage_of_a_request_is_taken_or_refused():
         *(json.dumps(damage(fields)).encode() for _ in range(2000)),
     ):
         try:
-            statuses.add(parse_request(body).make_chat("") and 200)
+            statuses.add(parse_request(body) and 200)
         except ApiError as error:
             statuses.add(error.status)
     assert statuses == {200, 400}
@@ -390,7 +422,28 @@ def test_a_conversation_gets_the_answers_of_transformers_and_reuses_the_cache(tm
 
         assert sample(seed=1) == sample(seed=1) != sample(seed=2)
         assert sample() != sample()
-        assert sample(top_p=1e-300) == server.create().choices[0].message.content
+        greedy = server.create().choices[0].message.content
+        assert sample(top_p=1e-300) == sample(extra_body={"top_k": 1}) == greedy
+
+        city = {"enum": ["Oslo", "Köln"]}
+        schema = {"type": "object", "properties": {"city": city}, "required": ["city"]}
+        schema["additionalProperties"] = False
+        fields = {"max_tokens": 300, "extra_body": {"chat_template_kwargs": NO_THINKING}}
+        shape = {"type": "json_schema", "json_schema": {"name": "a", "schema": schema}}
+        jsonschema.validate(json.loads(sample(response_format=shape, **fields)), schema)
+        tools = [{"type": "function", "function": FUNCTION | {"parameters": schema}}]
+        (call,) = server.collect(tools=tools, tool_choice="required", **fields).message.tool_calls
+        jsonschema.validate(json.loads(call.function.arguments), schema)
+        assert server.create().choices[0].message.content == greedy
+
+        asking = {
+            "Origin": "https://example.org",
+            "Access-Control-Request-Headers": "authorization",
+        }
+        with contextlib.closing(server.send(b"", PATH, "OPTIONS", **asking)) as connection:
+            response = connection.getresponse()
+            assert response.status == 204
+            assert response.headers["Access-Control-Allow-Headers"] == "authorization"
 
 
 @pytest.mark.long

@@ -68,7 +68,10 @@ def build_parser(
         ("seed", int, "random seed for sampling"),
     ):
         flags = dict.fromkeys((f"--{name.replace('_', '-')}", f"--{name}"))
-        text = f"{meaning} (default {getattr(defaults, name)})"
+        default = getattr(defaults, name)
+        text = f"{meaning} (default {default})"
+        if default is None:
+            text = f"{meaning} (default: the model's own, which also gives top_k and min_p)"
         parser.add_argument(*flags, dest=name, type=kind, metavar="VALUE", help=text)
     # The other commands know the option only to say where it belongs.
     text = "an image that the prompt shows, before it or at an <image>; it implies --chat"
@@ -157,7 +160,7 @@ def _validate_request(request: GenerateRequest) -> None:
     for name, is_valid, expected in (
         ("tokens", 0 < request.tokens < 2**31, "a number above 0"),
         ("temperature", 0 <= request.temperature < math.inf, "a number from 0 on"),
-        ("top_p", 0 < request.top_p <= 1, "above 0, and at most 1"),
+        ("top_p", request.top_p is None or 0 < request.top_p <= 1, "above 0, and at most 1"),
         ("seed", 0 <= request.seed < 2**63, "a number from 0 on"),
     ):
         if not is_valid:

@@ -134,9 +134,10 @@ def _start_server(
     endpoint: _Endpoint, job: generate.GenerationJob, find_lost_machine: Callable[[], str]
 ) -> Engine:
     from thinwire.launch.serving.engine import Engine
-    from thinwire.launch.serving.server import Served, Server
+    from thinwire.launch.serving.model import ServedModel
+    from thinwire.launch.serving.server import Server
     from thinwire.train.jobs.conversation import choose_system_prompt
-    from thinwire.train.jobs.generate import prepare_generation
+    from thinwire.train.jobs.generate import choose_sampling, prepare_generation
 
     def announce() -> None:
         names = server.model_names
@@ -150,8 +151,10 @@ def _start_server(
     config, folder, request, _ = job
     plugins.load_all(config.plugin, quiet=True)
     generation = prepare_generation(config, folder, request)
-    defaults = dataclasses.replace(request, system=choose_system_prompt(request, generation))
+    generation.asker.system = choose_system_prompt(request, generation)
+    sampling = choose_sampling(generation, request)
+    served = ServedModel(folder.resolve().name, generation.asker, sampling, request.tokens)
     engine = Engine(find_lost_machine, announce)
-    server = Server(Served(folder.resolve().name, generation, defaults, endpoint.api_key), engine)
+    server = Server(served, engine, endpoint.api_key)
     server.start(endpoint.listener)
     return engine

@@ -70,6 +70,7 @@ class GenerateRequest:
     Attributes:
         tokens: The most new tokens.
         codec: The codec on the links, or None for the default.
+        top_p: None is the model's own.
         chat: Whether the prompt is a user's message.
         system: The system prompt; "" is none. For a message, None is that of the training data.
         base: Whether the base model answers, without the adapters.
@@ -82,7 +83,7 @@ class GenerateRequest:
     tokens: int = 100
     codec: str | None = None
     temperature: float = 0.0
-    top_p: float = 1.0
+    top_p: float | None = None
     seed: int = 0
     chat: bool = False
     system: str | None = None

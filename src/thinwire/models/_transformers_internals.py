@@ -213,15 +213,6 @@ def is_transposed(layer: Any) -> bool:
     return type(layer).__name__ == "Conv1D" and hasattr(layer, "nf")
 
 
-def find_response_template(tokenizer: Any, config: Any) -> Any:
-    """Return the template by which ``transformers serve`` parses a model's replies, or None."""
-    try:
-        from transformers.cli.serving.utils import get_response_template
-    except ImportError:  # Then only the tokenizer's own is known.
-        return getattr(tokenizer, "response_template", None)
-    return get_response_template(tokenizer, config)
-
-
 def find_processor_class(config: Any, name: str | None) -> Any:
     """Return the processor with this name, or else the usual one of a model. Raises ImportError."""
     from transformers.models.auto import processing_auto as auto

@@ -36,8 +36,9 @@ if TYPE_CHECKING:
     import thinwire as tw
     from thinwire.config.config import Config
     from thinwire.data.record import Record
+    from thinwire.models.generate.messages import Sampling
     from thinwire.tasks.batches import Splits
-    from thinwire.tasks.pretrained.chats.tool_calls import ToolCallReader
+    from thinwire.tasks.pretrained.chats.asking import Asker
     from thinwire.tasks.pretrained.image_chats.image_set import ImageSet
     from thinwire.tasks.stage import BuiltInStage
 
@@ -477,20 +478,14 @@ class Model(ABC):
         return self.side_tensor
 
 
-class Reply(NamedTuple):
-    """The text that a model has generated; ``is_thinking`` while its thought is not closed."""
-
-    thought: str
-    answer: str
-    is_thinking: bool = False
-
-
 class GenerationSetup(ABC):
     """A model that generates text, with its tokenizer."""
 
     model: Model
-    #: The token that ends a text, or None if there is none.
-    eos_token: int | None
+    #: The tokens that end a text.
+    stop_tokens: Collection[int] = ()
+    #: The model's own defaults for sampling, by their names in transformers.
+    sampling: Mapping[str, float] = {}
     #: The maximum number of tokens of the prompt and the answer together.
     max_length: int
     #: Whether the output continues the prompt instead of answering it.
@@ -500,46 +495,26 @@ class GenerationSetup(ABC):
     #: The notes that are printed before the text is generated.
     notes: Sequence[str] = ()
 
-    def stop_tokens(self, as_message: bool) -> Collection[int]:
-        """Return the tokens that end the answer to a prompt; ``as_message`` as in ``encode``."""
-        return () if self.eos_token is None else (self.eos_token,)
-
-    def make_local_generator(self, temperature: float, top_p: float, seed: int) -> Any:
+    def make_local_generator(self, sampling: Sampling) -> Any:
         """Return a replacement for ``TextGenerator``, or None if the stages generate together."""
         return None
 
-    @abstractmethod
-    def encode(self, text: str, as_message: bool) -> Tensor:
-        """Return the tokens of a prompt, int64 [positions].
-
-        With ``as_message``, the text is a user's message to an assistant.
-        """
-
-    def encode_chat(self, messages: Sequence[dict[str, Any]]) -> Tensor:
-        """Return the tokens after which the assistant answers ``messages``. Raises ConfigError.
-
-        The first message may have the chat's ``tools``, and arguments for the template.
-        """
+    @property
+    def asker(self) -> Asker:
+        """Asks the model with chats. Raises ConfigError."""
         raise ConfigError("this model has no chat template; try it with thinwire generate")
 
-    def encode_image_chat(self, chat: Record) -> tuple[Tensor, ImageSet]:
-        """Return ``encode_chat`` for a chat with images, and these images. Raises ConfigError."""
+    def show_images(self, chat: Record) -> ImageSet:
+        """Let the asker write the images of a chat, and return them. Raises ConfigError."""
         raise ConfigError("--image needs a pretrained language model with a vision tower")
-
-    def read_tool_calls(
-        self, prompt: Sequence[int], tools: Sequence[Mapping[str, Any]]
-    ) -> ToolCallReader | None:
-        """Return the reader of the reply to a prompt with tools, or None if there is none."""
-        return None
 
     def find_system_prompt(self) -> str | None:
         """Return the system prompt of the training chats, "" for none, or None if it is unknown."""
         return ""
 
-    def parse_reply(self, prompt: Sequence[int], tokens: Sequence[int], is_final: bool) -> Reply:
-        """Return the reply to a message; unless ``is_final``, only what no token can change."""
-        text = self.decode(tokens)
-        return Reply("", text if is_final else text.rstrip("\ufffd"))
+    @abstractmethod
+    def encode(self, text: str) -> list[int]:
+        """Return the tokens of a text that is to be continued."""
 
     @abstractmethod
     def decode(self, tokens: Sequence[int]) -> str:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 from typing import Any
 
 from rich.console import Console
@@ -11,9 +12,16 @@ from torch import Tensor, nn
 
 import thinwire as tw
 from thinwire import ranks
+from thinwire.config.config import ConfigError
 from thinwire.models import TextGenerator
+from thinwire.models.generate.batches import answer_batch, group_prompts
 from thinwire.models.tracing.caches import describe_missing_cache
 from thinwire.network.tls.group import make_transport
+from thinwire.tasks.pretrained.chats.asking import Asker
+from thinwire.tasks.pretrained.exports.exporting import config_source
+from thinwire.tasks.pretrained.generation import GenerationSettings
+from thinwire.tasks.pretrained.model import Pretrained
+from thinwire.tasks.replies import ReplyReader
 from thinwire.train.build import Run
 from thinwire.utils.console.screen import say
 from thinwire.utils.console.words import printable
@@ -66,10 +74,17 @@ def report_missing_cache(stages: Sequence[Any], screen: Console) -> None:
 
 
 class Answerer:
-    """Generates with the stages of the first replica. Creating it is collective."""
+    """Generates with the first replica of the run in ``folder``. Creating it is collective."""
 
-    def __init__(self, run: Run) -> None:
+    def __init__(self, run: Run, folder: Path) -> None:
         self._run = run
+        self._processor_for = None
+        if isinstance(run.model, Pretrained):
+            with contextlib.suppress(
+                ConfigError
+            ):  # Damaged settings do not keep a run from training.
+                settings = GenerationSettings(run.model.base, config_source(run.config, folder))
+                self._processor_for = settings.find_processors()
         self._timeout = run.config.pipeline.first_deadline
         self._transport: tw.Transport
         if run.config.ranks == 1:
@@ -89,7 +104,9 @@ class Answerer:
             yield None
             return
         stage: Any = run.stages[0] if len(run.stages) == 1 else _ChainedStages(run.stages)
-        generator = TextGenerator(stage, self._transport, deadline=self._timeout)
+        generator = TextGenerator(
+            stage, self._transport, deadline=self._timeout, processor_for=self._processor_for
+        )
         rows = run.pipeline.tied_rows
         fresh_rows = contextlib.nullcontext() if rows is None else rows.generating()
         with use_eval_mode(stage), fresh_rows, contextlib.closing(generator):
@@ -102,3 +119,33 @@ class Answerer:
     def close(self) -> None:
         """Close the links."""
         self._transport.close()
+
+
+def iter_replies(
+    generator: TextGenerator,
+    asker: Asker,
+    prompts: Sequence[Sequence[int]],
+    lengths: Sequence[int],
+    is_cut: Callable[[int, ReplyReader], bool],
+) -> Iterator[tuple[int, ReplyReader]]:
+    """Answer prompts in batches, and yield the number of each with its finished reply.
+
+    Args:
+        generator: The first rank's generator.
+        asker: Reads the replies.
+        prompts: The tokens of each prompt.
+        lengths: About how many tokens each reply may have.
+        is_cut: Gets the number of a prompt and its reply so far, and returns whether to end that.
+    """
+    readers = {}
+
+    def is_done(number: int, tokens: list[int]) -> bool:
+        if len(tokens) == 1:  # A batch that runs out of memory begins again.
+            readers[number] = asker.read_reply(prompts[number])
+        readers[number].add_token(tokens[-1])
+        return is_cut(number, readers[number]) or readers[number].has_ended
+
+    for batch in group_prompts(prompts, lengths, generator.count_batch_positions()):
+        for number in answer_batch(generator, batch, is_done):
+            readers[number].finish()
+            yield number, readers.pop(number)

@@ -11,14 +11,17 @@ from typing import Any
 from thinwire import ranks
 from thinwire.config.config import ConfigError
 from thinwire.models import TextGenerator
-from thinwire.models.generate.batches import answer_batch, group_prompts
-from thinwire.tasks.base import Reply
-from thinwire.tasks.pretrained.chats.replies import ReplyParser
+from thinwire.tasks.pretrained.chats.asking import Asker
 from thinwire.tasks.pretrained.preferences.tokens import extract_pair_prompt
 from thinwire.tasks.pretrained.prompts import Prompt, extract_prompt
 from thinwire.tasks.pretrained.texts import Texts, read_eval_records
-from thinwire.tasks.pretrained.tokens import Tokenizer
-from thinwire.train.answering import Answerer, report_missing_cache, why_cannot_generate
+from thinwire.tasks.replies import Reply, ReplyReader
+from thinwire.train.answering import (
+    Answerer,
+    iter_replies,
+    report_missing_cache,
+    why_cannot_generate,
+)
 from thinwire.train.build import Run
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console
@@ -44,28 +47,25 @@ def score_exact_match(run: Run, folder: Path, split: str, max_prompts: int) -> d
     if reason:
         raise ConfigError(f"--generate is not possible here, since {reason}")
     report_missing_cache(run.stages, console(to_stderr=True, quiet=run.place.rank != 0))
-    with contextlib.closing(Answerer(run)) as answerer:
+    with contextlib.closing(Answerer(run, folder)) as answerer:
         max_length = answerer.max_length
         prompts: list[Prompt] = []
-        parser = None
+        asker = None
         left_out = 0
         fault = None
         try:
             if run.place.rank == 0:
-                tokenizer = Tokenizer.of_run(run.config, folder)
-                parser = ReplyParser.of_run(run.config, folder, tokenizer)
-                prompts, left_out = _load_prompts(
-                    run, tokenizer, parser, split, max_prompts, max_length
-                )
+                asker = Asker.of_run(run.config, folder)
+                prompts, left_out = _load_prompts(run, asker, split, max_prompts, max_length)
         except ConfigError as error:
             fault = str(error)
         fault = ranks.gather_json(fault)[0]  # Only rank 0 reads the prompts, but all must raise.
         if fault:
             raise ConfigError(fault)
         with answerer.open_generator() as generator:
-            if generator is None or parser is None:
+            if generator is None or asker is None:
                 return {}
-            answers = _generate_answers(generator, prompts, parser, max_length)
+            answers = _generate_answers(generator, prompts, asker, max_length)
     matches = sum(answer["exact"] for answer in answers)
     share = matches / len(answers)
     return {
@@ -114,15 +114,11 @@ def _quote(text: str) -> str:
 
 
 def _load_prompts(
-    run: Run,
-    tokenizer: Tokenizer,
-    parser: ReplyParser,
-    split: str,
-    max_prompts: int,
-    max_length: int,
+    run: Run, asker: Asker, split: str, max_prompts: int, max_length: int
 ) -> tuple[list[Prompt], int]:
     """Return the first prompts of a split, and the number of rows among them that have none."""
     assert isinstance(run.data, Texts)
+    tokenizer = asker.tokenizer
     prompts: list[Prompt] = []
     left_out = 0
     for record in read_eval_records(run.config, run.data, split, tokenizer):
@@ -132,7 +128,7 @@ def _load_prompts(
             prompt = extract_prompt(record, tokenizer, run.config.data.loss)
         if (
             prompt
-            and _parse_expected(prompt, parser).answer.strip()
+            and _parse_expected(prompt, asker).answer.strip()
             and len(prompt.ids + prompt.answer) <= max_length
         ):
             prompts.append(prompt)
@@ -148,49 +144,45 @@ def _load_prompts(
     return prompts, left_out
 
 
-def _parse_expected(prompt: Prompt, parser: ReplyParser) -> Reply:
+def _parse_expected(prompt: Prompt, asker: Asker) -> Reply:
     """Return the reply in the data, which is complete even if no stop token is learned with it."""
-    return parser.parse(prompt.ids, [*prompt.answer, *parser.stop_tokens])
+    return asker.read_reply(prompt.ids).read_all([*prompt.answer, *asker.setup.stop_tokens])
 
 
-def _limit_tokens(prompt: Prompt, parser: ReplyParser) -> int:
+def _limit_tokens(prompt: Prompt, asker: Asker) -> int:
     """Return the number of tokens after which the reply to a prompt is cut."""
-    is_opened = parser.parse(prompt.ids, []).is_thinking
-    if is_opened or _parse_expected(prompt, parser).thought:
+    is_opened = asker.read_reply(prompt.ids).reply.is_thinking
+    if is_opened or _parse_expected(prompt, asker).thought:
         # The model may reach the same answer by a longer thought.
         return 2 * len(prompt.answer) + _EXTRA_THOUGHT_TOKENS
     return len(prompt.answer) + _EXTRA_TOKENS
 
 
 def _generate_answers(
-    generator: TextGenerator, prompts: Sequence[Prompt], parser: ReplyParser, max_length: int
+    generator: TextGenerator, prompts: Sequence[Prompt], asker: Asker, max_length: int
 ) -> list[dict[str, Any]]:
     ids = [prompt.ids for prompt in prompts]
-    limits = [min(_limit_tokens(x, parser), max_length - len(x.ids)) for x in prompts]
-    replies: dict[int, list[int]] = {}
-    counted_prompts: set[int] = set()
+    limits = [min(_limit_tokens(x, asker), max_length - len(x.ids)) for x in prompts]
 
-    def is_done(number: int, tokens: list[int]) -> bool:
-        has_ended = tokens[-1] in parser.stop_tokens or len(tokens) >= limits[number]
-        if has_ended and number not in counted_prompts:  # A batch may be answered again.
-            counted_prompts.add(number)
-            bar.advance()
-        return has_ended
+    def is_cut(number: int, reader: ReplyReader) -> bool:
+        return len(reader.tokens) >= limits[number]
 
+    answers = {}
     with Bar("generating", len(prompts)) as bar:
-        for batch in group_prompts(ids, limits, generator.count_batch_positions()):
-            replies |= answer_batch(generator, batch, is_done)
-    return [_compare_reply(prompt, replies[k], parser) for k, prompt in enumerate(prompts)]
+        for number, reader in iter_replies(generator, asker, ids, limits, is_cut):
+            answers[number] = _compare_reply(prompts[number], reader, asker)
+            bar.advance()
+    return [answers[number] for number in range(len(prompts))]
 
 
-def _compare_reply(prompt: Prompt, tokens: list[int], parser: ReplyParser) -> dict[str, Any]:
-    expected = _parse_expected(prompt, parser).answer.strip()
-    reply = parser.parse(prompt.ids, tokens)
+def _compare_reply(prompt: Prompt, reader: ReplyReader, asker: Asker) -> dict[str, Any]:
+    expected = _parse_expected(prompt, asker).answer.strip()
+    reply = reader.reply
     return {
         "prompt": prompt.text,
         "expected": expected,
         "answer": reply.answer.strip(),
         "exact": reply.answer.strip() == expected,
         "thought": reply.thought,
-        "is_cut_in_thought": reply.is_thinking and parser.stop_tokens.isdisjoint(tokens),
+        "is_cut_in_thought": reply.is_thinking and not reader.has_ended,
     }

@@ -12,12 +12,11 @@ from rich.console import Console
 
 from thinwire.config.run_info import RunInfo
 from thinwire.models import TextGenerator
-from thinwire.models.generate.batches import answer_batch, group_prompts
 from thinwire.models.tracing.caches import describe_missing_cache
-from thinwire.tasks.pretrained.chats.replies import ReplyParser
+from thinwire.tasks.pretrained.chats.asking import Asker
 from thinwire.tasks.pretrained.texts import Texts
-from thinwire.tasks.pretrained.tokens import Tokenizer
-from thinwire.train.answering import Answerer, why_cannot_generate
+from thinwire.tasks.replies import ReplyReader
+from thinwire.train.answering import Answerer, iter_replies, why_cannot_generate
 from thinwire.train.build import Run
 from thinwire.train.checkpoint import run_folder
 from thinwire.train.evaluation import evaluate, try_float16
@@ -48,7 +47,7 @@ class BeforeAfterAnswers:
         if reason:
             say(screen, f"note: no answers are shown, since {reason}; use thinwire generate")
             return
-        self._answerer = Answerer(run)
+        self._answerer = Answerer(run, folder.folder)
         note = describe_missing_cache(run.stages)
         if note:
             say(screen, note)
@@ -81,16 +80,14 @@ class BeforeAfterAnswers:
         assert isinstance(data, Texts)
         examples = []
         for (prompt, ids), (answer, is_trained) in zip(data.prompts, data.expected, strict=True):
-            expected = self._parser.parse(ids, answer).answer.strip()
+            expected = self._asker.read_reply(ids).read_all(answer).answer.strip()
             answers = {"expected": expected, "before": before.get(prompt), "after": after[prompt]}
             examples.append({"prompt": prompt, **answers, "trained": is_trained})
         return examples
 
     @functools.cached_property
-    def _parser(self) -> ReplyParser:
-        config = self._run.config
-        folder = self._folder.folder
-        return ReplyParser.of_run(config, folder, Tokenizer.of_run(config, folder))
+    def _asker(self) -> Asker:
+        return Asker.of_run(self._run.config, self._folder.folder)
 
     def _generate_answers(self) -> dict[str, str]:
         """Return the greedy answer to each prompt; the ranks behind the first only serve it."""
@@ -103,42 +100,38 @@ class BeforeAfterAnswers:
             assert isinstance(run.data, Texts)
             texts = [text for text, _ in run.data.prompts]
             prompts = [ids for _, ids in run.data.prompts]
-            replies = _generate_replies(generator, self._parser, prompts, self._answerer.max_length)
+            replies = _generate_replies(generator, self._asker, prompts, self._answerer.max_length)
         return dict(zip(texts, replies, strict=True))
 
 
 def _generate_replies(
-    generator: TextGenerator, parser: ReplyParser, prompts: Sequence[list[int]], max_length: int
+    generator: TextGenerator, asker: Asker, prompts: Sequence[list[int]], max_length: int
 ) -> list[str]:
     """Return the answer to each prompt, as far as it gets within the limits."""
     thought_tokens = [0] * len(prompts)
-    answers: dict[int, list[int]] = {}
     deadline = 0.0
 
-    def is_done(number: int, tokens: list[int]) -> bool:
+    def is_cut(number: int, reader: ReplyReader) -> bool:
         nonlocal deadline
-        prompt = prompts[number]
+        count = len(reader.tokens)
         now = time.monotonic()
-        if len(tokens) == 1:  # Each answer adds its share of the time, which excludes its prompt.
+        if count == 1:  # Each answer adds its share of the time, which excludes its prompt.
             deadline = max(deadline, now) + _TIME_LIMIT_S / len(prompts)
-        if parser.parse(prompt, tokens, is_final=False).is_thinking:
-            thought_tokens[number] = len(tokens)
+        if reader.reply.is_thinking:
+            thought_tokens[number] = count
         limit = min(thought_tokens[number], _MAX_THOUGHT_TOKENS) + _MAX_TOKENS
-        is_full = len(tokens) >= min(limit, max_length - len(prompt))
-        return is_full or tokens[-1] in parser.stop_tokens or now > deadline
+        return count >= min(limit, max_length - len(prompts[number])) or now > deadline
 
     lengths = [_MAX_TOKENS] * len(prompts)
-    for batch in group_prompts(prompts, lengths, generator.count_batch_positions()):
-        answers |= answer_batch(generator, batch, is_done)
-    return [_format_reply(parser, prompt, answers[k]) for k, prompt in enumerate(prompts)]
+    readers = dict(iter_replies(generator, asker, prompts, lengths, is_cut))
+    return [_format_reply(readers[number]) for number in range(len(prompts))]
 
 
-def _format_reply(parser: ReplyParser, prompt: list[int], tokens: list[int]) -> str:
+def _format_reply(reader: ReplyReader) -> str:
     """Return the answer without its thought, or say that the thought has not ended in time."""
-    reply = parser.parse(prompt, tokens)
-    has_ended = not parser.stop_tokens.isdisjoint(tokens)
+    reply = reader.reply
     text = reply.answer.strip()
     if not text and (reply.thought or reply.is_thinking):
-        state = "only a thought of" if has_ended else "still thinking after"
-        text = f"({state} {counted(len(tokens), 'token')}) {reply.thought}"
-    return text if has_ended else f"{text} …"
+        state = "only a thought of" if reader.has_ended else "still thinking after"
+        text = f"({state} {counted(len(reader.tokens), 'token')}) {reply.thought}"
+    return text if reader.has_ended else f"{text} …"

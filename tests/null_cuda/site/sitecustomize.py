@@ -112,8 +112,8 @@ def take_all_tokens_as_trained(*args):
 
 
 @wraps("thinwire.train.examples", "_generate_replies")
-def answer_briefly(generate, generator, parser, prompts, max_length):
-    return generate(generator, parser, prompts, min(map(len, prompts), default=0) + 2)
+def answer_briefly(generate, generator, asker, prompts, max_length):
+    return generate(generator, asker, prompts, min(map(len, prompts), default=0) + 2)
 
 
 @wraps("triton.runtime.autotuner", "Autotuner.prune_configs")

@@ -74,9 +74,7 @@ def generated(model: Any, count: int, ends: Any = None, **options: Any) -> list[
 def test_every_stop_token_ends_the_text(tmp_path: Path, stages: int) -> None:
     model = model_in(tmp_path)
     model.generation_config.eos_token_id = [2, expected(model)[3]]
-    assert generated(model, stages, generation_of(tmp_path, model).stop_tokens(False)) == expected(
-        model
-    )
+    assert generated(model, stages, generation_of(tmp_path, model).stop_tokens) == expected(model)
 
 
 @pytest.mark.long_except("3")
@@ -88,9 +86,7 @@ def test_logits_processors_apply(tmp_path: Path, stages: int) -> None:
         repetition_penalty=3.0, begin_suppress_tokens=plain[:1], suppress_tokens=plain[2:3]
     )
     generation = generation_of(tmp_path, model)
-    found = generated(
-        model, stages, generation.stop_tokens(False), processor_for=generation.processor_for
-    )
+    found = generated(model, stages, generation.stop_tokens, processor_for=generation.processor_for)
     assert found == expected(model) != plain
 
 
@@ -115,7 +111,7 @@ def test_an_encoder_decoder_stops_at_every_stop_token(tmp_path: Path) -> None:
     generation = generation_of(tmp_path, model, "seq2seq")
     generation.model.build_stages([0])
     found = generation.make_local_generator(0.0, 1.0, 0).tokens(
-        PROMPT, MOST, generation.stop_tokens(False)
+        PROMPT, MOST, generation.stop_tokens
     )
     assert [token.id for token in found] == expected(model)
 
@@ -124,7 +120,7 @@ def test_a_chat_ends_with_the_tag_of_its_template(tmp_path: Path) -> None:
     model = model_in(tmp_path)
     (tmp_path / "chat_template.jinja").write_text(saved.TEMPLATE.replace("</s>", "<unk>"))
     generation = generation_of(tmp_path, model)
-    assert (generation.stop_tokens(True), generation.stop_tokens(False)) == ({2, 3}, {2})
+    assert (generation.stop_tokens(True), generation.stop_tokens) == ({2, 3}, {2})
 
 
 def test_ignored_settings_are_named(tmp_path: Path) -> None:

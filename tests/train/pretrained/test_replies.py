@@ -1,69 +1,53 @@
 """A thought and an answer, as a template writes them, are split into these two again."""
 
-import importlib.metadata
 import io
 import os
 import pty
 import re
 import sys
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 import tokenizers
 import torch
-import transformers
 
 from tests.models import todays
+from tests.train.pretrained import askers
 from thinwire.config import by_name
 from thinwire.config.requests import GenerateRequest
 from thinwire.models import TextGenerator, Token
-from thinwire.tasks.base import Reply
 from thinwire.tasks.pretrained.chats.chat_setup import load_chat_setup
-from thinwire.tasks.pretrained.chats.rendering import ChatTemplate
-from thinwire.tasks.pretrained.chats.replies import ReplyParser
 from thinwire.tasks.pretrained.generation import PretrainedGeneration
 from thinwire.tasks.pretrained.prompts import Prompt
+from thinwire.tasks.replies import Reply, ReplyReader
 from thinwire.train import exact_match, examples
 from thinwire.train.jobs import conversation, generate
 from thinwire.utils.console.reply_printer import ReplyPrinter
 
-TEMPLATES = Path(str(importlib.metadata.distribution("trl").locate_file("trl/chat_templates")))
-NAMES = sorted(path.stem for path in TEMPLATES.glob("*.jinja"))
+NAMES = sorted(path.stem for path in askers.TEMPLATES.glob("*.jinja"))
 QUESTION = {"role": "user", "content": "Where to?"}
 THOUGHT, ANSWER = "Is 3 < 4?\nSí.", "to pier <4> in Århus"
 REASONING = dict.fromkeys(("reasoning_content", "reasoning", "thinking"), THOUGHT)
 ANSWERED = {"role": "assistant", "content": ANSWER}
 
 
-def build_parser(name, are_tags_special=False):
-    """Return a tokenizer of bytes with a template of TRL, and its parser."""
-    letters = sorted(tokenizers.pre_tokenizers.ByteLevel.alphabet())
-    inner = tokenizers.Tokenizer(tokenizers.models.BPE({c: k for k, c in enumerate(letters)}, []))
-    inner.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
-    inner.decoder = tokenizers.decoders.ByteLevel()
-    text = (TEMPLATES / f"{name}.jinja").read_text(encoding="utf-8")
-    if are_tags_special:
-        inner.add_special_tokens(sorted({*re.findall(r"<[^<>\s'\"]+>|\[/?[A-Z]+\]", text)}))
-    tokenizer = transformers.PreTrainedTokenizerFast(
-        tokenizer_object=inner, bos_token="<bos>", eos_token="<eos>", chat_template=text
-    )
-    template = ChatTemplate(tokenizer, with_tools=False, keep_format=False)
-    return tokenizer, template, ReplyParser(tokenizer, template, [tokenizer.eos_token_id])
+def build_asker(name, are_tags_special=False):
+    """Return a tokenizer of bytes with a template of TRL, that template, and their asker."""
+    asker = askers.build(name, askers.SPECIAL if are_tags_special else askers.BYTES)
+    return asker.tokenizer.hf, asker.tokenizer.template, asker
 
 
 def encode(tokenizer, text):
     return tokenizer.encode(text, add_special_tokens=False)
 
 
-def parse_as_stream(parser, prompt, tokens):
-    """Return the reply, after checking that nothing else than its beginning was ever shown."""
-    reply = parser.parse(prompt, tokens)
-    for count in range(len(tokens) + 1):
-        shown = parser.parse(prompt, tokens[:count], is_final=False)
-        assert reply.thought.startswith(shown.thought)
-        assert reply.answer.startswith(shown.answer)
-    return reply
+def parse(asker, prompt, tokens):
+    """Return the reply, after checking that the pieces of a stream add up to it."""
+    reader = asker.read_reply(prompt)
+    pieces = [*map(reader.add_token, tokens), reader.finish()]
+    assert "".join(piece.answer for piece in pieces) == reader.reply.answer
+    assert "".join(piece.thought for piece in pieces) in (reader.reply.thought, reader.reply.answer)
+    return reader.reply
 
 
 def write_reply(render, thinks):
@@ -87,7 +71,7 @@ def write_reply(render, thinks):
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("tags", ["special", "bytes"])
 def test_what_a_template_writes_is_split_back(name, tags):
-    tokenizer, template, parser = build_parser(name, tags == "special")
+    tokenizer, template, asker = build_asker(name, tags == "special")
 
     def render(messages, is_prompt, arguments):
         if not any(name in tokenizer.chat_template for name in arguments):
@@ -100,7 +84,7 @@ def test_what_a_template_writes_is_split_back(name, tags):
         if written := write_reply(render, bool(thought)):
             prompt, reply = (encode(tokenizer, text) for text in written)
             reply.append(tokenizer.eos_token_id)
-            assert parse_as_stream(parser, prompt, reply) == Reply(thought, ANSWER)
+            assert parse(asker, prompt, reply) == Reply(thought, ANSWER)
             checked += 1
     # These open a thought in the prompt that they never write; the next test has such a one.
     assert checked or template.render([QUESTION], prompt=True).endswith("<think>\n")
@@ -116,27 +100,48 @@ def test_what_a_template_writes_is_split_back(name, tags):
     ],
 )
 def test_a_thought_is_found_although_the_template_writes_none(name, text):
-    tokenizer, template, parser = build_parser(name, are_tags_special=True)
+    tokenizer, template, asker = build_asker(name, are_tags_special=True)
     prompt = encode(tokenizer, template.render([QUESTION], prompt=True))
-    assert parse_as_stream(parser, prompt, encode(tokenizer, text)) == Reply(THOUGHT, ANSWER)
+    assert parse(asker, prompt, encode(tokenizer, text)) == Reply(THOUGHT, ANSWER)
 
 
 def test_a_reply_that_is_cut_anywhere_shows_no_channel():
-    tokenizer, _, parser = build_parser("gptoss", are_tags_special=True)
+    tokenizer, _, asker = build_asker("gptoss", are_tags_special=True)
     thought = f"<|channel|>analysis<|message|>{THOUGHT}"
     tokens = encode(tokenizer, f"{thought}<|end|><|start|>assistant<|channel|>final<|message|>pier")
     for count in range(1, len(tokens)):
-        reply = parser.parse([], tokens[:count])
+        reply = parse(asker, [], tokens[:count])
         assert THOUGHT.startswith(reply.thought.rstrip("\ufffd"))
         assert "pier".startswith(reply.answer)
         assert reply.is_thinking == (count <= len(encode(tokenizer, thought)))
 
 
 def test_a_model_that_stops_in_the_thought_of_its_prompt_has_answered():
-    tokenizer, template, parser = build_parser("olmo3_think")
+    tokenizer, template, asker = build_asker("olmo3_think")
     prompt = encode(tokenizer, template.render([QUESTION], prompt=True))
-    assert parser.parse(prompt, encode(tokenizer, f"{ANSWER}<eos>")) == Reply("", ANSWER)
-    assert parser.parse(prompt, encode(tokenizer, ANSWER)) == Reply(ANSWER, "", is_thinking=True)
+    assert parse(asker, prompt, encode(tokenizer, f"{ANSWER}<eos>")) == Reply("", ANSWER)
+    assert parse(asker, prompt, encode(tokenizer, ANSWER)) == Reply(ANSWER, "", is_thinking=True)
+
+
+def test_characters_that_are_spelled_as_bytes_come_once_and_in_linear_time():
+    vocabulary = {f"<0x{byte:02X}>": byte for byte in range(256)} | {"▁a": 256}
+    tokenizer = tokenizers.Tokenizer(tokenizers.models.BPE(vocabulary, [], byte_fallback=True))
+    steps = tokenizers.decoders
+    tokenizer.decoder = steps.Sequence(
+        [steps.Replace("▁", " "), steps.ByteFallback(), steps.Fuse(), steps.Strip(" ", left=1)]
+    )
+    tokens = [256, *"잠鱈🦩".encode(), 256] * 100
+    sizes = []
+
+    def decode(ids):
+        sizes.append(len(ids))
+        return tokenizer.decode(ids)
+
+    reader = ReplyReader(decode)
+    assert "".join(reader.add_token(token).answer for token in tokens) == tokenizer.decode(tokens)
+    assert max(sizes) <= 8
+    # The library would lose all three characters for the half of a fourth.
+    assert ReplyReader(decode).read_all([*"잠鱈🦩".encode(), 0xEC]).answer == "잠鱈🦩\ufffd"
 
 
 def script_generator(reply, prompts):
@@ -192,7 +197,7 @@ def test_the_second_prompt_is_that_of_the_template(family, tmp_path, monkeypatch
         return generate._summarize_answer(result, generator, config, "raw")
 
     monkeypatch.setattr(sys, "stdin", io.StringIO("Where to?\nWhere to?\n"))
-    model = conversation.ChatModel(generation.encode_chat, answer, print)
+    model = conversation.ChatModel(generation.asker.encode_chat, answer, print)
     capsys.readouterr()
     turns = conversation.Conversation(config, request, model, None).run_loop("")["turns"]
     assert prompts[1] == encode(tokenizer, render(QUESTION, ANSWERED | REASONING, QUESTION))
@@ -224,17 +229,17 @@ def think_and_answer(tokenizer, length):
     ("length", "shown"), [(100, ANSWER), (1000, "(still thinking after 560 tokens) aaa")]
 )
 def test_a_thought_does_not_take_the_tokens_of_an_example_unnoticed(length, shown):
-    tokenizer, _, parser = build_parser("qwen3")
+    tokenizer, _, asker = build_asker("qwen3")
     generator = script_model(think_and_answer(tokenizer, length))
-    (answer,) = examples._generate_replies(generator, parser, [[0]], 4096)
+    (answer,) = examples._generate_replies(generator, asker, [[0]], 4096)
     assert answer.startswith(shown)
 
 
 @pytest.mark.parametrize(("length", "is_exact"), [(100, True), (1000, False)])
 def test_an_answer_matches_after_another_thought(length, is_exact):
-    tokenizer, _, parser = build_parser("qwen3")
+    tokenizer, _, asker = build_asker("qwen3")
     generator = script_model(think_and_answer(tokenizer, length))
     prompt = Prompt("Where to?", [0], think_and_answer(tokenizer, 5))
-    (result,) = exact_match._generate_answers(generator, [prompt], parser, 4096)
+    (result,) = exact_match._generate_answers(generator, [prompt], asker, 4096)
     assert (result["expected"], result["exact"]) == (ANSWER, is_exact)
     assert result["is_cut_in_thought"] != is_exact

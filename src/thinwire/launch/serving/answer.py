@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
 import secrets
 import time
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from thinwire.launch.serving.request import ChatRequest
-from thinwire.tasks.base import GenerationSetup, Reply
+from thinwire.launch.serving.request import ChatRequest, refuse
+from thinwire.tasks.replies import ReplyReader
 from thinwire.train.jobs.serve import Order
-
-if TYPE_CHECKING:
-    from thinwire.tasks.pretrained.chats.tool_calls import ToolCall, ToolCallReader
 
 
 class Answer:
@@ -24,68 +22,51 @@ class Answer:
         finish_reason: ``stop``, ``length`` or ``tool_calls``, once the answer is complete.
     """
 
-    def __init__(
-        self,
-        generation: GenerationSetup,
-        request: ChatRequest,
-        name: str,
-        order: Order,
-        reader: ToolCallReader | None,
-    ) -> None:
+    def __init__(self, request: ChatRequest, name: str, order: Order, reader: ReplyReader) -> None:
         self.request = request
         self.name = name
         self.order = order
-        self.tokens: list[int] = []
+        self.tokens = reader.tokens
         self.cached_tokens = 0
         self.finish_reason: str | None = None
-        self._generation = generation
         self._reader = reader
-        self._reply = Reply("", "")
-        self._calls: list[ToolCall] = []
+        self._thought = ""  # as a stream has it, also if it turns out to be the answer
         self._head = {"id": f"chatcmpl-{secrets.token_hex(12)}", "created": int(time.time())}
 
     def add_token(self, token: int) -> dict[str, Any]:
-        """Take the next token, and return what it adds to the message."""
-        self.tokens.append(token)
-        if token in self.order.ends:
-            self.finish_reason = "stop"
-        elif len(self.tokens) == self.order.max_tokens:
-            self.finish_reason = "length"
-        reply = self._generation.parse_reply(
-            self.order.prompt, self.tokens, bool(self.finish_reason)
-        )
-        text = self._remove_calls(token, reply.answer)
-        text = self._cut_at_stop(text)
+        """Take the next token, and return what it adds to the message. Raises ApiError."""
+        reader = self._reader
+        pieces = [reader.add_token(token)]
+        if reader.has_ended or len(self.tokens) == self.order.max_tokens:
+            pieces.append(reader.finish())
+            self.finish_reason = self._find_finish_reason()
+        if self.order.sampling.grammar and token in self.order.ends and not reader.reply.calls:
+            self._check_form()
+        thought = "".join(piece.thought for piece in pieces)
+        self._thought += thought
         delta = {
-            "reasoning_content": reply.thought[len(self._reply.thought) :],
-            "content": text[len(self._reply.answer) :],
+            "reasoning_content": thought,
+            "content": "".join(piece.answer for piece in pieces),
             "tool_calls": [{"index": k, **call} for k, call in enumerate(self._format_calls())],
         }
-        self._reply = Reply(reply.thought, text)
         return {name: value for name, value in delta.items() if value}
 
-    def _remove_calls(self, token: int, text: str) -> str:
-        if self._reader is None:
-            return text
-        self._reader.feed(token)
-        if self.finish_reason == "stop":
-            self._calls = self._reader.finish()[: None if self.request.allows_parallel_calls else 1]
-        if self._calls:
-            self.finish_reason = "tool_calls"
-        elif self.finish_reason:  # A call that is damaged or cut off stays text.
-            return text.lstrip()
-        return self._reader.text.strip()
+    def _find_finish_reason(self) -> str:
+        if self._reader.reply.calls:
+            return "tool_calls"
+        return "stop" if self._reader.has_ended else "length"
 
-    def _cut_at_stop(self, text: str) -> str:
-        """Return the text before the first stop string, and without an end that may become one."""
-        places = [text.index(stop) for stop in self.request.stop if stop in text]
-        if places:
-            self.finish_reason = "stop"
-            self._calls = []
-            return text[: min(places)]
-        return text if self.finish_reason else _hold_back(text, self.request.stop)
+    def _check_form(self) -> None:
+        """Raise ApiError if an answer has left its grammar, as when that was too complex."""
+        field = "tool_choice" if self.request.required_tools else "response_format"
+        with contextlib.suppress(ValueError, RecursionError):
+            json.loads(self._reader.reply.answer)
+            if not self.request.required_tools:
+                return
+        raise refuse(field, "could not be enforced to the end of the answer; simplify the schema")
 
     def _format_calls(self) -> list[dict[str, Any]]:
+        calls = self._reader.reply.calls[: None if self.request.allows_parallel_calls else 1]
         # Mistral's templates want ids of nine letters and digits.
         return [
             {
@@ -93,7 +74,7 @@ class Answer:
                 "type": "function",
                 "function": call._asdict(),
             }
-            for k, call in enumerate(self._calls)
+            for k, call in enumerate(calls)
         ]
 
     def format_usage(self) -> dict[str, Any]:
@@ -121,20 +102,13 @@ class Answer:
 
     def format_completion(self) -> dict[str, Any]:
         """Return the whole answer."""
-        message: dict[str, Any] = {"role": "assistant", "content": self._reply.answer}
-        if self._reply.thought:
-            message["reasoning_content"] = self._reply.thought
-        if self._calls:
-            message["content"] = self._reply.answer or None
+        reply = self._reader.reply
+        message: dict[str, Any] = {"role": "assistant", "content": reply.answer}
+        if self._thought:
+            message["reasoning_content"] = self._thought
+        if reply.calls:
+            message["content"] = reply.answer or None
             message["tool_calls"] = self._format_calls()
         choice = {"index": 0, "message": message, "finish_reason": self.finish_reason}
         head = self._head | {"object": "chat.completion", "model": self.name}
         return head | {"choices": [choice], "usage": self.format_usage()}
-
-
-def _hold_back(text: str, stops: Sequence[str]) -> str:
-    longest = max(map(len, stops), default=0)
-    for start in range(max(0, len(text) - longest), len(text)):
-        if any(stop.startswith(text[start:]) for stop in stops):
-            return text[:start]
-    return text

@@ -10,7 +10,7 @@ import secrets
 from collections.abc import AsyncGenerator, Callable
 from typing import Any
 
-from thinwire.launch.serving.request import ApiError
+from thinwire.launch.serving.request import ApiError, refuse_length
 from thinwire.train.jobs.serve import SERVER_VARIABLE, Order
 
 _MAX_WAITING = 32
@@ -100,7 +100,8 @@ class Engine:
         self._number += 1
         self._tokens = asyncio.Queue()
         if not rank.is_closing():
-            rank.write(json.dumps(vars(order) | {"number": self._number}).encode() + b"\n")
+            fields = vars(order) | {"number": self._number}
+            rank.write(json.dumps(fields, default=vars).encode() + b"\n")
 
     async def _wait_for_token(self, rank: asyncio.StreamWriter) -> list[Any]:
         while True:
@@ -115,7 +116,6 @@ class Engine:
 
 def _parse_reply(reply: list[Any]) -> tuple[int, int]:
     if len(reply) == 1:  # A status of 5xx would invite the client to repeat its request.
-        message = f"The messages are too long for the free memory: {reply[0]}."
-        raise ApiError(400, message, "messages", "context_length_exceeded")
+        raise refuse_length(f"below that of the messages, for lack of memory: {reply[0]}")
     token, cached = reply
     return token, cached

@@ -1,35 +1,33 @@
-"""Reads the body of a request to ``/v1/chat/completions``, and refuses what can't be honoured."""
+"""Reads the body of a request to ``/v1/chat/completions``.
+
+Clients send many fields that they can do without, so an unknown field is only noted. A request is
+refused if its answer would have another form than it asks for.
+"""
 
 from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from thinwire.data.conversations import ASSISTANT, SYSTEM, TEMPLATE_ARGUMENTS, TOOL, USER, Message
 from thinwire.data.message_parts import REASONING
+from thinwire.models.generate.messages import MAX_TOP_K
 
+_MAX_DEPTH = 100  # of a body, far below that at which a template would run out of stack
 _MAX_STOPS = 16
 _MAX_STOP_CHARS = 256
 _MAX_QUOTED = 80  # characters of a name in an error
 _ROLES = {role: role for role in (SYSTEM, USER, ASSISTANT, TOOL)} | {"developer": SYSTEM}
-#: These fields change no answer.
-_IGNORED = ("user", "metadata", "service_tier", "safety_identifier", "prompt_cache_key")
-#: These are not implemented, so they are accepted only with a value that turns them off.
-_OFF_VALUES: dict[str, tuple[Any, ...]] = {
+#: With other values, these ask for an answer of another form.
+_FIXED_VALUES: dict[str, tuple[Any, ...]] = {
     "n": (1,),
-    "frequency_penalty": (0,),
-    "presence_penalty": (0,),
-    "repetition_penalty": (1,),
-    "top_k": (0, -1),
-    "min_p": (0,),
-    "logit_bias": ({},),
-    "logprobs": (False,),
+    "logprobs": (False, 0),
     "top_logprobs": (0,),
-    "response_format": ({"type": "text"},),
     "modalities": (["text"],),
-    "store": (False,),
+    "audio": (None,),
 }
 _KIND_NAMES = {
     bool: "true or false",
@@ -63,46 +61,49 @@ def refuse(field: str, reason: str) -> ApiError:
     return ApiError(400, f"'{field}' {reason}.", field)
 
 
+def refuse_length(limit: str) -> ApiError:
+    """Return the error for too long a prompt. LiteLLM recognizes it by its first words."""
+    message = f"This model's maximum context length is {limit}."
+    return ApiError(400, message, "messages", "context_length_exceeded")
+
+
 @dataclasses.dataclass(frozen=True)
 class ChatRequest:
     """The fields of a request. None stands for the server's default.
 
     Attributes:
-        messages: The conversation as chat templates take it. The first message has the ``tools``
-            and the template's arguments only after ``make_chat``.
+        tools: The tools that the model is shown.
+        required_tools: If a call is required, the tools of which it may be.
+        schema: The JSON schema that the answer has to follow.
+        sampling: The values that the request has for the fields of ``Sampling``.
+        notes: A line on each field that has no effect, or not its whole effect.
     """
 
     model: str | None
     messages: Sequence[Message]
     tools: Sequence[Mapping[str, Any]]
+    required_tools: Sequence[Mapping[str, Any]]
     allows_parallel_calls: bool
+    schema: Mapping[str, Any] | None
     template_arguments: Mapping[str, Any]
+    reasoning_effort: str | None
     max_tokens: int | None
-    temperature: float | None
-    top_p: float | None
-    seed: int | None
+    sampling: Mapping[str, Any]
     stop: Sequence[str]
     stream: bool
     include_usage: bool
-
-    def make_chat(self, default_system: str) -> list[Message]:
-        """Return the conversation with its tools. An empty system message stands for none."""
-        messages = [*self.messages]
-        if all(message["role"] != SYSTEM for message in messages):
-            messages.insert(0, {"role": SYSTEM, "content": default_system})
-        first, *others = [m for m in messages if m["role"] != SYSTEM or m["content"]]
-        beside = {"tools": self.tools, TEMPLATE_ARGUMENTS: self.template_arguments}
-        return [first | {name: value for name, value in beside.items() if value}, *others]
+    notes: Sequence[str]
 
 
 class _Fields:
-    """The fields of a JSON object at ``path``, of which each has to be read. Null means absent."""
+    """The fields of a JSON object at ``path``. Null means absent."""
 
     def __init__(self, value: Any, path: str = "") -> None:
         if not isinstance(value, dict):
             raise refuse(path, "must be an object")
         self._unread = {name: item for name, item in value.items() if item is not None}
         self._prefix = f"{path}." if path else ""
+        self._members: list[_Fields] = []
 
     def refuse(self, name: str, reason: str) -> ApiError:
         return refuse(self._prefix + name[:_MAX_QUOTED], reason)
@@ -123,24 +124,65 @@ class _Fields:
             raise self.refuse(name, f"must be from {least} to {most}")
         return value
 
+    def take_object(self, name: str, is_required: bool = False) -> _Fields:
+        return self.open_object(name, self.take(name, dict, is_required=is_required) or {})
+
     def take_objects(self, name: str) -> list[_Fields]:
         items = self.take(name, list) or []
-        return [_Fields(item, f"{self._prefix}{name}[{k}]") for k, item in enumerate(items)]
+        return [self.open_object(f"{name}[{k}]", item) for k, item in enumerate(items)]
+
+    def open_object(self, name: str, value: Any) -> _Fields:
+        """Return the fields of a value that was taken under this name."""
+        self._members.append(_Fields(value, self._prefix + name))
+        return self._members[-1]
 
     def take_function(self) -> _Fields:
         """Return the ``function`` of a tool or of a call."""
         if self.take("type", str) not in (None, "function"):
             raise self.refuse("type", "must be 'function'")
-        return _Fields(self.take("function", is_required=True), f"{self._prefix}function")
+        return self.take_object("function", is_required=True)
 
-    def refuse_unread(self) -> None:
-        for name, value in self._unread.items():
-            if value != []:
-                raise self.refuse(name, "is not supported; leave it out")
+    def iter_unread(self) -> Iterator[str]:
+        """Yield the names of the fields that were not taken, without their places in arrays."""
+        prefix = re.sub(r"\[\d+\]", "", self._prefix)
+        yield from (prefix + name[:_MAX_QUOTED] for name, x in self._unread.items() if x != [])
+        for member in self._members:
+            yield from member.iter_unread()
 
 
 def parse_request(body: bytes) -> ChatRequest:
     """Return the request in a body. Raises ApiError."""
+    fields = _Fields(_parse_json(body))
+    for name, values in _FIXED_VALUES.items():
+        if fields.take(name) not in (None, *values):
+            raise refuse(name, f"is not supported, except as {json.dumps(values[0])}")
+    messages = [*map(_parse_message, fields.take_objects("messages"))]
+    if all(message["role"] == SYSTEM for message in messages):
+        raise refuse("messages", "must have a message of the user")
+    notes: list[str] = []
+    tools, required_tools = _choose_tools(fields, [*_parse_tools(fields, notes)])
+    legacy_limit = fields.take_number("max_tokens", int, 1, 2**63)
+    request = ChatRequest(
+        model=fields.take("model", str),
+        messages=messages,
+        tools=tools,
+        required_tools=required_tools,
+        allows_parallel_calls=fields.take("parallel_tool_calls", bool) is not False,
+        schema=_parse_schema(fields.take_object("response_format")),
+        template_arguments=fields.take(TEMPLATE_ARGUMENTS, dict) or {},
+        reasoning_effort=fields.take("reasoning_effort", str),
+        max_tokens=fields.take_number("max_completion_tokens", int, 1, 2**63) or legacy_limit,
+        sampling=_parse_sampling(fields),
+        stop=_parse_stop(fields),
+        stream=bool(fields.take("stream", bool)),
+        include_usage=bool(fields.take_object("stream_options").take("include_usage", bool)),
+        notes=notes,
+    )
+    notes += [f"the field '{name}' is ignored" for name in dict.fromkeys(fields.iter_unread())]
+    return request
+
+
+def _parse_json(body: bytes) -> dict[str, Any]:
     try:
         document = json.loads(body)
         json.dumps(document, ensure_ascii=False).encode()  # JSON can spell half a character.
@@ -149,33 +191,45 @@ def parse_request(body: bytes) -> ChatRequest:
         raise ApiError(400, f"The body is not valid JSON: {reason}.") from None
     if not isinstance(document, dict):
         raise ApiError(400, "The body must be a JSON object with 'messages'.")
-    fields = _Fields(document)
-    for name in _IGNORED:
-        fields.take(name)
-    for name, values in _OFF_VALUES.items():
-        if fields.take(name) not in (None, *values):
-            raise refuse(name, f"is not supported, except as {json.dumps(values[0])}")
-    messages = [*map(_parse_message, fields.take_objects("messages"))]
-    if all(message["role"] == SYSTEM for message in messages):
-        raise refuse("messages", "must have a message of the user")
-    stream_options = _Fields(fields.take("stream_options") or {}, "stream_options")
-    legacy_limit = fields.take_number("max_tokens", int, 1, 2**63)
-    request = ChatRequest(
-        model=fields.take("model", str),
-        messages=messages,
-        tools=_parse_tools(fields),
-        allows_parallel_calls=fields.take("parallel_tool_calls", bool) is not False,
-        template_arguments=fields.take(TEMPLATE_ARGUMENTS, dict) or {},
-        max_tokens=fields.take_number("max_completion_tokens", int, 1, 2**63) or legacy_limit,
-        temperature=fields.take_number("temperature", float, 0, 2),
-        top_p=fields.take_number("top_p", float, 0, 1),
-        seed=fields.take("seed", int),
-        stop=_parse_stop(fields),
-        stream=bool(fields.take("stream", bool)),
-        include_usage=bool(stream_options.take("include_usage", bool)),
-    )
-    fields.refuse_unread()
-    return request
+    level: list[Any] = [document]
+    for _ in range(_MAX_DEPTH):
+        values = (x for item in level for x in (item.values() if isinstance(item, dict) else item))
+        level = [value for value in values if isinstance(value, dict | list)]
+    if level:
+        raise ApiError(400, f"The body is nested more than {_MAX_DEPTH} levels deep.")
+    return document
+
+
+def _parse_sampling(fields: _Fields) -> dict[str, Any]:
+    sampling = {
+        "temperature": fields.take_number("temperature", float, 0, 2),
+        "top_p": fields.take_number("top_p", float, 0, 1),
+        "top_k": fields.take_number("top_k", int, -1, MAX_TOP_K),
+        "min_p": fields.take_number("min_p", float, 0, 1),
+        "seed": fields.take("seed", int),
+    }
+    if sampling["top_p"] == 0:  # No mass leaves the most likely token.
+        sampling |= {"temperature": 0.0, "top_p": 1.0}
+    if sampling["top_k"] == -1:
+        sampling["top_k"] = 0
+    if sampling["seed"] is not None:
+        sampling["seed"] %= 2**63
+    return {name: value for name, value in sampling.items() if value is not None}
+
+
+def _parse_schema(response_format: _Fields) -> dict[str, Any] | None:
+    kind = response_format.take("type", str)
+    if kind in (None, "text"):
+        return None
+    if kind == "json_object":  # llama.cpp's clients may give a schema beside it.
+        schema: dict[str, Any] = response_format.take("schema", dict) or {"type": "object"}
+        return schema
+    if kind != "json_schema":
+        raise response_format.refuse("type", "must be 'text', 'json_object' or 'json_schema'")
+    described = response_format.take_object("json_schema", is_required=True)
+    described.take("name")
+    described.take("strict")  # Each schema is enforced.
+    return described.take("schema", dict) or {}
 
 
 def _parse_stop(fields: _Fields) -> list[str]:
@@ -188,23 +242,43 @@ def _parse_stop(fields: _Fields) -> list[str]:
     return texts
 
 
-def _parse_tools(fields: _Fields) -> list[dict[str, Any]]:
-    tools = []
+def _parse_tools(fields: _Fields, notes: list[str]) -> Iterator[dict[str, Any]]:
     for tool in fields.take_objects("tools"):
+        kind = tool.take("type", str)
+        if kind not in (None, "function"):
+            notes.append(f"tools of the type '{kind[:_MAX_QUOTED]}' are ignored")
+            continue
         function = tool.take_function()
         if function.take("strict", bool):
-            raise function.refuse("strict", "is not supported, since decoding is not constrained")
+            notes.append("'strict' is enforced only for a required or named call")
         described = {
             "name": function.take("name", str, is_required=True),
             "description": function.take("description", str),
             "parameters": function.take("parameters", dict),
         }
         given = {name: value for name, value in described.items() if value is not None}
-        tools.append({"type": "function", "function": given})
-    choice = fields.take("tool_choice")
-    if choice not in (None, "auto", "none"):
-        raise refuse("tool_choice", "must be 'auto' or 'none', since no call can be forced")
-    return [] if choice == "none" else tools
+        yield {"type": "function", "function": given}
+
+
+def _choose_tools(
+    fields: _Fields, tools: list[dict[str, Any]]
+) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
+    """Return the tools that the model is shown, and those of which it has to call one."""
+    choice = fields.take("tool_choice", str, dict)
+    if choice == "none":
+        return [], []
+    if choice in (None, "auto"):
+        return tools, []
+    required = tools
+    if isinstance(choice, dict):
+        function = fields.open_object("tool_choice", choice).take_function()
+        name = function.take("name", str, is_required=True)
+        required = [tool for tool in tools if tool["function"]["name"] == name]
+    elif choice != "required":
+        raise refuse("tool_choice", "must be 'auto', 'none', 'required' or a function")
+    if not required:
+        raise refuse("tool_choice", "asks for a tool that 'tools' does not have")
+    return tools, required
 
 
 def _parse_message(fields: _Fields) -> Message:
@@ -215,7 +289,7 @@ def _parse_message(fields: _Fields) -> Message:
     if isinstance(content, list):
         if not all(map(_is_text_part, content)):
             raise fields.refuse("content", "can only have parts of the type 'text'")
-        content = "".join(part["text"] for part in content)
+        content = "\n".join(part["text"] for part in content)
     message: Message = {"role": _ROLES[role], "content": content}
     for name in ("name", "tool_call_id", *REASONING):
         text = fields.take(name, str)
@@ -224,7 +298,6 @@ def _parse_message(fields: _Fields) -> Message:
     calls = [*map(_parse_call, fields.take_objects("tool_calls"))]
     if calls:
         message["tool_calls"] = calls
-    fields.refuse_unread()
     return message
 
 
@@ -242,5 +315,6 @@ def _parse_call(call: _Fields) -> dict[str, Any]:
         arguments = {**json.loads(arguments)} if isinstance(arguments, str) else arguments
     except (ValueError, TypeError, RecursionError):
         raise function.refuse("arguments", "must be the JSON of an object") from None
+    call.take("index")  # Clients keep it from a stream.
     function_call = {"name": name, "arguments": arguments}
     return {"id": call.take("id", str) or "", "type": "function", "function": function_call}

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 import json
 import logging
-import random
 import secrets
 import socket
 import threading
@@ -17,53 +15,34 @@ from typing import Any
 
 from aiohttp import http, web
 
-from thinwire.config.config import ConfigError
-from thinwire.config.requests import GenerateRequest
-from thinwire.data.conversations import TEMPLATE_ARGUMENTS
 from thinwire.launch.messages import notify
 from thinwire.launch.serving.answer import Answer
 from thinwire.launch.serving.engine import Engine
-from thinwire.launch.serving.request import ApiError, ChatRequest, parse_request, refuse
+from thinwire.launch.serving.model import ServedModel
+from thinwire.launch.serving.request import ApiError, parse_request
 from thinwire.network.tls import sockets
-from thinwire.tasks.base import GenerationSetup
-from thinwire.train.jobs.serve import Order
 from thinwire.utils.console.words import counted, describe_error, printable
 
 _MAX_BODY = 4 << 20  # bytes
-#: A prompt with more characters for each token of the context is refused before it is tokenized.
-_MAX_TOKEN_CHARS = 32
 _CLIENT_S = 30.0  # for a client to send its body, or to take the next piece of a stream
 _KEEP_ALIVE_S = 2.0  # of silence in a stream, after which it gets a comment
 _RETRY_S = 5
 _BASE = "base"
+#: Containers reach their host by the latter names, which no web page can own.
+_LOCAL_NAMES = ("localhost", "host.docker.internal", "host.containers.internal")
 _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
-@dataclasses.dataclass(frozen=True)
-class Served:
-    """A model, and the defaults of the requests to it.
+class Server:
+    """Answers the connections of a listening socket, in a thread of its own.
 
-    Attributes:
-        name: The id of the tuned model.
-        generation: Its tokenizer and its chat template.
-        defaults: The options of the command, with the system prompt that it has chosen.
-        api_key: The key that requests need, or "" on loopback without one.
+    ``api_key`` is the key that requests need, or "" on loopback without one.
     """
 
-    name: str
-    generation: GenerationSetup
-    defaults: GenerateRequest
-    api_key: str
-
-
-class Server:
-    """Answers the connections of a listening socket, in a thread of its own."""
-
-    def __init__(self, served: Served, engine: Engine) -> None:
+    def __init__(self, served: ServedModel, engine: Engine, api_key: str) -> None:
         self._served = served
         self._engine = engine
-        self._system = served.defaults.system or ""
-        self._seeds = random.Random(served.defaults.seed)
+        self._api_key = api_key
         self._created = int(time.time())
 
     @property
@@ -85,6 +64,8 @@ class Server:
         application.router.add_get("/v1/models", self._list_models)
         application.router.add_get("/v1/models/{name:.+}", self._show_model)
         application.router.add_post("/v1/chat/completions", self._complete)
+        if self._api_key:
+            application.on_response_prepare.append(_allow_web_pages)
         # The library would log a traceback for each client that speaks no HTTP.
         logging.getLogger("aiohttp.server").disabled = True
         runner = web.AppRunner(
@@ -96,6 +77,8 @@ class Server:
     @web.middleware
     async def _guard(self, request: web.Request, handler: _Handler) -> web.StreamResponse:
         """Check who asks, and give every error OpenAI's form."""
+        if self._api_key and request.method == "OPTIONS":  # A browser asks so without the key.
+            return web.Response(status=204)
         try:
             self._check_caller(request)
             return await handler(request)
@@ -112,7 +95,7 @@ class Server:
         return web.json_response(error.to_json(), status=error.status, headers=headers)
 
     def _check_caller(self, request: web.Request) -> None:
-        api_key = self._served.api_key
+        api_key = self._api_key
         if api_key:
             scheme, _, given = request.headers.get("Authorization", "").partition(" ")
             typed = given.strip().encode(errors="replace")
@@ -122,7 +105,7 @@ class Server:
         # Browsers name a page's origin. A page may also point its own host name at this machine.
         host = request.host.lower()
         name = host[1:].partition("]")[0] if host.startswith("[") else host.partition(":")[0]
-        if "Origin" in request.headers or not (name == "localhost" or sockets.is_loopback(name)):
+        if "Origin" in request.headers or not (name in _LOCAL_NAMES or sockets.is_loopback(name)):
             message = "Without an API key, this server answers no web page, and only at localhost."
             raise ApiError(403, message, code="foreign_origin")
 
@@ -147,67 +130,15 @@ class Server:
         return web.json_response(self._describe_model(self._find_model(request.match_info["name"])))
 
     async def _complete(self, request: web.Request) -> web.StreamResponse:
-        answer = self._begin_answer(parse_request(await _read_body(request)))
+        chat = parse_request(await _read_body(request))
+        name = self._find_model(chat.model)
+        answer = self._served.begin_answer(chat, name, self._engine.context)
         async with contextlib.aclosing(self._generate(answer)) as deltas:
             if answer.request.stream:
                 return await _stream(request, answer, deltas)
             async for _ in deltas:
                 pass
         return web.json_response(answer.format_completion())
-
-    def _begin_answer(self, chat: ChatRequest) -> Answer:
-        """Make the order for a request. All refusals come here, before it waits in the queue."""
-        name = self._find_model(chat.model)
-        generation = self._served.generation
-        defaults = self._served.defaults
-        prompt = self._encode(chat)
-        reader = generation.read_tool_calls(prompt, chat.tools) if chat.tools else None
-        if chat.tools and reader is None:
-            raise refuse(
-                "tools", "is not supported, as transformers can't parse this model's calls"
-            )
-        temperature = defaults.temperature if chat.temperature is None else chat.temperature
-        top_p = defaults.top_p if chat.top_p is None else chat.top_p
-        order = Order(
-            prompt=prompt,
-            max_tokens=min(chat.max_tokens or defaults.tokens, self._engine.context - len(prompt)),
-            ends=[*generation.stop_tokens(as_message=True)],
-            temperature=temperature if top_p else 0.0,  # No mass leaves the most likely token.
-            top_p=top_p or 1.0,
-            seed=(self._seeds.getrandbits(63) if chat.seed is None else chat.seed) % 2**63,
-            is_base=name != self._served.name,
-        )
-        return Answer(generation, chat, name, order, reader)
-
-    def _encode(self, chat: ChatRequest) -> list[int]:
-        generation = self._served.generation
-        max_length = self._engine.context
-        messages = chat.make_chat(self._system)
-        characters = sum(len(message["content"]) for message in messages)
-        size = f"{characters:,} characters"
-        if characters <= _MAX_TOKEN_CHARS * max_length:
-            try:
-                prompt: list[int] = generation.encode_chat(messages).tolist()
-            except ConfigError as error:
-                raise refuse(self._blame(chat), f"can't be put into a prompt: {error}") from None
-            if not prompt:
-                raise refuse("messages", "give an empty prompt")
-            if len(prompt) < max_length:
-                return prompt
-            size = f"{len(prompt):,} tokens"
-        context = f"The model's context has {max_length:,} tokens, answer included"
-        message = f"{context}, but 'messages' have {size}."
-        raise ApiError(400, message, "messages", "context_length_exceeded")
-
-    def _blame(self, chat: ChatRequest) -> str:
-        """Return the field that the chat template refuses: the first without which it does not."""
-        plain = dataclasses.replace(chat, template_arguments={})
-        trials = {TEMPLATE_ARGUMENTS: plain, "tools": dataclasses.replace(plain, tools=())}
-        for field, trial in trials.items():
-            with contextlib.suppress(ConfigError):
-                self._served.generation.encode_chat(trial.make_chat(self._system))
-                return field
-        return "messages"
 
     async def _generate(self, answer: Answer) -> AsyncGenerator[dict[str, Any], None]:
         """Yield what each token adds to an answer. Closing this stops the ranks."""
@@ -227,6 +158,15 @@ class Server:
         finally:
             if answer.tokens:
                 notify(printable(_format_outcome(answer, time.monotonic() - first_at)))
+
+
+async def _allow_web_pages(request: web.Request, response: web.StreamResponse) -> None:
+    """Let any page read the answers. It gets none without the key, which no browser adds."""
+    response.headers["Access-Control-Allow-Origin"] = "*"
+    if request.method == "OPTIONS":
+        asked = request.headers.get("Access-Control-Request-Headers", "Authorization, Content-Type")
+        response.headers["Access-Control-Allow-Headers"] = asked
+        response.headers["Access-Control-Allow-Methods"] = "GET, POST"
 
 
 async def _read_body(request: web.Request) -> bytes:

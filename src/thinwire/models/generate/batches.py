@@ -14,6 +14,7 @@ from thinwire.models.generate.generator import StageMemoryError, TextGenerator
 from thinwire.models.images.table import FIRST_ID
 
 _MAX_ROWS = 32
+_MAX_TOKENS = 1 << 20  # of an answer, as a logits processor is told; the caller ends it earlier
 #: Gets the number of a prompt and the tokens of its answer so far, and returns whether it ends.
 IsDone = Callable[[int, list[int]], bool]
 
@@ -72,6 +73,7 @@ def _answer_together(
     unfinished = set(prompts)
     position = min(map(len, prompts.values()))
     texts = torch.tensor([prompt[:position] for prompt in prompts.values()])
+    generator.announce_prompts(prompts.values(), _MAX_TOKENS)
     generator.open_texts(texts)
     while True:
         tokens = generator.predict_tokens(texts).ids

@@ -12,7 +12,7 @@ from __future__ import annotations
 import collections
 import dataclasses
 import time
-from collections.abc import Callable, Collection, Generator, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Sequence
 from typing import NamedTuple, TypeVar
 
 import torch
@@ -31,11 +31,13 @@ from thinwire.models.generate.messages import (
     Message,
     Opening,
     Piece,
+    Prompts,
     Sampling,
     Tokens,
     Variant,
 )
 from thinwire.models.generate.ring import Ring
+from thinwire.models.generate.sampling import Constraint
 from thinwire.models.generate.texts import OPENING_TOKENS
 from thinwire.models.generate.worker import LogitsProcessor, TextStage, Worker
 from thinwire.network import MemoryTransport, Transport
@@ -159,6 +161,11 @@ class TextGenerator:
         self._worker.texts.are_kept = True
         self._worker.take_variant = take_variant
 
+    @internal
+    def follow_grammars(self, make_constraint: Callable[[str], Constraint]) -> None:
+        """Let ``Sampling.grammar`` constrain a text. Call it on the last stage's rank."""
+        self._worker.make_constraint = make_constraint
+
     # The following methods are for the rank of the first stage.
 
     @internal
@@ -167,9 +174,21 @@ class TextGenerator:
         self._pass_on(Variant(variant))
 
     @internal
-    def set_sampling(self, temperature: float, top_p: float, seed: int) -> None:
+    def set_sampling(self, sampling: Sampling) -> None:
         """Let the last stage sample by these values, between two texts."""
-        self._pass_on(Sampling(temperature, top_p, seed))
+        self._pass_on(sampling)
+
+    @internal
+    def announce_prompts(self, prompts: Iterable[Sequence[int]], max_tokens: int) -> None:
+        """Give the logits processor, if there is one, the whole prompts of the next texts."""
+        if not self._has_processor:
+            return
+        ids = []
+        for prompt in prompts:
+            if self._images is not None:
+                prompt = self._images.table.to_plain(torch.tensor(prompt)).tolist()
+            ids += [len(prompt), *prompt]
+        self._pass_on(Prompts(min(max_tokens, _MAX_COUNT), ids))
 
     @internal
     def agree_on_context(self, most: int) -> int:
@@ -213,7 +232,8 @@ class TextGenerator:
         texts = prompt[None].cpu()
         began = time.perf_counter()
         if most > 0:
-            self.open_texts(texts, most, ends)
+            self.announce_prompts(texts.tolist(), most)
+            self.open_texts(texts, ends)
         for _ in range(most):
             reply = self.predict_tokens(texts, progress)
             if not reply.ids:  # The caller has stopped the prompt.
@@ -253,7 +273,8 @@ class TextGenerator:
         answers: list[list[int]] = [[] for _ in prompts]
         unfinished = set(range(len(prompts)))
         texts = prompts.cpu()
-        self.open_texts(texts, max(1, most))
+        self.announce_prompts(texts.tolist(), max(1, most))
+        self.open_texts(texts)
         for _ in range(most):
             tokens = self.predict_tokens(texts).ids
             for row in unfinished:
@@ -265,18 +286,12 @@ class TextGenerator:
         return answers
 
     @internal
-    def open_texts(
-        self, texts: Tensor, max_tokens: int = 1, ends: Collection[int] = (), answered: int = 0
-    ) -> None:
-        """Begin ``texts`` [rows, positions], of which the last ``answered`` are not the prompt's.
-
-        ``ends`` are the tokens that end a message.
-        """
+    def open_texts(self, texts: Tensor, ends: Collection[int] = ()) -> None:
+        """Begin ``texts`` [rows, positions]. ``ends`` are the tokens that end a message."""
         self._collect_replies()  # An error may have left some.
         self._ring.flush()
         rows, length = texts.shape
         source, shared = self._choose_source(texts)
-        needs_ids = self._has_processor or self._images is not None
         opening = Opening(
             rows,
             length,
@@ -285,9 +300,7 @@ class TextGenerator:
             cached=shared,
             message_end=pieces.find_message_end(texts[0], ends),
             unbroken=pieces.count_unbroken(self._stage, texts),
-            answer_start=length - answered,
-            max_tokens=min(max_tokens, _MAX_COUNT),
-            ids=texts.flatten().tolist() if needs_ids else (),
+            ids=texts.flatten().tolist() if self._images is not None else (),
         )
         self._opening = opening
         self._position = 0
@@ -313,7 +326,7 @@ class TextGenerator:
         opening = self._opening
         if any(opening.length <= switch < length for switch in self._switches):
             # The cached keys have the earlier factors of RoPE.
-            self.open_texts(texts, opening.max_tokens, answered=length - opening.answer_start)
+            self.open_texts(texts)
         # Each stage and each link between two of them can work on a piece.
         max_underway = 2 * self._stage.num_stages - 1
         busy_us = 0
@@ -400,7 +413,7 @@ class TextGenerator:
         """Let this stage handle a message, and send the result to the stage that needs it."""
         result = self._worker.handle(message)
         is_first = self._stage.stage_index == 0
-        has_reply = not isinstance(result, Variant | Sampling | Close)
+        has_reply = not isinstance(result, Variant | Sampling | Prompts | Close)
         if not self._is_last:
             self._ring.send(result)
             if is_first and has_reply:

@@ -20,6 +20,7 @@ from thinwire.models.carried_ids import CodecBesideIds
 from thinwire.utils.errors import FrameError
 
 MAX_ROWS = 1 << 12
+MAX_TOP_K = 1 << 30
 _MAX_POSITIONS = 1 << 24  # in all rows of a pass
 _MAX_WIDTH = 1 << 20
 _MAX_UINT32 = (1 << 32) - 1
@@ -42,9 +43,7 @@ class Opening:
         unbroken: No pass may end before this position.
         takes_pieces: Whether all stages so far can continue a cache by several positions.
         needs_marks: Whether a stage so far has layers that only a saved state can rewind.
-        answer_start: For a logits processor, the position at which the answer has begun.
-        max_tokens: For a logits processor, the maximum length of the answer.
-        ids: The prompts' tokens, row by row, if a logits processor or images need them.
+        ids: The prompts' tokens, row by row, if images need them.
     """
 
     rows: int
@@ -56,8 +55,6 @@ class Opening:
     unbroken: int = 0
     takes_pieces: bool = True
     needs_marks: bool = False
-    answer_start: int = 0
-    max_tokens: int = 0
     ids: Sequence[int] = ()
 
 
@@ -119,11 +116,32 @@ class Variant:
 
 @dataclasses.dataclass(frozen=True)
 class Sampling:
-    """Chooses how the following texts are sampled."""
+    """Chooses how the following texts are sampled. The names are those of transformers.
 
-    temperature: float
-    top_p: float
-    seed: int
+    Attributes:
+        top_k: 0 is no limit.
+        grammar: Describes a constraint for the next text alone, unless it is empty.
+    """
+
+    temperature: float = 0.0
+    top_p: float = 1.0
+    seed: int = 0
+    top_k: int = 0
+    min_p: float = 0.0
+    grammar: str = ""
+
+
+@dataclasses.dataclass(frozen=True)
+class Prompts:
+    """Gives a logits processor the whole prompt of each row of the next texts.
+
+    Attributes:
+        max_tokens: The maximum length of an answer.
+        ids: For each row, the length of its prompt and then its tokens.
+    """
+
+    max_tokens: int
+    ids: Sequence[int] = ()
 
 
 @dataclasses.dataclass(frozen=True)
@@ -131,24 +149,25 @@ class Close:
     """Ends the generation on all stages."""
 
 
-Message = Opening | Piece | Tokens | Failure | Capacity | Variant | Sampling | Close
+Message = Opening | Piece | Tokens | Failure | Capacity | Variant | Sampling | Prompts | Close
 
 
 class Kind(enum.IntEnum):
     """The number of each type of message. ``ROOM`` announces the size of the next one."""
 
-    OPENING, PIECE, TOKENS, FAILURE, CAPACITY, VARIANT, SAMPLING, CLOSE, ROOM = range(9)
+    OPENING, PIECE, TOKENS, FAILURE, CAPACITY, VARIANT, SAMPLING, CLOSE, ROOM, PROMPTS = range(10)
 
 
-#: The type of each kind, and the layout of its fields other than ``ids`` and ``inputs``.
+#: The type of each kind, and the layout of its fields but ``ids``, ``inputs`` and ``grammar``.
 _LAYOUTS: dict[Kind, tuple[type[Message], struct.Struct]] = {
-    Kind.OPENING: (Opening, struct.Struct("<HIBIIII??II")),
+    Kind.OPENING: (Opening, struct.Struct("<HIBIIII??")),
     Kind.PIECE: (Piece, struct.Struct("<I??Q")),
     Kind.TOKENS: (Tokens, struct.Struct("<Q")),
     Kind.FAILURE: (Failure, struct.Struct("<I")),
     Kind.CAPACITY: (Capacity, struct.Struct("<II")),
     Kind.VARIANT: (Variant, struct.Struct("<I")),
-    Kind.SAMPLING: (Sampling, struct.Struct("<ddQ")),
+    Kind.SAMPLING: (Sampling, struct.Struct("<ddQId")),
+    Kind.PROMPTS: (Prompts, struct.Struct("<I")),
     Kind.CLOSE: (Close, struct.Struct("")),
 }
 _KINDS = {message_type: kind for kind, (message_type, _) in _LAYOUTS.items()}
@@ -160,7 +179,8 @@ def encode_message(message: Message, codec: AnyCodec) -> tuple[Kind, bytes]:
     fields = dict(vars(message))
     ids = fields.pop("ids", ())
     inputs = fields.pop("inputs", None)
-    payload = _LAYOUTS[kind][1].pack(*fields.values())
+    grammar = fields.pop("grammar", "")
+    payload = _LAYOUTS[kind][1].pack(*fields.values()) + grammar.encode()
     if inputs is not None:
         return kind, payload + _encode_states(inputs, codec)
     return kind, payload + struct.pack(f"<{len(ids)}I", *ids)
@@ -176,7 +196,9 @@ def decode_message(kind: Kind, payload: bytes, codec: AnyCodec) -> Message:
             return message_type(*fields)
         if message_type in (Piece, Capacity) and len(rest) > _STATES.size:
             return message_type(*fields, *[_decode_states(rest, codec)])
-        if message_type in (Opening, Tokens) and not len(rest) % 4:
+        if message_type is Sampling:
+            return message_type(*fields, *[str(rest, errors="replace")])
+        if message_type in (Opening, Tokens, Prompts) and not len(rest) % 4:
             return message_type(*fields, *[struct.unpack(f"<{len(rest) // 4}I", rest)])
     raise FrameError(f"a message of the kind {kind.name.lower()} can't have {len(payload)} bytes")
 

@@ -6,7 +6,7 @@ import contextlib
 import dataclasses
 import time
 from collections.abc import Callable, Iterator
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -20,12 +20,13 @@ from thinwire.models.generate.messages import (
     Message,
     Opening,
     Piece,
+    Prompts,
     Sampling,
     Tokens,
     Variant,
 )
 from thinwire.models.generate.pieces import PIECE_TOKENS, list_stops
-from thinwire.models.generate.sampling import Sampler
+from thinwire.models.generate.sampling import Constraint, Sampler
 from thinwire.models.generate.texts import Texts
 from thinwire.models.images.inserting import StageImages
 from thinwire.utils import devices
@@ -49,12 +50,20 @@ class TextStage(Protocol):
         """Run the next positions [rows, positions, …]. The last stage returns logits."""
 
 
+class _ProcessedText(NamedTuple):
+    """The prompt and the sampled tokens of a row, and its logits processor."""
+
+    ids: list[int]
+    processor: LogitsProcessor
+
+
 class Worker:
     """One stage with its texts. The arguments are those of ``TextGenerator``.
 
     Attributes:
         texts: The stage's texts and their caches.
         take_variant: Gives the stage the weights of a variant of the model.
+        make_constraint: Returns the constraint for a grammar, or raises ValueError or TypeError.
     """
 
     def __init__(
@@ -65,6 +74,7 @@ class Worker:
     ) -> None:
         self.texts = Texts(stage.new_cache)
         self.take_variant: Callable[[int], None] = lambda variant: None
+        self.make_constraint: Callable[[str], Constraint] | None = None
         self._stage = stage
         self._is_last = stage.stage_index == stage.num_stages - 1
         tensors = [*stage.parameters(), *stage.buffers()] if isinstance(stage, nn.Module) else []
@@ -75,8 +85,7 @@ class Worker:
         #: The stage's further argument, if the prompts may have images.
         self._options: dict[str, Tensor] = {}
         self._processor_for = processor_for if self._is_last else None
-        self._processor: LogitsProcessor | None = None
-        self._processed: list[int] = []  # the tokens so far, for the processor
+        self._processed: list[_ProcessedText] = []
         self._failure: Failure | None = None  # of the current text
 
     def handle(self, message: Message) -> Message:
@@ -95,26 +104,41 @@ class Worker:
         elif isinstance(message, Variant):
             self.take_variant(message.number)
             self.texts.variant = message.number
-        elif isinstance(message, Sampling):
-            try:
-                self._sampler = Sampler(message)
-            except ValueError as error:
-                raise FrameError(f"a message has the {error}") from None
+        elif isinstance(message, Sampling) and self._is_last:
+            self._take_sampling(message)
+        elif isinstance(message, Prompts):
+            self._take_prompts(message)
         return message
+
+    def _take_sampling(self, sampling: Sampling) -> None:
+        constraint = None
+        try:
+            if sampling.grammar and self.make_constraint is not None:
+                constraint = self.make_constraint(sampling.grammar)
+            self._sampler = Sampler(sampling, constraint)
+        except (ValueError, TypeError, RecursionError) as error:
+            raise FrameError(f"a message asks for a sampling that fails: {error}") from None
+
+    def _take_prompts(self, prompts: Prompts) -> None:
+        self._processed = []
+        start = 0
+        while self._processor_for is not None and start < len(prompts.ids):
+            length = prompts.ids[start]
+            ids = [*prompts.ids[start + 1 : start + 1 + length]]
+            is_full = len(self._processed) == MAX_ROWS
+            if not (0 < length == len(ids) and prompts.max_tokens) or is_full:
+                raise FrameError(f"a prompt of {length} tokens has come with {len(ids)}")
+            processor = self._processor_for(torch.tensor([ids]), prompts.max_tokens)
+            self._processed.append(_ProcessedText(ids, processor))
+            start += 1 + length
 
     def _open(self, opening: Opening) -> Opening:
         self._failure = None
         self._check_opening(opening)
         self._layers.clear()  # The weights may have changed, and a prompt needs the memory.
         self.texts.begin(opening)
-        ids = torch.tensor(opening.ids, dtype=torch.int64)
         if self._images is not None:
-            self._options = {"image_ids": ids.view(opening.rows, -1)}
-            ids = self._images.table.to_plain(ids)
-        if self._processor_for is not None:
-            self._processed = ids.tolist()
-            prompt = ids[None, : opening.answer_start]
-            self._processor = self._processor_for(prompt, opening.max_tokens)
+            self._options = {"image_ids": torch.tensor(opening.ids).view(opening.rows, -1)}
         cache = self.texts.cache
         is_plain = all(map(cache_layers.is_plain, cache_layers.list_layers(cache)))
         return dataclasses.replace(
@@ -132,16 +156,12 @@ class Worker:
         stored = sources[opening.source].inputs if opening.source < len(sources) else None
         if stored is None or opening.shared > sum(x.shape[1] for x in stored):
             raise FrameError(f"a text continues {opening.shared} positions that were never sent")
-        needs_ids = self._images is not None or self._processor_for is not None
-        if needs_ids and len(opening.ids) != opening.rows * opening.length:
+        if self._images is not None and len(opening.ids) != opening.rows * opening.length:
             raise FrameError(f"a text of {opening.length} positions has come without its tokens")
         if self._images is not None and max(opening.ids) >= self._images.table.starts[-1]:
             raise FrameError("a text has the token of an unknown image")
-        has_lengths = 0 < opening.answer_start <= opening.length and opening.max_tokens
-        if self._processor_for is not None and not has_lengths:
-            raise FrameError(
-                f"a text has {opening.max_tokens} tokens after a prompt of {opening.answer_start}"
-            )
+        if self._processor_for is not None and len(self._processed) != opening.rows:
+            raise FrameError(f"{opening.rows} texts have come with {len(self._processed)} prompts")
 
     def _run(self, piece: Piece) -> Piece | Tokens | Failure:
         if self._failure is not None:  # The piece was on its way when the text failed.
@@ -160,7 +180,8 @@ class Worker:
                 self.texts.save_state()
         tokens = []
         if self._is_last and piece.wants_tokens and output is not None:
-            tokens = [self._sample_token(logits) for logits in output[:, -1].float()]
+            rows = enumerate(output[:, -1].float())
+            tokens = [self._sample_token(logits, row, piece.stop) for row, logits in rows]
         busy_us = piece.busy_us + round(1e6 * (time.perf_counter() - began))
         if self._is_last:
             return Tokens(busy_us, tokens)
@@ -216,14 +237,15 @@ class Worker:
         # This is the only wait for the device.
         return output[:, -wanted:].to(dtype).cpu().to(output.dtype)
 
-    def _sample_token(self, logits: Tensor) -> int:
-        if self._processor is None:
+    def _sample_token(self, logits: Tensor, row: int, position: int) -> int:
+        # A row that is still in its prompt takes its token from there instead.
+        if not self._processed or position < len(self._processed[row].ids):
             return self._sampler.sample_token(logits)
-        if max(self._processed) >= len(logits):
-            raise FrameError(f"the text has token {max(self._processed)} of only {len(logits)}")
-        logits = self._processor(torch.tensor([self._processed]), logits[None])[0]
-        self._processed.append(self._sampler.sample_token(logits))
-        return self._processed[-1]
+        ids, processor = self._processed[row]
+        if max(ids) >= len(logits):
+            raise FrameError(f"the text has token {max(ids)} of only {len(logits)}")
+        ids.append(self._sampler.sample_token(processor(torch.tensor([ids]), logits[None])[0]))
+        return ids[-1]
 
     def _measure_capacity(self, asked: Capacity) -> Capacity:
         sample = asked.inputs

@@ -22,19 +22,13 @@ if TYPE_CHECKING:
 class _GptGeneration(GenerationSetup):
     """Text generation with the built-in GPT, whose tokens are bytes."""
 
-    eos_token = None
-
     def __init__(self, config: Config) -> None:
         from thinwire.tasks.gpt.model import Gpt
 
         self.model, self.max_length = Gpt(config), config.model.context
 
-    def encode(self, text: str, as_message: bool) -> Tensor:
-        import torch
-
-        if as_message:
-            raise ConfigError("--chat: the built-in GPT reads bytes and has no chat template")
-        return torch.tensor(list(text.encode()), dtype=torch.int64)
+    def encode(self, text: str) -> list[int]:
+        return list(text.encode())
 
     def decode(self, tokens: Sequence[int]) -> str:
         return bytes(tokens).decode(errors="replace")

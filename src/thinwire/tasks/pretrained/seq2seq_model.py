@@ -11,8 +11,9 @@ from torch import Tensor
 
 from thinwire.config.config import Config
 from thinwire.models import Token
+from thinwire.models.generate.messages import Sampling
 from thinwire.models.kernel_choice import generating
-from thinwire.tasks.pretrained.generation import PretrainedGeneration
+from thinwire.tasks.pretrained.generation import GenerationSettings, PretrainedGeneration
 from thinwire.tasks.pretrained.model import Pretrained
 
 
@@ -34,14 +35,15 @@ class Seq2SeqGeneration(PretrainedGeneration):
 
     continues = False
 
-    def needs_processor(self) -> bool:
-        return False  # the model's own generate applies it
+    def _follow_settings(self, hf_model: Any, settings: GenerationSettings) -> None:
+        hf_model.generation_config = settings.config  # Its own generate applies them.
 
-    def make_local_generator(self, temperature: float, top_p: float, seed: int) -> Any:
-        sampling: dict[str, Any] = {"do_sample": temperature > 0}
-        sampling |= {"temperature": temperature, "top_p": top_p} if temperature else {}
-        torch.manual_seed(seed)
-        return _Generator(self.model, sampling)
+    def make_local_generator(self, sampling: Sampling) -> Any:
+        options: dict[str, Any] = {"do_sample": sampling.temperature > 0}
+        if sampling.temperature:
+            options |= {"temperature": sampling.temperature, "top_p": sampling.top_p}
+        torch.manual_seed(sampling.seed)
+        return _Generator(self.model, options)
 
 
 class _Generator:

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from thinwire.config import chat_template
+from thinwire.config.chat_setup import read_stop_tokens
 from thinwire.config.config import RULES, Config, ConfigError
 from thinwire.config.stored_settings import KEPT
 from thinwire.data.conversations import (
@@ -30,6 +31,7 @@ from thinwire.data.rules import switches
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
 from thinwire.models.images.table import FIRST_ID
+from thinwire.tasks.pretrained.chats.control_tokens import ControlTokens
 from thinwire.tasks.pretrained.chats.encoding import ChatWriter
 from thinwire.tasks.pretrained.chats.image_tokens import ImageWriter
 from thinwire.tasks.pretrained.chats.rendering import (
@@ -129,7 +131,7 @@ class Tokenizer:
         if template is not None:
             self.hf.chat_template = chat_template.read(template)
             with blame("--data.chat-template", TemplateError):
-                self._template_with(self._given_arguments).validate()
+                self.get_template(self._given_arguments).validate()
         elif not self.hf.chat_template and not self._is_legacy:
             with contextlib.suppress(HubError):  # most models have none, and need no hub for that
                 if (file := Files(source).find(_PROCESSOR_TEMPLATE)) is not None:
@@ -186,6 +188,7 @@ class Tokenizer:
                 )
             self.hf.chat_template = processor_template
             vars(self).pop("thinking", None)
+            vars(self).pop("_controls", None)
         self.images = images
         self._image_writer = writer
         self._cached_template.cache_clear()
@@ -204,7 +207,7 @@ class Tokenizer:
         if not template or not self._switches.follows_thinking:
             return None
         source = template if isinstance(template, str) else "\n".join(template.values())
-        return Thinking(source, self._template_with)
+        return Thinking(source, self.get_template)
 
     @property
     def arguments(self) -> dict[str, Any]:
@@ -222,16 +225,17 @@ class Tokenizer:
     @property
     def template(self) -> ChatTemplate:
         """The template for chats without tools."""
-        return self._template_with(self.arguments)
+        return self.get_template(self.arguments)
 
-    def get_prompt_template(self, arguments: Mapping[str, Any]) -> ChatTemplate:
-        """Return ``template`` with further arguments, those of a request. Raises ConfigError."""
+    def complete_arguments(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
+        """Return ``self.arguments`` with further ones, those of a request. Raises ConfigError."""
         chat_template.check_argument_names(arguments, TEMPLATE_ARGUMENTS)
         if arguments and self.thinking is not None and self.thinking.is_known:
             self.thinking.check_switch(arguments, TEMPLATE_ARGUMENTS)
-        return self._template_with(self.arguments | dict(arguments))
+        return self.arguments | dict(arguments)
 
-    def _template_with(self, arguments: Mapping[str, Any], tools: bool = False) -> ChatTemplate:
+    def get_template(self, arguments: Mapping[str, Any], tools: bool = False) -> ChatTemplate:
+        """Return the template with these arguments, for chats with or without ``tools``."""
         return self._cached_template(json.dumps(arguments), tools)
 
     def _build_template(self, arguments: str, tools: bool) -> ChatTemplate:
@@ -244,7 +248,17 @@ class Tokenizer:
             arguments=json.loads(arguments),
             follows_prompt=self._switches.follows_thinking,
             images=self._image_writer,
+            controls=self._controls,
         )
+
+    @functools.cached_property
+    def _controls(self) -> ControlTokens | None:
+        if not (self.hf.chat_template and self.hf.is_fast):
+            return None
+        turn_tags = ChatTemplate(self.hf, False, self._is_legacy).find_turn_tags()
+        if turn_tags is None:
+            return None
+        return ControlTokens(self.hf, turn_tags, read_stop_tokens(self.source))
 
     def choose_mode(self, record: Record) -> Mode:
         """Return how a chat is written. Its row goes before the settings, and these go before its
@@ -304,9 +318,12 @@ class Tokenizer:
             return False
         return not (loss == "completion" and record.exchange and _is_two_texts(record))
 
-    def encode_prompt(self, record: Record, count: int) -> list[int]:
-        """Return the prompt that a chat program sends after the first ``count`` messages."""
-        text = self.render_chat(record, record.content[:count], True)
+    def encode_prompt(self, record: Record, count: int, mode: Mode | None = None) -> list[int]:
+        """Return the prompt after the first ``count`` messages of a chat. All commands ask so.
+
+        The ``mode`` is by default that in which the chat is trained.
+        """
+        text = self.render_chat(record, record.content[:count], True, mode)
         return self._number_images(record, self.encode_verbatim(text))
 
     def encode_default_prompt(self, record: Record, count: int) -> list[int] | None:
@@ -318,7 +335,7 @@ class Tokenizer:
             return None
         messages = record.content[:count]
         given = self._given_arguments | (messages[0].get(TEMPLATE_ARGUMENTS) or {})
-        template = self._template_with(given, bool(messages[0].get("tools")))
+        template = self.get_template(given, bool(messages[0].get("tools")))
         with self._naming_errors(record):
             if template.render(messages) != self.render_chat(record, messages):
                 return None
@@ -558,7 +575,7 @@ class Tokenizer:
             arguments = record.content[0].get(TEMPLATE_ARGUMENTS) or {}
             chat_template.check_argument_names(arguments, record.where)
             tools = bool(record.content[0].get("tools"))
-            return self._template_with(arguments, tools).render(record.content)
+            return self.get_template(arguments, tools).render(record.content)
 
     def _append_eos(self, ids: list[int]) -> list[int]:
         """Return ``ids`` with the EOS token at the end."""
@@ -612,20 +629,24 @@ class Tokenizer:
         with blame(record.where, TemplateError):
             yield
 
-    def _prepare_chat(self, record: Record, messages: Any) -> tuple[ChatTemplate, list[Message]]:
+    def _prepare_chat(
+        self, record: Record, messages: Any, mode: Mode | None = None
+    ) -> tuple[ChatTemplate, list[Message]]:
         """Return the template for a record, and ``messages`` of it in the template's form."""
-        mode = self.choose_mode(record)
+        mode = mode or self.choose_mode(record)
         if self.thinking is not None and (self.thinking.is_known or not mode.thinks):
             messages = self.thinking.move_thoughts(messages, mode.thinks)
         if self._image_writer is not None:
             messages = self._image_writer.place_texts(record, messages)
         tools = bool(record.content[0].get("tools"))
-        return self._template_with(mode.arguments, tools), messages
+        return self.get_template(mode.arguments, tools), messages
 
-    def render_chat(self, record: Record, messages: Any, prompt: bool = False) -> str:
+    def render_chat(
+        self, record: Record, messages: Any, prompt: bool = False, mode: Mode | None = None
+    ) -> str:
         """Render some messages of a record with the model's chat template."""
         with self._naming_errors(record):
-            template, messages = self._prepare_chat(record, messages)
+            template, messages = self._prepare_chat(record, messages, mode)
             return template.render(messages, prompt)
 
     def _encode_chat(self, record: Record, loss: str) -> tuple[list[int], list[bool]]:

@@ -10,8 +10,6 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from torch import Tensor
-
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.requests import GenerateRequest
 from thinwire.data.conversations import ASSISTANT, SYSTEM, USER
@@ -26,7 +24,7 @@ from thinwire.utils.console.words import FULL_DISK, counted, printable
 #: Shows the next pieces of a thought and an answer, and returns whether they are to go on.
 Show = Callable[[str, str], bool]
 #: Answers the tokens of a prompt, and returns the text and the figures.
-Answer = Callable[[Tensor, Show], dict[str, Any]]
+Answer = Callable[[list[int], Show], dict[str, Any]]
 
 _QUOTES = '"""'
 _WITHOUT_TEXT = ("bye", "exit", "quit", "base", "tuned", "clear", "again", "help", "?")
@@ -46,17 +44,16 @@ class PromptStopped(Exception):
 class ChatModel(NamedTuple):
     """The functions of a loaded model; ``switch(True)`` selects the base model."""
 
-    encode: Callable[[Sequence[dict[str, str]]], Tensor]
+    encode: Callable[[Sequence[dict[str, str]]], list[int]]
     answer: Answer
     switch: Callable[[bool], None]
 
 
 def build_messages(
-    system: str | None, question: str, history: Sequence[dict[str, str]] = ()
+    system: str, question: str, history: Sequence[dict[str, str]] = ()
 ) -> list[dict[str, str]]:
     """Return a chat in which the user asks ``question`` after the messages of ``history``."""
-    opening = [{"role": SYSTEM, "content": system}] if system else []
-    return [*opening, *history, {"role": USER, "content": question}]
+    return [{"role": SYSTEM, "content": system}, *history, {"role": USER, "content": question}]
 
 
 def choose_system_prompt(request: GenerateRequest, generation: GenerationSetup) -> str:
@@ -185,7 +182,6 @@ class Conversation:
         if command == "system":
             if text.startswith(_QUOTES):
                 text = self._read_multiline(text.removeprefix(_QUOTES))
-            self._model.encode(build_messages(text, "Hello"))  # Some templates refuse it.
             self._system = text
             say(self._screen, "The system prompt is set." if text else "There is no system prompt.")
         elif command == "set":  # as in Ollama

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import statistics
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import Any
 
 import torch
 from rich.console import Console
-from torch import Tensor
 
 import thinwire as tw
 from thinwire import ranks
@@ -21,12 +21,15 @@ from thinwire.data import image_chats
 from thinwire.data.record import Record
 from thinwire.models import TextGenerator, Token
 from thinwire.models.generate import StageMemoryError
+from thinwire.models.generate.messages import MAX_TOP_K, Sampling
+from thinwire.models.generate.sampling import Constraint
 from thinwire.models.linear_attention import compile_kernels
 from thinwire.planning import precision
 from thinwire.planning.waiting import wait_for_all_ranks
-from thinwire.tasks.base import GenerationSetup, Reply
+from thinwire.tasks.base import GenerationSetup
 from thinwire.tasks.pretrained.image_chats.image_set import ImageSet
 from thinwire.tasks.registry import task_of
+from thinwire.tasks.replies import ReplyReader
 from thinwire.train import out_of_memory
 from thinwire.train.answering import report_missing_cache
 from thinwire.train.build import build_transports
@@ -70,26 +73,27 @@ def run_generation(
     if run_folder.is_stand_in and not config.lora.adapter:  # There is no base to switch to.
         config = ResolvedConfig.freeze(config, lora=LoraConfig())
     codec = request.codec or _choose_codec(config.plan.forward)
-    local = generation.make_local_generator(request.temperature, request.top_p, request.seed)
+    sampling = choose_sampling(generation, request)
+    local = generation.make_local_generator(sampling)
     if local is None:
         report_missing_cache([module], screen)
     generator = local or TextGenerator(
         module,
         transport,
         codec,
-        temperature=request.temperature,
-        top_p=request.top_p,
-        seed=request.seed,
         deadline=config.pipeline.first_deadline,
         processor_for=generation.processor_for,
     )
     if local is None:  # Even a single text is computed again after an overflow.
         generator.keep_caches(switch_weights)
         switch_weights = generator.switch_weights  # Each cache is marked with its weights.
+        generator.follow_grammars(functools.partial(_make_constraint, generation))
+        if sampling.temperature and not place.rank:
+            generator.set_sampling(sampling)
     if request.base and not place.rank:
         switch_weights(True)
 
-    def answer_prompt(prompt: Tensor, show: conversation.Show) -> dict[str, Any]:
+    def answer_prompt(prompt: list[int], show: conversation.Show) -> dict[str, Any]:
         answer = _generate_answer(generator, generation, request, prompt, show)
         return _summarize_answer(answer, generator, config, codec)
 
@@ -111,6 +115,10 @@ def run_generation(
     return document
 
 
+def _make_constraint(generation: GenerationSetup, grammar: str) -> Constraint:
+    return generation.asker.vocabulary.make_constraint(grammar)  # Only now is that built.
+
+
 def _converse(
     config: Config,
     request: GenerateRequest,
@@ -124,7 +132,7 @@ def _converse(
         has_base = config.lora.rank is not None
         serve.answer_orders(generator, has_base, generation.max_length)
         return {}
-    model = conversation.ChatModel(generation.encode_chat, answer, generator.switch_weights)
+    model = conversation.ChatModel(generation.asker.encode_chat, answer, generator.switch_weights)
     chat = conversation.Conversation(config, request, model, marker)
     document = chat.run_loop(conversation.choose_system_prompt(request, generation))
     return document | {"context": generation.max_length}
@@ -147,26 +155,39 @@ def prepare_generation(config: Config, folder: Path, request: GenerateRequest) -
     if has_learned_images(folder) and not request.images:
         note = "the model was tuned on images, but only thinwire generate --image FILE shows it one"
         generation.notes = [*generation.notes, note]
-    if request.converses or request.system:
-        generation.encode_chat(conversation.build_messages(request.system, "Hello"))
+    if request.chat and not request.images:
+        generation.asker.encode_chat(conversation.build_messages(request.system or "", "Hello"))
     return generation
+
+
+def choose_sampling(generation: GenerationSetup, request: GenerateRequest) -> Sampling:
+    """Return the sampling that a request asks for, with the model's own values for the rest."""
+    own = generation.sampling
+    return Sampling(
+        request.temperature,
+        request.top_p or min(own.get("top_p") or 1.0, 1.0),
+        request.seed,
+        top_k=min(int(own.get("top_k", 0)), MAX_TOP_K),
+        min_p=min(own.get("min_p", 0.0), 1.0),
+    )
 
 
 def encode_image_prompt(
     generation: GenerationSetup, request: GenerateRequest
-) -> tuple[Tensor, ImageSet]:
+) -> tuple[list[int], ImageSet]:
     """Return the tokens of a message with images, and these images. Raises ConfigError."""
     system = conversation.choose_system_prompt(request, generation)
-    messages = conversation.build_messages(system, request.prompt)
+    opening, *messages = conversation.build_messages(system, request.prompt)
     with blame("--image", ValueError):
         messages, _ = image_chats.place_images(messages, request.images)
         messages, files = image_chats.mark_images(messages, [Path()], "--image")
-    return generation.encode_image_chat(Record(messages, None, "the prompt", images=files))
+    images = generation.show_images(Record(messages, None, "the prompt", images=files))
+    return generation.asker.encode_chat([opening, *messages], images=files), images
 
 
 def _load_images(
     config: Config, place: RankPlace, generation: GenerationSetup, request: GenerateRequest
-) -> Tensor | None:
+) -> list[int] | None:
     """Give the stages the request's images, and return the prompt on rank 0 (collective)."""
     prompt = None
     images = None
@@ -228,7 +249,7 @@ def _answer_once(
     request: GenerateRequest,
     answer: conversation.Answer,
     quiet: bool,
-    with_images: Tensor | None,
+    with_images: list[int] | None,
 ) -> dict[str, Any]:
     """Answer the prompt of ``thinwire generate``, and show how long that has taken."""
     if with_images is not None:
@@ -242,15 +263,13 @@ def _answer_once(
     return document | {"prompt": request.prompt}
 
 
-def _encode_message(generation: GenerationSetup, request: GenerateRequest) -> Tensor:
+def _encode_message(generation: GenerationSetup, request: GenerateRequest) -> list[int]:
     system = conversation.choose_system_prompt(request, generation)
-    if system:
-        return generation.encode_chat(conversation.build_messages(system, request.prompt))
-    return generation.encode(request.prompt, as_message=True)
+    return generation.asker.encode_chat(conversation.build_messages(system, request.prompt))
 
 
 def _answer_message(
-    prompt: Tensor, request: GenerateRequest, answer: conversation.Answer, quiet: bool
+    prompt: list[int], request: GenerateRequest, answer: conversation.Answer, quiet: bool
 ) -> dict[str, Any]:
     """Answer the prompt of ``thinwire generate --chat``, as ``chat`` answers a first message."""
     printer = ReplyPrinter()
@@ -281,7 +300,7 @@ def _continue_text(
             unprinted = ""
         return True
 
-    document = answer(generation.encode(request.prompt, as_message=False), print_piece)
+    document = answer(generation.encode(request.prompt), print_piece)
     if not quiet:
         print(unprinted)
     return document
@@ -294,56 +313,39 @@ def _choose_codec(forward: str) -> str:
     return str(tw.scheme(forward).stateless())
 
 
+@dataclasses.dataclass
 class _Answer:
     """The tokens generated so far, in reply to a message or as the continuation of a text."""
 
-    def __init__(self, generation: GenerationSetup, prompt: Tensor, is_message: bool) -> None:
-        self._generation = generation
-        self._is_message = is_message
-        self.prompt: list[int] = prompt.tolist()
-        self.tokens: list[Token] = []
-        self.has_ended = False
-        self.first_bytes = 0  # sent for the first token, including the whole prompt
-        # A text is decoded with its prompt, since some tokenizers drop the first space of a text.
-        self._context = self.prompt if generation.continues else []
-        self._context_chars = len(generation.decode(self._context))
-
-    def decode(self, is_final: bool) -> Reply:
-        """Return the text after the prompt; unless ``is_final``, only what no token can change."""
-        ids = [token.id for token in self.tokens]
-        if self._is_message:
-            return self._generation.parse_reply(self.prompt, ids, is_final)
-        text = self._generation.decode(self._context + ids)[self._context_chars :]
-        return Reply("", text if is_final else text.rstrip("\ufffd"))  # half a character
+    prompt_tokens: int
+    reader: ReplyReader
+    tokens: list[Token] = dataclasses.field(default_factory=list)
+    has_ended: bool = False
+    first_bytes: int = 0  # sent for the first token, including the whole prompt
 
 
 def _generate_answer(
     generator: TextGenerator,
     generation: GenerationSetup,
     request: GenerateRequest,
-    prompt: Tensor,
+    prompt: list[int],
     show: conversation.Show,
 ) -> _Answer:
     """Generate the answer; text is shown once later tokens can't change it."""
     room = generation.max_length - len(prompt)
-    if room < 1 or not len(prompt):
+    if room < 1 or not prompt:
         raise ConfigError(
             f"the prompt has {len(prompt)} tokens, but the model takes 1 to "
             f"{generation.max_length - 1}, to leave room for the answer"
         )
-    answer = _Answer(generation, prompt, request.chat)
-    ends = generation.stop_tokens(request.chat)
+    if request.chat:
+        ends: Collection[int] = generation.asker.setup.stop_tokens
+        reader = generation.asker.read_reply(prompt)
+    else:
+        ends = generation.stop_tokens
+        reader = ReplyReader(generation.decode, context=prompt if generation.continues else ())
+    answer = _Answer(len(prompt), reader)
     generator.sent_bytes = 0
-    shown = Reply("", "")
-
-    def show_new_text(is_final: bool) -> bool:
-        nonlocal shown
-        reply = answer.decode(is_final)
-        thought = reply.thought[len(shown.thought) :]
-        text = reply.answer[len(shown.answer) :]
-        shown = Reply(shown.thought + thought, shown.answer + text)
-        return show(thought, text)
-
     bar = Bar("reading the prompt", len(prompt), console(to_stderr=True))
     sent = 0
 
@@ -353,7 +355,8 @@ def _generate_answer(
         sent = positions
         return show("", "")
 
-    tokens = generator.tokens(prompt, min(request.tokens, room), ends, progress=report_progress)
+    most = min(request.tokens, room)
+    tokens = generator.tokens(torch.tensor(prompt), most, ends, progress=report_progress)
     with bar, contextlib.closing(tokens), _explain_memory():
         for token in tokens:
             if not answer.tokens:
@@ -361,11 +364,13 @@ def _generate_answer(
             answer.tokens.append(token)
             answer.first_bytes = answer.first_bytes or generator.sent_bytes
             answer.has_ended = token.id in ends
-            if not show_new_text(is_final=False):
+            piece = reader.add_token(token.id)
+            if not show(piece.thought, piece.answer):
                 break
     if not answer.tokens:
         raise conversation.PromptStopped
-    show_new_text(is_final=True)
+    piece = reader.finish()
+    show(piece.thought, piece.answer)
     return answer
 
 
@@ -386,14 +391,14 @@ def _summarize_answer(
     if len(tokens) > 1:  # The first token is not typical, since it includes the whole prompt.
         later = tokens[1:]
         sent -= answer.first_bytes
-    reply = answer.decode(is_final=True)
+    reply = answer.reader.reply
     return {
         "text": reply.answer,
         "thought": reply.thought,
         "tokens": len(tokens),
         "has_ended": answer.has_ended,
         "is_cut_in_thought": reply.is_thinking and not answer.has_ended,
-        "prompt_tokens": len(answer.prompt),
+        "prompt_tokens": answer.prompt_tokens,
         "reused_tokens": generator.cached_positions if isinstance(generator, TextGenerator) else 0,
         "sent_bytes": generator.sent_bytes,
         "stages": config.num_stages,

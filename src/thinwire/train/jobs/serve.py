@@ -22,6 +22,7 @@ import torch
 
 from thinwire.models import TextGenerator
 from thinwire.models.generate import StageMemoryError
+from thinwire.models.generate.messages import Sampling
 from thinwire.utils.json_records import parse_record
 
 #: Has the server's port and its secret. Unlike the job, it does not reach other machines.
@@ -36,9 +37,7 @@ class Order:
     prompt: Sequence[int] = ()
     max_tokens: int = 0
     ends: Sequence[int] = ()
-    temperature: float = 0.0
-    top_p: float = 1.0
-    seed: int = 0
+    sampling: Sampling = Sampling()  # noqa: RUF009  It is frozen.
     is_base: bool = False
 
 
@@ -57,7 +56,7 @@ def answer_orders(generator: TextGenerator, has_base: bool, context: int) -> Non
             if order.is_base != is_base:
                 is_base = order.is_base
                 generator.switch_weights(is_base)
-            generator.set_sampling(order.temperature, order.top_p, order.seed)
+            generator.set_sampling(order.sampling)
             prompt = torch.tensor(order.prompt)
             tokens = generator.tokens(
                 prompt, order.max_tokens, order.ends, progress=lambda _: orders.empty()

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 from thinwire.data.conversations import ASSISTANT, SYSTEM, TOOL, USER, Message, is_learned
 from thinwire.data.message_parts import REASONING
+from thinwire.tasks.pretrained.chats.control_tokens import ControlTokens
 from thinwire.tasks.pretrained.chats.image_tokens import ImageWriter, has_images
 from thinwire.utils.console.words import one_line
 
@@ -123,6 +124,7 @@ class ChatTemplate:
         follows_prompt: Whether an answer goes on with a thought that the generation prompt opens,
             and has its reasoning even if the template does not write that.
         images: Writes the images of chats.
+        controls: The tokens that the texts of messages must not become.
     """
 
     def __init__(
@@ -136,8 +138,10 @@ class ChatTemplate:
         arguments: Mapping[str, Any] | None = None,
         follows_prompt: bool = False,
         images: ImageWriter | None = None,
+        controls: ControlTokens | None = None,
     ) -> None:
         self._images = images
+        self._controls = controls
         self._tokenizer, self._eos = tokenizer, tokenizer.eos_token or ""
         self._keep_format, self._alias_reasoning = keep_format, alias_reasoning
         self._day = day
@@ -274,6 +278,22 @@ class ChatTemplate:
         tags = TAG.findall(_text_after(text[: answer.stop], _ANSWER))
         return tags[-1] if tags else None
 
+    def find_turn_tags(self) -> set[str] | None:
+        """Return the tags that close and open turns; None if the messages have to bring them."""
+        chat = [_ASKED, _ANSWERED, _make_message(USER, _NEXT)]
+        try:
+            text = self.render(chat)
+        except TemplateError:  # The first real chat reports it.
+            return set()
+        gaps = re.split(f"{_QUESTION}|{_ANSWER}|{_NEXT}", text)[1:3]
+        if not "".join(gaps[:1]).strip():
+            return None
+        tags = {tag for gap in gaps for tag in TAG.findall(gap)[:2]}
+        with contextlib.suppress(TemplateError):
+            with_system = self.render([_make_message(SYSTEM, _NAME), *chat])
+            tags |= {*TAG.findall(with_system)} - {*TAG.findall(text)}
+        return {tag for tag in tags if not _THOUGHT.match(tag)}
+
     # Calls of the transformers library.
 
     def _apply_template(self, messages: Sequence[Message], **options: Any) -> Any:
@@ -291,6 +311,10 @@ class ChatTemplate:
                 if has_images([message]):
                     parts = self._images.split_into_parts(message["content"])
                     chat[at] = chat[at] | {"content": parts}
+        if self._controls is not None:
+            chat = self._controls.escape_chat(chat)
+            tools = self._controls.escape_tools(tools)
+        if self._images is not None and has_images(messages):
             chat, tools = self._images.hide_typed_tokens([chat, tools])
         try:
             template = _pin_template_date(self._tokenizer.get_chat_template(tools=tools), self._day)
@@ -574,7 +598,12 @@ class ChatTemplate:
         """Return messages in whose contents the template finds no thought to remove."""
         if not self._strips_thoughts:
             return messages
-        return [m | {"content": m["content"].replace(_THOUGHT_END, _HIDDEN_END)} for m in messages]
+        hidden = [*messages]
+        for at, message in enumerate(messages):
+            if message["role"] == ASSISTANT:
+                text = message["content"].replace(_THOUGHT_END, _HIDDEN_END)
+                hidden[at] = message | {"content": text}
+        return hidden
 
     def _split_at_answers(self, messages: Sequence[Message]) -> Iterator[tuple[str, range]]:
         """Cut the text of a chat into pieces, each with the indices of the answers in it."""

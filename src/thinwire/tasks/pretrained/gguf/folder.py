@@ -58,7 +58,7 @@ def write_gguf_folder(
     if alpha is None:
         path = out / f"model-{dtype}.gguf"
         metadata = {"general.type": "model", **model.metadata, **vocabulary.metadata, **templates}
-        metadata |= general_metadata(trained.base, tokenizer.source)
+        metadata |= general_metadata(trained.base, setup.sampling)
         layout, tensors, mxfp4 = merged.layout, iter(merged), merged.list_mxfp4()
         changed = merged.list_trained()
         needs.add_download(trained.base, trained.list_base_tensors(merged.sources))

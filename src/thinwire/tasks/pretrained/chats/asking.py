@@ -1,0 +1,204 @@
+"""Asks a model as its record says: turns a chat into tokens, and reads the reply."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import itertools
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from thinwire.config.chat_setup import ChatSetup
+from thinwire.config.config import Config
+from thinwire.data.conversations import SYSTEM, TOOL, USER, Message
+from thinwire.data.record import Record
+from thinwire.tasks.pretrained.chats import grammars, reply_marks, tool_calls
+from thinwire.tasks.pretrained.chats.chat_setup import load_chat_setup
+from thinwire.tasks.pretrained.chats.constraint import Vocabulary
+from thinwire.tasks.pretrained.chats.rendering import ChatTemplate, TemplateError
+from thinwire.tasks.pretrained.chats.tool_calls import CallFormat, Tools
+from thinwire.tasks.pretrained.tokens import Mode, Tokenizer
+from thinwire.tasks.replies import ReplyMarks, ReplyReader, squeeze
+
+_EFFORT = "reasoning_effort"
+_EFFORTS = ("none", "minimal", "low", "medium", "high", "xhigh", "max")
+_SYSTEM_MARK = "probe4x7s"
+
+
+class Asker:
+    """Asks the model that has this tokenizer and this record.
+
+    Attributes:
+        system: The system prompt of the chats that have none. At first it is the record's.
+    """
+
+    def __init__(self, tokenizer: Tokenizer, setup: ChatSetup) -> None:
+        self.tokenizer = tokenizer
+        self.setup = setup
+        self.system = setup.system
+
+    @classmethod
+    def of_run(cls, config: Config, folder: Path, tokenizer: Tokenizer | None = None) -> Asker:
+        """Return the asker of the run in ``folder``; ``tokenizer`` is ``Tokenizer.of_run``."""
+        tokenizer = tokenizer or Tokenizer.of_run(config, folder)
+        return cls(tokenizer, load_chat_setup(config, folder, tokenizer))
+
+    def encode_chat(
+        self,
+        messages: Sequence[Message],
+        tools: Tools = (),
+        arguments: Mapping[str, Any] | None = None,
+        images: Sequence[Any] = (),
+    ) -> list[int]:
+        """Return the tokens after which the model answers. Raises ConfigError.
+
+        Args:
+            messages: The chat. An empty system message stands for none.
+            tools: The tools that the model is shown.
+            arguments: Arguments for the template, which go before the record's.
+            images: The files that the messages have marks for, which the tokenizer knows.
+        """
+        arguments = self.tokenizer.complete_arguments(arguments or {})
+        template = self.tokenizer.get_template(arguments)
+        if all(message["role"] != SYSTEM for message in messages):
+            messages = [{"role": SYSTEM, "content": self.system}, *messages]
+        messages = [m for m in messages if m["role"] != SYSTEM or m["content"]]
+        uses_tools = any(m["role"] == TOOL or "tool_calls" in m for m in messages)
+        if uses_tools and not tool_calls.writes_calls(template):
+            messages = _write_calls_as_text(messages)
+        tools = _describe_tools(template, tools)
+        messages = _place_system_messages(template, messages, tools)
+        chat = Record(_add_tools(messages, tools), None, "the chat", images=tuple(images))
+        # The template decides which of the earlier thoughts stay.
+        return self.tokenizer.encode_prompt(chat, len(messages), Mode(arguments, thinks=True))
+
+    def translate_effort(self, effort: str) -> dict[str, Any]:
+        """Return the template's arguments that come nearest to an effort of OpenAI's API."""
+        thinking = self.tokenizer.thinking
+        if effort == _EFFORTS[0] and thinking is not None and thinking.switch is not None:
+            return thinking.arguments_for(False)
+        if _EFFORT not in str(self.setup.template):
+            return {}
+        place = _EFFORTS.index(effort) if effort in _EFFORTS else len(_EFFORTS) // 2
+        # Of two that are equally near, the higher one comes first.
+        others = sorted(_EFFORTS[:0:-1], key=lambda other: abs(_EFFORTS.index(other) - place))
+        for word in (effort, *others):
+            template = self.tokenizer.get_template(self.tokenizer.arguments | {_EFFORT: word})
+            if template.has_prompt([{"role": USER, "content": "a"}]):
+                return {_EFFORT: word}
+        return {}
+
+    @functools.cached_property
+    def call_format(self) -> CallFormat | None:
+        """The format in which the model calls tools by itself, if it does."""
+        return CallFormat.find(self.tokenizer.hf, self.tokenizer.template, self._marks)
+
+    def read_reply(
+        self, prompt: Sequence[int], tools: Tools = (), stop_strings: Sequence[str] = ()
+    ) -> ReplyReader:
+        """Return the reader of the reply to a prompt, which may call these ``tools``."""
+        hf = self.tokenizer.hf
+        marks = reply_marks.follow_prompt(self._call_marks if tools else self._marks, hf, prompt)
+        parse = functools.partial(self._calls.parse, tools=tools) if tools else None
+        return ReplyReader(hf.decode, marks, parse_calls=parse, stop_strings=stop_strings)
+
+    def write_grammar(
+        self, prompt: Sequence[int], schema: Mapping[str, Any] | None, tools: Tools
+    ) -> grammars.Grammar:
+        """Return the grammar of a reply that follows ``schema``, or calls one of the ``tools``.
+
+        Raises:
+            ConfigError: It can't be enforced.
+        """
+        hf = self.tokenizer.hf
+        marks = reply_marks.follow_prompt(self._marks, hf, prompt)
+        tail = reply_marks.decode_tail(hf, prompt)
+        source = str(self.setup.template)
+        thought = marks.opened or next((x for x in marks.thoughts if x.end in source), None)
+        if thought is not None and tail.endswith(squeeze(thought.end)):  # Thinking is off.
+            thought = None
+        calls = self._calls if tools else None
+        grammar = grammars.write_grammar(marks, thought, schema, calls, tools)
+        self.vocabulary.check_grammar(grammar)
+        return grammar
+
+    @functools.cached_property
+    def vocabulary(self) -> Vocabulary:
+        """The tokens as grammars see them. Raises ConfigError."""
+        marks = self._call_marks
+        return Vocabulary(self.tokenizer.hf, marks.stop_tokens, marks.skipped_tokens)
+
+    @functools.cached_property
+    def _marks(self) -> ReplyMarks:
+        tokenizer = self.tokenizer
+        return reply_marks.probe_marks(tokenizer.hf, tokenizer.template, self.setup.stop_tokens)
+
+    @functools.cached_property
+    def _calls(self) -> CallFormat:
+        return self.call_format or CallFormat.make_plain(self.tokenizer.hf)
+
+    @functools.cached_property
+    def _call_marks(self) -> ReplyMarks:
+        calls = self._calls
+        marks = dataclasses.replace(self._marks, calls=calls.marks, preamble=calls.preamble)
+        return reply_marks.sort_specials(marks, self.tokenizer.hf, calls.samples.texts)
+
+
+def _add_tools(messages: Sequence[Message], tools: Tools) -> list[Message]:
+    first, *others = messages
+    return [first | {"tools": [*tools]} if tools else first, *others]
+
+
+def _describe_tools(template: ChatTemplate, tools: Tools) -> Tools:
+    """Return the tools, with empty descriptions and parameters if the template needs these."""
+    if not tools or template.has_prompt(_add_tools([{"role": USER, "content": "a"}], tools)):
+        return tools
+    defaults = {"description": "", "parameters": {"type": "object", "properties": {}}}
+    return [{**tool, "function": defaults | tool["function"]} for tool in tools]
+
+
+def _write_calls_as_text(messages: Sequence[Message]) -> list[Message]:
+    """Return a chat in which answers have their calls as text, and the user gives the results."""
+    written = []
+    for is_result, group in itertools.groupby(messages, lambda message: message["role"] == TOOL):
+        if is_result:
+            written.append({"role": USER, "content": _join_contents([*group])})
+            continue
+        for message in map(dict, group):
+            functions = (call["function"] for call in message.pop("tool_calls", ()))
+            calls = [tool_calls.write_plain_call(x["name"], x["arguments"]) for x in functions]
+            text = "\n".join(filter(None, [message["content"], *calls]))
+            written.append(message | {"content": text})
+    return written
+
+
+def _place_system_messages(
+    template: ChatTemplate, messages: Sequence[Message], tools: Tools
+) -> Sequence[Message]:
+    """Return a chat whose system messages are where the template writes them all."""
+    systems = [message for message in messages if message["role"] == SYSTEM]
+    if not systems or _writes_systems(template, messages, tools):
+        return messages
+    others = [message for message in messages if message["role"] != SYSTEM]
+    joined = [{"role": SYSTEM, "content": _join_contents(systems)}, *others]
+    if _writes_systems(template, joined, tools):
+        return joined
+    # The template knows no system messages, or refuses the chat for a reason that it will name.
+    if others[0]["role"] == USER:
+        return [others[0] | {"content": _join_contents([*systems, others[0]])}, *others[1:]]
+    return [{"role": USER, "content": _join_contents(systems)}, *others]
+
+
+def _writes_systems(template: ChatTemplate, messages: Sequence[Message], tools: Tools) -> bool:
+    marks = {at: f"{_SYSTEM_MARK}{at}s" for at, m in enumerate(messages) if m["role"] == SYSTEM}
+    marked = [m | {"content": m["content"] + marks.get(at, "")} for at, m in enumerate(messages)]
+    with contextlib.suppress(TemplateError):
+        text = template.render(_add_tools(marked, tools), prompt=True)
+        return all(mark in text for mark in marks.values())
+    return False
+
+
+def _join_contents(messages: Sequence[Message]) -> str:
+    return "\n\n".join(message["content"] for message in messages)
