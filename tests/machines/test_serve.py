@@ -31,7 +31,6 @@ from thinwire.train.jobs.serve import answer_orders
 
 HELLO = [{"role": "user", "content": "Hello"}]
 CONTEXT = 1900  # that the scripted ranks announce
-NO_THINKING = {"enable_thinking": False}
 PATH = "/v1/chat/completions"
 PARAMETERS = {"city": {"type": "string", "description": "a"}}
 PARAMETERS |= {"days": {"type": "integer", "description": "b"}}
@@ -425,17 +424,6 @@ def test_a_conversation_gets_the_answers_of_transformers_and_reuses_the_cache(tm
         greedy = server.create().choices[0].message.content
         assert sample(top_p=1e-300) == sample(extra_body={"top_k": 1}) == greedy
 
-        city = {"enum": ["Oslo", "Köln"]}
-        schema = {"type": "object", "properties": {"city": city}, "required": ["city"]}
-        schema["additionalProperties"] = False
-        fields = {"max_tokens": 300, "extra_body": {"chat_template_kwargs": NO_THINKING}}
-        shape = {"type": "json_schema", "json_schema": {"name": "a", "schema": schema}}
-        jsonschema.validate(json.loads(sample(response_format=shape, **fields)), schema)
-        tools = [{"type": "function", "function": FUNCTION | {"parameters": schema}}]
-        (call,) = server.collect(tools=tools, tool_choice="required", **fields).message.tool_calls
-        jsonschema.validate(json.loads(call.function.arguments), schema)
-        assert server.create().choices[0].message.content == greedy
-
         asking = {
             "Origin": "https://example.org",
             "Access-Control-Request-Headers": "authorization",
@@ -444,6 +432,27 @@ def test_a_conversation_gets_the_answers_of_transformers_and_reuses_the_cache(tm
             response = connection.getresponse()
             assert response.status == 204
             assert response.headers["Access-Control-Allow-Headers"] == "authorization"
+
+
+@pytest.mark.long
+def test_the_last_stage_keeps_a_random_model_within_a_schema(tmp_path):
+    todays.save("qwen3", tmp_path / "model", num_hidden_layers=2)
+    city = {"enum": ["Oslo", "Köln"]}
+    schema = {"type": "object", "properties": {"city": city}, "required": ["city"]}
+    schema["additionalProperties"] = False
+    shape = {"type": "json_schema", "json_schema": {"name": "a", "schema": schema}}
+    tools = [{"type": "function", "function": FUNCTION | {"parameters": schema}}]
+    fields = {"temperature": 1, "extra_body": {"chat_template_kwargs": {"enable_thinking": False}}}
+    with forks.thinwire("serve", "model", "--port=0", "--nproc=2", cwd=tmp_path) as process:
+        server = Endpoint(process, tmp_path)
+        before = server.create(max_tokens=8).choices[0].message.content
+        for _ in range(3):
+            message = server.collect(response_format=shape, **fields).message
+            jsonschema.validate(json.loads(message.content), schema)
+            message = server.collect(tools=tools, tool_choice="required", **fields).message
+            (call,) = message.tool_calls
+            jsonschema.validate(json.loads(call.function.arguments), schema)
+        assert server.create(max_tokens=8).choices[0].message.content == before
 
 
 @pytest.mark.long

@@ -14,10 +14,12 @@ from thinwire.models.generate.messages import (
     Capacity,
     Opening,
     Piece,
+    Prompts,
     Sampling,
     decode_message,
     encode_message,
 )
+from thinwire.models.generate.sampling import Sampler
 from thinwire.models.generate.worker import Worker
 from thinwire.models.images.table import FIRST_ID
 from thinwire.tools.check.ranks import DEADLINE, together
@@ -83,6 +85,19 @@ def test_tokens_are_as_frequent_as_temperature_and_top_p_say(temperature, top_p,
     shares = sampled(1000, temperature=temperature, top_p=top_p).bincount(minlength=3) / 1000
     expected = torch.tensor(weights) / sum(weights)
     torch.testing.assert_close(shares, expected, rtol=0, atol=0.05)  # three standard deviations
+
+
+def test_top_k_top_p_and_min_p_keep_the_tokens_of_transformers():
+    import transformers
+
+    logits = 2 * torch.randn(1, 30, generator=torch.Generator().manual_seed(0))
+    for top_k, top_p, min_p in [(3, 1.0, 0.0), (8, 0.8, 0.0), (20, 0.95, 0.3)]:
+        expected = transformers.TopKLogitsWarper(top_k)(None, logits)
+        expected = transformers.TopPLogitsWarper(top_p)(None, expected)
+        expected = transformers.MinPLogitsWarper(min_p)(None, expected)
+        sampler = Sampler(Sampling(1.0, top_p, 0, top_k, min_p))
+        drawn = {sampler.sample_token(logits[0]) for _ in range(300)}
+        assert drawn == {*expected[0].isfinite().nonzero().flatten().tolist()}
 
 
 def test_the_seed_decides_the_sample():
@@ -254,7 +269,7 @@ def test_any_damage_of_a_message_is_taken_or_refused():
     raw = tw.codec("raw")
     states = torch.ones(1, 2, VOCABULARY)
     messages = [Opening(1, 2), Piece(2, True, inputs=states), Capacity(9, inputs=states)]
-    messages += [Sampling(1.0, 0.5, 0)]
+    messages += [Sampling(1.0, 0.5, 0, grammar="{}"), Prompts(3, [2, 0, 1])]
     refused = 0
     for _ in range(500):
         worker = Worker(counting(1, 2), Sampling(0.0, 1.0, 0), None)
@@ -275,7 +290,7 @@ def test_any_damage_of_a_message_is_taken_or_refused():
     [
         (bytes(5), "5 bytes, less than a header"),
         (bytes([1]) + bytes(15), "another version: 1"),
-        (bytes([2, 2]) + bytes(14), "is damaged"),
+        (bytes([3, 2]) + bytes(14), "is damaged"),
     ],
 )
 def test_a_corrupt_reply_is_refused(reply, message):

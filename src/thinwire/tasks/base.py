@@ -502,7 +502,7 @@ class GenerationSetup(ABC):
     @property
     def asker(self) -> Asker:
         """Asks the model with chats. Raises ConfigError."""
-        raise ConfigError("this model has no chat template; try it with thinwire generate")
+        raise ConfigError("this model has no chat template; use thinwire generate without --chat")
 
     def show_images(self, chat: Record) -> ImageSet:
         """Let the asker write the images of a chat, and return them. Raises ConfigError."""

@@ -13,6 +13,8 @@ import transformers
 import thinwire as tw
 from tests.models import saved
 from thinwire.config import by_name
+from thinwire.models.generate.batches import answer_batch
+from thinwire.models.generate.messages import Sampling
 from thinwire.network import MemoryTransport
 from thinwire.tasks.pretrained.generation import PretrainedGeneration
 from thinwire.tasks.pretrained.seq2seq_model import Seq2SeqGeneration
@@ -90,6 +92,18 @@ def test_logits_processors_apply(tmp_path: Path, stages: int) -> None:
     assert found == expected(model) != plain
 
 
+def test_each_prompt_of_a_batch_has_its_own_logits_processors(tmp_path: Path) -> None:
+    model = model_in(tmp_path)
+    model.generation_config.update(repetition_penalty=3.0, eos_token_id=None)
+    processor_for = generation_of(tmp_path, model).processor_for
+    generator = tw.TextGenerator(tw.split(model, 1)[0], processor_for=processor_for)
+    prompts = {0: [7, 8], 1: [9, 9, 10, 11, 12], 2: [8, 7, 13]}
+    answers = answer_batch(generator, prompts, lambda number, tokens: len(tokens) == MOST)
+    for number, prompt in prompts.items():
+        text = model.generate(torch.tensor([prompt]), max_new_tokens=MOST, do_sample=False)
+        assert answers[number] == text[0, len(prompt) :].tolist()
+
+
 @pytest.mark.parametrize("stages", [1, 3])
 def test_long_rope_changes_its_factors(tmp_path: Path, stages: int) -> None:
     model = model_in(
@@ -110,9 +124,7 @@ def test_an_encoder_decoder_stops_at_every_stop_token(tmp_path: Path) -> None:
     model.generation_config.eos_token_id = [2, expected(model)[3]]
     generation = generation_of(tmp_path, model, "seq2seq")
     generation.model.build_stages([0])
-    found = generation.make_local_generator(0.0, 1.0, 0).tokens(
-        PROMPT, MOST, generation.stop_tokens
-    )
+    found = generation.make_local_generator(Sampling()).tokens(PROMPT, MOST, generation.stop_tokens)
     assert [token.id for token in found] == expected(model)
 
 
@@ -120,7 +132,7 @@ def test_a_chat_ends_with_the_tag_of_its_template(tmp_path: Path) -> None:
     model = model_in(tmp_path)
     (tmp_path / "chat_template.jinja").write_text(saved.TEMPLATE.replace("</s>", "<unk>"))
     generation = generation_of(tmp_path, model)
-    assert (generation.stop_tokens(True), generation.stop_tokens) == ({2, 3}, {2})
+    assert ({*generation.asker.setup.stop_tokens}, generation.stop_tokens) == ({2, 3}, {2})
 
 
 def test_ignored_settings_are_named(tmp_path: Path) -> None:

@@ -29,7 +29,7 @@ PIECES = [
 KEYS = ["text", "Größe", "content-type", "first name", "城市", "a.b", "n1"]
 NAMES = ["weather", "get-docs", "files.read_all"]
 #: Texts that end a value or a call in some format, as docs/reference/serve.md lists them.
-AMBIGUOUS = re.compile(r"</(function|arg_value)>.*</tool_call>", re.DOTALL)
+AMBIGUOUS = re.compile(r"(</parameter>|</arg_value>)+\s*(?=</function>|</tool_call>)")
 
 
 def draw_value(draw, depth=0):
@@ -46,7 +46,7 @@ def draw_value(draw, depth=0):
     if kind in values:
         return values[kind], schema
     text = "".join(draw.choices(PIECES, k=draw.randrange(5)))
-    return AMBIGUOUS.sub("", text), schema | {"type": "string"}
+    return AMBIGUOUS.sub("a", text), schema | {"type": "string"}
 
 
 def draw_call(draw, name):
@@ -149,7 +149,7 @@ def sample_reply(asker, schema, tools, seed, prefer=None, **arguments):
     prompt = asker.encode_chat(QUESTION, tools, arguments)
     grammar = json.dumps(vars(asker.write_grammar(prompt, schema, tools)))
     sampler = Sampler(Sampling(1.0, seed=seed), asker.vocabulary.make_constraint(grammar))
-    reader = asker.read_reply(prompt, tools)
+    reader = asker.read_reply(prompt, tools, has_grammar=True)
     generator = torch.Generator().manual_seed(seed)
     while not reader.has_ended:
         assert len(reader.tokens) < 1500

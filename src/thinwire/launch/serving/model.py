@@ -63,7 +63,8 @@ class ServedModel:
             if note not in self._shown_notes and len(self._shown_notes) < _MAX_NOTES:
                 self._shown_notes.add(note)
                 notify(printable(f"note: {note}"))
-        return Answer(chat, name, order, self._asker.read_reply(prompt, tools, chat.stop))
+        reader = self._asker.read_reply(prompt, tools, chat.stop, has_grammar="grammar" in values)
+        return Answer(chat, name, order, reader)
 
     def _fit_to_model(self, chat: ChatRequest) -> ChatRequest:
         """Return a request with the tools and the template's arguments that the model takes."""

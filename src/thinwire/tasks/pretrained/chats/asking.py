@@ -96,11 +96,19 @@ class Asker:
         return CallFormat.find(self.tokenizer.hf, self.tokenizer.template, self._marks)
 
     def read_reply(
-        self, prompt: Sequence[int], tools: Tools = (), stop_strings: Sequence[str] = ()
+        self,
+        prompt: Sequence[int],
+        tools: Tools = (),
+        stop_strings: Sequence[str] = (),
+        has_grammar: bool = False,
     ) -> ReplyReader:
         """Return the reader of the reply to a prompt, which may call these ``tools``."""
         hf = self.tokenizer.hf
-        marks = reply_marks.follow_prompt(self._call_marks if tools else self._marks, hf, prompt)
+        marks = self._call_marks if tools else self._marks
+        if has_grammar:  # The answer must keep each token that the grammar has counted.
+            skipped = self._call_marks.skipped_tokens
+            marks = dataclasses.replace(marks, specials=(), skipped_tokens=skipped)
+        marks = reply_marks.follow_prompt(marks, hf, prompt)
         parse = functools.partial(self._calls.parse, tools=tools) if tools else None
         return ReplyReader(hf.decode, marks, parse_calls=parse, stop_strings=stop_strings)
 

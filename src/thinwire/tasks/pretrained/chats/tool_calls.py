@@ -79,6 +79,7 @@ def _describe_calls(opening: str, closing: str, content: str, **arguments: Any) 
 
 
 def _skip_strings(string: str, closing: str) -> str:
+    """Return a pattern that finds ``closing`` only outside of the matches of ``string``."""
     return f"{string}(*SKIP)(*FAIL)|{closing}"
 
 
@@ -93,7 +94,10 @@ _SYNTAXES = (
     _Syntax(
         _describe_calls(
             r"<tool_call>\s*<function=(?P<name>[^>\n]+)>",
-            r"</function>\s*</tool_call>",
+            _skip_strings(
+                r"<parameter=(?s:.*?)</parameter>(?=\s*(?:<parameter=|</function>))",
+                r"</function>\s*</tool_call>",
+            ),
             "xml-inline",
             tag_pattern=r"<parameter=(?P<key>[^>\n]+)>\n?(?P<value>.*?)\n?"
             r"(?:</parameter>(?=\s*(?:<parameter=|\Z))|\Z)",
@@ -104,7 +108,9 @@ _SYNTAXES = (
     _Syntax(
         _describe_calls(
             r"<tool_call>\s*(?P<name>[^<\s{]+)\s*(?=<arg_key>|</tool_call>)",
-            _skip_strings(r"<arg_value>(?s:.*?)</arg_value>", "</tool_call>"),
+            _skip_strings(
+                r"<arg_value>(?s:.*?)</arg_value>(?=\s*(?:<arg_key>|</tool_call>))", "</tool_call>"
+            ),
             "xml-inline",
             tag_pattern=r"<arg_key>(?P<key>.*?)</arg_key>\s*<arg_value>(?P<value>.*?)"
             r"(?:</arg_value>(?=\s*(?:<arg_key>|\Z))|\Z)",
