@@ -23,6 +23,7 @@ from thinwire.data.conversations import ASSISTANT, SYSTEM, TOOL, USER, Message, 
 from thinwire.data.message_parts import REASONING
 from thinwire.tasks.pretrained.chats.control_tokens import ControlTokens
 from thinwire.tasks.pretrained.chats.image_tokens import ImageWriter, has_images
+from thinwire.tasks.replies import TAG
 from thinwire.utils.console.words import one_line
 
 # The words of probes have nine letters and digits, which Mistral asks of the id of a call.
@@ -35,7 +36,6 @@ _ANSWERED: Message = {"role": ASSISTANT, "content": _ANSWER}
 _CALLED: Message = {"role": ASSISTANT, "content": "", "tool_calls": [_CALL]}
 
 _PLACEHOLDER = re.compile(r"probe5x7q(\d+)q")
-TAG = re.compile(r"<[^<>\s]+>|\[[^\[\]\s]+\]")
 _THOUGHT = re.compile(r"<[^<>\s]*think[^<>\s]*>|\[/?THINK\]|<\|channel>")
 _THOUGHT_END, _HIDDEN_END = "</think>", "probe6x7q"
 _OPEN_THOUGHT = re.compile(r"<([^<>\s/|]*think[^<>\s/|]*)>\s*")

@@ -14,8 +14,9 @@ import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from thinwire.tasks.pretrained.chats.rendering import TAG, common_prefix_length, overlap_mask
+from thinwire.tasks.pretrained.chats.rendering import common_prefix_length, overlap_mask
 from thinwire.tasks.pretrained.chats.turns import Turn
+from thinwire.tasks.replies import TAG
 from thinwire.utils.console.words import counted
 
 #: A row may cost so many times the tokens that its chat has.
