@@ -107,6 +107,14 @@ build/triton/installed: requirements/triton.txt | $(VENV)/installed-dev
 	$(INSTALL) --no-deps --target $(@D) --requirement $<
 	touch $@
 
+# The newest releases of clients of `thinwire serve`, without thinwire.
+build/clients/installed:
+	$(CHECK_PYTHON)
+	$(PYTHON) -m venv --clear $(@D)
+	$(@D)/bin/pip install --no-input --prefer-binary --no-compile \
+		openai litellm llm 'pydantic-ai-slim[openai]' openai-agents
+	touch $@
+
 # Environments with other releases, in which the tests find thinwire on PYTHONPATH.
 FOR_TESTS = hypothesis pytest pytest-timeout $$($(PYTHON) -c 'import tomllib; \
 	print(*tomllib.load(open("pyproject.toml", "rb"))["project"]["dependencies"])')

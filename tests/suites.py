@@ -148,6 +148,13 @@ SUITES = {
         turns=(6,),
         is_light=True,
     ),
+    "clients": Suite(
+        "five published clients of OpenAI's API against serve; it needs root",
+        "tests/clients/suite.py",
+        needs="build/clients/installed",
+        turns=(2,),
+        is_light=True,
+    ),
     "combinations": Suite(
         "each allowed pair of distributed features",
         f"{BOTH_CORES} tests/combinations.py",
