@@ -67,14 +67,14 @@ def save_scripted_model(folder: Path) -> None:
 
     # A cue outweighs the earlier ones in a prompt of any length, and a fixed successor all cues.
     head = model.lm_head.weight
-    for rank, (cue, reply) in enumerate(REPLIES.items()):
+    for rank, (cue, reply) in enumerate(REPLIES.items(), start=1):
         head[ids[reply], width + dimensions[cue]] = 1e4**rank
-    certain = 1e4 ** len(REPLIES)
+    certain = 1e4 ** (len(REPLIES) + 1)
     head[ids[THOUGHT[0]], 0] = certain
     endings = [(reply, tokenizer.eos_token) for reply in REPLIES.values()]
     for text, successor in [*itertools.pairwise(THOUGHT), *endings]:
         head[ids[successor], dimensions[text]] = certain
-    head[ids["}"], 0] = 1  # Otherwise it adds keys for ever to an object that allows any.
+    head[ids["}"], 0] = 10  # Otherwise it adds keys for ever to an object that allows any.
     model.save_pretrained(folder)
 
 
