@@ -18,10 +18,11 @@ from functools import partial
 from pathlib import Path
 
 import huggingface_hub
+import openai
 import psutil
 
 from tests import forks
-from tests.network.nets import Net
+from tests.network.nets import Net, Site
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 CHATS = Path(__file__).parents[2] / "examples/chats.jsonl"
@@ -46,15 +47,29 @@ def chat() -> None:
     exec_command("chat", "run", "--nodes=2", f"--tokens={TOKENS}", "--json")
 
 
+def make_hosts(net: Net) -> tuple[Site, Site]:
+    """Return the host that serves, and one that reaches it at 20 Mbit/s."""
+    # The hosts have no way to the hub.
+    huggingface_hub.snapshot_download(MODEL, allow_patterns=["*.json", "*.txt", "*.safetensors"])
+    office = net.public("office")
+    attic = net.home("attic")
+    attic.shape("20mbit", "20mbit")
+    return office, attic
+
+
+def make_client() -> openai.OpenAI:
+    http_client = openai.DefaultHttpxClient(trust_env=False)
+    return openai.OpenAI(base_url="http://127.0.0.1:8000/v1", api_key="-", http_client=http_client)
+
+
+def compute_rate(turns: list[dict]) -> float:
+    """Return the tokens a second."""
+    return sum(turn["tokens"] for turn in turns) / sum(turn["seconds"] for turn in turns)
+
+
 def converse(stream: bool) -> None:
     """Print the turns of the same conversation, with the seconds that the client has waited."""
-    import openai
-
-    http_client = openai.DefaultHttpxClient(trust_env=False)
-    client = openai.OpenAI(
-        base_url="http://127.0.0.1:8000/v1", api_key="-", http_client=http_client
-    )
-    create = partial(client.chat.completions.create, max_tokens=TOKENS)
+    create = partial(make_client().chat.completions.create, max_tokens=TOKENS)
     # This warms up, and empties the caches.
     create(model="base", messages=[{"role": "user", "content": "Hello"}], max_tokens=1)
     messages = []
@@ -89,13 +104,9 @@ def measure_idle(pid: int) -> float:
 
 
 def main() -> None:
-    # The hosts have no way to the hub.
-    huggingface_hub.snapshot_download(MODEL, allow_patterns=["*.json", "*.txt", "*.safetensors"])
     results: dict[str, list[dict]] = {"chat": [], "streamed": [], "whole": []}
     with tempfile.TemporaryDirectory() as folder, Net(Path(folder)) as net:
-        office = net.public("office")
-        attic = net.home("attic")
-        attic.shape("20mbit", "20mbit")
+        office, attic = make_hosts(net)
         words = [MODEL, str(CHATS), "--nodes=2", "--parallel.pipeline=2", "--train.examples=0"]
         training = office.typed("finetune", *words, "--steps=3", "--out=run", **ENVIRONMENT)
         line = office.shows(r"thinwire (join .*)\n", 120)[1]
@@ -113,7 +124,7 @@ def main() -> None:
         time.sleep(5)
         idle = measure_idle(staying.pid)
     for name, turns in results.items():
-        rate = sum(turn["tokens"] for turn in turns) / sum(turn["seconds"] for turn in turns)
+        rate = compute_rate(turns)
         pairs = zip(turns, results["chat"], strict=True)
         equal = sum(turn["text"] == expected["text"] for turn, expected in pairs)
         print(f"{name}: {rate:.2f} tokens a second; {equal} of {len(turns)} answers are chat's")
