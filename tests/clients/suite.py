@@ -74,7 +74,6 @@ def save_scripted_model(folder: Path) -> None:
     endings = [(reply, tokenizer.eos_token) for reply in REPLIES.values()]
     for text, successor in [*itertools.pairwise(THOUGHT), *endings]:
         head[ids[successor], dimensions[text]] = certain
-    head[ids["}"], 0] = 10  # Otherwise it adds keys for ever to an object that allows any.
     model.save_pretrained(folder)
 
 

@@ -33,6 +33,21 @@ def test_no_system_message_and_no_result_is_lost(name):
             assert message["content"] in text
 
 
+@pytest.mark.parametrize("name", ["gptoss", "gemma4_v10", "llama3_1"])
+def test_a_template_shows_all_earlier_calls_and_the_types_behind_references(name):
+    asker = askers.build(name)
+    trip = {"type": "object", "properties": {"nights": {"type": "integer"}}}
+    trip["properties"]["next"] = {"$ref": "#/$defs/Trip"}
+    optional = {"anyOf": [{"$ref": "#/$defs/Trip"}, {"type": "null"}]}
+    parameters = {"type": "object", "properties": {"trip": optional}, "$defs": {"Trip": trip}}
+    tool = {"type": "function", "function": {"name": "look", "parameters": parameters}}
+    calls = [CALL | {"function": {"name": "look", "arguments": {"at": x}}} for x in ("Ulm", "Rio")]
+    chat = [say("user", "Hi"), say("assistant", "So.", reasoning_content="Hm.", tool_calls=calls)]
+    chat += [say("tool", text, tool_call_id=CALL["id"]) for text in ("Rain", "Sun")]
+    text = asker.tokenizer.hf.decode(asker.encode_chat(chat, [tool]))
+    assert all(word in text for word in ("nights", "Ulm", "Rio", "Rain", "Sun"))
+
+
 def test_a_template_that_takes_all_system_messages_gets_them_as_they_are():
     asker = askers.build("qwen3")
     chat = [say("system", "One."), say("system", "Two."), say("user", "Hi"), say("system", "Go.")]

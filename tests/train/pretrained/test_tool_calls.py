@@ -129,7 +129,6 @@ PLACE = {
     "type": "object",
     "properties": {"floor": {"type": "integer", "minimum": 0, "maximum": 9}, "room": SHORT},
     "required": ["floor"],
-    "additionalProperties": False,
 }
 BOUNDED = {
     "where": {"$ref": "#/$defs/Place"},
@@ -176,6 +175,7 @@ def test_any_model_makes_a_required_call_and_follows_a_schema(name, tags):
         assert reply.answer == ""
         reply = sample_reply(asker, SCHEMA, [], seed, **arguments)
         jsonschema.validate(json.loads(reply.answer), SCHEMA)
+        assert json.loads(reply.answer).get("where", {}).keys() <= PLACE["properties"].keys()
 
 
 @pytest.mark.parametrize("name", askers.FAMILIES)

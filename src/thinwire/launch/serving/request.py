@@ -58,7 +58,7 @@ class ApiError(Exception):
 
 def refuse(field: str, reason: str) -> ApiError:
     """Return the error for a field with a bad value."""
-    return ApiError(400, f"'{field}' {reason}.", field)
+    return ApiError(400, f"'{field}' {reason.rstrip('.')}.", field)
 
 
 def refuse_length(limit: str) -> ApiError:

@@ -102,14 +102,15 @@ class PretrainedGeneration(GenerationSetup):
         self.sampling = read_sampling(source)
         settings = GenerationSettings(model.base, source)
         self.notes = settings.notes
-        self._follow_settings(model.base, settings)
+        self.follow_settings(model.base, settings)
         # A text ends where ``generate`` stops, and at the token that training ends it with, which
         # ``Trainer`` and TRL add to those.
         eos = settings.config.eos_token_id
         stops = {*(eos if isinstance(eos, list) else [eos]), self._tokenizer.eos_id}
         self.stop_tokens = {token for token in stops if token is not None}
 
-    def _follow_settings(self, hf_model: Any, settings: GenerationSettings) -> None:
+    def follow_settings(self, hf_model: Any, settings: GenerationSettings) -> None:
+        """Let generation with a model of transformers follow its settings."""
         self.processor_for = settings.find_processors()
 
     @functools.cached_property

@@ -35,7 +35,7 @@ class Seq2SeqGeneration(PretrainedGeneration):
 
     continues = False
 
-    def _follow_settings(self, hf_model: Any, settings: GenerationSettings) -> None:
+    def follow_settings(self, hf_model: Any, settings: GenerationSettings) -> None:
         hf_model.generation_config = settings.config  # Its own generate applies them.
 
     def make_local_generator(self, sampling: Sampling) -> Any:

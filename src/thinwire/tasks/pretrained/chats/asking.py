@@ -2,29 +2,26 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import functools
-import itertools
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from thinwire.config.chat_setup import ChatSetup
 from thinwire.config.config import Config
-from thinwire.data.conversations import SYSTEM, TOOL, USER, Message
+from thinwire.data.conversations import SYSTEM, USER, Message
 from thinwire.data.record import Record
-from thinwire.tasks.pretrained.chats import grammars, reply_marks, tool_calls
+from thinwire.tasks.pretrained.chats import grammars, reply_marks
 from thinwire.tasks.pretrained.chats.chat_setup import load_chat_setup
 from thinwire.tasks.pretrained.chats.constraint import Vocabulary
-from thinwire.tasks.pretrained.chats.rendering import ChatTemplate, TemplateError
+from thinwire.tasks.pretrained.chats.fitting import fit_chat
 from thinwire.tasks.pretrained.chats.tool_calls import CallFormat, Tools
 from thinwire.tasks.pretrained.tokens import Mode, Tokenizer
 from thinwire.tasks.replies import ReplyMarks, ReplyReader, squeeze
 
 _EFFORT = "reasoning_effort"
 _EFFORTS = ("none", "minimal", "low", "medium", "high", "xhigh", "max")
-_SYSTEM_MARK = "probe4x7s"
 
 
 class Asker:
@@ -65,12 +62,8 @@ class Asker:
         if all(message["role"] != SYSTEM for message in messages):
             messages = [{"role": SYSTEM, "content": self.system}, *messages]
         messages = [m for m in messages if m["role"] != SYSTEM or m["content"]]
-        uses_tools = any(m["role"] == TOOL or "tool_calls" in m for m in messages)
-        if uses_tools and not tool_calls.writes_calls(template):
-            messages = _write_calls_as_text(messages)
-        tools = _describe_tools(template, tools)
-        messages = _place_system_messages(template, messages, tools)
-        chat = Record(_add_tools(messages, tools), None, "the chat", images=tuple(images))
+        messages = fit_chat(template, messages, tools)
+        chat = Record(messages, None, "the chat", images=tuple(images))
         # The template decides which of the earlier thoughts stay.
         return self.tokenizer.encode_prompt(chat, len(messages), Mode(arguments, thinks=True))
 
@@ -152,61 +145,3 @@ class Asker:
         calls = self._calls
         marks = dataclasses.replace(self._marks, calls=calls.marks, preamble=calls.preamble)
         return reply_marks.sort_specials(marks, self.tokenizer.hf, calls.samples.texts)
-
-
-def _add_tools(messages: Sequence[Message], tools: Tools) -> list[Message]:
-    first, *others = messages
-    return [first | {"tools": [*tools]} if tools else first, *others]
-
-
-def _describe_tools(template: ChatTemplate, tools: Tools) -> Tools:
-    """Return the tools, with empty descriptions and parameters if the template needs these."""
-    if not tools or template.has_prompt(_add_tools([{"role": USER, "content": "a"}], tools)):
-        return tools
-    defaults = {"description": "", "parameters": {"type": "object", "properties": {}}}
-    return [{**tool, "function": defaults | tool["function"]} for tool in tools]
-
-
-def _write_calls_as_text(messages: Sequence[Message]) -> list[Message]:
-    """Return a chat in which answers have their calls as text, and the user gives the results."""
-    written = []
-    for is_result, group in itertools.groupby(messages, lambda message: message["role"] == TOOL):
-        if is_result:
-            written.append({"role": USER, "content": _join_contents([*group])})
-            continue
-        for message in map(dict, group):
-            functions = (call["function"] for call in message.pop("tool_calls", ()))
-            calls = [tool_calls.write_plain_call(x["name"], x["arguments"]) for x in functions]
-            text = "\n".join(filter(None, [message["content"], *calls]))
-            written.append(message | {"content": text})
-    return written
-
-
-def _place_system_messages(
-    template: ChatTemplate, messages: Sequence[Message], tools: Tools
-) -> Sequence[Message]:
-    """Return a chat whose system messages are where the template writes them all."""
-    systems = [message for message in messages if message["role"] == SYSTEM]
-    if not systems or _writes_systems(template, messages, tools):
-        return messages
-    others = [message for message in messages if message["role"] != SYSTEM]
-    joined = [{"role": SYSTEM, "content": _join_contents(systems)}, *others]
-    if _writes_systems(template, joined, tools):
-        return joined
-    # The template knows no system messages, or refuses the chat for a reason that it will name.
-    if others[0]["role"] == USER:
-        return [others[0] | {"content": _join_contents([*systems, others[0]])}, *others[1:]]
-    return [{"role": USER, "content": _join_contents(systems)}, *others]
-
-
-def _writes_systems(template: ChatTemplate, messages: Sequence[Message], tools: Tools) -> bool:
-    marks = {at: f"{_SYSTEM_MARK}{at}s" for at, m in enumerate(messages) if m["role"] == SYSTEM}
-    marked = [m | {"content": m["content"] + marks.get(at, "")} for at, m in enumerate(messages)]
-    with contextlib.suppress(TemplateError):
-        text = template.render(_add_tools(marked, tools), prompt=True)
-        return all(mark in text for mark in marks.values())
-    return False
-
-
-def _join_contents(messages: Sequence[Message]) -> str:
-    return "\n\n".join(message["content"] for message in messages)

@@ -104,7 +104,8 @@ class _RuleWriter:
     def add_json(self, schema: Mapping[str, Any], is_lenient: bool = False) -> str:
         """Add a JSON value. If ``is_lenient``, keywords that can't be enforced are ignored."""
         options = _JSON_OPTIONS | {"lenient": is_lenient}
-        return self.add(f"%json {json.dumps({**schema, 'x-guidance': options})}")
+        closed = schemas.close_objects(schema) | {"x-guidance": options}
+        return self.add(f"%json {json.dumps(closed)}")
 
     def add_text(self, end: str, least: Any = None, most: Any = None) -> str:
         """Add any text up to and including ``end``, within the lengths that are numbers."""
@@ -163,7 +164,7 @@ def _write_calls(
 ) -> list[str]:
     """Return the ways in which a call of this function may be written."""
     parameters = {"type": "object", **function.get("parameters", {"properties": {}})}
-    if "properties" in parameters:  # A tool has no use for other arguments.
+    if "properties" in parameters:  # A tool has no use for other arguments, even if it has none.
         parameters.setdefault("additionalProperties", False)
     empty = calls.samples.empty.lstrip()
     if pairs is None:
@@ -193,7 +194,6 @@ def _write_calls(
 
 def _write_value(writer: _RuleWriter, pairs: _PairSyntax, schema: Any, root: Any) -> str:
     """Add the rule for the value of a key, with the ``value_end`` behind it."""
-    definitions = {name: root[name] for name in ("$defs", "definitions") if name in root}
     opening = _quote(pairs.quotes[0])
     ways = []
     for choice in schemas.list_choices(schema, root):
@@ -210,7 +210,7 @@ def _write_value(writer: _RuleWriter, pairs: _PairSyntax, schema: Any, root: Any
                 is_whole = "integer" in str(choice.get("type"))
                 names = [x.replace("number", "integer") if is_whole else x for x in sorted(others)]
                 choice = choice | {"type": names}
-            value = writer.add_json(choice | definitions, is_lenient=True)
+            value = writer.add_json(choice | schemas.copy_definitions(root), is_lenient=True)
             ways.append(_join(value, _quote(pairs.value_end)))
     return writer.add(*ways)
 

@@ -233,10 +233,12 @@ def write_plain_call(name: str, arguments: Any) -> str:
     return json.dumps({"name": name, "parameters": arguments}, ensure_ascii=False)
 
 
-def writes_calls(template: ChatTemplate) -> bool:
-    """Return whether a template writes the calls in a chat."""
+def writes_calls(template: ChatTemplate, count: int = 1, **fields: Any) -> bool:
+    """Return whether a template writes so many calls of an answer that has these fields."""
+    answer = _make_call({KEY: NUMBER}) | fields
+    answer["tool_calls"] *= count
     with contextlib.suppress(TemplateError):
-        return NAME in write_reply(template, _make_call({KEY: NUMBER}), tools=_TOOLS)
+        return write_reply(template, answer, tools=_TOOLS).count(str(NUMBER)) >= count
     return False
 
 
