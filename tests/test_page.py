@@ -179,8 +179,8 @@ def test_a_folder_of_runs_is_listed_and_compared(tmp_path, capsys):
             (tmp_path / name / file).write_text('title = "mine"')
     assert main(["report", str(tmp_path), "-o", str(tmp_path / "all.html")]) == 0
     out, err = capsys.readouterr()
-    assert out.split()[:4] == ["run", "validation", "loss", "train.lr"]
-    assert "fast has the lowest validation loss, 1.5000, among fast and slow" in out
+    assert re.search(r"fast is best among \w+ and \w+ \(validation loss: 1.5000\)", out)
+    assert "0.1000 other tokens" in out
     assert "step 3 of 9" in out
     assert "site is no run" in err
     assert "run.json is damaged" in err

@@ -1,7 +1,8 @@
-"""``thinwire report`` tells which run to keep, from typed options and stored scores."""
+"""``thinwire report`` tells which run to keep, from their settings and stored scores."""
 
 import dataclasses
 import json
+import re
 
 import pytest
 from rich.cells import cell_len
@@ -9,10 +10,11 @@ from rich.cells import cell_len
 from thinwire.cli import main
 from thinwire.train.report.stored_scores import SCORES, Score, append_scores
 
-SCORE = Score("data/other.jsonl", "abc", 6, 60, "", step=9, time=1.0, value=0.9, base=0.88)
+SCORE = Score("data/other.jsonl", "abc", 6, 60, "", 9, 1.0, value=0.9, base=0.88, digest="tokens")
+MATCHES = {"file": "test.jsonl", "sha256": "test", "variant": "exact match of 12", "base": 0.0}
 
 
-def make_run(folder, started, loss=1.0, typed=None, chosen="", scores=()):
+def make_run(folder, started, loss=1.0, typed=None, chosen="", scores=(), data=None):
     folder.mkdir()
     (folder / "config.toml").write_text(chosen)
     info = {"run": "id", "committed": 9, "started": started}
@@ -20,7 +22,7 @@ def make_run(folder, started, loss=1.0, typed=None, chosen="", scores=()):
     if typed is not None:
         info["given"] = {"settings": typed, "typed": [*typed]}
     (folder / "run.json").write_text(json.dumps(info))
-    summary = {"steps": 9, "train_s": 1, "val_loss": loss, "data": {"sha256": "same"}}
+    summary = {"steps": 9, "train_s": 1, "val_loss": loss, "data": data or {"sha256": "same"}}
     (folder / "summary.json").write_text(json.dumps(summary))
     append_scores(folder, [dataclasses.replace(SCORE, **changes) for changes in scores])
 
@@ -34,27 +36,49 @@ def report(tmp_path, capsys):
     return run_report
 
 
-def test_typed_options_and_parents_are_shown_in_order_of_time(tmp_path, report):
+def read_row(out, title):
+    """Return the cells of the row with this title."""
+    (line,) = (line for line in out.splitlines() if line.startswith(f"{title}  "))
+    return re.split(" {2,}", line)[1:]
+
+
+def test_used_values_and_parents_are_shown_in_order_of_time(tmp_path, report):
     make_run(tmp_path / "two", 1, typed={}, chosen="[train]\nlr = 0.5\nbatch = 4")
     adapter = json.dumps(str(tmp_path / "two/adapter"))
     chosen = f"[train]\nlr = 0.1\nbatch = 8\n[lora]\nadapter = {adapter}"
     make_run(tmp_path / "three", 2, typed={"train.lr": 0.1}, chosen=chosen)
     runs = json.loads(report("--json").out)["runs"]
     assert [(run["name"], run["continues"], run["differences"]) for run in runs] == [
-        ("two", "", {"train.lr": "–"}),
-        ("three", "two", {"train.lr": "0.1"}),
+        ("two", "", {"train.lr": "0.5", "train.batch": "4"}),
+        ("three", "two", {"train.lr": "0.1", "train.batch": "8"}),
     ]
 
 
-def test_rows_fit_the_screen_and_nothing_is_cut(tmp_path, report):
-    for number in range(3):
+@pytest.mark.parametrize("count", [3, 9])
+def test_rows_fit_the_screen_and_nothing_is_cut(tmp_path, report, count):
+    for number in range(count):
         typed = {f"train.option_{k}": f"{number}" + "§" * 7 * k for k in range(12)}
         scores = [{"file": f"file-{k}.jsonl", "sha256": str(k)} for k in range(6)]
         make_run(tmp_path / f"{'語' * 50}{number}", number + 1, typed=typed, scores=scores)
     out = report().out
-    assert max(cell_len(line) for line in out.splitlines() if "  " in line) <= 120
-    assert out.count("§") == 3 * 7 * sum(range(12))
-    assert out.count("0.9000 (base 0.8800)") == 3 * 6
+    assert max(cell_len(line) for line in out.splitlines() if "  " in line) <= 100
+    assert out.count("§") == count * 7 * sum(range(12))
+    assert out.count("0.9000") == count * 6
+    assert (out.count("file-0.jsonl") == 1) == (count == 3)
+
+
+def test_exact_matches_are_counts_and_decide_before_losses(tmp_path, report):
+    make_run(tmp_path / "one", 1, loss=1.2, scores=[{}, MATCHES | {"value": 1 / 12}])
+    make_run(tmp_path / "two", 2, loss=1.5, scores=[{"value": 4.5}, MATCHES | {"value": 1.0}])
+    out = report().out
+    assert out.split()[:3] == ["base", "one", "two"]
+    assert read_row(out, "test.jsonl, exact match") == ["0/12", "1/12", "12/12 best"]
+    assert read_row(out, "other.jsonl, loss") == ["0.8800", "0.9000 best", "4.5000 worse than base"]
+    document = json.loads(report("--json").out)
+    verdict = (
+        "two is best (test.jsonl, exact match: 12/12), but worse than the base on other.jsonl."
+    )
+    assert [run["verdict"] for run in (document, *document["runs"])] == [verdict, "", verdict]
 
 
 @pytest.mark.parametrize(
@@ -74,23 +98,63 @@ def test_the_lowest_validation_loss_is_not_praised_after_forgetting(
     make_run(tmp_path / "one", 1, loss=1.5, scores=[{}])
     make_run(tmp_path / "two", 2, loss=1.2, scores=scores)
     verdict = json.loads(report("--json").out)["runs"][1]["verdict"]
-    assert ("1.2000, but" in verdict) == ("forgetting" in verdict) == has_forgotten
+    assert verdict.startswith("two is best (validation loss: 1.2000)")
+    assert ("but worse than the base" in verdict) == has_forgotten
 
 
-@pytest.mark.parametrize("change", [{"sha256": "edited"}, {"targets": 61}])
-def test_an_edited_file_or_other_tokens_get_another_column(tmp_path, report, change):
+@pytest.mark.parametrize(
+    ("change", "mark"),
+    [
+        ({"sha256": "edited"}, "other.jsonl #2"),
+        ({"digest": "others"}, "0.5000 other tokens"),
+        ({"digest": ""}, "0.5000 old score"),
+        ({"step": 4}, "0.5000 at step 4"),
+        ({"variant": "maybe trained on"}, "0.5000 maybe trained on"),
+        ({"variant": "maybe trained on", "trained": 2}, "0.5000 trained on 2"),
+    ],
+)
+def test_unlike_scores_are_marked_instead_of_ranked(tmp_path, report, change, mark):
     make_run(tmp_path / "one", 1, scores=[{}])
-    make_run(tmp_path / "two", 2, scores=[change])
+    make_run(tmp_path / "two", 2, scores=[change | {"value": 0.5}])
     out = report().out
-    assert "other.jsonl #2" in out
-    assert "is lowest" not in out
+    assert mark in out
+    assert "best" not in out
+
+
+def test_validation_losses_are_ranked_among_runs_with_the_same_validation_tokens(tmp_path, report):
+    make_run(tmp_path / "old", 1, 4.0, data={"sha256": "a"})
+    make_run(tmp_path / "twin", 2, 3.0, data={"sha256": "a", "validation_digest": "x"})
+    make_run(tmp_path / "more", 3, 2.0, data={"sha256": "b", "validation_digest": "x"})
+    make_run(tmp_path / "other", 4, 1.0, data={"sha256": "c", "validation_digest": "y"})
+    cells = read_row(report().out, "validation loss")
+    assert cells == ["4.0000", "3.0000", "2.0000 best", "1.0000 other tokens"]
+
+
+def test_the_scores_of_earlier_releases_are_shown_each_with_its_base(tmp_path, report):
+    for name, base in ("one", 0.85), ("two", 0.88):
+        make_run(tmp_path / name, base)
+        fields = dict([*dataclasses.asdict(SCORE).items()][:8])
+        (tmp_path / name / SCORES).write_text(json.dumps(fields | {"base": base}))
+    assert read_row(report().out, "other.jsonl, loss") == [
+        "0.9000 (base 0.8500) old score",
+        "0.9000 (base 0.8800) old score",
+    ]
+
+
+def test_the_page_of_a_folder_of_runs_is_written_into_it(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "runs").mkdir()
+    make_run(tmp_path / "runs/one", 1)
+    assert main(["report", "runs"]) == 0
+    assert [*tmp_path.rglob("*.html")] == [tmp_path / "runs/report.html"]
+    assert main(["report", *map(str, tmp_path.glob("runs/*")), "--out=all.html"]) == 0
 
 
 def test_dpo_losses_with_other_betas_are_not_compared(tmp_path, report):
     for number in 1, 2:
         chosen = f"[train]\ndpo = true\nbeta = 0.{number}"
         make_run(tmp_path / str(number), number, loss=number, chosen=chosen)
-    assert "lowest" not in report().out
+    assert "best" not in report().out
 
 
 def test_a_damaged_line_costs_no_other_score(tmp_path, report):

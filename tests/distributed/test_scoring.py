@@ -75,7 +75,7 @@ def test_a_run_is_what_its_summary_says(processes: int, pool: Pool, tmp_path: Pa
         assert off["loss"] == summary["val_loss"]
         assert trained["loss"] == summary["val_loss_codec"]
         assert document["step"] == summary["steps"]
-        assert "val loss with activations sent as in training (topk:0.2/int8)" in shown
+        assert "codec as-trained sends activations as topk:0.2/int8" in shown
         assert "is a part of what it computes" in shown
     assert {*Path(folder).rglob("*")} == {*before, Path(folder, "scores.jsonl")}
 
@@ -138,7 +138,7 @@ def test_statistics_are_those_of_what_the_layers_are_given(pool: Pool, tmp_path:
         assert torch.allclose(tensor, torch.tensor(expected[name]), rtol=1e-4, atol=1e-6), name
     words = ["--codec=off", f"--statistics={folder}/statistics-off.safetensors", "--split=test"]
     ((again, shown),) = pool.run(scored, words, folder, world_size=1)
-    assert "test loss without compression, statistics of" in shown
+    assert "held out, test split, recalibrated, loss" in shown
     words = ["--codec=off", "--recalibrate=48", "--split=test"]
     ((anew, _),) = pool.run(scored, words, folder, world_size=1)
     assert not isinstance(again, str)

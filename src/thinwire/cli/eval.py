@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.cli import eval_runs, several_machines, start_join
+from thinwire.cli import eval_data, eval_runs, several_machines, start_join
 from thinwire.cli.arguments import settings_by_name
 from thinwire.cli.finetune_line import join_data_paths
 from thinwire.cli.stand_in import open_as_run
@@ -24,7 +24,7 @@ from thinwire.config import (
     spelling,
     stored_settings,
 )
-from thinwire.config.config import CAUSAL, KINDS, PRETRAINED, WHOLE, Config, ConfigError, DataConfig
+from thinwire.config.config import KINDS, PRETRAINED, WHOLE, Config, ConfigError, DataConfig
 from thinwire.config.kept_samples import KEPT_SAMPLES, OWNED
 from thinwire.config.requests import AS_TRAINED, BASES, OFF, ORIGINAL, EvalRequest, OtherRun
 from thinwire.config.run_info import RunInfo
@@ -52,8 +52,10 @@ _PROCESS_OPTIONS = ("nproc", "machines", "address")
 _DATA_OPTIONS = {
     "data.loss": "the tokens of DATA that count: all, assistant or completion (default: as in "
     "finetune)",
-    "data.thinking": "on or off (default: as in finetune; with --generate, as the run was trained)",
-    "data.system": "the system prompt of the chats in DATA that have none (default: the run's)",
+    "data.thinking": "on or off (default: as in finetune; --generate asks as the run was trained)",
+    "data.system": "the system prompt of the chats in DATA that have none (default: the run's); "
+    "none turns it off",
+    "data.date": f"the date that the chat template writes (default {eval_data.DATE})",
 }
 
 
@@ -182,8 +184,9 @@ def _build_request(options: dict[str, Any]) -> tuple[dict[str, Any], Path, EvalR
     folder = Path(options["run"])
     values = extract_settings(options)
     config = resumed_settings.load_to_evaluate(folder, values)
+    trained = stored_settings.read_config(folder)
     # Without links, no codec changes anything.
-    has_links = config.pipeline.stages != 1 or bool(config.plan.merge)
+    has_links = trained.pipeline.stages != 1 or bool(config.plan.merge)
     request = EvalRequest(
         tuple(dict.fromkeys(codecs or (OFF, AS_TRAINED))),
         options.pop("split"),
@@ -192,37 +195,46 @@ def _build_request(options: dict[str, Any]) -> tuple[dict[str, Any], Path, EvalR
         generate=prompts,
         base=options.pop("base", False),
         shows_codecs=bool(codecs) or has_links,
+        names_codecs=bool(codecs),
         dtypes=dtypes,
         merge_into=merge_into,
     )
     if "data.path" not in values and (names := sorted(_DATA_OPTIONS.keys() & values)):
         raise ConfigError(f"--{names[0]} is for other data than the run's own; name a file")
-    trained = stored_settings.read_config(folder)
     request = _name_data(request, config.data, folder, "data.path" in values)
     kept = _select_held_out(folder, trained, request, "data.path" in values)
     is_other = "data.path" in values and not kept
     is_dpo = config.train.dpo
-    if is_dpo and is_other and processes.run_in_fork(lambda: _lacks_pairs(config)):
+    if is_dpo and is_other and processes.run_in_fork(lambda: eval_data.lacks_pairs(config)):
         is_dpo = False
         defaults = {name: settings_by_name()[name].default for name in by_name.DPO_SETTINGS}
         values |= defaults | {"train.dpo": False}
         notify(f"note: {config.data.path} has no pairs, so it gets the ordinary loss, not DPO's")
-    if is_dpo and request.base:
-        raise ConfigError(
-            "--base: the scores of pairs are a comparison with the reference already; leave it "
-            "out, or name a file of ordinary chats"
-        )
-    if is_dpo and dtypes:
-        raise ConfigError("--dtype: an export has no reference for pairs; name a file of chats")
+    if is_dpo:
+        _check_pairs_request(request)
     if request.base:
         values["model.path"] = _find_base(config, folder)
-    values |= _select_whole(folder, config, values, request, is_dpo) if is_other else kept
+    values |= kept
+    if is_other:
+        values, thinking = eval_data.select_whole(folder, config, values, is_dpo)
+        request = dataclasses.replace(request, thinking=thinking)
     if (request.generate or dtypes) and config.model.kind != "causal-lm":
         raise ConfigError(
             f"{'--dtype' if dtypes else '--generate'} needs a pretrained causal language model, "
             f"but the run has the kind {config.model.kind}"
         )
     return values, folder, request
+
+
+def _check_pairs_request(request: EvalRequest) -> None:
+    """Raise ConfigError for the options that have no meaning for preference pairs."""
+    if request.base:
+        raise ConfigError(
+            "--base: the scores of pairs are a comparison with the reference already; leave it "
+            "out, or name a file of ordinary chats"
+        )
+    if request.dtypes:
+        raise ConfigError("--dtype: an export has no reference for pairs; name a file of chats")
 
 
 def _select_held_out(
@@ -245,19 +257,6 @@ def _select_held_out(
     }
 
 
-def _select_whole(
-    folder: Path, config: Config, given: dict[str, Any], request: EvalRequest, is_dpo: bool
-) -> dict[str, Any]:
-    """Return the settings that score all of other data than the run's own."""
-    values = given | {"data.validation": WHOLE}
-    if KINDS[config.model.kind] == CAUSAL and not is_dpo:
-        values["data.long_texts"] = "split"  # No token of a long text is left out.
-        if not request.generate:  # Generated answers are asked for as the export asks.
-            values.setdefault("data.thinking", None)
-        values |= processes.run_in_fork(lambda: _treat_file(folder, values))
-    return values
-
-
 def _name_data(request: EvalRequest, data: DataConfig, folder: Path, is_named: bool) -> EvalRequest:
     """Return the request with the name and the digest of its data, and who has learned them."""
     if not is_named:
@@ -272,13 +271,18 @@ def _name_data(request: EvalRequest, data: DataConfig, folder: Path, is_named: b
         is_same = data_files.is_same(path, stored_settings.read_config(run).data.path)
         return is_same or digest == held_out.read_digest(run)
 
-    earlier = filter(has_learned, run_exports.list_continued_runs(folder))
+    # The others are asked for the hashes of their records, which tell more.
+    without_hashes = (
+        run
+        for run in run_exports.list_continued_runs(folder)
+        if not (run / KEPT_SAMPLES / OWNED).exists()
+    )
     return dataclasses.replace(
         request,
         data_name=path,
         data_sha256=digest,
         is_own_file=has_learned(folder),
-        learned_by=next((run.name for run in earlier), ""),
+        learned_by=next((run.name for run in without_hashes if has_learned(run)), ""),
     )
 
 
@@ -295,37 +299,6 @@ def _pop_exports(options: dict[str, Any]) -> tuple[tuple[str, ...], str]:
                 "q8_0, q5_0 or q4_0, or try the exported file in llama.cpp"
             )
     return dtypes, merge_into or ORIGINAL
-
-
-def _lacks_pairs(config: Config) -> bool:
-    """Return whether the data have no chosen and rejected answers. Raises DataError."""
-    from thinwire.data.columns import NoPairsError
-    from thinwire.tasks.reading import make_hf_data_request
-
-    try:
-        make_hf_data_request(config).read()
-    except NoPairsError:
-        return True
-    return False
-
-
-def _treat_file(folder: Path, given: dict[str, Any]) -> dict[str, Any]:
-    """Return the settings with which ``finetune`` would read the data. Raises ConfigError."""
-    from thinwire.planning.resolve.treatment import treat_texts
-    from thinwire.tasks.pretrained.tokens import Tokenizer
-
-    config = resumed_settings.load_to_evaluate(folder, given)
-    of_run = RunInfo.read_if_any(folder).given
-    if of_run is not None and "data.loss" not in of_run:  # It was chosen for the run's own data.
-        config = dataclasses.replace(config, data=dataclasses.replace(config.data, loss="all"))
-    was_packed = config.data.pack
-    if not was_packed:  # The context of a run's chats says nothing about documents.
-        config = dataclasses.replace(config, model=dataclasses.replace(config.model, context=0))
-    treatment = treat_texts(config, Tokenizer.from_config(config), given.get("data.loss"))
-    values: dict[str, Any] = {"data.loss": treatment.loss, "data.pack": treatment.pack}
-    if treatment.pack and not was_packed:
-        values["model.context"] = treatment.context
-    return values
 
 
 def _load_joined_config(folder: Path, request: EvalRequest, values: dict[str, Any]) -> Config:

@@ -442,6 +442,11 @@ class DataConfig:
         """Whether the data are only evaluated, so that all of them are validation samples."""
         return self.validation == WHOLE
 
+    @property
+    def reading_rules(self) -> int:
+        """The rules by which files become tokens: today's for data that are only evaluated."""
+        return RULES if self.is_whole else self.rules
+
 
 @dataclass(frozen=True)
 class LinkConfig:

@@ -25,14 +25,16 @@ class EvalRequest:
     ``statistics``: a file written by ``recalibrate``. ``recalibrate``: the number of training
     samples on which to estimate running statistics anew for each codec; 0 keeps the trained ones.
     ``save``: write the estimates to the run's folder. ``generate``: the number of prompts whose
-    generated answers are scored. ``base``: also score the model without the run's weights.
+    generated answers are scored. ``thinking``: the value of ``data.thinking`` for these prompts.
+    ``base``: also score the model without the run's weights.
     ``shows_codecs``: whether each codec is scored, or else ``off`` stands for all.
+    ``names_codecs``: whether the user has asked for them, so that each gets a row.
     ``finds_own_data``: whether the ranks check if the named data are the run's own.
     ``dtypes``: the types of the GGUF exports that are scored too. ``merge_into``: their base.
     ``data_name``, ``data_sha256``: the data's path and the digest of their files, under which the
     scores are stored; without a name they are not. ``is_own_file``: whether the run was trained
-    on them. ``learned_by``: an earlier run that was trained on them, and that this one continues.
-    ``others``: the runs that are scored after this one.
+    on them. ``learned_by``: an earlier run without hashes of its records that was trained on them,
+    and that this one continues. ``others``: the runs that are scored after this one.
     """
 
     codecs: tuple[str, ...] = (OFF, AS_TRAINED)
@@ -41,8 +43,10 @@ class EvalRequest:
     recalibrate: int = 0
     save: bool = False
     generate: int = 0
+    thinking: str | None = None
     base: bool = False
     shows_codecs: bool = True
+    names_codecs: bool = False
     finds_own_data: bool = True
     dtypes: tuple[str, ...] = ()
     merge_into: str = ORIGINAL

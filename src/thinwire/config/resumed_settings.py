@@ -101,9 +101,12 @@ def load_to_evaluate(folder: Path, given: dict[str, Any], generates: bool = Fals
             del values["data.validation"]
     replica = Arrangement.from_settings(values).for_inference()
     replica = replace(replica, nproc=1, transport="memory", schedule="Interleaved1F1B")
-    if (given.get("nproc") or 1) * _machines(given) > 1:
+    processes = (given.get("nproc") or 1) * _machines(given)
+    if processes > 1:
         # Both schedules take any number of micro-batches.
         replica = replace(replica, transport="gloo", schedule="LoopedBFS")
+    if (replica.stages or processes) % processes:  # The processes can't share the run's stages.
+        replica = replace(replica, stages=processes, cuts=None, edges=None)
     if given.get("address") == JOINED:
         replica = _spread_stages(replica, folder, by_name.build(values), given, generates)
     return _build_for_inference(values | {"link.rate": "none"}, replica, given)

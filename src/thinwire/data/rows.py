@@ -188,7 +188,7 @@ class RowReader:
                 self.account.unused[name, unused.get(name) or found.explain_unused(name)] += 1
         if not isinstance(record.content, str) and not conversations.is_pair(record.content):
             if self.wanted.system and all(m["role"] != SYSTEM for m in record.content):
-                _add_system(record, self.wanted.system)
+                add_system(record, self.wanted.system)
                 self.account.has_given_system = True
             self._count_fields(record)
             for rejected in record.sides[1:]:
@@ -525,7 +525,7 @@ def _is_empty(value: Any) -> bool:
     return not is_filled(value) and value != {}
 
 
-def _add_system(record: Record, system: str) -> None:
+def add_system(record: Record, system: str) -> None:
     """Begin a conversation, or both of a pair, with a system prompt."""
 
     def add(chat: list[Message]) -> list[Message]:

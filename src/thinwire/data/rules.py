@@ -2,7 +2,9 @@
 
 A run stores the version of its rules, so that it resumes with the samples, the tensors and the loss
 that it began with. A change to the tensors or the loss gets a switch here, which is off for earlier
-runs. A mend of reading gets none, since a run keeps its samples or migrates.
+runs. A mend of reading gets none, since a run keeps its samples or migrates. Data that are only
+evaluated are read by today's rules, so that all runs get the same tokens: code that reads them asks
+with ``data.reading_rules``, and code that builds the model with ``data.rules``.
 
 Other code may pass the number on, but never compares it. ``docs/reference/data.md`` tells users the
 main limits of each version, and sends them here for all differences.

@@ -25,7 +25,7 @@ def list_data_files(config: Config, cache_dir: Path | None = None) -> frozenset[
     with blame("--data.path", DataError):
         if kind in (VISION, IMAGE_CLASSIFIER):
             return _list_image_files(data)
-        if kind == LANGUAGE and not switches(data.rules).weighs_texts_against_tables:
+        if kind == LANGUAGE and not switches(data.reading_rules).weighs_texts_against_tables:
             return _list_legacy_files(data)
         if kind == LANGUAGE:
             request = reading.make_gpt_data_request(data)
@@ -42,12 +42,14 @@ def list_data_files(config: Config, cache_dir: Path | None = None) -> frozenset[
 
 def _list_image_files(data: DataConfig) -> frozenset[str]:
     assert data.path is not None
-    legacy = not switches(data.rules).finds_image_layouts
-    images = pictures.find(data.path, legacy, data.label, data.rules)
+    legacy = not switches(data.reading_rules).finds_image_layouts
+    images = pictures.find(data.path, legacy, data.label, data.reading_rules)
     if images is None:
         raise DataError(f"no images in {data.path}")
     if data.validation_path is not None:
-        images = pictures.add_validation(images, data.validation_path, data.label, data.rules)
+        images = pictures.add_validation(
+            images, data.validation_path, data.label, data.reading_rules
+        )
     return images.sources
 
 
@@ -57,9 +59,9 @@ def _list_legacy_files(data: DataConfig) -> frozenset[str]:
 
     assert data.path is not None
     paths: frozenset[str] = frozenset()
-    has_splits = any(entry.suffix for entry in files.parse_path(data.path, data.rules))
-    if switches(data.rules).gpt_reads_tables and (data.format != "text" or has_splits):
-        contents = tables.read(data.path, data.format, rules=data.rules)
+    has_splits = any(entry.suffix for entry in files.parse_path(data.path, data.reading_rules))
+    if switches(data.reading_rules).gpt_reads_tables and (data.format != "text" or has_splits):
+        contents = tables.read(data.path, data.format, rules=data.reading_rules)
         sources: list[Table | Document] = [*contents.tables, *contents.documents]
         paths = unite_sets(source.sources for source in sources)
         if not (contents.tables and contents.documents):

@@ -23,6 +23,7 @@ from thinwire.train.answering import (
     why_cannot_generate,
 )
 from thinwire.train.build import Run
+from thinwire.train.token_digests import hash_tokens
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console
 from thinwire.utils.console.words import counted
@@ -74,19 +75,18 @@ def score_exact_match(run: Run, folder: Path, split: str, max_prompts: int) -> d
         "exact_match": share,
         "standard_error": math.sqrt(share * (1 - share) / len(answers)),
         "left_out": left_out,
+        "digest": hash_tokens(run.data, [(prompt.ids, prompt.answer) for prompt in prompts]),
         "answers": answers,
     }
 
 
-def format_result(result: dict[str, Any], base: dict[str, Any], split: str) -> list[str]:
-    """Return the lines on a result of ``score_exact_match``, and on the ``base``'s, if any."""
-    rows = {" of the tuned model": result, " of the base model": base} if base else {"": result}
-    lines = [f"{split} exact match{whose}: {format_share(row)}" for whose, row in rows.items()]
+def format_result(result: dict[str, Any]) -> list[str]:
+    """Return the lines that explain the count in a result of ``score_exact_match``."""
+    lines = []
     wrong = next((answer for answer in result["answers"] if not answer["exact"]), None)
     if wrong:
         prompt, answer, expected = (_quote(wrong[key]) for key in ("prompt", "answer", "expected"))
-        whose = " of the tuned model" if base else ""
-        lines.append(f"first mismatch{whose}: {prompt} gave {answer} instead of {expected}")
+        lines.append(f"first mismatch: {prompt} gave {answer} instead of {expected}")
     unfinished = sum(answer["is_cut_in_thought"] for answer in result["answers"])
     if unfinished:
         lines.append(
@@ -98,12 +98,6 @@ def format_result(result: dict[str, Any], base: dict[str, Any], split: str) -> l
             "that fit the model's context"
         )
     return lines
-
-
-def format_share(result: dict[str, Any]) -> str:
-    """Return the share of exact matches in a result of ``score_exact_match``."""
-    share = f"{100 * result['exact_match']:.1f} % ± {100 * result['standard_error']:.1f}"
-    return f"{share} ({result['matches']:,} of {counted(result['prompts'], 'prompt')})"
 
 
 def _quote(text: str) -> str:

@@ -165,7 +165,7 @@ def test_the_base_of_full_fine_tuning_in_two_processes(folder):
     assert base == pytest.approx(loss_of(load(folder / "model"), folder, chats), abs=1e-4)
     assert tuned == pytest.approx(loss_of(load(folder / "full/export"), folder, chats), abs=1e-4)
     assert document["generated_base"]["prompts"] == document["generated"]["prompts"] == 5
-    assert "with activations sent as in training" in shown.stderr
+    assert "as-trained" not in shown.stderr
     shutil.rmtree(folder / "copy")
     with pytest.raises(ConfigError, match="is gone"):
         evaluate(folder / "full", "--base")

@@ -60,12 +60,29 @@ def test_an_edited_file_under_another_name_is_scored_whole(run, chats, tmp_path)
     assert "held-out" not in shown
 
 
+def test_trained_chats_are_counted_in_any_file_and_behind_any_system_prompt(run, chats, tmp_path):
+    rows = [json.loads(line)["messages"] for line in chats.read_text().splitlines()]
+    held = [record["content"] for record in json.loads((run / HELD_OUT).read_text())["records"]]
+    trained = [row for row in rows if row not in held]
+    prompted = [{"role": "system", "content": rows[0][0]["content"]}, *trained[0]]
+    lines = (json.dumps({"messages": row}) + "\n" for row in (prompted, *trained[1:3], *held[:2]))
+    (tmp_path / "some.jsonl").write_text("".join(lines))
+    document, shown = evaluate(run, str(tmp_path / "some.jsonl"), "--data.system=blue")
+    assert (document["samples"], document["trained"], document["may_be_trained"]) == (5, 3, True)
+    assert "trained on 3" in shown
+
+
 @pytest.mark.long
 def test_the_data_of_a_continued_run_are_marked_as_trained(folder, run, chats):
     write_chats(folder / "more.jsonl", 8, 9)
     words = "runs/one", "more.jsonl", "--steps=1", "--train.examples=0", "--nproc=1"
     done("finetune", *words, "--out=further", cwd=folder)
     document, shown = evaluate(folder / "further", str(chats))
+    assert document["may_be_trained"]
+    assert f"one had {document['trained']} of 40 records in training" in shown
+    shutil.move(run / KEPT_SAMPLES, folder / "samples")  # Earlier releases have kept no hashes.
+    document, shown = evaluate(folder / "further", str(chats))
+    shutil.move(folder / "samples", run / KEPT_SAMPLES)
     assert document["may_be_trained"]
     assert "continues one" in shown
 

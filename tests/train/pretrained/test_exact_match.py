@@ -80,7 +80,7 @@ def test_exact_matches_are_those_of_transformers_answers(trained, processes):
     assert [one["answer"] for one in found["answers"]] == answers
     assert [one["exact"] for one in found["answers"]] == [False, True] * 5
     assert found["standard_error"] == pytest.approx((0.25 / 10) ** 0.5)
-    assert "50.0 % ± 15.8 (5 of 10 prompts)" in shown.stderr
+    assert " 5/10" in shown.stderr
 
 
 @pytest.mark.long

@@ -139,7 +139,7 @@ def _list_named(
         for number, entry in _numbered_entries(setting, path, config):
             files = Entry(config.model.source) if setting == "model.path" else entry
             listed, sent_split = _list_entry_files(
-                setting, files, is_sent, config.data.rules, read or [], screen
+                setting, files, is_sent, config.data.reading_rules, read or [], screen
             )
             text = use_slashes(entry.place)
             source = Source(
@@ -162,7 +162,7 @@ def _list_named(
 def _numbered_entries(setting: str, path: str, config: Config) -> list[tuple[int | None, Entry]]:
     """Return the entries of a data path with splits or ids, or else the path without a number."""
     if setting.startswith("data."):
-        parsed = parse_path(path, config.data.rules)
+        parsed = parse_path(path, config.data.reading_rules)
         if any(entry.suffix or hub.is_id(entry.place) for entry in parsed):
             return [*enumerate(parsed)]
     return [(None, Entry(path))]

@@ -20,7 +20,7 @@ _LAST_WORD = re.compile(r"(?<=\S)\s+\S{0,64}\Z")
 
 def splits_texts(config: Config) -> bool:
     """Return whether a run splits long plain texts even without packing."""
-    is_default = switches(config.data.rules).splits_documents and not config.train.dpo
+    is_default = switches(config.data.reading_rules).splits_documents and not config.train.dpo
     is_causal = KINDS[config.model.kind] == CAUSAL
     return is_causal and is_default and config.data.long_texts in (None, "split")
 
@@ -50,10 +50,15 @@ def hold_out_ends(
         elif fraction * len(text) < _MIN_TAIL:
             heads.append(record)
         else:
-            cut = find_last_word(text, len(text) - round(fraction * len(text)))
+            cut = find_held_out_end(text, fraction)
             heads.append(dataclasses.replace(record, content=text[:cut], unfinished=True))
             tails.append(dataclasses.replace(record, content=text[cut:]))
     return heads, tails, others
+
+
+def find_held_out_end(text: str, fraction: float) -> int:
+    """Return where the last ``fraction`` of a document begins."""
+    return find_last_word(text, len(text) - round(fraction * len(text)))
 
 
 def find_last_word(text: str, end: int) -> int:

@@ -64,7 +64,7 @@ def mix_datasets(
     training: dict[str, Sequence[Record]] = {}
     validation, notes = RecordList(), [note for dataset in sets.values() for note in dataset.notes]
     for path, dataset in sets.items():
-        training[path] = [*_split_passages(dataset.train)] if splits else dataset.train
+        training[path] = [*split_passages(dataset.train)] if splits else dataset.train
         if dataset.validation is None and data.validation != 0 and len(training[path]) > 1:
             training[path], held_out = split_validation(training[path], data)
             validation += held_out
@@ -136,7 +136,8 @@ def _repeat_unevenly(records: Sequence[Record], count: int) -> list[Record]:
     return [records[k * rounds // count % len(records)] for k in range(count)]
 
 
-def _split_passages(records: Sequence[Record]) -> Iterator[Record]:
+def split_passages(records: Sequence[Record]) -> Iterator[Record]:
+    """Yield each chat as it is, and each text in passages."""
     for record in records:
         if isinstance(record.content, str):
             for passage in _PASSAGE.finditer(record.content):

@@ -219,7 +219,7 @@ class CausalTask(Task):
 
         assert isinstance(data, Texts)
         packs = not data.classes and config.data.pack
-        separate = switches(config.data.rules).keeps_texts_apart
+        separate = switches(config.data.reading_rules).keeps_texts_apart
 
         def build_samples(split: TextSplit | StoredSplit, limit: int | None) -> Samples:
             if isinstance(split, StoredSplit):

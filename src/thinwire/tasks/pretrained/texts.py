@@ -211,7 +211,7 @@ def _build_texts(
     data = config.data
     tokenizer = builder.tokenizer
     asking = choose_asking(config, select_inspected(config, tokenizer, dataset.train), tokenizer)
-    whole = builder.packed and switches(data.rules).packs_whole_chats
+    whole = builder.packed and switches(data.reading_rules).packs_whole_chats
     whole = whole and not dataset.train.are_texts
     train, validation = split_records(builder, dataset, is_by_text=not builder.packed or whole)
     leaked: list[LeftOut] = []
@@ -230,7 +230,7 @@ def _build_texts(
         assert isinstance(train_split, TextSplit)
         val_split = train_split  # All records are only scored, unless the tail is split off.
         if validation is None:
-            separate = switches(data.rules).keeps_texts_apart
+            separate = switches(data.reading_rules).keeps_texts_apart
             fraction = data.held_out
             train_split, val_split = hold_out_tail(val_split, fraction, separate, tokenizer.bos_id)
             shares = describe_shares(count_targets_by_file(train_split), "tokens", data.is_whole)

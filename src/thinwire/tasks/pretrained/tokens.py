@@ -166,7 +166,7 @@ class Tokenizer:
         return cls(
             source,
             template,
-            data.rules,
+            data.reading_rules,
             data.date,
             arguments=data.chat_template_kwargs,
             thinking=data.thinking,

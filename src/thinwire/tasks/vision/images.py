@@ -153,8 +153,10 @@ def load_images(config: DataConfig) -> Images:
     """Read and split images; raises ConfigError where they can't be read or are too few."""
     assert config.path is not None
     val_path = config.validation_path
-    legacy = not switches(config.rules).finds_image_layouts
-    raw = files.read_images(config.path, config.size, val_path, legacy, config.label, config.rules)
+    legacy = not switches(config.reading_rules).finds_image_layouts
+    raw = files.read_images(
+        config.path, config.size, val_path, legacy, config.label, config.reading_rules
+    )
     if raw.classes < 2:
         raise ConfigError(
             f"--data.path: {config.path} has one class only; there is nothing to learn"

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import dataclasses
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -40,7 +41,7 @@ from thinwire.tasks.batches import Samples
 from thinwire.tasks.registry import task_of
 from thinwire.train import exact_match, statistics
 from thinwire.train.build import Run, build_run
-from thinwire.train.checkpoint.earlier_samples import load_scored_data
+from thinwire.train.checkpoint.earlier_samples import load_scored_data, replace_data
 from thinwire.train.checkpoint.latest import LatestCheckpoint, find_checkpoint
 from thinwire.train.checkpoint.metrics import replace_non_finite
 from thinwire.train.checkpoint.resume import first_replica_shards, load_weights, read_saved_config
@@ -48,30 +49,45 @@ from thinwire.train.checkpoint.run_data import describe_data_change, has_outlive
 from thinwire.train.checkpoint.run_folder import RunFolder, open_read_only
 from thinwire.train.evaluation import evaluate, try_float16
 from thinwire.train.first_weights import load_initial_adapter
-from thinwire.train.jobs import export_scores, own_file
+from thinwire.train.jobs import export_scores, own_file, trained_records
 from thinwire.train.place import RankPlace
 from thinwire.train.probe import SLOW_PASS_S, choose_batches, compare_ways
 from thinwire.train.report import overview, stored_scores
+from thinwire.train.report.metric_names import select_shares
+from thinwire.train.report.score_table import Column, build_table, format_table
 from thinwire.train.report.scores import Evaluation
+from thinwire.train.report.stored_scores import Score
+from thinwire.train.token_digests import hash_split, hash_tokens
 from thinwire.utils.console.errors import blame
 from thinwire.utils.console.screen import console, say, waiting
 from thinwire.utils.console.words import Detail, counted, listed
 
 STATISTICS = "statistics-{}.safetensors"
-_CODEC_LABELS = {OFF: " without compression", AS_TRAINED: " with activations sent as in training"}
+_AS_TRAINED_VARIANT = f"codec {AS_TRAINED}"
 _CHUNK = 256  # samples whose targets are counted at a time
 _MAX_REASONS = 10  # for leaving data out, that are shown
 #: The evaluations and the generated answers of a base, by what decides them.
 BaseScores = dict[object, tuple[Evaluation, dict[str, Any]]]
 
 
+@dataclasses.dataclass(frozen=True)
+class Result:
+    """The scores of a run: as JSON values, as a column, and the lines above and below the table."""
+
+    document: dict[str, Any]
+    column: Column
+    heading: str
+    notes: Sequence[str]
+
+
 def prepare_evaluation(config: Config, folder: Path, scratch: Path) -> Config:
     """Read the data before other machines join, and return the settings of those to be scored."""
-    with waiting(console(config.json), "reading the data …"):
+    screen = console(config.json)
+    with waiting(screen, "reading the data …"):
         config, data = load_scored_data(config, folder, scratch)
     with process_group():
         run_folder = open_read_only(config, folder, 0, 0)
-        return own_file.prefer_held_out(config, data, run_folder, console(config.json))[0]
+        return own_file.prefer_held_out(config, data, run_folder, partial(say, screen))[0]
 
 
 def evaluate_run(
@@ -81,97 +97,125 @@ def evaluate_run(
     run_folder: RunFolder,
     request: EvalRequest,
     screen: Console,
-    bases: BaseScores | None = None,
 ) -> dict[str, Any]:
-    """Evaluate, and print and store the results; returns them as JSON values on all ranks.
+    """Do ``score_run``, print the scores, and return them as JSON values."""
+    result = score_run(config, data, place, run_folder, request, screen, {})
+    print_results(screen, [result])
+    return result.document
+
+
+def score_run(
+    config: Config,
+    data: Data,
+    place: RankPlace,
+    run_folder: RunFolder,
+    request: EvalRequest,
+    screen: Console,
+    bases: BaseScores,
+) -> Result:
+    """Evaluate a run, and store its scores (collective).
 
     ``bases`` has the scores of the base from earlier runs, and gains this run's.
 
     Raises ConfigError on all ranks if there is no complete checkpoint, no such split, or nothing to
     recalibrate.
     """
+    folder = run_folder.folder
     latest, lines = find_checkpoint(run_folder, place.rank, place.world_size, with_backup=True)
     if latest is None and not run_folder.is_stand_in:
-        raise ConfigError(f"{run_folder.folder} has no complete checkpoint to evaluate")
-    for line in lines:
-        say(screen, f"note: {line}")
+        raise ConfigError(f"{folder} has no complete checkpoint to evaluate")
+    scorer = _Scorer(run_folder, latest, request, screen, bases, [f"note: {x}" for x in lines])
     if request.base:
         _check_base(config)
     if request.dtypes:
-        export_scores.check_request(config, run_folder.folder, request)
+        export_scores.check_request(config, folder, request)
     if request.finds_own_data and latest:
-        config, data = own_file.prefer_held_out(config, data, run_folder, screen)
+        config, data = own_file.prefer_held_out(config, data, run_folder, scorer.notes.append)
     # Only the first rank shows and stores the scores, and is sure to have the run's own folder.
     is_first = place.rank == 0
-    has_changed = is_first and _note_changed_data(config, data, run_folder.folder, request, screen)
+    if is_first:
+        scorer.find_trained_samples(config, data)
     if config.data.is_whole and config.model.kind == "image-classifier":
-        _check_classes(data, run_folder.folder, screen)
+        scorer.notes += _warn_of_other_classes(data, folder)
 
-    scorer = _Scorer(run_folder, latest, request, screen, {} if bases is None else bases)
     codecs = request.codecs if request.shows_codecs else (OFF,)
     for plan, group in _group_codecs(config.plan, codecs, request.base).items():
         scorer.score_plan(
             ResolvedConfig.freeze(config, plan=plan, ref=RefConfig()), data, place, group
         )
 
-    document = _report_results(scorer, config, data, has_changed)
+    scores = _list_scores(scorer, config, data)
     if is_first and request.data_name and latest:
+        # The scores as trained would double the rows of a report.
+        stored = [x for x in scores if not (OFF in codecs and _AS_TRAINED_VARIANT in x.parts)]
         try:
-            scores = _list_stored_scores(scorer, config, data, has_changed, latest.key.step)
-            stored_scores.append_scores(run_folder.folder, scores)
+            stored_scores.append_scores(folder, stored)
         except OSError as error:
-            say(screen, f"note: the scores are not stored in {run_folder.folder}: {error.strerror}")
-    return document
+            scorer.notes.append(f"note: the scores are not stored in {folder}: {error.strerror}")
+    document = _build_document(scorer, config)
+    heading = f"scored on {_describe_samples(scorer, config, data)}"
+    if "counted" in document:
+        heading += f"; the loss counts {_describe_counted(config, data)}"
+    column = Column(document["run"], scorer.step, scores)
+    return Result(document, column, heading, _list_notes(scorer, config, data))
 
 
-def _report_results(
-    scorer: _Scorer, config: Config, data: Data, has_changed: bool
-) -> dict[str, Any]:
-    """Print all that a run has scored, and return it as JSON values."""
-    screen = scorer.screen
+def print_results(screen: Console, results: Sequence[Result]) -> str:
+    """Print the scores of some runs as one table, and return its verdict."""
+    table = build_table([result.column for result in results])
+    for line in _merge_lines({result.column.name: [result.heading] for result in results}):
+        say(screen, line)
+    for line in format_table(table, screen.width if screen.is_terminal else None):
+        screen.print(line, soft_wrap=True, markup=False, emoji=False)
+    for line in _merge_lines({result.column.name: result.notes for result in results}):
+        say(screen, line)
+    return table.verdict
+
+
+def _merge_lines(lines: Mapping[str, Sequence[str]]) -> list[str]:
+    """Return each line of some runs once, after their names unless all of them have it."""
+    merged = []
+    for line in dict.fromkeys(line for of_run in lines.values() for line in of_run):
+        names = [name for name in lines if line in lines[name]]
+        merged.append(line if len(names) == len(lines) else f"{', '.join(names)}: {line}")
+    return merged
+
+
+def _build_document(scorer: _Scorer, config: Config) -> dict[str, Any]:
+    """Return all that a run has scored as JSON values."""
     request = scorer.request
     latest = scorer.latest
-    subject = f"step {latest.key.step}" if latest else config.lora.adapter or config.model.path
-    say(screen, f"{subject} is scored on {_describe_samples(scorer, config, data, has_changed)}")
-    is_causal = KINDS[config.model.kind] == CAUSAL and not config.train.dpo
-    if is_causal:
-        say(screen, f"the loss counts {_describe_counted(config, data)}")
-    scores = _report_scores(scorer, config, request.shows_codecs)
-    # Other data than the run's own are held out as well, since it was not trained on them.
-    first = next(iter(scorer.tuned.values()))
-    explanation = task_of(config).explain_scores(
-        scorer.tuned.get(OFF, first).scores, scorer.samples
-    )
-    may_be_trained = _may_be_trained(config, request, has_changed)
-    if explanation and not may_be_trained:
-        say(screen, explanation)
+
+    def build_entry(model: str, codec: str, evaluation: Evaluation) -> dict[str, Any]:
+        plan = forward_text(build_eval_plan(config.plan, codec))
+        entry = {"split": request.split, "model": model, "codec": codec, "plan": plan}
+        return {**entry, **evaluation.scores}
+
+    model = "tuned" if latest or config.lora.adapter else "base"
+    scores = [
+        build_entry(model, codec, scorer.tuned[codec if request.shows_codecs else OFF])
+        for codec in request.codecs
+    ]
+    if scorer.base is not None:
+        scores.append(build_entry("base", OFF, scorer.base))
+    source = config.lora.adapter or config.model.path
     document: dict[str, Any] = {
-        "run": str(scorer.run_folder.folder) if latest else subject,
+        "run": str(scorer.run_folder.folder) if latest else source,
         "step": latest.key.step if latest else None,
         "split": request.split,
         "samples": scorer.samples,
-        "may_be_trained": may_be_trained,
+        "digest": scorer.digest,
+        "may_be_trained": scorer.may_be_trained,
+        "trained": scorer.trained,
         "recalibrated": bool(request.recalibrate or request.statistics),
-        "scores": [{"split": request.split, **entry} for entry in scores],
+        "scores": scores + [export.to_json() for export in scorer.exports],
     }
-    if is_causal:
+    if KINDS[config.model.kind] == CAUSAL and not config.train.dpo:
         document["counted"] = config.data.loss
     if scorer.generated:
         document["generated"] = scorer.generated
-        for line in exact_match.format_result(
-            scorer.generated, scorer.generated_base, request.split
-        ):
-            say(screen, line)
     if scorer.generated_base:
         document["generated_base"] = scorer.generated_base
-    for export in scorer.exports:
-        document["scores"].append(export.to_json())
-        for line in export.format_lines():
-            say(screen, line)
-    for line in _list_notes(config, data, request):
-        say(screen, line)
-    for line in codec_off_warnings(config.plan, request) if request.shows_codecs else ():
-        say(screen, f"note: {line}")
     return document
 
 
@@ -180,12 +224,17 @@ class _Scorer:
     """Builds the model of a run, and collects its scores and those of its base.
 
     Attributes:
+        notes: The lines that are shown below the scores.
         tuned: The evaluation of the run's weights with each codec.
         exports: The scores of the exports that are asked for.
         samples: The number of samples that were scored.
         targets: The number of their tokens or labels that count.
         is_whole: Whether these are all that the data have, apart from a test split.
         has_test: Whether the data have such a split.
+        digest: The digest of their tokens.
+        has_changed: Whether the run's own file has changed, so that other samples are split off.
+        may_be_trained: Whether some of the samples may not have been held out.
+        trained: The number of records that are known to be training data.
     """
 
     run_folder: RunFolder
@@ -193,6 +242,7 @@ class _Scorer:
     request: EvalRequest
     screen: Console
     bases: BaseScores
+    notes: list[str]
     tuned: dict[str, Evaluation] = dataclasses.field(default_factory=dict)
     base: Evaluation | None = None
     generated: dict[str, Any] = dataclasses.field(default_factory=dict)
@@ -202,6 +252,26 @@ class _Scorer:
     targets: int = 0
     is_whole: bool = False
     has_test: bool = False
+    digest: str = ""
+    has_changed: bool = False
+    may_be_trained: bool = False
+    trained: int = 0
+
+    @property
+    def step(self) -> int:
+        """The step that is scored, or 0 for a model without a run."""
+        return self.latest.key.step if self.latest else 0
+
+    def find_trained_samples(self, config: Config, data: Data) -> None:
+        """Find out and note whether the run has been trained on samples that are to be scored."""
+        request = self.request
+        folder = self.run_folder.folder
+        self.has_changed = _note_changed_data(config, data, folder, request, self.notes.append)
+        overlap = trained_records.find_overlap(config, data, folder, request.split)
+        self.notes += overlap.notes
+        self.trained = overlap.count
+        is_learned_file = config.data.is_whole and (request.is_own_file or bool(request.learned_by))
+        self.may_be_trained = self.has_changed or is_learned_file or overlap.count > 0
 
     def score_plan(
         self, config: ResolvedConfig, data: Data, place: RankPlace, codecs: Sequence[str]
@@ -216,16 +286,12 @@ class _Scorer:
         if samples is None:
             raise ConfigError(f"the data have no {request.split} split; leave --split out")
         is_first = not self.samples
-        self.samples = len(samples)
-        chunks = torch.arange(len(samples)).split(_CHUNK)
-        self.targets = sum(samples.count_targets(chunk) for chunk in chunks if len(chunk))
-        # A folder may have a validation split of its own.
-        is_as_long = len(samples) == len(run.samples.training) and request.split == "val"
-        self.is_whole = config.data.is_whole and is_as_long
-        self.has_test = bool(len(run.samples.eval_splits.get("test", ())))
+        if is_first:
+            self._measure_samples(run, samples)
         if request.base and is_first:  # Until the checkpoint is loaded, the model is the base.
             train = config.train
-            key = data.sha256, len(samples), config.model.dtype, train.precision, train.seed
+            inputs = data.sha256, len(samples), request.thinking
+            key = inputs, config.model.dtype, train.precision, train.seed
             if key not in self.bases:
                 generated = self._generate(run, samples)
                 self.bases[key] = self._evaluate(run, samples, OFF), generated
@@ -238,7 +304,7 @@ class _Scorer:
         if request.statistics is not None:
             _load_batch_norm_stats(run, Path(request.statistics))
         for line in _load_predictors(run, self.run_folder, self.latest) if self.latest else ():
-            say(self.screen, f"note: {line}")
+            self.notes.append(f"note: {line}")
         if is_first:
             self.generated = self._generate(run, samples)
         for codec in codecs:
@@ -248,6 +314,23 @@ class _Scorer:
         if is_first:
             self.exports = [self._score_export(run, samples, dtype) for dtype in request.dtypes]
         run.pipeline.close()
+
+    def _measure_samples(self, run: Run, samples: Samples) -> None:
+        """Record which samples are scored."""
+        config = run.config
+        split = self.request.split
+        self.samples = len(samples)
+        chunks = torch.arange(len(samples)).split(_CHUNK)
+        self.targets = sum(samples.count_targets(chunk) for chunk in chunks if len(chunk))
+        # A folder may have a validation split of its own.
+        is_as_long = len(samples) == len(run.samples.training) and split == "val"
+        self.is_whole = config.data.is_whole and is_as_long
+        self.has_test = bool(len(run.samples.eval_splits.get("test", ())))
+        self.digest = hash_split(config, run.data, split)
+        if config.train.dpo:  # This loss is relative to the model that the run began with.
+            reference = config.model.path, config.lora.adapter
+            loss = config.train.beta, config.train.loss_type
+            self.digest = hash_tokens(run.data, [self.digest, reference, loss])
 
     def _score_export(self, run: Run, samples: Samples, dtype: str) -> export_scores.ExportScore:
         assert self.latest is not None
@@ -262,7 +345,7 @@ class _Scorer:
         return export_scores.ExportScore(self.request, dtype, evaluation, divergence, generated)
 
     def _evaluate(self, run: Run, samples: Samples, codec: str) -> Evaluation:
-        with waiting(self.screen, "validating …"), run.annotate_oom():
+        with waiting(self.screen, f"scoring {self.run_folder.folder.name} …"), run.annotate_oom():
             return evaluate(run, samples, codec=codec != OFF)
 
     def _generate(self, run: Run, samples: Samples) -> dict[str, Any]:
@@ -271,75 +354,98 @@ class _Scorer:
             return {}
         with waiting(self.screen, "generating …"), run.annotate_oom():
             try_float16(run, samples)
+            if self.request.thinking:  # The loss is the same with and without --generate.
+                config = replace_data(run.config, thinking=self.request.thinking)
+                run = dataclasses.replace(run, config=config)
             return exact_match.score_exact_match(
                 run, self.run_folder.folder, self.request.split, self.request.generate
             )
 
 
 def _note_changed_data(
-    config: Config, data: Data, folder: Path, request: EvalRequest, screen: Console
+    config: Config, data: Data, folder: Path, request: EvalRequest, log: Callable[[str], None]
 ) -> bool:
     """Say and return if other samples are split off than in training, since a file has changed."""
     if config.data.is_whole or request.save:  # Other data are meant, or may be.
         return False
     if Path(data.source).name == HELD_OUT or has_outlived_files(config.data, folder):
         line = "the run's data have changed or are gone, so its copy of the held-out samples is"
-        say(screen, f"note: {line} scored; give an edited file another name to score all of it")
+        log(f"note: {line} scored; give an edited file another name to score all of it")
         return False
     change = describe_data_change(config, data, folder)
     if change:
-        say(screen, f"note: {change}, so the run may have been trained on the scored samples")
+        log(f"note: {change}, so the run may have been trained on the scored samples")
     return change is not None
 
 
-def _may_be_trained(config: Config, request: EvalRequest, has_changed: bool) -> bool:
-    """Return whether the scored samples come from a learned file, and were not held out."""
-    is_learned = request.is_own_file or bool(request.learned_by)
-    return has_changed or (is_learned and config.data.is_whole)
-
-
-def _list_stored_scores(
-    scorer: _Scorer, config: Config, data: Data, has_changed: bool, step: int
-) -> list[stored_scores.Score]:
-    """Return the scores for the run's reports. Whatever makes one special is its ``variant``."""
+def _list_scores(scorer: _Scorer, config: Config, data: Data) -> list[Score]:
+    """Return the scores for a table. Whatever makes one special is its ``variant``."""
     request = scorer.request
     common = []
-    if _may_be_trained(config, request, has_changed):
-        common.append("maybe trained on")
-    elif not config.data.is_whole:
+    if scorer.may_be_trained:
+        common.append(stored_scores.MAYBE_TRAINED)
+    if not (config.data.is_whole or scorer.has_changed):
         common.append(stored_scores.HELD_OUT)
     if request.split != "val":
         common.append(f"{request.split} split")
     if request.recalibrate or request.statistics:
         common.append("recalibrated")
-    # The digest of the files does not tell which of their samples a run has held out.
-    digest = (config.data.is_whole and request.data_sha256) or data.sha256
+    blank = Score(
+        request.data_name or data.source,
+        # The digest of the files does not tell which of their samples a run has held out.
+        sha256=(config.data.is_whole and request.data_sha256) or data.sha256,
+        samples=scorer.samples,
+        targets=scorer.targets,
+        variant="",
+        step=scorer.step,
+        time=time.time(),
+        value=None,
+        digest=scorer.digest,
+        trained=scorer.trained,
+    )
 
-    def make_score(variant: str, value: float, base: float | None = None) -> stored_scores.Score:
-        name = ", ".join(filter(None, [*common, variant]))
-        counts = scorer.samples, scorer.targets
-        values = replace_non_finite([value, base])
-        return stored_scores.Score(
-            request.data_name, digest, *counts, name, step, time.time(), *values
+    def make_loss(parts: list[str], evaluation: Evaluation, base: Evaluation | None) -> Score:
+        return dataclasses.replace(
+            blank,
+            variant=", ".join(common + parts),
+            value=replace_non_finite(evaluation.loss),
+            base=replace_non_finite(base and base.loss),
+            shares=replace_non_finite(select_shares(evaluation.metrics)),
+            base_shares=replace_non_finite(select_shares(base.metrics if base else {})),
+        )
+
+    def make_matches(parts: list[str], generated: dict[str, Any]) -> Score:
+        count = f"{stored_scores.EXACT_MATCH}{generated['prompts']}"
+        return dataclasses.replace(
+            blank,
+            variant=", ".join([*common, *parts, count]),
+            value=generated["exact_match"],
+            base=scorer.generated_base.get("exact_match"),
+            digest=generated["digest"],
         )
 
     scores = []
-    for codec, evaluation in scorer.tuned.items():
-        if codec == AS_TRAINED and OFF in scorer.tuned:  # It would double the report's columns.
-            continue
-        variants = [] if codec == OFF else [f"codec {codec}"]
+    for codec in _list_shown_codecs(request, config.plan):
+        parts = [] if codec == OFF else [f"codec {codec}"]
         if config.train.dpo and config.data.is_whole:  # Its own validation has no other loss.
-            variants.append("DPO loss")
-        base = scorer.base.loss if scorer.base else None
-        scores.append(make_score(", ".join(variants), evaluation.loss, base))
-    for export in scorer.exports:
-        variant = f"{export.dtype} export on the {request.merge_into} base"
-        scores.append(make_score(variant, export.evaluation.loss))
+            parts.append(stored_scores.DPO_LOSS)
+        scores.append(make_loss(parts, scorer.tuned[codec], scorer.base))
     if scorer.generated:
-        variant = f"exact match of {scorer.generated['prompts']}"
-        share = scorer.generated["exact_match"]
-        scores.append(make_score(variant, share, scorer.generated_base.get("exact_match")))
+        scores.append(make_matches([], scorer.generated))
+    for export in scorer.exports:
+        parts = [f"{export.dtype} export on the {request.merge_into} base"]
+        scores.append(make_loss(parts, export.evaluation, scorer.base))
+        if export.generated:
+            scores.append(make_matches(parts, export.generated))
     return scores
+
+
+def _list_shown_codecs(request: EvalRequest, trained: PlanConfig) -> Sequence[str]:
+    """Return the codecs that get a row: those that are asked for, or are part of the model."""
+    is_part_of_model = bool(trained.merge or codec_off_warnings(trained, request))
+    if request.shows_codecs and (request.names_codecs or is_part_of_model):
+        return request.codecs
+    return request.codecs[:1]
 
 
 def _check_base(config: Config) -> None:
@@ -349,15 +455,13 @@ def _check_base(config: Config) -> None:
         raise ConfigError("--base: this machine lacks the base model; name it with --model.path")
 
 
-def _check_classes(data: Data, folder: Path, screen: Console) -> None:
-    """Warn if images have other classes than the run, since they are matched by their order."""
+def _warn_of_other_classes(data: Data, folder: Path) -> list[str]:
+    """Return a warning if images have other classes than the run, which are matched by order."""
     trained = read_classes(folder)
-    if trained and trained != tuple(data.class_names):
-        say(
-            screen,
-            f"warning: {data.source} has the classes {listed(data.class_names)}, which are taken "
-            f"for the run's {listed(trained)}, in that order",
-        )
+    if not trained or trained == tuple(data.class_names):
+        return []
+    taken = f"which are taken for the run's {listed(trained)}, in that order"
+    return [f"warning: {data.source} has the classes {listed(data.class_names)}, {taken}"]
 
 
 def _group_codecs(
@@ -378,13 +482,13 @@ def _group_codecs(
     return groups
 
 
-def _describe_samples(scorer: _Scorer, config: Config, data: Data, has_changed: bool) -> str:
+def _describe_samples(scorer: _Scorer, config: Config, data: Data) -> str:
     """Return how many samples were scored, and where they are from."""
     source = data.source
     if scorer.request.split == "val":
         source = config.data.validation_path or source
     samples = counted(scorer.samples, "sample")
-    if has_changed:
+    if scorer.has_changed:
         return f"{samples} of {source}"
     if not config.data.is_whole:
         return f"{counted(scorer.samples, 'held-out sample')} of {source}"
@@ -406,37 +510,29 @@ def _describe_counted(config: Config, data: Data) -> str:
     return f"only {answers}, and any plain texts"
 
 
-def _report_scores(scorer: _Scorer, config: Config, shows_codecs: bool) -> list[dict[str, Any]]:
-    """Print the losses, the base's last, and return them as JSON values."""
+def _list_notes(scorer: _Scorer, config: Config, data: Data) -> list[str]:
+    """Return the lines below the table: those on the scores, and then those on the data."""
     request = scorer.request
-    trained = config.plan
-    model = "tuned" if scorer.latest or config.lora.adapter else "base"
-    scores = []
-    for codec in request.codecs:
-        plan = forward_text(build_eval_plan(trained, codec))
-        evaluation = scorer.tuned[codec if shows_codecs else OFF]
-        scores.append({"model": model, "codec": codec, "plan": plan, **evaluation.scores})
-        label = f"{request.split} loss"
-        if request.base:
-            label += " of the tuned model"
-        if shows_codecs:
-            label += _CODEC_LABELS.get(codec, f" with codec {codec}")
-            label += "" if codec in (OFF, plan) else f" ({plan})"
-        if shows_codecs or codec == OFF:
-            say(scorer.screen, f"{label}{_describe_batch_norm_source(request)}: {evaluation}")
-    if scorer.base is not None:
-        plan = forward_text(build_eval_plan(trained, OFF))
-        scores.append({"model": "base", "codec": OFF, "plan": plan, **scorer.base.scores})
-        say(scorer.screen, f"{request.split} loss of the base model: {scorer.base}")
-        if OFF in scorer.tuned:
-            change = scorer.tuned[OFF].loss - scorer.base.loss
-            direction = "raised" if change > 0 else "lowered"
-            say(scorer.screen, f"training has {direction} the loss by {abs(change):.4f}")
-    return scores
+    lines = []
+    evaluation = scorer.tuned.get(OFF) or next(iter(scorer.tuned.values()))
+    explanation = task_of(config).explain_scores(evaluation.scores, scorer.samples)
+    if explanation and not scorer.may_be_trained:  # It calls the samples held out.
+        lines.append(explanation)
+    if scorer.generated:
+        lines += exact_match.format_result(scorer.generated)
+    for export in scorer.exports:
+        lines += export.describe_divergence()
+    for codec in _list_shown_codecs(request, config.plan):
+        plan = forward_text(build_eval_plan(config.plan, codec))
+        if codec not in (OFF, plan):
+            lines.append(f"codec {codec} sends activations as {plan}")
+    if request.shows_codecs:
+        lines += [f"note: {line}" for line in codec_off_warnings(config.plan, request)]
+    return [*lines, *scorer.notes, *_describe_inputs(config, data, request)]
 
 
-def _list_notes(config: Config, data: Data, request: EvalRequest) -> list[str]:
-    """Return lines on what the base is, and on the parts of the data that are not scored."""
+def _describe_inputs(config: Config, data: Data, request: EvalRequest) -> list[str]:
+    """Return lines on what the base is, and on how the data are read."""
     lines = []
     if request.base and config.model.kind.endswith("classifier"):
         lines.append("note: a base that has no head for these classes is scored with a random one")
@@ -448,6 +544,8 @@ def _list_notes(config: Config, data: Data, request: EvalRequest) -> list[str]:
         lines.append(f"note: this run continues {request.learned_by}, which was trained on these")
     if config.data.is_whole:
         lines += [f"note: {note}" for note in data.notes if not isinstance(note, Detail)]
+        if data.date:
+            lines.append(f"note: the chat template writes the date {data.date}")
         if cut := data.statistics.get("cut"):
             lines.append(f"note: only the beginning of {counted(cut, 'long text')} is scored")
     if config.data.is_whole or request.generate:
@@ -467,13 +565,6 @@ def codec_off_warnings(trained: PlanConfig, request: EvalRequest) -> list[str]:
     has_trained_statistics = not request.recalibrate and request.statistics is None
     is_off_as_trained = OFF in request.codecs and has_trained_statistics
     return [line] if line is not None and is_off_as_trained else []
-
-
-def _describe_batch_norm_source(request: EvalRequest) -> str:
-    """Describe the batch normalization statistics behind a loss; empty for the trained ones."""
-    if request.statistics is not None:
-        return f", statistics of {request.statistics}"
-    return ", statistics re-estimated" if request.recalibrate else ""
 
 
 def build_eval_plan(trained: PlanConfig, codec: str) -> PlanConfig:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import gc
 from pathlib import Path
@@ -12,7 +11,7 @@ from rich.console import Console
 
 from thinwire import ranks
 from thinwire.config import by_name
-from thinwire.config.config import ConfigError, ResolvedConfig
+from thinwire.config.config import ResolvedConfig
 from thinwire.config.requests import EvalRequest, OtherRun
 from thinwire.models.loading import reuse_frozen_weights
 from thinwire.tasks.base import Data
@@ -20,11 +19,9 @@ from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint import base_model
 from thinwire.train.checkpoint.earlier_samples import load_scored_data
 from thinwire.train.checkpoint.run_folder import RunFolder
-from thinwire.train.jobs.evaluate import BaseScores, evaluate_run
+from thinwire.train.jobs.evaluate import BaseScores, evaluate_run, print_results, score_run
 from thinwire.train.place import RankPlace
-from thinwire.train.report.page.comparison import format_runs
-from thinwire.train.report.page.content import Runs
-from thinwire.utils.console.screen import say, waiting
+from thinwire.utils.console.screen import waiting
 
 #: These suit a run's own data, and do not decide which process has which layers.
 _OWN_PIPELINE = ("microbatches", "microbatch_tokens", "share_prefix")
@@ -51,11 +48,9 @@ def evaluate_runs(
         first = ResolvedConfig.freeze(first, pipeline=pipeline)
     bases: BaseScores = {}
     with reuse_frozen_weights():
-        say(screen, f"{run_folder.folder}:")
-        documents = [evaluate_run(first, data, place, run_folder, request, screen, bases)]
+        results = [score_run(first, data, place, run_folder, request, screen, bases)]
         for other in request.others:
             gc.collect()  # The stages of the last run are in reference cycles.
-            say(screen, f"\n{other.folder}:")
             config = _fit_to_processes(other, first, place)
             # A machine that has joined opens no folder of the other runs. It finds none of their
             # shards in its own, so the starting machine supplies them.
@@ -71,12 +66,9 @@ def evaluate_runs(
                 else:
                     config, data = load_scored_data(config, stored.folder, None)
             job = dataclasses.replace(other.request, finds_own_data=not is_joined)
-            documents.append(evaluate_run(config, data, place, stored, job, screen, bases))
-    if place.rank == 0:
-        with contextlib.suppress(ConfigError):  # The scores have been shown.
-            runs = Runs([Path(document["run"]) for document in documents]).read_all()
-            say(screen, "\n".join(["", *format_runs(runs)]))
-    return {"runs": documents}
+            results.append(score_run(config, data, place, stored, job, screen, bases))
+    verdict = print_results(screen, results)
+    return {"runs": [result.document for result in results], "verdict": verdict}
 
 
 def _fit_to_processes(other: OtherRun, first: ResolvedConfig, place: RankPlace) -> ResolvedConfig:

@@ -14,7 +14,6 @@ from thinwire.planning.waiting import wait_for_all_ranks
 from thinwire.train.build import Run
 from thinwire.train.checkpoint.latest import LatestCheckpoint
 from thinwire.train.checkpoint.resume import fetch_entries, first_replica_shards
-from thinwire.train.exact_match import format_share
 from thinwire.train.probe import Divergence
 from thinwire.train.report.divergences import LARGE_FOR_WEIGHTS
 from thinwire.train.report.scores import Evaluation
@@ -42,18 +41,14 @@ class ExportScore:
         kl = self.divergence and self.divergence.kl
         return {**entry, **self.evaluation.scores, "kl": kl, **generated}
 
-    def format_lines(self) -> list[str]:
-        split = self.request.split
-        whose = f"of the {self.dtype} export, on the {self.request.merge_into} base"
-        lines = [f"{split} loss {whose}: {self.evaluation}"]
-        if self.divergence:
-            kl = f"{self.divergence.kl:.4f} a token, over {self.divergence.tokens:,} tokens"
-            if self.divergence.kl > LARGE_FOR_WEIGHTS:
-                kl += "; that is large, so answers will differ, whatever the loss is"
-            lines.append(f"its KL divergence from the tuned model: {kl}")
-        if self.generated:
-            lines.append(f"its exact match: {format_share(self.generated)}")
-        return lines
+    def describe_divergence(self) -> list[str]:
+        """Return the line on the divergence, if that has been measured."""
+        if not self.divergence:
+            return []
+        kl = f"{self.divergence.kl:.4f} a token, over {self.divergence.tokens:,} tokens"
+        if self.divergence.kl > LARGE_FOR_WEIGHTS:
+            kl += "; that is large, so answers will differ, whatever the loss is"
+        return [f"KL divergence of the {self.dtype} export from the tuned model: {kl}"]
 
 
 def check_request(config: Config, folder: Path, request: EvalRequest) -> None:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-
-from rich.console import Console
+from collections.abc import Callable
 
 from thinwire import ranks
 from thinwire.config import by_name, stored_settings
@@ -16,11 +15,10 @@ from thinwire.train.checkpoint.earlier_samples import load_scored_data
 from thinwire.train.checkpoint.latest import scan_shards
 from thinwire.train.checkpoint.run_data import describe_data_change, has_outlived_files
 from thinwire.train.checkpoint.run_folder import RunFolder
-from thinwire.utils.console.screen import say
 
 
 def prefer_held_out(
-    config: Config, data: Data, run_folder: RunFolder, screen: Console
+    config: Config, data: Data, run_folder: RunFolder, log: Callable[[str], None]
 ) -> tuple[Config, Data]:
     """Return the settings and the data to score: with the run's splits, if they are its own.
 
@@ -30,10 +28,10 @@ def prefer_held_out(
     if own is None:
         return config, data
     if own[0].data.validation == 0:
-        say(screen, f"note: the run has held nothing out, so it was trained on {data.source}")
+        log(f"note: the run has held nothing out, so it was trained on {data.source}")
         return config, data
     if describe_data_change(*own, run_folder.folder) is None:  # The scores' notes name a change.
-        say(screen, f"note: {data.source} has the run's own data, so the held-out ones are scored")
+        log(f"note: {data.source} has the run's own data, so the held-out ones are scored")
     return own
 
 

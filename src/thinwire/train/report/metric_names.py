@@ -2,13 +2,22 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Mapping
 from typing import Any
+
+SHOWN_METRICS = 2  # An objective names its most telling metrics first.
 
 
 def is_share(name: str) -> bool:
     """Return whether a metric lies between 0 and 1, and is shown as a percentage."""
     return name == "f1" or name.endswith(("accuracy", "accuracies"))
+
+
+def select_shares(scores: Mapping[str, float]) -> dict[str, float]:
+    """Return the percentages among the metrics that are shown beside a loss."""
+    names = itertools.islice((name for name in scores if name != "loss"), SHOWN_METRICS)
+    return {name: scores[name] for name in names if is_share(name)}
 
 
 def read_scores(summary: Mapping[str, Any], split: str, suffix: str = "") -> dict[str, float]:

@@ -9,13 +9,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from thinwire import ranks
-from thinwire.train.report.metric_names import is_share
+from thinwire.train.report.metric_names import SHOWN_METRICS, is_share
 
 if TYPE_CHECKING:
     from thinwire.train.build import Run
 
 _MAX_LOSS = 700.0  # The exponential of a larger loss may overflow.
-_METRICS_A_LINE = 2  # An objective names its most telling metrics first.
 
 
 @dataclass(frozen=True)
@@ -47,7 +46,7 @@ class Evaluation:
 def format_metrics(metrics: Mapping[str, float]) -> list[str]:
     """Format the metrics that a line shows, each after its name: ``accuracy 85.42 %``."""
     texts = []
-    for name, value in itertools.islice(metrics.items(), _METRICS_A_LINE):
+    for name, value in itertools.islice(metrics.items(), SHOWN_METRICS):
         label = "F1" if name == "f1" else name
         texts.append(f"{label} {100 * value:.2f} %" if is_share(name) else f"{label} {value:.4g}")
     return texts

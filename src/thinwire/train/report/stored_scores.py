@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Sequence
+import re
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from thinwire.utils.json_records import parse_record
 
 SCORES = "scores.jsonl"
-HELD_OUT = "held out"  # the variant of a loss on the run's own validation samples
+# These are parts of a score's variant.
+HELD_OUT = "held out"  # on the run's own validation samples
+MAYBE_TRAINED = "maybe trained on"
+DPO_LOSS = "DPO loss"
+EXACT_MATCH = "exact match of "  # before the number of prompts
 
 
 @dataclasses.dataclass(frozen=True)
@@ -26,11 +31,26 @@ class Score:
     time: float
     value: float | None
     base: float | None = None
+    digest: str = ""
+    trained: int = 0
+    shares: Mapping[str, float | None] = dataclasses.field(default_factory=dict)
+    base_shares: Mapping[str, float | None] = dataclasses.field(default_factory=dict)
 
     @property
-    def key(self) -> tuple[str, int, int, str]:
-        """Scores can be compared if this is equal. Another tokenizer gives other ``targets``."""
-        return self.sha256, self.samples, self.targets, self.variant
+    def key(self) -> tuple[str, int, int, str, str]:
+        """A later score replaces this one if this is equal."""
+        return self.sha256, self.samples, self.targets, self.variant, self.digest
+
+    @property
+    def parts(self) -> list[str]:
+        """The parts of the variant."""
+        return [*filter(None, self.variant.split(", "))]
+
+    @property
+    def prompts(self) -> int:
+        """The number of prompts if the value is a share of exact matches, and otherwise 0."""
+        match = re.search(rf"{EXACT_MATCH}([0-9]{{1,12}})$", self.variant)
+        return int(match[1]) if match else 0
 
 
 def append_scores(folder: Path, scores: Sequence[Score]) -> None:
@@ -58,6 +78,7 @@ def read_scores(folder: Path) -> tuple[list[Score], bool]:
             is_intact = False
             continue
         if score.base is None and score.key in scores:  # Training does not change the base.
-            score = dataclasses.replace(score, base=scores[score.key].base)
+            earlier = scores[score.key]
+            score = dataclasses.replace(score, base=earlier.base, base_shares=earlier.base_shares)
         scores[score.key] = score
     return [*scores.values()], is_intact

@@ -15,6 +15,7 @@ from thinwire.train.report import step_costs
 from thinwire.train.report.journal import Journal
 from thinwire.train.report.timeline import estimate_microbatch_sizes
 from thinwire.train.report.traffic import gather_reference_reports, gather_traffic
+from thinwire.train.token_digests import hash_split
 
 if TYPE_CHECKING:
     from thinwire.train.build import Run
@@ -86,6 +87,7 @@ def build_summary(run: Run, journal: Journal, scores: dict[str, float]) -> dict[
         "data": {
             "source": data.source,
             "sha256": data.sha256,
+            "validation_digest": hash_split(config, data, "val"),
             "left_out": [item.to_json() for item in data.left_out],
             "notes": [*data.notes],
             **data.statistics,

@@ -16,10 +16,10 @@ from thinwire.config.run_info import RUN_FILE, RunInfo
 from thinwire.train.report import stored_scores
 from thinwire.train.report.divergences import format_kl
 from thinwire.train.report.metric_names import is_share, read_scores
-from thinwire.train.report.page.comparison import add_comparison
 from thinwire.train.report.page.history import PARSE_ERRORS, History, format_plan
 from thinwire.utils.console.bar import clock_text
 from thinwire.utils.console.errors import ConfigError, blame
+from thinwire.utils.console.words import counted
 
 _DIRECTIONS = {"forward": "{0} → {1}, activations", "backward": "{1} → {0}, gradients"}
 _SUFFIX_LABELS = {"_before": " before training", "": "", "_codec": ", compressed links"}
@@ -53,7 +53,6 @@ class Runs:
         for page in pages:
             if not page.pop("has_intact_scores"):
                 self.skipped.append(f"damaged lines of {page['name']}/{stored_scores.SCORES}")
-        add_comparison(pages)
         return pages
 
     def _find_runs(self, folder: Path) -> list[Path]:
@@ -137,6 +136,7 @@ def _build_page_data(folder: Path, history: History) -> dict[str, Any]:
     return {
         "started": started,
         "step": run_info.result_step,
+        "planned_steps": run_info.steps,
         "continues": _find_parent(settings),
         "records": run_info.records,
         "options": _list_options(run_info),
@@ -244,7 +244,7 @@ def _describe_status(
         best = summary.get("best_step")
         how = "stopped early" if steps < summary.get("planned_steps", 0) else "complete"
         suffix = f"; the model is that of step {best:,}" if best and best != steps else ""
-        return f"{how}: {steps:,} steps in {clock_text(summary['train_s'])}{suffix}"
+        return f"{how}: {counted(steps, 'step')} in {clock_text(summary['train_s'])}{suffix}"
     if not history.points and run_info.compensated:
         return f"trained with {run_info.compensated} in another folder, and compensated"
     if not history.points:

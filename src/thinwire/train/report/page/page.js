@@ -127,14 +127,13 @@ function overview(run) {
   return card(named(run), element("p", "", run.state), element("div", "figures", run.headline.map(figure)));
 }
 
-// A row for each run.
+// The table that score_table.py has built.
 function comparison() {
-  const { runs } = data;
+  const { runs, table: scores } = data;
   if (runs.length < 2 && !runs[0].scores.length) return null;
-  const titles = Object.keys(runs[0].cells);
-  const rows = runs.map((run) => [named(run), ...titles.map((title) => run.cells[title])]);
-  const verdicts = runs.filter((run) => run.verdict).map((run) => element("p", "", run.verdict));
-  return card("Scores, and options that differ", element("div", "scrolls", table(["run", ...titles], rows, "runs")), verdicts);
+  const head = ["", ...(scores.has_base ? ["base"] : []), ...runs.map((run) => named(run))];
+  const lines = [...scores.notes, scores.verdict].filter(Boolean).map((text) => element("p", "", text));
+  return card("Scores, and settings that differ", element("div", "scrolls", table(head, scores.rows, "runs")), lines);
 }
 
 // A card for each prompt, with the answers of all runs that were asked it.
@@ -228,7 +227,7 @@ async function poll(before) {
   } else if (!document.hidden) {
     try {
       text = await (await fetch("runs.json", { signal: AbortSignal.timeout(10 * POLL_MS) })).text();
-      data.runs = JSON.parse(text);
+      Object.assign(data, JSON.parse(text));
       if (text !== before) draw();
     } catch {
       note = "no news from thinwire watch";

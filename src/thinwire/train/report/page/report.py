@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import dataclasses
 import hashlib
 import itertools
 import json
@@ -12,8 +13,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.train.report.page.comparison import format_runs
+from thinwire.config.run_exports import find_run, has_file
+from thinwire.config.spelling import CONFIG_FILE
+from thinwire.train.report.page.comparison import compare_runs
 from thinwire.train.report.page.content import Runs
+from thinwire.train.report.score_table import ScoreTable, format_table
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.parser import Parser
 from thinwire.utils.console.words import printable
@@ -24,7 +28,7 @@ _JSON_FIELDS = (
     *("val_loss", "scores", "verdict"),
 )
 _EXAMPLES = """examples:
-  thinwire report runs/                              lists and compares all runs there
+  thinwire report runs/                              compares all runs, in runs/report.html
   thinwire report runs/one                           writes report.html
   thinwire report runs/one runs/two --out both.html  compares two runs
 """
@@ -45,11 +49,17 @@ _FIRST_LINES = (
 )
 
 
-def render_page(runs: list[dict[str, Any]], live: bool = False) -> bytes:
-    """Return the HTML page; a ``live`` one polls its server for updates."""
+def read_content(runs: Runs) -> dict[str, Any]:
+    """Return all that a page shows, as JSON values. Raises ConfigError."""
+    pages = runs.read_all()
+    return {"runs": pages, "table": dataclasses.asdict(compare_runs(pages))}
+
+
+def render_page(content: dict[str, Any], live: bool = False) -> bytes:
+    """Return the page of a result of ``read_content``; a ``live`` one polls its server."""
     code = _read_assets("uplot/uPlot.iife.min.js", "page.js")
     script = f"/*\n{_read_assets('uplot/LICENSE')}*/\n{code}"
-    data = json.dumps({"runs": runs, "live": live}, separators=(",", ":"))
+    data = json.dumps(content | {"live": live}, separators=(",", ":"))
     return _PAGE.format(
         digest=base64.b64encode(hashlib.sha256(script.encode()).digest()).decode(),
         style=_read_assets("uplot/uPlot.min.css", "page.css"),
@@ -85,16 +95,24 @@ def _is_foreign(path: Path) -> bool:
     return bool(beginning) and tuple(beginning.splitlines()[:2]) != _FIRST_LINES
 
 
+def _is_page(path: Path) -> bool:
+    return os.path.isfile(path) and not _is_foreign(path)  # noqa: PTH113
+
+
+def _is_run(folder: Path) -> bool:
+    return has_file(folder, CONFIG_FILE)
+
+
 def write_html(folders: Sequence[Path], out: Path) -> None:
     """Write the page of some runs. Raises ConfigError."""
-    _write_page(Runs(folders).read_all(), out)
+    _write_page(read_content(Runs(folders)), out)
 
 
-def _write_page(runs: list[dict[str, Any]], out: Path) -> None:
-    content = render_page(runs)
+def _write_page(content: dict[str, Any], out: Path) -> None:
+    page = render_page(content)
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
-        out.write_bytes(content)
+        out.write_bytes(page)
     except OSError as error:
         raise ConfigError(f"can't write {out}: {error.strerror}") from None
 
@@ -108,27 +126,35 @@ def run(arguments: Sequence[str]) -> int:
     parser.add_argument(
         "runs", nargs="+", type=Path, metavar="RUN", help="the folder of a run, or a folder of runs"
     )
-    parser.add_argument("-o", "--out", type=Path, help=f"default {REPORT}")
+    parser.add_argument(
+        "-o", "--out", type=Path, help=f"default {REPORT}, in the folder of runs if one is named"
+    )
     parser.add_json()
     options = parser.read(arguments)
+    # With runs/*, the shell also names the page that an earlier report has written there.
+    folders = [path for path in options.runs if not _is_page(path)] or options.runs
+    is_of_runs = len(folders) == 1 and folders[0].is_dir() and not _is_run(find_run(folders[0]))
     is_named = options.out is not None and not options.out.is_dir()
-    out = options.out if is_named else choose_page_path(options.out or Path())
+    home = folders[0] if is_of_runs else Path()
+    out = options.out if is_named else choose_page_path(options.out or home)
     if _is_foreign(out):
         raise ConfigError(f"--out {out} is there, and is no report of thinwire; name another file")
-    reader = Runs(options.runs)
-    runs = reader.read_all()
-    _write_page(runs, out)
+    reader = Runs(folders)
+    content = read_content(reader)
+    _write_page(content, out)
+    runs = content["runs"]
+    table = ScoreTable(**content["table"])
     if not is_named and out.name != REPORT:
         print(describe_other_name(out), file=sys.stderr)
     for reason in reader.skipped:
         print(printable(f"left out: {reason}"), file=sys.stderr)
     if options.json:
         compared = [{name: run[name] for name in _JSON_FIELDS} for run in runs]
-        print(json.dumps({"page": str(out), "runs": compared}, indent=2))
+        print(json.dumps({"page": str(out), "runs": compared, "verdict": table.verdict}, indent=2))
         return 0
     # A script that names runs reads the page's path, and nothing else, from the output.
-    are_named = all((folder / "config.toml").is_file() for folder in options.runs)
+    are_named = all(map(_is_run, folders))
     if len(runs) > 1 or not are_named:
-        print(*format_runs(runs), sep="\n", file=sys.stderr if are_named else sys.stdout)
+        print(*format_table(table), sep="\n", file=sys.stderr if are_named else sys.stdout)
     print(out)
     return 0

@@ -17,7 +17,7 @@ from typing import Any
 
 from thinwire.network import interfaces
 from thinwire.train.report.page.content import Runs
-from thinwire.train.report.page.report import render_page
+from thinwire.train.report.page.report import read_content, render_page
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.parser import Parser, within
 
@@ -37,7 +37,7 @@ class _Server(ThreadingHTTPServer):
     def __init__(self, runs: Runs, host: str | None, port: int) -> None:
         self._runs, self._lock = runs, threading.Lock()
         self._open: list[socket.socket] = []
-        self._content, self._read_at = runs.read_all(), time.monotonic()
+        self._content, self._read_at = read_content(runs), time.monotonic()
         self.root = "/" if host is None else f"/{secrets.token_urlsafe(16)}/"
         self.address_family = socket.AF_INET6 if ":" in (host or "") else socket.AF_INET
         super().__init__((host or "127.0.0.1", port), _Handler)
@@ -50,10 +50,10 @@ class _Server(ThreadingHTTPServer):
                 self._open.pop(0).shutdown(socket.SHUT_RDWR)
         super().process_request(request, client_address)
 
-    def cached_runs(self) -> list[dict[str, Any]]:
+    def read_cached(self) -> dict[str, Any]:
         with self._lock:
             if time.monotonic() > self._read_at + _FRESH_S:
-                self._content, self._read_at = self._runs.read_all(), time.monotonic()
+                self._content, self._read_at = read_content(self._runs), time.monotonic()
             return self._content
 
 
@@ -74,11 +74,11 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_error(404, explain="Open the whole address that thinwire watch shows")
             return
         try:
-            runs = self.server.cached_runs()
+            content = self.server.read_cached()
         except ConfigError as error:
             self.send_error(503, explain=str(error))
             return
-        body = json.dumps(runs).encode() if name else render_page(runs, live=True)
+        body = json.dumps(content).encode() if name else render_page(content, live=True)
         self.send_response(200)
         self.send_header("Content-Type", "application/json" if name else "text/html")
         self.send_header("Content-Length", str(len(body)))

@@ -1,0 +1,90 @@
+"""Chooses how ``thinwire eval`` reads other data, so that like models get the same tokens."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from pathlib import Path
+from typing import Any
+
+from thinwire.cli.arguments import settings_by_name
+from thinwire.config import resumed_settings
+from thinwire.config.config import CAUSAL, KINDS, WHOLE, Config
+from thinwire.config.run_info import RunInfo
+from thinwire.launch.local import processes
+
+#: Chat templates write this. With the day of a run or of the command, the tokens would differ.
+DATE = "2026-01-01"
+
+
+def select_whole(
+    folder: Path, config: Config, given: dict[str, Any], is_dpo: bool
+) -> tuple[dict[str, Any], str | None]:
+    """Return the settings that score all of other data, and the request's ``thinking``."""
+    values = given | {"data.validation": WHOLE}
+    if settings_by_name()["data.date"].applies_to(config.model.kind):
+        values["data.date"] = given.get("data.date") or DATE
+    if KINDS[config.model.kind] != CAUSAL:
+        return values, None
+
+    def choose_settings() -> tuple[dict[str, Any], str | None]:
+        asking, thinking = _read_asking(folder, given)
+        if is_dpo:
+            return asking | {"data.thinking": thinking}, None
+        # For its loss, a chat thinks if it has reasoning.
+        asking |= {"data.thinking": None, "data.long_texts": "split"}
+        return asking | _treat_file(folder, asking | values), thinking
+
+    chosen, thinking = processes.run_in_fork(choose_settings)
+    return chosen | values, given.get("data.thinking") or thinking
+
+
+def _read_asking(folder: Path, given: dict[str, Any]) -> tuple[dict[str, Any], str | None]:
+    """Return the settings with which a run is asked, and apart from them its mode of thinking.
+
+    They come from the record that its exports carry too, not from the settings of its training.
+    """
+    from thinwire.tasks.pretrained.chats.chat_setup import load_chat_setup
+    from thinwire.tasks.pretrained.tokens import Tokenizer
+
+    of_model = {name: value for name, value in given.items() if not name.startswith("data.")}
+    trained = resumed_settings.load_to_evaluate(folder, of_model)
+    tokenizer = Tokenizer.of_run(trained, folder)
+    setup = load_chat_setup(trained, folder, tokenizer)
+    arguments = dict(setup.arguments)
+    thinking = None
+    switch = tokenizer.thinking and tokenizer.thinking.switch
+    if switch and switch.name in arguments:
+        del arguments[switch.name]
+        thinking = "on" if setup.thinks else "off"
+    written = json.dumps(arguments) if arguments else None
+    return {"data.system": setup.system, "data.chat_template_kwargs": written}, thinking
+
+
+def _treat_file(folder: Path, given: dict[str, Any]) -> dict[str, Any]:
+    """Return the settings with which ``finetune`` would read the data. Raises ConfigError."""
+    from thinwire.planning.resolve.treatment import treat_texts
+    from thinwire.tasks.pretrained.tokens import Tokenizer
+
+    # The context was chosen for the run's own data, and so was the loss, unless it was given.
+    config = resumed_settings.load_to_evaluate(folder, given | {"model.context": 0})
+    of_run = RunInfo.read_if_any(folder).given
+    if of_run is not None and "data.loss" not in of_run:
+        config = dataclasses.replace(config, data=dataclasses.replace(config.data, loss="all"))
+    treatment = treat_texts(config, Tokenizer.from_config(config), given.get("data.loss"))
+    values: dict[str, Any] = {"data.loss": treatment.loss, "data.pack": treatment.pack}
+    if treatment.pack:  # Other samples take 8,192 tokens, or more if the run has.
+        values["model.context"] = treatment.context
+    return values
+
+
+def lacks_pairs(config: Config) -> bool:
+    """Return whether the data have no chosen and rejected answers. Raises DataError."""
+    from thinwire.data.columns import NoPairsError
+    from thinwire.tasks.reading import make_hf_data_request
+
+    try:
+        make_hf_data_request(config).read()
+    except NoPairsError:
+        return True
+    return False
