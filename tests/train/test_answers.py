@@ -86,13 +86,13 @@ def test_the_first_prompts_with_an_answer_are_answered_as_by_transformers(scored
 
 
 def test_exact_matches_are_counted_with_their_standard_error(scored):
-    counts = {name: value for name, value in scored[0].items() if name != "answers"}
+    counts = {name: value for name, value in scored[0].items() if name not in ("answers", "digest")}
     share = {"exact_match": 2 / 3, "standard_error": math.sqrt(2 / 27)}
     assert counts == pytest.approx({"prompts": 3, "matches": 2, "left_out": 1, **share})
 
 
 def test_the_score_is_shown_with_the_first_mismatch(scored, answers):
-    assert "66.7 % ± 27.2 (2 of 3 prompts)" in scored[1]
+    assert "exact match  2/3" in scored[1]
     assert f"'blue' gave '{answers[1]}' instead of 'red {answers[1]}'" in scored[1]
 
 

@@ -273,8 +273,7 @@ def format_table(table: ScoreTable, width: int | None = None) -> list[str]:
     leading = columns[: -len(table.names)]
     blocks: list[list[list[str]]] = [[]]
     for column in columns[len(leading) :]:
-        least = (min(_measure_column(x), _MIN_COLUMN) for x in (*leading, *blocks[-1], column))
-        if blocks[-1] and sum(size + _GAP for size in least) > width + _GAP:
+        if blocks[-1] and not _fit_columns([*leading, *blocks[-1], column], width)[1]:
             blocks.append([])
         blocks[-1].append(column)
     lines = [line for block in blocks for line in ("", *_format_columns(leading + block, width))]
@@ -284,18 +283,21 @@ def format_table(table: ScoreTable, width: int | None = None) -> list[str]:
     return lines[1:]
 
 
-def _measure_column(cells: Sequence[str]) -> int:
-    return max(1, *map(cell_len, cells))
+def _fit_columns(columns: Sequence[Sequence[str]], width: int) -> tuple[list[int], bool]:
+    """Return the widths of columns, of which the widest are narrowed, and whether they fit."""
+    titles, *others = (max(1, *map(cell_len, cells)) for cells in columns)
+    for limit in range(max(width, _MIN_COLUMN), _MIN_COLUMN - 1, -1):
+        sizes = [min(titles, max(limit, width // 3)), *(min(size, limit) for size in others)]
+        if sum(sizes) + _GAP * len(others) <= width:
+            return sizes, True
+    return sizes, False
 
 
 def _format_columns(columns: Sequence[Sequence[str]], width: int) -> list[str]:
-    sizes = [*map(_measure_column, columns)]
-    limit = width
-    while limit > _MIN_COLUMN and sum(min(size, limit) + _GAP for size in sizes) > width + _GAP:
-        limit -= 1
+    sizes, _ = _fit_columns(columns, width)
     grid = Table.grid(padding=(0, _GAP))
     for size in sizes:
-        grid.add_column(width=min(size, limit), overflow="fold")
+        grid.add_column(width=size, overflow="fold")
     for row in zip(*columns, strict=True):
         grid.add_row(*map(Text, row))
     text = io.StringIO()
