@@ -171,6 +171,8 @@ def merge_settings(settings: dict[str, Any], overrides: Mapping[str, Any]) -> Gi
     if "train.warmup" in overrides:
         settings.pop("train.warmup_steps", None)
         settings.pop("train.warmup_limit", None)
+    if "data.max_pixels" in overrides:
+        settings.pop("data.raise_pixels", None)
     if overrides.keys() & {"model.path", "model.revision", "lora.adapter"}:
         settings.pop("model.commit", None)
     values = pin_commit(adapter_config.complete_settings({**settings, **overrides}))

@@ -9,20 +9,23 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from thinwire.config import run_exports
-from thinwire.config.config import ConfigError
+from thinwire.config.config import Config, ConfigError
 from thinwire.config.model_kind import get_model_source, read_model_file, read_model_json
 from thinwire.config.run_info import RunInfo
+from thinwire.config.stored_settings import IMAGES, KEPT
 from thinwire.utils.disk import write_json
 
 CHAT_FILE = "thinwire_chat.json"
+_LIMIT_FILE = "pixel_limit.json"  # among the files that a run keeps of its base
 _GENERATION_FILE = "generation_config.json"
 #: The entries of that file which are settings of ``data`` too, with their types.
-_SETTINGS = {"system": str, "date": str, "max_pixels": int}
+_SETTINGS = {"system": str, "date": str, "max_pixels": int, "raise_pixels": bool}
 _SAMPLING = ("temperature", "top_k", "top_p", "min_p", "repetition_penalty")
 #: transformers samples with these, where a model names no others.
 _USUAL_SAMPLING = {"temperature": 1.0, "top_k": 50, "top_p": 1.0, "min_p": 0.0}
@@ -40,6 +43,7 @@ class ChatSetup:
         thinks: Whether ``arguments`` turn thinking on.
         date: The date that the template writes, if it writes one.
         max_pixels: The limit with which the model has learned to see images, if it has.
+        raise_pixels: Whether that limit has also raised the processor's own.
         sampling: The result of ``read_sampling``.
     """
 
@@ -50,12 +54,49 @@ class ChatSetup:
     thinks: bool = False
     date: str | None = None
     max_pixels: int | None = None
+    raise_pixels: bool | None = None
     sampling: Mapping[str, float] = dataclasses.field(default_factory=dict)
 
     def write(self, export: Path) -> None:
         """Write into the folder ``export`` the entries for which transformers has no file."""
         entries = {name: getattr(self, name) for name in (*_SETTINGS, "thinks")}
         write_json(export / CHAT_FILE, {name: x for name, x in entries.items() if x is not None})
+
+
+class PixelLimit(NamedTuple):
+    """The settings of ``data`` that decide how large a model sees an image."""
+
+    max_pixels: int
+    raise_pixels: bool
+
+    @classmethod
+    def from_config(cls, config: Config) -> PixelLimit:
+        """Return the limit in a run's settings."""
+        return cls(config.data.max_pixels, config.data.raise_pixels)
+
+    @classmethod
+    def of_export(cls, source: str) -> PixelLimit | None:
+        """Return the limit with which an adapter or a model has learned images, if it has."""
+        return cls._parse(_read_record(source))
+
+    @classmethod
+    def of_run(cls, config: Config, folder: Path) -> PixelLimit | None:
+        """Return the same for the run in ``folder``, which may have inherited it."""
+        if (folder / KEPT / _LIMIT_FILE).exists():
+            return cls._parse(read_model_json(str(folder / KEPT), _LIMIT_FILE))
+        # Earlier releases have it only in the settings.
+        return cls.from_config(config) if (folder / IMAGES).exists() else None
+
+    @classmethod
+    def _parse(cls, record: Mapping[str, Any]) -> PixelLimit | None:
+        pixels = record.get("max_pixels")
+        if type(pixels) is not int or pixels <= 0:
+            return None
+        return cls(pixels, record.get("raise_pixels") is True)
+
+    def write(self, kept: Path) -> None:
+        """Write the limit into the folder in which a run keeps the files of its base."""
+        write_json(kept / _LIMIT_FILE, self._asdict())
 
 
 def complete_settings(given: Mapping[str, Any]) -> dict[str, Any]:
@@ -75,9 +116,9 @@ def complete_settings(given: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _derive_settings(source: str, given: Mapping[str, Any]) -> dict[str, Any]:
-    record = read_model_json(source, CHAT_FILE)
-    if read_model_file(source, CHAT_FILE) is None:
-        record = {"system": _read_run_system(source)}
+    record = _read_record(source)
+    if "data.max_pixels" in given:
+        record["raise_pixels"] = bool(given["data.max_pixels"])
     values = {}
     for name, kind in _SETTINGS.items():
         value = record.get(name)
@@ -93,6 +134,18 @@ def _derive_settings(source: str, given: Mapping[str, Any]) -> dict[str, Any]:
     if record.get("thinks") is True and given.get("train.dpo"):
         values["data.thinking"] = "on"
     return values
+
+
+def _read_record(source: str) -> dict[str, Any]:
+    """Return the entries of ``CHAT_FILE``, also those that earlier releases have put elsewhere."""
+    record = read_model_json(source, CHAT_FILE)
+    if read_model_file(source, CHAT_FILE) is None:
+        record = {"system": _read_run_system(source)}
+    if "max_pixels" not in record and run_exports.has_file(Path(source), run_exports.CARD):
+        card = read_model_file(source, run_exports.CARD) or ""
+        if match := re.search(r"^\* Images: limited to about (\d[\d,]{,10}) pixels", card, re.M):
+            record["max_pixels"] = int(match[1].replace(",", ""))
+    return record
 
 
 def _read_run_system(source: str) -> str:

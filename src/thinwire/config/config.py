@@ -390,10 +390,16 @@ class DataConfig:
     )
     max_pixels: int = setting(
         768 * 768,
-        "About the most pixels that the model sees of an image in a chat. The exported processor "
-        "keeps the limit. With 0, columns of images are left out",
+        "About the most pixels that the model sees of an image in a chat. Exports keep the limit, "
+        "and pass it on. With 0, columns of images are left out",
         tasks=(CAUSAL,),
         bounds=Bounds(0, 1 << 26),
+    )
+    raise_pixels: bool = setting(
+        False,
+        "Take the image processor's largest setting within `max_pixels`, also above its own. "
+        "Giving `max_pixels` turns this on",
+        tasks=(CAUSAL,),
     )
     estimate_lengths: bool = setting(
         False,

@@ -13,6 +13,7 @@ from thinwire.config.run_info import RunInfo
 from thinwire.utils.console.words import shell_line
 
 KEPT = "model"  # in the folder of a pretrained model's run: its configuration and tokenizer
+IMAGES = ".images.json"  # A run keeps no copy of its images, but can name one that has changed.
 
 
 def read_config(folder: Path) -> Config:

@@ -26,6 +26,7 @@ class ImageFile:
         path: The absolute path of the file, which is a copy if the data have the image embedded.
         name: The path as the data have it, or else the beginning of the digest.
         where: The file and the line of the chat.
+        is_converted: Whether decoding changes its colours, for transparency or more than 8 bits.
     """
 
     digest: str
@@ -34,6 +35,7 @@ class ImageFile:
     path: str
     name: str
     where: str
+    is_converted: bool = dataclasses.field(default=False, compare=False)  # Older runs lack it.
 
     @property
     def mark(self) -> str:

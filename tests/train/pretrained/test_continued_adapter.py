@@ -18,7 +18,8 @@ from tests.train.pretrained.finetuning import (
     summary_of,
     tuned,
 )
-from thinwire.config import adapter_config, by_name
+from thinwire.cli.arguments import merge_settings
+from thinwire.config import adapter_config, by_name, chat_setup
 from thinwire.config.config import ConfigError
 from thinwire.config.run_info import RunInfo
 from thinwire.tasks.pretrained import continued_adapter
@@ -119,11 +120,11 @@ def test_the_system_prompt_outlasts_runs_on_chats_and_on_documents(tmp_path):
 def test_an_adapter_passes_on_how_it_is_asked(tmp_path):
     prepare(tmp_path)
     save_adapter(tmp_path)
-    file = tmp_path / "given" / adapter_config.CHAT_FILE
+    file = tmp_path / "given" / chat_setup.CHAT_FILE
 
-    def inherit(**given):
-        values = adapter_config.complete_settings({"lora.adapter": str(file.parent), **given})
-        return values.get("data.system"), values.get("data.thinking")
+    def inherit(names=("data.system", "data.thinking"), **given):
+        values = merge_settings({}, {"lora.adapter": str(file.parent), **given})
+        return tuple(map(values.get, names))
 
     # An adapter of an earlier release takes the prompt of its own run, and of no other.
     RunInfo.create(tmp_path, "a1", system="Be long.")
@@ -137,7 +138,18 @@ def test_an_adapter_passes_on_how_it_is_asked(tmp_path):
         "",
         "off",
     )
-    for damaged in ("{", "[]", '{"system": ["a"]}'):
+
+    # Earlier releases have the pixel limit only in the card, and never raised a processor's own.
+    pixels = ("data.max_pixels", "data.raise_pixels")
+    assert inherit(pixels) == (None, None)
+    (file.parent / "README.md").write_text("* Images: limited to about 2,600,000 pixels each\n")
+    assert inherit(pixels) == (2_600_000, None)
+    assert inherit(pixels, **{"data.max_pixels": 900}) == (900, True)
+    file.write_text(json.dumps({"system": "", "max_pixels": 800, "raise_pixels": True}))
+    assert inherit(pixels) == (800, True)
+    assert inherit(pixels, **{"data.max_pixels": 0}) == (0, None)
+
+    for damaged in ("{", "[]", '{"system": ["a"]}', '{"system": "", "max_pixels": "9"}'):
         file.write_text(damaged)
         with pytest.raises(ConfigError, match="is damaged"):
             inherit()

@@ -12,6 +12,7 @@ from tests.models import seeing
 from tests.train.pretrained import image_runs
 from tests.train.pretrained.image_runs import ALIKE, MIXED, SAME, answer, ask, load_data, prepare
 from thinwire.config.config import ConfigError
+from thinwire.config.stored_settings import KEPT
 from thinwire.models.images import tower
 from thinwire.models.images.table import FIRST_ID
 from thinwire.models.images.trial import ImageTrial
@@ -151,19 +152,39 @@ def test_settings_that_images_do_not_allow_are_refused(tmp_path, option, reason)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("family", ["qwen3_vl", "mistral3", "smolvlm"])
-def test_the_kept_processor_has_the_limit_of_the_run(tmp_path, family):
+@pytest.mark.parametrize(
+    ("family", "low", "high", "seen"),
+    [
+        ("qwen3_vl", 400, 3600, "64 × 48"),  # whole tokens of 8 × 8 pixels
+        ("mistral3", 400, 3600, "40 × 32"),  # The tower takes no longer side.
+        ("smolvlm", 400, 3600, "10 tiles of 16 × 16"),  # three by three, and a thumbnail
+        ("gemma4", 4480, 20000, "144 × 112"),  # at most 280 tokens of 8 × 8 pixels
+    ],
+)
+def test_the_kept_processor_has_the_limit_of_the_run(tmp_path, family, low, high, seen):
     chat = [ask(3, "Big?"), answer("Yes")]
-    seeing.draw_image(3, 90, 70).save(tmp_path / "3.png")
-    config = prepare(tmp_path, family, [chat], "--data.max_pixels=400")
-    unlimited = image_runs.process(tmp_path, chat[:1])["input_ids"][0]
-    data = load_data(config)
-    task_of(config).save_base_files(config, data, tmp_path / "run")
-    (kept,) = (tmp_path / "run").iterdir()
-    shutil.copytree(kept, tmp_path / "model", dirs_exist_ok=True)
-    expected = image_runs.process(tmp_path, chat[:1])["input_ids"][0].tolist()
-    assert len(expected) < len(unlimited)
-    assert data.images.table.to_plain(data.train.tokens.ids)[: len(expected)].tolist() == expected
+    seeing.draw_image(3, 270, 210).save(tmp_path / "3.png")
+    lengths = []
+    for limit in (low, high):  # The second run begins with the limited processor of the first.
+        config = prepare(tmp_path, family, [chat], f"--data.max_pixels={limit}")
+        data = load_data(config)
+        task_of(config).save_base_files(config, data, tmp_path / str(limit))
+        shutil.copytree(tmp_path / str(limit) / KEPT, tmp_path / "model", dirs_exist_ok=True)
+        expected = image_runs.process(tmp_path, chat[:1])["input_ids"][0].tolist()
+        ids = data.images.table.to_plain(data.train.tokens.ids)
+        assert ids[: len(expected)].tolist() == expected
+        assert load_data(config).images.options == {}
+        lengths.append(len(expected))
+    assert lengths[0] < lengths[1]
+    (note,) = data.images.notes
+    assert f"270 × 210 pixels is seen as {seen};" in note
+    assert ("raise it" in note) == (family != "mistral3")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("options", [(), ("--data.max_pixels=20000", "--data.raise_pixels=false")])
+def test_the_default_and_stored_runs_do_not_raise_the_limit_of_a_processor(tmp_path, options):
+    assert load_data(prepare(tmp_path, "gemma4", ALIKE, *options)).images.options == {}
 
 
 @pytest.mark.long

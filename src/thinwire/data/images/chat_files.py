@@ -24,7 +24,12 @@ import xxhash
 
 from thinwire.data import image_values, limits
 from thinwire.data.broken_rows import CellError
-from thinwire.data.images.image_files import composite_on_white, get_upright_size, open_image
+from thinwire.data.images.image_files import (
+    composite_on_white,
+    get_upright_size,
+    has_transparency,
+    open_image,
+)
 from thinwire.data.record import ImageFile
 from thinwire.utils import confinement
 from thinwire.utils.console.words import one_line
@@ -121,8 +126,10 @@ def inspect_image(
     facts = path.stat()
     if facts.st_size > limits.MOST_IMAGE_BYTES:
         raise DataError(f"has more than {limits.MOST_IMAGE_BYTES:,} bytes; shrink it")
-    digest, size = _inspect_file(path, (facts.st_size, facts.st_mtime_ns, facts.st_ctime_ns))
-    image = ImageFile(digest, *size, str(path), digest[:8] if is_embedded else source, where)
+    stamp = (facts.st_size, facts.st_mtime_ns, facts.st_ctime_ns)
+    digest, size, is_converted = _inspect_file(path, stamp)
+    name = digest[:8] if is_embedded else source
+    image = ImageFile(digest, *size, str(path), name, where, is_converted)
     if is_guess and guessed is not None:
         guessed.add(image)
     return image
@@ -152,8 +159,8 @@ def describe_cache_error(error: OSError) -> str:
 
 
 @functools.cache  # Many chats may show one image, and a command reads its data several times.
-def _inspect_file(path: Path, stamp: tuple[int, ...]) -> tuple[str, tuple[int, int]]:
-    """Return the digest of an image, and its width and height when it is upright."""
+def _inspect_file(path: Path, stamp: tuple[int, ...]) -> tuple[str, tuple[int, int], bool]:
+    """Return the digest of an image, its upright width and height, and ``_is_converted``."""
     content = _read_file(path)
     with _open_checked(content) as image:
         if image.mode == "F":
@@ -163,11 +170,19 @@ def _inspect_file(path: Path, stamp: tuple[int, ...]) -> tuple[str, tuple[int, i
         # Decoding each photograph would take minutes, and most broken ones lack their end.
         if not content.endswith(_JPEG_END):
             image.load()
-        return xxhash.xxh3_128_hexdigest(content), get_upright_size(image)
+        return xxhash.xxh3_128_hexdigest(content), get_upright_size(image), _is_converted(image)
+
+
+def _is_converted(image: Any) -> bool:
+    """Return whether ``decode_image`` gives other colours than Pillow's conversion to RGB."""
+    if image.mode.startswith("I"):
+        return bool(image.convert("I").getextrema()[1] > 255)
+    # Most screenshots have an alpha channel that is opaque everywhere.
+    return has_transparency(image) and image.convert("RGBA").getextrema()[3][0] < 255
 
 
 def decode_image(file: ImageFile) -> Any:
-    """Return an upright image of Pillow in RGB."""
+    """Return an upright image of Pillow in RGB. The code in a model card does the same."""
     content = _read_file(Path(file.path))
     if xxhash.xxh3_128_hexdigest(content) != file.digest:
         raise ValueError("has changed since the data were read")

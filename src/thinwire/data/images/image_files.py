@@ -135,9 +135,14 @@ def get_upright_size(image: Any) -> tuple[int, int]:
     return (height, width) if image.getexif().get(_ORIENTATION) in _SIDEWAYS else (width, height)
 
 
+def has_transparency(image: Any) -> bool:
+    """Return whether an image has an alpha channel or a transparent colour."""
+    return image.mode in _TRANSPARENT or "transparency" in image.info
+
+
 def composite_on_white(image: Any) -> Any:
     """Remove an image's transparency by pasting it on a white background."""
-    if image.mode not in _TRANSPARENT and "transparency" not in image.info:
+    if not has_transparency(image):
         return image
     rgba = image.convert("RGBA")
     canvas = importlib.import_module("PIL.Image").new("RGB", rgba.size, "white")

@@ -76,7 +76,7 @@ class Preview:
         asking = choose_asking(config, dataset.train, self._tokenizer)
         notes = [*filter(None, [texts.explain_unused_images(config, dataset)]), *asking.notes]
         if self._tokenizer.images is not None:
-            notes += self._tokenizer.images.list_notes(config.data.max_pixels)
+            notes += self._tokenizer.images.notes
         if KINDS[config.model.kind] == CAUSAL:
             builder = texts.make_builder(config, self._tokenizer, dataset, self._limit, None)
             notes += builder.describe_sampled_turns(dataset.train)

@@ -247,7 +247,7 @@ def _build_texts(
     images = tokenizer.images
     notes = [*asking.notes]
     if images is not None:
-        notes += images.list_notes(data.max_pixels)
+        notes += images.notes
         notes += [] if data.is_whole else describe_trained_images(train, validation or ())
     notes += [*training.notes, *builder.list_notes(), *loss_notes(config, dataset)]
     notes += [*template_notes(config, dataset, tokenizer), *dataset.notes]

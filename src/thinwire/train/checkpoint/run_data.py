@@ -9,6 +9,7 @@ from pathlib import Path
 from thinwire.config import held_out, kept_data, kept_samples, stored_settings
 from thinwire.config.config import CAUSAL, KINDS, Config, ConfigError, DataConfig
 from thinwire.config.run_info import RunInfo
+from thinwire.config.stored_settings import IMAGES
 from thinwire.data import files
 from thinwire.data.images import chat_files
 from thinwire.tasks.base import Data
@@ -21,7 +22,6 @@ from thinwire.utils.console.wrapping import to_stderr
 from thinwire.utils.disk import write_json
 from thinwire.utils.errors import DataError
 
-_IMAGES = ".images.json"  # A run keeps no copy of its images, but can name one that has changed.
 _MAX_NAMED = 3  # files that may have changed
 
 
@@ -91,7 +91,7 @@ def record_data(config: Config, data: Data, folder: Path) -> None:
     RunInfo.update(folder, records=data.records, files_sha256=digest)
     if data.images is not None:
         paths = [file.path for file in data.images.files]
-        write_json(folder / _IMAGES, {"digests": [*data.images.numbers], "paths": paths})
+        write_json(folder / IMAGES, {"digests": [*data.images.numbers], "paths": paths})
     if data.held_out and not (folder / held_out.HELD_OUT).exists():
         held_out.store_records(data.held_out, digest, folder)
 
@@ -106,7 +106,7 @@ def has_outlived_files(data: DataConfig, folder: Path) -> bool:
 
 def has_learned_images(folder: Path) -> bool:
     """Return whether the chats of the run in ``folder`` had images."""
-    return (folder / _IMAGES).exists()
+    return (folder / IMAGES).exists()
 
 
 def check_data_paths(config: Config) -> None:
@@ -185,7 +185,7 @@ def describe_changed_image(data: Data, folder: Path) -> str | None:
     if data.images is None:
         return None
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
-        known = {*json.loads((folder / _IMAGES).read_bytes())["digests"]}
+        known = {*json.loads((folder / IMAGES).read_bytes())["digests"]}
         for file in data.images.files:
             if file.digest not in known:
                 return printable(f"the image {file.name} of {file.where} has changed or is new")
@@ -195,7 +195,7 @@ def describe_changed_image(data: Data, folder: Path) -> str | None:
 
 def _describe_overwritten_image(folder: Path) -> str | None:
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
-        stored = json.loads((folder / _IMAGES).read_bytes())
+        stored = json.loads((folder / IMAGES).read_bytes())
         for path, digest in zip(stored["paths"], stored["digests"], strict=True):
             if (
                 Path(path).exists()

@@ -30,7 +30,7 @@ from thinwire.tasks.pretrained.chats.chat_setup import load_chat_setup
 from thinwire.tasks.pretrained.exports import exporting, provenance
 from thinwire.tasks.pretrained.gguf import hf_converter, projector
 from thinwire.tasks.registry import task_of
-from thinwire.train.checkpoint import base_model, checkpoint_part, metrics, resume, run_data
+from thinwire.train.checkpoint import base_model, checkpoint_part, metrics, resume
 from thinwire.train.checkpoint.latest import find_checkpoint
 from thinwire.train.checkpoint.new_folder import atomic_folder, recover_replacement
 from thinwire.train.checkpoint.run_folder import RunFolder
@@ -295,7 +295,7 @@ def _write_export(
             provenance.make_card_metadata(RunInfo.read(folder).run, step, base, held_type),
             usage.markdown,
             result.read_explanation(folder, step),
-            run_data.has_learned_images(folder),
+            usage.setup.max_pixels,
         )
     values = sum(tensor.numel() for tensor in layout.values())
     merged = ", merged into their base" if form in ("hf", gguf.MERGED) and config.lora.rank else ""
@@ -307,10 +307,10 @@ def _write_export(
     _warn_of_lossy_links(config)
     if config.push is not None:
         say(screen, f"uploaded to {publish.push_to_hub(out, config.push)}")
-    if usage.system:
-        say(screen, f"ask it with the system prompt of its training: {_shorten(usage.system)}")
+    if system := usage.setup.system:
+        say(screen, f"ask it with the system prompt of its training: {_shorten(system)}")
     if form in gguf.FORMS:
-        _print_gguf_commands(screen, form, folder, out)
+        _print_gguf_commands(screen, form, folder, out, usage.setup.max_pixels is not None)
         if exporting.needs_projector(config, folder):
             say(console(True), f"note: {projector.describe_projector(out)}")
             say(screen, f"for images, run: {model_usage.format_image_command(form, out, out)}")
@@ -432,7 +432,9 @@ def _adapter_exports_base(config: Config, folder: Path) -> bool:
     return is_classifier and exporting.is_base_readable(Files(config.model.source))
 
 
-def _print_gguf_commands(screen: Console, form: str, folder: Path, out: Path) -> None:
+def _print_gguf_commands(
+    screen: Console, form: str, folder: Path, out: Path, has_images: bool
+) -> None:
     """Print how llama.cpp serves a GGUF export, and how Ollama imports it under its run's name."""
     say(screen, f"for llama.cpp, run: {model_usage.format_server_command(form, out, out)}")
     if form == gguf.ADAPTER:
@@ -441,7 +443,8 @@ def _print_gguf_commands(screen: Console, form: str, folder: Path, out: Path) ->
         return
     name = "-".join(re.findall(r"[a-z0-9]+", folder.resolve().name.lower()))[:80] or "tuned"
     command = shell_line("ollama", "create", name, "-f", str(out / gguf.MODELFILE))
-    say(screen, f"for Ollama, run: {command}")
+    caveat = ", with text only and no images" if has_images else ""
+    say(screen, f"for Ollama{caveat}, run: {command}")
 
 
 def open_weights(shards: list[checkpoint_part.Shard]) -> Mapping[str, Tensor]:

@@ -15,7 +15,6 @@ from thinwire.tasks.pretrained.chats.chat_setup import load_chat_setup
 from thinwire.tasks.pretrained.exports.exporting import config_source, needs_projector
 from thinwire.tasks.pretrained.gguf import projector
 from thinwire.tasks.pretrained.model import choose_auto_class, load_hf_config
-from thinwire.train.checkpoint.run_data import has_learned_images
 from thinwire.utils.console.words import shell_line
 
 #: The tasks of transformers' pipelines, which are also the tags of the hub.
@@ -25,19 +24,31 @@ PIPELINE_TAGS = {
     "token-classifier": "token-classification",
     "image-classifier": "image-classification",
 }
+#: The same steps as in ``decode_image``, for a user who has only transformers.
+_OPEN_IMAGE = """\
+image = ImageOps.exif_transpose(Image.open("image.png"))
+if image.mode.startswith("I"):  # As in training, 16 bits are stretched to 8.
+    image = image.convert("I")
+    scale = 255 / (2 ** max(8, image.getextrema()[1].bit_length()) - 1)
+    image = image.point(lambda value: value * scale)
+rgba = image.convert("RGBA")  # As in training, transparency becomes white.
+image = Image.new("RGB", rgba.size, "white")
+image.paste(rgba, mask=rgba)
+"""
+_IMPORT_PILLOW = "from PIL import Image, ImageOps"
 
 
 class Usage(NamedTuple):
-    """The section of a model card, and the system prompt that it names. Either may be empty."""
+    """The section of a model card, which may be empty, and how it asks the model."""
 
     markdown: str
-    system: str
+    setup: ChatSetup
 
 
 def describe_usage(config: Config, folder: Path, form: str, export: Path) -> Usage:
     """Return how the folder ``export``, which holds the run in ``folder`` as ``form``, is used."""
     if KINDS[config.model.kind] not in PRETRAINED:
-        return Usage("", "")
+        return Usage("", ChatSetup())
     setup = ChatSetup()
     if KINDS[config.model.kind] == CAUSAL:
         setup = load_chat_setup(config, folder)
@@ -50,12 +61,18 @@ def describe_usage(config: Config, folder: Path, form: str, export: Path) -> Usa
         if needs_projector(config, folder):
             paragraphs.append(f"That is for text only: {projector.describe_projector(export)}")
             paragraphs.append(_fence(format_image_command(form, export, Path()), "sh"))
+        if setup.max_pixels:
+            paragraphs.append("Convert images that are transparent or have 16 bits first:")
+            code = f'{_IMPORT_PILLOW}\n\n{_OPEN_IMAGE}image.save("converted.png")'
+            paragraphs.append(_fence(code, "python"))
     elif form in ("hf", "adapter") and not (export / SHRUNK).exists():
         paragraphs.append(_fence("\n".join(_write_code(config, folder, form, setup)), "python"))
+        if setup.max_pixels:
+            paragraphs.append("Most processors need torchvision: `pip install pillow torchvision`.")
     if setup.system:
         paragraphs.append("The model was trained with this system prompt, so begin chats with it:")
         paragraphs.append(_fence(setup.system, "text"))
-    return Usage("\n\n".join(["## Usage", *paragraphs]) if paragraphs else "", setup.system)
+    return Usage("\n\n".join(["## Usage", *paragraphs]) if paragraphs else "", setup)
 
 
 def format_image_command(form: str, export: Path, shown: Path) -> str:
@@ -90,7 +107,10 @@ def _write_code(config: Config, folder: Path, form: str, setup: ChatSetup) -> li
     # On another class, the layers of an adapter have other names, and PEFT leaves them out.
     hf_config = load_hf_config(config, source=config_source(config, folder))
     load = f"transformers.{choose_auto_class(config, hf_config).__name__}.from_pretrained"
+    has_images = setup.max_pixels is not None
     lines = ["import transformers", "", place]
+    if has_images:
+        lines.insert(1, _IMPORT_PILLOW)
     if form == "adapter":
         lines = [
             "import peft",
@@ -102,7 +122,6 @@ def _write_code(config: Config, folder: Path, form: str, setup: ChatSetup) -> li
         ]
     else:
         lines.append(f"model = {load}(folder)")
-    has_images = has_learned_images(folder)
     if has_images:
         lines += _write_image_inputs(setup)
     else:
@@ -141,7 +160,8 @@ def _write_image_inputs(setup: ChatSetup) -> list[str]:
     lines = [
         "processor = transformers.AutoProcessor.from_pretrained(folder)",
         "",
-        'image = {"type": "image", "path": "image.png"}',
+        _OPEN_IMAGE,
+        'question = [{"type": "image", "image": image}, {"type": "text", "text": "What is this?"}]',
         "messages = [",
     ]
     if setup.system:
@@ -149,7 +169,7 @@ def _write_image_inputs(setup: ChatSetup) -> list[str]:
         lines.append(f'    {{"role": "system", "content": [{part}]}},')
     return [
         *lines,
-        '    {"role": "user", "content": [image, {"type": "text", "text": "What is this?"}]},',
+        '    {"role": "user", "content": question},',
         "]",
         "inputs = processor.apply_chat_template(",
         "    messages, add_generation_prompt=True, tokenize=True,",

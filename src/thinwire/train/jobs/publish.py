@@ -37,10 +37,10 @@ def write_model_card(
     metadata: Mapping[str, Any] | None = None,
     usage: str = "",
     validation: str = "",
-    has_images: bool = False,
+    max_pixels: int | None = None,
 ) -> None:
     """Write the model card ``README.md``, with the given parts but no local paths."""
-    task = "image-text-to-text" if has_images else PIPELINE_TAGS.get(config.model.kind)
+    task = "image-text-to-text" if max_pixels else PIPELINE_TAGS.get(config.model.kind)
     # A local folder has no id, and the hub refuses a path in its place.
     base = _parse_hub_id(config.model.path)[0] if KINDS[config.model.kind] in PRETRAINED else None
     train = config.train
@@ -68,7 +68,7 @@ def write_model_card(
         "Method": train.dpo and _describe_dpo(config),
         "Validation": validation,
         "Steps": f"{step} of {train.batch} {task_of(config).sample_noun}s",
-        "Images": has_images and f"limited to about {config.data.max_pixels:,} pixels each",
+        "Images": max_pixels and f"limited to about {max_pixels:,} pixels each",
         "Optimizer": f"`{train.optimizer}`, learning rate {train.lr:g}, {train.schedule}",
         "LoRA": lora.rank and f"rank {lora.rank}, alpha {lora.alpha:g}, on {config.model.dtype}",
         "Shrunk": is_shrunk and "`thinwire.load(folder, 0, 1)` reads it",

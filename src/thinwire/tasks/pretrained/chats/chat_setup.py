@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from thinwire.config.chat_setup import ChatSetup, read_sampling, read_stop_tokens
+from thinwire.config.chat_setup import ChatSetup, PixelLimit, read_sampling, read_stop_tokens
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.run_info import RunInfo
 from thinwire.config.spelling import BACKUP
@@ -20,6 +20,7 @@ def load_chat_setup(config: Config, folder: Path, tokenizer: Tokenizer | None = 
     tokenizer = tokenizer or Tokenizer.of_run(config, folder)
     stops = (tokenizer.end_of_turn, tokenizer.eos_id, *read_stop_tokens(tokenizer.source))
     thinking = tokenizer.thinking
+    max_pixels, raise_pixels = PixelLimit.of_run(config, folder) or (None, None)
     return ChatSetup(
         template=tokenizer.hf.chat_template or None,
         arguments=dict(tokenizer.arguments),
@@ -27,6 +28,8 @@ def load_chat_setup(config: Config, folder: Path, tokenizer: Tokenizer | None = 
         stop_tokens=tuple(dict.fromkeys(token for token in stops if token is not None)),
         thinks=thinking is not None and thinking.is_on(tokenizer.arguments, False),
         date=tokenizer.date,
+        max_pixels=max_pixels,
+        raise_pixels=raise_pixels,
         sampling=read_sampling(tokenizer.source),
     )
 

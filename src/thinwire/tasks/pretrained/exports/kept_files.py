@@ -7,14 +7,22 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.config.config import CAUSAL, CLASSIFIER, KINDS, Config
+from thinwire.config.chat_setup import PixelLimit
+from thinwire.config.config import CAUSAL, CLASSIFIER, KINDS, Config, ConfigError
+from thinwire.config.run_info import RunInfo
 from thinwire.config.stored_settings import KEPT
 from thinwire.tasks.pretrained.chats.template_defaults import add_defaults
 from thinwire.tasks.pretrained.exports import base_files
 from thinwire.tasks.pretrained.image_chats.image_set import ImageSet
-from thinwire.tasks.pretrained.image_chats.processor import write_options
-from thinwire.tasks.pretrained.model import build_meta_model, load_hf_config, untie_head
+from thinwire.tasks.pretrained.image_chats.processor import Processor, write_options
+from thinwire.tasks.pretrained.model import (
+    build_meta_model,
+    has_vision_tower,
+    load_hf_config,
+    untie_head,
+)
 from thinwire.tasks.pretrained.tokens import Tokenizer
+from thinwire.utils.console.wrapping import to_stderr
 from thinwire.utils.disk import patiently
 
 
@@ -37,9 +45,13 @@ def save_base_files(
     with tempfile.TemporaryDirectory(dir=folder, prefix=".") as temporary:
         (staging := Path(temporary, KEPT)).mkdir()
         base_files.copy_processor_files(source, staging)
+        trained = load_hf_config(config, classes, source)
         if images is not None:
             write_options(images.options, staging)
-        trained = load_hf_config(config, classes, source)
+            PixelLimit.from_config(config).write(staging)
+        # A machine that has joined does not get the adapter with which the run begins.
+        elif has_vision_tower(trained) and not RunInfo.read_if_any(folder).folder_id:
+            _keep_inherited_limit(config, staging)
         if KINDS[config.model.kind] == CAUSAL:
             # Some constructors draw random numbers, on which the dropout of stored runs depends.
             model = build_meta_model(config)
@@ -61,3 +73,18 @@ def save_base_files(
         except OSError:
             if not (folder / KEPT).exists():  # else a machine that shares the folder was first
                 raise
+
+
+def _keep_inherited_limit(config: Config, kept: Path) -> None:
+    """Let a run on text keep the limit of the export that it begins with, if that has one."""
+    limit = PixelLimit.of_export(config.lora.adapter or config.model.source)
+    if limit is None or KINDS[config.model.kind] != CAUSAL:
+        return
+    if config.data.max_pixels:  # It is the same, unless the user has given another.
+        limit = PixelLimit.from_config(config)
+    limit.write(kept)
+    try:
+        processor = Processor(config.model.source, Tokenizer.from_config(config).hf)
+        write_options(processor.limit_pixels(limit)[0], kept)
+    except ConfigError as error:  # Training on text needs no processor.
+        to_stderr(f"thinwire: note: the exported processor will lack the pixel limit: {error}")

@@ -12,6 +12,7 @@ from typing import Any
 import xxhash
 
 import thinwire
+from thinwire.config.chat_setup import PixelLimit
 from thinwire.config.config import Config, ConfigError
 from thinwire.data.images import chat_files
 from thinwire.data.record import IMAGE_MARK, ImageFile, Record
@@ -22,6 +23,7 @@ from thinwire.tasks.pretrained.facts import load_facts
 from thinwire.tasks.pretrained.image_chats.image_set import ImageSet, name_errors
 from thinwire.tasks.pretrained.image_chats.processor import (
     Processor,
+    SeenSize,
     make_blank_image,
     read_settings,
 )
@@ -34,13 +36,14 @@ from thinwire.tasks.pretrained.model import (
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils.console.bar import tracked
 from thinwire.utils.console.errors import blame
-from thinwire.utils.console.words import one_line
+from thinwire.utils.console.words import counted, one_line, printable
 from thinwire.utils.disk import write_atomically
 from thinwire.utils.json_records import parse_record
 
 _TRIED_IMAGES = 2  # The second shows whether an image depends on those before it.
 _TRIED_CHARACTERS = 100
 _ORDINARY_SIZE = (224, 224)  # of an image that every processor should take
+_ROUNDED_SHARE = 0.8  # An image that keeps this share of its pixels was only rounded to patches.
 
 
 @dataclasses.dataclass
@@ -48,14 +51,17 @@ class _Findings:
     """The results of trials, which are cached, since thousands of sizes take minutes.
 
     ``options`` and ``excess`` are the results of ``Processor.limit_pixels``. ``sizes`` has the
-    index into ``layouts`` for the sizes that have been met, such as ``640x480``.
+    index into ``layouts`` for the sizes that have been met, such as ``640x480``, and ``seen``
+    has what the processor makes of them.
     """
 
     interface: ImageInterface
     options: Mapping[str, Any]
     excess: int
+    can_raise: bool
     layouts: list[ImageLayout]
     sizes: dict[str, int]
+    seen: dict[str, SeenSize]
 
 
 def show_images(config: Config, tokenizer: Tokenizer, chats: Sequence[Record]) -> None:
@@ -81,8 +87,43 @@ def show_images(config: Config, tokenizer: Tokenizer, chats: Sequence[Record]) -
     layouts = [findings.layouts[number] for number in used]
     with blame("--data.path", ValueError):
         table = ImageTable(findings.interface, layouts, [used[number] for number in numbers])
-    images = ImageSet(table, files, findings.options, findings.excess)
-    lend_images(config, tokenizer, images, processor)
+    notes = [*_describe_sizes(findings, files, config.data.max_pixels), *_describe_colours(files)]
+    lend_images(config, tokenizer, ImageSet(table, files, findings.options, notes), processor)
+
+
+def _describe_sizes(findings: _Findings, files: Sequence[ImageFile], limit: int) -> list[str]:
+    """Return a note with the size at which an image is seen, unless all are seen in full."""
+    shares = {}  # of the pixels that the shrunk images keep
+    for file in files:
+        pixels = file.width * file.height
+        seen = findings.seen.get(_name_size(file))
+        if seen and (seen.pixels < _ROUNDED_SHARE * pixels or seen.pixels <= limit < pixels):
+            shares[file] = seen.pixels / pixels
+    clauses = []
+    if findings.excess:
+        clauses.append(f"the processor can't make fewer than {findings.excess:,} pixels")
+    if shares:
+        file = min(shares, key=shares.__getitem__)
+        clauses.append(
+            f"the processor shrinks {counted(len(shares), 'image')}, and one of {file.width} × "
+            f"{file.height} pixels is seen as {findings.seen[_name_size(file)]}"
+        )
+        advice = "raise it for small print, or if answers have coordinates in pixels"
+        clauses.append(advice if findings.can_raise else "it has no setting for more pixels")
+    return [f"with --data.max-pixels {limit}, {'; '.join(clauses)}"] if clauses else []
+
+
+def _describe_colours(files: Sequence[ImageFile]) -> list[str]:
+    """Return a note on the images that transformers would give other colours."""
+    converted = [file for file in files if file.is_converted]
+    if not converted:
+        return []
+    note = (
+        f"transparency becomes white, and 16 bits are stretched to 8, in "
+        f"{counted(len(converted), 'image')}, as in {converted[0].where}; transformers does "
+        "neither, so convert images as the export's README.md shows"
+    )
+    return [printable(note)]
 
 
 def lend_images(
@@ -105,7 +146,7 @@ def find_unusable_images(
         return dict.fromkeys(files, f"it {_describe_blindness(config)}")
     processor = Processor(config.model.source, tokenizer.hf)
     try:
-        processor.set_options(processor.limit_pixels(config.data.max_pixels)[0])
+        processor.limit_pixels(PixelLimit.from_config(config))
         processor.process([make_blank_image(*_ORDINARY_SIZE)])
     except Exception:  # noqa: BLE001  The fault is the model's, which ``show_images`` reports.
         return {}
@@ -145,7 +186,7 @@ class _Examiner:
         key = (
             read_settings(self._config.model.source),
             self._processor.token,
-            self._config.data.max_pixels,
+            PixelLimit.from_config(self._config),
             len(self._chat.images) > 1,
             transformers.__version__,
             thinwire.__version__,
@@ -185,7 +226,7 @@ class _Examiner:
         """Refuse the model unless the chat's first words and images give its own results."""
         processor = self._processor
         with self._refusing_model():
-            options, excess = processor.limit_pixels(self._config.data.max_pixels)
+            options, excess = processor.limit_pixels(PixelLimit.from_config(self._config))
         images = []
         alone = []
         for file in self._chat.images[:_TRIED_IMAGES]:
@@ -206,7 +247,8 @@ class _Examiner:
                 raise ValueError("its processor changes the text around an image")
             table = ImageTable(interface, layouts, range(len(layouts)))
             self._trial.compare(table, alone, chat, load_facts(self._config).flattening)
-        return _Findings(interface, options, excess, [], {})
+        can_raise = processor.has_higher_options() or False in options.values()  # or tiles are off
+        return _Findings(interface, options, excess, can_raise, [], {}, {})
 
     def _add_sizes(self, findings: _Findings, files: Sequence[ImageFile]) -> None:
         self._processor.set_options(findings.options)
@@ -227,3 +269,5 @@ class _Examiner:
                     findings.layouts.append(layout)
                 numbers[grid.digest()] = findings.layouts.index(layout)
             findings.sizes[_name_size(file)] = numbers[grid.digest()]
+            if seen := self._processor.read_seen_size(inputs):
+                findings.seen[_name_size(file)] = seen

@@ -22,13 +22,13 @@ class ImageSet:
         table: Their tokens.
         files: Their files in the order of the table; none on a machine that has joined.
         options: The settings of the image processor that ``data.max_pixels`` has changed.
-        excess: The pixels of a large image if no options keep that limit, and otherwise 0.
+        notes: How the model sees the images, where that differs from their files.
     """
 
     table: ImageTable
     files: Sequence[ImageFile]
     options: Mapping[str, Any]
-    excess: int
+    notes: Sequence[str] = ()
 
     @functools.cached_property
     def numbers(self) -> dict[str, int]:
@@ -41,25 +41,6 @@ class ImageSet:
         sizes = sorted(map(len, self.table.layouts))
         least = f"{sizes[0]:,} to " if sizes[0] < sizes[-1] else ""
         return f"{counted(len(self.table), 'image')} of {least}{counted(sizes[-1], 'token')}"
-
-    def list_notes(self, limit: int) -> list[str]:
-        """Return the notes on the effect that ``data.max_pixels`` has with this value."""
-        larger = sum(file.width * file.height > limit for file in self.files)
-        if self.excess:
-            note = (
-                f"the model's processor can't keep --data.max-pixels {limit}, and makes up to "
-                f"{self.excess:,} pixels of an image"
-            )
-        elif self.options and larger:
-            note = (
-                f"--data.max-pixels {limit} shrinks {counted(larger, 'image')}; raise it for "
-                "small print, or if answers have coordinates in pixels"
-            )
-        elif False in self.options.values():  # The only such options turn tiles off.
-            note = f"each image is one tile, to stay within {limit:,} pixels; see --data.max-pixels"
-        else:
-            return []
-        return [note]
 
 
 @contextlib.contextmanager

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import dataclasses
 import importlib
 import json
 import math
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from thinwire.config.chat_setup import PixelLimit
 from thinwire.config.config import ConfigError
 from thinwire.models._transformers_internals import find_processor_class
 from thinwire.models.files import Files
@@ -19,6 +22,26 @@ _FILES = ("preprocessor_config.json", "processor_config.json")
 #: Processors round sizes to whole patches, so they may exceed the limit by this factor.
 _SLACK = 1.1
 _TILING = ("do_image_splitting", "crop_to_patches", "do_pan_and_scan")
+_SOFT_TOKENS = (1120, 560, 280, 140, 70)  # Gemma 4's processor accepts no other numbers.
+_MOST_TILES = 4  # along a side, as in every release of Idefics3 and SmolVLM
+
+
+@dataclasses.dataclass(frozen=True)
+class SeenSize:
+    """The size to which a processor brings an image, or each of its ``tiles``."""
+
+    width: int
+    height: int
+    tiles: int = 1
+
+    @property
+    def pixels(self) -> int:
+        """The pixels of all tiles."""
+        return self.tiles * self.width * self.height
+
+    def __str__(self) -> str:
+        size = f"{self.width} × {self.height}"
+        return size if self.tiles == 1 else f"{self.tiles} tiles of {size}"
 
 
 class Processor:
@@ -41,7 +64,8 @@ class Processor:
                 f"{' or '.join(_FILES)} from the model that it was made of"
             )
         try:
-            self.hf = self._load(load_config(source), tokenizer, options or {})
+            hf_config = load_config(source)
+            self.hf = self._load(hf_config, tokenizer, options or {})
             #: The text that a chat template writes for an image.
             self.token = str(self.hf.image_token)
         except Exception as error:  # noqa: BLE001  whatever is wrong with its files
@@ -49,6 +73,8 @@ class Processor:
             if isinstance(error, ImportError) and not _has_torchvision():
                 reason = "needs torchvision on this machine; pip install torchvision"
             raise ConfigError(f"the image processor of {source} {reason}") from None
+        #: The tower of Mistral 3 has no positions for a longer side.
+        self._tower_side = getattr(getattr(hf_config, "vision_config", None), "image_size", None)
 
     def _load(self, hf_config: Any, tokenizer: Any, options: Mapping[str, Any]) -> Any:
         import transformers
@@ -95,28 +121,59 @@ class Processor:
             )
         return [place["replacement"] for place in places], inputs
 
-    def limit_pixels(self, limit: int) -> tuple[dict[str, Any], int]:
+    def read_seen_size(self, inputs: Mapping[str, Any]) -> SeenSize | None:
+        """Return the size of the one image in a result of ``process``, if the inputs show it."""
+        values = inputs["pixel_values"]
+        if values.dim() > 3 and values.shape[-3] == 3:
+            return SeenSize(values.shape[-1], values.shape[-2], math.prod(values.shape[:-3]))
+        if "image_grid_thw" in inputs:
+            _, rows, columns = inputs["image_grid_thw"][0].tolist()
+        elif "image_position_ids" in inputs:
+            columns, rows = (inputs["image_position_ids"][0].amax(0) + 1).tolist()
+        else:
+            return None
+        # The positions of some processors count merged patches, so the values give the side.
+        frames = getattr(self.hf.image_processor, "temporal_patch_size", 1)
+        side = math.isqrt(values.shape[-1] // (3 * frames))
+        return SeenSize(columns * side, rows * side)
+
+    def limit_pixels(self, limit: PixelLimit) -> tuple[dict[str, Any], int]:
         """Take the first options that keep a limit, or else those that come nearest to it.
 
-        Shrinking the images instead would not help where a processor enlarges them again, and an
+        Resizing the images instead would not help where a processor resizes them again, and an
         export would not know of it.
 
         Returns:
             The options, and the pixels that a large image gets with them if these are too many.
         """
-        side = math.isqrt(2 * limit)
+        most = limit.max_pixels
+        side = math.isqrt(2 * most)
         large = make_blank_image(side, side)
+        settings = self._load_image_processor({}).to_dict()
+        if limit.raise_pixels:
+            for options in _iter_higher_options(settings, most, self._tower_side):
+                if self._try_options({}, large) < self._try_options(options, large) <= most:
+                    return options, 0
         tried = []
-        for options in [{}, *_iter_options(self.hf.image_processor.to_dict(), limit)]:
-            self.set_options(options)
-            frames = getattr(self.hf.image_processor, "temporal_patch_size", 1)
-            pixels = self.process([large])[1]["pixel_values"].numel() // (3 * frames)
-            if pixels <= _SLACK * limit:
+        for options in [{}, *_iter_lower_options(settings, most)]:
+            pixels = self._try_options(options, large)
+            if pixels <= _SLACK * most:
                 return options, 0
             tried.append((options, pixels))
         options, pixels = min(tried, key=lambda pair: pair[1])
         self.set_options(options)
         return options, pixels
+
+    def _try_options(self, options: Mapping[str, Any], image: Any) -> int:
+        """Take ``options``, and return the pixels that an image gets with them."""
+        self.set_options(options)
+        frames = getattr(self.hf.image_processor, "temporal_patch_size", 1)
+        return int(self.process([image])[1]["pixel_values"].numel() // (3 * frames))
+
+    def has_higher_options(self) -> bool:
+        """Return whether any options give an image more pixels than the present ones."""
+        settings = self.hf.image_processor.to_dict()
+        return any(_iter_higher_options(settings, sys.maxsize, self._tower_side))
 
 
 def _accept(*_: Any) -> None:
@@ -129,28 +186,60 @@ def _has_torchvision() -> bool:
     return bool(is_torchvision_available())
 
 
-def _iter_options(settings: Mapping[str, Any], limit: int) -> Iterator[dict[str, Any]]:
-    """Yield options that may lower the pixels of an image processor, the mildest first."""
+def _read_size(settings: Mapping[str, Any]) -> tuple[dict[str, int], int | None]:
+    """Return the entries of a processor's size, and the side of its tiles if it has any."""
     size = {name: x for name, x in dict(settings.get("size") or {}).items() if x}
-    longest = size.get("longest_edge", 0)
-    if "shortest_edge" in size and longest > limit:  # Despite their names, these can be areas.
-        least = min(size["shortest_edge"], limit)
-        areas = {"shortest_edge": least, "longest_edge": limit}
-        # Files of earlier releases have the other two names, which go before the size.
-        yield {"size": areas, "min_pixels": least, "max_pixels": limit}
+    return size, dict(settings.get("max_image_size") or {}).get("longest_edge")
+
+
+def _make_area_options(size: Mapping[str, int], limit: int) -> dict[str, Any]:
+    """Return the options for a processor whose size has areas, despite their names."""
+    least = min(size["shortest_edge"], limit)
+    areas = {"shortest_edge": least, "longest_edge": limit}
+    # Files of earlier releases have the other two names, which go before the size.
+    return {"size": areas, "min_pixels": least, "max_pixels": limit}
+
+
+def _list_edges(limit: int, tile: int | None) -> range:
+    """Return the lengths that are tried for the longest edge of an image, the greatest first."""
     side = math.isqrt(limit)
-    tile = dict(settings.get("max_image_size") or {}).get("longest_edge")
     step = tile or max(1, side // 16)
-    for edge in range(side // step * step, step, -step):
+    return range(side // step * step, step, -step)
+
+
+def _iter_higher_options(
+    settings: Mapping[str, Any], limit: int, tower_side: Any
+) -> Iterator[dict[str, Any]]:
+    """Yield options that may raise the pixels of an image processor, the highest first."""
+    size, tile = _read_size(settings)
+    longest = size.get("longest_edge")
+    if longest and "shortest_edge" in size:
+        if longest < limit:
+            yield _make_area_options(size, limit)
+    elif longest and tile:
+        for edge in range(_MOST_TILES * tile, longest, -tile):
+            yield {"size": {"longest_edge": edge}, "do_image_splitting": True}
+    elif longest and isinstance(tower_side, int):
+        edges = [tower_side] if tower_side**2 <= limit else _list_edges(limit, None)
+        yield from ({"size": {"longest_edge": edge}} for edge in edges if edge > longest)
+    own_tokens = settings.get("max_soft_tokens", math.inf)
+    yield from ({"max_soft_tokens": tokens} for tokens in _SOFT_TOKENS if tokens > own_tokens)
+
+
+def _iter_lower_options(settings: Mapping[str, Any], limit: int) -> Iterator[dict[str, Any]]:
+    """Yield options that may lower the pixels of an image processor, the mildest first."""
+    size, tile = _read_size(settings)
+    longest = size.get("longest_edge", 0)
+    if "shortest_edge" in size and longest > limit:
+        yield _make_area_options(size, limit)
+    for edge in _list_edges(limit, tile):
         if edge < longest:
             yield {"size": size | {"longest_edge": edge}}
     # llama.cpp's converter knows no switch for tiles, and goes by the size.
     one_tile = {"size": size | {"longest_edge": tile}} if tile else {}
     yield from ({name: False, **one_tile} for name in _TILING if settings.get(name))
-    tokens = settings.get("max_soft_tokens", 0)
-    while tokens > 70:  # This is the least that transformers accepts.
-        tokens //= 2
-        yield {"max_soft_tokens": tokens}
+    own_tokens = settings.get("max_soft_tokens", 0)
+    yield from ({"max_soft_tokens": tokens} for tokens in _SOFT_TOKENS if tokens < own_tokens)
 
 
 def make_blank_image(width: int, height: int) -> Any:
