@@ -21,7 +21,7 @@ def play_range(mode, seeds):
         reports.append(report)
         if report.faults:
             print(report.describe(), end="\n\n", flush=True)
-        elif mode == "whole":
+        elif mode != "dry":
             print(f"seed {seed} holds, in {report.cpu_seconds:.0f} s of CPU time", flush=True)
         for part, message in report.refusals.items():
             print(f"seed {seed}: {part} is refused: {message}", flush=True)
@@ -57,7 +57,8 @@ def prepare_process():
 
 def main():
     parser = argparse.ArgumentParser("python -m tests.stories", description=__doc__)
-    parser.add_argument("mode", choices=["dry", "whole"], help="a dry story only draws batches")
+    meaning = "a dry story only draws batches, and an asking one compares prompts and scores"
+    parser.add_argument("mode", choices=["dry", "whole", "asking"], help=meaning)
     parser.add_argument("first", type=int, help="a seed; alone, its story is shown and kept")
     parser.add_argument("end", type=int, nargs="?", help="the seed after the last one")
     options = parser.parse_args()

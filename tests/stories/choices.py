@@ -191,6 +191,19 @@ _SEQUELS = {
     "continue adapter": 0.12,
     "train longer": 0.15,
 }
+#: The choices of a story that only asks its model. They decide the prompts.
+_ASKING_DATA = {
+    "kind": (0.2, ["pairs"]),
+    "system": (0.6, [1, 1, 0.7]),
+    "reasoning": (0.5, [1, 1, 0.6]),
+}
+_ASKING_OPTIONS = {
+    "--data.system": (0.2, ["lemon"]),
+    "--data.thinking": (0.1, ["off"]),
+    "--data.date": (0.5, ["2025-03-04"]),
+    "--data.max-pixels": (0.7, [1000, 3000, 9000]),
+    "--lora.rank": (0.15, ["none"]),
+}
 
 
 def draw_story(seed, is_dry):
@@ -210,6 +223,17 @@ def draw_story(seed, is_dry):
         sequels.remove("delete data")
     machines = _draw(seed, _MACHINES)
     return dataclasses.replace(story, **machines, options=options, sequels=tuple(sequels))
+
+
+def draw_asking_story(seed):
+    """Return the story of a seed in which an unquantized run learns all of a few short chats."""
+    story = _choose_model(Story(seed, rows=5, **_draw(seed, _ASKING_DATA)))
+    options = _draw(seed, _ASKING_OPTIONS) | {"--data.validation": 0, "--nproc": 1}
+    if story.sees or story.kind == "pairs":
+        options.pop("--lora.rank", None)
+    if not story.sees or story.kind == "pairs":  # Only a run with images has a pixel limit.
+        options.pop("--data.max-pixels", None)
+    return dataclasses.replace(story, options=options, sequels=("ask alike",))
 
 
 def _draw(seed, choices):

@@ -29,10 +29,11 @@ _ERROR = "thinwire: error:"
 
 @dataclasses.dataclass(frozen=True)
 class Output:
-    """The JSON document of a command, if it printed one, and the rows that it has used."""
+    """The JSON document of a command, if it printed one, and its rows and prompts."""
 
     document: dict | None
     log: list[Entry]
+    prompts: list[list[int]] = dataclasses.field(default_factory=list)
 
 
 class Terminal:
@@ -52,8 +53,10 @@ class Terminal:
         """The CPU time of the commands, except those that were killed."""
         return sum(float(file.read_text() or 0) for file in self._folder.glob("*.seconds"))
 
-    def type(self, *words, stop_signal=0, stop_step=0):
+    def type(self, *words, stop_signal=0, stop_step=0, typed="", client=None):
         """Run a command, which has to work, or to end by the signal that it gets at a step.
+
+        ``typed`` is its input. A server is interrupted as soon as ``client()`` returns true.
 
         Raises:
             RefusedError: It has refused to begin.
@@ -63,9 +66,13 @@ class Terminal:
         log_file = self._folder / f"{len(self.lines) + 1}.log"
         log_file.touch()
         tap = taps.Tap(str(log_file), self._story.is_large)
+        tap.prompts.touch()
+        if typed:
+            log_file.with_suffix(".in").write_text(typed)
+            tap = dataclasses.replace(tap, typed=str(log_file.with_suffix(".in")))
         address = None
         if "--nodes" in words:
-            port = _find_free_port()
+            port = find_free_port()
             address = f"127.0.0.1:{port}"
             words += ["--address=127.0.0.1", f"--link.ports={port}"]
 
@@ -73,11 +80,15 @@ class Terminal:
             stopping = dataclasses.replace(tap, signal=stop_signal, signal_step=stop_step)
             first = stack.enter_context(self._start(words, self._folder, stopping))
             second = None
+            is_stopped = bool(stop_signal)
             deadline = time.monotonic() + _TIMEOUT_S
             while first.poll() is None and time.monotonic() < deadline:
                 if address and second is None and (key := _find_key(first)):
                     joining = ["join", address, "--key", key]
                     second = stack.enter_context(self._start(joining, self._folder / "friend", tap))
+                if client and not is_stopped and client():
+                    first.send_signal(signal.SIGINT)
+                    is_stopped = True
                 time.sleep(0.05)
             if second is not None and stop_signal != signal.SIGKILL:
                 with contextlib.suppress(subprocess.TimeoutExpired):
@@ -87,9 +98,10 @@ class Terminal:
             err = first.err.read_text()
 
         log = read_log(log_file)
-        _check_ending(code, err, has_begun=bool(log), is_stopped=bool(stop_signal))
+        _check_ending(code, err, has_begun=bool(log), is_stopped=is_stopped)
         has_document = "--json" in words and not stop_signal
-        return Output(json.loads(out) if has_document else None, log)
+        prompts = [*map(json.loads, tap.prompts.read_text().splitlines())]
+        return Output(json.loads(out) if has_document else None, log, prompts)
 
     @contextlib.contextmanager
     def _start(self, words, home, tap):
@@ -131,7 +143,7 @@ def _find_key(process):
     return match and match[1]
 
 
-def _find_free_port():
+def find_free_port():
     """Return any free port, or one of the range in ``STORY_PORTS``, such as 31000-31099."""
     first, _, last = os.environ.get("STORY_PORTS", "0-0").partition("-")
     for port in range(int(first), int(last) + 1):

@@ -80,7 +80,9 @@ def render_chat(tokenizer, messages, tools, **options):
     probe = [{"role": "user", "content": "apple"}]
     if "apple" not in tokenizer.apply_chat_template(probe, tokenize=False):
         # SmolVLM's template writes only lists of parts.
-        chat = [x | {"content": [{"type": "text", "text": x["content"]}]} for x in chat]
+        for at, message in enumerate(chat):
+            if isinstance(message["content"], str):
+                chat[at] = message | {"content": [{"type": "text", "text": message["content"]}]}
     if tools and "<|tool|>" in tokenizer.chat_template and chat[0]["role"] == "system":
         chat[0] = chat[0] | {"tools": json.dumps(tools)}  # Phi-4-mini's card has them there.
     return tokenizer.apply_chat_template(chat, tools=tools, **options)["input_ids"]

@@ -7,7 +7,7 @@ import shlex
 import traceback
 
 from tests.stories import dry, references, sequels
-from tests.stories.choices import Story, draw_story
+from tests.stories.choices import Story, draw_asking_story, draw_story
 from tests.stories.commands import Terminal
 from tests.stories.inputs import Inputs
 from tests.stories.ledger import Ledger
@@ -52,8 +52,8 @@ class Report:
 
 
 def play_story(mode, seed, folder):
-    """Play a ``dry`` or a ``whole`` story in an empty folder, and return its report."""
-    story = draw_story(seed, is_dry=mode == "dry")
+    """Play a ``dry``, ``whole`` or ``asking`` story in an empty folder, and return its report."""
+    story = draw_asking_story(seed) if mode == "asking" else draw_story(seed, mode == "dry")
     report = Report(story, mode)
     began = sum(os.times()[:4])
     inputs = Inputs(story, folder)

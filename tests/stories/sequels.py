@@ -10,6 +10,7 @@ import transformers
 from tests.models import todays
 from tests.released.store import read_step_losses
 from tests.stories import references
+from tests.stories.asking import ask_alike
 from tests.stories.choices import RAW
 from tests.stories.inputs import render_chat
 from tests.stories.ledger import Ledger
@@ -227,6 +228,7 @@ SEQUELS = {
     "plan": plan_run,
     "continue adapter": continue_adapter,
     "train longer": train_longer,
+    "ask alike": ask_alike,
 }
 #: The sequels that some architectures, adapters or runs do not allow.
 REFUSABLE = ("gguf", "merge", "continue adapter", "train longer")

@@ -1,14 +1,16 @@
-"""What a story changes in the processes of its commands: it logs their rows, and stops them."""
+"""What a story changes in the processes of its commands: it logs their tokens, and stops them."""
 
 import dataclasses
 import json
 import os
+import sys
 import time
 from pathlib import Path
 
 from tests import forks
 from tests.stories.log import Entry
 from thinwire.data import large
+from thinwire.models.generate.generator import TextGenerator
 from thinwire.train import build, loop, step
 
 #: The environment variable that has the tap, for the workers that are no forks.
@@ -23,21 +25,29 @@ class Tap:
 
     Attributes:
         log: The file that their rows are added to.
+        typed: A file with the command's input, or "".
         signal: A signal that the command's process group gets before ``signal_step``, or 0.
         group: That process group.
     """
 
     log: str
     is_large: bool
+    typed: str = ""
     signal: int = 0
     signal_step: int = 0
     group: int = 0
+
+    @property
+    def prompts(self):
+        """The file that gets a line with the tokens of each text that is continued."""
+        return Path(self.log).with_suffix(".prompts")
 
     def install(self):
         if self.is_large:
             large.TOKENIZED = SMALL_LIMIT
         train_step = loop.train_step
         evaluate_batch = build.Run.evaluate_batch
+        open_texts = TextGenerator.open_texts
 
         def train_and_log(run, number, batch, *arguments, **options):
             self._log_batch(run, step.load_batch(run, batch), "train", batch.epoch)
@@ -51,6 +61,12 @@ class Tap:
                 self._log_batch(run, batch, "val" if samples is run.samples.validation else "test")
             return evaluate_batch(run, batch, samples, codec)
 
+        def open_and_log(generator, texts, *arguments, **options):
+            with self.prompts.open("a") as file:
+                file.writelines(f"{ids}\n" for ids in texts.tolist())
+            return open_texts(generator, texts, *arguments, **options)
+
+        TextGenerator.open_texts = open_and_log
         loop.train_step = train_and_log
         build.Run.evaluate_batch = evaluate_and_log
 
@@ -64,6 +80,9 @@ def run_command(words, tap, card, time_file):
     tap = dataclasses.replace(tap, group=os.getpid())
     os.environ[VARIABLE] = json.dumps(vars(tap))
     tap.install()
+    if tap.typed:
+        os.dup2(os.open(tap.typed, os.O_RDONLY), 0)
+        sys.stdin = open(0, closefd=False)  # noqa: SIM115  A fork has closed its own.
     if card:
         import fake_gpu
 
