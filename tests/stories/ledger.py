@@ -11,6 +11,7 @@ from tests.stories.verdicts import expect
 #: The notes have the only count of the texts that a setting drops, and the shares of a mix.
 _DROPPED = re.compile(r"(\d+) (?:text|pair|sample)s? [^,;]*(?:dropped|left out|no token counts)")
 _SHARE = r"{}: ([\d,]+) records? an epoch, from its ([\d,]+)"
+_PROMPT_COUNTS = "a part of the prompt counts"
 _MIN_IMAGES = 10  # With fewer, the chats of one image would be too many to hold out.
 
 
@@ -77,8 +78,7 @@ class Ledger:
             is_given = mark.record.file in self._files
             expect(is_given and not self._is_held_out(mark), "what is held out is untrained", mark)
             may_be_learned = mark.is_learned or (learns_prompts and mark.record.kind != "pairs")
-            # In a pair that is written whole, all counts from where a template rewrites its prompt.
-            may_be_learned |= mark.record.kind == "pairs" and self._settings["turns"] == "whole"
+            may_be_learned |= mark.record.kind == "pairs" and _PROMPT_COUNTS in self._notes
             expect(may_be_learned, "a prompt is not learned", mark)
 
     def _list_bad_rows(self):

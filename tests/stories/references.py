@@ -18,16 +18,13 @@ from thinwire.models.images.table import FIRST_ID
 from thinwire.tasks.batches import IGNORED
 
 #: The notes of runs in which an answer does not follow what the template writes before it.
-_OTHER_PROMPTS = re.compile("grouped|split|off in the others|no chat template")
+_OTHER_PROMPTS = re.compile("grouped|split|off in the others|no chat template|tools only before")
 
 
 def check_prompts(inputs, summary, log):
     """Check that each answer follows the messages that the exported template shows for it."""
     story = inputs.story
     if story.sees or story.options.keys() & {"--data.turns", "--data.thinking"}:
-        return
-    # Where all tokens count, a chat is written once, and some templates then move its tools.
-    if story.tools and summary["config"]["data"]["loss"] != "assistant":
         return
     if _OTHER_PROMPTS.search(str(summary["data"]["notes"])):
         return

@@ -59,3 +59,9 @@ def test_packing_chooses_a_context_that_holds_the_chats_with_images(tmp_path):
     report = assert_story_holds("dry", 30152, tmp_path)
     assert report.story.sees
     assert not report.is_refused, report.describe()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", [41127, 41362], ids=["moved tools", "rewritten prompt of a pair"])
+def test_a_note_says_that_a_template_changes_the_prompt(seed, tmp_path):
+    assert not assert_story_holds("dry", seed, tmp_path).is_refused

@@ -6,6 +6,7 @@ The functions take a result of ``select_inspected``: a list of all records, or a
 from __future__ import annotations
 
 import collections
+import contextlib
 import dataclasses
 import json
 from collections.abc import Iterator, Sequence
@@ -30,6 +31,10 @@ _MARK = "probe7x7q{}q"
 _LONG_CHATS = (
     "the chat template writes an answer in another way once more turns follow, so only one turn of "
     "a longer chat is trained with exactly the prompt of a chat program"
+)
+_MOVED_TOOLS = (
+    "the chat template writes the tools only before the last question, so earlier answers are "
+    "trained without them; --data.loss assistant avoids that"
 )
 
 
@@ -80,6 +85,7 @@ def choose_asking(config: Config, records: Sequence[Record], tokenizer: Tokenize
     notes += _check_prompts(chats, tokenizer, config.data.loss)
     if tokenizer.writes_turns:
         notes += _check_stop_token(tokenizer)
+        notes += _check_tools(chats, tokenizer, config.data.loss)
     return Asking(tokenizer.thinking_mode, arguments, tuple(notes))
 
 
@@ -150,6 +156,28 @@ def _check_prompts(chats: Sequence[Record], tokenizer: Tokenizer, loss: str) -> 
         if others:  # No one text can begin with both prompts, so TRL has this difference too.
             notes = [_LONG_CHATS]
     return notes
+
+
+def _check_tools(chats: Sequence[Record], tokenizer: Tokenizer, loss: str) -> list[str]:
+    """Return a line if the template moves the tools behind the earlier answers of a chat."""
+    if loss == ASSISTANT:  # Each answer then follows its own prompt.
+        return []
+    for chat in chats:
+        tools = chat.content[0].get("tools")
+        num_questions = sum(message["role"] == USER for message in chat.content)
+        if not tools or num_questions < 2 or chat.prompt_length or chat.images:
+            continue
+        mark = _MARK.format(0)
+        marked = tools[0] | {"function": tools[0]["function"] | {"name": mark}}
+        messages = [chat.content[0] | {"tools": [marked]}, *chat.content[1:]]
+        probe = tokenizer.pin_mode(dataclasses.replace(chat, content=messages))
+        with contextlib.suppress(ConfigError, IndexError):  # It may have no prompt or no answer.
+            prompt = tokenizer.hf.decode(tokenizer.encode_prompt(probe, find_answers(probe)[0]))
+            trained = tokenizer.hf.decode(tokenizer.encode_for_lm([probe], loss).ids)
+            if 0 <= prompt.find(mark) < trained.find(mark):
+                return [_MOVED_TOOLS]
+        break  # A template treats all such chats alike.
+    return []
 
 
 def _check_stop_token(tokenizer: Tokenizer) -> list[str]:

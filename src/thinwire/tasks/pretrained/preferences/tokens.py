@@ -28,6 +28,10 @@ from thinwire.tasks.pretrained.tokens import Tokenizer, iter_chunks
 from thinwire.utils.console.words import counted
 
 _CHUNK = 32  # pairs; the lists of more would leave the CPU's cache, and keep the collector busy
+_REWRITTEN = (
+    "in which a part of the prompt counts, since the chat template rewrites it before an answer "
+    "(--data.turns each avoids that)"
+)
 
 
 class EncodedPair(NamedTuple):
@@ -40,6 +44,7 @@ class EncodedPair(NamedTuple):
     sizes: tuple[int, int]
     prompt_length: int
     first_targets: tuple[int, ...]  # the first position that counts, of each side that has one
+    counts_prompt: bool = False  # whether some messages of the prompt count all the same
 
     @classmethod
     def from_rows(cls, chosen: Row, rejected: Row) -> EncodedPair:
@@ -87,9 +92,15 @@ def _encode_whole_pairs(
         prompt = prompt or _encode_prompt(sides[0], tokenizer)
         texts = [next(rows).ids for _ in sides]
         length = min(common_prefix_length(prompt, ids) for ids in texts)
-        yield EncodedPair.from_rows(
+        encoded = EncodedPair.from_rows(
             *(Row(ids, [False] * length + [True] * (len(ids) - length)) for ids in texts)
         )
+        if length < len(prompt) and pair.prompt_length and tokenizer.uses_template(pair, "all"):
+            # It is usual that the texts depart within the generation prompt, behind the messages.
+            history = tokenizer.render_chat(sides[0], sides[0].content[: pair.prompt_length])
+            history_length = common_prefix_length(prompt, tokenizer.encode_verbatim(history))
+            encoded = encoded._replace(counts_prompt=length < history_length)
+        yield encoded
 
 
 def extract_pair_prompt(pair: Record, tokenizer: Tokenizer) -> Prompt | None:
@@ -136,12 +147,14 @@ class PreferenceBuilder(SplitBuilder):
         num_equal: The number of pairs whose answers are equal.
         num_cut_equal: The number of pairs whose answers differ only beyond the context.
         num_unprompted: The number of pairs without a prompt, whose column may have been missed.
+        num_rewritten: The number of pairs in which a part of the prompt counts.
     """
 
     num_long_prompts: int = 0
     num_equal: int = 0
     num_cut_equal: int = 0
     num_unprompted: int = 0
+    num_rewritten: int = 0
     # The entries hold their records, so that no other record can get the same id.
     _encoded: dict[int, tuple[Record, EncodedPair]] = dataclasses.field(default_factory=dict)
 
@@ -179,6 +192,8 @@ class PreferenceBuilder(SplitBuilder):
         prefixes = []
         for pair in self._encode(records):
             tokens = pair.tokens
+            if pair.counts_prompt:
+                self.num_rewritten += 1
             if max(pair.sizes) > self.context:
                 self.num_truncated += 1
                 spans = itertools.pairwise(tokens.starts.tolist())
@@ -208,6 +223,7 @@ class PreferenceBuilder(SplitBuilder):
             (self.num_equal, "with equal answers, which teach nothing"),
             (self.num_cut_equal, "with answers that the cut makes equal"),
             (self.num_unprompted, "without a prompt (if a column has it, set --data.text COLUMN)"),
+            (self.num_rewritten, _REWRITTEN),
         ]
         note = "; ".join(f"{counted(count, 'pair')} {what}" for count, what in counts if count)
         return [*filter(None, [note, describe_turns(self.tally)])]
