@@ -6,7 +6,6 @@ The functions take a result of ``select_inspected``: a list of all records, or a
 from __future__ import annotations
 
 import collections
-import contextlib
 import dataclasses
 import json
 from collections.abc import Iterator, Sequence
@@ -160,24 +159,28 @@ def _check_prompts(chats: Sequence[Record], tokenizer: Tokenizer, loss: str) -> 
 
 def _check_tools(chats: Sequence[Record], tokenizer: Tokenizer, loss: str) -> list[str]:
     """Return a line if the template moves the tools behind the earlier answers of a chat."""
-    if loss == ASSISTANT:  # Each answer then follows its own prompt.
+    chat = next(filter(_has_tools_and_turns, chats), None)
+    if chat is None or loss == ASSISTANT:  # With that loss, each answer follows its own prompt.
         return []
-    for chat in chats:
-        tools = chat.content[0].get("tools")
-        num_questions = sum(message["role"] == USER for message in chat.content)
-        if not tools or num_questions < 2 or chat.prompt_length or chat.images:
-            continue
-        mark = _MARK.format(0)
-        marked = tools[0] | {"function": tools[0]["function"] | {"name": mark}}
-        messages = [chat.content[0] | {"tools": [marked]}, *chat.content[1:]]
-        probe = tokenizer.pin_mode(dataclasses.replace(chat, content=messages))
-        with contextlib.suppress(ConfigError, IndexError):  # It may have no prompt or no answer.
-            prompt = tokenizer.hf.decode(tokenizer.encode_prompt(probe, find_answers(probe)[0]))
-            trained = tokenizer.hf.decode(tokenizer.encode_for_lm([probe], loss).ids)
-            if 0 <= prompt.find(mark) < trained.find(mark):
-                return [_MOVED_TOOLS]
-        break  # A template treats all such chats alike.
-    return []
+    mark = _MARK.format(0)
+    schema = {"type": "object", "properties": {}}
+    tool = {"type": "function", "function": {"name": mark, "description": "", "parameters": schema}}
+    messages = [chat.content[0] | {"tools": [tool]}, *chat.content[1:]]
+    probe = tokenizer.pin_mode(dataclasses.replace(chat, content=messages))
+    try:
+        prompt = tokenizer.hf.decode(tokenizer.encode_prompt(probe, find_answers(probe)[0]))
+        trained = tokenizer.hf.decode(tokenizer.encode_for_lm([probe], loss).ids)
+    except ConfigError:  # ``_check_prompts`` reports that.
+        return []
+    return [_MOVED_TOOLS] if 0 <= prompt.find(mark) < trained.find(mark) else []
+
+
+def _has_tools_and_turns(chat: Record) -> bool:
+    """Return whether a chat of text alone has tools, and an answer before its last question."""
+    if chat.prompt_length or chat.images or not chat.content[0].get("tools"):
+        return False
+    later = chat.content[min(find_answers(chat), default=len(chat.content)) :]
+    return any(message["role"] == USER for message in later)
 
 
 def _check_stop_token(tokenizer: Tokenizer) -> list[str]:
