@@ -1,7 +1,6 @@
 """Checks that a run, its exports and its continuation are asked in one way by every command."""
 
 import collections
-import datetime
 import functools
 import http.client
 import json
@@ -72,7 +71,10 @@ def _find_habits(inputs):
         system = ""
     if "--data.thinking" in options:
         return system, options["--data.thinking"] == "on"
-    return system, 2 * num_thinking >= len(rows)
+    answer = {"role": "assistant", "content": "island", "reasoning_content": "needle"}
+    written = render_chat(inputs.tokenizer, [{"role": "user", "content": _QUESTION}, answer], None)
+    writes_thoughts = "needle" in inputs.tokenizer.decode(written)
+    return system, writes_thoughts and 2 * num_thinking >= len(rows)
 
 
 def _make_models(run, thinks):
@@ -108,9 +110,7 @@ def _render_prompt(inputs, system, thinks, has_image):
         content = [{"type": "image"}, {"type": "text", "text": _QUESTION}]
     chat = [{"role": "system", "content": system}] if system else []
     chat.append({"role": "user", "content": content})
-    options = {"add_generation_prompt": True}
-    if date := inputs.story.options.get("--data.date"):
-        options["strftime_now"] = datetime.date.fromisoformat(date).strftime
+    options = inputs.prompt_options
     exported = inputs.folder / "copied"
     tokenizer = transformers.AutoTokenizer.from_pretrained(exported)
     ids = render_chat(tokenizer, chat, None, **options)

@@ -1,5 +1,6 @@
 """The model, the files and the words that a story gives to its commands."""
 
+import datetime
 import json
 
 from tests.stories import models
@@ -37,6 +38,14 @@ class Inputs:
     @property
     def model_and_data(self):
         return [str(self.base), *self.files.arguments]
+
+    @property
+    def prompt_options(self):
+        """The arguments with which ``render_chat`` writes a prompt on the story's day."""
+        options = {"add_generation_prompt": True}
+        if date := self.story.options.get("--data.date"):
+            options["strftime_now"] = datetime.date.fromisoformat(date).strftime
+        return options
 
     def find_result(self, run):
         """Return the folder that the run of this name exports."""

@@ -38,7 +38,7 @@ def check_prompts(inputs, summary, log):
 
 def _check_prompt(inputs, tokenizer, answer, ids):
     tools = answer.record.row.get("tools")
-    prompt = render_chat(tokenizer, answer.history, tools, add_generation_prompt=True)
+    prompt = render_chat(tokenizer, answer.history, tools, **inputs.prompt_options)
     is_first = all(message["role"] != "assistant" for message in answer.history)
     if is_first and "--data.system" not in inputs.story.options:
         is_same = ids[: len(prompt)] == prompt
