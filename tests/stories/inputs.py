@@ -2,6 +2,7 @@
 
 import datetime
 import json
+import re
 
 from tests.stories import models
 from tests.stories.choices import RAW
@@ -9,6 +10,7 @@ from tests.stories.files import Files
 
 #: The runs are short, so they need a high learning rate to change their weights.
 _QUICK = {"--train.epochs": 2, "--train.lr": 0.005, "--train.examples": 0}
+_CLOCK = re.compile(r"""strftime_now\(["'](.*?)["']\)""")
 _ADDED_TOKENS = 24  # at most, by a system prompt or a mode of thinking that a setting asks for
 
 
@@ -42,10 +44,7 @@ class Inputs:
     @property
     def prompt_options(self):
         """The arguments with which ``render_chat`` writes a prompt on the story's day."""
-        options = {"add_generation_prompt": True}
-        if date := self.story.options.get("--data.date"):
-            options["strftime_now"] = datetime.date.fromisoformat(date).strftime
-        return options
+        return {"add_generation_prompt": True, "date": self.story.options.get("--data.date")}
 
     def find_result(self, run):
         """Return the folder that the run of this name exports."""
@@ -79,7 +78,7 @@ class Inputs:
         return sum(lengths) + _ADDED_TOKENS * len(chats) > context
 
 
-def render_chat(tokenizer, messages, tools, **options):
+def render_chat(tokenizer, messages, tools, date=None, **options):
     """Return the tokens of a chat, with its reasoning under both names that templates read."""
     chat = []
     for message in messages:
@@ -94,4 +93,8 @@ def render_chat(tokenizer, messages, tools, **options):
                 chat[at] = message | {"content": [{"type": "text", "text": message["content"]}]}
     if tools and "<|tool|>" in tokenizer.chat_template and chat[0]["role"] == "system":
         chat[0] = chat[0] | {"tools": json.dumps(tools)}  # Phi-4-mini's card has them there.
+    if date:  # transformers lets nobody replace its clock.
+        day = datetime.date.fromisoformat(date)
+        pinned = _CLOCK.sub(lambda call: repr(day.strftime(call[1])), tokenizer.chat_template)
+        options["chat_template"] = pinned
     return tokenizer.apply_chat_template(chat, tools=tools, **options)["input_ids"]
