@@ -55,7 +55,7 @@ _DATA_OPTIONS = {
     "data.thinking": "on or off (default: as in finetune; --generate asks as the run was trained)",
     "data.system": "the system prompt of the chats in DATA that have none (default: the run's); "
     "none turns it off",
-    "data.date": f"the date that the chat template writes (default {eval_data.DATE})",
+    "data.date": "the date that the chat template writes (default: that of the newest run)",
 }
 
 
@@ -141,6 +141,9 @@ def _build_requests(
     first, *others = runs
     if not others:
         return _build_request(options | {"run": first})
+    date = eval_data.choose_date(runs)
+    if date and (options["files"] or "data.path" in options):
+        options = {"data.date": date} | options
     # The processes of the first run also compute the others.
     plugins = [file for run in others for file in stored_settings.read_config(run).plugin]
     plugins = [*dict.fromkeys([*filter(os.path.isfile, plugins), *options.get("plugin", ())])]

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import dataclasses
 import json
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.cli.arguments import settings_by_name
-from thinwire.config import resumed_settings
+from thinwire.config import resumed_settings, stored_settings
 from thinwire.config.config import CAUSAL, KINDS, WHOLE, Config
 from thinwire.config.run_info import RunInfo
 from thinwire.launch.local import processes
 
-#: Chat templates write this. With the day of a run or of the command, the tokens would differ.
-DATE = "2026-01-01"
+
+def choose_date(runs: Sequence[Path]) -> str | None:
+    """Return the date that chat templates write for all these runs: the latest of their own."""
+    dates = (stored_settings.read_config(run).data.date for run in runs)
+    return max(filter(None, dates), default=None)
 
 
 def select_whole(
@@ -22,8 +25,6 @@ def select_whole(
 ) -> tuple[dict[str, Any], str | None]:
     """Return the settings that score all of other data, and the request's ``thinking``."""
     values = given | {"data.validation": WHOLE}
-    if settings_by_name()["data.date"].applies_to(config.model.kind):
-        values["data.date"] = given.get("data.date") or DATE
     if KINDS[config.model.kind] != CAUSAL:
         return values, None
 

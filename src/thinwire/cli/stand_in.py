@@ -16,7 +16,14 @@ from typing import Any
 from thinwire.cli import start_join
 from thinwire.cli.arguments import merge_settings
 from thinwire.cli.stored_run import DTYPE, extract_settings
-from thinwire.config import adapter_config, by_name, run_exports, spelling, stored_settings
+from thinwire.config import (
+    adapter_config,
+    by_name,
+    chat_setup,
+    run_exports,
+    spelling,
+    stored_settings,
+)
 from thinwire.config.choices import Arrangement, Recipe
 from thinwire.config.config import KINDS, PRETRAINED, ConfigError
 from thinwire.config.model_kind import read_model_json
@@ -114,6 +121,9 @@ def _derive_settings(source: str, options: Mapping[str, Any], scores: bool) -> d
             typed["model.kind"] = "classifier"
     alone = Arrangement(nproc=1, stages=1, forward="raw", backward="raw")
     values = {"device": "auto", "link.rate": "none", **merge_settings({}, typed), **alone.settings}
+    # Further training does not inherit this, since all tokens of a chat would then count.
+    if chat_setup.joins_texts(source):
+        values["data.loss"] = "completion"
     config = by_name.build(values)
     if KINDS[config.model.kind] not in PRETRAINED:
         raise ConfigError(f"{source} is no model of transformers; name a run that has trained it")

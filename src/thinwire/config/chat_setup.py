@@ -44,6 +44,7 @@ class ChatSetup:
         date: The date that the template writes, if it writes one.
         max_pixels: The limit with which the model has learned to see images, if it has.
         raise_pixels: Whether that limit has also raised the processor's own.
+        joins_texts: True if prompts and completions were joined without the template.
         sampling: The result of ``read_sampling``.
     """
 
@@ -55,11 +56,12 @@ class ChatSetup:
     date: str | None = None
     max_pixels: int | None = None
     raise_pixels: bool | None = None
+    joins_texts: bool | None = None
     sampling: Mapping[str, float] = dataclasses.field(default_factory=dict)
 
     def write(self, export: Path) -> None:
         """Write into the folder ``export`` the entries for which transformers has no file."""
-        entries = {name: getattr(self, name) for name in (*_SETTINGS, "thinks")}
+        entries = {name: getattr(self, name) for name in (*_SETTINGS, "thinks", "joins_texts")}
         write_json(export / CHAT_FILE, {name: x for name, x in entries.items() if x is not None})
 
 
@@ -113,6 +115,11 @@ def complete_settings(given: Mapping[str, Any]) -> dict[str, Any]:
     if values.get("data.system", "") is None:  # A file of settings would leave None out.
         values["data.system"] = ""
     return values
+
+
+def joins_texts(source: str) -> bool:
+    """Return whether an export has learned prompts and completions without its template."""
+    return _read_record(source).get("joins_texts") is True
 
 
 def _derive_settings(source: str, given: Mapping[str, Any]) -> dict[str, Any]:

@@ -62,7 +62,7 @@ def folder(tmp_path_factory):
 def compute_loss(folder, system):
     """Return the loss that transformers and PEFT give the answers of the other chats."""
     tokenizer = transformers.AutoTokenizer.from_pretrained(folder / "base")
-    tokenizer.chat_template = TEMPLATE.replace("strftime_now('%Y')", "'2026'")
+    tokenizer.chat_template = TEMPLATE.replace("strftime_now('%Y')", "'2019'")
     base = transformers.AutoModelForCausalLM.from_pretrained(folder / "base")
     model = peft.PeftModel.from_pretrained(base, folder / "run/adapter")
     arguments = {"effort": "blue", "enable_thinking": False}
@@ -78,9 +78,7 @@ def compute_loss(folder, system):
 
 
 def test_a_run_its_exports_and_its_continuation_get_one_score(folder):
-    finetune(
-        folder, "run", "chats.jsonl", "--train.lr=1e-12", "--data.date=2020-01-01", "--out=more"
-    )
+    finetune(folder, "run", "chats.jsonl", "--train.lr=1e-12", "--out=more")
     done("export", "run", "--to=hf", "--dtype=float32", "--out=merged", cwd=folder)
     shutil.copytree(folder / "run/adapter", folder / "copied")
     names = "run", "more", "merged", "copied"
@@ -99,16 +97,26 @@ def test_the_system_prompt_is_named_and_can_be_turned_off(folder):
     assert bare["digest"] != json.loads(shown.stdout)["digest"]
 
 
-def test_runs_of_all_rules_are_scored_on_the_same_tokens(folder):
+def test_runs_of_all_rules_and_days_are_scored_on_the_same_tokens(folder):
     thought = {"reasoning_content": "one two"}
     chats = [make_chat(k, **thought) + make_chat(k + 1, **thought) for k in range(30)]
     write_rows(folder / "turns.jsonl", chats[:24])
     write_rows(folder / "new.jsonl", chats[24:])
     for rules in 2, 6, 8:
         options = f"--data.rules={rules}", "--data.loss=all", f"--out=rules/{rules}"
-        finetune(folder, "base", "turns.jsonl", *options)
+        finetune(folder, "base", "turns.jsonl", *options, f"--data.date=201{rules}-01-01")
     documents = score(folder, "rules", "new.jsonl")["runs"]
     assert len({document["digest"] for document in documents}) == 1
+
+
+def test_an_export_joins_prompts_and_completions_as_its_run_did(folder, tmp_path):
+    for name, numbers in ("a", range(20)), ("b", range(30, 34)):
+        rows = ({"prompt": " ".join(str(k)), "completion": " blue"} for k in numbers)
+        (tmp_path / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    finetune(tmp_path, str(folder / "base"), "a.jsonl", "--data.loss=completion", "--out=run")
+    shutil.copytree(tmp_path / "run/adapter", tmp_path / "copied")
+    own, copied = (score(tmp_path, name, "b.jsonl") for name in ("run", "copied"))
+    assert (copied["counted"], copied["digest"]) == ("completion", own["digest"])
 
 
 @pytest.mark.parametrize("data", ["a.jsonl doc.md", "--data.mix=a.jsonl:1 --data.mix=doc.md:1"])

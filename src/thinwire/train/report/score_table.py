@@ -35,7 +35,7 @@ _MISSING = "–"
 _UNLIKE, _UNKNOWN = "other tokens", "old score"
 _EXPLANATIONS = {
     _UNLIKE: "not ranked, since the samples, their prompts or the kind of loss differ; score the "
-    "runs on one other file, with one --data.system",
+    "runs together on another file, with one --data.system",
     _UNKNOWN: "not ranked, since its tokens were not recorded; score it again",
 }
 _CLEAR_RISE = 0.1  # of a loss; each token is then about a tenth less likely

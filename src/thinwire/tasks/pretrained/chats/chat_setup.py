@@ -30,6 +30,7 @@ def load_chat_setup(config: Config, folder: Path, tokenizer: Tokenizer | None = 
         date=tokenizer.date,
         max_pixels=max_pixels,
         raise_pixels=raise_pixels,
+        joins_texts=config.data.loss == "completion" or None,
         sampling=read_sampling(tokenizer.source),
     )
 
