@@ -196,6 +196,7 @@ def _build_request(options: dict[str, Any]) -> tuple[dict[str, Any], Path, EvalR
         options.pop("statistics", None),
         parse_count(options.pop("recalibrate", None)),
         generate=prompts,
+        system=(values["data.system"] or "") if "data.system" in values else None,
         base=options.pop("base", False),
         shows_codecs=bool(codecs) or has_links,
         names_codecs=bool(codecs),

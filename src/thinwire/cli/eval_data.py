@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import json
 from collections.abc import Sequence
 from pathlib import Path
@@ -10,7 +9,6 @@ from typing import Any
 
 from thinwire.config import resumed_settings, stored_settings
 from thinwire.config.config import CAUSAL, KINDS, WHOLE, Config
-from thinwire.config.run_info import RunInfo
 from thinwire.launch.local import processes
 
 
@@ -34,7 +32,7 @@ def select_whole(
             return asking | {"data.thinking": thinking}, None
         # For its loss, a chat thinks if it has reasoning.
         asking |= {"data.thinking": None, "data.long_texts": "split"}
-        return asking | _treat_file(folder, asking | values), thinking
+        return asking | _treat_file(folder, asking | values, given.get("data.loss")), thinking
 
     chosen, thinking = processes.run_in_fork(choose_settings)
     return chosen | values, given.get("data.thinking") or thinking
@@ -59,24 +57,24 @@ def _read_asking(folder: Path, given: dict[str, Any]) -> tuple[dict[str, Any], s
         del arguments[switch.name]
         thinking = "on" if setup.thinks else "off"
     written = json.dumps(arguments) if arguments else None
-    return {"data.system": setup.system, "data.chat_template_kwargs": written}, thinking
+    values = {"data.system": setup.system, "data.chat_template_kwargs": written}
+    if not trained.train.dpo or given.get("train.dpo") is False:
+        values["data.loss"] = "completion" if setup.joins_texts else "all"
+    return values, thinking
 
 
-def _treat_file(folder: Path, given: dict[str, Any]) -> dict[str, Any]:
+def _treat_file(folder: Path, values: dict[str, Any], loss: str | None) -> dict[str, Any]:
     """Return the settings with which ``finetune`` would read the data. Raises ConfigError."""
     from thinwire.planning.resolve.treatment import treat_texts
     from thinwire.tasks.pretrained.tokens import Tokenizer
 
-    # The context was chosen for the run's own data, and so was the loss, unless it was given.
-    config = resumed_settings.load_to_evaluate(folder, given | {"model.context": 0})
-    of_run = RunInfo.read_if_any(folder).given
-    if of_run is not None and "data.loss" not in of_run:
-        config = dataclasses.replace(config, data=dataclasses.replace(config.data, loss="all"))
-    treatment = treat_texts(config, Tokenizer.from_config(config), given.get("data.loss"))
-    values: dict[str, Any] = {"data.loss": treatment.loss, "data.pack": treatment.pack}
+    # The context was chosen for the run's own data.
+    config = resumed_settings.load_to_evaluate(folder, values | {"model.context": 0})
+    treatment = treat_texts(config, Tokenizer.from_config(config), loss)
+    chosen: dict[str, Any] = {"data.loss": treatment.loss, "data.pack": treatment.pack}
     if treatment.pack:  # Other samples take 8,192 tokens, or more if the run has.
-        values["model.context"] = treatment.context
-    return values
+        chosen["model.context"] = treatment.context
+    return chosen
 
 
 def lacks_pairs(config: Config) -> bool:

@@ -48,7 +48,7 @@ def split_runs_and_data(operands: Sequence[str]) -> tuple[list[str], list[str]]:
 def _check_is_data(word: str) -> None:
     """Raise ConfigError for a model or a mistyped run, which would be read as data."""
     if run_exports.is_loadable(Path(word)) and any(Path(word).glob("*.safetensors")):
-        raise ConfigError(f"{word} is no run; score it alone, or add --base for the runs' base")
+        raise ConfigError(f"{word} is no run, so score it alone; the runs' base needs only --base")
     if re.fullmatch(r"[\w-]+", Path(word).name):
         run_exports.check_spelling(word)
 

@@ -44,7 +44,7 @@ class ChatSetup:
         date: The date that the template writes, if it writes one.
         max_pixels: The limit with which the model has learned to see images, if it has.
         raise_pixels: Whether that limit has also raised the processor's own.
-        joins_texts: True if prompts and completions were joined without the template.
+        joins_texts: Whether its run was told to join prompts and completions without the template.
         sampling: The result of ``read_sampling``.
     """
 
@@ -56,7 +56,7 @@ class ChatSetup:
     date: str | None = None
     max_pixels: int | None = None
     raise_pixels: bool | None = None
-    joins_texts: bool | None = None
+    joins_texts: bool = False
     sampling: Mapping[str, float] = dataclasses.field(default_factory=dict)
 
     def write(self, export: Path) -> None:
@@ -124,17 +124,19 @@ def joins_texts(source: str) -> bool:
 
 def _derive_settings(source: str, given: Mapping[str, Any]) -> dict[str, Any]:
     record = _read_record(source)
+    is_unreadable = not record
     if "data.max_pixels" in given:
         record["raise_pixels"] = bool(given["data.max_pixels"])
     values = {}
     for name, kind in _SETTINGS.items():
         value = record.get(name)
-        is_left_out = value is None and name != "system"
+        is_left_out = value is None and (name != "system" or not is_unreadable)
         if f"data.{name}" in given or is_left_out:
             continue
         if type(value) is not kind:
             option = f"--data.{name.replace('_', '-')}"
-            raise ConfigError(f"{source}: its {CHAT_FILE} is damaged; set {option}")
+            remedy = f"mend or delete it, or give finetune {option}"
+            raise ConfigError(f"{source}: its {CHAT_FILE} is damaged; {remedy}")
         if value:
             values[f"data.{name}"] = value
     # Supervised answers without reasoning would teach the model not to think with thinking on.

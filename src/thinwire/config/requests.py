@@ -26,6 +26,7 @@ class EvalRequest:
     samples on which to estimate running statistics anew for each codec; 0 keeps the trained ones.
     ``save``: write the estimates to the run's folder. ``generate``: the number of prompts whose
     generated answers are scored. ``thinking``: the value of ``data.thinking`` for these prompts.
+    ``system``: the system prompt that the user has given instead of the run's.
     ``base``: also score the model without the run's weights.
     ``shows_codecs``: whether each codec is scored, or else ``off`` stands for all.
     ``names_codecs``: whether the user has asked for them, so that each gets a row.
@@ -44,6 +45,7 @@ class EvalRequest:
     save: bool = False
     generate: int = 0
     thinking: str | None = None
+    system: str | None = None
     base: bool = False
     shows_codecs: bool = True
     names_codecs: bool = False

@@ -57,7 +57,7 @@ def get_texts(pair: Record) -> tuple[str, str, str] | None:
 
 def explain_format(prompt: str, chosen: str, rejected: str) -> str | None:
     """Return why the texts of a pair must not get a chat template; None if they ask a question."""
-    if _has_template(prompt):
+    if has_template(prompt):
         return TEMPLATED
     has_answerer = _LAST_ANSWERER.search(prompt[-_END:]) or _FIRST_ANSWERER.match(chosen)
     if has_answerer and _ASKER.search(prompt):
@@ -72,7 +72,7 @@ def explain_format(prompt: str, chosen: str, rejected: str) -> str | None:
     return None
 
 
-def _has_template(prompt: str) -> bool:
+def has_template(prompt: str) -> bool:
     """Return whether a prompt begins or ends with a tag. A question about one has it elsewhere."""
     return bool(_FIRST_TAG.match(prompt) or _LAST_TAG.search(prompt[-_END:]))
 
@@ -82,7 +82,7 @@ def join_texts(pair: Record, prompt: str, answers: Sequence[str], separates: boo
     gap = ""
     if separates and not prompt[-1].isspace():
         gap = " "
-        if _has_template(prompt):  # An answer follows a tag directly, but not a role's name.
+        if has_template(prompt):  # An answer follows a tag directly, but not a role's name.
             gap = "\n" if prompt[-1].isalpha() else ""
     chosen, rejected = (prompt + ("" if x[:1].isspace() else gap) + x for x in answers)
     length = len(prompt + gap.strip(" "))  # A space belongs to the word after it.

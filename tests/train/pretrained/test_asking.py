@@ -48,6 +48,23 @@ def test_a_template_shows_all_earlier_calls_and_the_types_behind_references(name
     assert all(word in text for word in ("nights", "Ulm", "Rio", "Rain", "Sun"))
 
 
+@pytest.mark.parametrize("name", ["gptoss", "gemma4_v10", "qwen3"])
+def test_results_follow_their_calls_wherever_the_client_has_them(name):
+    asker = askers.build(name)
+    calls = [CALL | {"id": x, "function": {"name": x, "arguments": {}}} for x in ("one", "two")]
+    opening = [say("user", "Hi"), say("assistant", "", tool_calls=calls)]
+    first, second = (say("tool", f"of {x}", tool_call_id=x) for x in ("one", "two"))
+    question = say("user", "Well?")
+    tidy = asker.encode_chat([*opening, first, second, question])
+    assert asker.encode_chat([*opening, second, question, first]) == tidy
+    assert "of one" in asker.tokenizer.hf.decode(asker.encode_chat([first, question]))
+
+
+def test_a_template_without_tools_is_told_of_them():
+    asker = askers.build("smollm2")
+    assert '"look"' in asker.tokenizer.hf.decode(asker.encode_chat([say("user", "Hi")], [TOOL]))
+
+
 def test_a_template_that_takes_all_system_messages_gets_them_as_they_are():
     asker = askers.build("qwen3")
     chat = [say("system", "One."), say("system", "Two."), say("user", "Hi"), say("system", "Go.")]
@@ -59,6 +76,7 @@ def test_a_template_that_takes_all_system_messages_gets_them_as_they_are():
     ("name", "effort", "expected"),
     [
         ("gptoss", "high", {"reasoning_effort": "high"}),
+        ("gptoss", "minimal", {"reasoning_effort": "low"}),
         ("qwen3_8_v2", "high", {"reasoning_effort": "xhigh"}),
         ("qwen3_8_v2", "minimal", {"reasoning_effort": "low"}),
         ("qwen3", "none", {"enable_thinking": False}),

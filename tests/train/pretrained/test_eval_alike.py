@@ -109,13 +109,15 @@ def test_runs_of_all_rules_and_days_are_scored_on_the_same_tokens(folder):
     assert len({document["digest"] for document in documents}) == 1
 
 
-def test_an_export_joins_prompts_and_completions_as_its_run_did(folder, tmp_path):
-    for name, numbers in ("a", range(20)), ("b", range(30, 34)):
-        rows = ({"prompt": " ".join(str(k)), "completion": " blue"} for k in numbers)
+def test_prompts_with_tags_are_joined_and_an_export_goes_on_so(folder, tmp_path):
+    for name, numbers, tag in ("a", range(20), "<|user|> "), ("b", range(30, 34), ""):
+        rows = ({"prompt": tag + " ".join(str(k)), "completion": " blue"} for k in numbers)
         (tmp_path / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    finetune(tmp_path, str(folder / "base"), "a.jsonl", "--data.loss=completion", "--out=run")
-    shutil.copytree(tmp_path / "run/adapter", tmp_path / "copied")
-    own, copied = (score(tmp_path, name, "b.jsonl") for name in ("run", "copied"))
+    finetune(tmp_path, str(folder / "base"), "a.jsonl", "--out=run")
+    assert 'loss = "completion"' in (tmp_path / "run/config.toml").read_text()
+    finetune(tmp_path, str(folder / "base"), "a.jsonl", "--data.loss=completion", "--out=told")
+    shutil.copytree(tmp_path / "told/adapter", tmp_path / "copied")
+    own, copied = (score(tmp_path, name, "b.jsonl") for name in ("told", "copied"))
     assert (copied["counted"], copied["digest"]) == ("completion", own["digest"])
 
 

@@ -2,10 +2,13 @@
 
 import json
 import os
+import pathlib
 import random
 import re
+from typing import Annotated, Literal, Union
 
 import jsonschema
+import pydantic
 import pytest
 import torch
 import trl.chat_template_utils
@@ -114,6 +117,20 @@ def test_gpt_oss_may_name_its_channel_before_the_function(preamble):
     assert (reply.thought, reply.answer, read_calls(reply)) == ("Hm.", preamble, [OSLO])
 
 
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("qwen3", '<tool_call>\n{"name": null}\n</tool_call>'),
+        ("qwen3_8_v2", '<tool_call>\n<function=weather>\n{"city": 1}\n</function>\n</tool_call>'),
+        ("glm4moe", "<tool_call>weather\n<arg_key>city</arg_key>\n<arg_value>Oslo</arg_value"),
+    ],
+)
+def test_a_damaged_call_stays_text(name, text):
+    asker = askers.build(name, askers.ADDED)
+    reply = asker.read_reply([], [WEATHER]).read_all(askers.encode(asker, text + "<eos>"))
+    assert (reply.answer, reply.calls) == (text, ())
+
+
 def test_a_tokenizer_may_bring_its_own_format():
     plain = askers.build("olmo3_instruct")
     assert plain.call_format is None
@@ -192,6 +209,35 @@ def test_a_grammar_lets_a_model_think_and_write_what_its_template_does(name):
     _, tokens = write_reply(asker, [WEATHER], {"content": answer, **thought})
     reply = sample_reply(asker, SCHEMA, [WEATHER], 0, prefer=tokens)
     assert (reply.thought, reply.answer) == (thought.get("thinking", ""), answer)
+
+
+class Leaf(pydantic.BaseModel):
+    kind: Literal["leaf"]
+    path: pathlib.Path
+
+
+class Node(pydantic.BaseModel):
+    kind: Literal["node"]
+    is_open: bool
+    kids: list[Annotated[Union["Node", Leaf], pydantic.Field(discriminator="kind")]]
+    tags: list[str] | None = None
+
+
+@pytest.mark.long_except("gemma4_v10", "nemotron_3_nano")
+@pytest.mark.parametrize("name", askers.FAMILIES)
+def test_a_grammar_takes_a_recursive_model_as_the_template_writes_it(name):
+    asker = askers.build(name)
+    inner = {"is_open": False, "kids": [], "kind": "node"}
+    value = {"is_open": True, "kids": [inner, {"kind": "leaf", "path": "/a b"}], "kind": "node"}
+    value = Node(**value, tags=["x"]).model_dump(mode="json", exclude_none=True)
+    schema = Node.model_json_schema()
+    tool = {"type": "function", "function": {"name": "grow", "parameters": schema}}
+    call = {"type": "function", "function": {"name": "grow", "arguments": value}}
+    _, tokens = write_reply(asker, [WEATHER], {"content": "", "tool_calls": [call]})
+    reply = sample_reply(asker, None, [tool], 0, prefer=tokens)
+    assert read_calls(reply) == [call["function"]]
+    _, tokens = write_reply(asker, [WEATHER], {"content": json.dumps(value)})
+    assert json.loads(sample_reply(asker, schema, [], 0, prefer=tokens).answer) == value
 
 
 def test_a_schema_that_cannot_be_enforced_is_refused():

@@ -71,11 +71,11 @@ class ServedModel:
         notes = [*chat.notes]
         tools = chat.tools
         if tools and not chat.required_tools and self._asker.call_format is None:
-            notes.append("the model has no known format for calls, so it answers without tools")
+            notes.append("the model's calls are unknown, so it gets tools only for a required call")
             tools = ()
         arguments = {}
         if chat.reasoning_effort:
-            arguments = self._asker.translate_effort(chat.reasoning_effort)
+            arguments = self._asker.translate_effort(chat.reasoning_effort.lower())
             if not arguments:
                 notes.append("the model's chat template has no use for 'reasoning_effort'")
             elif arguments.get("reasoning_effort", chat.reasoning_effort) != chat.reasoning_effort:

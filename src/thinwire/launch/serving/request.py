@@ -152,7 +152,10 @@ class _Fields:
 
 def parse_request(body: bytes) -> ChatRequest:
     """Return the request in a body. Raises ApiError."""
-    fields = _Fields(_parse_json(body))
+    try:
+        fields = _Fields(_load_object(body))
+    except ValueError as error:
+        raise ApiError(400, f"The body is not a valid JSON object: {error}.") from None
     for name, values in _FIXED_VALUES.items():
         if fields.take(name) not in (None, *values):
             raise refuse(name, f"is not supported, except as {json.dumps(values[0])}")
@@ -182,21 +185,22 @@ def parse_request(body: bytes) -> ChatRequest:
     return request
 
 
-def _parse_json(body: bytes) -> dict[str, Any]:
+def _load_object(text: bytes | str) -> dict[str, Any]:
+    """Return a JSON object that a template and a tokenizer can take. Raises ValueError."""
+    too_deep = ValueError(f"it is nested more than {_MAX_DEPTH} levels deep")
     try:
-        document = json.loads(body)
+        document = json.loads(text)
         json.dumps(document, ensure_ascii=False).encode()  # JSON can spell half a character.
-    except (ValueError, RecursionError) as error:
-        reason = "it is nested too deeply" if isinstance(error, RecursionError) else error
-        raise ApiError(400, f"The body is not valid JSON: {reason}.") from None
+    except RecursionError:
+        raise too_deep from None
     if not isinstance(document, dict):
-        raise ApiError(400, "The body must be a JSON object with 'messages'.")
+        raise ValueError("it has no braces around it")
     level: list[Any] = [document]
     for _ in range(_MAX_DEPTH):
         values = (x for item in level for x in (item.values() if isinstance(item, dict) else item))
         level = [value for value in values if isinstance(value, dict | list)]
     if level:
-        raise ApiError(400, f"The body is nested more than {_MAX_DEPTH} levels deep.")
+        raise too_deep
     return document
 
 
@@ -270,14 +274,16 @@ def _choose_tools(
     if choice in (None, "auto"):
         return tools, []
     required = tools
+    wanted = "a call, but 'tools' has no function"
     if isinstance(choice, dict):
         function = fields.open_object("tool_choice", choice).take_function()
         name = function.take("name", str, is_required=True)
         required = [tool for tool in tools if tool["function"]["name"] == name]
+        wanted = f"'{name[:_MAX_QUOTED]}', which is not among the 'tools'"
     elif choice != "required":
         raise refuse("tool_choice", "must be 'auto', 'none', 'required' or a function")
     if not required:
-        raise refuse("tool_choice", "asks for a tool that 'tools' does not have")
+        raise refuse("tool_choice", f"asks for {wanted}")
     return tools, required
 
 
@@ -312,9 +318,9 @@ def _parse_call(call: _Fields) -> dict[str, Any]:
     name = function.take("name", str, is_required=True)
     arguments = function.take("arguments", str, dict) or {}
     try:
-        arguments = {**json.loads(arguments)} if isinstance(arguments, str) else arguments
-    except (ValueError, TypeError, RecursionError):
-        raise function.refuse("arguments", "must be the JSON of an object") from None
+        arguments = _load_object(arguments) if isinstance(arguments, str) else arguments
+    except ValueError as error:
+        raise function.refuse("arguments", f"must be the JSON of an object: {error}") from None
     call.take("index")  # Clients keep it from a stream.
     function_call = {"name": name, "arguments": arguments}
     return {"id": call.take("id", str) or "", "type": "function", "function": function_call}

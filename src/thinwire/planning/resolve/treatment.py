@@ -16,6 +16,7 @@ import numpy as np
 
 from thinwire.config.config import Config, ConfigError
 from thinwire.data.conversations import ASSISTANT, find_completion
+from thinwire.data.preferences import has_template
 from thinwire.data.record import Record, RecordList
 from thinwire.data.records import Records
 from thinwire.data.stored import StoredRecords
@@ -236,6 +237,8 @@ def _choose_chat_loss(
     # A run that was told to join questions and answers is scored on such rows as it was trained.
     if not tokenizer.hf.chat_template or config.data.loss == "completion":
         return "completion"
+    if all(len(x.content) == 2 and has_template(x.content[0]["content"]) for x in chats):
+        return "completion"  # The template would write its tags a second time.
     if not any(message["role"] == ASSISTANT for chat in chats for message in chat.content[:-1]):
         return ASSISTANT
     # Earlier answers in a prompt are not to be learned, which only "completion" can do. But it

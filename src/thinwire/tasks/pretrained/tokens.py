@@ -318,12 +318,14 @@ class Tokenizer:
             return False
         return not (loss == "completion" and record.exchange and _is_two_texts(record))
 
-    def encode_prompt(self, record: Record, count: int, mode: Mode | None = None) -> list[int]:
+    def encode_prompt(
+        self, record: Record, count: int, arguments: Mapping[str, Any] | None = None
+    ) -> list[int]:
         """Return the prompt after the first ``count`` messages of a chat. All commands ask so.
 
-        The ``mode`` is by default that in which the chat is trained.
+        Without ``arguments`` for the template, the chat is written in the mode of its training.
         """
-        text = self.render_chat(record, record.content[:count], True, mode)
+        text = self.render_chat(record, record.content[:count], True, arguments)
         return self._number_images(record, self.encode_verbatim(text))
 
     def encode_default_prompt(self, record: Record, count: int) -> list[int] | None:
@@ -630,23 +632,28 @@ class Tokenizer:
             yield
 
     def _prepare_chat(
-        self, record: Record, messages: Any, mode: Mode | None = None
+        self, record: Record, messages: Any, arguments: Mapping[str, Any] | None = None
     ) -> tuple[ChatTemplate, list[Message]]:
         """Return the template for a record, and ``messages`` of it in the template's form."""
-        mode = mode or self.choose_mode(record)
-        if self.thinking is not None and (self.thinking.is_known or not mode.thinks):
-            messages = self.thinking.move_thoughts(messages, mode.thinks)
+        if arguments is None:
+            arguments, thinks = self.choose_mode(record)
+            if self.thinking is not None and (self.thinking.is_known or not thinks):
+                messages = self.thinking.move_thoughts(messages, thinks)
         if self._image_writer is not None:
             messages = self._image_writer.place_texts(record, messages)
         tools = bool(record.content[0].get("tools"))
-        return self.get_template(mode.arguments, tools), messages
+        return self.get_template(arguments, tools), messages
 
     def render_chat(
-        self, record: Record, messages: Any, prompt: bool = False, mode: Mode | None = None
+        self,
+        record: Record,
+        messages: Any,
+        prompt: bool = False,
+        arguments: Mapping[str, Any] | None = None,
     ) -> str:
         """Render some messages of a record with the model's chat template."""
         with self._naming_errors(record):
-            template, messages = self._prepare_chat(record, messages, mode)
+            template, messages = self._prepare_chat(record, messages, arguments)
             return template.render(messages, prompt)
 
     def _encode_chat(self, record: Record, loss: str) -> tuple[list[int], list[bool]]:

@@ -390,6 +390,8 @@ def _list_scores(scorer: _Scorer, config: Config, data: Data) -> list[Score]:
         common.append(f"{request.split} split")
     if request.recalibrate or request.statistics:
         common.append("recalibrated")
+    if request.system is not None and config.data.is_whole:
+        common.append("given system prompt" if request.system else "no system prompt")
     blank = Score(
         request.data_name or data.source,
         # The digest of the files does not tell which of their samples a run has held out.

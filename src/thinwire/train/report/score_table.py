@@ -171,10 +171,10 @@ class _Row:
         if score.base is not None and not self.format_base():
             text += f" (base {self.format_value(score, score.base)})"
         marks = [self.find_obstacle(name)]
-        if name in self.list_best():
-            marks.append("best")
         if self.is_worse_than_base(name):
             marks.append("worse than base")
+        elif name in self.list_best():
+            marks.append("best")
         if MAYBE_TRAINED in score.parts:
             marks.append(f"trained on {score.trained:,}" if score.trained else MAYBE_TRAINED)
         if score.step != self.steps[name]:

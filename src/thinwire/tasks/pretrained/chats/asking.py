@@ -17,11 +17,12 @@ from thinwire.tasks.pretrained.chats.chat_setup import load_chat_setup
 from thinwire.tasks.pretrained.chats.constraint import Vocabulary
 from thinwire.tasks.pretrained.chats.fitting import fit_chat
 from thinwire.tasks.pretrained.chats.tool_calls import CallFormat, Tools
-from thinwire.tasks.pretrained.tokens import Mode, Tokenizer
+from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.tasks.replies import ReplyMarks, ReplyReader, squeeze
 
 _EFFORT = "reasoning_effort"
 _EFFORTS = ("none", "minimal", "low", "medium", "high", "xhigh", "max")
+_USUAL_EFFORTS = ("low", "medium", "high")
 
 
 class Asker:
@@ -64,22 +65,24 @@ class Asker:
         messages = [m for m in messages if m["role"] != SYSTEM or m["content"]]
         messages = fit_chat(template, messages, tools)
         chat = Record(messages, None, "the chat", images=tuple(images))
-        # The template decides which of the earlier thoughts stay.
-        return self.tokenizer.encode_prompt(chat, len(messages), Mode(arguments, thinks=True))
+        return self.tokenizer.encode_prompt(chat, len(messages), arguments)
 
     def translate_effort(self, effort: str) -> dict[str, Any]:
         """Return the template's arguments that come nearest to an effort of OpenAI's API."""
         thinking = self.tokenizer.thinking
         if effort == _EFFORTS[0] and thinking is not None and thinking.switch is not None:
             return thinking.arguments_for(False)
-        if _EFFORT not in str(self.setup.template):
+        source = str(self.setup.template)
+        if _EFFORT not in source:
             return {}
         place = _EFFORTS.index(effort) if effort in _EFFORTS else len(_EFFORTS) // 2
         # Of two that are equally near, the higher one comes first.
         others = sorted(_EFFORTS[:0:-1], key=lambda other: abs(_EFFORTS.index(other) - place))
         for word in (effort, *others):
             template = self.tokenizer.get_template(self.tokenizer.arguments | {_EFFORT: word})
-            if template.has_prompt([{"role": USER, "content": "a"}]):
+            # A template may repeat any word, which its model has never seen.
+            is_known = word in _USUAL_EFFORTS or f"'{word}'" in source or f'"{word}"' in source
+            if is_known and template.has_prompt([{"role": USER, "content": "a"}]):
                 return {_EFFORT: word}
         return {}
 

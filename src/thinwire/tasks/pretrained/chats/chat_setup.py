@@ -21,6 +21,9 @@ def load_chat_setup(config: Config, folder: Path, tokenizer: Tokenizer | None = 
     stops = (tokenizer.end_of_turn, tokenizer.eos_id, *read_stop_tokens(tokenizer.source))
     thinking = tokenizer.thinking
     max_pixels, raise_pixels = PixelLimit.of_run(config, folder) or (None, None)
+    given = RunInfo.read_if_any(folder).given
+    # Otherwise the loss was chosen for the run's own data, and says nothing about others.
+    is_loss_given = given is None or "data.loss" in given
     return ChatSetup(
         template=tokenizer.hf.chat_template or None,
         arguments=dict(tokenizer.arguments),
@@ -30,7 +33,7 @@ def load_chat_setup(config: Config, folder: Path, tokenizer: Tokenizer | None = 
         date=tokenizer.date,
         max_pixels=max_pixels,
         raise_pixels=raise_pixels,
-        joins_texts=config.data.loss == "completion" or None,
+        joins_texts=config.data.loss == "completion" and is_loss_given,
         sampling=read_sampling(tokenizer.source),
     )
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections.abc import Collection
 from typing import Any
 
@@ -111,5 +112,8 @@ def _start_matcher(vocabulary: Vocabulary, grammar: Grammar) -> Any:
     limits = llguidance.LLParserLimits(verbose_errors=False)
     matcher = llguidance.LLMatcher(vocabulary.guided, grammar.lark, log_level=0, limits=limits)
     if matcher.is_error():
-        raise ConfigError(matcher.get_error().partition("\n")[0])
+        # The error begins with a place in the grammar, and may quote that over several lines.
+        first, *others = re.sub(r"^at \S+: ", "", matcher.get_error()).splitlines()
+        reasons = [line for line in others if line.startswith("error")]
+        raise ConfigError(" ".join([first, *reasons]))
     return matcher

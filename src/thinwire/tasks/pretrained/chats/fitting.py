@@ -21,7 +21,12 @@ def fit_chat(template: ChatTemplate, messages: Sequence[Message], tools: Tools) 
     if any(message["role"] == TOOL or "tool_calls" in message for message in messages):
         messages = _fit_calls(template, messages)
     if tools:
-        tools = _fit_tools(template, tools)
+        fitted = _fit_tools(template, tools)
+        text = _render_tools(template, fitted)
+        if text and text == _render_tools(template, ()):  # It knows no tools.
+            messages = _list_tools_as_text(messages, tools)
+            fitted = ()
+        tools = fitted
     return _add_tools(_place_system_messages(template, messages, tools), tools)
 
 
@@ -30,25 +35,37 @@ def _add_tools(messages: Sequence[Message], tools: Tools) -> list[Message]:
     return [first | {"tools": [*tools]} if tools else first, *others]
 
 
+def _render_tools(template: ChatTemplate, tools: Tools) -> str:
+    """Return the prompt of a question with these tools, or "" if the template refuses them."""
+    with contextlib.suppress(TemplateError):
+        return template.render(_add_tools([{"role": USER, "content": "a"}], tools), prompt=True)
+    return ""
+
+
 def _fit_tools(template: ChatTemplate, tools: Tools) -> Tools:
-    functions = [tool["function"] for tool in tools]
-    question = [{"role": USER, "content": "a"}]
-    try:
-        text = template.render(_add_tools(question, tools), prompt=True)
-    except TemplateError:
-        text = ""
-        defaults = {"description": "", "parameters": {"type": "object", "properties": {}}}
-        functions = [defaults | function for function in functions]
-    for at, function in enumerate(functions):
-        schema = json.dumps(function.get("parameters"))
-        # A template that does not copy a schema shows the model no type behind these keywords.
-        if any(word in schema and word not in text for word in ("$ref", "anyOf")):
-            parameters = schemas.inline_references(function["parameters"])
-            functions[at] = function | {"parameters": parameters}
+    text = _render_tools(template, tools)
+    schema = json.dumps(tools)
+    # A template that does not copy a schema shows the model no type behind these keywords.
+    if text and not any(word in schema and word not in text for word in ("$ref", "anyOf")):
+        return tools
+    defaults = {"description": "", "parameters": {"type": "object", "properties": {}}}
+    functions = [defaults | tool["function"] for tool in tools]
+    for function in functions:
+        function["parameters"] = schemas.prepare_for_template(function["parameters"])
     return [{"type": "function", "function": function} for function in functions]
 
 
+def _list_tools_as_text(messages: Sequence[Message], tools: Tools) -> list[Message]:
+    """Return a chat whose first system message also describes the tools."""
+    lines = [json.dumps(tool["function"], ensure_ascii=False) for tool in tools]
+    listing = {"role": SYSTEM, "content": "\n".join(["You can call these tools:", *lines])}
+    count = len([*itertools.takewhile(lambda message: message["role"] == SYSTEM, messages)])
+    joined = {"role": SYSTEM, "content": _join_contents([*messages[:count], listing])}
+    return [joined, *messages[count:]]
+
+
 def _fit_calls(template: ChatTemplate, messages: Sequence[Message]) -> Sequence[Message]:
+    messages = _order_results(messages)
     if not tool_calls.writes_calls(template):
         return _write_calls_as_text(messages)
     if not tool_calls.writes_calls(template, count=2):
@@ -56,6 +73,30 @@ def _fit_calls(template: ChatTemplate, messages: Sequence[Message]) -> Sequence[
     if not tool_calls.writes_calls(template, content="a", reasoning_content="b"):  # as gpt-oss's
         messages = [*map(_move_text_into_thought, messages)]
     return messages
+
+
+def _order_results(messages: Sequence[Message]) -> list[Message]:
+    """Return a chat whose results follow their calls at once, and in their order.
+
+    Templates match the two by their places, and may drop a result that stands elsewhere.
+    """
+    groups: list[list[Message]] = []
+    calling = None  # the last group that begins with calls
+    for message in messages:
+        if message["role"] != TOOL:
+            groups.append([message])
+            calling = groups[-1] if message.get("tool_calls") else calling
+        elif calling is None:  # The client has cut the call from the history.
+            groups.append([{"role": USER, "content": message["content"]}])
+        else:
+            calling.append(message)
+    ordered = []
+    for first, *results in groups:
+        ids = [call.get("id") for call in first.get("tool_calls", ())]
+        if all(result.get("tool_call_id") in ids for result in results):
+            results.sort(key=lambda result: ids.index(result.get("tool_call_id")))
+        ordered += [first, *results]
+    return ordered
 
 
 def _separate_calls(messages: Sequence[Message]) -> list[Message]:

@@ -9,10 +9,11 @@ from __future__ import annotations
 import dataclasses
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from thinwire.tasks.pretrained.chats import schemas
+from thinwire.tasks.pretrained.chats.schemas import Schema
 from thinwire.tasks.pretrained.chats.tool_calls import (
     KEY,
     NAME,
@@ -26,8 +27,12 @@ from thinwire.tasks.pretrained.chats.tool_calls import (
 from thinwire.tasks.replies import ReplyMarks, ThoughtMarks
 
 #: Without a limit on white space, a model may never end a bounded value.
-_JSON_OPTIONS = {"whitespace_pattern": r"[ \t\r\n]{1,24}", "coerce_one_of": True}
+_JSON_BLANKS = r"[ \t]{1,2}|\r?\n[ \t]{0,32}"
 _BLANKS = r"/[ \n]{1,4}/?"
+#: Some templates write these values as Python does.
+_PYTHON_WORDS = {"boolean": ("True", "False"), "null": ("None",)}
+_MAX_DEPTH = 16  # of the arrays and objects that are written in a format's own way
+_MAX_RULES = 20_000  # after which they are JSON too
 
 
 @dataclasses.dataclass(frozen=True)
@@ -67,7 +72,7 @@ def write_grammar(
     header = marks.header.strip()
     if any(x.end in header for x in marks.thoughts):  # That is only an empty thought.
         header = ""
-    bodies = [] if schema is None else [_join(_quote(header), writer.add_json(schema))]
+    bodies = [] if schema is None else [_join(_quote(header), writer.add_json(dict(schema)))]
     string_end = '"'
     if calls is not None:
         pairs = _PairSyntax.find(calls.samples)
@@ -93,28 +98,41 @@ class _RuleWriter:
     """Collects rules. Each method returns the name of the one that it has added."""
 
     def __init__(self) -> None:
-        self._lines: list[str] = []
+        self.lines: list[str] = []
 
     def add(self, *alternatives: str, attributes: str = "") -> str:
-        name = f"rule{len(self._lines)}"
+        return self.define(self.reserve(), alternatives, attributes)
+
+    def reserve(self) -> str:
+        """Return the name for a rule that refers to itself, and is defined later."""
+        self.lines.append("")
+        return f"rule{len(self.lines) - 1}"
+
+    def define(self, name: str, alternatives: Sequence[str], attributes: str = "") -> str:
         body = " | ".join(alternative or '""' for alternative in alternatives)
-        self._lines.append(f"{name}{attributes}: {body}")
+        self.lines[int(name.removeprefix("rule"))] = f"{name}{attributes}: {body}"
         return name
 
-    def add_json(self, schema: Mapping[str, Any], is_lenient: bool = False) -> str:
+    def add_words(self, words: Iterable[str]) -> str:
+        """Add any one of some texts as a terminal, which may have thousands."""
+        name = f"WORDS{len(self.lines)}"
+        self.lines.append(f"{name}: {' | '.join(map(_quote, words))}")
+        return name
+
+    def add_json(self, schema: Schema, is_lenient: bool = False) -> str:
         """Add a JSON value. If ``is_lenient``, keywords that can't be enforced are ignored."""
-        options = _JSON_OPTIONS | {"lenient": is_lenient}
-        closed = schemas.close_objects(schema) | {"x-guidance": options}
-        return self.add(f"%json {json.dumps(closed)}")
+        options = {"whitespace_pattern": _JSON_BLANKS, "lenient": is_lenient}
+        options["coerce_one_of"] = is_lenient
+        prepared = schemas.prepare_for_grammar(schema, is_lenient) | {"x-guidance": options}
+        return self.add(f"%json {json.dumps(prepared)}")
 
     def add_text(self, end: str, least: Any = None, most: Any = None) -> str:
         """Add any text up to and including ``end``, within the lengths that are numbers."""
-        bounds = (length if type(length) is int else "" for length in (least or 0, most))
-        text = "/(?s:.){{{},{}}}/".format(*bounds)
+        text = f"/(?s:.){_write_bounds(least, most)}/"
         return self.add(_join(text, _quote(end)), attributes="[lazy]")
 
     def finish(self, start: str) -> str:
-        return "\n".join([f"start: {start}", *self._lines])
+        return "\n".join([f"start: {start}", *self.lines])
 
 
 @dataclasses.dataclass(frozen=True)
@@ -163,56 +181,114 @@ def _write_calls(
     writer: _RuleWriter, calls: CallFormat, pairs: _PairSyntax | None, function: Mapping[str, Any]
 ) -> list[str]:
     """Return the ways in which a call of this function may be written."""
-    parameters = {"type": "object", **function.get("parameters", {"properties": {}})}
-    if "properties" in parameters:  # A tool has no use for other arguments, even if it has none.
+    parameters = dict(function.get("parameters") or {"properties": {}})
+    if "$ref" not in parameters:  # llguidance takes no keyword beside a recursive reference.
+        parameters.setdefault("type", "object")
+    if parameters.get("properties") == {}:  # This tool has no arguments, rather than any.
         parameters.setdefault("additionalProperties", False)
     empty = calls.samples.empty.lstrip()
-    if pairs is None:
-        arguments = writer.add_json(parameters, is_lenient=True)
-        ways = []
-        for sample in filter(None, (empty, calls.other_call)):
-            before, _, after = sample.rpartition("{}")
-            before = before.replace(NAME, function["name"])
-            ways.append(_join(_quote(before), arguments, _quote(after)))
-        return ways
-    properties = schemas.get_properties(parameters)
-    required = parameters.get("required")
-    # The rules are built from the last key on. One is for the first pair, and one for the others.
-    first = [_quote(empty.partition(NAME)[2])]
-    rest = _quote(pairs.closing)
-    for key in reversed(sorted(properties) if pairs.is_sorted else [*properties]):
-        value = _write_value(writer, pairs, properties[key], parameters)
-        pair = writer.add(_join(_quote(key + pairs.after_key), value, rest))
-        if isinstance(required, list) and key in required:
-            first = [_join(_quote(pairs.opening), pair)]
-            rest = writer.add(_join(_quote(pairs.separator), pair))
-        else:
-            first.append(_join(_quote(pairs.opening), pair))
-            rest = writer.add(_join(_quote(pairs.separator), pair), rest)
-    return [_join(_quote(empty.partition(NAME)[0] + function["name"]), writer.add(*first))]
-
-
-def _write_value(writer: _RuleWriter, pairs: _PairSyntax, schema: Any, root: Any) -> str:
-    """Add the rule for the value of a key, with the ``value_end`` behind it."""
-    opening = _quote(pairs.quotes[0])
+    if pairs is not None:
+        before, _, after = empty.partition(NAME)
+        arguments = _PairWriter(writer, pairs, parameters).add_arguments(after)
+        return [_join(_quote(before + function["name"]), arguments)]
+    arguments = writer.add_json(parameters, is_lenient=True)
     ways = []
-    for choice in schemas.list_choices(schema, root):
+    for sample in filter(None, (empty, calls.other_call)):
+        before, _, after = sample.rpartition("{}")
+        ways.append(_join(_quote(before.replace(NAME, function["name"])), arguments, _quote(after)))
+    return ways
+
+
+class _PairWriter:
+    """Adds the rules for arguments that follow the schema ``root``, as keys and values."""
+
+    def __init__(self, writer: _RuleWriter, pairs: _PairSyntax, root: Schema) -> None:
+        self._writer = writer
+        self._pairs = pairs
+        self._root = root
+        self._values: dict[str, str] = {}  # the rule of each schema
+        self._depth = 0
+
+    def add_arguments(self, empty: str) -> str:
+        """Add all that follows a function's name, which is ``empty`` without arguments."""
+        pairs = self._pairs
+        choices = schemas.list_choices(self._root, self._root)
+        ways = (self._add_pairs(choice, pairs.opening, pairs.closing, empty) for choice in choices)
+        return self._writer.add(*ways)
+
+    def _add_pairs(self, schema: Schema, opening: str, closing: str, empty: str) -> str:
+        pairs = self._pairs
+        properties = schemas.get_properties(schema)
+        required = schemas.list_required(schema)
+        # The rules are built from the last key on, each for a first pair and for a later one.
+        first = [_quote(empty)]
+        rest = _quote(closing)
+        for key in reversed(sorted(properties) if pairs.is_sorted else [*properties]):
+            value = self._add_value(properties[key])
+            pair = self._writer.add(_join(_quote(key + pairs.after_key), value, rest))
+            later = [_join(_quote(pairs.separator), pair)]
+            if key in required:
+                first = []
+            else:
+                later.append(rest)
+            first.append(_join(_quote(opening), pair))
+            rest = self._writer.add(*later)
+        return self._writer.add(*first)
+
+    def _add_value(self, schema: Any) -> str:
+        """Add a value with the ``value_end`` behind it."""
+        key = json.dumps(schema)
+        if key not in self._values:
+            self._values[key] = self._writer.reserve()
+            self._depth += 1
+            choices = schemas.list_choices(schema, self._root)
+            ways = [way for choice in choices for way in self._iter_ways(choice)]
+            self._depth -= 1
+            self._writer.define(self._values[key], ways)
+        return self._values[key]
+
+    def _iter_ways(self, choice: Schema) -> Iterator[str]:
+        writer = self._writer
+        pairs = self._pairs
+        opening = _quote(pairs.quotes[0])
         types = schemas.find_types(choice)
         constants = schemas.list_constants(choice)
-        texts = [text for text in constants if isinstance(text, str)]
-        ways += [_join(opening, _quote(text + pairs.string_end)) for text in texts]
-        if "string" in types and not constants:
+        texts = [text + pairs.string_end for text in constants if isinstance(text, str)]
+        if texts:
+            yield _join(opening, writer.add_words(texts))
+        elif "string" in types and not constants:
             lengths = choice.get("minLength"), choice.get("maxLength")
-            ways.append(_join(opening, writer.add_text(pairs.string_end, *lengths)))
-        if types != {"string"}:
-            if "string" in types:  # As JSON, a string would get its quotes twice.
-                others = types - {"string"}
-                is_whole = "integer" in str(choice.get("type"))
-                names = [x.replace("number", "integer") if is_whole else x for x in sorted(others)]
-                choice = choice | {"type": names}
-            value = writer.add_json(choice | schemas.copy_definitions(root), is_lenient=True)
-            ways.append(_join(value, _quote(pairs.value_end)))
-    return writer.add(*ways)
+            yield _join(opening, writer.add_text(pairs.string_end, *lengths))
+        if texts or not constants:  # As JSON, a string would get its quotes twice.
+            types -= {"string"}
+        has_room = self._depth < _MAX_DEPTH and len(writer.lines) < _MAX_RULES
+        if opening and not constants and has_room:  # As in Gemma 4, inner strings have its quotes.
+            if "array" in types and "prefixItems" not in choice:
+                types -= {"array"}
+                yield self._add_array(choice)
+            if "object" in types and schemas.get_properties(choice):
+                types -= {"object"}
+                yield self._add_pairs(choice, "{", "}", "{}")
+        if not (opening or constants):
+            words = (word for name in sorted(types) for word in _PYTHON_WORDS.get(name, ()))
+            yield from (_quote(word + pairs.value_end) for word in words)
+        if types:
+            member = schemas.detach(choice | {"type": sorted(types)}, self._root)
+            yield _join(writer.add_json(member, is_lenient=True), _quote(pairs.value_end))
+
+    def _add_array(self, schema: Schema) -> str:
+        item = self._add_value(schema.get("items"))
+        least, most = (schema.get(name) for name in ("minItems", "maxItems"))
+        ways = [] if least else ['"[]"']
+        if most != 0:
+            further = (max(count - 1, 0) if type(count) is int else None for count in (least, most))
+            ways.append(f'"[" {item} ("," {item}){_write_bounds(*further)} "]"')
+        return self._writer.add(*ways or ['"[]"'])
+
+
+def _write_bounds(least: Any, most: Any) -> str:
+    """Return how often something may be repeated. A bound that is no number is left out."""
+    return f"{{{least if type(least) is int else 0},{most if type(most) is int else ''}}}"
 
 
 def _quote(text: str) -> str:

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import enum
+import functools
 import json
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from thinwire.data.conversations import USER
@@ -35,16 +35,17 @@ _TOOLS = [{"type": "function", "function": _FUNCTION}]
 #: The parser raises these for a call that is damaged or incomplete.
 _MALFORMED = (ValueError, TypeError, LookupError, AttributeError, RecursionError)
 _JSON_STRING = r'"(?:[^"\\]|\\.)*"'
+#: A template puts one line break on either side of this value.
+_PARAMETER = (
+    r"<parameter=(?P<key>[^>\n]+)>\n?(?P<value>(?s:.*?))\n?</parameter>"
+    r"(?=\s*(?:<parameter=|</function>|\Z))"
+)
+_GLM_PAIR = (
+    r"<arg_key>(?P<key>[^<\n]*)</arg_key>\s*<arg_value>(?P<value>(?s:.*?))</arg_value>"
+    r"(?=\s*(?:<arg_key>|</tool_call>|\Z))"
+)
 _GEMMA_STRING = r'<\|"\|>(?P<text>(?s:.*?))<\|"\|>'
 _GEMMA_WORD = re.compile(rf'{_GEMMA_STRING}|{_JSON_STRING}|(?<=[{{,])(?P<key>[^][{{}},:"]+):|None')
-
-
-class _Values(enum.Enum):
-    """What the parser returns as arguments."""
-
-    TYPED = enum.auto()
-    TEXTS = enum.auto()  # Only the tool's schema tells the number 7 from the text "7".
-    GEMMA = enum.auto()  # one text, since the parser knows only keys that are single words
 
 
 @dataclasses.dataclass(frozen=True)
@@ -52,19 +53,21 @@ class _Syntax:
     """The ``fields`` of a response template of transformers, and what a probe can't show.
 
     Attributes:
+        read_arguments: Gets the text of the arguments and their schema, where the parser would
+            pass over damage, or would not read all keys and types.
         marks: Further texts with which calls begin.
         preamble: The text before an answer that announces a call.
         other_call: Another way to write a call of ``NAME`` without arguments.
     """
 
     fields: Mapping[str, Any]
-    values: _Values = _Values.TYPED
+    read_arguments: Callable[[str, Any], Any] | None = None
     marks: Sequence[str] = ()
     preamble: str = ""
     other_call: str = ""
 
 
-def _describe_calls(opening: str, closing: str, content: str, **arguments: Any) -> dict[str, Any]:
+def _describe_calls(opening: str, closing: str, content: str) -> dict[str, Any]:
     """Return the fields for calls between two patterns, of which the first may have the name."""
     named = {"name": "{name}", "arguments": "{content}"}
     calls = {
@@ -72,7 +75,6 @@ def _describe_calls(opening: str, closing: str, content: str, **arguments: Any) 
         "close_pattern": closing,
         "repeats": True,
         "content": content,
-        "content_args": arguments,
         "transform": {"function": named if "?P<name>" in opening else "{content}"},
     }
     return {"tool_calls": calls, "content": {"content": "text"}}
@@ -83,6 +85,27 @@ def _skip_strings(string: str, closing: str) -> str:
     return f"{string}(*SKIP)(*FAIL)|{closing}"
 
 
+def _read_pairs(pattern: str, text: str, parameters: Any) -> dict[str, Any]:
+    """Return arguments whose values are all texts, so that only their schema tells 7 from "7"."""
+    if re.sub(pattern, "", text).strip():
+        raise ValueError("there is more than keys and values")
+    texts = {pair["key"]: pair["value"] for pair in re.finditer(pattern, text)}
+    return schemas.restore_types(texts, parameters)
+
+
+def _read_gemma_arguments(text: str, parameters: Any) -> Any:
+    return json.loads(_GEMMA_WORD.sub(_quote_gemma_word, text))
+
+
+def _quote_gemma_word(word: re.Match[str]) -> str:
+    """Return a string, a key or None of Gemma's arguments as JSON."""
+    if word["text"] is not None:
+        return json.dumps(word["text"])
+    if word["key"] is not None:
+        return f"{json.dumps(word['key'].strip())}:"
+    return "null" if word[0] == "None" else word[0]
+
+
 #: Llama 3's calls are plain JSON, so any model can be made to write them.
 _PLAIN = _Syntax(
     _describe_calls(r'\A\{"name":\s*"(?P<name>[^"]+)",\s*"parameters":', r"\}\Z", "json")
@@ -90,32 +113,23 @@ _PLAIN = _Syntax(
 _SYNTAXES = (
     # Qwen2.5 and Qwen3
     _Syntax(_describe_calls("<tool_call>", _skip_strings(_JSON_STRING, "</tool_call>"), "json")),
-    # Qwen3.5 and Nemotron, which put one line break on either side of a value
+    # Qwen3.5 and Nemotron
     _Syntax(
         _describe_calls(
             r"<tool_call>\s*<function=(?P<name>[^>\n]+)>",
-            _skip_strings(
-                r"<parameter=(?s:.*?)</parameter>(?=\s*(?:<parameter=|</function>))",
-                r"</function>\s*</tool_call>",
-            ),
-            "xml-inline",
-            tag_pattern=r"<parameter=(?P<key>[^>\n]+)>\n?(?P<value>.*?)\n?"
-            r"(?:</parameter>(?=\s*(?:<parameter=|\Z))|\Z)",
+            _skip_strings(_PARAMETER, r"</function>\s*(?:</tool_call>|\Z)"),
+            "text",
         ),
-        _Values.TEXTS,
+        functools.partial(_read_pairs, _PARAMETER),
     ),
     # GLM
     _Syntax(
         _describe_calls(
             r"<tool_call>\s*(?P<name>[^<\s{]+)\s*(?=<arg_key>|</tool_call>)",
-            _skip_strings(
-                r"<arg_value>(?s:.*?)</arg_value>(?=\s*(?:<arg_key>|</tool_call>))", "</tool_call>"
-            ),
-            "xml-inline",
-            tag_pattern=r"<arg_key>(?P<key>.*?)</arg_key>\s*<arg_value>(?P<value>.*?)"
-            r"(?:</arg_value>(?=\s*(?:<arg_key>|\Z))|\Z)",
+            _skip_strings(_GLM_PAIR, "</tool_call>"),
+            "text",
         ),
-        _Values.TEXTS,
+        functools.partial(_read_pairs, _GLM_PAIR),
     ),
     # Gemma 4
     _Syntax(
@@ -124,14 +138,14 @@ _SYNTAXES = (
             _skip_strings(r'<\|"\|>(?s:.*?)<\|"\|>', r"<tool_call\|>(?:<\|tool_response>)?"),
             "text",
         ),
-        _Values.GEMMA,
+        _read_gemma_arguments,
     ),
     # gpt-oss, whose template names the function before the channel, and the model after it
     _Syntax(
         _describe_calls(
             r"\A[^{]*?to=functions\.(?P<name>[^\s<]+)[^{]*?<\|message\|>", r"<\|call\|>\Z", "json"
         ),
-        marks=("commentary to=functions.", "<|end|>"),
+        marks=("commentary to=functions.", "analysis to=functions.", "<|end|>"),
         preamble="commentary<|message|>",
         other_call=f"<|channel|>commentary to=functions.{NAME} json<|message|>{{}}",
     ),
@@ -203,10 +217,8 @@ class CallFormat:
     def parse(self, text: str, tools: Tools) -> tuple[str, list[ToolCall]]:
         """Return the text beside some calls, and these; no calls if one of them is damaged."""
         template = {"start_anchor": NAME, "fields": self._syntax.fields}
-        # The parser's own conversion of types follows no $ref.
-        typed = tools if self._syntax.values is _Values.TYPED else []
         with contextlib.suppress(*_MALFORMED):  # An earlier release has no such parser either.
-            parser = self._tokenizer.get_response_parser(template, prefix="", tools=[*typed])
+            parser = self._tokenizer.get_response_parser(template, prefix="", tools=[*tools])
             events = parser.feed(text)
             message, last_events = parser.finalize()
             chunks = (event for event in events + last_events if event["type"] == "region_chunk")
@@ -216,14 +228,14 @@ class CallFormat:
         return text, []
 
     def _convert_call(self, function: Mapping[str, Any], tools: Tools) -> ToolCall:
-        name = str(function["name"])
-        arguments = function.get("arguments", {})
-        if self._syntax.values is _Values.GEMMA:
-            arguments = _GEMMA_WORD.sub(_quote_gemma_word, arguments)
-        elif self._syntax.values is _Values.TEXTS:
+        name = function["name"]
+        arguments = function.get("arguments", function.get("parameters", {}))
+        if not isinstance(name, str):
+            raise TypeError
+        if self._syntax.read_arguments is not None:
             known = {x["function"]["name"]: x["function"].get("parameters") for x in tools}
-            arguments = schemas.restore_types(arguments, known.get(name))
-        if isinstance(arguments, str):
+            arguments = self._syntax.read_arguments(arguments, known.get(name))
+        elif isinstance(arguments, str):
             arguments = json.loads(arguments)
         return ToolCall(name, json.dumps({**arguments}, ensure_ascii=False, allow_nan=False))
 
@@ -265,12 +277,3 @@ def _write_call(
         if end.strip():
             after = after.partition(end)[0]
     return before.lstrip("\n") + name + after.rstrip()
-
-
-def _quote_gemma_word(word: re.Match[str]) -> str:
-    """Return a string, a key or None of Gemma's arguments as JSON."""
-    if word["text"] is not None:
-        return json.dumps(word["text"])
-    if word["key"] is not None:
-        return f"{json.dumps(word['key'].strip())}:"
-    return "null" if word[0] == "None" else word[0]
