@@ -124,7 +124,7 @@ def joins_texts(source: str) -> bool:
 
 def _derive_settings(source: str, given: Mapping[str, Any]) -> dict[str, Any]:
     record = _read_record(source)
-    is_unreadable = not record
+    is_unreadable = not read_model_json(source, CHAT_FILE) and "system" not in record
     if "data.max_pixels" in given:
         record["raise_pixels"] = bool(given["data.max_pixels"])
     values = {}

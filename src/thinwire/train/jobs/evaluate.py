@@ -430,7 +430,7 @@ def _list_scores(scorer: _Scorer, config: Config, data: Data) -> list[Score]:
     for codec in _list_shown_codecs(request, config.plan):
         parts = [] if codec == OFF else [f"codec {codec}"]
         if config.train.dpo and config.data.is_whole:  # Its own validation has no other loss.
-            parts.append(stored_scores.DPO_LOSS)
+            parts.append(f"DPO{stored_scores.NAMED_LOSS}")
         scores.append(make_loss(parts, scorer.tuned[codec], scorer.base))
     if scorer.generated:
         scores.append(make_matches([], scorer.generated))

@@ -17,10 +17,10 @@ from rich.table import Table
 from rich.text import Text
 
 from thinwire.train.report.stored_scores import (
-    DPO_LOSS,
     EXACT_MATCH,
     HELD_OUT,
     MAYBE_TRAINED,
+    NAMED_LOSS,
     Score,
 )
 from thinwire.utils.console.words import listed, printable
@@ -89,14 +89,14 @@ class _Row:
     @property
     def title(self) -> str:
         words = [self.variant] if self.variant else []
-        if not (self.measure == _LOSS and self.variant.endswith(DPO_LOSS)):
+        if not (self.measure == _LOSS and self.variant.endswith(NAMED_LOSS)):
             words.append(self.measure)
         return self.file + (" " if self.file == VALIDATION else ", ") + ", ".join(words)
 
     @property
     def is_plain(self) -> bool:
         """Whether it scores the runs themselves, and not a codec, an export or the test split."""
-        return self.variant in ("", DPO_LOSS)
+        return not self.variant or (self.variant.endswith(NAMED_LOSS) and "," not in self.variant)
 
     def format_value(self, score: Score, value: float | None) -> str:
         if value is None:

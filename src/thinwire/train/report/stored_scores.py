@@ -14,7 +14,7 @@ SCORES = "scores.jsonl"
 # These are parts of a score's variant.
 HELD_OUT = "held out"  # on the run's own validation samples
 MAYBE_TRAINED = "maybe trained on"
-DPO_LOSS = "DPO loss"
+NAMED_LOSS = " loss"  # after the name of another loss than the ordinary one
 EXACT_MATCH = "exact match of "  # before the number of prompts
 
 

@@ -17,7 +17,7 @@ from thinwire.train.report.score_table import (
     build_table,
     shorten_paths,
 )
-from thinwire.train.report.stored_scores import DPO_LOSS, HELD_OUT, Score
+from thinwire.train.report.stored_scores import HELD_OUT, NAMED_LOSS, Score
 
 #: These say where a run writes and what it shows, and do not change the model.
 _INCIDENTAL = ("out", "export_to", "push", "log", "trace", "json", "verbose", "address", "threads")
@@ -99,12 +99,12 @@ def _list_scores(run: Mapping[str, Any], runs: Sequence[Mapping[str, Any]]) -> l
         return scores
     summary = run["summary"]
     is_complete = "data" in summary
-    is_dpo = run["settings"].get("train.dpo") == "true"
-    parts = [DPO_LOSS] if is_dpo else []
+    loss_name, *_ = identify_loss(run["settings"])
+    parts = [loss_name + NAMED_LOSS] if loss_name else []
     if not is_complete:
         parts.append(UNFINISHED)
-    # A run that continues another does not begin with the base, and DPO's loss has none.
-    before = {} if run["continues"] or is_dpo else read_scores(summary, "val", "_before")
+    # A run that continues another does not begin with the base, and another loss has none.
+    before = {} if run["continues"] or loss_name else read_scores(summary, "val", "_before")
     validation = Score(
         VALIDATION,
         sha256=VALIDATION,
