@@ -181,8 +181,8 @@ def test_a_run_continues_a_text_as_its_export_does(pool: Pool, tmp_path: Path) -
     assert found["stages"] == 3
     assert 1e3 * found["seconds"] >= found["first_ms"] + found["token_ms"]
     assert found["token_ms"] >= found["links_ms"] >= 0
-    # 16 values in fp32, the header of 16 bytes, and what gloo adds; at the end one message more
-    assert 4 * 16 + 16 + 104 <= found["bytes_per_token"] <= 4 * 16 + 16 + 104 + 15
+    # 16 values in fp32, the headers of the message, the piece and the states, and what gloo adds
+    assert found["bytes_per_token"] == 4 * 16 + 6 + 14 + 12 + 104
 
 
 @pytest.mark.long

@@ -7,6 +7,7 @@ import json
 import logging
 import random
 import re
+from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
 
@@ -142,7 +143,7 @@ def count_thinwire(folder, dtype, paths, card):
             for context in (contextlib.nullcontext(), step.counting()):
                 with context:
                     train_step(run, 2, batch, batch, False, lambda: None)
-            with Answerer(run).open_generator() as generator:
+            with Answerer(run, Path("unused")).open_generator() as generator:
                 tokens = generator.tokens(torch.arange(PROMPT), 3)
                 next(tokens)
                 next(tokens)

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+from pathlib import Path
 from unittest import mock
 
 import peft
@@ -144,7 +145,7 @@ def check_answers(folder, run, model, chats):
     asked = [process(folder, chat[:2]) for chat in chats]
     model.eval().generation_config.eos_token_id = None
     expected = [model.generate(**x, max_new_tokens=6, do_sample=False)[0, -6:] for x in asked]
-    with Answerer(run).open_generator() as generator:
+    with Answerer(run, Path("unused")).open_generator() as generator:
         found = [generator.answers(torch.tensor([ids]), 6, ())[0] for _, ids in run.data.prompts]
         # In pieces that cut the images, and in batches, the answers are the same.
         prompts = [ids for _, ids in run.data.prompts]

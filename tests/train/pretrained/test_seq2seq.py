@@ -12,6 +12,7 @@ import torch
 from tests.models import saved
 from thinwire.cli.train import read_arguments
 from thinwire.config.config import ConfigError
+from thinwire.models.generate.messages import Sampling
 from thinwire.planning.resolve.consistency import complete_config
 from thinwire.tasks.batches import IGNORED
 from thinwire.tasks.pretrained.exports import exporting
@@ -196,6 +197,7 @@ def test_a_model_with_adapters_answers_as_its_base_does_at_first(tmp_path: Path)
         config, task, _ = given(source, questions(tmp_path / "a.jsonl"), "--nproc=1", *more)
         spoken = task.build_generation(config, tmp_path)
         spoken.model.build_stages([0])[0].eval()
-        tokens = spoken.make_local_generator(0, 1, 0).tokens(spoken.encode("red green", False), 3)
+        prompt = torch.tensor(spoken.encode("red green"))
+        tokens = spoken.make_local_generator(Sampling()).tokens(prompt, 3)
         answers.append([token.id for token in tokens])
     assert answers[0] == answers[1] != []
