@@ -2,7 +2,7 @@
 
 SmolLM2-135M-Instruct is split over two hosts at 20 Mbit/s. Each seed gives an answer with the
 schema, and then a free one of at most as many tokens. The times are the client's, so they include
-compiling the schema. It needs root, iproute2 and nftables, and takes about twenty minutes.
+compiling the schema. It needs root, iproute2 and nftables, and takes about a quarter of an hour.
 
 python -m benchmarks.finetune.serving_schemas
 """
