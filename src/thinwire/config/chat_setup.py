@@ -24,7 +24,7 @@ from thinwire.utils.disk import write_json
 CHAT_FILE = "thinwire_chat.json"
 _LIMIT_FILE = "pixel_limit.json"  # among the files that a run keeps of its base
 _GENERATION_FILE = "generation_config.json"
-#: The entries of that file which are settings of ``data`` too, with their types.
+#: The entries of ``CHAT_FILE`` which are settings of ``data`` too, with their types.
 _SETTINGS = {"system": str, "date": str, "max_pixels": int, "raise_pixels": bool}
 _SAMPLING = ("temperature", "top_k", "top_p", "min_p", "repetition_penalty")
 #: transformers samples with these, where a model names no others.
@@ -124,7 +124,7 @@ def joins_texts(source: str) -> bool:
 
 def _derive_settings(source: str, given: Mapping[str, Any]) -> dict[str, Any]:
     record = _read_record(source)
-    is_unreadable = not read_model_json(source, CHAT_FILE) and "system" not in record
+    is_unreadable = "system" not in record and not read_model_json(source, CHAT_FILE)
     if "data.max_pixels" in given:
         record["raise_pixels"] = bool(given["data.max_pixels"])
     values = {}

@@ -40,8 +40,9 @@ class Answer:
         if reader.has_ended or len(self.tokens) == self.order.max_tokens:
             pieces.append(reader.finish())
             self.finish_reason = self._find_finish_reason()
-        if self.order.sampling.grammar and token in self.order.ends and not reader.reply.calls:
-            self._check_form()
+        field = self.request.enforced_field
+        if field and token in self.order.ends and not reader.reply.calls:
+            self._check_form(field)
         thought = "".join(piece.thought for piece in pieces)
         self._thought += thought
         delta = {
@@ -56,9 +57,8 @@ class Answer:
             return "tool_calls"
         return "stop" if self._reader.has_ended else "length"
 
-    def _check_form(self) -> None:
+    def _check_form(self, field: str) -> None:
         """Raise ApiError if an answer has left its grammar, as when that was too complex."""
-        field = "tool_choice" if self.request.required_tools else "response_format"
         with contextlib.suppress(ValueError, RecursionError):
             json.loads(self._reader.reply.answer)
             if not self.request.required_tools:

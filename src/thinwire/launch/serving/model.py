@@ -48,10 +48,9 @@ class ServedModel:
         """
         chat = self._fit_to_model(chat)
         prompt = self._encode(chat, context)
-        tools = chat.required_tools or chat.tools
         values = {"seed": self._seeds.getrandbits(63), **chat.sampling}
-        if chat.required_tools or chat.schema is not None:
-            values["grammar"] = self._write_grammar(chat, prompt)
+        if chat.enforced_field:
+            values["grammar"] = self._write_grammar(chat, prompt, chat.enforced_field)
         order = Order(
             prompt=prompt,
             max_tokens=min(chat.max_tokens or self._max_tokens, context - len(prompt)),
@@ -63,7 +62,9 @@ class ServedModel:
             if note not in self._shown_notes and len(self._shown_notes) < _MAX_NOTES:
                 self._shown_notes.add(note)
                 notify(printable(f"note: {note}"))
-        reader = self._asker.read_reply(prompt, tools, chat.stop, has_grammar="grammar" in values)
+        reader = self._asker.read_reply(
+            prompt, chat.callable_tools, chat.stop, has_grammar=bool(chat.enforced_field)
+        )
         return Answer(chat, name, order, reader)
 
     def _fit_to_model(self, chat: ChatRequest) -> ChatRequest:
@@ -107,11 +108,10 @@ class ServedModel:
                 return field
         return "messages"
 
-    def _write_grammar(self, chat: ChatRequest, prompt: list[int]) -> str:
-        field = "tool_choice" if chat.required_tools else "response_format"
+    def _write_grammar(self, chat: ChatRequest, prompt: list[int], field: str) -> str:
         schema = None if chat.required_tools else chat.schema
         try:
-            grammar = self._asker.write_grammar(prompt, schema, chat.required_tools or chat.tools)
+            grammar = self._asker.write_grammar(prompt, schema, chat.callable_tools)
         except ConfigError as error:
             raise refuse(field, f"can't be enforced: {error}") from None
         return json.dumps(vars(grammar))

@@ -94,6 +94,18 @@ class ChatRequest:
     include_usage: bool
     notes: Sequence[str]
 
+    @property
+    def callable_tools(self) -> Sequence[Mapping[str, Any]]:
+        """The tools that the answer may call."""
+        return self.required_tools or self.tools
+
+    @property
+    def enforced_field(self) -> str | None:
+        """The field that a grammar has to enforce, if there is one."""
+        if self.required_tools:
+            return "tool_choice"
+        return None if self.schema is None else "response_format"
+
 
 class _Fields:
     """The fields of a JSON object at ``path``. Null means absent."""

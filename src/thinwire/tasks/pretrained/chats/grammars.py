@@ -29,8 +29,6 @@ from thinwire.tasks.replies import ReplyMarks, ThoughtMarks
 #: Without a limit on white space, a model may never end a bounded value.
 _JSON_BLANKS = r"[ \t]{1,2}|\r?\n[ \t]{0,32}"
 _BLANKS = r"/[ \n]{1,4}/?"
-#: Some templates write these values as Python does.
-_PYTHON_WORDS = {"boolean": ("True", "False"), "null": ("None",)}
 _MAX_DEPTH = 16  # of the arrays and objects that are written in a format's own way
 _MAX_RULES = 20_000  # after which they are JSON too
 
@@ -270,8 +268,7 @@ class _PairWriter:
                 types -= {"object"}
                 yield self._add_pairs(choice, "{", "}", "{}")
         if not (opening or constants):
-            words = (word for name in sorted(types) for word in _PYTHON_WORDS.get(name, ()))
-            yield from (_quote(word + pairs.value_end) for word in words)
+            yield from (_quote(word + pairs.value_end) for word in schemas.list_python_words(types))
         if types:
             member = schemas.detach(choice | {"type": sorted(types)}, self._root)
             yield _join(writer.add_json(member, is_lenient=True), _quote(pairs.value_end))

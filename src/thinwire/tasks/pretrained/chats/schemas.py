@@ -105,6 +105,11 @@ def find_types(choice: Schema) -> set[str]:
     return types or {*_TYPE_NAMES.values()}
 
 
+def list_python_words(types: set[str]) -> list[str]:
+    """Return the words with which some templates write values of these types."""
+    return [word for word, x in _PYTHON_WORDS.items() if _TYPE_NAMES[type(json.loads(x))] in types]
+
+
 def restore_types(arguments: Mapping[str, str], parameters: Any) -> dict[str, Any]:
     """Return the values of arguments that were all written as texts."""
     objects = [*map(get_properties, list_choices(parameters, parameters))]
