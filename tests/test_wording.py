@@ -16,6 +16,7 @@ from thinwire.train import out_of_memory
 from thinwire.train.report import overview
 from thinwire.utils.console import outcome
 from thinwire.utils.console.errors import DoesNotFitError, RunCompleteError
+from thinwire.utils.console.screen import notify
 from thinwire.utils.console.words import Detail, find_details, mark_details
 from thinwire.utils.json_records import parse_record
 
@@ -49,6 +50,6 @@ def test_a_note_stays_a_detail_on_its_way_through_json_to_the_screen():
 def test_the_json_document_has_the_last_line_in_any_words(line, capsys):
     outcome.expect(True)
     messages.print_exit_reason(line)
-    messages.notify("stopped waiting")
+    notify("stopped waiting")
     outcome.print_failure(1)
     assert json.loads(capsys.readouterr().out)["error"] == line

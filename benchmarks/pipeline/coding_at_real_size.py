@@ -50,7 +50,7 @@ from thinwire.planning.resolve.budgets import default_schemes
 from thinwire.schemes.closed_loop.weighted import WeightedSender
 from thinwire.schemes.prediction.token_statistics import TokenStatistics
 from thinwire.store.tier import Tier
-from thinwire.tasks.batches import IGNORED
+from thinwire.tasks.base import IGNORED
 from thinwire.tasks.microbatches import Microbatching
 
 WIDTH = 4096

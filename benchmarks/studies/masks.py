@@ -20,7 +20,8 @@ from torch.nn import functional
 
 from thinwire.cli.train import read_arguments
 from thinwire.planning.resolve import consistency
-from thinwire.tasks.batches import IGNORED, BatchSampler
+from thinwire.tasks.base import IGNORED
+from thinwire.tasks.batches import BatchSampler
 from thinwire.tasks.registry import task_of
 from thinwire.train.loop import compute_lr
 

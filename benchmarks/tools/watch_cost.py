@@ -19,7 +19,7 @@ from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 from thinwire.config.config import Config
-from thinwire.train.checkpoint.metrics import SUMMARY
+from thinwire.config.stored_run import StoredRun
 from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.train.report.loggers import Loggers
 from thinwire.train.report.page import report
@@ -41,7 +41,7 @@ def logged(name: str, run: Path) -> tuple[float, float]:
     began, records = cpu_seconds(), FileTail(run / "metrics.jsonl")
     loggers = Loggers([name], RunFolder(run, run, "measured", "", 0), Config(), 0)
     opened = cpu_seconds()
-    while not (run / SUMMARY).exists():
+    while not StoredRun(run).is_complete:
         time.sleep(POLL_S)
         for line in records:
             if b'"traffic"' in line or b'"val_loss_codec"' in line:
@@ -56,7 +56,7 @@ def watched(run: Path) -> tuple[float, float]:
     """Ask watch as an open page does; returns the CPU time of its start, and of the rest."""
     with subprocess.Popen([*THINWIRE, "watch", run, "--port=0"], stdout=subprocess.PIPE) as watch:
         address, opened = watch.stdout.readline().split()[0].decode(), cpu_seconds(watch.pid)
-        while not (run / SUMMARY).exists():
+        while not StoredRun(run).is_complete:
             urllib.request.urlopen(f"{address}runs.json").read()
             time.sleep(POLL_S)
         spent = cpu_seconds(watch.pid) - opened

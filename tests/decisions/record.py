@@ -26,7 +26,7 @@ from tests.models import saved, todays
 from tests.released import store
 from tests.released.test_runs import ARCHIVES
 from thinwire import cli
-from thinwire.config import by_name
+from thinwire.config import by_name, out_folder
 from thinwire.config.address import MeetingPoint
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.run_info import RunInfo
@@ -41,7 +41,7 @@ from thinwire.planning.measure import absent, coding, timing
 from thinwire.planning.resolve import dtypes
 from thinwire.planning.simulation.costs import EdgeCost, MessageCost
 from thinwire.tasks.registry import task_of
-from thinwire.train.checkpoint import metrics, reachable
+from thinwire.train.checkpoint import reachable
 from thinwire.train.jobs import arrange, preview
 from thinwire.utils import devices
 from thinwire.utils.console.screen import console
@@ -177,7 +177,7 @@ class Recorder:
 
     def note_training(self, settings, folder):
         self.note(settings)
-        metrics.write_config(folder, by_name.build(settings))
+        out_folder.write_config(folder, by_name.build(settings))
         RunInfo.update(folder, steps=100_000)
 
     def preview_data(self, config, lines):

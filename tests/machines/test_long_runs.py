@@ -14,7 +14,8 @@ from tests.forks import with_device
 from tests.machines import test_finetune
 from tests.models import saved
 from thinwire.config import by_name, resumed_settings, spelling
-from thinwire.train.checkpoint.metrics import read_metrics, write_config
+from thinwire.config.out_folder import write_config
+from thinwire.train.checkpoint.metrics import read_metrics
 
 PLUGIN = """
 import os, time, torch

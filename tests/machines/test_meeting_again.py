@@ -17,10 +17,10 @@ from tests.chaos import KEY, Cluster
 from tests.distributed.runs import TINY, text_in
 from tests.train.pretrained.finetuning import ALONE, prepare
 from thinwire.cli import main, start_join
+from thinwire.config import out_folder
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.run_info import RunInfo
 from thinwire.launch.agent import meeting
-from thinwire.planning.resolve import consistency
 from thinwire.train.checkpoint import metrics, run_folder
 from thinwire.train.checkpoint.metrics import read_metrics
 from thinwire.utils.disk import write_json
@@ -101,11 +101,11 @@ def test_only_an_unfinished_run_in_the_way_is_offered_for_resuming(folder):
     config = Config(out=str(folder))
     RunInfo.update(folder, command="finetune")
     with pytest.raises(ConfigError) as refusal:
-        consistency.check_out_folder(config.out)
+        out_folder.check_out_folder(config.out)
     assert str(refusal.value).endswith(f"go on with: thinwire finetune --resume {folder}")
     write_json(folder / metrics.SUMMARY, {})
     with pytest.raises(ConfigError, match="not empty; name a new folder"):
-        consistency.check_out_folder(config.out)
+        out_folder.check_out_folder(config.out)
 
 
 @pytest.mark.long

@@ -17,6 +17,7 @@ from tests.machines import scripted
 from tests.machines.test_pauses import train
 from tests.released.pairing import find_free_port
 from thinwire.cli import main
+from thinwire.config import out_folder
 from thinwire.config.address import MeetingPoint
 from thinwire.config.config import ConfigError, LinkConfig
 from thinwire.config.requests import EvalRequest, as_json
@@ -28,7 +29,6 @@ from thinwire.network.tls import dialling, sockets
 from thinwire.network.tls.door import Door
 from thinwire.network.tls.key import Key
 from thinwire.network.tls.relay import Relay
-from thinwire.planning.resolve import consistency
 from thinwire.utils import running
 
 clock = scripted.clock
@@ -287,7 +287,7 @@ def test_a_second_command_names_the_first_until_that_is_killed(tmp_path, capsys)
             str(taken.value) == f"{name} is running here, and has attic and port {port}; {advice}"
         )
         with pytest.raises(ConfigError, match=re.escape(f"is in use by {name}")):
-            consistency.check_out_folder(tmp_path / "one")
+            out_folder.check_out_folder(tmp_path / "one")
         assert main(["pairs", "--revoke", "attic"]) == 0
         assert f"{name} is running with it" in capsys.readouterr().out
     assert running.list_commands() == []

@@ -16,7 +16,7 @@ from tests import forks
 from tests.released import pairing
 from tests.released.pairing import find_free_port
 from thinwire.cli import main
-from thinwire.config.stored_settings import read_config
+from thinwire.config.stored_run import StoredRun
 from thinwire.launch.agent import versions
 from thinwire.launch.pairing import exchange, folders, job_process, pairs, reception, staying
 from thinwire.network.tls import sockets
@@ -271,4 +271,4 @@ def test_a_revoked_machine_hands_over_its_step_and_does_not_get_back_in(tmp_path
     assert secret not in "".join(screens)
     assert not any(secret.encode() in content for content in contents)
     folder = tmp_path / "office/work/run"
-    assert reachable.find_reachable_step(folder, read_config(folder), set()) == step > 0
+    assert reachable.find_reachable_step(folder, StoredRun(folder).read_config(), set()) == step > 0

@@ -10,7 +10,7 @@ from tests.models import todays
 from tests.train.pretrained.test_adapters import configured
 from thinwire.models import attention_sinks
 from thinwire.models.attention_kernels import Heads
-from thinwire.tasks.pretrained.model import build_meta_model
+from thinwire.tasks.pretrained.meta_model import build_meta_model
 
 POSITIONS = 37
 

@@ -29,7 +29,7 @@ from thinwire.models.files import WHOLE, Files
 from thinwire.models.hub import HubError
 from thinwire.planning.resolve.resolve import Launcher, resolve
 from thinwire.tasks.pretrained import untrained_tokens
-from thinwire.tasks.pretrained.model import build_meta_model
+from thinwire.tasks.pretrained.meta_model import build_meta_model
 from thinwire.utils import hub_cache, hub_requests
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console

@@ -20,7 +20,7 @@ from thinwire.config.config import ConfigError
 from thinwire.launch.local.worker import make_failure
 from thinwire.models.files import INDEX, WHOLE, Files
 from thinwire.models.hub import HubError
-from thinwire.tasks.pretrained.model import wrap_model_errors
+from thinwire.tasks.pretrained.meta_model import wrap_model_errors
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils.hub_file import HubFile
 from thinwire.utils.hub_requests import is_unreachable

@@ -11,7 +11,7 @@ from thinwire.models.narrow import NarrowLinear
 from thinwire.models.quantized import quantize
 from thinwire.pipeline.chunked_head import ChunkedHead
 from thinwire.planning.precision import load_stages
-from thinwire.tasks.batches import IGNORED
+from thinwire.tasks.base import IGNORED
 from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.utils.weight_formats import FORMATS
 

@@ -21,6 +21,7 @@ from thinwire.config import by_name, spelling
 from thinwire.config.choices import Arrangement, Recipe, compose
 from thinwire.config.given import Given
 from thinwire.config.requests import ArrangeRequest
+from thinwire.config.stored_run import StoredRun
 from thinwire.launch.agent import meeting
 from thinwire.launch.agent.environment import Environment
 from thinwire.launch.agent.joiner import Joiner
@@ -122,7 +123,7 @@ class Command(Environment):
         folder = night.folder
         await asyncio.sleep(3)
         resume = folder if folder.exists() else None
-        if resume and result.is_complete(folder) and result.has_local_result(folder):
+        if resume and StoredRun(folder).is_complete and result.has_local_result(folder):
             return 0
         (folder / metrics.SUMMARY).unlink(missing_ok=True)
         given = Given() if resume else night.given

@@ -13,7 +13,7 @@ import zlib
 from pathlib import Path
 
 from tests.nights.world import Link
-from thinwire.config import by_name
+from thinwire.config import by_name, out_folder
 from thinwire.config.choices import compose
 from thinwire.config.requests import from_json
 from thinwire.config.run_info import RunInfo
@@ -268,7 +268,7 @@ class Group:
             return self._finish(Failure(2, "the run is complete", is_resumable=False))
         night.check_start(self, step)
         job = self.ranks[0].job
-        metrics.write_config(folders[0], by_name.build({**job.settings, **job.usual_settings}))
+        out_folder.write_config(folders[0], by_name.build({**job.settings, **job.usual_settings}))
         RunInfo.update(folders[0], steps=STEPS)
         self._record(step)
 

@@ -21,7 +21,7 @@ from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.estimate.card_times import estimate_block_times
 from thinwire.planning.resolve.consistency import complete_config
 from thinwire.tasks.pretrained.adapters import attention_targets
-from thinwire.tasks.pretrained.model import build_meta_model
+from thinwire.tasks.pretrained.meta_model import build_meta_model
 from thinwire.tasks.registry import task_of
 
 OPEN = Recipe()

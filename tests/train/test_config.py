@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from thinwire.cli.train import read_arguments
-from thinwire.config import by_name, config, quantities, spelling
+from thinwire.config import by_name, config, out_folder, quantities, spelling
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.quantities import get_latency, get_rate
 from thinwire.planning.resolve import consistency, replication, spec_checks
@@ -374,15 +374,15 @@ def test_a_bare_link_has_no_emulated_latency() -> None:
 def test_a_run_folder_with_content_is_refused(tmp_path: Path) -> None:
     (tmp_path / "summary.json").write_text("{}")
     with pytest.raises(ConfigError, match="not empty"):
-        consistency.check_out_folder(str(tmp_path))
+        out_folder.check_out_folder(str(tmp_path))
     with pytest.raises(ConfigError, match="is a file"):
-        consistency.check_out_folder(str(tmp_path / "summary.json"))
-    consistency.check_out_folder(str(tmp_path / "new"))
+        out_folder.check_out_folder(str(tmp_path / "summary.json"))
+    out_folder.check_out_folder(str(tmp_path / "new"))
 
 
 def test_a_run_folder_that_no_system_can_make_is_refused_in_a_line_of_bearable_length() -> None:
     with pytest.raises(ConfigError, match="too long") as caught:
-        consistency.check_out_folder("x" * 5000)
+        out_folder.check_out_folder("x" * 5000)
     assert len(str(caught.value)) < 700
 
 

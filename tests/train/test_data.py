@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from thinwire.config.config import ConfigError, DataConfig
-from thinwire.tasks.batches import IGNORED
+from thinwire.tasks.base import IGNORED
 from thinwire.tasks.gpt import text as data
 
 

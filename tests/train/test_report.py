@@ -13,10 +13,10 @@ import pytest
 from rich.console import Console
 from thinwire.exchange import exchange
 
+from thinwire.config import out_folder
 from thinwire.config.config import Config, ConfigError, LinkConfig, PipelineConfig, PlanConfig
 from thinwire.counters import LinkCounters
 from thinwire.planning.resolve import consistency
-from thinwire.train.checkpoint import metrics
 from thinwire.train.report import details, overview
 from thinwire.train.report.progress import Progress, default_log_interval
 from thinwire.train.report.step_costs import (
@@ -371,21 +371,21 @@ def test_a_run_that_only_paid_first_visits_says_so(kinds: list[str], noted: bool
 
 def test_a_run_folder_is_claimed_by_one_run_only(tmp_path: Path) -> None:
     config = dataclasses.replace(Config(), out=str(tmp_path / "run"))
-    metrics.create_run_folder(config)
+    out_folder.create_run_folder(config)
     with pytest.raises(ConfigError, match="in use by another run"):
-        metrics.create_run_folder(config)
+        out_folder.create_run_folder(config)
 
 
 def test_an_empty_folder_that_exists_is_claimed_like_a_new_one(tmp_path: Path) -> None:
     config = dataclasses.replace(Config(), out=str(tmp_path))
-    assert metrics.create_run_folder(config) == tmp_path
+    assert out_folder.create_run_folder(config) == tmp_path
     with pytest.raises(ConfigError, match="in use by another run"):
-        metrics.create_run_folder(config)
+        out_folder.create_run_folder(config)
 
 
 def test_default_run_folders_never_collide(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    folders = {metrics.create_run_folder(Config()) for _ in range(3)}
+    folders = {out_folder.create_run_folder(Config()) for _ in range(3)}
     assert len(folders) == 3
     assert all("default-int8" in folder.name for folder in folders)
 

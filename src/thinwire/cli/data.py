@@ -10,12 +10,13 @@ from typing import Any
 
 from thinwire.cli.arguments import load_settings, parse_settings, read_settings_file, split_operands
 from thinwire.cli.settings_help import FINETUNE_HELP
-from thinwire.config import by_name, foreign, run_exports, stored_settings
+from thinwire.config import by_name, foreign, run_exports
 from thinwire.config.choices import compose
 from thinwire.config.config import Config
 from thinwire.config.requests import Reason
 from thinwire.config.run_info import RUN_FILE
 from thinwire.config.spelling import CONFIG_FILE
+from thinwire.config.stored_run import StoredRun
 
 _USAGE = "thinwire data [MODEL] DATA [options]"
 _DESCRIPTION = (
@@ -47,8 +48,8 @@ def run(arguments: Sequence[str]) -> int:
     for named in map(Path, operands):
         folder = run_exports.find_owner(named) or named
         if all(run_exports.has_file(folder, name) for name in (RUN_FILE, CONFIG_FILE)):
-            config = by_name.build(stored_settings.read_values(folder) | _parse(rest)[1])
-            is_finetune = stored_settings.read_command(folder) == "finetune"
+            config = by_name.build(StoredRun(folder).read_values() | _parse(rest)[1])
+            is_finetune = StoredRun(folder).command == "finetune"
             return preview_data(config, [] if is_finetune else None)
     return preview_data(parse_data_args(arguments))
 

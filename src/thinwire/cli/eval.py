@@ -28,12 +28,13 @@ from thinwire.config.config import KINDS, PRETRAINED, WHOLE, Config, ConfigError
 from thinwire.config.kept_samples import KEPT_SAMPLES, OWNED
 from thinwire.config.requests import AS_TRAINED, BASES, OFF, ORIGINAL, EvalRequest, OtherRun
 from thinwire.config.run_info import RunInfo
+from thinwire.config.stored_run import StoredRun
 from thinwire.data import files as data_files
 from thinwire.launch.local import launcher, processes
 from thinwire.launch.local.scratch import scratch_folder
-from thinwire.launch.messages import notify
 from thinwire.tasks.pretrained import gguf
 from thinwire.utils.console.errors import blame
+from thinwire.utils.console.screen import notify
 from thinwire.utils.json_records import parse_record
 
 _EXAMPLES = """examples:
@@ -145,7 +146,7 @@ def _build_requests(
     if date and (options["files"] or "data.path" in options):
         options = {"data.date": date} | options
     # The processes of the first run also compute the others.
-    plugins = [file for run in others for file in stored_settings.read_config(run).plugin]
+    plugins = [file for run in others for file in StoredRun(run).read_config().plugin]
     plugins = [*dict.fromkeys([*filter(os.path.isfile, plugins), *options.get("plugin", ())])]
     with blame(str(first), ConfigError):
         values, folder, request = _build_request(options | {"run": first, "plugin": plugins})
@@ -187,7 +188,7 @@ def _build_request(options: dict[str, Any]) -> tuple[dict[str, Any], Path, EvalR
     folder = Path(options["run"])
     values = extract_settings(options)
     config = resumed_settings.load_to_evaluate(folder, values)
-    trained = stored_settings.read_config(folder)
+    trained = StoredRun(folder).read_config()
     # Without links, no codec changes anything.
     has_links = trained.pipeline.stages != 1 or bool(config.plan.merge)
     request = EvalRequest(
@@ -264,7 +265,7 @@ def _select_held_out(
 def _name_data(request: EvalRequest, data: DataConfig, folder: Path, is_named: bool) -> EvalRequest:
     """Return the request with the name and the digest of its data, and who has learned them."""
     if not is_named:
-        trained = stored_settings.read_config(folder).data
+        trained = StoredRun(folder).read_config().data
         paths = ",".join(kept_data.list_paths(trained)) if trained.path else ""
         name = kept_data.shorten_path(paths) or "its data"
         return dataclasses.replace(request, data_name=name, is_own_file=True)
@@ -272,7 +273,7 @@ def _name_data(request: EvalRequest, data: DataConfig, folder: Path, is_named: b
     digest = held_out.hash_files(kept_data.stamp_files(dataclasses.replace(data, validation=WHOLE)))
 
     def has_learned(run: Path) -> bool:
-        is_same = data_files.is_same(path, stored_settings.read_config(run).data.path)
+        is_same = data_files.is_same(path, StoredRun(run).read_config().data.path)
         return is_same or digest == held_out.read_digest(run)
 
     # The others are asked for the hashes of their records, which tell more.
@@ -307,7 +308,7 @@ def _pop_exports(options: dict[str, Any]) -> tuple[tuple[str, ...], str]:
 
 def _load_joined_config(folder: Path, request: EvalRequest, values: dict[str, Any]) -> Config:
     """Return the settings with which several machines score a run. Raises ConfigError."""
-    trained = stored_settings.read_config(folder)
+    trained = StoredRun(folder).read_config()
     if request.statistics is not None:
         raise ConfigError("--statistics is not sent to other machines; use --recalibrate instead")
     if trained.data.own and "data.path" not in values:

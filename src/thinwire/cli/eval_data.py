@@ -7,14 +7,15 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.config import resumed_settings, stored_settings
+from thinwire.config import resumed_settings
 from thinwire.config.config import CAUSAL, KINDS, WHOLE, Config
+from thinwire.config.stored_run import StoredRun
 from thinwire.launch.local import processes
 
 
 def choose_date(runs: Sequence[Path]) -> str | None:
     """Return the date that chat templates write for all these runs: the latest of their own."""
-    dates = (stored_settings.read_config(run).data.date for run in runs)
+    dates = (StoredRun(run).read_config().data.date for run in runs)
     return max(filter(None, dates), default=None)
 
 

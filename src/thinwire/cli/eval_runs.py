@@ -7,11 +7,12 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from thinwire.cli.stand_in import find_exact_run
-from thinwire.config import run_exports, stored_settings
+from thinwire.config import run_exports
 from thinwire.config.config import ConfigError
 from thinwire.config.run_info import RunInfo
 from thinwire.config.spelling import CONFIG_FILE
-from thinwire.launch.messages import notify
+from thinwire.config.stored_run import StoredRun
+from thinwire.utils.console.screen import notify
 
 _TABLES = (".jsonl", ".json", ".csv", ".parquet")
 #: The tokens of these kinds can be sent to machines that have joined already.
@@ -78,10 +79,10 @@ def _drop_unscorable(runs: Sequence[Path]) -> list[Path]:
 def check_alike(runs: Sequence[Path], is_joined: bool) -> None:
     """Raise ConfigError unless the same processes, or machines that join, can score all runs."""
     first, *others = runs
-    model = stored_settings.read_config(first).model
+    model = StoredRun(first).read_config().model
     for run in others:
-        other = stored_settings.read_config(run).model
-        bases = [stored_settings.read_base_identity(folder) for folder in (first, run)]
+        other = StoredRun(run).read_config().model
+        bases = [StoredRun(folder).base_identity for folder in (first, run)]
         # Earlier releases have recorded neither a digest nor a commit.
         shared = bases[0].keys() & bases[1].keys() & {"digest", "commit"}
         is_same = all(bases[0][name] == bases[1][name] for name in shared)
@@ -102,7 +103,7 @@ def put_joined_first(runs: Sequence[Path]) -> list[Path]:
     """Return the runs, first one whose key and layers the other machines may have."""
 
     def rank_run(run: Path) -> tuple[bool, bool]:
-        config = stored_settings.read_config(run)
+        config = StoredRun(run).read_config()
         # A run that has trained all weights may do without the base, which the others need.
         return config.lora.rank is None, not config.machines
 

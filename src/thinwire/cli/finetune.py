@@ -20,6 +20,7 @@ from thinwire.config.config import CAUSAL, KINDS, QUANTIZED, ConfigError
 from thinwire.config.given import Given
 from thinwire.config.requests import HELD, ArrangeRequest, Reason
 from thinwire.config.run_info import RunInfo
+from thinwire.config.stored_run import StoredRun
 from thinwire.config.stored_settings import KEPT
 from thinwire.launch.local import launcher
 from thinwire.launch.local.scratch import scratch_folder
@@ -180,10 +181,9 @@ def _print_next_commands(code: int, folder: Path, values: Mapping[str, Any]) -> 
 
 def _suggest_other_step(folder: Path, is_adapter: bool) -> Iterator[str]:
     """Say how to get another model than the last, if validation has not chosen the result."""
-    from thinwire.train.checkpoint.metrics import SUMMARY
     from thinwire.train.jobs.result import list_local_steps
 
-    summary = json.loads((folder / SUMMARY).read_bytes())
+    summary = StoredRun(folder).read_summary()
     if "lowest_validation" not in summary:
         return
     step = summary["lowest_validation"]["step"]
@@ -204,7 +204,7 @@ def _suggest_next_commands(folder: Path) -> Iterator[str]:
     from thinwire.tasks.pretrained.gguf.hf_converter import find_converter
     from thinwire.train.checkpoint.run_data import has_learned_images
 
-    config = stored_settings.read_config(folder)
+    config = StoredRun(folder).read_config()
     if config.train.save_best:
         yield from _suggest_other_step(folder, bool(config.lora.rank))
     is_causal = KINDS[config.model.kind] == CAUSAL
@@ -217,7 +217,7 @@ def _suggest_next_commands(folder: Path) -> Iterator[str]:
                 "thinwire", "generate", str(folder), "PROMPT", "--image", "FILE", *nodes
             )
             yield f"to ask about an image: {line}"
-        elif system or stored_settings.has_learned_answers(config, folder):
+        elif system or StoredRun(folder).has_learned_answers(config):
             yield f"to talk to the model: {shell_line('thinwire', 'chat', str(folder), *nodes)}"
         else:
             line = shell_line("thinwire", "generate", str(folder), "PROMPT", *nodes)
@@ -239,7 +239,6 @@ def _suggest_gguf(folder: Path, base: Sequence[str], nodes: Sequence[str]) -> It
     ``base`` has the options of a quantized run, and ``nodes`` those of one on several machines.
     """
     from thinwire.tasks.pretrained.exports.exporting import estimate_gguf_sizes
-    from thinwire.train.checkpoint.metrics import SUMMARY
 
     dtypes = ["f16", "q8_0", "q5_0", "q4_0"]
     export = ["thinwire", "export", str(folder), "--to", "gguf"]
@@ -255,7 +254,7 @@ def _suggest_gguf(folder: Path, base: Sequence[str], nodes: Sequence[str]) -> It
     yield f"about {size} for Ollama and llama.cpp: {shell_line(*export)}"
     smaller = listed([f"{dtype} ({size})" for dtype, size in zip(dtypes[1:], sizes, strict=True)])
     # Pairs have no ordinary loss, and a run may have held nothing out.
-    is_validated = "val_loss" in json.loads((folder / SUMMARY).read_bytes())
+    is_validated = "val_loss" in StoredRun(folder).read_summary()
     data = [] if is_validated and not config.train.dpo else ["CHATS"]
     score = shell_line("thinwire", "eval", str(folder), *data, "--dtype", dtypes[-1], *base, *nodes)
     yield f"{smaller} may lose what was learned; score one first: {score}"

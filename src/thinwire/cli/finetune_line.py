@@ -13,14 +13,13 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.cli.arguments import merge_settings, settings_by_name, split_operands
-from thinwire.config import adapter_config, foreign, run_exports
+from thinwire.config import adapter_config, foreign, out_folder, run_exports
 from thinwire.config.choices import RANK, Recipe, compose
 from thinwire.config.config import CAUSAL, KINDS, ConfigError
 from thinwire.config.given import Given
 from thinwire.data import files
 from thinwire.launch import preparing
 from thinwire.launch.local import processes
-from thinwire.planning.resolve import consistency
 from thinwire.utils.console.screen import console, waiting
 from thinwire.utils.errors import DataError
 from thinwire.utils.json_records import parse_record
@@ -125,7 +124,7 @@ def make_recipe(given: Given, scratch: Path | None, nodes: int, trains: bool = F
     processes.preload_modules(["numpy"])  # without its threads, so that this process can fork
     with waiting(screen, "loading torch …"), processes.limit_import_overhead():
         config = compose(given, Recipe(rank=rank, others=others))
-        consistency.check_out_folder(config.out)
+        out_folder.check_out_folder(config.out)
         preparing.check_installation(config.device)
         processes.preload_modules(preparing.modules_to_preload(config))
         from thinwire.planning.resolve.preset import choose_recipe

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from thinwire.config import kept_samples, stored_settings
+from thinwire.config import kept_samples
 from thinwire.config.config import Config, ConfigError
+from thinwire.config.stored_run import StoredRun
 from thinwire.launch.local import processes
 from thinwire.launch.messages import Phase, format_aborted, print_exit_reason, resume_hint
-from thinwire.train.checkpoint.metrics import SUMMARY
 from thinwire.utils.console import outcome
 from thinwire.utils.console.screen import console, say, waiting
 from thinwire.utils.console.words import is_disk_full, shell_line
@@ -40,9 +39,9 @@ def finish_export(
     Raises:
         ConfigError: The export exists already, or can't be written.
     """
-    if not (folder / SUMMARY).exists() or not (config.export_to or fetches):
+    if not StoredRun(folder).is_complete or not (config.export_to or fetches):
         return False
-    stored = stored_settings.read_config(folder)
+    stored = StoredRun(folder).read_config()
     if _get_stopping_criteria(config) != _get_stopping_criteria(stored):
         return False
     with waiting(console(config.json), "loading torch …"):
@@ -64,14 +63,14 @@ def finish_export(
     if is_local and not config.export_to:
         return False
     if not (is_local and is_alone):
-        (folder / SUMMARY).unlink(missing_ok=True)
+        StoredRun(folder).delete_summary()
         return False
     kept_samples.delete_training_data(folder)
     export.check_destinations(config, folder)
     with hint_resume_on_abort(folder, command):
         export.export_local_copy(config, folder)
     if config.json:
-        outcome.print_result(json.loads((folder / SUMMARY).read_bytes()))
+        outcome.print_result(StoredRun(folder).read_summary())
     return True
 
 

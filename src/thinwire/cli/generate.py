@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from thinwire.cli import several_machines, start_join
 from thinwire.cli.stand_in import open_as_run
 from thinwire.cli.stored_run import build_run_parser, extract_settings
-from thinwire.config import resumed_settings, stored_settings
+from thinwire.config import resumed_settings
 from thinwire.config.config import CAUSAL, KINDS, Config, ConfigError
 from thinwire.config.requests import OFF, GenerateRequest
+from thinwire.config.stored_run import StoredRun
 from thinwire.launch.local import launcher
 from thinwire.utils.console.parser import Parser
 
@@ -141,7 +142,7 @@ def _make_job(
     if nodes > 1:
         start_join.try_meeting(values, network, nodes, folder)
     if nodes == 1 and request.converses:  # Further processes are of use only for further GPUs.
-        stored = stored_settings.read_config(folder)
+        stored = StoredRun(folder).read_config()
         ranks = min(stored.ranks, len(stored.get_ranks(0)))
         values.setdefault("nproc", 1 if stored.device == "cpu" else ranks)
 

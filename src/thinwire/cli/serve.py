@@ -20,12 +20,12 @@ from thinwire.config.config import ConfigError
 from thinwire.config.requests import GenerateRequest
 from thinwire.launch.agent.opening import LastMeeting
 from thinwire.launch.local import processes
-from thinwire.launch.messages import notify
 from thinwire.launch.pause import Backoff
 from thinwire.network import interfaces
 from thinwire.network.tls import sockets
 from thinwire.network.tls.key import is_weak
 from thinwire.utils.console.parser import within
+from thinwire.utils.console.screen import notify
 from thinwire.utils.console.streams import lasting
 from thinwire.utils.console.words import listed
 

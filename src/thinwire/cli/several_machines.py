@@ -11,6 +11,7 @@ from thinwire.cli import start_join
 from thinwire.cli.stored_run import get_setting_help
 from thinwire.config import stored_settings
 from thinwire.config.config import ConfigError
+from thinwire.config.stored_run import StoredRun
 from thinwire.launch.agent.mistakes import share_config_errors
 from thinwire.utils.console.parser import Parser
 
@@ -51,7 +52,7 @@ def count_nodes(folder: Path, options: Mapping[str, str], has_address: bool = Fa
 
     ``has_address`` says that ``--address`` has been given for other machines to join at.
     """
-    stored = stored_settings.read_config(folder)
+    stored = StoredRun(folder).read_config()
     is_for_several = has_address or bool(options.keys() - {"nodes"})
     default = max(2, stored_settings.count_machines(stored)) if is_for_several else 1
     nodes = start_join.parse_nodes(options.get("nodes", str(default)))

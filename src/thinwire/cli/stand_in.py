@@ -31,8 +31,7 @@ from thinwire.config.run_info import RUN_FILE, STAND_IN, RunInfo
 from thinwire.launch import preparing
 from thinwire.launch.local import processes
 from thinwire.launch.local.scratch import scratch_folder
-from thinwire.launch.messages import notify
-from thinwire.utils.console.screen import console, waiting
+from thinwire.utils.console.screen import console, notify, waiting
 from thinwire.utils.units import bytes_text
 
 #: The options that decide what is loaded, and where.

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
-import json
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -23,6 +22,7 @@ from thinwire.config.field import Role
 from thinwire.config.given import Given
 from thinwire.config.requests import ArrangeRequest, EvalRequest, StoredRunRequest
 from thinwire.config.run_info import RunInfo
+from thinwire.config.stored_run import StoredRun
 from thinwire.launch import preparing
 from thinwire.launch.agent.opening import LastMeeting, StartRequest, try_opening
 from thinwire.launch.messages import show_activity
@@ -411,11 +411,10 @@ def _get_relay_token(options: Mapping[str, str], address: str | None, resume: Pa
 @lasting()
 def _report_and_export(config: Config, folder: Path, command: str) -> None:
     """Show the summary of a complete run, and export it from the copy on this machine."""
-    from thinwire.train.checkpoint.metrics import SUMMARY
     from thinwire.train.report import overview
 
     with hint_resume_on_abort(folder, command):
-        summary = json.loads((folder / SUMMARY).read_bytes())
+        summary = StoredRun(folder).read_summary()
         screen = console(config.json)
         overview.write_report(folder, screen)
         overview.print_results(screen, summary, folder)

@@ -15,13 +15,8 @@ from thinwire.config.config import BY_EPOCHS, JOINED, RULES, Config, ConfigError
 from thinwire.config.field import Role
 from thinwire.config.given import Given
 from thinwire.config.run_info import RunInfo
-from thinwire.config.stored_settings import (
-    check_plugins,
-    count_machines,
-    find_export,
-    read_classes,
-    read_values,
-)
+from thinwire.config.stored_run import StoredRun
+from thinwire.config.stored_settings import check_plugins, count_machines
 from thinwire.data.rules import rules_for_added_data
 from thinwire.utils.console.words import typed
 from thinwire.utils.spec import respell_spec
@@ -42,7 +37,7 @@ def load_to_resume(folder: Path, given: dict[str, Any], world_size: int | None) 
     ``world_size`` is what torchrun set, None outside it. Raises ConfigError where a given one
     would change what is trained.
     """
-    values = read_values(folder, "--resume ")
+    values = StoredRun(folder).read_values("--resume ")
     if "out" in given:
         raise ConfigError(f"--out doesn't go with --resume: the run stays in {folder}")
     if (file := given.get("data.chat_template")) is not None:
@@ -52,7 +47,7 @@ def load_to_resume(folder: Path, given: dict[str, Any], world_size: int | None) 
                 "change; leave it out, or begin a new run"
             )
         given = given | {"data.chat_template": values["data.chat_template"]}
-    values["export_to"] = find_export(folder, values)
+    values["export_to"] = StoredRun(folder).find_export(values)
     before = by_name.build(values)
     for entry in iter_forbidden_changes(before, by_name.build(values | given)):
         raise ConfigError(
@@ -81,7 +76,7 @@ def load_to_evaluate(folder: Path, given: dict[str, Any], generates: bool = Fals
     Machines that join keep the run's stages if they can. A job that ``generates`` text needs one
     stage in each process there.
     """
-    values = read_values(folder)
+    values = StoredRun(folder).read_values()
     plugins, own = given.get("plugin", ()), values.get("plugin", ())
     if plugins:
         names = {Path(file).name for file in plugins}
@@ -131,7 +126,7 @@ def load_to_generate(folder: Path, given: dict[str, Any]) -> Config:
     There is one replica with one stage in each process. By default, it has as many stages as in
     training.
     """
-    values = read_values(folder)
+    values = StoredRun(folder).read_values()
     values |= _chosen(folder, values)
     values.pop("train.compile", None)  # Each new length of the cache would be compiled.
     before = by_name.build(values)
@@ -196,7 +191,7 @@ def _chosen(folder: Path, values: Mapping[str, Any]) -> dict[str, Any]:
 def _classes_of(folder: Path, values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the classes of a trained classifier, since other data may order them differently."""
     is_classifier = values.get("model.kind") in ("classifier", "token-classifier")
-    classes = read_classes(folder) if is_classifier else ()
+    classes = StoredRun(folder).read_classes() if is_classifier else ()
     return {"data.classes": classes} if classes else {}
 
 

@@ -15,6 +15,7 @@ from thinwire.config.config import ConfigError
 from thinwire.config.model_kind import read_model_file
 from thinwire.config.run_info import RUN_FILE, RunInfo
 from thinwire.config.spelling import CONFIG_FILE
+from thinwire.config.stored_run import StoredRun
 from thinwire.utils.console.errors import blame
 from thinwire.utils.console.words import shell_line
 
@@ -65,11 +66,11 @@ def list_continued_runs(run: Path) -> list[Path]:
     runs = [run]
     with contextlib.suppress(ConfigError):  # The settings of an earlier run may be damaged.
         while True:
-            config = stored_settings.read_config(runs[-1])
+            config = StoredRun(runs[-1]).read_config()
             earlier = find_owner(Path(config.lora.adapter or config.model.path or ""))
             if earlier is None or earlier.resolve() in map(Path.resolve, runs):
                 break
-            stored_settings.read_config(earlier)
+            StoredRun(earlier).read_config()
             runs.append(earlier)
     return runs[1:]
 
@@ -112,10 +113,10 @@ def find_model(source: str) -> str:
     run = find_run(named, needs_result=True)
     if not has_file(run, CONFIG_FILE):
         return source
-    values = stored_settings.read_values(run)
+    values = StoredRun(run).read_values()
     form = "adapter" if values.get("lora.rank") else "hf"
     run_id = RunInfo.read(run).run
-    own = stored_settings.find_export(run, values)
+    own = StoredRun(run).find_export(values)
     for folder in filter(is_loadable, map(Path, filter(None, [own, run / f"export-{form}"]))):
         is_own = read_card_metadata(folder).get("run", run_id) == run_id
         if is_own and is_result(folder, run):

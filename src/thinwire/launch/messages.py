@@ -8,16 +8,16 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from thinwire.config import stored_settings
 from thinwire.config.config import ConfigError
 from thinwire.config.run_info import RunInfo
 from thinwire.config.spelling import CONFIG_FILE, read_toml
+from thinwire.config.stored_run import StoredRun
 from thinwire.train.checkpoint.new_folder import discard_temporary
 from thinwire.train.checkpoint.stop import Stopped
-from thinwire.utils.console import outcome, status_line, wrapping
-from thinwire.utils.console.screen import console, is_calm, set_verbose
+from thinwire.utils.console import outcome, status_line
+from thinwire.utils.console.screen import console, notify, set_verbose
 from thinwire.utils.console.streams import lasting
-from thinwire.utils.console.words import Detail, shell_line
+from thinwire.utils.console.words import shell_line
 
 #: Returns the command that resumes the run in a folder.
 Command = Callable[[Path], str]
@@ -52,20 +52,10 @@ def report_finishing() -> None:
     status_line.report("finishing")
 
 
-def notify(line: str) -> None:
-    """Print a message with thinwire's prefix on stderr at once."""
-    if not (isinstance(line, Detail) and has_calm_screen()):
-        wrapping.to_stderr(f"thinwire: {line}")
-
-
 def print_exit_reason(line: str) -> None:
     """Show why the command ends, and keep that for the document of ``--json``."""
     outcome.note(line)
     notify(line)
-
-
-def has_calm_screen() -> bool:
-    return is_calm(console(to_stderr=True))
 
 
 def stop_reason(signum: int) -> str:
@@ -119,7 +109,7 @@ def _discard_partial_export(folder: Path, command: Command) -> str:
 def resume_command(folder: Path, address: str | None = None) -> str:
     """Return the command that resumes a run, on each machine if several meet at ``address``."""
     if address is None:
-        return stored_settings.resume_command(folder)
+        return StoredRun(folder).resume_command
     return shell_line("thinwire", "train", "--resume", str(folder), "--address", address)
 
 

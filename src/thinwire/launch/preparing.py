@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from thinwire.config import by_name
+from thinwire.config import by_name, out_folder
 from thinwire.config.choices import compose
 from thinwire.config.config import KINDS, PRETRAINED, Config, ConfigError, ResolvedConfig
 from thinwire.config.requests import (
@@ -20,13 +20,12 @@ from thinwire.config.requests import (
 )
 from thinwire.config.run_info import RunInfo
 from thinwire.launch.local import processes
-from thinwire.launch.messages import notify
-from thinwire.planning.resolve import consistency, device, spec_checks
+from thinwire.planning.resolve import device, spec_checks
 from thinwire.planning.resolve.machine import check_machine
 from thinwire.planning.resolve.resolve import Launcher, resolve
 from thinwire.tasks.base import Data, Undivided, share_models
 from thinwire.utils import broken_packages
-from thinwire.utils.console.screen import console, waiting
+from thinwire.utils.console.screen import console, notify, waiting
 from thinwire.utils.errors import is_caused_by
 
 if TYPE_CHECKING:
@@ -64,7 +63,7 @@ def warn_broken_packages() -> None:
 def check_setup(config: Config, request: Request) -> None:
     """Raise ConfigError if this machine can't run its part of the job."""
     if request is None:
-        consistency.check_out_folder(config.out)
+        out_folder.check_out_folder(config.out)
     with waiting(console(config.json), "loading torch …"), processes.limit_import_overhead():
         if isinstance(request, GenerateRequest):
             device.select_device(config.device)

@@ -20,15 +20,17 @@ import torch.distributed as dist
 from torch.distributed.distributed_c10d import PrefixStore
 from torch.distributed.rendezvous import rendezvous
 
+from thinwire.config import out_folder
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.kept_samples import delete_training_data
 from thinwire.config.requests import Request, StoredRunRequest
+from thinwire.config.stored_run import StoredRun
 from thinwire.launch.failures import Failure
 from thinwire.launch.local import worker
 from thinwire.launch.local.scratch import scratch_folder
-from thinwire.launch.messages import notify, print_exit_reason, torchrun_resume_command
+from thinwire.launch.messages import print_exit_reason, torchrun_resume_command
 from thinwire.network import interfaces
-from thinwire.planning.resolve import consistency, device
+from thinwire.planning.resolve import device
 from thinwire.planning.resolve.choosing import choose_defaults
 from thinwire.planning.resolve.images import suit_images
 from thinwire.planning.resolve.machine import check_machine
@@ -36,11 +38,11 @@ from thinwire.planning.resolve.resolve import Launcher, resolve
 from thinwire.tasks.registry import task_of
 from thinwire.train import data_ranks
 from thinwire.train.checkpoint import run_data, run_folder
-from thinwire.train.checkpoint.metrics import SUMMARY
 from thinwire.train.checkpoint.stop import Stop
 from thinwire.train.report import overview
 from thinwire.utils.awake import WakeLock
 from thinwire.utils.console import outcome
+from thinwire.utils.console.screen import notify
 from thinwire.utils.console.words import counted, printable
 from thinwire.utils.errors import LinkError
 
@@ -90,7 +92,7 @@ def run_rank(config: Config, folder: Path | None, request: Request) -> int:
 
     def delete_data_if_complete() -> None:
         # A resume that is refused since the run is complete has stored its samples again.
-        if stop.folder is not None and (stop.folder / SUMMARY).exists():
+        if stop.folder is not None and StoredRun(stop.folder).is_complete:
             delete_training_data(stop.folder)
 
     def run_job() -> None:
@@ -135,7 +137,7 @@ def _prepare_and_run(
         config = choose_defaults(suit_images(config, data), data, print_line)
     folder = resume_dir
     if folder is None and context.rank == 0 and request is None:
-        consistency.check_out_folder(config.out)
+        out_folder.check_out_folder(config.out)
         folder = run_folder.create_new_run_folder(config)
     worker.run_request(config, folder, resume_dir is not None, context, request, scratch)
 

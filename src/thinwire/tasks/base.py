@@ -22,6 +22,7 @@ from thinwire.data.table import LeftOut
 from thinwire.tasks import cuts
 from thinwire.utils.console.words import printable
 
+IGNORED = -100  # the target of positions that the loss ignores
 NO_LIMIT = 1 << 30  # the positions of a model that takes texts of any length
 #: Before the name of a trained tensor, this names a copy of the value with which the run began.
 INITIAL_PREFIX = "initial."
@@ -654,27 +655,8 @@ class Task(ABC):
     def save_base_files(self, config: Config, data: Data, folder: Path) -> None:  # noqa: B027  optional
         """Save the files that the model needs beside its weights into the folder of a new run."""
 
-    def export(
-        self,
-        config: Config,
-        weights: Mapping[str, Tensor],
-        form: str,
-        folder: Path,
-        out: Path,
-        dtype: torch.dtype | None = None,
-    ) -> None:
-        """Write the model of the run in ``folder`` to ``out``, with ``weights`` by name.
-
-        ``form`` is ``hf`` or ``adapter``. A model is written in ``dtype`` if that is given.
-        """
-        raise ConfigError(
-            f"{folder} has trained a {config.model.kind}, which no other library can load; use "
-            "--to safetensors"
-        )
-
     def build_loss(self, model: Model) -> tw.Objective:
         """Return the objective. Its ``tokens`` must agree with ``count_targets`` of the samples."""
         import thinwire as tw
-        from thinwire.tasks.batches import IGNORED
 
         return tw.TokenLoss(IGNORED)

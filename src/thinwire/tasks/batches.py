@@ -19,9 +19,8 @@ from torch import Tensor
 from thinwire.config.config import Config
 from thinwire.models.initial_weights import seeded_generator
 from thinwire.pipeline.request import row_lengths
-from thinwire.tasks.base import Model, sample_limits
+from thinwire.tasks.base import IGNORED, Model, sample_limits
 
-IGNORED = -100  # the target of positions that the loss ignores
 _PROBE_ROWS = 32  # samples at a time, to find their size
 
 

@@ -17,15 +17,8 @@ from thinwire.config.config import Config
 from thinwire.models.packing import MAX_PADDING
 from thinwire.pipeline.request import SharedShape, row_lengths
 from thinwire.tasks import shared_prefixes
-from thinwire.tasks.base import Model
-from thinwire.tasks.batches import (
-    IGNORED,
-    Batch,
-    SampleLengths,
-    Samples,
-    epoch_order,
-    spaced_indices,
-)
+from thinwire.tasks.base import IGNORED, Model
+from thinwire.tasks.batches import Batch, SampleLengths, Samples, epoch_order, spaced_indices
 from thinwire.tasks.shared_prefixes import Prefix
 
 #: The tokens of a sample in each input of the model. An encoder-decoder has two.

@@ -16,7 +16,8 @@ import xxhash
 from torch import Tensor
 
 from thinwire.pipeline.request import MAX_PREFIX_ROWS, iter_texts, row_lengths
-from thinwire.tasks.batches import IGNORED, Batch
+from thinwire.tasks.base import IGNORED
+from thinwire.tasks.batches import Batch
 
 #: The tokens of a prefix. A sample without one has the empty tuple.
 Prefix = tuple[int, ...]

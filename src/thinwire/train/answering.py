@@ -13,12 +13,12 @@ from torch import Tensor, nn
 import thinwire as tw
 from thinwire import ranks
 from thinwire.config.config import ConfigError
+from thinwire.config.stored_run import StoredRun
 from thinwire.models import TextGenerator
 from thinwire.models.generate.batches import answer_batch, group_prompts
 from thinwire.models.tracing.caches import describe_missing_cache
 from thinwire.network.tls.group import make_transport
 from thinwire.tasks.pretrained.chats.asking import Asker
-from thinwire.tasks.pretrained.exports.exporting import config_source
 from thinwire.tasks.pretrained.generation import GenerationSettings
 from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.tasks.replies import ReplyReader
@@ -83,7 +83,9 @@ class Answerer:
             with contextlib.suppress(
                 ConfigError
             ):  # Damaged settings do not keep a run from training.
-                settings = GenerationSettings(run.model.base, config_source(run.config, folder))
+                settings = GenerationSettings(
+                    run.model.base, StoredRun(folder).find_model_files(run.config)
+                )
                 self._processor_for = settings.find_processors()
         self._timeout = run.config.pipeline.first_deadline
         self._transport: tw.Transport

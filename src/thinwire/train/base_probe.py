@@ -20,7 +20,7 @@ from thinwire.models.stored_weights import StoredWeights
 from thinwire.models.substitution import list_quantized, substitute_weights
 from thinwire.tasks.pretrained.adapters import block_prefix
 from thinwire.tasks.pretrained.estimates.footprint import block_names
-from thinwire.tasks.pretrained.model import build_meta_model
+from thinwire.tasks.pretrained.meta_model import build_meta_model
 from thinwire.train import probe
 from thinwire.train.build import Run
 from thinwire.train.checkpoint.run_folder import RunFolder

@@ -9,12 +9,13 @@ from rich.console import Console
 
 from thinwire import ranks
 from thinwire.config.run_info import RunInfo
+from thinwire.config.stored_run import StoredRun
 from thinwire.train.bad_steps import BadSteps
 from thinwire.train.build import Run
 from thinwire.train.checkpoint import checkpoint_part
 from thinwire.train.checkpoint.checkpoints import Checkpoints
 from thinwire.train.checkpoint.latest import find_checkpoint, shards_per_replica
-from thinwire.train.checkpoint.metrics import SUMMARY, replace_non_finite
+from thinwire.train.checkpoint.metrics import replace_non_finite
 from thinwire.train.checkpoint.resume import load_weights
 from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.train.evaluation import evaluate_splits
@@ -24,7 +25,6 @@ from thinwire.train.report.metric_names import read_scores
 from thinwire.train.report.overview import write_report
 from thinwire.train.report.summary import build_summary
 from thinwire.utils.console.screen import say, waiting
-from thinwire.utils.disk import write_json
 from thinwire.utils.lock import is_held
 
 
@@ -72,7 +72,7 @@ def finish_run(
     # A run may have resumed from a checkpoint that it had written, but not yet recorded.
     run_folder.update_info(committed=journal.step, best=best_step)
     if run.is_leader:
-        write_json(run_folder.folder / SUMMARY, replace_non_finite(summary))
+        StoredRun(run_folder.folder).write_summary(replace_non_finite(summary))
         write_report(run_folder.folder, screen)
     return summary
 

@@ -19,7 +19,8 @@ from thinwire.pipeline.chunked_head import ChunkedHead
 from thinwire.pipeline.link.probing import ProbePass
 from thinwire.pipeline.request import SharedShape
 from thinwire.planning.resolve.budgets import is_default_pair
-from thinwire.tasks.batches import IGNORED, Batch, Samples, epoch_order
+from thinwire.tasks.base import IGNORED
+from thinwire.tasks.batches import Batch, Samples, epoch_order
 from thinwire.tasks.microbatches import Shape, sample_sizes
 from thinwire.train.build import Run
 from thinwire.train.link_harm import PROBED_TOKENS

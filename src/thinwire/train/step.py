@@ -12,7 +12,8 @@ import torch
 
 from thinwire.pipeline import StepResult
 from thinwire.pipeline.link.probing import ProbePass
-from thinwire.tasks.batches import IGNORED, Batch
+from thinwire.tasks.base import IGNORED
+from thinwire.tasks.batches import Batch
 from thinwire.tasks.microbatches import make_filler_batch
 from thinwire.train.build import ReplicaBatch, Run
 from thinwire.train.probe import Probe

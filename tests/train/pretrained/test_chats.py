@@ -11,12 +11,11 @@ import pytest
 import tokenizers
 import transformers
 
-from thinwire.config import by_name, chat_template, resumed_settings
+from thinwire.config import by_name, chat_template, out_folder, resumed_settings
 from thinwire.config.config import ConfigError
 from thinwire.data import conversations
 from thinwire.data.record import Record
 from thinwire.tasks.pretrained.tokens import Tokenizer
-from thinwire.train.checkpoint import metrics
 
 PLAIN = (
     "{% for m in messages %}{{ m.role }}: {{ m.content }}<end>{% endfor %}"
@@ -255,7 +254,7 @@ def test_a_run_keeps_its_template_without_the_file(tmp_path: Path) -> None:
     (file := tmp_path / "given.jinja").write_text(LINES)
     values = {"model.path": saved(tmp_path / "model"), "model.kind": "causal-lm"}
     config = by_name.build(values | {"data.chat_template": str(file)})
-    metrics.write_config(tmp_path, chat_template.inline_template(config))
+    out_folder.write_config(tmp_path, chat_template.inline_template(config))
     file.unlink()
     assert (
         Tokenizer.from_config(resumed_settings.load_to_resume(tmp_path, {}, None)).hf.chat_template

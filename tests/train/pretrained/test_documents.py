@@ -11,7 +11,7 @@ import torch
 import transformers
 
 from thinwire.config import by_name
-from thinwire.tasks.batches import IGNORED
+from thinwire.tasks.base import IGNORED
 from thinwire.tasks.pretrained import texts
 from thinwire.tasks.pretrained.task import CausalTask
 

@@ -11,7 +11,8 @@ from thinwire.planning.estimate.work import make_per_block_config
 from thinwire.planning.resolve.consistency import complete_config
 from thinwire.tasks.base import MicrobatchSpec, share_models
 from thinwire.tasks.pretrained import facts
-from thinwire.tasks.pretrained.model import Pretrained, build_meta_model
+from thinwire.tasks.pretrained.meta_model import build_meta_model
+from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.tasks.registry import task_of
 
 

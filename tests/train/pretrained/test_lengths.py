@@ -11,7 +11,7 @@ import torch
 from tests.models import saved
 from tests.train.pretrained.test_texts import given, training
 from thinwire.config.config import ConfigError
-from thinwire.tasks.batches import IGNORED
+from thinwire.tasks.base import IGNORED
 from thinwire.tasks.registry import task_of
 from thinwire.train.build import _check_samples
 

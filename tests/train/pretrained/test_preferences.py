@@ -16,7 +16,7 @@ from tests.models import saved
 from thinwire.config.resumed_settings import load_to_evaluate
 from thinwire.pipeline.single_process import process_group
 from thinwire.planning.resolve.budgets import default_schemes
-from thinwire.tasks.batches import IGNORED
+from thinwire.tasks.base import IGNORED
 from thinwire.tasks.pretrained.preferences.reference import choose_difference_scheme
 from thinwire.tasks.pretrained.preferences.samples import PreferenceSamples
 from thinwire.tasks.pretrained.token_lists import Tokens

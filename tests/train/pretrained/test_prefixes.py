@@ -13,7 +13,8 @@ from tests.train.pretrained.test_microbatches import IN_MEMORY, positions_counte
 from thinwire.cli.train import parse_train_args
 from thinwire.config import resumed_settings
 from thinwire.planning.resolve.resolve import resolve
-from thinwire.tasks.batches import IGNORED, Batch, SampleLengths
+from thinwire.tasks.base import IGNORED
+from thinwire.tasks.batches import Batch, SampleLengths
 from thinwire.tasks.microbatches import Microbatching, PrefixSharing
 from thinwire.tasks.registry import task_of
 from thinwire.tasks.shared_prefixes import choose_prefixes, match_prefixes

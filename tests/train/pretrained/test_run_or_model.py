@@ -18,7 +18,7 @@ from thinwire.cli.export import parse_export_args
 from thinwire.cli.finetune_line import add_model_and_data
 from thinwire.cli.stand_in import open_as_run
 from thinwire.cli.train import parse_train_args
-from thinwire.config import stored_settings
+from thinwire.config.stored_run import StoredRun
 
 QUESTION = "one two"
 ASK = [QUESTION, "--chat", f"--tokens={TOKENS}", "--json"]
@@ -185,7 +185,7 @@ def test_a_model_is_held_in_the_first_type_that_fits(home, monkeypatch, share, n
     size = 4 * transformers.AutoModelForCausalLM.from_pretrained("base").num_parameters()
     monkeypatch.setattr("thinwire.planning.estimate.memory.physical_memory", lambda: share * size)
     with open_as_run("base", {"nodes": str(nodes), "device": "cpu"}) as folder:
-        assert stored_settings.read_config(folder).model.dtype == dtype
+        assert StoredRun(folder).read_config().model.dtype == dtype
     assert not folder.exists()
 
 

@@ -14,7 +14,7 @@ from thinwire.cli.train import read_arguments
 from thinwire.config.config import ConfigError
 from thinwire.models.generate.messages import Sampling
 from thinwire.planning.resolve.consistency import complete_config
-from thinwire.tasks.batches import IGNORED
+from thinwire.tasks.base import IGNORED
 from thinwire.tasks.pretrained.exports import exporting
 from thinwire.tasks.registry import task_of
 

@@ -17,7 +17,9 @@ from thinwire.config import stored_settings
 from thinwire.config.config import Config, ConfigError
 from thinwire.data.records import Record
 from thinwire.planning.resolve.consistency import complete_config
-from thinwire.tasks.batches import IGNORED, Samples
+from thinwire.tasks.base import IGNORED
+from thinwire.tasks.batches import Samples
+from thinwire.tasks.pretrained.meta_model import read_max_positions
 from thinwire.tasks.pretrained.samples import pack_sample_bounds
 from thinwire.tasks.pretrained.texts import Texts, resolve_context
 from thinwire.tasks.pretrained.token_lists import tokens_from_lists
@@ -412,5 +414,5 @@ def test_what_one_process_has_read_others_take(
 @pytest.mark.parametrize("settings", [transformers.BloomConfig, transformers.XLNetConfig])
 def test_a_model_without_a_limit_of_positions_gets_a_finite_context(causal, settings) -> None:
     config = complete_config(read_arguments([f"--model.path={causal}", f"--data.path={causal}"]))
-    limit = task_of(config).max_positions(settings())
+    limit = read_max_positions(settings())
     assert resolve_context(config, limit, packed=False) == 8192

@@ -11,7 +11,7 @@ from tests.models import saved
 from tests.models.families import configured
 from thinwire.cli.train import read_arguments
 from thinwire.planning.resolve.consistency import complete_config
-from thinwire.tasks.batches import IGNORED
+from thinwire.tasks.base import IGNORED
 from thinwire.tasks.pretrained.entities import EntityLoss, extract_entities
 from thinwire.tasks.pretrained.exports import exporting
 from thinwire.tasks.registry import task_of

@@ -9,7 +9,7 @@ import torch
 
 from tests.images import idx_in, labelled, write_idx
 from thinwire.config.config import ConfigError, DataConfig
-from thinwire.tasks.batches import IGNORED
+from thinwire.tasks.base import IGNORED
 from thinwire.tasks.vision import images
 from thinwire.tasks.vision.images import Augmentation, Images, ImageSamples
 

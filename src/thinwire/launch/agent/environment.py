@@ -13,7 +13,6 @@ from thinwire.config.config import Config, ConfigError
 from thinwire.launch import preparing
 from thinwire.launch.local import processes
 from thinwire.launch.local.workers import Workers
-from thinwire.launch.messages import notify
 from thinwire.launch.protocol import conversation
 from thinwire.launch.script.workers import ScriptWorkers
 from thinwire.network.tls.dialling import Caller
@@ -22,6 +21,7 @@ from thinwire.network.tls.link import Link
 from thinwire.network.tls.sockets import Address
 from thinwire.planning.resolve import device
 from thinwire.planning.resolve.machine import check_machine
+from thinwire.utils.console.screen import notify
 from thinwire.utils.digest_cache import find_cache_folder
 from thinwire.utils.signals import handle_signals
 

@@ -14,6 +14,7 @@ from thinwire.config import by_name, kept_data
 from thinwire.config.address import find_address
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.paths import check_paths
+from thinwire.config.stored_run import StoredRun
 from thinwire.data.files import expand_glob
 from thinwire.launch.agent import leftovers, versions
 from thinwire.launch.agent.agent import Agent
@@ -222,7 +223,6 @@ class Guest(Agent):
     def _tidy_disk(self) -> Iterator[str]:
         """Delete the received data, and yield the lines on that and on what stays."""
         from thinwire.models.files import Files
-        from thinwire.train.checkpoint.metrics import SUMMARY
 
         own = []
         purpose = ""
@@ -234,7 +234,7 @@ class Guest(Agent):
                 yield self.deletion
         if self._claim is not None:
             own.append(self.folder)
-            if (self.folder / SUMMARY).exists():
+            if StoredRun(self.folder).is_complete:
                 purpose = " with the trained model"
             elif self.workers is not None:
                 purpose = " to save downloads" if self.config.checkpoint.copy else " for the run"

@@ -11,9 +11,10 @@ from thinwire.config.address import MeetingPoint
 from thinwire.launch.agent.environment import Environment
 from thinwire.launch.agent.joiner import Joiner
 from thinwire.launch.local.scratch import scratch_folder
-from thinwire.launch.messages import notify, show_activity
+from thinwire.launch.messages import show_activity
 from thinwire.network.tls import sockets
 from thinwire.network.tls.key import Key
+from thinwire.utils.console.screen import notify
 from thinwire.utils.console.streams import lasting
 
 _REDIAL_S = 0.2  # so that a coordinator that ends each link at once is not flooded

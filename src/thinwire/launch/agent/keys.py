@@ -7,12 +7,11 @@ import os
 import sys
 from pathlib import Path
 
-from thinwire.launch.messages import notify
+from thinwire.config.stored_run import KEY_FILE
 from thinwire.launch.pairing import pairs
 from thinwire.network.tls.key import KEY_VARIABLE, Key, is_weak
 from thinwire.utils.console.errors import ConfigError
-
-KEY_FILE = "key"  # in the run folder
+from thinwire.utils.console.screen import notify
 
 
 def read_typed_key(text: str | None, reason: str = "") -> Key:

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from thinwire.config import by_name, kept_data
+from thinwire.config import by_name, kept_data, out_folder
 from thinwire.config.address import MeetingPoint, parse
 from thinwire.config.choices import Arrangement
 from thinwire.config.config import CAUSAL, KINDS, PRETRAINED, Config, ConfigError, ResolvedConfig
@@ -23,6 +23,7 @@ from thinwire.config.requests import (
     as_json,
 )
 from thinwire.config.run_info import RunInfo
+from thinwire.config.stored_run import KEY_FILE, StoredRun
 from thinwire.launch import preparing
 from thinwire.launch.agent import keys
 from thinwire.launch.agent.environment import Environment, preload_and_check
@@ -37,7 +38,6 @@ from thinwire.launch.agent.opening import (
 from thinwire.launch.job import RunOffer, Source
 from thinwire.launch.local import processes
 from thinwire.launch.local.scratch import scratch_folder
-from thinwire.launch.messages import has_calm_screen, notify
 from thinwire.launch.pairing import pairs
 from thinwire.launch.pairing.reception import Invitation, Reception
 from thinwire.launch.protocol.conversation import read_clock
@@ -47,14 +47,13 @@ from thinwire.network.tls import dialling, sockets
 from thinwire.network.tls.key import Key
 from thinwire.network.tls.tickets import Way
 from thinwire.planning.arrange.rearranging import Rearranging, add_resume, make_home
-from thinwire.planning.resolve import consistency, device
+from thinwire.planning.resolve import device
 from thinwire.planning.resolve.resolve import Launcher, resolve
 from thinwire.tasks.base import Data, share_models
 from thinwire.utils import running
-from thinwire.utils.console.screen import console, waiting
+from thinwire.utils.console.screen import console, has_calm_screen, notify, waiting
 from thinwire.utils.console.streams import lasting
 from thinwire.utils.console.words import shell_line
-from thinwire.utils.disk import write_json
 from thinwire.utils.json_records import parse_record
 
 if TYPE_CHECKING:
@@ -105,7 +104,7 @@ def _coordinate(
     request = opening.request
     key = _choose_key(request)
     request.last.key = key
-    consistency.check_out_folder(config.out)
+    out_folder.check_out_folder(config.out)
     if request.via:
         sockets.run(_check_relay(opening.point, request.token, key))
     with waiting(console(config.json), "loading torch …"):
@@ -146,7 +145,7 @@ def _choose_key(request: StartRequest) -> Key:
     folder = request.resume
     # Run folders get shared, so their key opens no later job of a machine that has pairs.
     if request.stored_job and folder:
-        has_key = (folder / keys.KEY_FILE).exists()
+        has_key = StoredRun(folder).has_invited
         folder = folder if has_key and not pairs.list_staying() else None
     return keys.load_or_create_key(folder)
 
@@ -164,7 +163,7 @@ def prepare_run(config: Config, request: StartRequest, key: Key, fields: dict[st
     """Make the run's offer of its inputs' ``fields``, and its folder if it needs a new one."""
     from thinwire.launch.coordinator.start import Setup
     from thinwire.launch.coordinator.totals import TrafficTotals
-    from thinwire.train.checkpoint import metrics, run_folder
+    from thinwire.train.checkpoint import run_folder
 
     offer, stages = _build_offer(fields, request)
     if request.stored_job and request.resume:  # By these, the others find their run folders.
@@ -173,13 +172,15 @@ def prepare_run(config: Config, request: StartRequest, key: Key, fields: dict[st
     if request.script or request.is_doctor or request.stored_job:
         return Setup(offer, request.nodes, None, TrafficTotals({}), lambda _: offer.again, stages)
     folder = request.resume or run_folder.create_new_run_folder(offer.config)
-    _write_secret(folder / keys.KEY_FILE, key.text)
+    _write_secret(folder / KEY_FILE, key.text)
     _save_connection_options(folder, request)
     assert request.scratch is not None
     kept_data.store_kept_data(request.scratch, folder)
     if request.arrange_job:
         # The folder's settings are only those with which machines are measured.
-        metrics.write_config(folder, config)  # Its paths are absolute, for a resume from elsewhere.
+        out_folder.write_config(
+            folder, config
+        )  # Its paths are absolute, for a resume from elsewhere.
         RunInfo.update(folder, arrange=as_json(request.arrange_job))
 
     def resume_command(nodes: int) -> str:
@@ -306,16 +307,15 @@ def _resolve_config(config: Config, request: StartRequest) -> Config:
 def _save_traffic(folder: Path, sums: dict[str, list[int]], coordinator: Coordinator) -> None:
     """Keep the bytes of all sockets for a resumed run, and add them to a complete one's summary."""
     from thinwire.launch.coordinator.totals import extend_traffic
-    from thinwire.train.checkpoint import metrics
 
     with contextlib.suppress(OSError, ValueError):  # as on a full disk, which has been reported
         RunInfo.update(folder, sockets=sums)
         if coordinator.has_result:
-            summary = json.loads((folder / metrics.SUMMARY).read_bytes())
+            summary = StoredRun(folder).read_summary()
             is_elastic = coordinator.roster.config.parallel.elastic
             rest = "other replicas and overhead" if is_elastic else "other overhead"
             summary["traffic"] = extend_traffic(summary["traffic"], sums, rest)
-            write_json(folder / metrics.SUMMARY, summary)
+            StoredRun(folder).write_summary(summary)
 
 
 async def _check_relay(point: MeetingPoint, token: str, key: Key) -> int:

@@ -21,7 +21,6 @@ from thinwire.config.given import Given
 from thinwire.config.quantities import get_ports
 from thinwire.config.requests import ArrangeRequest, EvalRequest, StoredRunRequest
 from thinwire.config.run_info import RunInfo
-from thinwire.launch.messages import has_calm_screen, notify
 from thinwire.launch.pairing import choosing, pairs
 from thinwire.launch.pairing.pairs import Pair
 from thinwire.launch.pairing.reception import Invitation, find_employer
@@ -31,6 +30,7 @@ from thinwire.network.tls import sockets
 from thinwire.network.tls.key import Key
 from thinwire.planning.arrange.rearranging import Rearranging
 from thinwire.utils import running
+from thinwire.utils.console.screen import has_calm_screen, notify
 from thinwire.utils.console.words import counted, listed
 
 if TYPE_CHECKING:

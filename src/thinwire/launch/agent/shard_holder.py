@@ -7,6 +7,7 @@ import contextlib
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from thinwire.config.stored_run import StoredRun
 from thinwire.launch.agent.guest import Guest
 from thinwire.network.tls.sockets import spawn
 from thinwire.utils.console.bar import Bar
@@ -37,7 +38,7 @@ class ShardHolder(Guest):
 
     @property
     def checkpoint_dir(self) -> Path:
-        return Path(self.config.checkpoint.dir or self.folder)
+        return StoredRun(self.folder).find_shard_root(self.config)
 
     def on_files(self, step: int, attempt: str) -> dict[str, int]:
         """Offer the shards here of a checkpoint, and their references, until ``on_release``.

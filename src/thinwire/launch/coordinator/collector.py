@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.config.run_info import RunInfo
+from thinwire.config.stored_run import StoredRun
 from thinwire.launch.coordinator.backups import BackupSender
 from thinwire.launch.coordinator.coordinator import Coordinator
 from thinwire.launch.coordinator.log import LOG
@@ -34,7 +35,7 @@ class CheckpointCollector:
         self._run = run
         self._roster = run.roster
         self._folder = folder
-        self._copies = CheckpointCopy(Path(config.checkpoint.dir or folder), config)
+        self._copies = CheckpointCopy(StoredRun(folder).find_shard_root(config), config)
         self._backups = BackupSender(run, folder)
         self._copying: asyncio.Task[None] | None = None
         self._transferring = asyncio.Lock()  # A cancelled transfer has yet to remove its files.

@@ -10,14 +10,13 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from thinwire.config import by_name
+from thinwire.config import by_name, out_folder
 from thinwire.config.requests import as_json
 from thinwire.config.run_info import Owner, Placement, RunInfo
 from thinwire.launch.coordinator.phases import Measuring
 from thinwire.launch.coordinator.records import Machine
 from thinwire.launch.coordinator.start import Setup
 from thinwire.planning.arrange.rearranging import can_grow_to, make_home, make_request
-from thinwire.train.checkpoint import metrics
 
 
 def plan_measuring(
@@ -94,4 +93,4 @@ def store_setup(setup: Setup, **entries: Any) -> None:
     assert setup.folder is not None
     RunInfo.update(setup.folder, home=setup.home, placement=setup.placement, **entries)
     # The ranks write the settings too, but only after minutes of loading.
-    metrics.write_config(setup.folder, setup.offer.config)
+    out_folder.write_config(setup.folder, setup.offer.config)

@@ -12,13 +12,13 @@ from rich.console import Console
 
 from thinwire.launch.failures import Failure
 from thinwire.launch.job import RunOffer
-from thinwire.launch.messages import has_calm_screen
 from thinwire.launch.protocol.conversation import SILENT_S, FileRange, RpcEndpoint, read_clock
 from thinwire.launch.transfer.sending import StageSender
 from thinwire.network.tls.link import Link
 from thinwire.network.tls.sockets import is_loopback, spawn
 from thinwire.train.checkpoint.reachable import ShardId
 from thinwire.utils.console.bar import Bar
+from thinwire.utils.console.screen import has_calm_screen
 from thinwire.utils.console.words import Detail, printable
 from thinwire.utils.installation import Installation
 from thinwire.utils.json_records import parse_record

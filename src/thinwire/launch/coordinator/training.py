@@ -12,6 +12,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from thinwire.config.stored_run import StoredRun
 from thinwire.launch.coordinator import measuring
 from thinwire.launch.coordinator.admission import AdmissionPolicy
 from thinwire.launch.coordinator.coordinator import Coordinator
@@ -36,7 +37,7 @@ from thinwire.launch.pause import Pause
 from thinwire.launch.protocol.conversation import SILENT_S, read_clock
 from thinwire.network.tls.sockets import spawn
 from thinwire.planning.arrange.report import format_duration
-from thinwire.train.checkpoint import metrics, reachable
+from thinwire.train.checkpoint import reachable
 from thinwire.utils.console.words import Detail, counted, is_disk_full, listed
 
 
@@ -390,7 +391,7 @@ class TrainingPolicy(AdmissionPolicy):
             failure = self._describe_own_error(2, f"can't write to {self.folder}", error)
             return self._handle_measuring_failure(phase, machines[0], failure)
         if self.is_complete:  # A part of the result has been lost, so the last steps are repeated.
-            (self.folder / metrics.SUMMARY).unlink(missing_ok=True)
+            StoredRun(self.folder).delete_summary()
         earlier = _Earlier(self.setup, roster.slots, roster.vacancies, saved, phase)
         is_first = self.setup.offer.request is not None
         self._earlier = None if is_first or self.is_complete else earlier

@@ -27,6 +27,7 @@ from thinwire.config.requests import (
     as_json,
 )
 from thinwire.config.run_info import RunInfo
+from thinwire.config.stored_run import StoredRun
 from thinwire.launch import messages, preparing
 from thinwire.launch.failures import Failure, Remedy
 from thinwire.launch.job import Job
@@ -36,7 +37,6 @@ from thinwire.launch.messages import (
     Phase,
     format_aborted,
     format_stopped,
-    notify,
     print_exit_reason,
     resume_command,
     resume_hint,
@@ -46,7 +46,7 @@ from thinwire.planning.resolve.resolve import resolve
 from thinwire.utils import hub_requests
 from thinwire.utils.awake import WakeLock
 from thinwire.utils.console import outcome, status_line
-from thinwire.utils.console.screen import console, waiting
+from thinwire.utils.console.screen import console, notify, waiting
 from thinwire.utils.console.streams import lasting
 from thinwire.utils.console.words import Detail
 from thinwire.utils.signals import handle_signals
@@ -164,7 +164,7 @@ def _run_job(
         folder = run_folder.create_new_run_folder(config)
     if request is None and folder is not None:
         kept_data.store_kept_data(scratch, folder)
-        if stored_settings.read_command(folder) != command:
+        if StoredRun(folder).command != command:
             RunInfo.record_launch(folder, command=command)
     # A later arrangement has to keep what a resume gives.
     if request is None and not is_new and folder and by_name.select(config.given, Role.ARRANGEMENT):
@@ -200,7 +200,7 @@ def _has_nodes_option(request: Request) -> bool:
 
 def _advise_more_machines(failure: Failure, folder: Path) -> Failure:
     """Return a lack of memory with the advice that suits the trained run in ``folder``."""
-    trained = stored_settings.read_config(folder)
+    trained = StoredRun(folder).read_config()
     nodes = max(2, stored_settings.count_machines(trained))
     return dataclasses.replace(
         failure,

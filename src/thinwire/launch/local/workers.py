@@ -24,10 +24,10 @@ from thinwire.config.config import Config
 from thinwire.launch.failures import Failure
 from thinwire.launch.job import Job
 from thinwire.launch.local import processes
-from thinwire.launch.messages import Phase, notify, print_exit_reason
+from thinwire.launch.messages import Phase, print_exit_reason
 from thinwire.train.checkpoint.stop import Stop, Stopped, block_signals
 from thinwire.utils.console import outcome, status_line
-from thinwire.utils.console.screen import console
+from thinwire.utils.console.screen import console, notify
 from thinwire.utils.console.words import Detail
 from thinwire.utils.disk import patiently, write_json
 from thinwire.utils.json_records import parse_record

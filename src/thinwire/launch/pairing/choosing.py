@@ -9,11 +9,11 @@ import re
 import sys
 from collections.abc import Collection, Sequence
 
-from thinwire.launch.messages import notify
 from thinwire.launch.pairing import pairs
 from thinwire.launch.pairing.pairs import IMPLIED, NO, UNASKED, YES, Pair
 from thinwire.utils.console import status_line
 from thinwire.utils.console.errors import ConfigError
+from thinwire.utils.console.screen import notify
 from thinwire.utils.console.words import shell_line
 
 _ANSWERS = {"y": YES, "yes": YES, "n": NO, "no": NO}

@@ -9,7 +9,6 @@ from collections.abc import Awaitable, Callable
 
 from thinwire.config.address import MeetingPoint, parse
 from thinwire.launch.agent import keys
-from thinwire.launch.messages import notify
 from thinwire.launch.pairing import exchange, options, pairs
 from thinwire.launch.pairing.exchange import Answer, NoAnswerError
 from thinwire.launch.pairing.pairs import Pair
@@ -17,6 +16,7 @@ from thinwire.network.tls import sockets
 from thinwire.network.tls.dialling import WrongKey
 from thinwire.network.tls.key import Key
 from thinwire.utils.console.errors import ConfigError, blame
+from thinwire.utils.console.screen import notify
 from thinwire.utils.console.words import shell_line
 
 #: Asks the machine at the typed address with a key. Raises OSError.

@@ -18,10 +18,10 @@ import xxhash
 
 from thinwire.config.run_info import RunInfo
 from thinwire.config.spelling import CONFIG_FILE, read_toml
+from thinwire.config.stored_run import CLAIM, StoredRun
 from thinwire.launch.agent.leftovers import count_bytes
 from thinwire.launch.pairing.pairs import Pair
 from thinwire.launch.transfer.inputs import RECEIVED
-from thinwire.train.checkpoint.joined_folder import CLAIM
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.words import printable
 from thinwire.utils.disk import write_json
@@ -87,7 +87,7 @@ def is_result_elsewhere(folder: Path, record: Record) -> bool:
     # A join without --stay may have trained the run further.
     has_ended = record.step is None or RunInfo.read_if_any(folder).committed <= record.step
     # In elastic training, the machine with the summary has the result.
-    is_here = (folder / "summary.json").exists() or not _is_copied(folder)
+    is_here = StoredRun(folder).is_complete or not _is_copied(folder)
     return has_ended and not record.is_unfinished and not is_here
 
 

@@ -15,7 +15,6 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from thinwire.launch.messages import notify
 from thinwire.launch.pairing import options
 from thinwire.launch.pairing.exchange import Answer, shorten
 from thinwire.launch.pairing.folders import JOBS
@@ -24,7 +23,7 @@ from thinwire.launch.pairing.tidying import LOG_NAME
 from thinwire.network.tls.key import KEY_VARIABLE
 from thinwire.utils import running
 from thinwire.utils.console import status_line
-from thinwire.utils.console.screen import console
+from thinwire.utils.console.screen import console, notify
 from thinwire.utils.disk import write_json
 from thinwire.utils.json_records import parse_record
 

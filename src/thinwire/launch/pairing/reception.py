@@ -13,7 +13,6 @@ from collections.abc import Callable, Mapping, Sequence
 
 from thinwire.config.address import parse
 from thinwire.launch.agent import versions
-from thinwire.launch.messages import notify
 from thinwire.launch.pairing import exchange, pairs
 from thinwire.launch.pairing.exchange import Answer, Question
 from thinwire.launch.pairing.pairs import MAX_PAIRS, NO, UNASKED, Pair
@@ -24,6 +23,7 @@ from thinwire.network.tls.sockets import Socket, spawn
 from thinwire.network.tls.tickets import Claim, Reply, Way
 from thinwire.utils import running
 from thinwire.utils.console.errors import ConfigError
+from thinwire.utils.console.screen import notify
 from thinwire.utils.console.words import shell_line
 
 _RELAY_S = 2.0  # between two attempts to take a pair's place at the relay

@@ -16,7 +16,6 @@ from pathlib import Path
 
 from thinwire.config.address import MeetingPoint, find_address
 from thinwire.launch.agent import versions
-from thinwire.launch.messages import notify
 from thinwire.launch.pairing import (
     enrolling,
     exchange,
@@ -35,6 +34,7 @@ from thinwire.network.tls import sockets
 from thinwire.network.tls.dialling import NoRun, NoThinwire, WrongKey
 from thinwire.network.tls.key import Key
 from thinwire.utils.console.errors import ConfigError, blame
+from thinwire.utils.console.screen import notify
 from thinwire.utils.console.streams import lasting
 from thinwire.utils.console.words import shell_line
 from thinwire.utils.lock import FolderInUseError, FolderLock, is_held

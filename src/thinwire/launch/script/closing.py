@@ -6,17 +6,16 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from thinwire.config import by_name
+from thinwire.config import by_name, out_folder
 from thinwire.config.config import Config
 from thinwire.config.spelling import CONFIG_FILE
+from thinwire.config.stored_run import StoredRun
 from thinwire.launch.coordinator.totals import TrafficTotals, extend_traffic
 from thinwire.launch.script.entry_point import display_name
-from thinwire.train.checkpoint import metrics
 from thinwire.train.report import overview
 from thinwire.train.report.page.report import choose_page_path
 from thinwire.utils.console import outcome
 from thinwire.utils.console.screen import console, say
-from thinwire.utils.disk import write_json
 
 
 def report_script_run(
@@ -29,13 +28,15 @@ def report_script_run(
     screen.print()
     overview.print_traffic(screen, traffic)
     # The folder was empty at the start, but the script may have written its results there too.
-    paths = [Path(config.out, name) for name in (metrics.SUMMARY, CONFIG_FILE) if config.out]
+    paths = []
+    if config.out:
+        paths = [StoredRun(Path(config.out)).summary_path, Path(config.out, CONFIG_FILE)]
     taken = next(filter(os.path.lexists, paths), None)
     if taken is not None:
         say(screen, f"note: {taken} is there already, so the report gets a new folder")
         config = by_name.build({**by_name.to_values(config), "out": None})
-    folder = metrics.create_run_folder(config, display_name(script[0]).removesuffix(".py"))
-    write_json(folder / metrics.SUMMARY, summary)
+    folder = out_folder.create_run_folder(config, display_name(script[0]).removesuffix(".py"))
+    StoredRun(folder).write_summary(summary)
     overview.write_report(folder, screen)
     say(screen, f"report: {choose_page_path(folder)}")
     if config.json:

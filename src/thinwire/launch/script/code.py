@@ -13,7 +13,8 @@ from pathlib import Path, PurePath
 
 from thinwire.config.config import ConfigError
 from thinwire.config.run_info import RUN_FILE, RunInfo
-from thinwire.launch.messages import notify
+from thinwire.config.stored_run import KEY_FILE, StoredRun
+from thinwire.utils.console.screen import notify
 from thinwire.utils.console.words import counted, printable
 from thinwire.utils.units import bytes_text
 
@@ -91,7 +92,7 @@ def _resolve_inside(folder: Path, requested: Path) -> Path:
 
 def _find_private_ancestor(path: Path, root: Path, is_run: Callable[[Path], bool]) -> Path | None:
     """Return the hidden file or folder, the run folder or the key that ``path`` is or lies in."""
-    if path == root / "key" and is_run(root):
+    if path == root / KEY_FILE and is_run(root):
         return path
     current = root
     for part in path.relative_to(root).parts:
@@ -108,7 +109,7 @@ def _is_run_folder(folder: Path) -> bool:
     with contextlib.suppress(ConfigError):
         return bool(RunInfo.read(folder))
     # Other programs write a run.json too, but a damaged run still has its key.
-    return (folder / RUN_FILE).exists() and (folder / "key").exists()
+    return (folder / RUN_FILE).exists() and StoredRun(folder).has_invited
 
 
 def _list_git_files(folder: Path) -> list[Path]:

@@ -36,7 +36,6 @@ from thinwire.config.config import Config, ConfigError
 from thinwire.data_parallel import LocalSteps, ReplicaGroup
 from thinwire.data_parallel.exchanges import Peers
 from thinwire.data_parallel.synchronize import broadcast
-from thinwire.launch.messages import notify
 from thinwire.launch.protocol.rank_client import RankClient
 from thinwire.launch.script.reads import WRITERS, WeightReadTracker
 from thinwire.launch.script.trainer import TrainerView
@@ -47,6 +46,7 @@ from thinwire.network.tls.group import World
 from thinwire.network.tls.transport import SealedTransport
 from thinwire.train.place import Roster
 from thinwire.utils._torch_internals import inner_schedulers, preserving_versions, unwrap_compiled
+from thinwire.utils.console.screen import notify
 from thinwire.utils.errors import LinkError
 
 # A founder waits for the others for one of these reasons.

@@ -11,9 +11,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from thinwire.launch.messages import notify
 from thinwire.launch.protocol.conversation import safe_join
 from thinwire.launch.transfer.inputs import RECEIVED, fingerprint
+from thinwire.utils.console.screen import notify
 from thinwire.utils.console.words import counted, printable
 from thinwire.utils.disk import write_json
 

@@ -8,9 +8,9 @@ from typing import Any
 import torch
 
 from thinwire.data_parallel.exchanges import Peers
-from thinwire.launch.messages import notify
 from thinwire.launch.script.trainer import TrainerView
 from thinwire.utils._torch_internals import tree_leaves
+from thinwire.utils.console.screen import notify
 from thinwire.utils.console.words import listed
 
 

@@ -14,9 +14,9 @@ from thinwire.config.config import Config
 from thinwire.launch.failures import Failure
 from thinwire.launch.local import stdin
 from thinwire.launch.local.workers import DEBOUNCE_S, Workers, send_byte
-from thinwire.launch.messages import notify
 from thinwire.launch.protocol.conversation import TICK_S
 from thinwire.launch.script.signals import ABANDONED
+from thinwire.utils.console.screen import notify
 
 GRACE_S = 30.0  # as torchrun gives it
 

@@ -9,12 +9,12 @@ import random
 
 from thinwire.config.config import ConfigError
 from thinwire.data.conversations import TEMPLATE_ARGUMENTS
-from thinwire.launch.messages import notify
 from thinwire.launch.serving.answer import Answer
 from thinwire.launch.serving.request import ChatRequest, refuse, refuse_length
 from thinwire.models.generate.messages import Sampling
 from thinwire.tasks.pretrained.chats.asking import Asker
 from thinwire.train.jobs.serve import Order
+from thinwire.utils.console.screen import notify
 from thinwire.utils.console.words import printable
 
 #: A prompt with more characters for each token of the context is refused before it is tokenized.

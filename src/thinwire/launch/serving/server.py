@@ -15,12 +15,12 @@ from typing import Any
 
 from aiohttp import http, web
 
-from thinwire.launch.messages import notify
 from thinwire.launch.serving.answer import Answer
 from thinwire.launch.serving.engine import Engine
 from thinwire.launch.serving.model import ServedModel
 from thinwire.launch.serving.request import ApiError, parse_request
 from thinwire.network.tls import sockets
+from thinwire.utils.console.screen import notify
 from thinwire.utils.console.words import counted, describe_error, printable
 
 _MAX_BODY = 4 << 20  # bytes

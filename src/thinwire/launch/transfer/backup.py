@@ -23,8 +23,7 @@ from thinwire.launch.transfer.receiving import check_disk_space
 from thinwire.models.files import open_any_size
 from thinwire.store.flush import flush
 from thinwire.train.checkpoint import checkpoint_part
-from thinwire.train.checkpoint.checkpoint_part import MANIFEST, DamagedError, Shard
-from thinwire.train.checkpoint.checkpoints import checkpoint_key
+from thinwire.train.checkpoint.checkpoint_part import MANIFEST, DamagedError, Shard, checkpoint_key
 from thinwire.train.checkpoint.latest import shards_per_replica
 from thinwire.train.checkpoint.weights import MODEL_FILE
 from thinwire.utils import json_checks

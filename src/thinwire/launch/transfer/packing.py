@@ -39,7 +39,8 @@ from thinwire.models.widening import empty_parts
 from thinwire.planning.threads import default_threads
 from thinwire.tasks.base import Data, find_pipeline_rank, list_stages
 from thinwire.tasks.pretrained.facts import load_facts
-from thinwire.tasks.pretrained.model import Pretrained, build_meta_model, quantization_args
+from thinwire.tasks.pretrained.meta_model import build_meta_model
+from thinwire.tasks.pretrained.model import Pretrained, quantization_args
 from thinwire.tasks.registry import task_of
 from thinwire.utils.console.words import one_line
 from thinwire.utils.disk import patiently

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.config.config import Config
-from thinwire.launch.messages import notify
 from thinwire.launch.protocol.conversation import TICK_S
 from thinwire.tasks.base import find_pipeline_rank, list_stages
 from thinwire.utils import hub_cache
+from thinwire.utils.console.screen import notify
 from thinwire.utils.hub_prefetch import prefetching
 from thinwire.utils.units import bytes_text
 
@@ -45,7 +45,8 @@ def plan_prefetch(config: Config, is_arranged: bool, scratch: Path) -> list[Any]
 def _find_certain_shards(config: Config, is_arranged: bool, scratch: Path) -> set[str]:
     from thinwire.models.files import Files
     from thinwire.models.stored_weights import StoredWeights
-    from thinwire.tasks.pretrained.model import Pretrained, build_meta_model
+    from thinwire.tasks.pretrained.meta_model import build_meta_model
+    from thinwire.tasks.pretrained.model import Pretrained
     from thinwire.tasks.registry import task_of
 
     names: list[str] = []

@@ -16,13 +16,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from thinwire.config import by_name, spelling, stored_settings
+from thinwire.config import by_name, spelling
 from thinwire.config.choices import Arrangement, Recipe
 from thinwire.config.config import BY_EPOCHS, BY_REPLICAS, Config, ConfigError
 from thinwire.config.field import PathKind, Role
 from thinwire.config.given import Given
 from thinwire.config.requests import ArrangeRequest, Rearrangement
 from thinwire.config.run_info import RUN_FILE, RunInfo
+from thinwire.config.stored_run import StoredRun
 from thinwire.planning.resolve import budgets
 from thinwire.utils.json_records import parse_record
 
@@ -145,7 +146,7 @@ def read_first_request(
     given = _set_arrange(given, arrange or given.arrange)
     stored = spelling.read_toml(folder / spelling.CONFIG_FILE)
     others = {**first.recipe.others, **{name: stored[name] for name in _PATHS if name in stored}}
-    export_to = stored_settings.find_export(folder, {**given, **others, **first.recipe.settings})
+    export_to = StoredRun(folder).find_export({**given, **others, **first.recipe.settings})
     others |= {"out": None, "export_to": export_to} | by_name.select(typed, ~Role.ARRANGEMENT)
     # The default learning rate follows the rank and the optimizer, which may be typed now.
     recipe = replace(first.recipe, others=others).defer_to(others).fill(given, lr=None)

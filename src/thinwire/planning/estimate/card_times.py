@@ -14,7 +14,8 @@ from thinwire.planning.arrange.cards import Card
 from thinwire.planning.arrange.fitting import SizedRun
 from thinwire.planning.estimate.work import BlockTiming
 from thinwire.tasks.pretrained.adapters import is_expert_stack
-from thinwire.tasks.pretrained.model import Pretrained, load_hf_config
+from thinwire.tasks.pretrained.meta_model import load_hf_config
+from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.utils.weight_formats import MXFP4
 
 #: The share of a card's peak rates that training reaches. It is an assumption, as is the next one.

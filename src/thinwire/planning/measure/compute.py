@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from thinwire.models.packing import to_tuple
 from thinwire.pipeline.chunked_head import ChunkedHead
-from thinwire.tasks.batches import IGNORED
+from thinwire.tasks.base import IGNORED
 from thinwire.utils import devices
 
 _RUNS = 4

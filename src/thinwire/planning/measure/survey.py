@@ -58,10 +58,10 @@ def unfused_attention_dtypes(config: Config, device: torch.device) -> tuple[str,
     if device.type == "cpu" or KINDS[config.model.kind] not in PRETRAINED:
         return ()
     # These modules take long to import, and other kinds of models do without them.
-    from thinwire.tasks.pretrained import model
+    from thinwire.tasks.pretrained import meta_model
     from thinwire.tasks.pretrained.estimates import footprint
 
-    hf_config = model.load_hf_config(config)
+    hf_config = meta_model.load_hf_config(config)
     return footprint.math_attention_dtypes(hf_config, config, devices.activate(device))
 
 

@@ -10,7 +10,7 @@ import math
 import os
 from pathlib import Path
 
-from thinwire.config import address, chat_template, stored_settings
+from thinwire.config import address, chat_template
 from thinwire.config.adapter_config import NO_NEW_TOKENS
 from thinwire.config.by_name import DPO_SETTINGS, iter_settings
 from thinwire.config.config import (
@@ -30,9 +30,7 @@ from thinwire.planning.resolve import device, replication
 from thinwire.planning.resolve.replication import V_SHAPED
 from thinwire.tasks.base import Task
 from thinwire.tasks.registry import task_of
-from thinwire.utils import running
 from thinwire.utils.console.words import counted, listed, typed
-from thinwire.utils.lock import is_held
 
 ONE_STAGE_A_RANK = ("GPipe", "1F1B")  # torch drives these two with a single local stage
 #: These work through micro-batches in rounds.
@@ -343,35 +341,3 @@ def _check_microbatches(schedule: str, rows: int, count: int, stages: int, nproc
 
 def _has_equal_rounds(microbatches: int, ranks: int) -> bool:
     return microbatches % max(1, microbatches // ranks) == 0
-
-
-def _check_not_running(out: Path) -> None:
-    """Raise ConfigError if a command is training in a folder, which must then not be resumed."""
-    users = [str(x) for x in running.list_commands() if x.folder == os.path.realpath(out)]
-    if users or is_held(out):
-        user = users[0] if users else "a command"
-        raise ConfigError(f"--out {out} is in use by {user}, which is running; name a new folder")
-
-
-def check_out_folder(out: str | Path | None) -> None:
-    """Raise ConfigError if the run's output folder is not empty or can't be used."""
-    if out is None:
-        return
-    out = Path(out)
-    try:
-        _check_not_running(out)
-        if stored_settings.is_unfinished(out):
-            raise ConfigError(
-                f"--out {out} is not empty, but has an unfinished run; name a new folder, or go on "
-                f"with: {stored_settings.resume_command(out)}"
-            )
-        if any(os.scandir(out)):
-            raise ConfigError(
-                f"--out {out} is not empty; name a new folder, nothing is overwritten"
-            )
-    except FileNotFoundError:
-        return
-    except NotADirectoryError:
-        raise ConfigError(f"--out {out} is a file, or in one; name a new folder") from None
-    except OSError as error:
-        raise ConfigError(f"--out: can't use {out}: {error.strerror}") from None

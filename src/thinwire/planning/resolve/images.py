@@ -48,7 +48,7 @@ def check_adapters(config: Config) -> None:
 
 def _check_frozen_tower(config: Config, targets: str) -> None:
     """Refuse ``targets`` that are meant for the tower, which would silently get no adapters."""
-    from thinwire.tasks.pretrained.model import build_meta_model, drop_towers
+    from thinwire.tasks.pretrained.meta_model import build_meta_model, drop_towers
 
     model = build_meta_model(config)
     trained, _ = drop_towers(model)

@@ -25,12 +25,11 @@ from thinwire.tasks.pretrained import texts
 from thinwire.tasks.pretrained.chats.rows import ADDED
 from thinwire.tasks.pretrained.documents import count_samples, splits_texts
 from thinwire.tasks.pretrained.image_chats.catalog import show_images
+from thinwire.tasks.pretrained.meta_model import load_hf_config, read_max_positions
 from thinwire.tasks.pretrained.mix import list_usual_epoch
-from thinwire.tasks.pretrained.model import load_hf_config
 from thinwire.tasks.pretrained.preferences.tokens import encode_pairs
 from thinwire.tasks.pretrained.samples import round_to_bucket
 from thinwire.tasks.pretrained.screening import keep_usable, retry_screened
-from thinwire.tasks.pretrained.task import CausalTask
 from thinwire.tasks.pretrained.token_lists import Tokens
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils.console.words import counted
@@ -224,7 +223,7 @@ def _choose_packed_context(config: Config, tokens: float) -> tuple[int, str]:
 
 
 def _find_limit(config: Config) -> int:
-    return CausalTask().max_positions(load_hf_config(config))
+    return read_max_positions(load_hf_config(config))
 
 
 def _choose_chat_loss(

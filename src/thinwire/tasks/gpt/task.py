@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,9 +13,6 @@ from thinwire.tasks.gpt.memory import check_size
 from thinwire.utils.console.words import counted
 
 if TYPE_CHECKING:
-    import torch
-    from torch import Tensor
-
     from thinwire.tasks.batches import Splits
 
 
@@ -118,18 +115,3 @@ class GptTask(Task):
 
     def build_generation(self, config: Config, folder: Path) -> GenerationSetup:
         return _GptGeneration(config)
-
-    def export(
-        self,
-        config: Config,
-        weights: Mapping[str, Tensor],
-        form: str,
-        folder: Path,
-        out: Path,
-        dtype: torch.dtype | None = None,
-    ) -> None:
-        from thinwire.tasks.gpt import export
-
-        if form == "adapter":
-            raise ConfigError(f"{folder} has trained all weights, no adapter; use --to hf")
-        export.save_as_gpt2(config.model, weights, out, dtype)

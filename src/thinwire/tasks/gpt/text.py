@@ -31,8 +31,8 @@ from thinwire.data.stored import StoredRecords
 from thinwire.data.stream import TextStream
 from thinwire.data.table import Contents, LeftOut, count_causes
 from thinwire.tasks import batches, reading
-from thinwire.tasks.base import Data
-from thinwire.tasks.batches import IGNORED, Batch
+from thinwire.tasks.base import IGNORED, Data
+from thinwire.tasks.batches import Batch
 from thinwire.utils import confinement
 from thinwire.utils.console.errors import blame
 from thinwire.utils.disk import by_name

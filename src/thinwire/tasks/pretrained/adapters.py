@@ -30,6 +30,10 @@ _CLASSIFIERS = {  # PEFT's task types, by the ending of the model's class name
     "ForImageClassification": None,
 }
 _USUAL_HEADS = ("classifier", "score")  # PEFT trains these in every text classifier
+#: PEFT's file, the beginning of the names in it, and their end for the rows of trainable tokens.
+ADAPTER_FILE = "adapter_model.safetensors"
+PEFT_PREFIX = "base_model.model."
+ROWS_SUFFIX = ".token_adapter.trainable_tokens_delta"
 
 
 class DefaultTargets(NamedTuple):

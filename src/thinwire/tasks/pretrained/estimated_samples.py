@@ -22,7 +22,8 @@ from thinwire.data.stored import StoredRecords
 from thinwire.data.stream import TextStream
 from thinwire.data.unusable import Faults
 from thinwire.tasks import batches
-from thinwire.tasks.batches import IGNORED, Batch
+from thinwire.tasks.base import IGNORED
+from thinwire.tasks.batches import Batch
 from thinwire.tasks.gpt.text import ChunkSamples
 from thinwire.tasks.pretrained.documents import splits_texts
 from thinwire.tasks.pretrained.parts import SplitBuilder

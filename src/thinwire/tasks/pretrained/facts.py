@@ -20,8 +20,12 @@ from thinwire.models.tables import find_token_tables
 from thinwire.models.tracing.inputs import pools_last_token
 from thinwire.tasks.base import Undivided
 from thinwire.tasks.pretrained import adapters
-from thinwire.tasks.pretrained.model import build_meta_model, drop_towers, wrap_model_errors
-from thinwire.tasks.pretrained.task import CausalTask
+from thinwire.tasks.pretrained.meta_model import (
+    build_meta_model,
+    drop_towers,
+    read_max_positions,
+    wrap_model_errors,
+)
 from thinwire.utils.console.words import counted
 from thinwire.utils.disk import write_atomically
 
@@ -101,7 +105,7 @@ def _examine_model(config: Config, try_lora: bool) -> ModelFacts:
     return ModelFacts(
         blocks=adapter.pieces(model),
         cut_obstacle=adapter.limit,
-        positions=CausalTask().max_positions(model.config),
+        positions=read_max_positions(model.config),
         input_name=model.main_input_name,
         vocab_size=getattr(model.config.get_text_config(), "vocab_size", None),
         pools_last_token=pools_last_token(model),

@@ -8,6 +8,7 @@ from thinwire.config.config import Config
 from thinwire.data.rules import switches
 from thinwire.models._transformers_internals import get_attention
 from thinwire.models.flattening.trial import Flattening, try_flattening
+from thinwire.tasks.pretrained.facts import load_facts
 
 #: The only models that flatten texts in stored runs with earlier data rules. This list never grows.
 _FLATTENED_BY_NAME = frozenset(
@@ -21,8 +22,6 @@ _FLATTENED_BY_NAME = frozenset(
 
 def choose_flattening(stage: Any, config: Config, context: int, is_traced: bool) -> Flattening:
     """Return how the stages of a run's causal model flatten texts of up to ``context`` tokens."""
-    from thinwire.tasks.pretrained.facts import load_facts  # which builds a model
-
     hf_config = stage.model_config
     is_tried = switches(config.data.rules).flattens_by_trial
     is_allowed = is_tried or hf_config.model_type in _FLATTENED_BY_NAME

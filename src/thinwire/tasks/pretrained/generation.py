@@ -15,14 +15,13 @@ from torch import Tensor
 
 from thinwire.config.chat_setup import read_sampling
 from thinwire.config.config import Config
-from thinwire.config.stored_settings import has_learned_answers
+from thinwire.config.stored_run import StoredRun
 from thinwire.data.record import Record
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
 from thinwire.tasks.base import GenerationSetup
 from thinwire.tasks.pretrained.chats import chat_setup
 from thinwire.tasks.pretrained.chats.asking import Asker
-from thinwire.tasks.pretrained.exports.exporting import config_source
 from thinwire.tasks.pretrained.image_chats.catalog import show_images
 from thinwire.tasks.pretrained.image_chats.image_set import ImageSet
 from thinwire.tasks.pretrained.model import Pretrained
@@ -91,7 +90,7 @@ class PretrainedGeneration(GenerationSetup):
     """A causal language model with its tokenizer and its generation_config.json."""
 
     def __init__(self, config: Config, folder: Path, limit: int) -> None:
-        source = config_source(config, folder)
+        source = StoredRun(folder).find_model_files(config)
         self._config = config
         self._folder = folder
         self._tokenizer = Tokenizer.of_run(config, folder)
@@ -129,7 +128,7 @@ class PretrainedGeneration(GenerationSetup):
 
     def encode(self, text: str) -> list[int]:
         # After a run on plain texts, a prompt begins as they did; otherwise as in transformers.
-        is_chat_run = has_learned_answers(self._config, self._folder)
+        is_chat_run = StoredRun(self._folder).has_learned_answers(self._config)
         encode = self._tokenizer.encode_texts if is_chat_run else self._tokenizer.encode_plain
         return encode([text])[0]
 

@@ -31,7 +31,7 @@ class ImageClassifier(TextClassifier):
     def read_data(self, config: Config, cache_dir: Path | None) -> Data:
         from thinwire.models.tracing.inputs import make_example
         from thinwire.tasks.pretrained.image_model import preprocess_images, read_image_size
-        from thinwire.tasks.pretrained.model import load_hf_config
+        from thinwire.tasks.pretrained.meta_model import load_hf_config
         from thinwire.tasks.vision import images
 
         facts = self.load_facts(config, cache_dir)

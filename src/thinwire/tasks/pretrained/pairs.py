@@ -17,6 +17,7 @@ from thinwire.data.table import LeftOut
 from thinwire.tasks import batches
 from thinwire.tasks.base import Data
 from thinwire.tasks.batches import Batch, Pool
+from thinwire.tasks.pretrained.hf_tokenizer import choose_pad_token
 from thinwire.tasks.pretrained.mix import Mix
 from thinwire.tasks.pretrained.parts import count_truncated
 from thinwire.tasks.pretrained.places import compress_locations
@@ -149,7 +150,7 @@ def load_pairs(config: Config, model: Any, limit: int) -> Pairs:
         splits[1],
         test,
         (round_to_bucket(longest[0]), round_to_bucket(longest[1])),
-        tokenizer.choose_pad_token(getattr(model.config, "vocab_size", None)),
+        choose_pad_token(tokenizer.hf, getattr(model.config, "vocab_size", None)),
         builder.num_truncated,
         digest.hexdigest(),
         data.path,

@@ -16,7 +16,8 @@ from torch import Tensor
 from thinwire.config.config import KINDS, TOKEN_CLASSIFIER, Config, ConfigError
 from thinwire.data.record import Record
 from thinwire.data.rules import switches
-from thinwire.tasks.batches import IGNORED, Pool, spaced_indices
+from thinwire.tasks.base import IGNORED
+from thinwire.tasks.batches import Pool, spaced_indices
 from thinwire.tasks.pretrained.chats.rows import describe_turns
 from thinwire.tasks.pretrained.places import compress_locations
 from thinwire.tasks.pretrained.samples import pack_sample_bounds

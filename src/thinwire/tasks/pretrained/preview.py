@@ -12,12 +12,12 @@ from thinwire.data import large
 from thinwire.data.record import Record, RecordList
 from thinwire.data.records import Records
 from thinwire.data.table import LeftOut
-from thinwire.tasks.base import NO_LIMIT
-from thinwire.tasks.batches import IGNORED, spaced_indices
+from thinwire.tasks.base import IGNORED, NO_LIMIT
+from thinwire.tasks.batches import spaced_indices
 from thinwire.tasks.pretrained import pairs, texts
 from thinwire.tasks.pretrained.chats.checks import choose_asking
 from thinwire.tasks.pretrained.image_chats.catalog import show_images
-from thinwire.tasks.pretrained.model import load_hf_config
+from thinwire.tasks.pretrained.meta_model import load_hf_config, read_max_positions
 from thinwire.tasks.pretrained.screening import screen_dataset
 from thinwire.tasks.pretrained.task import CausalTask
 from thinwire.tasks.pretrained.tokens import Tokenizer
@@ -40,7 +40,7 @@ class Preview:
         self.classes: list[str] | None = [*config.data.classes] or None
         with contextlib.suppress(ConfigError):  # A tokenizer alone will do.
             hf_config = load_hf_config(config)
-            self._limit = task.max_positions(hf_config)
+            self._limit = read_max_positions(hf_config)
             self.classes = task.model_classes(config, hf_config)
 
     def screen(self, dataset: Records) -> Records:

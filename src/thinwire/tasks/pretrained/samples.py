@@ -12,7 +12,8 @@ from torch.nn.utils.rnn import pad_sequence
 
 from thinwire.pipeline.request import iter_texts, row_lengths
 from thinwire.tasks import batches
-from thinwire.tasks.batches import IGNORED, Batch, SampleLengths
+from thinwire.tasks.base import IGNORED
+from thinwire.tasks.batches import Batch, SampleLengths
 from thinwire.tasks.pretrained.token_lists import Tokens
 
 _BUCKET = 16  # lengths of batches are multiples of it, so that few shapes recur

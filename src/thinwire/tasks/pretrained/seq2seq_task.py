@@ -24,7 +24,7 @@ class Seq2Seq(CausalTask):
 
     def read_data(self, config: Config, cache_dir: Path | None) -> Data:
         from thinwire.tasks.pretrained import pairs
-        from thinwire.tasks.pretrained.model import build_meta_model
+        from thinwire.tasks.pretrained.meta_model import build_meta_model
 
         facts = self.load_facts(config, cache_dir)
         facts.check_stages(config)

@@ -10,7 +10,7 @@ import torch
 from thinwire.config.config import ConfigError
 from thinwire.data.conll import OUTSIDE
 from thinwire.data.record import Record
-from thinwire.tasks.batches import IGNORED
+from thinwire.tasks.base import IGNORED
 from thinwire.tasks.pretrained.token_lists import Tokens, concat_tokens, tokens_from_lists
 from thinwire.tasks.pretrained.tokens import Tokenizer, iter_chunks
 

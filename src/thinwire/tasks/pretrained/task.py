@@ -6,7 +6,7 @@ import contextlib
 import dataclasses
 import importlib.util
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -14,7 +14,7 @@ from thinwire.config.config import CAUSAL, KINDS, Config, ConfigError
 from thinwire.config.stored_settings import is_kept
 from thinwire.data.rules import switches
 from thinwire.tasks.base import (
-    NO_LIMIT,
+    IGNORED,
     Data,
     GenerationSetup,
     Model,
@@ -27,7 +27,6 @@ from thinwire.utils.console.words import counted
 
 if TYPE_CHECKING:
     import torch
-    from torch import Tensor
 
     import thinwire as tw
     from thinwire.data.records import Records
@@ -141,7 +140,7 @@ class CausalTask(Task):
         tokenizer: Tokenizer | None,
         dataset: Records | None,
     ) -> Texts:
-        from thinwire.tasks.pretrained.model import load_hf_config
+        from thinwire.tasks.pretrained.meta_model import load_hf_config
         from thinwire.tasks.pretrained.texts import load_texts
 
         facts = self.load_facts(config, cache_dir)
@@ -155,21 +154,11 @@ class CausalTask(Task):
 
     def check_weights(self, config: Config) -> None:
         from thinwire.models.files import Files
-        from thinwire.tasks.pretrained.model import wrap_model_errors
+        from thinwire.tasks.pretrained.meta_model import wrap_model_errors
 
         if not is_kept(config.model.source):
             with wrap_model_errors(config.model.source):
                 Files(config.model.source).weights()
-
-    def max_positions(self, hf_config: Any) -> int:
-        """Return the longest sequence that a model takes. RoBERTa's positions start after the
-        padding index."""
-        config = hf_config.get_text_config()
-        limit = int(getattr(config, "max_position_embeddings", -1))
-        if limit < 0:  # XLNet says in this way that it has no limit.
-            return NO_LIMIT
-        shifted = config.model_type in ("roberta", "xlm-roberta")
-        return limit - (config.pad_token_id + 1 if shifted else 0)
 
     def check_model(self, config: Config, data: Data) -> None:
         tried = self.load_facts(config).default_targets
@@ -273,7 +262,8 @@ class CausalTask(Task):
     def describe_model(self, config: Config, model: Model, device: torch.device) -> list[str]:
         from thinwire.models.linear_attention import describe_kernels
         from thinwire.tasks.pretrained import adapters
-        from thinwire.tasks.pretrained.model import Pretrained, build_meta_model
+        from thinwire.tasks.pretrained.meta_model import build_meta_model
+        from thinwire.tasks.pretrained.model import Pretrained
 
         assert isinstance(model, Pretrained)
         lines = []
@@ -306,23 +296,6 @@ class CausalTask(Task):
 
         arguments = data.arguments if isinstance(data, Texts) else None
         save_base_files(config, data.class_names, folder, arguments, data.images)
-        if config.lora.tokens is not None and config.machines and config.checkpoint.copy_adapter:
-            from thinwire.tasks.pretrained.exports.exporting import save_base_rows
-
-            save_base_rows(config, folder)
-
-    def export(
-        self,
-        config: Config,
-        weights: Mapping[str, Tensor],
-        form: str,
-        folder: Path,
-        out: Path,
-        dtype: torch.dtype | None = None,
-    ) -> None:
-        from thinwire.tasks.pretrained.exports.exporting import export_run
-
-        export_run(config, weights, form, folder, out, dtype)
 
 
 class TextClassifier(CausalTask):
@@ -348,6 +321,5 @@ class TextClassifier(CausalTask):
 
     def build_loss(self, model: Model) -> tw.TokenLoss:
         import thinwire as tw
-        from thinwire.tasks.batches import IGNORED
 
         return tw.ClassLoss(IGNORED)

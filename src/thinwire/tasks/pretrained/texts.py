@@ -36,10 +36,11 @@ from thinwire.tasks.pretrained.chats.checks import (
 from thinwire.tasks.pretrained.documents import count_samples, splits_texts
 from thinwire.tasks.pretrained.estimated_samples import StoredSplit
 from thinwire.tasks.pretrained.example_prompts import pick_examples
+from thinwire.tasks.pretrained.hf_tokenizer import choose_pad_token
 from thinwire.tasks.pretrained.image_chats.catalog import lend_images, show_images
 from thinwire.tasks.pretrained.image_chats.image_set import ImageSet
+from thinwire.tasks.pretrained.meta_model import has_vision_tower, load_hf_config
 from thinwire.tasks.pretrained.mix import list_usual_epoch, mix_datasets
-from thinwire.tasks.pretrained.model import has_vision_tower, load_hf_config
 from thinwire.tasks.pretrained.parts import SplitBuilder, TextSplit
 from thinwire.tasks.pretrained.preferences.tokens import PreferenceBuilder
 from thinwire.tasks.pretrained.screening import (
@@ -257,7 +258,7 @@ def _build_texts(
         validation=val_split,
         test=test,
         context=builder.context,
-        pad=tokenizer.choose_pad_token(vocab_size),
+        pad=choose_pad_token(tokenizer.hf, vocab_size),
         classes=(*builder.classes,),
         cut=builder.num_truncated,
         sha256=_hash_splits([training.digest or train_split, val_split, test], builder),

@@ -18,7 +18,7 @@ class TokenClassifier(TextClassifier):
     head = "TokenClassification"
 
     def build_loss(self, model: Model) -> tw.TokenLoss:
-        from thinwire.tasks.batches import IGNORED
+        from thinwire.tasks.base import IGNORED
         from thinwire.tasks.pretrained.entities import EntityLoss
         from thinwire.tasks.pretrained.model import Pretrained
 

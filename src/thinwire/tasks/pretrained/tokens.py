@@ -42,7 +42,8 @@ from thinwire.tasks.pretrained.chats.rendering import (
 from thinwire.tasks.pretrained.chats.rows import WHOLE, Row, WrittenChat
 from thinwire.tasks.pretrained.chats.template_defaults import add_defaults, read_defaults
 from thinwire.tasks.pretrained.chats.thinking import OFF, ON, Thinking
-from thinwire.tasks.pretrained.exports.base_files import PROCESSOR_FILES, fetch_matching
+from thinwire.tasks.pretrained.facts import load_facts
+from thinwire.tasks.pretrained.hf_tokenizer import choose_pad_token, load_hf_tokenizer
 from thinwire.tasks.pretrained.image_chats.image_set import ImageSet
 from thinwire.tasks.pretrained.token_lists import (
     Tokens,
@@ -52,7 +53,6 @@ from thinwire.tasks.pretrained.token_lists import (
 )
 from thinwire.utils.console.bar import tracked
 from thinwire.utils.console.errors import blame
-from thinwire.utils.console.words import one_line
 
 CHUNK = 2048  # records that are tokenized at a time
 _IMAGE_CHUNK = 32  # Each image has hundreds of tokens.
@@ -100,7 +100,7 @@ class Tokenizer:
         turns: str = "each",
         get_repeat_cost: Callable[[], float] = float,
     ) -> None:
-        self.hf = _load_tokenizer(source)
+        self.hf = load_hf_tokenizer(source)
         self.source = source
         self.thinking_mode = thinking
         self._given_arguments = chat_template.parse_arguments(arguments)
@@ -356,15 +356,7 @@ class Tokenizer:
     @property
     def pad(self) -> int:
         """The padding token, which the model never attends to."""
-        return self.hf.pad_token_id if self.hf.pad_token_id is not None else self.eos_id or 0
-
-    def choose_pad_token(self, vocab_size: int | None) -> int:
-        """Return a padding token that a model with so many tokens has.
-
-        People often add one to the tokenizer, and leave the embedding as it is.
-        """
-        choices = (self.pad, self.eos_id or 0, 0)
-        return next(token for token in choices if vocab_size is None or token < vocab_size)
+        return choose_pad_token(self.hf)
 
     @functools.cached_property
     def bos_id(self) -> int | None:
@@ -712,8 +704,6 @@ def _mask_answers(record: Record, places: Collection[int]) -> Record:
 
 def _find_repeat_cost(config: Config) -> float:
     """Return the share of a token's cost that a run's model has for each branch that shares it."""
-    from thinwire.tasks.pretrained.facts import load_facts  # which needs this file
-
     try:
         flattening = load_facts(config).flattening
     except ConfigError:  # A preview may have a tokenizer without its model.
@@ -721,47 +711,6 @@ def _find_repeat_cost(config: Config) -> float:
     if not flattening.shares_prefixes:
         return 1.0
     return _MIXER_COST if flattening.mixers else 0.0
-
-
-def _load_tokenizer(source: str) -> Any:
-    """Load the tokenizer of the transformers library. Raises ConfigError."""
-    import transformers
-
-    origin = Files(source)
-    fault, files = "", ["tokenizer.json"]  # which is enough, whatever the class names
-    with blame("--model.path", HubError):
-        place = _fetch_tokenizer_files(origin)
-    try:
-        tokenizer = transformers.AutoTokenizer.from_pretrained(
-            place, revision=origin.commit, local_files_only=True, trust_remote_code=False
-        )
-        names = tokenizer.vocab_files_names.values()
-        files = list(dict.fromkeys([*files, *names])) if names else []
-    except Exception as error:  # noqa: BLE001  whatever is wrong with its files
-        fault = one_line(error)
-        if "trust_remote_code" in fault:
-            fault = "it needs custom code, which is not run"
-    try:  # without them it is made all the same, and knows no word
-        if files and origin.find_first(*files) is None:
-            fault = fault or f"there is no {' or '.join(files)}"
-    except HubError as error:
-        raise ConfigError(f"--model.path: {error}") from None
-    if fault:
-        raise ConfigError(f"--model.path: {source} has no tokenizer: {fault}")
-    return tokenizer
-
-
-def _fetch_tokenizer_files(origin: Files) -> str:
-    """Return the id or folder from which transformers loads a tokenizer without the hub.
-
-    By itself, it would ask the hub at each load, without a timeout, and show bars of its own.
-    """
-    if Path(origin.source).is_dir():
-        return origin.source
-    folder = origin.need("config.json").parent
-    fetch_matching(origin, PROCESSOR_FILES)
-    # It corrects some tokenizers by their id, but finds other vocabularies only in a folder.
-    return origin.source if (folder / "tokenizer.json").is_file() else str(folder)
 
 
 def iter_chunks(records: Sequence[Record], size: int = CHUNK) -> Iterator[Sequence[Record]]:

@@ -19,7 +19,7 @@ from thinwire.models.files import Files
 from thinwire.models.ranged_file import RangedTensor
 from thinwire.models.stored_weights import StoredWeights
 from thinwire.tasks.pretrained.adapters import add_adapters
-from thinwire.tasks.pretrained.model import build_meta_model, untie_head, wrap_model_errors
+from thinwire.tasks.pretrained.meta_model import build_meta_model, untie_head, wrap_model_errors
 from thinwire.tasks.pretrained.token_lists import Tokens
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils.console.bar import Bar, tracked

@@ -21,8 +21,8 @@ from thinwire.data.rules import switches
 from thinwire.data.table import LeftOut
 from thinwire.models.initial_weights import seeded_generator
 from thinwire.tasks import batches
-from thinwire.tasks.base import Data
-from thinwire.tasks.batches import IGNORED, Batch
+from thinwire.tasks.base import IGNORED, Data
+from thinwire.tasks.batches import Batch
 from thinwire.tasks.vision import files
 from thinwire.tasks.vision.augment import crop_flip
 from thinwire.tasks.vision.parts import ImageSplit, RawImages

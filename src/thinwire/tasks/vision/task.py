@@ -155,6 +155,6 @@ class VisionTask(Task):
 
     def build_loss(self, model: Model) -> tw.TokenLoss:
         import thinwire as tw
-        from thinwire.tasks.batches import IGNORED
+        from thinwire.tasks.base import IGNORED
 
         return tw.ClassLoss(IGNORED)

@@ -23,7 +23,8 @@ from thinwire.planning.measure.survey import USABLE_SHARE
 from thinwire.planning.resolve import consistency
 from thinwire.planning.resolve.dtypes import DTYPES
 from thinwire.planning.widening import upcast_if_slow
-from thinwire.tasks.pretrained.model import Pretrained, load_hf_config
+from thinwire.tasks.pretrained.meta_model import load_hf_config
+from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.tools.selftest.finding import Finding, difference
 from thinwire.utils import devices
 from thinwire.utils.console.screen import console, waiting

@@ -19,11 +19,11 @@ from thinwire.config import by_name
 from thinwire.config.config import KINDS, VISION
 from thinwire.config.run_info import RUN_FILE
 from thinwire.config.spelling import to_toml
+from thinwire.config.stored_run import StoredRun
 from thinwire.tools.study import results
 from thinwire.tools.study.grid import StudyCase
 from thinwire.tools.study.results import Result, from_failure, from_run, get_split, scores
 from thinwire.train.checkpoint import checkpoint_part
-from thinwire.train.checkpoint.metrics import SUMMARY
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.signals import handle_signals
@@ -61,9 +61,8 @@ class _Running:
     @property
     def done(self) -> bool:
         """Whether it has finished, with all results."""
-        return (self.process is None or self.process.returncode == 0) and (
-            self.folder / SUMMARY
-        ).exists()
+        has_succeeded = self.process is None or self.process.returncode == 0
+        return has_succeeded and StoredRun(self.folder).is_complete
 
 
 class Runner:
@@ -134,7 +133,7 @@ class Runner:
 
     def _start(self, case: StudyCase) -> _Running:
         folder = self._folder / "runs" / case.key
-        if (folder / SUMMARY).exists():
+        if StoredRun(folder).is_complete:
             return _Running(case, folder, None, _temporary(), _temporary())
         words, resumed = ["train", "--resume", str(folder)], (folder / RUN_FILE).exists()
         if not resumed:
@@ -168,7 +167,7 @@ class Runner:
                 return from_failure(run.case, line)
             advice = f"; remove {run.folder} to run it from scratch" if run.resumed else ""
             raise ConfigError(f"{_name(run.case)}: {line}{advice}")
-        summary = json.loads((run.folder / SUMMARY).read_text(encoding="utf-8"))
+        summary = StoredRun(run.folder).read_summary()
         if any(score["loss"] is None for score in scores(summary)):
             return from_failure(run.case, "the final loss is not finite")
         return from_run(run.case, run.folder, summary, self._recalibrate(run, summary))

@@ -6,7 +6,8 @@ from pathlib import Path
 
 from thinwire.config.config import KINDS, PRETRAINED, Config
 from thinwire.config.run_info import RunInfo
-from thinwire.config.stored_settings import is_kept, read_base_identity
+from thinwire.config.stored_run import StoredRun
+from thinwire.config.stored_settings import is_kept
 
 
 def record_or_check_base(config: Config, folder: Path) -> None:
@@ -27,7 +28,7 @@ def check_base_unchanged(config: Config, folder: Path) -> None:
 
     # Without adapters, all weights come from the run's checkpoint.
     if config.lora.rank is not None and _has_full_base_model(config):
-        provenance.check_base(config.model.source, read_base_identity(folder), str(folder))
+        provenance.check_base(config.model.source, StoredRun(folder).base_identity, str(folder))
 
 
 def _has_full_base_model(config: Config) -> bool:

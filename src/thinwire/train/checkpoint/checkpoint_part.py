@@ -21,7 +21,7 @@ import shutil
 import stat
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import xxhash
 
@@ -392,3 +392,24 @@ def _hash_file(path: Path) -> str:
 
 def _hash_manifest(manifest: dict[str, Any]) -> str:
     return xxhash.xxh3_64_hexdigest(json.dumps(manifest, sort_keys=True).encode())
+
+
+class Key(NamedTuple):
+    """Identifies a checkpoint by its step, attempt, world size and number of lost ranks."""
+
+    step: int
+    attempt: str
+    world_size: int
+    lost: int = 0
+
+    @property
+    def num_shards(self) -> int:
+        """The number of shards of a complete checkpoint."""
+        return self.world_size - self.lost
+
+
+def checkpoint_key(shard: Shard) -> Key:
+    """Return the key of the checkpoint that a shard belongs to."""
+    manifest = shard.manifest
+    lost = len(manifest.get("lost", ()))
+    return Key(manifest["step"], manifest["attempt"], manifest["world_size"], lost)

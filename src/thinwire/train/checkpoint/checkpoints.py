@@ -29,6 +29,7 @@ from thinwire.config.spelling import to_toml
 from thinwire.pipeline.references import name_rows
 from thinwire.planning.estimate import storage
 from thinwire.train.checkpoint import checkpoint_part, weights
+from thinwire.train.checkpoint.checkpoint_part import Key, checkpoint_key
 from thinwire.train.checkpoint.interval import SaveTimer
 from thinwire.train.checkpoint.manifest import software_versions
 from thinwire.train.checkpoint.run_folder import RunFolder
@@ -47,20 +48,6 @@ _LAG = 10  # steps that are taken while a checkpoint goes to the disk
 NUM_KEPT = 2  # the last one may turn out damaged
 
 
-class Key(NamedTuple):
-    """Identifies a checkpoint by its step, attempt, world size and number of lost ranks."""
-
-    step: int
-    attempt: str
-    world_size: int
-    lost: int = 0
-
-    @property
-    def num_shards(self) -> int:
-        """The number of shards of a complete checkpoint."""
-        return self.world_size - self.lost
-
-
 class _Pending(NamedTuple):
     """A checkpoint that is being written.
 
@@ -75,13 +62,6 @@ class _Pending(NamedTuple):
     best_step: int
     seconds: float
     work: Background[checkpoint_part.Shard] | Exception
-
-
-def checkpoint_key(shard: checkpoint_part.Shard) -> Key:
-    """Return the key of the checkpoint that a shard belongs to."""
-    manifest = shard.manifest
-    lost = len(manifest.get("lost", ()))
-    return Key(manifest["step"], manifest["attempt"], manifest["world_size"], lost)
 
 
 class Checkpoints:

@@ -13,13 +13,12 @@ import xxhash
 
 from thinwire.config.config import ConfigError
 from thinwire.config.run_info import STAND_IN, RunInfo
+from thinwire.config.stored_run import CLAIM
 from thinwire.utils import confinement
 from thinwire.utils.console.words import is_disk_full
 from thinwire.utils.disk import write_json
 from thinwire.utils.json_records import parse_record
 from thinwire.utils.lock import FolderInUseError, FolderLock, is_held
-
-CLAIM = ".joined"
 
 
 @dataclasses.dataclass(frozen=True)

@@ -16,8 +16,7 @@ from thinwire.config.config import ConfigError
 from thinwire.config.run_info import RunInfo
 from thinwire.config.spelling import BACKUP, from_toml
 from thinwire.train.checkpoint import checkpoint_part
-from thinwire.train.checkpoint.checkpoint_part import CopyLevel
-from thinwire.train.checkpoint.checkpoints import Key, checkpoint_key
+from thinwire.train.checkpoint.checkpoint_part import CopyLevel, Key, checkpoint_key
 from thinwire.train.checkpoint.run_folder import RunFolder
 
 Fits = Callable[[Mapping[str, Any]], bool]

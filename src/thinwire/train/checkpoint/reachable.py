@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from thinwire.config.config import Config
 from thinwire.config.run_info import RunInfo
+from thinwire.config.stored_run import StoredRun
 from thinwire.train.checkpoint import metrics
 from thinwire.train.checkpoint.checkpoint_part import CopyLevel
 from thinwire.train.checkpoint.latest import scan_shards, shards_per_replica
@@ -52,7 +53,7 @@ def find_result_step(folder: Path, config: Config) -> int:
 
 def _open_run(folder: Path, config: Config) -> RunFolder:
     run_id = RunInfo.read(folder).run
-    return RunFolder(folder, Path(config.checkpoint.dir or folder), run_id, "", 0)
+    return RunFolder(folder, StoredRun(folder).find_shard_root(config), run_id, "", 0)
 
 
 def count_lost_seconds(folder: Path, step: int) -> float:

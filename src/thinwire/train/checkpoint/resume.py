@@ -26,13 +26,14 @@ from thinwire import ranks
 from thinwire.config import by_name, resumed_settings, spelling, stored_settings
 from thinwire.config.config import BY_REPLICAS, Config, ConfigError
 from thinwire.config.plans import build_plan
+from thinwire.config.stored_run import StoredRun
 from thinwire.data_parallel.exchanges import exchange
 from thinwire.models.files import open_any_size
 from thinwire.pipeline.state import fresh
 from thinwire.planning.estimate import storage
 from thinwire.planning.resolve.budgets import add_bits
 from thinwire.planning.resolve.replication import expand_local_steps
-from thinwire.train.checkpoint import checkpoint_part, metrics, weights
+from thinwire.train.checkpoint import checkpoint_part, weights
 from thinwire.train.checkpoint.checkpoint_part import CopyLevel
 from thinwire.train.checkpoint.checkpoints import PROGRESS_FILE
 from thinwire.train.checkpoint.latest import LatestCheckpoint, find_checkpoint, shards_per_replica
@@ -142,7 +143,7 @@ def _gather_metadata(
     checkpoint: LatestCheckpoint, run_folder: RunFolder, rank: int
 ) -> dict[str, Any]:
     """Return the facts that all manifests share, from the first rank that has one (collective)."""
-    has_summary = (run_folder.folder / metrics.SUMMARY).exists()
+    has_summary = StoredRun(run_folder.folder).is_complete
     local: dict[str, Any] = {"complete": has_summary and rank == 0}
     if checkpoint.shards:
         manifest = checkpoint.shards[min(checkpoint.shards)].manifest

@@ -6,9 +6,10 @@ import contextlib
 import json
 from pathlib import Path
 
-from thinwire.config import held_out, kept_data, kept_samples, stored_settings
+from thinwire.config import held_out, kept_data, kept_samples
 from thinwire.config.config import CAUSAL, KINDS, Config, ConfigError, DataConfig
 from thinwire.config.run_info import RunInfo
+from thinwire.config.stored_run import StoredRun
 from thinwire.config.stored_settings import IMAGES
 from thinwire.data import files
 from thinwire.data.images import chat_files
@@ -147,7 +148,7 @@ def read_digests(config: Config, folder: Path) -> set[str]:
     run = RunInfo.read_if_any(folder).run
     if not run:
         return set()
-    stored = run_folder.RunFolder(folder, Path(config.checkpoint.dir or folder), run, "", 0)
+    stored = run_folder.RunFolder(folder, StoredRun(folder).find_shard_root(config), run, "", 0)
     checkpoints = scan_shards(stored).shards.values()
     return {shard.manifest["text"] for shards in checkpoints for shard in shards.values()}
 
@@ -212,7 +213,7 @@ def _has_copy(folder: Path) -> bool:
 
 def has_moved(data: DataConfig, folder: Path) -> bool:
     """Return whether the settings name other paths or weights than the run in ``folder``."""
-    stored = stored_settings.read_config(folder).data
+    stored = StoredRun(folder).read_config().data
     before = [*map(files.to_absolute, kept_data.list_paths(stored))]
     is_reweighted = [*stored.weights.values()] != [*data.weights.values()]
     return is_reweighted or before != [*map(files.to_absolute, kept_data.list_paths(data))]
@@ -226,5 +227,5 @@ def tidy_run_folder(folder: Path, has_failed: bool, is_new: bool) -> None:
         run_folder.clear_if_unstarted(folder)
     # To fetch a result, the ranks are started again, and they read the data.
     with contextlib.suppress(ConfigError):
-        if not has_failed or (result.is_complete(folder) and result.has_local_result(folder)):
+        if not has_failed or (StoredRun(folder).is_complete and result.has_local_result(folder)):
             kept_samples.delete_training_data(folder)

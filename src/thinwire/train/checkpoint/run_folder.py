@@ -16,16 +16,16 @@ from pathlib import Path
 from typing import Any
 
 from thinwire import ranks
-from thinwire.config import by_name
+from thinwire.config import by_name, out_folder
 from thinwire.config.config import Config, ConfigError, PlanConfig
 from thinwire.config.held_out import HELD_OUT
 from thinwire.config.kept_data import KEPT_DATA
 from thinwire.config.kept_samples import KEPT_SAMPLES
 from thinwire.config.run_info import RUN_FILE, STAND_IN, RunInfo
-from thinwire.config.spelling import CONFIG_FILE
+from thinwire.config.spelling import BASE_ROWS, CONFIG_FILE
+from thinwire.config.stored_run import KEY_FILE, StoredRun
 from thinwire.config.stored_settings import KEPT
-from thinwire.planning.resolve import consistency
-from thinwire.train.checkpoint import checkpoint_part, metrics
+from thinwire.train.checkpoint import checkpoint_part
 from thinwire.utils.lock import FolderInUseError, FolderLock
 
 LOG_FILE = "coordinator.log"
@@ -71,11 +71,11 @@ class RunFolder:
             return
         if self.usual_settings:
             config = by_name.build({**by_name.to_values(config), **self.usual_settings})
-        metrics.write_config(self.folder, config)
+        out_folder.write_config(self.folder, config)
         elsewhere = [str(path) for path in self.all_shard_roots() if path != self.folder]
         out = _relative_if_inside(config.export_to, self.folder)
         self.update_info(steps=steps, parts=elsewhere, plan=plan, result_on=None, export_to=out)
-        summary = self.folder / metrics.SUMMARY
+        summary = StoredRun(self.folder).summary_path
         if summary.exists():
             summary.replace(self.folder / f"summary-before-{steps}-steps.json")
 
@@ -126,7 +126,7 @@ def _relative_if_inside(out: str | None, folder: Path) -> str | None:
 
 def create_new_run_folder(config: Config) -> Path:
     """Create the folder of a new run, on the machine of rank 0. Raises ConfigError."""
-    folder = metrics.create_run_folder(config)
+    folder = out_folder.create_run_folder(config)
     try:
         RunInfo.create(folder, given=config.given, started=time.time())
     except OSError as error:
@@ -139,8 +139,8 @@ def clear_if_unstarted(folder: Path) -> None:
     """Empty the folder of a run that has ended before its first step, so that the same command can
     be typed again."""
     paths = [*folder.iterdir()]
-    prepared = {RUN_FILE, LOG_FILE, CONFIG_FILE, KEPT, "key", TOKEN_FILE}
-    prepared |= {KEPT_DATA, KEPT_SAMPLES, HELD_OUT}
+    prepared = {RUN_FILE, LOG_FILE, CONFIG_FILE, KEPT, KEY_FILE, TOKEN_FILE}
+    prepared |= {KEPT_DATA, KEPT_SAMPLES, HELD_OUT, BASE_ROWS}
     if {path.name for path in paths} <= prepared:
         for path in paths:
             if path.is_dir():
@@ -154,7 +154,7 @@ def create_subfolder(run_folder: RunFolder, name: str, config: Config, rank: int
     folder = run_folder.folder / name
     if rank == 0:
         folder.mkdir()
-        metrics.write_config(folder, config)
+        out_folder.write_config(folder, config)
         RunInfo.create(folder)
     return open_new_run_folder(config, folder, rank, run_folder.local_rank)
 
@@ -214,7 +214,7 @@ def open_read_only(config: Config, folder: Path, rank: int, local_rank: int) -> 
 def _build_run_folder(
     config: Config, folder: Path, run_id: str, attempt: str, local_rank: int, resumed: bool
 ) -> RunFolder:
-    shard_root = Path(config.checkpoint.dir) if config.checkpoint.dir else folder
+    shard_root = StoredRun(folder).find_shard_root(config)
     return RunFolder(folder, shard_root, run_id, attempt, local_rank, resumed)
 
 
@@ -227,8 +227,8 @@ def _create_local_folder(config: Config, run_folder: RunFolder) -> None:
             return
     except ConfigError:
         pass
-    consistency.check_out_folder(run_folder.folder)
-    metrics.claim_folder(run_folder.folder, config)
+    out_folder.check_out_folder(run_folder.folder)
+    out_folder.claim_folder(run_folder.folder, config)
     RunInfo.create(run_folder.folder, run_folder.run_id)
 
 

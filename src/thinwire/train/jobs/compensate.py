@@ -36,7 +36,8 @@ from thinwire.planning.resolve.machine import check_machine
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.planning.widening import upcast_if_slow
 from thinwire.schemes.base import Visit
-from thinwire.tasks.batches import IGNORED, Batch
+from thinwire.tasks.base import IGNORED
+from thinwire.tasks.batches import Batch
 from thinwire.tasks.registry import task_of
 from thinwire.train import out_of_memory, statistics
 from thinwire.train.build import Run, build_run

@@ -31,7 +31,7 @@ from thinwire.config.config import (
 from thinwire.config.held_out import HELD_OUT
 from thinwire.config.plans import forward_text, read_edges, write_edges
 from thinwire.config.requests import AS_TRAINED, OFF, EvalRequest
-from thinwire.config.stored_settings import read_classes
+from thinwire.config.stored_run import StoredRun
 from thinwire.config.traffic import split_merging
 from thinwire.models.files import Files
 from thinwire.pipeline.single_process import process_group
@@ -459,7 +459,7 @@ def _check_base(config: Config) -> None:
 
 def _warn_of_other_classes(data: Data, folder: Path) -> list[str]:
     """Return a warning if images have other classes than the run, which are matched by order."""
-    trained = read_classes(folder)
+    trained = StoredRun(folder).read_classes()
     if not trained or trained == tuple(data.class_names):
         return []
     taken = f"which are taken for the run's {listed(trained)}, in that order"

@@ -15,6 +15,7 @@ from thinwire.config.requests import ArrangeRequest, DoctorRequest, GenerateRequ
 from thinwire.config.run_info import RunInfo
 from thinwire.planning import threads
 from thinwire.planning.waiting import wait_for_all_ranks
+from thinwire.tasks.pretrained.exports.exporting import save_base_rows
 from thinwire.train.checkpoint import base_model, run_data, run_folder
 from thinwire.train.checkpoint.stop import Stopped
 from thinwire.train.jobs import compare, export
@@ -81,6 +82,7 @@ def _open_run_folder(
             if process.local_rank == 0:
                 base_model.record_or_check_base(config, stored.folder)
                 run_data.store_samples(config, data, stored.folder)
+                save_base_rows(config, stored.folder)
     return stored
 
 

@@ -16,21 +16,29 @@ from torch import Tensor
 
 import thinwire as tw
 from thinwire import ranks
-from thinwire.config import by_name, plugins, resumed_settings, spelling, stored_settings
-from thinwire.config.config import CAUSAL, KINDS, QUANTIZED, VISION, Config, ConfigError
+from thinwire.config import (
+    by_name,
+    out_folder,
+    plugins,
+    resumed_settings,
+    spelling,
+    stored_settings,
+)
+from thinwire.config.config import CAUSAL, KINDS, LANGUAGE, QUANTIZED, VISION, Config, ConfigError
 from thinwire.config.plans import OFF, forward_text
 from thinwire.config.requests import HELD
 from thinwire.config.run_exports import read_card_metadata
 from thinwire.config.run_info import RunInfo
+from thinwire.config.stored_run import StoredRun
 from thinwire.models.files import Files
 from thinwire.models.tensor_files import TensorFiles, check_space, to_layout, write_tensors
 from thinwire.tasks.base import INITIAL_PREFIX
+from thinwire.tasks.gpt.export import save_as_gpt2
 from thinwire.tasks.pretrained import gguf
 from thinwire.tasks.pretrained.chats.chat_setup import load_chat_setup
 from thinwire.tasks.pretrained.exports import exporting, provenance
 from thinwire.tasks.pretrained.gguf import hf_converter, projector
-from thinwire.tasks.registry import task_of
-from thinwire.train.checkpoint import base_model, checkpoint_part, metrics, resume
+from thinwire.train.checkpoint import base_model, checkpoint_part, resume
 from thinwire.train.checkpoint.latest import find_checkpoint
 from thinwire.train.checkpoint.new_folder import atomic_folder, recover_replacement
 from thinwire.train.checkpoint.run_folder import RunFolder
@@ -160,7 +168,7 @@ def is_export_current(config: Config, folder: Path) -> bool:
     out = Path(str(config.export_to))
     if not (_is_export_of_run(out, folder) and any(out.glob("*.safetensors"))):
         return False
-    return read_card_metadata(out).get("step") == result.result_step(folder)
+    return read_card_metadata(out).get("step") == RunInfo.read(folder).result_step
 
 
 def gather_and_export(config: Config, place: RankPlace, run_folder: RunFolder) -> None:
@@ -168,7 +176,7 @@ def gather_and_export(config: Config, place: RankPlace, run_folder: RunFolder) -
     latest, _ = find_checkpoint(run_folder, place.rank, place.world_size)
     assert latest is not None
     if place.rank == 0:
-        step = result.result_step(run_folder.folder)
+        step = RunInfo.read(run_folder.folder).result_step
         if latest.key.step != step:
             raise ConfigError(f"step {step} of {run_folder.folder}, its result, is damaged")
 
@@ -237,7 +245,7 @@ def _mark_export_done(folder: Path) -> None:
     """Note that the export is done: repeating or extending the run must not upload again."""
     # The settings that the run had may have been lowered for lack of memory.
     stored = spelling.read_toml(folder / spelling.CONFIG_FILE)
-    metrics.write_config(folder, by_name.build(stored | {"export_to": None, "push": None}))
+    out_folder.write_config(folder, by_name.build(stored | {"export_to": None, "push": None}))
 
 
 def _send_file(path: Path) -> None:
@@ -270,7 +278,7 @@ def _write_export(
 ) -> None:
     """Write and upload an export; ``fetch`` returns the weights, and gets a scratch folder."""
     screen = console(config.json)
-    base = stored_settings.read_base_identity(folder)
+    base = StoredRun(folder).base_identity
     held_type = config.model.dtype if as_held else None
     if form in ("hf", gguf.MERGED) or (form == "adapter" and _adapter_exports_base(config, folder)):
         base_model.check_base_unchanged(config, folder)
@@ -288,7 +296,7 @@ def _write_export(
         shutil.rmtree(scratch)
         usage = model_usage.describe_usage(config, folder, form, temporary)
         publish.write_model_card(
-            stored_settings.read_config(folder),
+            StoredRun(folder).read_config(),
             form,
             step,
             temporary,
@@ -351,13 +359,37 @@ def _write_files(
             _add_projector(config, folder, form, scratch)
     else:
         stored_as = getattr(torch, gguf.DTYPES.get(dtype, dtype)) if dtype else None
-        if as_held:  # Only pretrained models are quantized, so other tasks lack this option.
-            exporting.export_run(config, weights, form, folder, temporary, stored_as, as_held)
-        else:
-            task_of(config).export(config, weights, form, folder, temporary, stored_as)
+        write_for_transformers(config, weights, form, folder, temporary, stored_as, as_held)
         publish.update_base_path(temporary, out)
     if form in ("adapter", "hf") and KINDS[config.model.kind] == CAUSAL:
         load_chat_setup(config, folder).write(temporary)
+
+
+def write_for_transformers(
+    config: Config,
+    weights: Mapping[str, Tensor],
+    form: str,
+    folder: Path,
+    out: Path,
+    dtype: torch.dtype | None = None,
+    as_held: bool = False,
+) -> None:
+    """Write the run in ``folder`` to ``out`` in the ``form`` ``hf`` or ``adapter``.
+
+    Raises ConfigError if the run's kind of model has no such form.
+    """
+    task = KINDS[config.model.kind]
+    if task == VISION:
+        raise ConfigError(
+            f"{folder} has trained a {config.model.kind}, which no other library can load; use "
+            "--to safetensors"
+        )
+    if form == "adapter" and config.lora.rank is None:
+        raise ConfigError(f"{folder} has trained all weights, no adapter; use --to hf")
+    if task == LANGUAGE:
+        save_as_gpt2(config.model, weights, out, dtype)
+    else:
+        exporting.export_run(config, weights, form, folder, out, dtype, as_held)
 
 
 def _add_projector(config: Config, folder: Path, form: str, scratch: Path) -> None:
@@ -366,7 +398,7 @@ def _add_projector(config: Config, folder: Path, form: str, scratch: Path) -> No
     if form == gguf.MERGED:  # An adapter is exported without downloading its base.
         merged = scratch / _MERGED
         weights = str(merged) if merged.exists() else config.model.source
-        processor = exporting.config_source(config, folder)
+        processor = StoredRun(folder).find_model_files(config)
         for note in projector.write_projector(weights, processor, scratch, export):
             say(console(True), f"note: {note}")
     projector.add_modelfile_comment(export, model_usage.format_image_command(form, export, Path()))

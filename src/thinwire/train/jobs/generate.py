@@ -17,6 +17,7 @@ import thinwire as tw
 from thinwire import ranks
 from thinwire.config.config import Config, ConfigError, LoraConfig, ResolvedConfig
 from thinwire.config.requests import GenerateRequest
+from thinwire.config.stored_run import StoredRun
 from thinwire.data import image_chats
 from thinwire.data.record import Record
 from thinwire.models import TextGenerator, Token
@@ -215,7 +216,7 @@ def _load_stage(
     latest, skipped = find_checkpoint(run_folder, place.rank, place.world_size, with_backup=True)
     if latest is None and not run_folder.is_stand_in:
         raise ConfigError(f"{run_folder.folder} has no complete checkpoint to generate with")
-    if latest and place.rank == 0 and result.is_joined(run_folder.folder):
+    if latest and place.rank == 0 and StoredRun(run_folder.folder).is_result_elsewhere:
         say(console(to_stderr=True), result.describe_step(run_folder.folder, latest.key.step))
     elif latest and skipped and place.rank == 0:
         line = f"note: the model is that of step {latest.key.step}, since {'; '.join(skipped)}"

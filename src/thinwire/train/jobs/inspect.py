@@ -16,13 +16,13 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from thinwire.config import stored_settings
 from thinwire.config.config import ConfigError
 from thinwire.config.run_info import RunInfo
+from thinwire.config.stored_run import StoredRun
 from thinwire.counters import LinkCounters, link_name
 from thinwire.planning.estimate import storage
 from thinwire.train.checkpoint import checkpoint_part, metrics
-from thinwire.train.checkpoint.checkpoints import Key, checkpoint_key
+from thinwire.train.checkpoint.checkpoint_part import Key, checkpoint_key
 from thinwire.train.checkpoint.states import list_rank_folders, verify_local_shards
 from thinwire.train.report import details, overview
 from thinwire.train.report.traffic import sum_traffic
@@ -59,7 +59,7 @@ def inspect_run(folder: Path, as_json: bool, resume_command: Callable[[Path], st
 def build_run_document(folder: Path) -> dict[str, Any]:
     """Describe the run and its local checkpoints as JSON; see docs/reference/run-folder.md."""
     run_info = RunInfo.read(folder)
-    config = stored_settings.read_config(folder)
+    config = StoredRun(folder).read_config()
     if config.compare:
         raise ConfigError(
             f"{folder} holds compared runs; inspect one of them, as {folder / 'compressed'}"
@@ -79,7 +79,7 @@ def build_run_document(folder: Path) -> dict[str, Any]:
         "folder": str(folder),
         "run": run_info.run,
         "running": any(map(is_held, [folder, *(path for _, path in list_rank_folders(folders))])),
-        "complete": (folder / metrics.SUMMARY).exists() or run_info.compensated is not None,
+        "complete": StoredRun(folder).is_complete or run_info.compensated is not None,
         "step": max([0, *(record["step"] for record in records), *saved]),
         "steps": run_info.steps or None,
         "plan": {
@@ -107,7 +107,7 @@ def build_run_document(folder: Path) -> dict[str, Any]:
 def _read_summary(folder: Path) -> dict[str, Any] | None:
     """Read the summary of a complete run; None if there is none."""
     try:
-        summary = json.loads((folder / metrics.SUMMARY).read_text(encoding="utf-8"))
+        summary = StoredRun(folder).read_summary()
     except (OSError, ValueError):
         return None
     return summary if isinstance(summary, dict) else None

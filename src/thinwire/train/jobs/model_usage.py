@@ -8,13 +8,13 @@ from typing import NamedTuple
 
 from thinwire.config.chat_setup import ChatSetup
 from thinwire.config.config import CAUSAL, IMAGE_CLASSIFIER, KINDS, PRETRAINED, SEQ2SEQ, Config
-from thinwire.config.stored_settings import has_learned_answers
+from thinwire.config.stored_run import StoredRun
 from thinwire.models.files import SHRUNK
 from thinwire.tasks.pretrained import gguf
 from thinwire.tasks.pretrained.chats.chat_setup import load_chat_setup
-from thinwire.tasks.pretrained.exports.exporting import config_source, needs_projector
+from thinwire.tasks.pretrained.exports.exporting import needs_projector
 from thinwire.tasks.pretrained.gguf import projector
-from thinwire.tasks.pretrained.model import choose_auto_class, load_hf_config
+from thinwire.tasks.pretrained.meta_model import choose_auto_class, load_hf_config
 from thinwire.utils.console.words import shell_line
 
 #: The tasks of transformers' pipelines, which are also the tags of the hub.
@@ -105,7 +105,7 @@ def _write_code(config: Config, folder: Path, form: str, setup: ChatSetup) -> li
             f'print(classify("{sample}"))',
         ]
     # On another class, the layers of an adapter have other names, and PEFT leaves them out.
-    hf_config = load_hf_config(config, source=config_source(config, folder))
+    hf_config = load_hf_config(config, source=StoredRun(folder).find_model_files(config))
     load = f"transformers.{choose_auto_class(config, hf_config).__name__}.from_pretrained"
     has_images = setup.max_pixels is not None
     lines = ["import transformers", "", place]
@@ -140,7 +140,7 @@ def _write_code(config: Config, folder: Path, form: str, setup: ChatSetup) -> li
 def _write_text_inputs(config: Config, folder: Path, setup: ChatSetup) -> list[str]:
     """Return the lines that define ``tokenizer``, and ``inputs`` for a text or a chat."""
     lines = ["tokenizer = transformers.AutoTokenizer.from_pretrained(folder)", ""]
-    if not (setup.template and (has_learned_answers(config, folder) or setup.system)):
+    if not (setup.template and (StoredRun(folder).has_learned_answers(config) or setup.system)):
         return [*lines, 'inputs = tokenizer("Hello!", return_tensors="pt")']
     lines.append("messages = [")
     if setup.system:

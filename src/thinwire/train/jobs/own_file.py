@@ -6,8 +6,9 @@ import dataclasses
 from collections.abc import Callable
 
 from thinwire import ranks
-from thinwire.config import by_name, stored_settings
+from thinwire.config import by_name
 from thinwire.config.config import Config, ConfigError, ResolvedConfig
+from thinwire.config.stored_run import StoredRun
 from thinwire.data import files
 from thinwire.tasks.base import Data
 from thinwire.tasks.registry import task_of
@@ -37,7 +38,7 @@ def prefer_held_out(
 
 def _load_as_trained(config: Config, run_folder: RunFolder) -> tuple[Config, Data] | None:
     """Return the settings and the data with the run's own splits, or None for other data."""
-    trained = by_name.build(stored_settings.read_values(run_folder.folder))
+    trained = by_name.build(StoredRun(run_folder.folder).read_values())
     if trained.data.own and not config.data.own:  # Other machines may get only the named file.
         return None
     is_copy = files.is_same(str(config.data.path), trained.data.path, by_content=True)

@@ -3,35 +3,18 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import sys
 from pathlib import Path
 
-from thinwire.config import stored_settings
 from thinwire.config.config import ConfigError
 from thinwire.config.run_info import RunInfo
 from thinwire.config.spelling import BACKUP
-from thinwire.train.checkpoint import checkpoint_part, metrics
-from thinwire.train.checkpoint.checkpoint_part import Shard
-from thinwire.train.checkpoint.checkpoints import Key, checkpoint_key
+from thinwire.config.stored_run import StoredRun
+from thinwire.train.checkpoint import checkpoint_part
+from thinwire.train.checkpoint.checkpoint_part import Key, Shard, checkpoint_key
 from thinwire.train.checkpoint.latest import checkpoint_name, shards_per_replica
 from thinwire.train.checkpoint.states import verify_local_shards
 from thinwire.utils.console.words import listed, printable
-
-
-def result_step(folder: Path) -> int:
-    """Return the step of a run's best model if it keeps one, or else of its last checkpoint."""
-    return RunInfo.read(folder).result_step
-
-
-def is_complete(folder: Path) -> bool:
-    """Return whether all steps of the run in ``folder`` are done."""
-    return (folder / metrics.SUMMARY).exists()
-
-
-def is_joined(folder: Path) -> bool:
-    """Return whether ``folder`` is that of a machine that has joined, and lacks the result."""
-    return (folder / ".joined").exists() and not is_complete(folder)
 
 
 def describe_step(folder: Path, step: int) -> str:
@@ -44,14 +27,14 @@ def describe_step(folder: Path, step: int) -> str:
 def read_explanation(folder: Path, step: int) -> str:
     """Return the sentence on a run's validation, if it has one and ``step`` is its result."""
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-        if step == result_step(folder):
-            return str(json.loads((folder / metrics.SUMMARY).read_bytes())["explanation"])
+        if step == RunInfo.read(folder).result_step:
+            return str(StoredRun(folder).read_summary()["explanation"])
     return ""
 
 
 def has_local_result(folder: Path) -> bool:
     """Return whether this machine has intact weights of the run's result."""
-    return result_step(folder) in _scan_checkpoints(folder)[0]
+    return RunInfo.read(folder).result_step in _scan_checkpoints(folder)[0]
 
 
 def list_local_steps(folder: Path) -> list[int]:
@@ -69,14 +52,17 @@ def find_shards(folder: Path, step: int | None = None) -> list[Shard]:
     """
     run_info = RunInfo.read(folder)
     models, damaged = _scan_checkpoints(folder)
-    target = step or result_step(folder)
+    target = step or RunInfo.read(folder).result_step
     is_elsewhere = run_info.result_on and step is None
-    is_final = is_complete(folder) or run_info.compensated
+    is_final = StoredRun(folder).is_complete or run_info.compensated
     if step is None and not (is_final or is_elsewhere or target in damaged) and models:
         if target not in models:
             target = max(models)
         note = f"note: {folder} is not complete; this is its model of step {target}"
-        print(describe_step(folder, target) if is_joined(folder) else note, file=sys.stderr)
+        print(
+            describe_step(folder, target) if StoredRun(folder).is_result_elsewhere else note,
+            file=sys.stderr,
+        )
     if target in models and not is_elsewhere:
         return models[target]
     hint = ""
@@ -90,7 +76,7 @@ def find_shards(folder: Path, step: int | None = None) -> list[Shard]:
         raise ConfigError(f"step {target} of {folder} is damaged ({damaged[target]}){hint}")
     if step is not None and models:
         raise ConfigError(f"{folder} has no checkpoint of step {step} on this machine{hint}")
-    if is_joined(folder):
+    if StoredRun(folder).is_result_elsewhere:
         raise ConfigError(
             f"{folder} has only this machine's part of the model, and no backup; use the machine "
             "that has started the run, or copy the folders rank-… of the others here"
@@ -108,9 +94,9 @@ def find_shards(folder: Path, step: int | None = None) -> list[Shard]:
 
 def _format_fetch_hint(folder: Path) -> str:
     """Return a hint on how to fetch the result, if this is the coordinator's run folder."""
-    if not (folder / "key").exists():
+    if not StoredRun(folder).has_invited:
         return ""
-    return f", or fetch it with: {stored_settings.resume_command(folder)}"
+    return f", or fetch it with: {StoredRun(folder).resume_command}"
 
 
 def _scan_checkpoints(folder: Path) -> tuple[dict[int, list[Shard]], dict[int, str]]:

@@ -94,7 +94,7 @@ def _load_source_model(
     weights = export.open_weights(result.find_shards(folder))
     if KINDS[run.model.kind] == VISION:
         return values | {"model.path": run.model.path}, weights
-    task_of(run).export(run, weights, "hf", folder, scratch)
+    export.write_for_transformers(run, weights, "hf", folder, scratch)
     return values | {"model.path": str(scratch)}, {}
 
 

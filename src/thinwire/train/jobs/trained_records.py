@@ -9,10 +9,11 @@ from pathlib import Path
 
 import numpy as np
 
-from thinwire.config import held_out, run_exports, stored_settings
+from thinwire.config import held_out, run_exports
 from thinwire.config.config import Config
 from thinwire.config.kept_samples import KEPT_SAMPLES, OWNED
 from thinwire.config.run_info import RunInfo
+from thinwire.config.stored_run import StoredRun
 from thinwire.data.conversations import COMPLETION, SYSTEM, TEMPLATE_ARGUMENTS, Message
 from thinwire.data.record import Record, RecordList
 from thinwire.data.rows import add_system
@@ -80,7 +81,7 @@ def _find_trained(records: Sequence[Record], run: Path) -> set[int]:
     hashes = sample_file.read_file(run / KEPT_SAMPLES / OWNED).hashes
     if hashes is None:
         return set()
-    trained = stored_settings.read_config(run).data
+    trained = StoredRun(run).read_config().data
     systems = {*filter(None, [trained.system, RunInfo.read_if_any(run).system])}
     numbers = []
     keys = []

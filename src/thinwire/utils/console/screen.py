@@ -59,6 +59,17 @@ def is_calm(screen: Console) -> bool:
     return screen.is_interactive and not VERBOSE.is_set()
 
 
+def has_calm_screen() -> bool:
+    """Return ``is_calm`` of stderr."""
+    return is_calm(console(to_stderr=True))
+
+
+def notify(line: str) -> None:
+    """Print a message with thinwire's prefix on stderr at once."""
+    if not (isinstance(line, Detail) and has_calm_screen()):
+        wrapping.to_stderr(f"thinwire: {line}")
+
+
 def say_detail(screen: Console, text: str, brief: str = "") -> None:
     """Print ``text`` in a log, and ``brief``, if there is one, on a calm screen."""
     shown = brief if is_calm(screen) else text

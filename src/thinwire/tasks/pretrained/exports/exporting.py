@@ -18,7 +18,7 @@ from torch import Tensor
 from thinwire.config.config import CAUSAL, KINDS, SEQ2SEQ, Config, ConfigError
 from thinwire.config.requests import Reason
 from thinwire.config.spelling import BACKUP, BASE_ROWS
-from thinwire.config.stored_settings import KEPT
+from thinwire.config.stored_run import StoredRun
 from thinwire.data.rules import switches
 from thinwire.models.dequantizing import read_quantization
 from thinwire.models.files import SHRUNK, WHOLE, Files
@@ -26,30 +26,29 @@ from thinwire.models.loading import classifies
 from thinwire.models.shrinking.layers import LAYOUT
 from thinwire.models.tensor_files import write_tensors
 from thinwire.tasks.pretrained import gguf
-from thinwire.tasks.pretrained.adapters import find_new_layers, is_within_layers
-from thinwire.tasks.pretrained.chats.chat_setup import load_chat_setup
-from thinwire.tasks.pretrained.exports import base_files, unloaded
-from thinwire.tasks.pretrained.exports.disk_needs import DiskNeeds
-from thinwire.tasks.pretrained.exports.trained import (
+from thinwire.tasks.pretrained.adapters import (
     ADAPTER_FILE,
     PEFT_PREFIX,
     ROWS_SUFFIX,
-    SAVED_INFIX,
-    TrainedModel,
+    find_new_layers,
+    is_within_layers,
 )
+from thinwire.tasks.pretrained.chats.chat_setup import load_chat_setup
+from thinwire.tasks.pretrained.exports import base_files, unloaded
+from thinwire.tasks.pretrained.exports.disk_needs import DiskNeeds
+from thinwire.tasks.pretrained.exports.trained import SAVED_INFIX, TrainedModel
 from thinwire.tasks.pretrained.gguf import hf_converter, llama_quantize
 from thinwire.tasks.pretrained.gguf.families import build_converter
 from thinwire.tasks.pretrained.gguf.modelfile import write_modelfile
 from thinwire.tasks.pretrained.gguf.server_defaults import pin_templates
 from thinwire.tasks.pretrained.gguf.tensors import MergedTensors
-from thinwire.tasks.pretrained.model import (
-    Pretrained,
+from thinwire.tasks.pretrained.meta_model import (
     build_meta_model,
-    build_unsplit_model,
     dropout_rates,
     load_hf_config,
     wrap_model_errors,
 )
+from thinwire.tasks.pretrained.model import Pretrained, build_unsplit_model
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils.console.errors import blame
 from thinwire.utils.console.words import listed, shell_line
@@ -75,11 +74,8 @@ def export_run(
     caller will write beside the model.
 
     Raises:
-        ConfigError: The run has trained no adapter, the base that it is merged into is gone, or a
-            disk has too little space.
+        ConfigError: The base that the run is merged into is gone, or a disk has too little space.
     """
-    if form == "adapter" and config.lora.rank is None:
-        raise ConfigError(f"{folder} has trained all weights, no adapter; use --to hf")
     out.mkdir(parents=True, exist_ok=True)
     if config.lora.rank is not None:  # A run that goes on may delete its checkpoint during a merge.
         weights = dict(weights)
@@ -102,7 +98,7 @@ def check_gguf_exportable(
             f"--to {form} takes pretrained causal language models, but {folder} has trained a "
             f"{config.model.kind}"
         )
-    hf_config = load_hf_config(config, source=config_source(config, folder))
+    hf_config = load_hf_config(config, source=StoredRun(folder).find_model_files(config))
     if getattr(hf_config, LAYOUT, None):
         raise ConfigError(f"llama.cpp can't run the shrunk model of {folder}; use --to hf")
     if not gguf.can_export(hf_config.model_type):
@@ -110,7 +106,7 @@ def check_gguf_exportable(
             raise ConfigError(
                 f"--to {form} does not support {hf_config.model_type} models; use --to gguf"
             )
-        model = build_meta_model(config, source=config_source(config, folder))
+        model = build_meta_model(config, source=StoredRun(folder).find_model_files(config))
         hf_converter.check_converter(type(model).__name__, folder, dtype or "f16")
         return
     if form == gguf.ADAPTER and config.lora.rank is None:
@@ -134,13 +130,13 @@ def check_gguf_exportable(
 
 def needs_hf_converter(config: Config, folder: Path) -> bool:
     """Return whether only llama.cpp's converter writes the family of a run as GGUF."""
-    hf_config = load_hf_config(config, source=config_source(config, folder))
+    hf_config = load_hf_config(config, source=StoredRun(folder).find_model_files(config))
     return not gguf.can_export(hf_config.model_type)
 
 
 def needs_projector(config: Config, folder: Path) -> bool:
     """Return whether the base of a run has a vision tower, which its GGUF file leaves out."""
-    return Files(config_source(config, folder)).has_vision_config()
+    return Files(StoredRun(folder).find_model_files(config)).has_vision_config()
 
 
 def check_own_gguf(config: Config, folder: Path) -> None:
@@ -307,7 +303,7 @@ def _write_adapter(config: Config, weights: Mapping[str, Tensor], folder: Path, 
     revision = base.revision
     model: Any = None
     if KINDS[config.model.kind] not in (CAUSAL, SEQ2SEQ):  # Only a classifier changes its base.
-        model = build_meta_model(config, source=config_source(config, folder))
+        model = build_meta_model(config, source=StoredRun(folder).find_model_files(config))
     is_readable = classifies(model) and is_base_readable(base)
     copies_base = is_readable and _needs_own_base(
         model.config, load_hf_config(config, source=config.model.source)
@@ -360,7 +356,7 @@ def _check_adapter_space(
     source = config.model.source
     needs = DiskNeeds(out)
     needs.written += sum(tensor.nbytes for tensor in weights.values())
-    needs.written += base_files.count_processor_bytes(config_source(config, folder))
+    needs.written += base_files.count_processor_bytes(StoredRun(folder).find_model_files(config))
     if copies_base:
         needs.add_download(source)
         with wrap_model_errors(source):
@@ -405,10 +401,12 @@ def is_base_readable(base: Files) -> bool:
 
 def save_base_rows(config: Config, folder: Path) -> None:
     """Keep the base's rows of ``lora.tokens`` for the backup, whose machine may lack them."""
+    if config.lora.tokens is None or not (config.machines and config.checkpoint.copy_adapter):
+        return
     source = config.model.source
     if (folder / BASE_ROWS).exists() or not Path(source).is_dir() or Files(source).partial:
         return
-    with torch.random.fork_rng(devices=[]):  # Training has been seeded.
+    with torch.random.fork_rng(devices=[]):  # Some constructors draw random numbers.
         model = _rebuild_for_export(config, {}, folder)
         rows = TrainedModel(model, {}).read_base_rows()
     temporary = folder / f".{BASE_ROWS}"
@@ -461,7 +459,7 @@ def _rebuild_for_export(config: Config, weights: Mapping[str, Tensor], folder: P
     saved = ",".join([config.lora.modules_to_save or "", *_modules_to_save_names(weights)])
     lora = dataclasses.replace(config.lora, modules_to_save=saved)
     with blame(str(folder), OSError):
-        return build_unsplit_model(config, lora, source=config_source(config, folder))
+        return build_unsplit_model(config, lora, source=StoredRun(folder).find_model_files(config))
 
 
 def _print_note(message: str) -> None:
@@ -474,7 +472,7 @@ def _export_config_source(config: Config, folder: Path) -> str:
     Runs of earlier rules have kept them in transformers' own layout, so their base is preferred as
     long as it is there and has the same configuration.
     """
-    saved = config_source(config, folder)
+    saved = StoredRun(folder).find_model_files(config)
     if not switches(config.data.rules).keeps_base_layout:
         with contextlib.suppress(ConfigError):
             base, stored = (load_hf_config(config, source=s) for s in (config.model.source, saved))
@@ -482,9 +480,3 @@ def _export_config_source(config: Config, folder: Path) -> str:
             if base.to_diff_dict() == stored.to_diff_dict():
                 return config.model.source
     return saved
-
-
-def config_source(config: Config, folder: Path) -> str:
-    """Return where the configuration and the tokenizer of the run in ``folder`` are."""
-    saved = folder / KEPT
-    return str(saved) if saved.is_dir() else config.model.source

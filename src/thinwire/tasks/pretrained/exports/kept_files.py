@@ -15,7 +15,7 @@ from thinwire.tasks.pretrained.chats.template_defaults import add_defaults
 from thinwire.tasks.pretrained.exports import base_files
 from thinwire.tasks.pretrained.image_chats.image_set import ImageSet
 from thinwire.tasks.pretrained.image_chats.processor import Processor, write_options
-from thinwire.tasks.pretrained.model import (
+from thinwire.tasks.pretrained.meta_model import (
     build_meta_model,
     has_vision_tower,
     load_hf_config,

@@ -20,15 +20,12 @@ from thinwire.models.files import Files
 from thinwire.models.stored_weights import plain_name
 from thinwire.tasks.pretrained.adapters import block_prefix
 from thinwire.tasks.pretrained.exports.rounding import make_generator, round_trained
-from thinwire.tasks.pretrained.model import Pretrained, wrap_model_errors
+from thinwire.tasks.pretrained.meta_model import wrap_model_errors
+from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.utils.console.words import printable
 
 SAVED_INFIX = ".modules_to_save.default."  # in the names of tensors that PEFT trains whole
 _LORA = ".lora_"
-#: PEFT's file, the beginning of the names in it, and their end for the rows of trainable tokens.
-ADAPTER_FILE = "adapter_model.safetensors"
-PEFT_PREFIX = "base_model.model."
-ROWS_SUFFIX = ".token_adapter.trainable_tokens_delta"
 
 
 class TrainedModel:

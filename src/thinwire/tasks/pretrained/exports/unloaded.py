@@ -16,16 +16,16 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from thinwire.config import stored_settings
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.run_info import RunInfo
+from thinwire.config.stored_run import StoredRun
 from thinwire.config.stored_settings import is_kept
 from thinwire.models._transformers_internals import match_names
 from thinwire.models.dequantizing import Dequantized
 from thinwire.models.files import Files
 from thinwire.tasks.pretrained.exports import base_files, provenance
 from thinwire.tasks.pretrained.exports.disk_needs import DiskNeeds
-from thinwire.tasks.pretrained.model import wrap_model_errors
+from thinwire.tasks.pretrained.meta_model import wrap_model_errors
 
 #: The entries of a configuration that count or enable the layers for multi-token prediction.
 _MTP_SETTING = re.compile(r"num_(mtp|nextn)_\w+|mtp_num_\w*layers|use_mtp")
@@ -104,7 +104,7 @@ def _find_base(config: Config, folder: Path) -> str:
     commit = RunInfo.read_if_any(folder).base.get("commit")
     if not (commit and is_kept(config.model.source)):
         return config.model.source
-    trained = stored_settings.read_config(folder)
+    trained = StoredRun(folder).read_config()
     if Path(trained.model.source).is_absolute():
         raise ConfigError(f"{trained.model.source} is gone")
     return f"{Files(trained.model.source).source}@{commit}"

@@ -27,7 +27,7 @@ from thinwire.tasks.pretrained.image_chats.processor import (
     make_blank_image,
     read_settings,
 )
-from thinwire.tasks.pretrained.model import (
+from thinwire.tasks.pretrained.meta_model import (
     build_meta_model,
     drop_towers,
     has_vision_tower,

@@ -23,7 +23,7 @@ from thinwire.models.images.table import ImageTable
 from thinwire.tasks.pretrained.exports.provenance import identify_model
 from thinwire.tasks.pretrained.image_chats.image_set import ImageSet, name_errors
 from thinwire.tasks.pretrained.image_chats.processor import Processor, read_settings
-from thinwire.tasks.pretrained.model import build_meta_model, wrap_model_errors
+from thinwire.tasks.pretrained.meta_model import build_meta_model, wrap_model_errors
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils import devices
 from thinwire.utils.console.bar import tracked

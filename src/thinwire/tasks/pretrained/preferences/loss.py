@@ -11,7 +11,7 @@ from torch.nn import functional
 
 import thinwire as tw
 from thinwire.pipeline.objective import MetricSums
-from thinwire.tasks.batches import IGNORED
+from thinwire.tasks.base import IGNORED
 from thinwire.tasks.pretrained.preferences.samples import ANSWER_LENGTHS, REJECTED_START
 
 #: The share of the pairs in which the chosen answer has gained more than the rejected one.

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from thinwire.tasks.base import Model
-from thinwire.tasks.batches import IGNORED, Batch, Rotation, Samples, spaced_indices
+from thinwire.tasks.base import IGNORED, Model
+from thinwire.tasks.batches import Batch, Rotation, Samples, spaced_indices
 from thinwire.tasks.pretrained.samples import describe_texts, round_to_bucket
 from thinwire.tasks.pretrained.token_lists import Tokens
 

@@ -13,6 +13,7 @@ from typing import Any
 
 from thinwire.config.run_exports import find_run
 from thinwire.config.run_info import RUN_FILE, RunInfo
+from thinwire.config.stored_run import StoredRun
 from thinwire.train.report import stored_scores
 from thinwire.train.report.divergences import format_kl
 from thinwire.train.report.metric_names import is_share, read_scores
@@ -114,7 +115,7 @@ def _read_json_or_toml(path: Path) -> dict[str, Any]:
 
 def _build_page_data(folder: Path, history: History) -> dict[str, Any]:
     config = _read_json_or_toml(folder / "config.toml")
-    summary = _read_json_or_toml(folder / "summary.json")
+    summary = _read_json_or_toml(StoredRun(folder).summary_path)
     # The run of a script has no such file.
     run_info = RunInfo.read(folder, is_strict=False) if (folder / RUN_FILE).exists() else RunInfo()
     metrics = history.latest | summary
