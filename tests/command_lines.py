@@ -2,7 +2,7 @@
 
 from thinwire.cli import eval as eval_command
 from thinwire.cli import generate
-from thinwire.config import resumed_settings
+from thinwire.runs import resumed_settings
 
 
 def parse_eval_args(arguments):

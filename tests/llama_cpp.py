@@ -43,8 +43,8 @@ from tests.train.pretrained.gguf_runs import (
 )
 from thinwire.cli.export import run as export
 from thinwire.config.config import ConfigError
-from thinwire.tasks.pretrained.gguf import MIXED_TYPES
-from thinwire.tasks.pretrained.gguf.writing import estimate_file_size
+from thinwire.export.gguf import MIXED_TYPES
+from thinwire.export.gguf.writing import estimate_file_size
 
 pytestmark = pytest.mark.skipif(
     not all(map(shutil.which, ("llama-debug", "llama-tokenize", "llama-completion"))),

@@ -19,7 +19,7 @@ import pytest
 from tests.models import todays
 from tests.train.pretrained.exported_runs import export, train_on_chats
 from tests.train.pretrained.gguf_runs import CHATML, QWEN, save_base, split_by
-from thinwire.config import resumed_settings
+from thinwire.runs import resumed_settings
 from thinwire.tasks.pretrained.tokens import Tokenizer
 
 pytestmark = pytest.mark.skipif(

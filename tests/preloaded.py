@@ -11,8 +11,8 @@ from thinwire.launch.local.processes import preload_modules
 MODULES = (
     "tests.distributed.worker",
     "tests.forks",
-    "thinwire.train.jobs.execute",
-    "thinwire.train.jobs.export",
+    "thinwire.jobs.execute",
+    "thinwire.export.export",
     "thinwire.cli.finetune",
     "thinwire.launch.coordinator.scripts",
     "thinwire.launch.agent.meeting",

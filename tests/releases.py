@@ -21,7 +21,7 @@ from tests.distributed.setup import Case, merged, run
 from tests.machines import test_script_contract, test_scripts
 from tests.pipeline import test_engine
 from thinwire.pipeline.engine import SCHEDULES, SINGLE, TESTED_TORCH
-from thinwire.train.checkpoint.metrics import read_metrics
+from thinwire.runs.metrics import read_metrics
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -15,15 +15,17 @@ from tests.train.test_new_folder import content, fill
 from thinwire.cli import main, start_join
 from thinwire.config import by_name
 from thinwire.config.config import ConfigError
-from thinwire.config.run_info import RunInfo
+from thinwire.export import export
 from thinwire.launch.coordinator.totals import TrafficTotals
 from thinwire.launch.script import checks, closing
 from thinwire.launch.transfer.copies import CheckpointCopy
 from thinwire.pipeline.single_process import process_group
+from thinwire.runs import run_folder
+from thinwire.runs.checkpoint import checkpoint_part, copied
+from thinwire.runs.run_info import RunInfo
 from thinwire.tools.bench.pipeline import pipeline_command
 from thinwire.tools.study import runner, study_command
-from thinwire.train.checkpoint import checkpoint_part, checkpoints, copied, run_folder
-from thinwire.train.jobs import export
+from thinwire.train.checkpoint import checkpoints
 from thinwire.train.report.overview import write_report
 
 PAGE = "<!doctype html>\n<title>My results with thinwire</title>"

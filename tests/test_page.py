@@ -19,7 +19,7 @@ from rich.console import Console
 from tests import forks
 from tests.distributed.runs import TINY, text_in
 from thinwire.cli import main
-from thinwire.train.checkpoint.metrics import read_metrics
+from thinwire.runs.metrics import read_metrics
 from thinwire.train.report.page import watch
 from thinwire.train.report.page.content import Runs
 from thinwire.utils.console import bar

@@ -23,8 +23,8 @@ from thinwire.data import files, places
 from thinwire.data.record import Record
 from thinwire.data.stored import Writer
 from thinwire.launch.protocol import conversation
+from thinwire.runs.metrics import read_metrics
 from thinwire.tools.check import requirement
-from thinwire.train.checkpoint.metrics import read_metrics
 from thinwire.utils import disk
 
 TRAIN = (

@@ -21,10 +21,10 @@ from typing import Any
 
 import httpx
 
-from thinwire.config.resumed_settings import load_to_evaluate
-from thinwire.tasks.pretrained.exports.exporting import export_gguf
-from thinwire.train.jobs.export import open_weights
-from thinwire.train.jobs.result import find_shards
+from thinwire.export.export import open_weights
+from thinwire.export.pretrained import export_gguf
+from thinwire.runs.result import find_shards
+from thinwire.runs.resumed_settings import load_to_evaluate
 
 #: The first is the export that ``finetune`` suggests.
 MERGES = [("held", "q8_0"), ("held", "q4_0"), ("original", "q4_0")]

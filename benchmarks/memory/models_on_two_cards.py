@@ -25,6 +25,8 @@ from benchmarks.memory import stages_on_gpu
 from tests.models import todays
 from thinwire.config.choices import RANK, Arrangement, Recipe, compose
 from thinwire.config.given import Given
+from thinwire.export.gguf.architecture import GgufConverter
+from thinwire.export.gguf.writing import estimate_file_size
 from thinwire.models.tracing.caches import keeps_cache
 from thinwire.planning.arrange import fitting
 from thinwire.planning.arrange.candidates import Constraints
@@ -34,8 +36,6 @@ from thinwire.planning.measure.survey import USABLE_SHARE
 from thinwire.planning.resolve.dtypes import DTYPES
 from thinwire.planning.resolve.preset import choose_recipe
 from thinwire.planning.resolve.resolve import resolve
-from thinwire.tasks.pretrained.gguf.architecture import GgufConverter
-from thinwire.tasks.pretrained.gguf.writing import estimate_file_size
 from thinwire.tasks.registry import task_of
 
 RUNTIME_BYTES = 0.5e9  # that CUDA takes before the free memory is measured

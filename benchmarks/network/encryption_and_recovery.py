@@ -19,8 +19,8 @@ from typing import Any
 
 from benchmarks.common.runs import read_run
 from thinwire.network.tls.key import Key
+from thinwire.runs.metrics import read_metrics
 from thinwire.tools.bench.pipeline.shaped import Port, python, shaped_hosts
-from thinwire.train.checkpoint.metrics import read_metrics
 
 KEY = Key().text
 

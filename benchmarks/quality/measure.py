@@ -31,10 +31,10 @@ from benchmarks.quality.cases import Case
 from thinwire.config import by_name, config
 from thinwire.planning.resolve import consistency, spec_checks
 from thinwire.planning.resolve.choosing import choose_defaults
+from thinwire.runs import metrics, run_folder
 from thinwire.tasks.gpt import model
 from thinwire.tasks.gpt import text as data
 from thinwire.train import loop
-from thinwire.train.checkpoint import metrics, run_folder
 from thinwire.train.checkpoint.stop import Stop
 from thinwire.train.place import RankPlace
 from thinwire.utils.console.words import one_line

@@ -19,8 +19,8 @@ from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 from thinwire.config.config import Config
-from thinwire.config.stored_run import StoredRun
-from thinwire.train.checkpoint.run_folder import RunFolder
+from thinwire.runs.run_folder import RunFolder
+from thinwire.runs.stored_run import StoredRun
 from thinwire.train.report.loggers import Loggers
 from thinwire.train.report.page import report
 from thinwire.train.report.page.history import FileTail

@@ -26,10 +26,10 @@ from tests.models import saved, todays
 from tests.released import store
 from tests.released.test_runs import ARCHIVES
 from thinwire import cli
-from thinwire.config import by_name, out_folder
+from thinwire.config import by_name
 from thinwire.config.address import MeetingPoint
 from thinwire.config.config import Config, ConfigError
-from thinwire.config.run_info import RunInfo
+from thinwire.jobs import arrange, preview
 from thinwire.launch.agent import meeting, opening
 from thinwire.launch.coordinator.collector import CheckpointCollector
 from thinwire.launch.job import Job
@@ -40,9 +40,10 @@ from thinwire.planning.estimate import work
 from thinwire.planning.measure import absent, coding, timing
 from thinwire.planning.resolve import dtypes
 from thinwire.planning.simulation.costs import EdgeCost, MessageCost
+from thinwire.runs import out_folder
+from thinwire.runs.checkpoint import reachable
+from thinwire.runs.run_info import RunInfo
 from thinwire.tasks.registry import task_of
-from thinwire.train.checkpoint import reachable
-from thinwire.train.jobs import arrange, preview
 from thinwire.utils import devices
 from thinwire.utils.console.screen import console
 

@@ -26,9 +26,9 @@ from thinwire.planning.arrange import fitting
 from thinwire.planning.arrange.candidates import Constraints
 from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.resolve.consistency import complete_config
+from thinwire.runs.metrics import read_metrics
 from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.tasks.registry import task_of
-from thinwire.train.checkpoint.metrics import read_metrics
 from thinwire.utils import devices
 from thinwire.utils.products import find_fastest_dtype
 

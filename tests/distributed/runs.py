@@ -21,10 +21,11 @@ from thinwire.cli.train import parse_train_args
 from thinwire.config.config import Config, ConfigError
 from thinwire.planning.resolve.choosing import choose_defaults
 from thinwire.planning.resolve.resolve import Launcher, resolve
+from thinwire.runs import metrics, run_folder
+from thinwire.runs.checkpoint import checkpoint_part, weights
 from thinwire.tasks.base import Data
 from thinwire.tasks.registry import task_of
 from thinwire.train.build import build_run
-from thinwire.train.checkpoint import checkpoint_part, metrics, run_folder, weights
 from thinwire.train.checkpoint.resume import resume_run
 from thinwire.train.checkpoint.stop import Stop, Stopped
 from thinwire.train.loop import train

@@ -19,13 +19,13 @@ from tests.distributed.pool import Pool
 from tests.distributed.runs import TEXT, TINY, Outcome, records, results, run, text_in
 from tests.distributed.setup import Case, batch, build
 from thinwire.cli.train import parse_train_args
-from thinwire.config.resumed_settings import load_to_evaluate
+from thinwire.jobs.inspect import build_run_document
 from thinwire.planning.simulation.costs import MessageCost, Route, StageTimes
 from thinwire.planning.simulation.widths import OFF_PAIR, CodecChooser, nominal_bits
+from thinwire.runs.resumed_settings import load_to_evaluate
 from thinwire.train import loop
 from thinwire.train.auto import automatic
 from thinwire.train.build import Run
-from thinwire.train.jobs.inspect import build_run_document
 
 CASE = Case("Interleaved1F1B", 2, forward="delta(int4)", backward="int4", steps=6)
 

@@ -11,11 +11,11 @@ from rich.console import Console
 from tests.distributed.pool import Pool
 from tests.distributed.runs import TINY, place_of
 from thinwire.cli.doctor import parse_doctor_args
+from thinwire.jobs.doctor import run_doctor
 from thinwire.planning.measure.findings import list_problems
 from thinwire.planning.resolve import consistency
 from thinwire.planning.resolve.choosing import choose_defaults
 from thinwire.tasks.registry import task_of
-from thinwire.train.jobs.doctor import run_doctor
 
 
 def examined(rank: int, world_size: int, words: list[str]) -> dict[str, Any]:

@@ -14,8 +14,8 @@ from safetensors.torch import load_file
 from tests.distributed import runs
 from thinwire.cli.export import parse_export_args
 from thinwire.config.config import ConfigError
-from thinwire.train.checkpoint import run_folder
-from thinwire.train.jobs import export, publish
+from thinwire.export import export, publish
+from thinwire.runs import run_folder
 from thinwire.utils.signals import handle_signals
 
 

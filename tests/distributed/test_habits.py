@@ -16,8 +16,8 @@ from tests.distributed.test_scoring import scored
 from tests.models import families
 from thinwire.cli import main
 from thinwire.cli.train import read_arguments
+from thinwire.export import publish
 from thinwire.tasks.pretrained import mix, texts
-from thinwire.train.jobs import publish
 from thinwire.train.report.page.content import Runs
 
 

@@ -25,10 +25,10 @@ from tests.distributed.runs import (
 from tests.images import idx_in
 from thinwire.cli.train import parse_train_args
 from thinwire.planning.resolve import consistency
+from thinwire.runs.checkpoint import weights
 from thinwire.tasks import batches
 from thinwire.tasks.registry import task_of
 from thinwire.train import build
-from thinwire.train.checkpoint import weights
 from thinwire.train.loop import compute_lr
 
 #: Four steps an epoch, the last one of fewer images.

@@ -18,7 +18,8 @@ from tests.distributed import runs
 from tests.distributed.pool import Pool
 from tests.distributed.runs import TINY, Ending, run, text_in
 from thinwire.pipeline import state
-from thinwire.train.checkpoint import checkpoints, weights
+from thinwire.runs.checkpoint import weights
+from thinwire.train.checkpoint import checkpoints
 
 _KILLED = 9
 _SECONDS = 60  # that a run may take

@@ -18,13 +18,13 @@ from tests.models import saved
 from thinwire.cli.export import parse_export_args
 from thinwire.cli.train import parse_train_args, read_arguments
 from thinwire.config.config import ConfigError
+from thinwire.export.export import export_run
+from thinwire.generate.generate import run_generation
 from thinwire.planning.resolve import consistency
 from thinwire.planning.resolve.choosing import build_sampler
+from thinwire.runs import run_folder
 from thinwire.tasks.registry import task_of
 from thinwire.train.build import build_optimizer
-from thinwire.train.checkpoint import run_folder
-from thinwire.train.jobs.export import export_run
-from thinwire.train.jobs.generate import run_generation
 from thinwire.train.loop import compute_lr
 
 SHORT = [

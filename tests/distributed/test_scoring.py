@@ -20,14 +20,14 @@ from tests.images import idx_in
 from thinwire.cli.recalibrate import parse_recalibrate_args
 from thinwire.config.config import ConfigError, PlanConfig
 from thinwire.config.requests import EvalRequest
+from thinwire.evaluate.evaluate import codec_off_warnings, evaluate_run
 from thinwire.planning.resolve import consistency
+from thinwire.runs import run_folder
+from thinwire.runs.checkpoint.latest import find_checkpoint
 from thinwire.tasks.batches import epoch_order
 from thinwire.tasks.registry import task_of
 from thinwire.train.build import build_run
-from thinwire.train.checkpoint import run_folder
-from thinwire.train.checkpoint.latest import find_checkpoint
 from thinwire.train.checkpoint.resume import load_weights
-from thinwire.train.jobs.evaluate import codec_off_warnings, evaluate_run
 from thinwire.train.place import RankPlace
 
 IMAGES = [

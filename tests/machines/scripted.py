@@ -21,7 +21,6 @@ from thinwire.config import by_name
 from thinwire.config.choices import Arrangement, Recipe
 from thinwire.config.given import Given
 from thinwire.config.requests import ArrangeRequest, as_json
-from thinwire.config.run_info import RunInfo
 from thinwire.launch.agent import meeting
 from thinwire.launch.agent.environment import Environment
 from thinwire.launch.agent.joiner import Joiner
@@ -32,8 +31,9 @@ from thinwire.launch.coordinator.totals import TrafficTotals
 from thinwire.launch.job import RunOffer
 from thinwire.launch.protocol.conversation import IDLE_TICK_S
 from thinwire.pipeline.state import fresh
-from thinwire.train.checkpoint import checkpoint_part
-from thinwire.train.checkpoint.manifest import software_versions
+from thinwire.runs.checkpoint import checkpoint_part
+from thinwire.runs.checkpoint.manifest import software_versions
+from thinwire.runs.run_info import RunInfo
 
 TIMEOUT = 60
 HERE = "127.0.0.1"

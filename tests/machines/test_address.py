@@ -7,7 +7,7 @@ import pytest
 from thinwire.config.address import MeetingPoint, parse
 from thinwire.config.config import ConfigError
 from thinwire.launch.coordinator.no_recovery import assign_slots
-from thinwire.train.checkpoint.reachable import ShardId
+from thinwire.runs.checkpoint.reachable import ShardId
 
 
 @pytest.mark.parametrize(

@@ -15,14 +15,14 @@ from tests.machines import scripted
 from tests.machines.scripted import ARRANGE, HERE, NO_PAUSE, TIMEOUT, codes_of_leaving, slots_of
 from thinwire.config import by_name
 from thinwire.config.config import ConfigError
-from thinwire.config.run_info import RunInfo
 from thinwire.launch import torchrun
 from thinwire.launch.agent import by_address, keys, meeting
 from thinwire.launch.coordinator import log, phases
 from thinwire.launch.job import RunOffer
 from thinwire.network import interfaces
 from thinwire.network.tls.dialling import WrongKey
-from thinwire.train.checkpoint import metrics
+from thinwire.runs import metrics
+from thinwire.runs.run_info import RunInfo
 from thinwire.utils.disk import write_json
 from thinwire.utils.errors import LinkError
 

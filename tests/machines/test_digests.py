@@ -10,7 +10,7 @@ import xxhash
 from safetensors.torch import save_file
 
 from thinwire.launch.transfer import inputs
-from thinwire.tasks.pretrained.exports import provenance
+from thinwire.tasks.pretrained.base_model import provenance
 from thinwire.utils import digest_cache
 from thinwire.utils.console.screen import console
 

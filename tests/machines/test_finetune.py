@@ -18,7 +18,7 @@ from tests.chaos import Cluster
 from tests.forks import with_device
 from tests.models import saved
 from thinwire.config import spelling
-from thinwire.train.checkpoint.metrics import read_metrics
+from thinwire.runs.metrics import read_metrics
 
 STEPS = 6
 #: The run is short, so it needs a high learning rate for its loss to fall.

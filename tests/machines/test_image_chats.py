@@ -19,7 +19,7 @@ from PIL import Image
 from tests import forks
 from tests.chaos import Cluster
 from tests.models import seeing
-from thinwire.config.kept_samples import SAMPLES
+from thinwire.runs.kept_samples import SAMPLES
 from thinwire.tasks.pretrained import sample_file
 from thinwire.utils import array_file
 

@@ -13,9 +13,10 @@ from tests.chaos import Cluster
 from tests.forks import with_device
 from tests.machines import test_finetune
 from tests.models import saved
-from thinwire.config import by_name, resumed_settings, spelling
-from thinwire.config.out_folder import write_config
-from thinwire.train.checkpoint.metrics import read_metrics
+from thinwire.config import by_name, spelling
+from thinwire.runs import resumed_settings
+from thinwire.runs.metrics import read_metrics
+from thinwire.runs.out_folder import write_config
 
 PLUGIN = """
 import os, time, torch

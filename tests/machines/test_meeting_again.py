@@ -17,12 +17,11 @@ from tests.chaos import KEY, Cluster
 from tests.distributed.runs import TINY, text_in
 from tests.train.pretrained.finetuning import ALONE, prepare
 from thinwire.cli import main, start_join
-from thinwire.config import out_folder
 from thinwire.config.config import Config, ConfigError
-from thinwire.config.run_info import RunInfo
 from thinwire.launch.agent import meeting
-from thinwire.train.checkpoint import metrics, run_folder
-from thinwire.train.checkpoint.metrics import read_metrics
+from thinwire.runs import metrics, out_folder, run_folder
+from thinwire.runs.metrics import read_metrics
+from thinwire.runs.run_info import RunInfo
 from thinwire.utils.disk import write_json
 
 TOKEN = "a-token-of-this-test"

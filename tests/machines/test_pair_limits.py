@@ -16,7 +16,7 @@ from tests import forks
 from tests.machines.scripted import Computer
 from tests.models import saved, seeing
 from thinwire.cli import join as cli_join
-from thinwire.config import by_name, chat_template, kept_data, plugins
+from thinwire.config import by_name, chat_template, plugins
 from thinwire.config.config import ConfigError
 from thinwire.config.field import PathKind
 from thinwire.data import files
@@ -26,6 +26,7 @@ from thinwire.launch.transfer import inputs
 from thinwire.models.files import Files
 from thinwire.network.tls import sockets
 from thinwire.planning.resolve.resolve import resolve
+from thinwire.runs import kept_data
 from thinwire.tasks.pretrained.continued_adapter import load_adapter_weights
 from thinwire.tasks.registry import task_of
 from thinwire.utils import confinement, foreign_code

@@ -17,7 +17,6 @@ from tests.machines import scripted
 from tests.machines.test_pauses import train
 from tests.released.pairing import find_free_port
 from thinwire.cli import main
-from thinwire.config import out_folder
 from thinwire.config.address import MeetingPoint
 from thinwire.config.config import ConfigError, LinkConfig
 from thinwire.config.requests import EvalRequest, as_json
@@ -29,6 +28,7 @@ from thinwire.network.tls import dialling, sockets
 from thinwire.network.tls.door import Door
 from thinwire.network.tls.key import Key
 from thinwire.network.tls.relay import Relay
+from thinwire.runs import out_folder
 from thinwire.utils import running
 
 clock = scripted.clock

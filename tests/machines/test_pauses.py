@@ -21,11 +21,11 @@ from tests.machines.scripted import NO_PAUSE, TIMEOUT, codes_of_leaving, slots_o
 from thinwire.cli.join import join
 from thinwire.config import by_name
 from thinwire.config.config import ConfigError
-from thinwire.config.run_info import RunInfo
 from thinwire.launch.agent import meeting
 from thinwire.launch.job import Job, RunOffer
 from thinwire.launch.local import workers
 from thinwire.network.tls.dialling import NoThinwire, RunEnded, WrongKey
+from thinwire.runs.run_info import RunInfo
 from thinwire.utils import ram
 
 clock = scripted.clock

@@ -23,11 +23,11 @@ from tests import forks
 from tests.machines.test_chat import FINETUNE, QUESTIONS, TOKENS, expected_turns, prepare
 from tests.models import todays
 from thinwire.cli import generate, main, serve
-from thinwire.launch.serving import engine
-from thinwire.launch.serving import server as http_server
-from thinwire.launch.serving.request import ApiError, parse_request
+from thinwire.generate.serve import answer_orders
+from thinwire.generate.serving import engine
+from thinwire.generate.serving import server as http_server
+from thinwire.generate.serving.request import ApiError, parse_request
 from thinwire.models.generate import StageMemoryError
-from thinwire.train.jobs.serve import answer_orders
 
 HELLO = [{"role": "user", "content": "Hello"}]
 CONTEXT = 1900  # that the scripted ranks announce

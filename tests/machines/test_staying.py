@@ -16,13 +16,13 @@ from tests import forks
 from tests.released import pairing
 from tests.released.pairing import find_free_port
 from thinwire.cli import main
-from thinwire.config.stored_run import StoredRun
 from thinwire.launch.agent import versions
 from thinwire.launch.pairing import exchange, folders, job_process, pairs, reception, staying
 from thinwire.network.tls import sockets
 from thinwire.network.tls.door import Door
 from thinwire.network.tls.key import Key
-from thinwire.train.checkpoint import reachable
+from thinwire.runs.checkpoint import reachable
+from thinwire.runs.stored_run import StoredRun
 
 #: It replaces a job. It shows its arguments, and works for as long as the file ``hold`` exists.
 JOB = """

@@ -13,15 +13,15 @@ from tests.machines.scripted import Computer, write_shards
 from thinwire.config import by_name
 from thinwire.config.address import MeetingPoint
 from thinwire.config.requests import EvalRequest, as_json
-from thinwire.config.run_info import RunInfo
 from thinwire.launch.job import RunOffer, Source
 from thinwire.launch.pairing import folders, job, pairs, staying, tidying
 from thinwire.launch.pairing.job import JobJoiner
 from thinwire.launch.pairing.options import Limits
 from thinwire.launch.transfer import inputs
 from thinwire.network.tls.key import Key
-from thinwire.train.checkpoint import checkpoint_part
-from thinwire.train.checkpoint.joined_folder import JoinedFolders
+from thinwire.runs.checkpoint import checkpoint_part
+from thinwire.runs.joined_folder import JoinedFolders
+from thinwire.runs.run_info import RunInfo
 
 clock = scripted.clock
 DAY_S = 86400

@@ -21,7 +21,6 @@ from thinwire.config import by_name, spelling
 from thinwire.config.choices import Arrangement, Recipe, compose
 from thinwire.config.given import Given
 from thinwire.config.requests import ArrangeRequest
-from thinwire.config.stored_run import StoredRun
 from thinwire.launch.agent import meeting
 from thinwire.launch.agent.environment import Environment
 from thinwire.launch.agent.joiner import Joiner
@@ -31,9 +30,9 @@ from thinwire.launch.coordinator.phases import Ended, Gathering, Paused
 from thinwire.launch.failures import MAX_RESTARTS, Failure
 from thinwire.planning.arrange.rearranging import Rearranging, read_first_request
 from thinwire.planning.resolve.device import Description
-from thinwire.train.checkpoint import metrics
-from thinwire.train.checkpoint.checkpoint_part import CopyLevel
-from thinwire.train.jobs import result
+from thinwire.runs import metrics, result
+from thinwire.runs.checkpoint.checkpoint_part import CopyLevel
+from thinwire.runs.stored_run import StoredRun
 from thinwire.utils.console.errors import ConfigError
 
 #: The layers that the machines hold with which a run begins; the first one starts it.

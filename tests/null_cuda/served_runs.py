@@ -19,13 +19,14 @@ import torch
 import thinwire as tw
 from tests.null_cuda import counted_runs, served_jobs
 from tests.null_cuda.build import describe_card
-from thinwire.config import by_name, resumed_settings, spelling
+from thinwire.config import by_name, spelling
 from thinwire.config.requests import GenerateRequest
-from thinwire.config.run_info import STAND_IN, RunInfo
+from thinwire.generate import generate
 from thinwire.launch.local import launcher
 from thinwire.planning import arithmetic
 from thinwire.planning.arrange.cards import Card, parse_cards
-from thinwire.train.jobs import generate
+from thinwire.runs import resumed_settings
+from thinwire.runs.run_info import STAND_IN, RunInfo
 
 TIMEOUT_S = 1800
 

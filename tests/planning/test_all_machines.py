@@ -11,11 +11,11 @@ from thinwire.config.choices import Arrangement
 from thinwire.config.config import Config
 from thinwire.config.given import Given
 from thinwire.config.requests import Rearrangement
-from thinwire.config.run_info import RunInfo
 from thinwire.planning.arrange import fitting
 from thinwire.planning.arrange.candidates import Constraints
 from thinwire.planning.arrange.rearranging import Rearranging, add_resume, make_request, read_given
 from thinwire.planning.arrange.search import Search
+from thinwire.runs.run_info import RunInfo
 
 SNAIL = replace(SLOW, speed=0.01)
 

@@ -12,11 +12,11 @@ from thinwire.config.config import ConfigError
 from thinwire.config.field import Role
 from thinwire.config.given import Given
 from thinwire.config.requests import ArrangeRequest, Rearrangement, as_json, from_json
-from thinwire.config.run_info import RunInfo
+from thinwire.jobs.arrange import _fill_gaps
 from thinwire.planning.arrange import rearranging
 from thinwire.planning.arrange.candidates import Candidate, Layout
 from thinwire.planning.resolve import budgets
-from thinwire.train.jobs.arrange import _fill_gaps
+from thinwire.runs.run_info import RunInfo
 
 FORWARD, BACKWARD = budgets.default_schemes(links=2, caches=False, trains_all=False)
 LAID_OUT = {"machines": 3, "pipeline.stages": 3, "plan.forward": FORWARD, "plan.backward": BACKWARD}

@@ -17,11 +17,11 @@ from thinwire.config import by_name
 from thinwire.config.choices import Arrangement, Recipe
 from thinwire.config.given import Given
 from thinwire.config.requests import ArrangeRequest
+from thinwire.jobs.arrange import _find_best
 from thinwire.planning.arrange.candidates import Constraints
 from thinwire.planning.arrange.fitting import SizedRun
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.resolve.preset import _choose_result, _choose_steps
-from thinwire.train.jobs.arrange import _find_best
 
 
 @pytest.fixture(scope="module")

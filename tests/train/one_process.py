@@ -10,11 +10,11 @@ from rich.console import Console
 
 from tests.command_lines import parse_eval_args
 from tests.distributed import runs
+from thinwire.evaluate.evaluate import evaluate_run
 from thinwire.pipeline.single_process import process_group
 from thinwire.planning.resolve import consistency
-from thinwire.train.checkpoint import run_folder
+from thinwire.runs import run_folder
 from thinwire.train.checkpoint.earlier_samples import load_scored_data
-from thinwire.train.jobs.evaluate import evaluate_run
 from thinwire.train.place import RankPlace
 
 ONLY_RANK = RankPlace(0, 1, torch.device("cpu"))

@@ -19,10 +19,10 @@ from thinwire.cli.train import read_arguments
 from thinwire.data import large
 from thinwire.planning import precision
 from thinwire.planning.resolve.consistency import complete_config
+from thinwire.runs.metrics import read_metrics
 from thinwire.tasks.origins import describe_origins
 from thinwire.tasks.registry import task_of
 from thinwire.train.bad_steps import NotFinite
-from thinwire.train.checkpoint.metrics import read_metrics
 from thinwire.train.report.overview import format_results
 
 POISON = "!"

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from thinwire.cli import finetune
-from thinwire.config.run_info import RunInfo
+from thinwire.runs.run_info import RunInfo
 from thinwire.train.report import details, overview
 
 #: The summary of a run about which there is nothing to note.

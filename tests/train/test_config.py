@@ -9,11 +9,12 @@ from pathlib import Path
 import pytest
 
 from thinwire.cli.train import read_arguments
-from thinwire.config import by_name, config, out_folder, quantities, spelling
+from thinwire.config import by_name, config, quantities, spelling
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.quantities import get_latency, get_rate
 from thinwire.planning.resolve import consistency, replication, spec_checks
 from thinwire.planning.resolve.resolve import resolve
+from thinwire.runs import out_folder
 from thinwire.tasks.gpt import memory
 
 

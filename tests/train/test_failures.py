@@ -18,8 +18,8 @@ from thinwire.launch.transfer import receiving
 from thinwire.network import TransportError
 from thinwire.pipeline.failures import Failures
 from thinwire.planning.resolve.device import select_device
+from thinwire.runs import run_folder
 from thinwire.train.bad_steps import NotFinite
-from thinwire.train.checkpoint import run_folder
 from thinwire.utils.console.errors import blame
 from thinwire.utils.console.words import is_disk_full
 from thinwire.utils.errors import get_reason

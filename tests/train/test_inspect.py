@@ -12,7 +12,7 @@ from tests.distributed.pool import Pool
 from tests.distributed.runs import TINY, Ending, run, text_in
 from thinwire.cli import main
 from thinwire.codecs.reference_format import REFERENCE_FORMATS
-from thinwire.train.jobs.inspect import format_specs
+from thinwire.jobs.inspect import format_specs
 
 
 def test_progress_checkpoints_references_and_traffic_are_shown(

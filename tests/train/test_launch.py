@@ -22,8 +22,8 @@ from tests.forks import Fork, done, has_ended, thinwire
 from tests.images import idx_in
 from thinwire.cli.train import read_arguments
 from thinwire.config.config import ConfigError
+from thinwire.jobs import inspect as inspection
 from thinwire.launch.local import launcher
-from thinwire.train.jobs import inspect as inspection
 from thinwire.train.report.details import describe_details
 
 TILE = "predicted(tile,by=token+previous)"

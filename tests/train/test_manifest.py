@@ -18,10 +18,10 @@ from safetensors.torch import load_file, save_file
 from tests.distributed.pool import Pool, WorkerError
 from tests.distributed.runs import TINY, Ending, loaded, run, text_in
 from thinwire.config.config import ConfigError
-from thinwire.config.run_info import RunInfo
-from thinwire.train.checkpoint import checkpoint_part
-from thinwire.train.checkpoint.manifest import find_manifest_fault
-from thinwire.train.checkpoint.metrics import read_metrics
+from thinwire.runs.checkpoint import checkpoint_part
+from thinwire.runs.checkpoint.manifest import find_manifest_fault
+from thinwire.runs.metrics import read_metrics
+from thinwire.runs.run_info import RunInfo
 
 
 @pytest.fixture(scope="module")

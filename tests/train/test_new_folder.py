@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests import forks
-from thinwire.train.checkpoint import new_folder
+from thinwire.runs import new_folder
 
 OWN = {"notes.txt": "mine", "gguf/model.gguf": "mine too"}
 

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from thinwire.train.checkpoint import weights
+from thinwire.runs.checkpoint import weights
 
 
 def parameters(value):

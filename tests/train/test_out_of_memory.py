@@ -5,7 +5,8 @@ import re
 import pytest
 import torch
 
-from thinwire.config import by_name, resumed_settings
+from thinwire.config import by_name
+from thinwire.runs import resumed_settings
 from thinwire.train import out_of_memory
 
 ERROR = torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 20.00 MiB.")

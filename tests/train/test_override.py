@@ -8,9 +8,10 @@ from typing import Any
 import pytest
 
 from thinwire.cli.train import parse_train_args
-from thinwire.config import by_name, resumed_settings, spelling
+from thinwire.config import by_name, spelling
 from thinwire.config import config as configuration
 from thinwire.config.config import Config, ConfigError
+from thinwire.runs import resumed_settings
 from thinwire.utils.console.words import typed
 
 

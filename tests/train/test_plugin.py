@@ -21,10 +21,10 @@ from thinwire.cli.train import parse_train_args, read_arguments
 from thinwire.config import by_name, plugins, spelling
 from thinwire.config.config import ConfigError
 from thinwire.config.spelling import to_toml
+from thinwire.jobs.inspect import build_run_document
 from thinwire.planning.resolve import consistency
 from thinwire.tasks.gpt import text as data
 from thinwire.train import data_ranks
-from thinwire.train.jobs.inspect import build_run_document
 
 
 @pytest.mark.long

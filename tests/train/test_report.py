@@ -13,10 +13,10 @@ import pytest
 from rich.console import Console
 from thinwire.exchange import exchange
 
-from thinwire.config import out_folder
 from thinwire.config.config import Config, ConfigError, LinkConfig, PipelineConfig, PlanConfig
 from thinwire.counters import LinkCounters
 from thinwire.planning.resolve import consistency
+from thinwire.runs import out_folder
 from thinwire.train.report import details, overview
 from thinwire.train.report.progress import Progress, default_log_interval
 from thinwire.train.report.step_costs import (

@@ -18,9 +18,9 @@ from thinwire.planning.estimate.storage import (
     slow_disk_warning,
 )
 from thinwire.planning.resolve import consistency
+from thinwire.runs.checkpoint import checkpoint_part
 from thinwire.store.slots import slot_size
 from thinwire.tasks.gpt.model import Gpt
-from thinwire.train.checkpoint import checkpoint_part
 
 ROW = 2048 + 16 * 6  # bytes of 2,048 values in int8
 SLOT = slot_size(ROW)

@@ -10,8 +10,8 @@ import thinwire as tw
 from tests.train.one_process import on_ranks
 from thinwire.cli.train import read_arguments
 from thinwire.planning.resolve import consistency
+from thinwire.runs.checkpoint.weights import Entry
 from thinwire.tasks.base import ShardedLayer
-from thinwire.train.checkpoint.weights import Entry
 from thinwire.train.slices import TensorParallelShards
 
 

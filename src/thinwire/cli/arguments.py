@@ -9,13 +9,14 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.cli.settings_help import TRAIN_HELP, SettingsHelp
-from thinwire.config import adapter_config, by_name, chat_setup, foreign, spelling
+from thinwire.config import by_name, foreign, spelling
 from thinwire.config.by_name import Setting
 from thinwire.config.config import ConfigError
 from thinwire.config.given import Given
 from thinwire.config.model_kind import pin_commit
-from thinwire.config.run_exports import find_run
 from thinwire.config.traffic import unify_names
+from thinwire.runs import adapter_config, chat_setup
+from thinwire.runs.run_exports import find_run
 from thinwire.utils.console.errors import UnknownOptionError
 from thinwire.utils.console.parser import Parser
 from thinwire.utils.console.screen import console, say, waiting

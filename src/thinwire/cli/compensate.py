@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from thinwire.cli.arguments import show_torch_loading
-from thinwire.cli.stored_run import LOCAL_SETTINGS, SPLITS, get_setting_help, load_run_config
+from thinwire.cli.run_options import LOCAL_SETTINGS, SPLITS, get_setting_help, load_run_config
 from thinwire.config.config import PLUGIN_HELP, Config, ConfigError
-from thinwire.train.checkpoint.new_folder import require_new_path
+from thinwire.runs.new_folder import require_new_path
 from thinwire.utils.console.parser import Parser, within
 
 _EXAMPLES = """examples:
@@ -22,7 +22,7 @@ def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire compensate`` with these arguments, and return its exit code."""
     request = parse_compensate_args(arguments)
     with show_torch_loading():
-        from thinwire.train.jobs.compensate import compensate_run
+        from thinwire.jobs.compensate import compensate_run
 
     return compensate_run(*request)
 

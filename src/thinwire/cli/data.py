@@ -10,13 +10,14 @@ from typing import Any
 
 from thinwire.cli.arguments import load_settings, parse_settings, read_settings_file, split_operands
 from thinwire.cli.settings_help import FINETUNE_HELP
-from thinwire.config import by_name, foreign, run_exports
+from thinwire.config import by_name, foreign
 from thinwire.config.choices import compose
 from thinwire.config.config import Config
 from thinwire.config.requests import Reason
-from thinwire.config.run_info import RUN_FILE
 from thinwire.config.spelling import CONFIG_FILE
-from thinwire.config.stored_run import StoredRun
+from thinwire.runs import run_exports
+from thinwire.runs.run_info import RUN_FILE
+from thinwire.runs.stored_run import StoredRun
 
 _USAGE = "thinwire data [MODEL] DATA [options]"
 _DESCRIPTION = (
@@ -40,7 +41,7 @@ _HELP = dataclasses.replace(
 
 def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire data`` with these arguments, and return its exit code."""
-    from thinwire.train.jobs.preview import preview_data  # which imports numpy
+    from thinwire.jobs.preview import preview_data  # which imports numpy
 
     operands, rest = split_operands(arguments, 2, ())
     if len(operands) == 2:

@@ -13,26 +13,25 @@ from typing import Any
 from thinwire.cli import eval_data, eval_runs, several_machines, start_join
 from thinwire.cli.arguments import settings_by_name
 from thinwire.cli.finetune_line import join_data_paths
-from thinwire.cli.stand_in import open_as_run
-from thinwire.cli.stored_run import SAMPLES, SPLITS, build_run_parser, extract_settings, parse_count
-from thinwire.config import (
-    by_name,
-    held_out,
-    kept_data,
-    resumed_settings,
-    run_exports,
-    spelling,
-    stored_settings,
+from thinwire.cli.run_options import (
+    SAMPLES,
+    SPLITS,
+    build_run_parser,
+    extract_settings,
+    parse_count,
 )
+from thinwire.cli.stand_in import open_as_run
+from thinwire.config import by_name, spelling
 from thinwire.config.config import KINDS, PRETRAINED, WHOLE, Config, ConfigError, DataConfig
-from thinwire.config.kept_samples import KEPT_SAMPLES, OWNED
 from thinwire.config.requests import AS_TRAINED, BASES, OFF, ORIGINAL, EvalRequest, OtherRun
-from thinwire.config.run_info import RunInfo
-from thinwire.config.stored_run import StoredRun
 from thinwire.data import files as data_files
+from thinwire.export import gguf
 from thinwire.launch.local import launcher, processes
 from thinwire.launch.local.scratch import scratch_folder
-from thinwire.tasks.pretrained import gguf
+from thinwire.runs import held_out, kept_data, resumed_settings, run_exports, stored_settings
+from thinwire.runs.kept_samples import KEPT_SAMPLES, OWNED
+from thinwire.runs.run_info import RunInfo
+from thinwire.runs.stored_run import StoredRun
 from thinwire.utils.console.errors import blame
 from thinwire.utils.console.screen import notify
 from thinwire.utils.json_records import parse_record
@@ -157,8 +156,8 @@ def _build_requests(
 
 def _prepare_other(folder: Path, options: dict[str, Any], nodes: int) -> dict[str, Any]:
     """Return the fields of an ``OtherRun``, whose settings are those for one process."""
+    from thinwire.evaluate.evaluate import prepare_evaluation
     from thinwire.planning.resolve.resolve import resolve
-    from thinwire.train.jobs.evaluate import prepare_evaluation
 
     options = {name: x for name, x in options.items() if name not in _PROCESS_OPTIONS}
     with blame(str(folder), ConfigError):

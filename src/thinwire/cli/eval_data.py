@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.config import resumed_settings
 from thinwire.config.config import CAUSAL, KINDS, WHOLE, Config
-from thinwire.config.stored_run import StoredRun
 from thinwire.launch.local import processes
+from thinwire.runs import resumed_settings
+from thinwire.runs.stored_run import StoredRun
 
 
 def choose_date(runs: Sequence[Path]) -> str | None:

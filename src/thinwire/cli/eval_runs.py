@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from thinwire.cli.stand_in import find_exact_run
-from thinwire.config import run_exports
 from thinwire.config.config import ConfigError
-from thinwire.config.run_info import RunInfo
 from thinwire.config.spelling import CONFIG_FILE
-from thinwire.config.stored_run import StoredRun
+from thinwire.runs import run_exports
+from thinwire.runs.run_info import RunInfo
+from thinwire.runs.stored_run import StoredRun
 from thinwire.utils.console.screen import notify
 
 _TABLES = (".jsonl", ".json", ".csv", ".parquet")

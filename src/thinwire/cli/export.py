@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from thinwire.cli.arguments import show_torch_loading
-from thinwire.cli.stored_run import get_setting_help
-from thinwire.config import resumed_settings, run_exports
+from thinwire.cli.run_options import get_setting_help
 from thinwire.config.config import PUSH_HELP, Config
 from thinwire.config.model_kind import read_model_json
 from thinwire.config.requests import BASES
-from thinwire.tasks.pretrained import gguf
-from thinwire.train.checkpoint.new_folder import require_new_path
+from thinwire.export import gguf
+from thinwire.runs import resumed_settings, run_exports
+from thinwire.runs.new_folder import require_new_path
 from thinwire.utils.console.parser import Parser, within
 
 _EXAMPLES = """examples:
@@ -28,7 +28,7 @@ def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire export`` with these arguments, and return its exit code."""
     request = parse_export_args(arguments)
     with show_torch_loading():
-        from thinwire.train.jobs.export import export_run
+        from thinwire.export.export import export_run
 
     return export_run(*request)
 

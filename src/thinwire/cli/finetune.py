@@ -14,18 +14,19 @@ from thinwire.cli.arguments import parse_settings, read_settings_file
 from thinwire.cli.finetune_line import add_model_and_data, make_recipe, split_model_and_data
 from thinwire.cli.finishing import finish_export
 from thinwire.cli.settings_help import FINETUNE_HELP
-from thinwire.config import by_name, kept_data, resumed_settings, spelling, stored_settings
+from thinwire.config import by_name, spelling
 from thinwire.config.choices import Arrangement, compose
 from thinwire.config.config import CAUSAL, KINDS, QUANTIZED, ConfigError
 from thinwire.config.given import Given
 from thinwire.config.requests import HELD, ArrangeRequest, Reason
-from thinwire.config.run_info import RunInfo
-from thinwire.config.stored_run import StoredRun
-from thinwire.config.stored_settings import KEPT
 from thinwire.launch.local import launcher
 from thinwire.launch.local.scratch import scratch_folder
 from thinwire.launch.messages import show_activity
 from thinwire.planning.arrange.rearranging import FOR_NEXT, Rearranging, add_resume, make_request
+from thinwire.runs import kept_data, resumed_settings, stored_settings
+from thinwire.runs.run_info import RunInfo
+from thinwire.runs.stored_run import StoredRun
+from thinwire.runs.stored_settings import KEPT
 from thinwire.utils.console import outcome
 from thinwire.utils.console.screen import console, say
 from thinwire.utils.console.words import listed, shell_line
@@ -181,7 +182,7 @@ def _print_next_commands(code: int, folder: Path, values: Mapping[str, Any]) -> 
 
 def _suggest_other_step(folder: Path, is_adapter: bool) -> Iterator[str]:
     """Say how to get another model than the last, if validation has not chosen the result."""
-    from thinwire.train.jobs.result import list_local_steps
+    from thinwire.runs.result import list_local_steps
 
     summary = StoredRun(folder).read_summary()
     if "lowest_validation" not in summary:
@@ -200,8 +201,8 @@ def _suggest_other_step(folder: Path, is_adapter: bool) -> Iterator[str]:
 
 
 def _suggest_next_commands(folder: Path) -> Iterator[str]:
-    from thinwire.tasks.pretrained.gguf import can_export
-    from thinwire.tasks.pretrained.gguf.hf_converter import find_converter
+    from thinwire.export.gguf import can_export
+    from thinwire.export.gguf.hf_converter import find_converter
     from thinwire.train.checkpoint.run_data import has_learned_images
 
     config = StoredRun(folder).read_config()
@@ -238,7 +239,7 @@ def _suggest_gguf(folder: Path, base: Sequence[str], nodes: Sequence[str]) -> It
 
     ``base`` has the options of a quantized run, and ``nodes`` those of one on several machines.
     """
-    from thinwire.tasks.pretrained.exports.exporting import estimate_gguf_sizes
+    from thinwire.export.pretrained import estimate_gguf_sizes
 
     dtypes = ["f16", "q8_0", "q5_0", "q4_0"]
     export = ["thinwire", "export", str(folder), "--to", "gguf"]

@@ -13,13 +13,14 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.cli.arguments import merge_settings, settings_by_name, split_operands
-from thinwire.config import adapter_config, foreign, out_folder, run_exports
+from thinwire.config import foreign
 from thinwire.config.choices import RANK, Recipe, compose
 from thinwire.config.config import CAUSAL, KINDS, ConfigError
 from thinwire.config.given import Given
 from thinwire.data import files
 from thinwire.launch import preparing
 from thinwire.launch.local import processes
+from thinwire.runs import adapter_config, out_folder, run_exports
 from thinwire.utils.console.screen import console, waiting
 from thinwire.utils.errors import DataError
 from thinwire.utils.json_records import parse_record
@@ -130,7 +131,7 @@ def make_recipe(given: Given, scratch: Path | None, nodes: int, trains: bool = F
         from thinwire.planning.resolve.preset import choose_recipe
 
     def choose_and_describe() -> dict[str, Any]:
-        from thinwire.tasks.pretrained.exports.exporting import describe_gguf_export
+        from thinwire.export.pretrained import describe_gguf_export
 
         recipe = choose_recipe(given, others, scratch, nodes)
         if trains and KINDS[config.model.kind] == CAUSAL:

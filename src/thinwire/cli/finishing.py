@@ -8,11 +8,11 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from thinwire.config import kept_samples
 from thinwire.config.config import Config, ConfigError
-from thinwire.config.stored_run import StoredRun
 from thinwire.launch.local import processes
 from thinwire.launch.messages import Phase, format_aborted, print_exit_reason, resume_hint
+from thinwire.runs import kept_samples
+from thinwire.runs.stored_run import StoredRun
 from thinwire.utils.console import outcome
 from thinwire.utils.console.screen import console, say, waiting
 from thinwire.utils.console.words import is_disk_full, shell_line
@@ -46,8 +46,9 @@ def finish_export(
         return False
     with waiting(console(config.json), "loading torch …"):
         # This loads numpy without its threads, so that this process can fork.
-        processes.preload_modules(["numpy", "thinwire.train.jobs.export"])
-    from thinwire.train.jobs import export, result
+        processes.preload_modules(["numpy", "thinwire.export.export"])
+    from thinwire.export import export
+    from thinwire.runs import result
 
     # A run drops export_to from its settings once the export and the upload are done.
     is_due = stored.export_to or config.push or not export.is_export_current(config, folder)
@@ -76,7 +77,7 @@ def finish_export(
 
 def export_patiently(config: Config, folder: Path) -> None:
     """Export a complete run; one that can pause waits for disk space, up to its limit for that."""
-    from thinwire.train.jobs import export
+    from thinwire.export import export
 
     limit_s = config.pipeline.pause_limit if (config.machines or 1) > 1 else 0
     screen = console(config.json)

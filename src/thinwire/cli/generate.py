@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from thinwire.cli import several_machines, start_join
+from thinwire.cli.run_options import build_run_parser, extract_settings
 from thinwire.cli.stand_in import open_as_run
-from thinwire.cli.stored_run import build_run_parser, extract_settings
-from thinwire.config import resumed_settings
 from thinwire.config.config import CAUSAL, KINDS, Config, ConfigError
 from thinwire.config.requests import OFF, GenerateRequest
-from thinwire.config.stored_run import StoredRun
 from thinwire.launch.local import launcher
+from thinwire.runs import resumed_settings
+from thinwire.runs.stored_run import StoredRun
 from thinwire.utils.console.parser import Parser
 
 if TYPE_CHECKING:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from thinwire.config.run_exports import find_run
 from thinwire.launch.messages import resume_command
+from thinwire.runs.run_exports import find_run
 from thinwire.utils.console.parser import Parser
 
 _EXAMPLES = """examples:
@@ -26,6 +26,6 @@ def run(arguments: Sequence[str]) -> int:
     parser.add_json()
     options = parser.read(arguments)
     folder = find_run(Path(options.run))
-    from thinwire.train.jobs.inspect import inspect_run  # which imports torch
+    from thinwire.jobs.inspect import inspect_run  # which imports torch
 
     return inspect_run(folder, options.json, resume_command)

@@ -64,7 +64,7 @@ def plan_finetune(
         given = given.add({"lora.tokens": given.get("lora.tokens")})
     with scratch_folder() as scratch:
         recipe = make_recipe(given, scratch, nodes)
-        from thinwire.train.jobs.forecast import forecast_run
+        from thinwire.jobs.forecast import forecast_run
 
         surveyor = _build_surveyor(options.get("links"), nodes, cards, uploads, latency)
         request = ArrangeRequest(given, recipe, Arrangement.for_machines(given, None))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from thinwire.cli.stored_run import SAMPLES, build_run_parser, load_run_config, parse_count
+from thinwire.cli.run_options import SAMPLES, build_run_parser, load_run_config, parse_count
 from thinwire.config.config import Config
 from thinwire.config.requests import OFF, EvalRequest
 from thinwire.launch.agent.mistakes import share_config_errors

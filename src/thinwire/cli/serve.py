@@ -30,7 +30,7 @@ from thinwire.utils.console.streams import lasting
 from thinwire.utils.console.words import listed
 
 if TYPE_CHECKING:
-    from thinwire.launch.serving.engine import Engine
+    from thinwire.generate.serving.engine import Engine
 
 _API_KEY = "THINWIRE_API_KEY"
 _PORT = 8000
@@ -133,11 +133,11 @@ def _serve(endpoint: _Endpoint, job: generate.GenerationJob) -> int:
 def _start_server(
     endpoint: _Endpoint, job: generate.GenerationJob, find_lost_machine: Callable[[], str]
 ) -> Engine:
-    from thinwire.launch.serving.engine import Engine
-    from thinwire.launch.serving.model import ServedModel
-    from thinwire.launch.serving.server import Server
-    from thinwire.train.jobs.conversation import choose_system_prompt
-    from thinwire.train.jobs.generate import choose_sampling, prepare_generation
+    from thinwire.generate.conversation import choose_system_prompt
+    from thinwire.generate.generate import choose_sampling, prepare_generation
+    from thinwire.generate.serving.engine import Engine
+    from thinwire.generate.serving.model import ServedModel
+    from thinwire.generate.serving.server import Server
 
     def announce() -> None:
         names = server.model_names

@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.cli import start_join
-from thinwire.cli.stored_run import get_setting_help
-from thinwire.config import stored_settings
+from thinwire.cli.run_options import get_setting_help
 from thinwire.config.config import ConfigError
-from thinwire.config.stored_run import StoredRun
 from thinwire.launch.agent.mistakes import share_config_errors
+from thinwire.runs import stored_settings
+from thinwire.runs.stored_run import StoredRun
 from thinwire.utils.console.parser import Parser
 
 _OPTIONS = {

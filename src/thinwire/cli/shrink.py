@@ -8,8 +8,8 @@ from pathlib import Path
 from thinwire.cli.arguments import parse_settings, show_torch_loading
 from thinwire.cli.settings_help import SettingsHelp
 from thinwire.config.config import ConfigError
-from thinwire.config.run_exports import find_run, has_file
-from thinwire.train.checkpoint.new_folder import require_new_path
+from thinwire.runs.new_folder import require_new_path
+from thinwire.runs.run_exports import find_run, has_file
 
 _EXAMPLES = """examples:
   thinwire shrink runs/one --budget 0.5             into one-shrunk/, using the run's data
@@ -61,6 +61,6 @@ def run(arguments: Sequence[str]) -> int:
         ) from None
     out = require_new_path(values.pop("out", None), Path(f"{Path(source).absolute().name}-shrunk"))
     with show_torch_loading():
-        from thinwire.train.jobs.shrink import shrink_model
+        from thinwire.jobs.shrink import shrink_model
 
     return shrink_model(source, values, budget, options.get("method", "both"), out)

@@ -15,22 +15,16 @@ from typing import Any
 
 from thinwire.cli import start_join
 from thinwire.cli.arguments import merge_settings
-from thinwire.cli.stored_run import DTYPE, extract_settings
-from thinwire.config import (
-    adapter_config,
-    by_name,
-    chat_setup,
-    run_exports,
-    spelling,
-    stored_settings,
-)
+from thinwire.cli.run_options import DTYPE, extract_settings
+from thinwire.config import by_name, spelling
 from thinwire.config.choices import Arrangement, Recipe
 from thinwire.config.config import KINDS, PRETRAINED, ConfigError
 from thinwire.config.model_kind import read_model_json
-from thinwire.config.run_info import RUN_FILE, STAND_IN, RunInfo
 from thinwire.launch import preparing
 from thinwire.launch.local import processes
 from thinwire.launch.local.scratch import scratch_folder
+from thinwire.runs import adapter_config, chat_setup, run_exports, stored_settings
+from thinwire.runs.run_info import RUN_FILE, STAND_IN, RunInfo
 from thinwire.utils.console.screen import console, notify, waiting
 from thinwire.utils.units import bytes_text
 

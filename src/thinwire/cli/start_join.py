@@ -14,21 +14,22 @@ from thinwire.cli import relay
 from thinwire.cli.arguments import load_settings, parse_settings, split_operands
 from thinwire.cli.finishing import export_patiently, finish_export, hint_resume_on_abort
 from thinwire.cli.settings_help import START_HELP
-from thinwire.config import by_name, resumed_settings, spelling, stored_settings
+from thinwire.config import by_name, spelling
 from thinwire.config.address import MeetingPoint, parse, parse_listen
 from thinwire.config.choices import Arrangement, Recipe, compose
 from thinwire.config.config import JOINED, Config, ConfigError, LinkConfig
 from thinwire.config.field import Role
 from thinwire.config.given import Given
 from thinwire.config.requests import ArrangeRequest, EvalRequest, StoredRunRequest
-from thinwire.config.run_info import RunInfo
-from thinwire.config.stored_run import StoredRun
 from thinwire.launch import preparing
 from thinwire.launch.agent.opening import LastMeeting, StartRequest, try_opening
 from thinwire.launch.messages import show_activity
 from thinwire.launch.script import entry_point
 from thinwire.planning.arrange import rearranging
 from thinwire.planning.arrange.rearranging import FOR_NEXT, Rearranging
+from thinwire.runs import resumed_settings, stored_settings
+from thinwire.runs.run_info import RunInfo
+from thinwire.runs.stored_run import StoredRun
 from thinwire.utils.console import outcome
 from thinwire.utils.console.errors import UnknownOptionError
 from thinwire.utils.console.screen import console
@@ -426,9 +427,10 @@ def _report_and_export(config: Config, folder: Path, command: str) -> None:
 
 def _validate_run(resume: Path | None, config: Config) -> None:
     """Raise ConfigError for problems that would end the run later, before other machines join."""
+    from thinwire.export.export import check_destinations
     from thinwire.launch.local import processes
-    from thinwire.train.checkpoint import base_model, run_folder  # which import torch
-    from thinwire.train.jobs.export import check_destinations
+    from thinwire.runs import run_folder
+    from thinwire.train.checkpoint import base_model  # which import torch
 
     check_destinations(config, resume)
     run_folder.check_checkpoint_dir(config, resume)

@@ -8,12 +8,12 @@ from pathlib import Path
 
 from thinwire.cli.arguments import load_settings, parse_settings
 from thinwire.cli.finishing import finish_export
-from thinwire.config import resumed_settings, stored_settings
 from thinwire.config.choices import compose
 from thinwire.config.config import Config, ConfigError
 from thinwire.data import files
 from thinwire.launch.agent.mistakes import share_config_errors
 from thinwire.launch.local import launcher
+from thinwire.runs import resumed_settings, stored_settings
 from thinwire.utils.console import outcome
 from thinwire.utils.console.errors import blame
 from thinwire.utils.errors import DataError

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from thinwire.config.config import ConfigError
-from thinwire.config.run_info import RunInfo
 from thinwire.config.spelling import CONFIG_FILE, read_toml
-from thinwire.config.stored_run import StoredRun
-from thinwire.train.checkpoint.new_folder import discard_temporary
+from thinwire.runs.new_folder import discard_temporary
+from thinwire.runs.run_info import RunInfo
+from thinwire.runs.stored_run import StoredRun
 from thinwire.train.checkpoint.stop import Stopped
 from thinwire.utils.console import outcome, status_line
 from thinwire.utils.console.screen import console, notify, set_verbose

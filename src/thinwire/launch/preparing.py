@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from thinwire.config import by_name, out_folder
+from thinwire.config import by_name
 from thinwire.config.choices import compose
 from thinwire.config.config import KINDS, PRETRAINED, Config, ConfigError, ResolvedConfig
 from thinwire.config.requests import (
@@ -18,18 +18,19 @@ from thinwire.config.requests import (
     GenerateRequest,
     Request,
 )
-from thinwire.config.run_info import RunInfo
 from thinwire.launch.local import processes
 from thinwire.planning.resolve import device, spec_checks
 from thinwire.planning.resolve.machine import check_machine
 from thinwire.planning.resolve.resolve import Launcher, resolve
+from thinwire.runs import out_folder
+from thinwire.runs.run_info import RunInfo
 from thinwire.tasks.base import Data, Undivided, share_models
 from thinwire.utils import broken_packages
 from thinwire.utils.console.screen import console, notify, waiting
 from thinwire.utils.errors import is_caused_by
 
 if TYPE_CHECKING:
-    from thinwire.train.jobs.arrange import Decision
+    from thinwire.jobs.arrange import Decision
 
 
 def modules_to_preload(config: Config) -> list[str]:

@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.config import by_name
-from thinwire.config.run_info import RunInfo
 from thinwire.launch.failures import MAX_RESTARTS, Failure, History, Remedy, choose_remedy
 from thinwire.launch.pause import Backoff, Pause
+from thinwire.runs import metrics
+from thinwire.runs.run_info import RunInfo
 from thinwire.train import out_of_memory
-from thinwire.train.checkpoint import metrics
 from thinwire.utils.console.words import Detail
 
 _REST_PER_TRIAL = 4  # A paused run spends at most a fifth of its time on trials.

@@ -20,11 +20,8 @@ import torch.distributed as dist
 from torch.distributed.distributed_c10d import PrefixStore
 from torch.distributed.rendezvous import rendezvous
 
-from thinwire.config import out_folder
 from thinwire.config.config import Config, ConfigError
-from thinwire.config.kept_samples import delete_training_data
 from thinwire.config.requests import Request, StoredRunRequest
-from thinwire.config.stored_run import StoredRun
 from thinwire.launch.failures import Failure
 from thinwire.launch.local import worker
 from thinwire.launch.local.scratch import scratch_folder
@@ -35,9 +32,12 @@ from thinwire.planning.resolve.choosing import choose_defaults
 from thinwire.planning.resolve.images import suit_images
 from thinwire.planning.resolve.machine import check_machine
 from thinwire.planning.resolve.resolve import Launcher, resolve
+from thinwire.runs import out_folder, run_folder
+from thinwire.runs.kept_samples import delete_training_data
+from thinwire.runs.stored_run import StoredRun
 from thinwire.tasks.registry import task_of
 from thinwire.train import data_ranks
-from thinwire.train.checkpoint import run_data, run_folder
+from thinwire.train.checkpoint import run_data
 from thinwire.train.checkpoint.stop import Stop
 from thinwire.train.report import overview
 from thinwire.utils.awake import WakeLock

@@ -15,10 +15,10 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Self, TypeVar
 
-from thinwire.config import kept_data
 from thinwire.config.config import BY_REPLICAS, ConfigError
 from thinwire.data.rules import switches
 from thinwire.data.table import LeftOut
+from thinwire.runs import kept_data
 from thinwire.tasks import cuts
 from thinwire.utils.console.words import printable
 

@@ -13,11 +13,11 @@ from torch import Tensor, nn
 import thinwire as tw
 from thinwire import ranks
 from thinwire.config.config import ConfigError
-from thinwire.config.stored_run import StoredRun
 from thinwire.models import TextGenerator
 from thinwire.models.generate.batches import answer_batch, group_prompts
 from thinwire.models.tracing.caches import describe_missing_cache
 from thinwire.network.tls.group import make_transport
+from thinwire.runs.stored_run import StoredRun
 from thinwire.tasks.pretrained.chats.asking import Asker
 from thinwire.tasks.pretrained.generation import GenerationSettings
 from thinwire.tasks.pretrained.model import Pretrained

@@ -13,9 +13,9 @@ from rich.console import Console
 import thinwire as tw
 from thinwire.config import by_name
 from thinwire.config.config import Config
+from thinwire.runs.checkpoint.latest import mark_diverged
+from thinwire.runs.run_folder import RunFolder
 from thinwire.train.build import ReplicaBatch, Run
-from thinwire.train.checkpoint.latest import mark_diverged
-from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.train.step import SkippedStep, compute_step_loss, load_batch
 from thinwire.utils.console.screen import console, say
 from thinwire.utils.console.words import listed, shell_line

@@ -12,18 +12,18 @@ from torch import Tensor
 
 from thinwire import ranks
 from thinwire.config.config import QUANTIZED
-from thinwire.config.run_info import RunInfo
 from thinwire.models.block_order import RecordedStage
 from thinwire.models.files import Files
 from thinwire.models.stage import ModelStage
 from thinwire.models.stored_weights import StoredWeights
 from thinwire.models.substitution import list_quantized, substitute_weights
+from thinwire.runs.run_folder import RunFolder
+from thinwire.runs.run_info import RunInfo
 from thinwire.tasks.pretrained.adapters import block_prefix
 from thinwire.tasks.pretrained.estimates.footprint import block_names
 from thinwire.tasks.pretrained.meta_model import build_meta_model
 from thinwire.train import probe
 from thinwire.train.build import Run
-from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.train.report.divergences import describe_base_cost
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import say, waiting

@@ -31,13 +31,13 @@ from thinwire.planning.estimate import memory, storage
 from thinwire.planning.resolve.choosing import build_sampler
 from thinwire.planning.threads import count_idle_threads
 from thinwire.planning.waiting import wait_for_all_ranks
+from thinwire.runs.checkpoint import checkpoint_part, weights
 from thinwire.tasks.base import Data, Model, Task, list_stages
 from thinwire.tasks.batches import Batch, BatchSampler, Samples, Splits
 from thinwire.tasks.microbatches import Microbatching, Shape, divide_among_replicas
 from thinwire.tasks.registry import task_of
 from thinwire.tasks.stage import BuiltInStage
 from thinwire.train import fast_edges, out_of_memory
-from thinwire.train.checkpoint import checkpoint_part, weights
 from thinwire.train.images import Encoding, encode_images
 from thinwire.train.place import RankPlace
 from thinwire.train.replicas import Groups, Replicas, create_groups

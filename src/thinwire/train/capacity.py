@@ -8,15 +8,15 @@ from __future__ import annotations
 
 from thinwire import ranks
 from thinwire.config.config import Config
-from thinwire.config.run_info import RunInfo
 from thinwire.data.rules import switches
 from thinwire.planning.estimate.cache_room import CacheRoom, FreeSpace, Holder
 from thinwire.planning.estimate.storage import Allowance
 from thinwire.planning.measure.free_space import gather_spaces, measure_free_space
 from thinwire.planning.resolve.budgets import is_caching_budget
+from thinwire.runs.run_folder import RunFolder
+from thinwire.runs.run_info import RunInfo
 from thinwire.tasks.base import Model, list_stages
 from thinwire.tasks.batches import Samples
-from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.train.place import RankPlace
 
 

@@ -8,16 +8,16 @@ from typing import Any
 from rich.console import Console
 
 from thinwire import ranks
-from thinwire.config.run_info import RunInfo
-from thinwire.config.stored_run import StoredRun
+from thinwire.runs.checkpoint import checkpoint_part
+from thinwire.runs.checkpoint.latest import find_checkpoint, shards_per_replica
+from thinwire.runs.metrics import replace_non_finite
+from thinwire.runs.run_folder import RunFolder
+from thinwire.runs.run_info import RunInfo
+from thinwire.runs.stored_run import StoredRun
 from thinwire.train.bad_steps import BadSteps
 from thinwire.train.build import Run
-from thinwire.train.checkpoint import checkpoint_part
 from thinwire.train.checkpoint.checkpoints import Checkpoints
-from thinwire.train.checkpoint.latest import find_checkpoint, shards_per_replica
-from thinwire.train.checkpoint.metrics import replace_non_finite
 from thinwire.train.checkpoint.resume import load_weights
-from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.train.evaluation import evaluate_splits
 from thinwire.train.examples import BeforeAfterAnswers
 from thinwire.train.report.journal import Journal

@@ -14,8 +14,8 @@ import torch
 
 from thinwire.data_parallel import ReplicaGroup
 from thinwire.data_parallel.averager import hash_tensors
+from thinwire.runs.checkpoint import weights
 from thinwire.train.build import Run, share_emulated_link
-from thinwire.train.checkpoint import weights
 from thinwire.train.place import Roster
 from thinwire.utils.errors import LinkError
 

@@ -10,15 +10,15 @@ from typing import Any
 
 from rich.console import Console
 
-from thinwire.config.run_info import RunInfo
 from thinwire.models import TextGenerator
 from thinwire.models.tracing.caches import describe_missing_cache
+from thinwire.runs import run_folder
+from thinwire.runs.run_info import RunInfo
 from thinwire.tasks.pretrained.chats.asking import Asker
 from thinwire.tasks.pretrained.texts import Texts
 from thinwire.tasks.replies import ReplyReader
 from thinwire.train.answering import Answerer, iter_replies, why_cannot_generate
 from thinwire.train.build import Run
-from thinwire.train.checkpoint import run_folder
 from thinwire.train.evaluation import evaluate, try_float16
 from thinwire.utils.console.screen import say, waiting
 from thinwire.utils.console.words import counted

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Sequence
 
 from thinwire import ranks
 from thinwire.config.config import Config
+from thinwire.runs.checkpoint import weights
 from thinwire.tasks.base import INITIAL_PREFIX
 from thinwire.train.build import Run
-from thinwire.train.checkpoint import weights
 
 
 def load_initial_adapter(run: Run) -> None:

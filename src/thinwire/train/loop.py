@@ -19,6 +19,7 @@ from rich.console import Console
 
 from thinwire.config.config import ResolvedConfig, TrainConfig
 from thinwire.planning.resolve.traffic import keeps_shards_in_sync
+from thinwire.runs.run_folder import RunFolder
 from thinwire.tasks.base import Data
 from thinwire.train import elastic
 from thinwire.train.auto.automatic import (
@@ -35,7 +36,6 @@ from thinwire.train.base_probe import probe_base
 from thinwire.train.build import Run
 from thinwire.train.checkpoint.checkpoints import Checkpoints
 from thinwire.train.checkpoint.run_data import record_data
-from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.train.checkpoint.stop import Stop, Stopped
 from thinwire.train.conclusion import finish_run
 from thinwire.train.evaluation import evaluate

@@ -9,16 +9,16 @@ from functools import partial
 from rich.console import Console
 
 from thinwire.config.config import ResolvedConfig
-from thinwire.config.run_info import RunInfo
 from thinwire.planning.estimate import memory, storage
+from thinwire.runs.checkpoint import checkpoint_part
+from thinwire.runs.run_folder import RunFolder
+from thinwire.runs.run_info import RunInfo
 from thinwire.tasks.base import Data, Model
 from thinwire.tasks.batches import Samples
 from thinwire.train import elastic
 from thinwire.train.build import Run, build_run
 from thinwire.train.capacity import settle_allowance
-from thinwire.train.checkpoint import checkpoint_part
 from thinwire.train.checkpoint.resume import ResumedProgress, resume_run
-from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.train.first_weights import load_initial_adapter
 from thinwire.train.place import RankPlace
 from thinwire.train.report import machine_table

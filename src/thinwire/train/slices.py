@@ -22,8 +22,8 @@ from thinwire.data_parallel.synchronize import broadcast
 from thinwire.model_parallel.collective import RAW, Collective
 from thinwire.model_parallel.tensor import FORWARD, TensorGroup
 from thinwire.planning.resolve.traffic import tensor_parallel_codecs
+from thinwire.runs.checkpoint.weights import Entry
 from thinwire.tasks.base import ShardedLayer
-from thinwire.train.checkpoint.weights import Entry
 
 Entries = Mapping[str, Entry]
 

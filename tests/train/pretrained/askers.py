@@ -9,7 +9,7 @@ from pathlib import Path
 import tokenizers
 import transformers
 
-from thinwire.config.chat_setup import ChatSetup
+from thinwire.runs.chat_setup import ChatSetup
 from thinwire.tasks.pretrained.chats.asking import Asker
 from thinwire.tasks.pretrained.tokens import Tokenizer
 

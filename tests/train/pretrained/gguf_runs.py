@@ -15,7 +15,8 @@ from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers, proce
 
 from tests.models import todays
 from thinwire.cli.train import read_arguments
-from thinwire.tasks.pretrained.exports import exporting, kept_files
+from thinwire.export import pretrained
+from thinwire.tasks.pretrained.base_model import kept_files
 from thinwire.tasks.pretrained.model import Pretrained
 
 TEXTS = [
@@ -181,10 +182,10 @@ class Run:
         (out := self.home / f"{form}-{dtype}{'-held' * as_held}").mkdir()
         if not form.startswith("gguf"):
             stored_as = torch.bfloat16 if dtype == "bf16" else None
-            exporting.export_run(
+            pretrained.export_run(
                 self.config, self.weights, form, self.folder, out, stored_as, as_held
             )
             return out
-        exporting.check_gguf_exportable(self.config, form, self.folder, dtype)
-        exporting.export_gguf(self.config, self.weights, form, self.folder, out, dtype, as_held)
+        pretrained.check_gguf_exportable(self.config, form, self.folder, dtype)
+        pretrained.export_gguf(self.config, self.weights, form, self.folder, out, dtype, as_held)
         return next(out.glob("*.gguf"))

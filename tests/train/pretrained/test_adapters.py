@@ -16,8 +16,9 @@ from tests.models import saved
 from tests.models.families import tokens
 from thinwire.cli.train import read_arguments
 from thinwire.config.config import ConfigError
+from thinwire.export import pretrained
 from thinwire.tasks.pretrained.adapters import add_adapters
-from thinwire.tasks.pretrained.exports import exporting, kept_files
+from thinwire.tasks.pretrained.base_model import kept_files
 from thinwire.tasks.pretrained.model import Pretrained
 
 # PEFT warns when it loads a base whose folder has the adapter too.
@@ -73,7 +74,7 @@ class Run:
 
     def export(self, form: str) -> str:
         (out := self.home / form).mkdir()
-        exporting.export_run(self.config, self.weights, form, self.home / "run", out)
+        pretrained.export_run(self.config, self.weights, form, self.home / "run", out)
         return str(out)
 
     def check(self, model: Any) -> None:

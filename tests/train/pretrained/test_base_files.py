@@ -18,7 +18,7 @@ from tests import hubs
 from tests.models import saved
 from tests.train.pretrained.test_adapters import CLASSES, Run, base
 from thinwire.config.config import ConfigError
-from thinwire.train.jobs import publish
+from thinwire.export import publish
 
 
 def read(path: Path) -> Any:

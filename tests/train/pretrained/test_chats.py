@@ -11,10 +11,11 @@ import pytest
 import tokenizers
 import transformers
 
-from thinwire.config import by_name, chat_template, out_folder, resumed_settings
+from thinwire.config import by_name, chat_template
 from thinwire.config.config import ConfigError
 from thinwire.data import conversations
 from thinwire.data.record import Record
+from thinwire.runs import out_folder, resumed_settings
 from thinwire.tasks.pretrained.tokens import Tokenizer
 
 PLAIN = (

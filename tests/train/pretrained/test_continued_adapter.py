@@ -19,9 +19,10 @@ from tests.train.pretrained.finetuning import (
     tuned,
 )
 from thinwire.cli.arguments import merge_settings
-from thinwire.config import adapter_config, by_name, chat_setup
+from thinwire.config import by_name
 from thinwire.config.config import ConfigError
-from thinwire.config.run_info import RunInfo
+from thinwire.runs import adapter_config, chat_setup
+from thinwire.runs.run_info import RunInfo
 from thinwire.tasks.pretrained import continued_adapter
 
 #: The first step has all chats, so that its loss is that of the adapter as it was given.

@@ -10,7 +10,7 @@ from tests import hubs
 from tests.models import saved
 from tests.train.pretrained.gguf_runs import save_todays_base
 from tests.train.pretrained.test_adapters import Run
-from thinwire.tasks.pretrained.exports import exporting
+from thinwire.export import pretrained
 from thinwire.utils.console.errors import NoSpaceError
 
 MODEL = "--model.path=somebody/model"
@@ -22,20 +22,20 @@ def count_bytes(folder):
 
 
 def export_hf(run, out):
-    exporting.export_run(run.config, run.weights, "hf", run.home / "run", out)
+    pretrained.export_run(run.config, run.weights, "hf", run.home / "run", out)
 
 
 def export_for_the_converter(run, out):
-    exporting.export_run(run.config, run.weights, "hf", run.home / "run", out, converted_bits=16)
+    pretrained.export_run(run.config, run.weights, "hf", run.home / "run", out, converted_bits=16)
     (out / "converted").write_bytes(bytes((out / "model.safetensors").stat().st_size // 2))
 
 
 def export_gguf(run, out):
-    exporting.export_gguf(run.config, run.weights, "gguf", run.home / "run", out, "q8_0")
+    pretrained.export_gguf(run.config, run.weights, "gguf", run.home / "run", out, "q8_0")
 
 
 def export_adapter(run, out):
-    exporting.export_run(run.config, run.weights, "adapter", run.home / "run", out)
+    pretrained.export_run(run.config, run.weights, "adapter", run.home / "run", out)
 
 
 @pytest.mark.long_except("export_hf")

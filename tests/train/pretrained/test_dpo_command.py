@@ -20,9 +20,10 @@ from tests.train.pretrained.finetuning import (
 from tests.train.pretrained.test_continued_adapter import save_adapter
 from thinwire.cli import main
 from thinwire.cli.finetune_line import split_model_and_data
-from thinwire.config import adapter_config, by_name
+from thinwire.config import by_name
 from thinwire.config.config import ConfigError
 from thinwire.planning.resolve.resolve import resolve
+from thinwire.runs import adapter_config
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 

@@ -15,7 +15,7 @@ from tests.forks import done
 from tests.models import saved
 from tests.train.one_process import evaluate, summary_of
 from thinwire.config.config import ConfigError
-from thinwire.train.jobs import evaluate as job
+from thinwire.evaluate import evaluate as job
 
 
 def write_chats(path, count, length):

@@ -14,11 +14,11 @@ from tests.train.pretrained.test_eval_compares import finetune, load, loss_of, w
 from tests.train.pretrained.test_eval_compares import folder as folder
 from thinwire.cli import eval_runs
 from thinwire.config.config import ConfigError
-from thinwire.config.held_out import HELD_OUT
-from thinwire.config.kept_samples import KEPT_SAMPLES
 from thinwire.models import loading
 from thinwire.models.stored_weights import StoredWeights
-from thinwire.train.report.stored_scores import SCORES, read_scores
+from thinwire.runs.held_out import HELD_OUT
+from thinwire.runs.kept_samples import KEPT_SAMPLES
+from thinwire.runs.stored_scores import SCORES, read_scores
 
 
 @pytest.fixture(scope="module")

@@ -10,7 +10,7 @@ import torch
 from tests.models import saved
 from tests.models.families import CLASSIFIERS, FAMILIES, tokens
 from thinwire.cli.train import read_arguments
-from thinwire.tasks.pretrained.exports import exporting
+from thinwire.export import pretrained
 from thinwire.tasks.pretrained.model import Pretrained
 
 
@@ -36,7 +36,7 @@ def test_an_exported_model_has_the_logits_of_its_stages(name: str, tmp_path: Pat
             x = stage.eval()(x)
     (tmp_path / "out").mkdir()
     weights = {key: tensor.detach() for key, tensor in tensors.items()}
-    exporting.export_run(config, weights, "hf", tmp_path, tmp_path / "out")
+    pretrained.export_run(config, weights, "hf", tmp_path, tmp_path / "out")
     found = getattr(transformers, name).from_pretrained(tmp_path / "out").eval()
     with torch.no_grad():
         assert torch.equal(found(tokens(2)).logits, x)

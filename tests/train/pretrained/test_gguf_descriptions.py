@@ -16,9 +16,9 @@ from thinwire.tasks.pretrained.chats.rendering import ChatTemplate
 
 gguf = pytest.importorskip("gguf")
 
-from thinwire.tasks.pretrained.gguf.architecture import GgufConverter  # noqa: E402
-from thinwire.tasks.pretrained.gguf.families import build_converter  # noqa: E402
-from thinwire.tasks.pretrained.gguf.vocabulary import Vocabulary  # noqa: E402
+from thinwire.export.gguf.architecture import GgufConverter  # noqa: E402
+from thinwire.export.gguf.families import build_converter  # noqa: E402
+from thinwire.export.gguf.vocabulary import Vocabulary  # noqa: E402
 
 SIZES = {
     "hidden_size": 32,

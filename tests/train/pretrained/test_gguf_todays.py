@@ -19,9 +19,9 @@ from tests.train.pretrained.gguf_runs import (
     save_todays_base,
 )
 from thinwire.config.config import ConfigError
-from thinwire.tasks.pretrained.gguf import tensors
-from thinwire.tasks.pretrained.gguf.families import build_converter
-from thinwire.tasks.pretrained.gguf.server_defaults import pin_templates
+from thinwire.export.gguf import tensors
+from thinwire.export.gguf.families import build_converter
+from thinwire.export.gguf.server_defaults import pin_templates
 
 QUESTION = [{"role": "user", "content": "a"}]
 

@@ -9,9 +9,9 @@ import transformers
 
 from tests.train.pretrained.gguf_runs import Run, save_base, save_mxfp4_base
 from thinwire.config.config import QUANTIZED, ConfigError
-from thinwire.tasks.pretrained.exports.exporting import estimate_gguf_sizes
+from thinwire.export import export
+from thinwire.export.pretrained import estimate_gguf_sizes
 from thinwire.tasks.pretrained.model import Pretrained
-from thinwire.train.jobs import export
 
 IDS = torch.arange(5, 45).view(2, 20)
 LORA = ("--lora.rank=2", "--lora.targets=all-linear")

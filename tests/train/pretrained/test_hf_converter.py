@@ -4,9 +4,9 @@ import pytest
 
 from tests.train.pretrained.exported_runs import export, train_on_chats
 from tests.train.pretrained.gguf_runs import Run, save_base
-from thinwire.config import resumed_settings
 from thinwire.config.config import ConfigError
-from thinwire.tasks.pretrained.exports import exporting
+from thinwire.export import pretrained
+from thinwire.runs import resumed_settings
 
 pytestmark = pytest.mark.long
 CONVERTER = """#!/usr/bin/env python3
@@ -74,7 +74,7 @@ def test_a_narrow_type_is_quantized_afterwards(run):
 def test_what_is_missing_is_said_before_a_merge(known, dtype, message, run, monkeypatch):
     if known:
         install(run, known=known)
-    monkeypatch.delattr(exporting, "export_run")
+    monkeypatch.delattr(pretrained, "export_run")
     with pytest.raises(ConfigError, match=message):
         export(run, "gguf", f"--dtype={dtype}")
 
@@ -90,12 +90,12 @@ def test_the_merged_model_is_kept_if_there_is_no_file(action, run):
 
 def test_a_line_says_before_training_that_an_option_rules_gguf_out(tmp_path):
     save_base(tmp_path, hidden_act="relu")
-    line = exporting.describe_gguf_export(Run(tmp_path).config)
+    line = pretrained.describe_gguf_export(Run(tmp_path).config)
     assert line.startswith("note: there will be no GGUF export")
 
 
 def test_a_line_says_before_training_whether_the_converter_is_there(run):
     config = resumed_settings.load_to_evaluate(run, {})
-    assert exporting.describe_gguf_export(config).endswith("which is not on PATH")
+    assert pretrained.describe_gguf_export(config).endswith("which is not on PATH")
     install(run)
-    assert "will call" in exporting.describe_gguf_export(config)
+    assert "will call" in pretrained.describe_gguf_export(config)

@@ -11,15 +11,15 @@ from tests.models import saved, todays
 from tests.train import one_process
 from tests.train.pretrained.test_microbatches import IN_MEMORY, positions_counted, text
 from thinwire.cli.train import parse_train_args
-from thinwire.config import resumed_settings
+from thinwire.export.export import export_run
 from thinwire.planning.resolve.resolve import resolve
+from thinwire.runs import resumed_settings
+from thinwire.runs.metrics import read_metrics
 from thinwire.tasks.base import IGNORED
 from thinwire.tasks.batches import Batch, SampleLengths
 from thinwire.tasks.microbatches import Microbatching, PrefixSharing
 from thinwire.tasks.registry import task_of
 from thinwire.tasks.shared_prefixes import choose_prefixes, match_prefixes
-from thinwire.train.checkpoint.metrics import read_metrics
-from thinwire.train.jobs.export import export_run
 from thinwire.train.report import details
 
 TEMPLATE = (

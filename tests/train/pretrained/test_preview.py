@@ -13,10 +13,10 @@ from tests.models import saved
 from tests.train.pretrained import test_seq2seq
 from thinwire.cli.train import read_arguments
 from thinwire.data import large
+from thinwire.jobs.preview import build_data_preview
 from thinwire.planning.resolve.choosing import choose_defaults
 from thinwire.planning.resolve.consistency import complete_config
 from thinwire.tasks.registry import task_of
-from thinwire.train.jobs.preview import build_data_preview
 
 TEXTS = saved.texts(12)
 

@@ -18,8 +18,8 @@ from tests.train.pretrained.test_preferences import options_of
 from tests.train.pretrained.test_prefixes import losses, options, write_chats
 from thinwire.models.block_order import RecordedStage
 from thinwire.pipeline.link import LinkReceiver
+from thinwire.runs.metrics import read_metrics
 from thinwire.train import base_probe, probe
-from thinwire.train.checkpoint.metrics import read_metrics
 from thinwire.train.link_harm import LinkHarm
 from thinwire.train.link_probes import list_probed_steps
 from thinwire.train.probe import Probe

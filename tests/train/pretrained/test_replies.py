@@ -15,14 +15,15 @@ from tests.models import todays
 from tests.train.pretrained import askers
 from thinwire.config import by_name
 from thinwire.config.requests import GenerateRequest
+from thinwire.evaluate import exact_match
+from thinwire.generate import conversation, generate
+from thinwire.generate.reply_printer import ReplyPrinter
 from thinwire.models import TextGenerator, Token
 from thinwire.tasks.pretrained.chats.chat_setup import load_chat_setup
 from thinwire.tasks.pretrained.generation import PretrainedGeneration
 from thinwire.tasks.pretrained.prompts import Prompt
 from thinwire.tasks.replies import Reply, ReplyReader
-from thinwire.train import exact_match, examples
-from thinwire.train.jobs import conversation, generate
-from thinwire.utils.console.reply_printer import ReplyPrinter
+from thinwire.train import examples
 
 NAMES = sorted(path.stem for path in askers.TEMPLATES.glob("*.jinja"))
 QUESTION = {"role": "user", "content": "Where to?"}

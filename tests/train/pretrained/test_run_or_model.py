@@ -18,7 +18,7 @@ from thinwire.cli.export import parse_export_args
 from thinwire.cli.finetune_line import add_model_and_data
 from thinwire.cli.stand_in import open_as_run
 from thinwire.cli.train import parse_train_args
-from thinwire.config.stored_run import StoredRun
+from thinwire.runs.stored_run import StoredRun
 
 QUESTION = "one two"
 ASK = [QUESTION, "--chat", f"--tokens={TOKENS}", "--json"]

@@ -15,7 +15,7 @@ from tests.chaos import Cluster
 from tests.train.pretrained import marked
 from tests.train.pretrained.marked import MARKS
 from thinwire.config.config import ConfigError
-from thinwire.config.kept_samples import KEPT_SAMPLES, OWNED, SAMPLES
+from thinwire.runs.kept_samples import KEPT_SAMPLES, OWNED, SAMPLES
 from thinwire.tasks.pretrained import sample_file, texts, validation
 from thinwire.utils import array_file
 

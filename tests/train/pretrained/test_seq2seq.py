@@ -12,10 +12,10 @@ import torch
 from tests.models import saved
 from thinwire.cli.train import read_arguments
 from thinwire.config.config import ConfigError
+from thinwire.export import pretrained
 from thinwire.models.generate.messages import Sampling
 from thinwire.planning.resolve.consistency import complete_config
 from thinwire.tasks.base import IGNORED
-from thinwire.tasks.pretrained.exports import exporting
 from thinwire.tasks.registry import task_of
 
 _LAYERS: dict[str, dict[str, Any]] = {
@@ -110,7 +110,7 @@ def test_the_loss_is_that_of_transformers_and_the_export_answers(name: str, tmp_
     weights = {name: tensor.detach() for name, tensor in whole.named_tensors(stages).items()}
     (tmp_path / "run").mkdir()
     task.save_base_files(config, data, tmp_path / "run")
-    exporting.export_run(config, weights, "hf", tmp_path / "run", tmp_path / "out")
+    pretrained.export_run(config, weights, "hf", tmp_path / "run", tmp_path / "out")
     found = getattr(transformers, name).from_pretrained(tmp_path / "out").eval()
     with torch.no_grad():
         torch.testing.assert_close(
@@ -181,7 +181,7 @@ def test_a_head_of_its_own_stays_one(tmp_path: Path) -> None:
     assert not torch.equal(weights["lm_head.weight"], weights["shared.weight"])
     (tmp_path / "run").mkdir()
     task.save_base_files(config, data, tmp_path / "run")
-    exporting.export_run(config, weights, "hf", tmp_path / "run", tmp_path / "out")
+    pretrained.export_run(config, weights, "hf", tmp_path / "run", tmp_path / "out")
     x, labels = torch.tensor([[5, 6, 7]]), torch.tensor([[8, 9]])
     exported, first = (
         transformers.T5ForConditionalGeneration.from_pretrained(folder).eval()

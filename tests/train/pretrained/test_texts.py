@@ -13,10 +13,10 @@ import transformers
 
 from tests.models import saved
 from thinwire.cli.train import read_arguments
-from thinwire.config import stored_settings
 from thinwire.config.config import Config, ConfigError
 from thinwire.data.records import Record
 from thinwire.planning.resolve.consistency import complete_config
+from thinwire.runs import stored_settings
 from thinwire.tasks.base import IGNORED
 from thinwire.tasks.batches import Samples
 from thinwire.tasks.pretrained.meta_model import read_max_positions

@@ -22,10 +22,12 @@ from tests.train.pretrained.test_chats import (
     saved,
     tokens,
 )
-from thinwire.config import by_name, chat_template, resumed_settings
+from thinwire.config import by_name, chat_template
 from thinwire.config.config import ConfigError
 from thinwire.data.conversations import add_template_arguments
 from thinwire.data.record import Record, RecordList
+from thinwire.runs import resumed_settings
+from thinwire.tasks.pretrained.base_model import base_files
 from thinwire.tasks.pretrained.chats.chat_setup import load_chat_setup
 from thinwire.tasks.pretrained.chats.checks import (
     Asking,
@@ -34,7 +36,6 @@ from thinwire.tasks.pretrained.chats.checks import (
     list_dropped_thoughts,
 )
 from thinwire.tasks.pretrained.chats.template_defaults import add_defaults, read_defaults
-from thinwire.tasks.pretrained.exports import base_files
 from thinwire.tasks.pretrained.prompts import extract_prompt
 from thinwire.tasks.pretrained.tokens import Tokenizer
 

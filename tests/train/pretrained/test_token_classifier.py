@@ -10,10 +10,10 @@ import torch
 from tests.models import saved
 from tests.models.families import configured
 from thinwire.cli.train import read_arguments
+from thinwire.export import pretrained
 from thinwire.planning.resolve.consistency import complete_config
 from thinwire.tasks.base import IGNORED
 from thinwire.tasks.pretrained.entities import EntityLoss, extract_entities
-from thinwire.tasks.pretrained.exports import exporting
 from thinwire.tasks.registry import task_of
 
 TAGS = ["O", "B-COLOUR", "I-COLOUR"]
@@ -83,7 +83,7 @@ def test_it_learns_tags_in_stages_and_is_exported_with_their_names(tmp_path: Pat
     weights = {name: tensor.detach() for name, tensor in whole.named_tensors(stages).items()}
     (tmp_path / "run").mkdir()
     task.save_base_files(config, found, tmp_path / "run")
-    exporting.export_run(config, weights, "hf", tmp_path / "run", tmp_path / "out")
+    pretrained.export_run(config, weights, "hf", tmp_path / "run", tmp_path / "out")
     tell = transformers.pipeline(
         "token-classification", str(tmp_path / "out"), aggregation_strategy="simple"
     )

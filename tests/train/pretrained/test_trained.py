@@ -12,8 +12,8 @@ from safetensors.torch import load_file, save_file
 
 from tests.train.pretrained.test_adapters import EXPERTS, Run, base
 from thinwire.config.config import ConfigError
+from thinwire.export import pretrained
 from thinwire.models.stored_weights import StoredWeights
-from thinwire.tasks.pretrained.exports import exporting
 
 MIXTURE = "Qwen3MoeForCausalLM"
 
@@ -33,14 +33,16 @@ def test_a_merge_has_the_tensors_of_merge_and_unload(name, settings, option, dty
     merged = peft.PeftModel.from_pretrained(model, run.export("adapter")).merge_and_unload()
     merged.to(dtype).save_pretrained(tmp_path / "expected")
     (tmp_path / "found").mkdir()
-    exporting.export_run(run.config, run.weights, "hf", tmp_path / "run", tmp_path / "found", dtype)
+    pretrained.export_run(
+        run.config, run.weights, "hf", tmp_path / "run", tmp_path / "found", dtype
+    )
     found, expected = (load_file(tmp_path / n / "model.safetensors") for n in ("found", "expected"))
     torch.testing.assert_close(found, expected, atol=0, rtol=0)
     assert transformers.AutoConfig.from_pretrained(tmp_path / "found").dtype == merged.dtype
 
 
 def test_a_large_model_is_written_in_shards(tmp_path, monkeypatch):
-    monkeypatch.setattr(exporting, "_SHARD_BYTES", 10_000)
+    monkeypatch.setattr(pretrained, "_SHARD_BYTES", 10_000)
     base(tmp_path)
     out = Path((run := Run(tmp_path)).export("hf"))
     assert len([*out.glob("model-*-of-*.safetensors")]) > 1

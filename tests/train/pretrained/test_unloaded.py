@@ -10,7 +10,7 @@ from safetensors.torch import load_file, save_file
 
 from tests.models import todays
 from tests.train.pretrained.gguf_runs import Run, save_base
-from thinwire.tasks.pretrained.exports import exporting
+from thinwire.export import pretrained
 
 LORA = ("--lora.rank=2", "--lora.targets=q_proj")
 MTP = {"mtp.fc.weight": torch.arange(8.0).view(2, 4) / 3}
@@ -50,7 +50,9 @@ def test_they_get_the_type_of_the_export_and_a_tied_head_is_not_among_them(tmp_p
     constants = {"masked_bias": torch.tensor(-1e9), "mask": torch.ones(2, dtype=torch.bool)}
     extend_base(tmp_path, MTP | constants | {"lm_head.weight": model.lm_head.weight.detach()})
     run = Run(tmp_path)
-    exporting.export_run(run.config, run.weights, "hf", run.folder, tmp_path / "out", torch.float16)
+    pretrained.export_run(
+        run.config, run.weights, "hf", run.folder, tmp_path / "out", torch.float16
+    )
     found, _ = read_export(tmp_path / "out")
     assert "lm_head.weight" not in found
     expected = constants | {name: x.half() for name, x in MTP.items()}

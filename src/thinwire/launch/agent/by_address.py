@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from thinwire.config import by_name, kept_data, plugins
+from thinwire.config import by_name, plugins
 from thinwire.config.address import MeetingPoint, find_address, is_here, parse
 from thinwire.config.config import Config, ConfigError, ResolvedConfig
 from thinwire.config.requests import DoctorRequest, Request, as_json
@@ -32,6 +32,7 @@ from thinwire.launch.protocol.conversation import SILENT_S, TICK_S
 from thinwire.network import interfaces
 from thinwire.network.tls import dialling, sockets
 from thinwire.network.tls.key import Key
+from thinwire.runs import kept_data
 from thinwire.utils.background import Background
 from thinwire.utils.console import outcome
 from thinwire.utils.console.errors import blame
@@ -192,7 +193,7 @@ class _PeerAgent(Agent):
             yield f"plugins on {offer['host']} and {offer['name']} differ; give all the same"
 
     def _checkpointed_ranks(self) -> set[int]:
-        from thinwire.train.checkpoint.checkpoint_part import rank_folders
+        from thinwire.runs.checkpoint.checkpoint_part import rank_folders
 
         folders = [self._job.folder, self.config.checkpoint.dir] if self._job.folder else []
         return {rank for folder in folders if folder for rank in rank_folders(Path(folder))}
@@ -203,7 +204,8 @@ class _PeerAgent(Agent):
             self.task = sockets.spawn(self._start_ranks(orders))
 
     async def _start_ranks(self, orders: dict[str, Any]) -> None:
-        from thinwire.train.checkpoint import run_data, run_folder
+        from thinwire.runs import run_folder
+        from thinwire.train.checkpoint import run_data
 
         _, folder, request, workers, _ = self._job
         is_new = folder is None and request is None

@@ -10,11 +10,10 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from pathlib import Path, PureWindowsPath
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from thinwire.config import by_name, kept_data
+from thinwire.config import by_name
 from thinwire.config.address import find_address
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.paths import check_paths
-from thinwire.config.stored_run import StoredRun
 from thinwire.data.files import expand_glob
 from thinwire.launch.agent import leftovers, versions
 from thinwire.launch.agent.agent import Agent
@@ -28,7 +27,9 @@ from thinwire.launch.transfer import inputs, receiving
 from thinwire.network.tls.key import Key
 from thinwire.network.tls.sockets import Address
 from thinwire.planning.resolve import device
-from thinwire.train.checkpoint.joined_folder import JoinedFolders
+from thinwire.runs import kept_data
+from thinwire.runs.joined_folder import JoinedFolders
+from thinwire.runs.stored_run import StoredRun
 from thinwire.utils import foreign_code, hub_requests
 from thinwire.utils.awake import WakeLock
 from thinwire.utils.background import Background
@@ -249,7 +250,7 @@ class Guest(Agent):
 
     def _list_own_shard_folders(self, root: Path) -> list[Path]:
         """Return the folders of this run's ranks in ``checkpoint.dir``, which may have others."""
-        from thinwire.train.checkpoint.checkpoint_part import iter_shards, rank_folders
+        from thinwire.runs.checkpoint.checkpoint_part import iter_shards, rank_folders
 
         if root.resolve().is_relative_to(self.folder.resolve()):
             return []

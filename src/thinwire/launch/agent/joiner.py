@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 
 from thinwire.config import by_name
 from thinwire.config.requests import ArrangeRequest, from_json
-from thinwire.config.run_info import RunInfo
 from thinwire.launch.agent.environment import Environment
 from thinwire.launch.agent.shard_holder import ShardHolder
 from thinwire.launch.failures import Failure
@@ -30,7 +29,8 @@ from thinwire.network.tls.key import Key
 from thinwire.network.tls.node import QUIET_S
 from thinwire.network.tls.sockets import Address, reason, spawn
 from thinwire.planning.arrange.report import format_duration
-from thinwire.train.checkpoint.run_folder import check_checkpoint_dir
+from thinwire.runs.run_folder import check_checkpoint_dir
+from thinwire.runs.run_info import RunInfo
 from thinwire.train.checkpoint.stop import Stopped
 from thinwire.utils.console import status_line
 from thinwire.utils.console.bar import Bar

@@ -7,9 +7,9 @@ import os
 import sys
 from pathlib import Path
 
-from thinwire.config.stored_run import KEY_FILE
 from thinwire.launch.pairing import pairs
 from thinwire.network.tls.key import KEY_VARIABLE, Key, is_weak
+from thinwire.runs.stored_run import KEY_FILE
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.screen import notify
 

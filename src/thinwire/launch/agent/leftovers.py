@@ -15,10 +15,10 @@ import sys
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
-from thinwire.config.stored_run import CLAIM
 from thinwire.launch.job import Source
 from thinwire.launch.protocol.conversation import partial_path
 from thinwire.launch.transfer.inputs import RECEIVED, SAMPLES_SOURCE, download_dir, expected_files
+from thinwire.runs.stored_run import CLAIM
 from thinwire.utils.console.words import listed, shell_line
 from thinwire.utils.lock import LOCK_FILE, FolderInUseError, FolderLock, is_held
 from thinwire.utils.units import bytes_text

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from thinwire.config import by_name, kept_data, out_folder
+from thinwire.config import by_name
 from thinwire.config.address import MeetingPoint, parse
 from thinwire.config.choices import Arrangement
 from thinwire.config.config import CAUSAL, KINDS, PRETRAINED, Config, ConfigError, ResolvedConfig
@@ -22,8 +22,6 @@ from thinwire.config.requests import (
     StoredRunRequest,
     as_json,
 )
-from thinwire.config.run_info import RunInfo
-from thinwire.config.stored_run import KEY_FILE, StoredRun
 from thinwire.launch import preparing
 from thinwire.launch.agent import keys
 from thinwire.launch.agent.environment import Environment, preload_and_check
@@ -49,6 +47,9 @@ from thinwire.network.tls.tickets import Way
 from thinwire.planning.arrange.rearranging import Rearranging, add_resume, make_home
 from thinwire.planning.resolve import device
 from thinwire.planning.resolve.resolve import Launcher, resolve
+from thinwire.runs import kept_data, out_folder
+from thinwire.runs.run_info import RunInfo
+from thinwire.runs.stored_run import KEY_FILE, StoredRun
 from thinwire.tasks.base import Data, share_models
 from thinwire.utils import running
 from thinwire.utils.console.screen import console, has_calm_screen, notify, waiting
@@ -163,7 +164,7 @@ def prepare_run(config: Config, request: StartRequest, key: Key, fields: dict[st
     """Make the run's offer of its inputs' ``fields``, and its folder if it needs a new one."""
     from thinwire.launch.coordinator.start import Setup
     from thinwire.launch.coordinator.totals import TrafficTotals
-    from thinwire.train.checkpoint import run_folder
+    from thinwire.runs import run_folder
 
     offer, stages = _build_offer(fields, request)
     if request.stored_job and request.resume:  # By these, the others find their run folders.
@@ -362,7 +363,7 @@ def _make_relay_reporter(point: MeetingPoint) -> Callable[[OSError | None], None
 
 def _save_connection_options(folder: Path, request: StartRequest) -> None:
     """Save how the machines connect, so that a resumed run needs neither options nor the token."""
-    from thinwire.train.checkpoint import run_folder
+    from thinwire.runs import run_folder
 
     # An empty --send is stored too, or finetune would resume with its default, which sends files.
     options = {"send": ""} | _connection_options(request)
@@ -374,7 +375,7 @@ def _save_connection_options(folder: Path, request: StartRequest) -> None:
 
 def load_relay_token(folder: Path | None, via: str) -> str:
     """Return the token that the run in ``folder`` or a pair has kept for a relay, or else ""."""
-    from thinwire.train.checkpoint import run_folder
+    from thinwire.runs import run_folder
 
     relay = _normalize_relay(via)
     if folder is not None:
@@ -423,8 +424,8 @@ def _build_offer(
 
 def _check_stored_job(config: Config, job: StoredRunRequest, folder: Path, scratch: Path) -> Config:
     """Check a stored run before another machine fetches weights in vain; returns its settings."""
-    from thinwire.train.jobs.evaluate import prepare_evaluation
-    from thinwire.train.jobs.generate import encode_image_prompt, prepare_generation
+    from thinwire.evaluate.evaluate import prepare_evaluation
+    from thinwire.generate.generate import encode_image_prompt, prepare_generation
 
     if isinstance(job, EvalRequest):
         return prepare_evaluation(config, folder, scratch)

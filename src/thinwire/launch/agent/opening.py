@@ -20,7 +20,6 @@ from thinwire.config.config import ConfigError, LinkConfig
 from thinwire.config.given import Given
 from thinwire.config.quantities import get_ports
 from thinwire.config.requests import ArrangeRequest, EvalRequest, StoredRunRequest
-from thinwire.config.run_info import RunInfo
 from thinwire.launch.pairing import choosing, pairs
 from thinwire.launch.pairing.pairs import Pair
 from thinwire.launch.pairing.reception import Invitation, find_employer
@@ -29,6 +28,7 @@ from thinwire.network import interfaces
 from thinwire.network.tls import sockets
 from thinwire.network.tls.key import Key
 from thinwire.planning.arrange.rearranging import Rearranging
+from thinwire.runs.run_info import RunInfo
 from thinwire.utils import running
 from thinwire.utils.console.screen import has_calm_screen, notify
 from thinwire.utils.console.words import counted, listed

@@ -7,15 +7,15 @@ import contextlib
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from thinwire.config.stored_run import StoredRun
 from thinwire.launch.agent.guest import Guest
 from thinwire.network.tls.sockets import spawn
+from thinwire.runs.stored_run import StoredRun
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console
 from thinwire.utils.console.words import one_line, shell_line
 
 if TYPE_CHECKING:
-    from thinwire.train.checkpoint.reachable import ShardId
+    from thinwire.runs.checkpoint.reachable import ShardId
 
 
 class ShardHolder(Guest):
@@ -25,8 +25,8 @@ class ShardHolder(Guest):
 
     def list_shards(self) -> dict[ShardId, Path]:
         """Return the folders of the run's checkpoint shards here that can be trained from."""
-        from thinwire.train.checkpoint import checkpoint_part
-        from thinwire.train.checkpoint.reachable import ShardId
+        from thinwire.runs.checkpoint import checkpoint_part
+        from thinwire.runs.checkpoint.reachable import ShardId
 
         return {
             ShardId(rank, shard.manifest["step"], shard.manifest["attempt"]): shard.folder
@@ -45,7 +45,7 @@ class ShardHolder(Guest):
 
         Return the size of each file.
         """
-        from thinwire.train.checkpoint.checkpoint_part import HELD
+        from thinwire.runs.checkpoint.checkpoint_part import HELD
 
         sizes: dict[str, int] = {}
         for shard, folder in self.list_shards().items():
@@ -61,7 +61,7 @@ class ShardHolder(Guest):
         return sizes
 
     def on_release(self) -> None:
-        from thinwire.train.checkpoint.checkpoint_part import HELD
+        from thinwire.runs.checkpoint.checkpoint_part import HELD
 
         self.offered = {}
         for mark in self.checkpoint_dir.glob(f"rank-*/{HELD.format('*')}"):

@@ -7,7 +7,6 @@ import dataclasses
 import math
 from collections.abc import Mapping, Sequence
 
-from thinwire.config.run_info import RunInfo
 from thinwire.launch.coordinator.collector import CheckpointCollector
 from thinwire.launch.coordinator.coordinator import Coordinator
 from thinwire.launch.coordinator.log import LOG
@@ -21,7 +20,8 @@ from thinwire.launch.protocol.conversation import read_clock
 from thinwire.launch.recovery import Recovery
 from thinwire.planning.arrange.rearranging import can_grow_to, find_obstacle
 from thinwire.planning.arrange.report import format_duration
-from thinwire.train.checkpoint import reachable
+from thinwire.runs.checkpoint import reachable
+from thinwire.runs.run_info import RunInfo
 from thinwire.utils.console.words import counted, listed
 
 _GRACE_S = 30.0  # of silence, after which a join that was typed since then replaces a machine

@@ -5,13 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from thinwire.config.run_info import RunInfo
 from thinwire.launch.coordinator.coordinator import Coordinator
 from thinwire.launch.coordinator.log import LOG
 from thinwire.launch.coordinator.records import Machine
 from thinwire.launch.transfer.backup import count_replica_shards, list_backup_files
 from thinwire.launch.transfer.pace import TransferPace
-from thinwire.train.checkpoint.checkpoint_part import DamagedError
+from thinwire.runs.checkpoint.checkpoint_part import DamagedError
+from thinwire.runs.run_info import RunInfo
 from thinwire.utils.units import bytes_text
 
 #: A whole model may take hours to send at the end of a run, and the disk is somebody else's.

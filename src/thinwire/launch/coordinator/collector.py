@@ -11,8 +11,6 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.config.run_info import RunInfo
-from thinwire.config.stored_run import StoredRun
 from thinwire.launch.coordinator.backups import BackupSender
 from thinwire.launch.coordinator.coordinator import Coordinator
 from thinwire.launch.coordinator.log import LOG
@@ -20,8 +18,10 @@ from thinwire.launch.coordinator.records import Machine
 from thinwire.launch.protocol.conversation import SILENT_S, TICK_S
 from thinwire.launch.transfer.copies import CheckpointCopy
 from thinwire.network.tls import sockets
-from thinwire.train.checkpoint import checkpoint_part
-from thinwire.train.checkpoint.checkpoint_part import DamagedError
+from thinwire.runs.checkpoint import checkpoint_part
+from thinwire.runs.checkpoint.checkpoint_part import DamagedError
+from thinwire.runs.run_info import RunInfo
+from thinwire.runs.stored_run import StoredRun
 from thinwire.utils.console import status_line
 
 _NO_COPY = "note: for eval and export, copy the others' folders rank-… here"

@@ -7,7 +7,6 @@ import math
 from collections.abc import Iterator
 from typing import Any
 
-from thinwire.config.run_info import RunInfo
 from thinwire.launch.coordinator.collector import CheckpointCollector
 from thinwire.launch.coordinator.coordinator import CAUSE_WAIT_S, Coordinator, Wait
 from thinwire.launch.coordinator.log import LOG
@@ -19,6 +18,7 @@ from thinwire.launch.failures import Failure, History, Remedy, choose_remedy
 from thinwire.launch.protocol.conversation import read_clock
 from thinwire.launch.recovery import format_restart
 from thinwire.network.tls.sockets import spawn
+from thinwire.runs.run_info import RunInfo
 from thinwire.utils.console import outcome
 
 

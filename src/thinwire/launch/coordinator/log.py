@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from thinwire.launch.agent.versions import get_versions
-from thinwire.train.checkpoint.run_folder import LOG_FILE
+from thinwire.runs.run_folder import LOG_FILE
 from thinwire.utils.console.words import shell_line
 from thinwire.utils.installation import identify_own
 

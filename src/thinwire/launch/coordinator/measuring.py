@@ -10,13 +10,14 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from thinwire.config import by_name, out_folder
+from thinwire.config import by_name
 from thinwire.config.requests import as_json
-from thinwire.config.run_info import Owner, Placement, RunInfo
 from thinwire.launch.coordinator.phases import Measuring
 from thinwire.launch.coordinator.records import Machine
 from thinwire.launch.coordinator.start import Setup
 from thinwire.planning.arrange.rearranging import can_grow_to, make_home, make_request
+from thinwire.runs import out_folder
+from thinwire.runs.run_info import Owner, Placement, RunInfo
 
 
 def plan_measuring(

@@ -16,7 +16,7 @@ from thinwire.launch.protocol.conversation import SILENT_S, FileRange, RpcEndpoi
 from thinwire.launch.transfer.sending import StageSender
 from thinwire.network.tls.link import Link
 from thinwire.network.tls.sockets import is_loopback, spawn
-from thinwire.train.checkpoint.reachable import ShardId
+from thinwire.runs.checkpoint.reachable import ShardId
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import has_calm_screen
 from thinwire.utils.console.words import Detail, printable

@@ -10,8 +10,6 @@ from typing import Any
 
 from thinwire.config.choices import Arrangement
 from thinwire.config.given import Given
-from thinwire.config.kept_data import locate_copies
-from thinwire.config.run_info import Placement
 from thinwire.launch.coordinator import notices
 from thinwire.launch.coordinator.coordinator import Coordinator, Policy, RunOver, Wait
 from thinwire.launch.coordinator.phases import Gathering, Phase, Running
@@ -21,6 +19,8 @@ from thinwire.launch.coordinator.totals import TrafficTotals
 from thinwire.launch.job import RunOffer
 from thinwire.launch.protocol.conversation import SILENT_S, read_clock
 from thinwire.launch.transfer import inputs
+from thinwire.runs.kept_data import locate_copies
+from thinwire.runs.run_info import Placement
 from thinwire.utils.console.words import Detail, counted
 
 _KINDS = {"data": "data", "model": "model"}

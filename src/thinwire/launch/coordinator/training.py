@@ -12,7 +12,6 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from thinwire.config.stored_run import StoredRun
 from thinwire.launch.coordinator import measuring
 from thinwire.launch.coordinator.admission import AdmissionPolicy
 from thinwire.launch.coordinator.coordinator import Coordinator
@@ -37,7 +36,8 @@ from thinwire.launch.pause import Pause
 from thinwire.launch.protocol.conversation import SILENT_S, read_clock
 from thinwire.network.tls.sockets import spawn
 from thinwire.planning.arrange.report import format_duration
-from thinwire.train.checkpoint import reachable
+from thinwire.runs.checkpoint import reachable
+from thinwire.runs.stored_run import StoredRun
 from thinwire.utils.console.words import Detail, counted, is_disk_full, listed
 
 

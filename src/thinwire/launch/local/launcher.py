@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from thinwire.config import by_name, kept_data, stored_settings
+from thinwire.config import by_name
 from thinwire.config.config import Config, ResolvedConfig
 from thinwire.config.field import Role
 from thinwire.config.requests import (
@@ -26,8 +26,6 @@ from thinwire.config.requests import (
     StoredRunRequest,
     as_json,
 )
-from thinwire.config.run_info import RunInfo
-from thinwire.config.stored_run import StoredRun
 from thinwire.launch import messages, preparing
 from thinwire.launch.failures import Failure, Remedy
 from thinwire.launch.job import Job
@@ -43,6 +41,9 @@ from thinwire.launch.messages import (
 )
 from thinwire.planning.arrange.rearranging import add_resume
 from thinwire.planning.resolve.resolve import resolve
+from thinwire.runs import kept_data, stored_settings
+from thinwire.runs.run_info import RunInfo
+from thinwire.runs.stored_run import StoredRun
 from thinwire.utils import hub_requests
 from thinwire.utils.awake import WakeLock
 from thinwire.utils.console import outcome, status_line
@@ -155,7 +156,8 @@ def _run_job(
     scratch: Path,
     command: str,
 ) -> int:
-    from thinwire.train.checkpoint import run_data, run_folder
+    from thinwire.runs import run_folder
+    from thinwire.train.checkpoint import run_data
 
     if request in (None, DoctorRequest()):
         config = preparing.resolve_plan(config, scratch, folder)

@@ -21,7 +21,8 @@ import thinwire as tw
 from thinwire import ranks
 from thinwire.config.config import Config, ConfigError, ResolvedConfig
 from thinwire.config.requests import ArrangeRequest, EvalRequest, GenerateRequest, Request
-from thinwire.config.run_info import RunInfo
+from thinwire.jobs.arrange import Decision, choose_arrangement
+from thinwire.jobs.execute import execute_job
 from thinwire.launch.failures import Failure
 from thinwire.launch.messages import (
     Command,
@@ -34,15 +35,14 @@ from thinwire.network import TransportError
 from thinwire.planning import threads
 from thinwire.planning.resolve.device import select_device
 from thinwire.planning.widening import upcast_if_slow
+from thinwire.runs.metrics import replace_non_finite
+from thinwire.runs.run_info import RunInfo
 from thinwire.train import data_ranks, out_of_memory
 from thinwire.train.bad_steps import NotFinite
-from thinwire.train.checkpoint.metrics import replace_non_finite
 from thinwire.train.checkpoint.stop import Stopped
 from thinwire.train.device_errors import explain_device_error
-from thinwire.train.jobs.arrange import Decision, choose_arrangement
-from thinwire.train.jobs.execute import execute_job
-from thinwire.train.jobs.start import ProcessInfo
 from thinwire.train.place import Coordinator, RankPlace
+from thinwire.train.process_info import ProcessInfo
 from thinwire.utils import devices, hub_requests
 from thinwire.utils.console import outcome
 from thinwire.utils.console.errors import RunCompleteError

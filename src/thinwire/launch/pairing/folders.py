@@ -16,12 +16,12 @@ from typing import NamedTuple
 
 import xxhash
 
-from thinwire.config.run_info import RunInfo
 from thinwire.config.spelling import CONFIG_FILE, read_toml
-from thinwire.config.stored_run import CLAIM, StoredRun
 from thinwire.launch.agent.leftovers import count_bytes
 from thinwire.launch.pairing.pairs import Pair
 from thinwire.launch.transfer.inputs import RECEIVED
+from thinwire.runs.run_info import RunInfo
+from thinwire.runs.stored_run import CLAIM, StoredRun
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.words import printable
 from thinwire.utils.disk import write_json

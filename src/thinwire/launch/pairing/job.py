@@ -11,15 +11,15 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.config.config import Config, ConfigError
-from thinwire.config.run_info import STAND_IN, RunInfo
-from thinwire.config.stored_settings import KEPT
 from thinwire.launch.agent import leftovers
 from thinwire.launch.agent.joiner import Joiner
 from thinwire.launch.job import Job, RunOffer
 from thinwire.launch.pairing import folders, pairs
 from thinwire.launch.pairing.job_process import Ending, report_ending
 from thinwire.launch.transfer.inputs import download_dir, expected_files
-from thinwire.train.checkpoint import checkpoint_part
+from thinwire.runs.checkpoint import checkpoint_part
+from thinwire.runs.run_info import STAND_IN, RunInfo
+from thinwire.runs.stored_settings import KEPT
 from thinwire.utils import confinement, running
 from thinwire.utils.console import status_line
 from thinwire.utils.json_records import parse_record

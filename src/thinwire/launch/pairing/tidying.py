@@ -14,15 +14,15 @@ import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from thinwire.config.run_info import RUN_FILE
 from thinwire.config.spelling import BACKUP, BASE_ROWS, CONFIG_FILE
-from thinwire.config.stored_run import CLAIM
 from thinwire.launch.agent.leftovers import is_in_use
 from thinwire.launch.pairing import folders
 from thinwire.launch.pairing.folders import JOBS, Record
 from thinwire.launch.pairing.options import Limits
 from thinwire.launch.protocol.conversation import partial_path
 from thinwire.launch.transfer.inputs import RECEIVED
+from thinwire.runs.run_info import RUN_FILE
+from thinwire.runs.stored_run import CLAIM
 from thinwire.utils.console.words import counted, printable
 from thinwire.utils.lock import LOCK_FILE
 from thinwire.utils.units import bytes_text

@@ -6,12 +6,13 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from thinwire.config import by_name, out_folder
+from thinwire.config import by_name
 from thinwire.config.config import Config
 from thinwire.config.spelling import CONFIG_FILE
-from thinwire.config.stored_run import StoredRun
 from thinwire.launch.coordinator.totals import TrafficTotals, extend_traffic
 from thinwire.launch.script.entry_point import display_name
+from thinwire.runs import out_folder
+from thinwire.runs.stored_run import StoredRun
 from thinwire.train.report import overview
 from thinwire.train.report.page.report import choose_page_path
 from thinwire.utils.console import outcome

@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterable
 from pathlib import Path, PurePath
 
 from thinwire.config.config import ConfigError
-from thinwire.config.run_info import RUN_FILE, RunInfo
-from thinwire.config.stored_run import KEY_FILE, StoredRun
+from thinwire.runs.run_info import RUN_FILE, RunInfo
+from thinwire.runs.stored_run import KEY_FILE, StoredRun
 from thinwire.utils.console.screen import notify
 from thinwire.utils.console.words import counted, printable
 from thinwire.utils.units import bytes_text

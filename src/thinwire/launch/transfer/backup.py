@@ -16,16 +16,16 @@ from typing import Any
 import xxhash
 from safetensors import SafetensorError
 
-from thinwire.config.run_info import RunInfo
 from thinwire.config.spelling import BACKUP, BASE_ROWS
 from thinwire.launch.protocol.conversation import FileRequest
 from thinwire.launch.transfer.receiving import check_disk_space
 from thinwire.models.files import open_any_size
+from thinwire.runs.checkpoint import checkpoint_part
+from thinwire.runs.checkpoint.checkpoint_part import MANIFEST, DamagedError, Shard, checkpoint_key
+from thinwire.runs.checkpoint.latest import shards_per_replica
+from thinwire.runs.checkpoint.weights import MODEL_FILE
+from thinwire.runs.run_info import RunInfo
 from thinwire.store.flush import flush
-from thinwire.train.checkpoint import checkpoint_part
-from thinwire.train.checkpoint.checkpoint_part import MANIFEST, DamagedError, Shard, checkpoint_key
-from thinwire.train.checkpoint.latest import shards_per_replica
-from thinwire.train.checkpoint.weights import MODEL_FILE
 from thinwire.utils import json_checks
 from thinwire.utils.disk import patiently
 

@@ -20,11 +20,11 @@ from thinwire.launch.protocol.conversation import (
 )
 from thinwire.launch.transfer.pace import TransferPace
 from thinwire.launch.transfer.receiving import check_disk_space
+from thinwire.runs.checkpoint import checkpoint_part, copied
+from thinwire.runs.checkpoint.checkpoint_part import CopyLevel
+from thinwire.runs.checkpoint.latest import shards_per_replica
+from thinwire.runs.checkpoint.weights import MODEL_FILE
 from thinwire.store.flush import flush
-from thinwire.train.checkpoint import checkpoint_part, copied
-from thinwire.train.checkpoint.checkpoint_part import CopyLevel
-from thinwire.train.checkpoint.latest import shards_per_replica
-from thinwire.train.checkpoint.weights import MODEL_FILE
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console
 

@@ -14,7 +14,7 @@ from typing import Any
 import xxhash
 from rich.console import Console
 
-from thinwire.config import by_name, kept_data, plugins
+from thinwire.config import by_name, plugins
 from thinwire.config.config import Config, ConfigError
 from thinwire.data import cards, hub
 from thinwire.data.files import Entry, expand_glob, list_data_files, parse_path, split_list
@@ -25,6 +25,7 @@ from thinwire.launch.local import processes
 from thinwire.launch.protocol.conversation import RpcEndpoint, safe_join
 from thinwire.launch.script import code, entry_point
 from thinwire.launch.transfer.receiving import ExpectedFile, receive_files
+from thinwire.runs import kept_data
 from thinwire.tasks.base import Data
 from thinwire.utils import confinement
 from thinwire.utils.console.bar import Bar
@@ -299,7 +300,7 @@ def _fetch_hub_model(model_id: str, is_sent: bool) -> list[Path]:
 def _list_model_files(folder: Path) -> list[str]:
     """Return the files that load a model, its tokenizer and its processor."""
     from thinwire.models.files import INDEX, Files
-    from thinwire.tasks.pretrained.exports.base_files import PROCESSOR_FILES, matches_any
+    from thinwire.tasks.pretrained.base_model.base_files import PROCESSOR_FILES, matches_any
 
     names = (p.relative_to(folder).as_posix() for p in (*folder.glob("*"), *folder.glob("*/*")))
     files = {"config.json", INDEX, *(name for name in names if matches_any(name, PROCESSOR_FILES))}

@@ -27,7 +27,6 @@ from torch import Tensor
 
 from thinwire.config import by_name, plugins
 from thinwire.config.config import Config
-from thinwire.config.stored_settings import is_kept
 from thinwire.data.rules import switches
 from thinwire.launch.local import processes
 from thinwire.launch.transfer.receiving import DIGEST
@@ -37,6 +36,7 @@ from thinwire.models.stored_weights import StoredWeights, plain_name, untie_as_s
 from thinwire.models.weight_encoding import encode
 from thinwire.models.widening import empty_parts
 from thinwire.planning.threads import default_threads
+from thinwire.runs.stored_settings import is_kept
 from thinwire.tasks.base import Data, find_pipeline_rank, list_stages
 from thinwire.tasks.pretrained.facts import load_facts
 from thinwire.tasks.pretrained.meta_model import build_meta_model

@@ -22,9 +22,9 @@ from thinwire.config.config import BY_EPOCHS, BY_REPLICAS, Config, ConfigError
 from thinwire.config.field import PathKind, Role
 from thinwire.config.given import Given
 from thinwire.config.requests import ArrangeRequest, Rearrangement
-from thinwire.config.run_info import RUN_FILE, RunInfo
-from thinwire.config.stored_run import StoredRun
 from thinwire.planning.resolve import budgets
+from thinwire.runs.run_info import RUN_FILE, RunInfo
+from thinwire.runs.stored_run import StoredRun
 from thinwire.utils.json_records import parse_record
 
 #: Given with ``--resume``, these are meant for the next arrangement, and may not suit the last.

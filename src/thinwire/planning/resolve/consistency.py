@@ -11,7 +11,6 @@ import os
 from pathlib import Path
 
 from thinwire.config import address, chat_template
-from thinwire.config.adapter_config import NO_NEW_TOKENS
 from thinwire.config.by_name import DPO_SETTINGS, iter_settings
 from thinwire.config.config import (
     BY_MODEL,
@@ -28,6 +27,7 @@ from thinwire.config.config import (
 from thinwire.config.quantities import get_latency, get_min_bytes, get_rate, parse_size
 from thinwire.planning.resolve import device, replication
 from thinwire.planning.resolve.replication import V_SHAPED
+from thinwire.runs.adapter_config import NO_NEW_TOKENS
 from thinwire.tasks.base import Task
 from thinwire.tasks.registry import task_of
 from thinwire.utils.console.words import counted, listed, typed

@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 
 from torch import nn
 
-from thinwire.config import adapter_config
 from thinwire.config.config import Config, ConfigError, LoraConfig
 from thinwire.data.rules import switches
 from thinwire.models.files import Files
@@ -19,6 +18,7 @@ from thinwire.models.initial_weights import parameters_on_meta
 from thinwire.models.loading import classifies, find_missing
 from thinwire.models.shrinking.layers import LAYOUT
 from thinwire.models.stored_weights import list_tied_names
+from thinwire.runs import adapter_config
 from thinwire.utils.console.errors import blame
 from thinwire.utils.console.words import one_line
 from thinwire.utils.spec import nearest

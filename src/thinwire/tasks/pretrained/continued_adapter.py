@@ -9,14 +9,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from thinwire.config.adapter_config import MERGE
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.model_kind import read_model_json
 from thinwire.models import token_rows
 from thinwire.models.files import Files, open_tensors
 from thinwire.models.stored_weights import plain_name
+from thinwire.runs.adapter_config import MERGE
 from thinwire.tasks.pretrained.adapters import ADAPTER_FILE, PEFT_PREFIX, ROWS_SUFFIX
-from thinwire.tasks.pretrained.exports import provenance
+from thinwire.tasks.pretrained.base_model import provenance
 from thinwire.tasks.pretrained.model import Pretrained, build_unsplit_model
 from thinwire.utils.console.words import one_line
 

@@ -13,12 +13,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from thinwire.config.chat_setup import read_sampling
 from thinwire.config.config import Config
-from thinwire.config.stored_run import StoredRun
 from thinwire.data.record import Record
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
+from thinwire.runs.chat_setup import read_sampling
+from thinwire.runs.stored_run import StoredRun
 from thinwire.tasks.base import GenerationSetup
 from thinwire.tasks.pretrained.chats import chat_setup
 from thinwire.tasks.pretrained.chats.asking import Asker

@@ -8,7 +8,7 @@ from typing import Any
 from thinwire.config.config import ConfigError
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
-from thinwire.tasks.pretrained.exports.base_files import PROCESSOR_FILES, fetch_matching
+from thinwire.tasks.pretrained.base_model.base_files import PROCESSOR_FILES, fetch_matching
 from thinwire.utils.console.errors import blame
 from thinwire.utils.console.words import one_line
 

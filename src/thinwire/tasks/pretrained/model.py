@@ -23,7 +23,6 @@ from thinwire.config.config import (
     ConfigError,
     LoraConfig,
 )
-from thinwire.config.stored_settings import is_kept
 from thinwire.data.rules import switches
 from thinwire.models import find_adapter, split, token_rows
 from thinwire.models.counting.blocks import BlockCounter, Correction
@@ -43,6 +42,7 @@ from thinwire.models.tables import (
     table_weights,
 )
 from thinwire.models.tracing.watched import Watched
+from thinwire.runs.stored_settings import is_kept
 from thinwire.tasks import cuts
 from thinwire.tasks.base import (
     SHARED_MODELS,

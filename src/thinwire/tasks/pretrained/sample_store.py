@@ -11,9 +11,9 @@ import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from thinwire.config import kept_samples
 from thinwire.config.config import Config, ConfigError
-from thinwire.config.kept_samples import OWNED, SAMPLES
+from thinwire.runs import kept_samples
+from thinwire.runs.kept_samples import OWNED, SAMPLES
 from thinwire.tasks.base import count_needed_samples
 from thinwire.tasks.pretrained import sample_file
 from thinwire.tasks.pretrained.parts import TextSplit

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from thinwire.config.config import CAUSAL, KINDS, Config, ConfigError
-from thinwire.config.stored_settings import is_kept
 from thinwire.data.rules import switches
+from thinwire.runs.stored_settings import is_kept
 from thinwire.tasks.base import (
     IGNORED,
     Data,
@@ -291,7 +291,7 @@ class CausalTask(Task):
         return PretrainedGeneration(config, folder, self.load_facts(config).positions)
 
     def save_base_files(self, config: Config, data: Data, folder: Path) -> None:
-        from thinwire.tasks.pretrained.exports.kept_files import save_base_files
+        from thinwire.tasks.pretrained.base_model.kept_files import save_base_files
         from thinwire.tasks.pretrained.texts import Texts
 
         arguments = data.arguments if isinstance(data, Texts) else None

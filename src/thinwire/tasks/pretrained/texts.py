@@ -14,7 +14,6 @@ from typing import Any
 import numpy as np
 import torch
 
-from thinwire.config import held_out
 from thinwire.config.config import CAUSAL, KINDS, SEQ2SEQ, Config, ConfigError
 from thinwire.data import labels, large, leaks
 from thinwire.data.conversations import ASSISTANT, is_pair
@@ -24,6 +23,7 @@ from thinwire.data.rows import Field
 from thinwire.data.rules import switches
 from thinwire.data.table import LeftOut, count_causes
 from thinwire.models.images.table import FIRST_ID
+from thinwire.runs import held_out
 from thinwire.tasks import reading
 from thinwire.tasks.base import NO_LIMIT, Data
 from thinwire.tasks.batches import spaced_indices

@@ -12,9 +12,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from thinwire.config import chat_template
-from thinwire.config.chat_setup import read_stop_tokens
 from thinwire.config.config import RULES, Config, ConfigError
-from thinwire.config.stored_settings import KEPT
 from thinwire.data.conversations import (
     ASSISTANT,
     TEMPLATE_ARGUMENTS,
@@ -31,6 +29,8 @@ from thinwire.data.rules import switches
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
 from thinwire.models.images.table import FIRST_ID
+from thinwire.runs.chat_setup import read_stop_tokens
+from thinwire.runs.stored_settings import KEPT
 from thinwire.tasks.pretrained.chats.control_tokens import ControlTokens
 from thinwire.tasks.pretrained.chats.encoding import ChatWriter
 from thinwire.tasks.pretrained.chats.image_tokens import ImageWriter

@@ -16,10 +16,10 @@ from torch.nn import functional
 
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.model_kind import read_model_json
-from thinwire.config.stored_settings import is_kept
 from thinwire.models.files import Files, read
 from thinwire.models.initial_weights import draw
 from thinwire.models.shrinking.layers import LAYOUT, apply_layout
+from thinwire.runs.stored_settings import is_kept
 from thinwire.tasks.base import Model
 from thinwire.tasks.stage import BuiltInStage
 from thinwire.tasks.vision import architecture

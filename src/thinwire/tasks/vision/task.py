@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from thinwire.config.config import Config, ConfigError, shorten
 from thinwire.config.model_kind import BUILT_IN, read_model_json
-from thinwire.config.stored_settings import KEPT
+from thinwire.runs.stored_settings import KEPT
 from thinwire.tasks.base import Data, Model, Task, sample_limits
 from thinwire.tasks.vision.architecture import BLOCKS, count_activations
 from thinwire.tasks.vision.cuts import parse_cuts, stage_ends

@@ -12,11 +12,11 @@ from torch import Tensor, nn
 
 from thinwire.network import MemoryTransport, Transport
 from thinwire.optim import HALP, OptimizerExchange, OptimizerSpec, optimizer
+from thinwire.runs.checkpoint import weights
 from thinwire.tools.check.ends import equal
 from thinwire.tools.check.exchanges import small_loss, small_model
 from thinwire.tools.check.ranks import DEADLINE, RANKS, together
 from thinwire.tools.check.requirement import NotApplicable, need, need_spec, on, requirement
-from thinwire.train.checkpoint import weights
 
 _RATES = (0.1, 0.01, 0.001)
 _STEPS = 60

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from thinwire.runs.metrics import read_metrics
 from thinwire.tools.study.grid import StudyCase
-from thinwire.train.checkpoint.metrics import read_metrics
 from thinwire.utils.json_checks import Check, fault, list_of, number, record, text, values_of, whole
 
 RESULTS = "results.jsonl"

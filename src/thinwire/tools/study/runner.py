@@ -17,13 +17,13 @@ from typing import IO, Any
 
 from thinwire.config import by_name
 from thinwire.config.config import KINDS, VISION
-from thinwire.config.run_info import RUN_FILE
 from thinwire.config.spelling import to_toml
-from thinwire.config.stored_run import StoredRun
+from thinwire.runs.checkpoint import checkpoint_part
+from thinwire.runs.run_info import RUN_FILE
+from thinwire.runs.stored_run import StoredRun
 from thinwire.tools.study import results
 from thinwire.tools.study.grid import StudyCase
 from thinwire.tools.study.results import Result, from_failure, from_run, get_split, scores
-from thinwire.train.checkpoint import checkpoint_part
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.signals import handle_signals

@@ -1,1 +1,1 @@
-"""The run folder and its checkpoints: their formats, saving, choosing and resuming."""
+"""Saves the checkpoints of a run in progress, and restores its state and its data from one."""

@@ -5,14 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 
 from thinwire.config.config import KINDS, PRETRAINED, Config
-from thinwire.config.run_info import RunInfo
-from thinwire.config.stored_run import StoredRun
-from thinwire.config.stored_settings import is_kept
+from thinwire.runs.run_info import RunInfo
+from thinwire.runs.stored_run import StoredRun
+from thinwire.runs.stored_settings import is_kept
 
 
 def record_or_check_base(config: Config, folder: Path) -> None:
     """Record the base of a run that begins, and check that of one that is resumed."""
-    from thinwire.tasks.pretrained.exports import provenance
+    from thinwire.tasks.pretrained.base_model import provenance
 
     run_info = RunInfo.read(folder)
     # Runs of earlier releases have checkpoints, but have recorded no base.
@@ -24,7 +24,7 @@ def record_or_check_base(config: Config, folder: Path) -> None:
 
 def check_base_unchanged(config: Config, folder: Path) -> None:
     """Raise ConfigError if the adapters of the run in ``folder`` were trained on other weights."""
-    from thinwire.tasks.pretrained.exports import provenance
+    from thinwire.tasks.pretrained.base_model import provenance
 
     # Without adapters, all weights come from the run's checkpoint.
     if config.lora.rank is not None and _has_full_base_model(config):

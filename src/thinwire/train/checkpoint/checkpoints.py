@@ -28,11 +28,11 @@ from thinwire.config.config import KINDS, PRETRAINED
 from thinwire.config.spelling import to_toml
 from thinwire.pipeline.references import name_rows
 from thinwire.planning.estimate import storage
-from thinwire.train.checkpoint import checkpoint_part, weights
-from thinwire.train.checkpoint.checkpoint_part import Key, checkpoint_key
+from thinwire.runs.checkpoint import checkpoint_part, weights
+from thinwire.runs.checkpoint.checkpoint_part import Key, checkpoint_key
+from thinwire.runs.checkpoint.manifest import software_versions
+from thinwire.runs.run_folder import RunFolder
 from thinwire.train.checkpoint.interval import SaveTimer
-from thinwire.train.checkpoint.manifest import software_versions
-from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.utils.background import Background
 from thinwire.utils.console.bar import expected
 from thinwire.utils.devices import generator_states

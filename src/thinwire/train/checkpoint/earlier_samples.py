@@ -12,11 +12,11 @@ import json
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
-from thinwire.config import held_out, kept_data, kept_samples
 from thinwire.config.config import CAUSAL, KINDS, TEXTS, Config, ConfigError, ResolvedConfig
-from thinwire.config.run_info import RunInfo
-from thinwire.config.stored_settings import KEPT
 from thinwire.data.stored import hash_records
+from thinwire.runs import held_out, kept_data, kept_samples
+from thinwire.runs.run_info import RunInfo
+from thinwire.runs.stored_settings import KEPT
 from thinwire.tasks.base import Data
 from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint import run_data

@@ -23,22 +23,23 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 
 from thinwire import ranks
-from thinwire.config import by_name, resumed_settings, spelling, stored_settings
+from thinwire.config import by_name, spelling
 from thinwire.config.config import BY_REPLICAS, Config, ConfigError
 from thinwire.config.plans import build_plan
-from thinwire.config.stored_run import StoredRun
 from thinwire.data_parallel.exchanges import exchange
 from thinwire.models.files import open_any_size
 from thinwire.pipeline.state import fresh
 from thinwire.planning.estimate import storage
 from thinwire.planning.resolve.budgets import add_bits
 from thinwire.planning.resolve.replication import expand_local_steps
-from thinwire.train.checkpoint import checkpoint_part, weights
-from thinwire.train.checkpoint.checkpoint_part import CopyLevel
+from thinwire.runs import resumed_settings, stored_settings
+from thinwire.runs.checkpoint import checkpoint_part, weights
+from thinwire.runs.checkpoint.checkpoint_part import CopyLevel
+from thinwire.runs.checkpoint.latest import LatestCheckpoint, find_checkpoint, shards_per_replica
+from thinwire.runs.checkpoint.manifest import software_versions
+from thinwire.runs.run_folder import RunFolder
+from thinwire.runs.stored_run import StoredRun
 from thinwire.train.checkpoint.checkpoints import PROGRESS_FILE
-from thinwire.train.checkpoint.latest import LatestCheckpoint, find_checkpoint, shards_per_replica
-from thinwire.train.checkpoint.manifest import software_versions
-from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.utils.console.errors import RunCompleteError
 from thinwire.utils.console.screen import say, say_detail
 from thinwire.utils.console.words import counted

@@ -6,17 +6,16 @@ import contextlib
 import json
 from pathlib import Path
 
-from thinwire.config import held_out, kept_data, kept_samples
 from thinwire.config.config import CAUSAL, KINDS, Config, ConfigError, DataConfig
-from thinwire.config.run_info import RunInfo
-from thinwire.config.stored_run import StoredRun
-from thinwire.config.stored_settings import IMAGES
 from thinwire.data import files
 from thinwire.data.images import chat_files
+from thinwire.runs import held_out, kept_data, kept_samples, run_folder
+from thinwire.runs.checkpoint.latest import scan_shards
+from thinwire.runs.run_info import RunInfo
+from thinwire.runs.stored_run import StoredRun
+from thinwire.runs.stored_settings import IMAGES
 from thinwire.tasks.base import Data
 from thinwire.tasks.registry import task_of
-from thinwire.train.checkpoint import run_folder
-from thinwire.train.checkpoint.latest import scan_shards
 from thinwire.utils.console.errors import blame
 from thinwire.utils.console.words import printable
 from thinwire.utils.console.wrapping import to_stderr
@@ -221,7 +220,7 @@ def has_moved(data: DataConfig, folder: Path) -> bool:
 
 def tidy_run_folder(folder: Path, has_failed: bool, is_new: bool) -> None:
     """Delete what a run no longer needs when its command ends; a stop counts as a failure."""
-    from thinwire.train.jobs import result
+    from thinwire.runs import result
 
     if has_failed and is_new:
         run_folder.clear_if_unstarted(folder)

@@ -19,8 +19,8 @@ from torch import Tensor
 
 import thinwire as tw
 from thinwire.config.config import PlanConfig
-from thinwire.train.checkpoint.metrics import MetricsWriter, read_metrics
-from thinwire.train.checkpoint.run_folder import RunFolder
+from thinwire.runs.metrics import MetricsWriter, read_metrics
+from thinwire.runs.run_folder import RunFolder
 from thinwire.train.checkpoint.stop import Stopped
 from thinwire.train.link_harm import LinkHarm
 from thinwire.train.report.details import format_shares

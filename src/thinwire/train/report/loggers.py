@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from thinwire.config.by_name import to_values
 from thinwire.config.config import Config, ConfigError
-from thinwire.train.checkpoint.run_folder import RunFolder
+from thinwire.runs.run_folder import RunFolder
 from thinwire.utils.console.words import one_line
 from thinwire.utils.spec import nearest
 

@@ -14,11 +14,11 @@ from rich.text import Text
 
 from thinwire import ranks
 from thinwire.config.config import Config
-from thinwire.config.run_info import RunInfo
 from thinwire.network.tls.group import SealedGroup, make_transport
 from thinwire.planning.arithmetic import resolve_arithmetic
 from thinwire.planning.estimate import memory
 from thinwire.planning.measure.link import measure_latency
+from thinwire.runs.run_info import RunInfo
 from thinwire.tasks.base import Model, list_stages
 from thinwire.train.place import RankPlace
 from thinwire.utils.console.words import listed, printable

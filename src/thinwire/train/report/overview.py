@@ -21,11 +21,11 @@ from thinwire.planning.estimate.step_time import estimate_busy_share
 from thinwire.planning.estimate.storage import full_cache_warning, has_references, slow_disk_warning
 from thinwire.planning.resolve.choosing import build_sampler, can_skip_frozen
 from thinwire.planning.resolve.traffic import tensor_parallel_codecs
+from thinwire.runs.metrics import read_metrics
 from thinwire.tasks.base import Data, Model
 from thinwire.tasks.batches import Samples, Splits
 from thinwire.tasks.microbatches import Microbatching, estimate_run_lengths
 from thinwire.tasks.registry import task_of
-from thinwire.train.checkpoint.metrics import read_metrics
 from thinwire.train.report.details import format_shares
 from thinwire.train.report.divergences import format_costs
 from thinwire.train.report.metric_names import read_scores

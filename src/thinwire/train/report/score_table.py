@@ -16,7 +16,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from thinwire.train.report.stored_scores import (
+from thinwire.runs.stored_scores import (
     EXACT_MATCH,
     HELD_OUT,
     MAYBE_TRAINED,

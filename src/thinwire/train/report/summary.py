@@ -10,7 +10,7 @@ import torch
 
 from thinwire import ranks
 from thinwire.planning.estimate import memory
-from thinwire.train.checkpoint.manifest import software_versions
+from thinwire.runs.checkpoint.manifest import software_versions
 from thinwire.train.report import step_costs
 from thinwire.train.report.journal import Journal
 from thinwire.train.report.timeline import estimate_microbatch_sizes

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from thinwire import ranks
+from thinwire.runs.checkpoint.manifest import software_versions
+from thinwire.runs.metrics import MetricsWriter
 from thinwire.tasks.microbatches import Microbatching, estimate_run_lengths
-from thinwire.train.checkpoint.manifest import software_versions
-from thinwire.train.checkpoint.metrics import MetricsWriter
 from thinwire.train.report.step_costs import estimate_link_wait
 
 if TYPE_CHECKING:

@@ -8,10 +8,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.config.chat_setup import ChatSetup
 from thinwire.config.config import Config
 from thinwire.data.conversations import SYSTEM, USER, Message
 from thinwire.data.record import Record
+from thinwire.runs.chat_setup import ChatSetup
 from thinwire.tasks.pretrained.chats import grammars, reply_marks
 from thinwire.tasks.pretrained.chats.chat_setup import load_chat_setup
 from thinwire.tasks.pretrained.chats.constraint import Vocabulary

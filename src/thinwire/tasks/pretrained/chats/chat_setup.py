@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from thinwire.config.chat_setup import ChatSetup, PixelLimit, read_sampling, read_stop_tokens
 from thinwire.config.config import Config, ConfigError
-from thinwire.config.run_info import RunInfo
 from thinwire.config.spelling import BACKUP
+from thinwire.runs.chat_setup import ChatSetup, PixelLimit, read_sampling, read_stop_tokens
+from thinwire.runs.run_info import RunInfo
 from thinwire.tasks.pretrained import texts
 from thinwire.tasks.pretrained.tokens import Tokenizer
 

@@ -12,13 +12,13 @@ from typing import Any
 import xxhash
 
 import thinwire
-from thinwire.config.chat_setup import PixelLimit
 from thinwire.config.config import Config, ConfigError
 from thinwire.data.images import chat_files
 from thinwire.data.record import IMAGE_MARK, ImageFile, Record
 from thinwire.models.flattening.trial import isolate_trial
 from thinwire.models.images.table import ImageInterface, ImageLayout, ImageTable
 from thinwire.models.images.trial import ImageTrial
+from thinwire.runs.chat_setup import PixelLimit
 from thinwire.tasks.pretrained.facts import load_facts
 from thinwire.tasks.pretrained.image_chats.image_set import ImageSet, name_errors
 from thinwire.tasks.pretrained.image_chats.processor import (

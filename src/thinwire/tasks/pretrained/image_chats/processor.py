@@ -11,11 +11,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.config.chat_setup import PixelLimit
 from thinwire.config.config import ConfigError
 from thinwire.models._transformers_internals import find_processor_class
 from thinwire.models.files import Files
 from thinwire.models.loading import load_config
+from thinwire.runs.chat_setup import PixelLimit
 from thinwire.utils.console.words import one_line
 
 _FILES = ("preprocessor_config.json", "processor_config.json")

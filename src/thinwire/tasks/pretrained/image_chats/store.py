@@ -20,7 +20,7 @@ from thinwire.models.files import Files
 from thinwire.models.images import tower
 from thinwire.models.images.inserting import Rows
 from thinwire.models.images.table import ImageTable
-from thinwire.tasks.pretrained.exports.provenance import identify_model
+from thinwire.tasks.pretrained.base_model.provenance import identify_model
 from thinwire.tasks.pretrained.image_chats.image_set import ImageSet, name_errors
 from thinwire.tasks.pretrained.image_chats.processor import Processor, read_settings
 from thinwire.tasks.pretrained.meta_model import build_meta_model, wrap_model_errors

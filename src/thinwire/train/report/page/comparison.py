@@ -7,7 +7,8 @@ import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from thinwire.config.stored_settings import identify_loss
+from thinwire.runs.stored_scores import HELD_OUT, NAMED_LOSS, Score
+from thinwire.runs.stored_settings import identify_loss
 from thinwire.train.report.metric_names import read_scores, select_shares
 from thinwire.train.report.score_table import (
     UNFINISHED,
@@ -17,7 +18,6 @@ from thinwire.train.report.score_table import (
     build_table,
     shorten_paths,
 )
-from thinwire.train.report.stored_scores import HELD_OUT, NAMED_LOSS, Score
 
 #: These say where a run writes and what it shows, and do not change the model.
 _INCIDENTAL = ("out", "export_to", "push", "log", "trace", "json", "verbose", "address", "threads")

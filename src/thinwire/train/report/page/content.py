@@ -11,10 +11,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.config.run_exports import find_run
-from thinwire.config.run_info import RUN_FILE, RunInfo
-from thinwire.config.stored_run import StoredRun
-from thinwire.train.report import stored_scores
+from thinwire.runs import stored_scores
+from thinwire.runs.run_exports import find_run
+from thinwire.runs.run_info import RUN_FILE, RunInfo
+from thinwire.runs.stored_run import StoredRun
 from thinwire.train.report.divergences import format_kl
 from thinwire.train.report.metric_names import is_share, read_scores
 from thinwire.train.report.page.history import PARSE_ERRORS, History, format_plan

@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.config.run_exports import find_run, has_file
 from thinwire.config.spelling import CONFIG_FILE
+from thinwire.runs.run_exports import find_run, has_file
 from thinwire.train.report.page.comparison import compare_runs
 from thinwire.train.report.page.content import Runs
 from thinwire.train.report.score_table import ScoreTable, format_table

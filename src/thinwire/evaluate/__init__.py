@@ -1,0 +1,1 @@
+"""Scores trained models and their exports: ``thinwire eval`` and ``recalibrate``."""

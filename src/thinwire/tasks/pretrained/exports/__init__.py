@@ -1,1 +1,0 @@
-"""Exports a fine-tuned model or its adapter, with the files of its base."""

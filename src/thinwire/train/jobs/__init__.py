@@ -1,1 +1,0 @@
-"""The jobs that the ranks of a run do: training, and the requests of other commands."""
