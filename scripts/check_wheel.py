@@ -5,7 +5,7 @@ A build that fails can leave a wheel without kernels, and ``thinwire selftest`` 
 
 import sys
 
-from thinwire.cli import main
+from thinwire.app.cli import main
 from thinwire.native import library
 
 if __name__ == "__main__":

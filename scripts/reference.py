@@ -19,9 +19,9 @@ from typing import Any
 from unittest import mock
 
 from scripts.api_pages import API_PAGES, ApiPage
-from thinwire import cli
-from thinwire.cli.settings_help import TRAIN_HELP
-from thinwire.config import by_name
+from thinwire.app import cli
+from thinwire.app.cli.settings_help import TRAIN_HELP
+from thinwire.app.config import by_name
 from thinwire.utils.compatibility import has_internal_mark, is_internal
 from thinwire.utils.console.parser import Parser
 

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 from types import ModuleType
 
-from thinwire.config import plugins
+from thinwire.app.config import plugins
 
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"

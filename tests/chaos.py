@@ -31,7 +31,7 @@ from tests import forks
 from tests.distributed.runs import TINY, digests, text_in
 from tests.models import saved
 from tests.network.proxy import Proxy
-from thinwire.runs.metrics import read_metrics
+from thinwire.app.runs.metrics import read_metrics
 
 KEY = "k7qzt2mwb5xhd3rfy6cnp4ja"
 STEPS = 60

@@ -1,8 +1,8 @@
 """Parse the commands that use a stored run, without launching them."""
 
-from thinwire.cli import eval as eval_command
-from thinwire.cli import generate
-from thinwire.runs import resumed_settings
+from thinwire.app.cli import eval as eval_command
+from thinwire.app.cli import generate
+from thinwire.app.runs import resumed_settings
 
 
 def parse_eval_args(arguments):

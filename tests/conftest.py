@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 import pytest
 from hypothesis import settings
 
-from thinwire.config import plugins
+from thinwire.app.config import plugins
 from thinwire.utils import spec
 
 if TYPE_CHECKING:

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Self
 from unittest import mock
 
-from thinwire.cli import main
+from thinwire.app.cli import main
 
 CONTEXT = get_context("forkserver")
 _SIMULATOR = Path(__file__).with_name("fake_gpu")
@@ -190,8 +190,8 @@ def _simulate_gpu(memory: float) -> None:
     """
     import fake_gpu
 
-    from thinwire.launch.local import processes
-    from thinwire.planning.resolve import device
+    from thinwire.app.launch.local import processes
+    from thinwire.app.planning.resolve import device
 
     fake_gpu.set_memory(int(memory))
     processes.can_fork = lambda: processes._has_no_other_threads() and not fake_gpu.is_used()

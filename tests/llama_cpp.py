@@ -41,10 +41,10 @@ from tests.train.pretrained.gguf_runs import (
     split_by,
     todays_tokenizer,
 )
-from thinwire.cli.export import run as export
-from thinwire.config.config import ConfigError
-from thinwire.export.gguf import MIXED_TYPES
-from thinwire.export.gguf.writing import estimate_file_size
+from thinwire.app.cli.export import run as export
+from thinwire.app.config.config import ConfigError
+from thinwire.app.export.gguf import MIXED_TYPES
+from thinwire.app.export.gguf.writing import estimate_file_size
 
 pytestmark = pytest.mark.skipif(
     not all(map(shutil.which, ("llama-debug", "llama-tokenize", "llama-completion"))),

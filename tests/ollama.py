@@ -19,8 +19,8 @@ import pytest
 from tests.models import todays
 from tests.train.pretrained.exported_runs import export, train_on_chats
 from tests.train.pretrained.gguf_runs import CHATML, QWEN, save_base, split_by
-from thinwire.runs import resumed_settings
-from thinwire.tasks.pretrained.tokens import Tokenizer
+from thinwire.app.runs import resumed_settings
+from thinwire.app.tasks.pretrained.tokens import Tokenizer
 
 pytestmark = pytest.mark.skipif(
     not all(map(shutil.which, ("ollama", "unshare", "nsenter", "ip"))) or os.geteuid() != 0,

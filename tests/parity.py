@@ -22,9 +22,9 @@ import thinwire as tw
 from tests.distributed import runs
 from tests.models import saved
 from tests.train.pretrained import test_prefixes
-from thinwire.export.export import export_run
+from thinwire.app.export.export import export_run
+from thinwire.app.runs.resumed_settings import load_to_evaluate
 from thinwire.pipeline.single_process import process_group
-from thinwire.runs.resumed_settings import load_to_evaluate
 
 FAMILIES = tomllib.loads(Path(__file__).parent.joinpath("models", "parity.toml").read_text())
 LANGUAGE, CLASSIFIERS = FAMILIES["language"], FAMILIES["classifier"]

@@ -6,18 +6,18 @@ None of them may start a thread, since a command forks its workers only if it ha
 import gc
 import sys
 
-from thinwire.launch.local.processes import preload_modules
+from thinwire.app.launch.local.processes import preload_modules
 
 MODULES = (
     "tests.distributed.worker",
     "tests.forks",
-    "thinwire.jobs.execute",
-    "thinwire.export.export",
-    "thinwire.cli.finetune",
-    "thinwire.launch.coordinator.scripts",
-    "thinwire.launch.agent.meeting",
-    "thinwire.launch.local.rank",
-    "thinwire.planning.resolve.preset",
+    "thinwire.app.jobs.execute",
+    "thinwire.app.export.export",
+    "thinwire.app.cli.finetune",
+    "thinwire.app.launch.coordinator.scripts",
+    "thinwire.app.launch.agent.meeting",
+    "thinwire.app.launch.local.rank",
+    "thinwire.app.planning.resolve.preset",
     "cryptography.x509",
     "pytest",
     "transformers.models.auto.modeling_auto",

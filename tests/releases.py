@@ -20,8 +20,8 @@ from tests.distributed.runs import TINY, text_in
 from tests.distributed.setup import Case, merged, run
 from tests.machines import test_script_contract, test_scripts
 from tests.pipeline import test_engine
+from thinwire.app.runs.metrics import read_metrics
 from thinwire.pipeline.engine import SCHEDULES, SINGLE, TESTED_TORCH
-from thinwire.runs.metrics import read_metrics
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -15,9 +15,9 @@ from pathlib import Path
 
 from tests.chaos import SOON_REPLACED, Cluster
 from tests.models import saved
-from thinwire.cli.train import read_arguments
-from thinwire.planning.resolve import consistency
-from thinwire.tasks.registry import task_of
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.planning.resolve import consistency
+from thinwire.app.tasks.registry import task_of
 
 SIZES = {"hidden_size": 512, "intermediate_size": 2048, "num_hidden_layers": 4, "vocab_size": 8192}
 NF4 = ("--lora.rank=2", "--model.dtype=nf4")

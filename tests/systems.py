@@ -143,7 +143,7 @@ def _no_library(path: str | None, *args: Any, **kwargs: Any) -> Any:
 
 def run(words: str) -> int | str | None:
     """The exit code of a command."""
-    from thinwire.cli import main
+    from thinwire.app.cli import main
 
     try:
         return main(shlex.split(words))

@@ -17,10 +17,10 @@ from benchmarks.quality import drift, measure
 from benchmarks.quality.cases import Case
 from tests.blocks import ROOT
 from tests.forks import Fork
-from thinwire.cli.train import read_arguments
-from thinwire.config import by_name
-from thinwire.planning.resolve import consistency, spec_checks
-from thinwire.tools.bench.pipeline import shaped
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.config import by_name
+from thinwire.app.planning.resolve import consistency, spec_checks
+from thinwire.app.tools.bench.pipeline import shaped
 
 SCRIPTS = sorted((ROOT / "benchmarks").rglob("*.py"))
 

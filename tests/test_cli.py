@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.forks import thinwire
-from thinwire.cli import main
+from thinwire.app.cli import main
 
 
 def test_help_all_lists_every_section_and_exits_with_0(capsys: pytest.CaptureFixture[str]) -> None:
@@ -103,7 +103,7 @@ def test_what_needs_no_torch_is_told_before_it_is_imported(tmp_path: Path) -> No
         ["data", "nowhere.csv"],
     ]
     program = (
-        "import sys; from thinwire.cli import main; "
+        "import sys; from thinwire.app.cli import main; "
         f"print([main(words) for words in {mistakes}], 'torch' in sys.modules)"
     )
     result = subprocess.run(
@@ -128,7 +128,7 @@ def test_an_interrupt_while_starting_is_exit_code_130_without_traceback(
     delay: float, tmp_path: Path
 ) -> None:
     code = (  # Python itself is still starting at first, for long on busy cores
-        "import runpy, thinwire.cli; print('begun', flush=True); "
+        "import runpy, thinwire.app.cli; print('begun', flush=True); "
         "runpy.run_module('thinwire', run_name='__main__')"
     )
     process = subprocess.Popen(

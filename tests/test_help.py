@@ -11,12 +11,12 @@ import pytest
 
 from tests.forks import done
 from tests.models import saved
-from thinwire import cli
-from thinwire.cli.arguments import parse_settings
-from thinwire.cli.settings_help import FINETUNE_HELP, START_HELP
-from thinwire.config import by_name, foreign, spelling
-from thinwire.config.choices import Arrangement, compose
-from thinwire.config.given import Given
+from thinwire.app import cli
+from thinwire.app.cli.arguments import parse_settings
+from thinwire.app.cli.settings_help import FINETUNE_HELP, START_HELP
+from thinwire.app.config import by_name, foreign, spelling
+from thinwire.app.config.choices import Arrangement, compose
+from thinwire.app.config.given import Given
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.parser import Parser
 from thinwire.utils.console.suggestions import FOREIGN, meant
@@ -49,7 +49,7 @@ def test_help_begins_with_examples_and_fits_a_screen(command, capsys) -> None:
 def test_help_imports_no_torch() -> None:
     program = f"""
 import contextlib, sys
-from thinwire.cli import main
+from thinwire.app.cli import main
 for command in {COMMANDS}:
     with contextlib.suppress(SystemExit):
         main([*command.split(), "--help"])

@@ -7,8 +7,8 @@ import pytest
 
 from tests import forks
 from tests.distributed.runs import TINY, text_in
-from thinwire.cli import main
-from thinwire.launch.local import launcher, workers
+from thinwire.app.cli import main
+from thinwire.app.launch.local import launcher, workers
 
 
 @pytest.mark.parametrize(

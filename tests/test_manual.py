@@ -22,14 +22,14 @@ from scripts import reference
 from tests.blocks import ROOT, blocks
 from tests.distributed.pool import Pool
 from tests.forks import done
-from thinwire.cli import main
-from thinwire.cli.arguments import load_settings, parse_settings, split_operands
-from thinwire.cli.train import read_arguments
-from thinwire.config import by_name
-from thinwire.config.choices import compose
-from thinwire.planning.arrange import sites
-from thinwire.planning.resolve.resolve import Launcher, resolve
-from thinwire.tools.study import grid
+from thinwire.app.cli import main
+from thinwire.app.cli.arguments import load_settings, parse_settings, split_operands
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.config import by_name
+from thinwire.app.config.choices import compose
+from thinwire.app.planning.arrange import sites
+from thinwire.app.planning.resolve.resolve import Launcher, resolve
+from thinwire.app.tools.study import grid
 
 MANUAL = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
 PAGES = [*MANUAL, *sorted((ROOT / "benchmarks").rglob("*.md"))]

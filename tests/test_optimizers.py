@@ -10,11 +10,11 @@ import torch
 
 import thinwire as tw
 from tests.blocks import PLUGINS
-from thinwire.cli.train import read_arguments
-from thinwire.config import plugins
-from thinwire.config.config import ConfigError
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.config import plugins
+from thinwire.app.config.config import ConfigError
+from thinwire.app.planning.resolve.resolve import resolve
 from thinwire.optim import optimizer
-from thinwire.planning.resolve.resolve import resolve
 
 
 @pytest.mark.parametrize(

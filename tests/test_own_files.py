@@ -12,21 +12,21 @@ from rich.console import Console
 from tests.machines.scripted import write_shards
 from tests.test_run_comparison import make_run
 from tests.train.test_new_folder import content, fill
-from thinwire.cli import main, start_join
-from thinwire.config import by_name
-from thinwire.config.config import ConfigError
-from thinwire.export import export
-from thinwire.launch.coordinator.totals import TrafficTotals
-from thinwire.launch.script import checks, closing
-from thinwire.launch.transfer.copies import CheckpointCopy
+from thinwire.app.cli import main, start_join
+from thinwire.app.config import by_name
+from thinwire.app.config.config import ConfigError
+from thinwire.app.export import export
+from thinwire.app.launch.coordinator.totals import TrafficTotals
+from thinwire.app.launch.script import checks, closing
+from thinwire.app.launch.transfer.copies import CheckpointCopy
+from thinwire.app.runs import run_folder
+from thinwire.app.runs.checkpoint import checkpoint_part, copied
+from thinwire.app.runs.run_info import RunInfo
+from thinwire.app.tools.bench.pipeline import pipeline_command
+from thinwire.app.tools.study import runner, study_command
+from thinwire.app.train.checkpoint import checkpoints
+from thinwire.app.train.report.overview import write_report
 from thinwire.pipeline.single_process import process_group
-from thinwire.runs import run_folder
-from thinwire.runs.checkpoint import checkpoint_part, copied
-from thinwire.runs.run_info import RunInfo
-from thinwire.tools.bench.pipeline import pipeline_command
-from thinwire.tools.study import runner, study_command
-from thinwire.train.checkpoint import checkpoints
-from thinwire.train.report.overview import write_report
 
 PAGE = "<!doctype html>\n<title>My results with thinwire</title>"
 STUDY = Path(__file__).parents[1] / "benchmarks/studies/replicas"
@@ -154,7 +154,9 @@ def test_a_study_refuses_a_folder_in_which_it_would_change_the_users_file(tmp_pa
 
 
 def test_a_study_recognizes_the_files_of_an_earlier_one(tmp_path, monkeypatch):
-    monkeypatch.setattr("thinwire.tools.study.plot.draw", lambda *args: args[-1].write_text("plot"))
+    monkeypatch.setattr(
+        "thinwire.app.tools.study.plot.draw", lambda *args: args[-1].write_text("plot")
+    )
     shutil.copytree(STUDY, "out")
     results = study_command.load(STUDY)
     # The stored results stand for the present cases, whose keys change with the settings.

@@ -18,10 +18,10 @@ from rich.console import Console
 
 from tests import forks
 from tests.distributed.runs import TINY, text_in
-from thinwire.cli import main
-from thinwire.runs.metrics import read_metrics
-from thinwire.train.report.page import watch
-from thinwire.train.report.page.content import Runs
+from thinwire.app.cli import main
+from thinwire.app.runs.metrics import read_metrics
+from thinwire.app.train.report.page import watch
+from thinwire.app.train.report.page.content import Runs
 from thinwire.utils.console import bar
 from thinwire.utils.console.screen import waiting
 

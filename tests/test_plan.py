@@ -11,15 +11,15 @@ from typing import Any
 import pytest
 
 from tests.forks import done
-from thinwire.cli import main
-from thinwire.config.config import ConfigError
-from thinwire.planning.arrange import sites
-from thinwire.planning.arrange.candidates import OFF, Constraints, Layout
-from thinwire.planning.arrange.report import format_commands, format_duration, format_verdict
-from thinwire.planning.arrange.search import EXACT, Search
-from thinwire.planning.arrange.sites import Site, Sites
-from thinwire.planning.estimate.work import BlockTiming, BlockWork, ModelWorkload
-from thinwire.tasks.base import ActivationBytes
+from thinwire.app.cli import main
+from thinwire.app.config.config import ConfigError
+from thinwire.app.planning.arrange import sites
+from thinwire.app.planning.arrange.candidates import OFF, Constraints, Layout
+from thinwire.app.planning.arrange.report import format_commands, format_duration, format_verdict
+from thinwire.app.planning.arrange.search import EXACT, Search
+from thinwire.app.planning.arrange.sites import Site, Sites
+from thinwire.app.planning.estimate.work import BlockTiming, BlockWork, ModelWorkload
+from thinwire.app.tasks.base import ActivationBytes
 
 
 def activations(load):

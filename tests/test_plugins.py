@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 import thinwire as tw
-from thinwire.cli import main
-from thinwire.config import plugins
+from thinwire.app.cli import main
+from thinwire.app.config import plugins
 from thinwire.utils import spec
 
 pytestmark = pytest.mark.usefixtures("registry")

@@ -11,7 +11,7 @@ from rich.console import Console
 
 from tests import forks
 from tests.train.pretrained import finetuning
-from thinwire.launch import messages
+from thinwire.app.launch import messages
 from thinwire.utils.console import status_line
 from thinwire.utils.console.bar import Bar
 
@@ -67,7 +67,7 @@ def test_the_end_of_an_inner_command_does_not_bring_the_first_activity_back(show
 
 def run_slowly(*words):
     """Run a command whose log gets a line at each tick, and which is slow to end."""
-    from thinwire.cli import finetune
+    from thinwire.app.cli import finetune
 
     status_line.STILL_S = -2
     status_line._TICK_S = 0.1

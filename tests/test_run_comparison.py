@@ -7,8 +7,8 @@ import re
 import pytest
 from rich.cells import cell_len
 
-from thinwire.cli import main
-from thinwire.runs.stored_scores import SCORES, Score, append_scores
+from thinwire.app.cli import main
+from thinwire.app.runs.stored_scores import SCORES, Score, append_scores
 
 SCORE = Score("data/other.jsonl", "abc", 6, 60, "", 9, 1.0, value=0.9, base=0.88, digest="tokens")
 MATCHES = {"file": "test.jsonl", "sha256": "test", "variant": "exact match of 12", "base": 0.0}

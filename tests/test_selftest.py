@@ -10,9 +10,9 @@ import sys
 import pytest
 import torch
 
-from thinwire.cli import main
+from thinwire.app.cli import main
+from thinwire.app.tools.selftest import codec_bytes as selftest
 from thinwire.native import library
-from thinwire.tools.selftest import codec_bytes as selftest
 
 
 @pytest.fixture
@@ -104,7 +104,7 @@ def test_what_keeps_triton_from_being_tested_is_shown(
 def test_triton_gives_the_recorded_hashes_under_its_interpreter() -> None:
     pytest.importorskip("triton")
     code = (
-        "from thinwire.tools.selftest import command as selftest, codec_bytes as s;"
+        "from thinwire.app.tools.selftest import command as selftest, codec_bytes as s;"
         "s.levels = lambda: ['triton'];"
         "s.CODECS = {spec: s.CODECS[spec] for spec in ['int4', 'int8:symmetric']};"
         "s.SCHEMES = {spec: s.SCHEMES[spec] for spec in ['delta(int4)']};"

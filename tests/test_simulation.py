@@ -4,9 +4,8 @@ import dataclasses
 
 import pytest
 
-from thinwire.pipeline.engine import SCHEDULES
-from thinwire.planning.simulation import run
-from thinwire.planning.simulation.costs import (
+from thinwire.app.planning.simulation import run
+from thinwire.app.planning.simulation.costs import (
     EdgeCost,
     ExchangeCost,
     Host,
@@ -17,9 +16,10 @@ from thinwire.planning.simulation.costs import (
     StageTimes,
     StepSpec,
 )
-from thinwire.planning.simulation.depth import choose_depth
-from thinwire.planning.simulation.order import ActionKind, order, peak_in_flight
-from thinwire.planning.simulation.run import simulate
+from thinwire.app.planning.simulation.depth import choose_depth
+from thinwire.app.planning.simulation.order import ActionKind, order, peak_in_flight
+from thinwire.app.planning.simulation.run import simulate
+from thinwire.pipeline.engine import SCHEDULES
 
 MEGABYTE = 1 << 20
 MBIT = 1e6 * 1448 / 1514  # what Ethernet and TCP leave of it

@@ -19,12 +19,12 @@ from tests import forks, systems
 from tests.chaos import KEY, Cluster
 from tests.distributed import runs
 from tests.distributed.runs import TINY, text_in
-from thinwire.data import files, places
-from thinwire.data.record import Record
-from thinwire.data.stored import Writer
-from thinwire.launch.protocol import conversation
-from thinwire.runs.metrics import read_metrics
-from thinwire.tools.check import requirement
+from thinwire.app.data import files, places
+from thinwire.app.data.record import Record
+from thinwire.app.data.stored import Writer
+from thinwire.app.launch.protocol import conversation
+from thinwire.app.runs.metrics import read_metrics
+from thinwire.app.tools.check import requirement
 from thinwire.utils import disk
 
 TRAIN = (

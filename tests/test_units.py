@@ -133,6 +133,6 @@ def test_a_bad_size_is_refused_with_an_example(text):
 
 
 def test_a_word_that_is_no_command_is_refused_without_torch() -> None:
-    code = "import sys, thinwire.cli.arguments; print('torch' in sys.modules)"
+    code = "import sys, thinwire.app.cli.arguments; print('torch' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "False"

@@ -6,9 +6,9 @@ import itertools
 import random
 from collections.abc import Sequence
 
-from thinwire.planning.resolve import budgets
-from thinwire.planning.simulation.costs import Host, MessageCost, Network, StageTimes, StepSpec
-from thinwire.planning.simulation.widths import (
+from thinwire.app.planning.resolve import budgets
+from thinwire.app.planning.simulation.costs import Host, MessageCost, Network, StageTimes, StepSpec
+from thinwire.app.planning.simulation.widths import (
     CHANGES,
     GRADIENTS,
     GRADIENTS_FAR,

@@ -8,12 +8,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from thinwire.config.config import Config, ConfigError
-from thinwire.launch import messages
-from thinwire.launch.failures import Failure
-from thinwire.launch.local import worker
-from thinwire.train import out_of_memory
-from thinwire.train.report import overview
+from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.launch import messages
+from thinwire.app.launch.failures import Failure
+from thinwire.app.launch.local import worker
+from thinwire.app.train import out_of_memory
+from thinwire.app.train.report import overview
 from thinwire.utils.console import outcome
 from thinwire.utils.console.errors import DoesNotFitError, RunCompleteError
 from thinwire.utils.console.screen import notify

@@ -21,8 +21,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from benchmarks.answers import bookings
-from thinwire.planning.resolve import budgets
-from thinwire.tools.study.paired import Difference, paired
+from thinwire.app.planning.resolve import budgets
+from thinwire.app.tools.study.paired import Difference, paired
 
 RESULTS = Path(__file__).parents[1] / "results" / "answers.jsonl"
 SMOL, GPT2 = "HuggingFaceTB/SmolLM2-135M-Instruct", "openai-community/gpt2"

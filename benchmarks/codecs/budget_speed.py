@@ -23,8 +23,8 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 import thinwire as tw
+from thinwire.app.tools.bench.pipeline import activations
 from thinwire.native import library, token_kernels
-from thinwire.tools.bench.pipeline import activations
 from thinwire.utils import devices
 
 FORWARD, BACKWARD = "entropy:4", "tokenwise:1.9"

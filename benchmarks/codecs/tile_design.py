@@ -43,13 +43,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from thinwire.app.config.config import DataConfig, ModelConfig
+from thinwire.app.tasks.batches import Batch, BatchSampler
+from thinwire.app.tasks.gpt import model
+from thinwire.app.tasks.gpt import text as data
+from thinwire.app.tools.bench import machine
 from thinwire.codecs import codec
-from thinwire.config.config import DataConfig, ModelConfig
 from thinwire.native import hadamard, planes
-from thinwire.tasks.batches import Batch, BatchSampler
-from thinwire.tasks.gpt import model
-from thinwire.tasks.gpt import text as data
-from thinwire.tools.bench import machine
 
 ROWS, VALUES = 16, 16384
 OUTLIERS = (20.0, 30.0, 40.0, 60.0, 80.0, 100.0)

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import torch
 
-from thinwire.data.arrays import read_idx
-from thinwire.tasks.vision.parts import check_memory, wrap_data_errors
+from thinwire.app.data.arrays import read_idx
+from thinwire.app.tasks.vision.parts import check_memory, wrap_data_errors
 
 
 def read_idx_tensor(path: Path, dimensions: int) -> torch.Tensor:

@@ -15,8 +15,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.tools.bench.hosts import limit
-from thinwire.tools.bench.pipeline.shaped import Port, python, shaped_hosts
+from thinwire.app.tools.bench.hosts import limit
+from thinwire.app.tools.bench.pipeline.shaped import Port, python, shaped_hosts
 from thinwire.utils import devices
 
 PORT = 29641

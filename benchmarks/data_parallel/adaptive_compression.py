@@ -22,12 +22,12 @@ from torch.nn import functional
 
 from benchmarks.common.runs import document
 from benchmarks.prediction.pretrained_gains import loss_of, tokens_of
+from thinwire.app.config.config import DataConfig, ModelConfig
+from thinwire.app.tasks.gpt import model as gpt
+from thinwire.app.tasks.gpt import text
 from thinwire.codecs import codec
-from thinwire.config.config import DataConfig, ModelConfig
 from thinwire.data_parallel.exchanges import exchange
 from thinwire.data_parallel.exchanges.knapsack import fewest_bytes
-from thinwire.tasks.gpt import model as gpt
-from thinwire.tasks.gpt import text
 
 UNIFORM = ("int4:symmetric,round=stochastic", "ef(topk:0.01)")
 SHARES = ("0.1", "0.01", "0.001")

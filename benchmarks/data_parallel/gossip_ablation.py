@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.common.fashion_mnist import batches, scores
-from thinwire.tasks.vision.resnet import ResNetStage
+from thinwire.app.tasks.vision.resnet import ResNetStage
 
 REPLICAS, STEPS = 8, 192
 

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common.runs import document, train, train_shaped
-from thinwire.tools.bench.pipeline.shaped import heed_signals
+from thinwire.app.tools.bench.pipeline.shaped import heed_signals
 
 RESULTS = Path(__file__).parents[1] / "results" / "rare_exchanges.json"
 COMMON = "--parallel.pipeline 1 --pipeline.microbatches 1 --threads 1 --link.rate none"

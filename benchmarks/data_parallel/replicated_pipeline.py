@@ -44,7 +44,7 @@ from typing import Any
 
 from benchmarks.common.quota import quota
 from benchmarks.common.runs import document, place
-from thinwire.tools.bench.pipeline.shaped import (
+from thinwire.app.tools.bench.pipeline.shaped import (
     Port,
     heed_signals,
     plain_rate,

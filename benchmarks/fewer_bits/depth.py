@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 
 from benchmarks.common import runs
 from benchmarks.fewer_bits import passages
-from thinwire.tools.study.paired import paired
+from thinwire.app.tools.study.paired import paired
 
 RESULTS = Path(__file__).parents[1] / "results" / "fewer_bits_depth.jsonl"
 MINILM = "--model.path sentence-transformers/all-MiniLM-L6-v2 --model.kind classifier"

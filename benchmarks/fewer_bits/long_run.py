@@ -22,8 +22,8 @@ import transformers
 from benchmarks.answers.__main__ import SMOL, thinwire
 from benchmarks.common.runs import read_run
 from benchmarks.fewer_bits import facts
+from thinwire.app.tools.study.paired import paired
 from thinwire.models import quantized
-from thinwire.tools.study.paired import paired
 
 RESULTS = Path(__file__).parents[1] / "results" / "fewer_bits_long.jsonl"
 PLOT = Path(__file__).parents[2] / "docs" / "images" / "long_run.png"

@@ -19,8 +19,8 @@ from typing import Any
 
 from benchmarks.common.runs import document, read_run
 from benchmarks.finetune import against_trl
+from thinwire.app.tools.bench.pipeline import shaped
 from thinwire.network.tls.key import Key
-from thinwire.tools.bench.pipeline import shaped
 
 BITS_A_VALUE = 20e6 / (4096 * 2000)
 UNLIMITED = 1e10

@@ -42,8 +42,8 @@ import torch
 from benchmarks.common.runs import document, read_run
 from benchmarks.finetune import families
 from benchmarks.finetune.step_account import Account, account_for_steps, combine_accounts
+from thinwire.app.tools.bench.pipeline import shaped
 from thinwire.network.tls.key import Key
-from thinwire.tools.bench.pipeline import shaped
 from thinwire.utils import devices
 from thinwire.utils.console.words import one_line
 
@@ -175,8 +175,8 @@ def load_model(folder: Path) -> Any:
 
 def find_lora_targets(folder: Path) -> str | list[str]:
     """Return the layers that ``finetune`` adapts by default, as PEFT takes them."""
-    from thinwire.config import by_name
-    from thinwire.tasks.pretrained.adapters import choose_default_targets
+    from thinwire.app.config import by_name
+    from thinwire.app.tasks.pretrained.adapters import choose_default_targets
 
     config = by_name.build({"model.kind": "causal-lm", "lora.rank": 16, "lora.alpha": 32.0})
     accepted = choose_default_targets(load_model(folder), config)

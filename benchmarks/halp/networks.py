@@ -15,10 +15,10 @@ from torch import Tensor, nn
 
 import thinwire as tw
 from benchmarks.common.fashion_mnist import Batches, batches, scores
-from thinwire.config.config import DataConfig, ModelConfig
-from thinwire.tasks.gpt import text
-from thinwire.tasks.gpt.model import build_stage
-from thinwire.tasks.vision.resnet import ResNetStage
+from thinwire.app.config.config import DataConfig, ModelConfig
+from thinwire.app.tasks.gpt import text
+from thinwire.app.tasks.gpt.model import build_stage
+from thinwire.app.tasks.vision.resnet import ResNetStage
 
 EPOCHS = 4
 

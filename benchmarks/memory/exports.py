@@ -22,8 +22,8 @@ import torch
 import transformers
 from tokenizers import Tokenizer, models, pre_tokenizers
 
-from thinwire.cli.export import parse_export_args
-from thinwire.export.export import export_run
+from thinwire.app.cli.export import parse_export_args
+from thinwire.app.export.export import export_run
 
 SIZES = {"vocab_size": 16_000, "hidden_size": 1024, "num_attention_heads": 8}
 MODELS = {

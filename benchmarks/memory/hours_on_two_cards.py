@@ -15,7 +15,7 @@ from pathlib import Path
 
 from benchmarks.memory.models_on_two_cards import FAMILIES, OLDER, print_header, print_row
 from tests.models import todays
-from thinwire import cli
+from thinwire.app import cli
 
 ROWS = {
     "Qwen3-8B": "RTX 3060",

@@ -23,20 +23,20 @@ import transformers
 import thinwire as tw
 from benchmarks.memory import stages_on_gpu
 from tests.models import todays
-from thinwire.config.choices import RANK, Arrangement, Recipe, compose
-from thinwire.config.given import Given
-from thinwire.export.gguf.architecture import GgufConverter
-from thinwire.export.gguf.writing import estimate_file_size
+from thinwire.app.config.choices import RANK, Arrangement, Recipe, compose
+from thinwire.app.config.given import Given
+from thinwire.app.export.gguf.architecture import GgufConverter
+from thinwire.app.export.gguf.writing import estimate_file_size
+from thinwire.app.planning.arrange import fitting
+from thinwire.app.planning.arrange.candidates import Constraints
+from thinwire.app.planning.arrange.search import Search
+from thinwire.app.planning.arrange.sites import Site, Sites
+from thinwire.app.planning.measure.survey import USABLE_SHARE
+from thinwire.app.planning.resolve.dtypes import DTYPES
+from thinwire.app.planning.resolve.preset import choose_recipe
+from thinwire.app.planning.resolve.resolve import resolve
+from thinwire.app.tasks.registry import task_of
 from thinwire.models.tracing.caches import keeps_cache
-from thinwire.planning.arrange import fitting
-from thinwire.planning.arrange.candidates import Constraints
-from thinwire.planning.arrange.search import Search
-from thinwire.planning.arrange.sites import Site, Sites
-from thinwire.planning.measure.survey import USABLE_SHARE
-from thinwire.planning.resolve.dtypes import DTYPES
-from thinwire.planning.resolve.preset import choose_recipe
-from thinwire.planning.resolve.resolve import resolve
-from thinwire.tasks.registry import task_of
 
 RUNTIME_BYTES = 0.5e9  # that CUDA takes before the free memory is measured
 CARD_SIZES = (6, 8, 12, 16, 24, 32, 48)  # in GB

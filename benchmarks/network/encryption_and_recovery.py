@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common.runs import read_run
+from thinwire.app.runs.metrics import read_metrics
+from thinwire.app.tools.bench.pipeline.shaped import Port, python, shaped_hosts
 from thinwire.network.tls.key import Key
-from thinwire.runs.metrics import read_metrics
-from thinwire.tools.bench.pipeline.shaped import Port, python, shaped_hosts
 
 KEY = Key().text
 

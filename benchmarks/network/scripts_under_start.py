@@ -20,8 +20,8 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from thinwire.app.tools.bench.pipeline import shaped
 from thinwire.network.tls.key import Key
-from thinwire.tools.bench.pipeline import shaped
 
 DPO = Path(__file__).parents[2] / "examples" / "dpo.py"
 WORDS = [f"w{number}" for number in range(60)]

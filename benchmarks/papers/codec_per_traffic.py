@@ -30,12 +30,12 @@ import torch
 
 import thinwire as tw
 from benchmarks.common.runs import document, place, train
-from thinwire.config.config import Config
-from thinwire.config.traffic import PRESETS
-from thinwire.tasks.gpt.model import build_stage
-from thinwire.tasks.registry import task_of
-from thinwire.tools.bench.hosts import limit
-from thinwire.tools.bench.pipeline.shaped import heed_signals, python, shaped_hosts
+from thinwire.app.config.config import Config
+from thinwire.app.config.traffic import PRESETS
+from thinwire.app.tasks.gpt.model import build_stage
+from thinwire.app.tasks.registry import task_of
+from thinwire.app.tools.bench.hosts import limit
+from thinwire.app.tools.bench.pipeline.shaped import heed_signals, python, shaped_hosts
 
 Rows = Iterator[dict[str, Any]]
 BENCHMARKS = Path(__file__).parents[1]

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from benchmarks.common.runs import document, train_shaped
 from benchmarks.data_parallel.replicated_pipeline import seconds_to
-from thinwire.tools.bench.pipeline.shaped import heed_signals
+from thinwire.app.tools.bench.pipeline.shaped import heed_signals
 
 RESULTS = Path(__file__).parents[1] / "results" / "time_to_loss.json"
 COMMON = "--threads 1 --link.rate none --data.validation 0.02 --parallel.data 2"

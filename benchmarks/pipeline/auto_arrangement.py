@@ -25,8 +25,8 @@ from typing import Any, NamedTuple
 import psutil
 
 from benchmarks.common.quota import quota
+from thinwire.app.tools.bench.pipeline import shaped
 from thinwire.network.tls.key import Key
-from thinwire.tools.bench.pipeline import shaped
 
 FAKE_GPU = Path(__file__).parents[2] / "tests" / "fake_gpu"
 RUN = "--lora.rank 8 --lora.targets all-linear --data.pack false --data.loss assistant"

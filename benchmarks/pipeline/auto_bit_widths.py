@@ -20,7 +20,7 @@ from typing import Any
 
 from benchmarks.common.runs import document
 from benchmarks.data_parallel.replicated_pipeline import HOSTS, sampler_of, seconds_to
-from thinwire.tools.bench.pipeline.shaped import heed_signals, shape, shaped_hosts, why_not
+from thinwire.app.tools.bench.pipeline.shaped import heed_signals, shape, shaped_hosts, why_not
 
 RATES = (2e6, 40e6, 15e6, 25e6)  # bit/s that each host sends
 COMMON = (

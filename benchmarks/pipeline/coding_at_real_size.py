@@ -37,21 +37,21 @@ from torch import Tensor, nn
 
 import thinwire as tw
 from benchmarks.common.runs import document
+from thinwire.app.config.config import MICROBATCH_TOKENS
+from thinwire.app.planning.resolve.budgets import default_schemes
+from thinwire.app.tasks.base import IGNORED
+from thinwire.app.tasks.microbatches import Microbatching
 from thinwire.codecs.entropy import Entropy
 from thinwire.codecs.reference_format import ReferenceFormat
-from thinwire.config.config import MICROBATCH_TOKENS
 from thinwire.network.tls.group import init_process_group, make_transport
 from thinwire.network.tls.key import Key
 from thinwire.network.tls.node import Node
 from thinwire.pipeline.ahead_schedule import AHEAD
 from thinwire.pipeline.link import LinkReceiver, LinkSender
 from thinwire.pipeline.link.link_state import LinkEnd
-from thinwire.planning.resolve.budgets import default_schemes
 from thinwire.schemes.closed_loop.weighted import WeightedSender
 from thinwire.schemes.prediction.token_statistics import TokenStatistics
 from thinwire.store.tier import Tier
-from thinwire.tasks.base import IGNORED
-from thinwire.tasks.microbatches import Microbatching
 
 WIDTH = 4096
 TOKEN_S = 1 / 2000  # of each stage, a third of it forward

@@ -14,7 +14,7 @@ import json
 from pathlib import Path
 
 from benchmarks.common.runs import document, train_shaped
-from thinwire.tools.bench.pipeline.shaped import heed_signals
+from thinwire.app.tools.bench.pipeline.shaped import heed_signals
 
 ROOT = Path(__file__).parents[2]
 PLANS = {

@@ -23,7 +23,7 @@ from typing import Any
 import torch
 
 import thinwire as tw
-from thinwire.planning.simulation.costs import (
+from thinwire.app.planning.simulation.costs import (
     EdgeCost,
     ExchangeCost,
     Host,
@@ -32,7 +32,7 @@ from thinwire.planning.simulation.costs import (
     StageTimes,
     StepSpec,
 )
-from thinwire.planning.simulation.run import simulate
+from thinwire.app.planning.simulation.run import simulate
 from thinwire.schemes import Delta
 
 STAGES, EPOCHS, LATENCY = 8, 10, 0.001

@@ -35,11 +35,11 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 import thinwire as tw
-from thinwire.cli.train import read_arguments
-from thinwire.config.config import ModelConfig
-from thinwire.planning.resolve import consistency
-from thinwire.tasks.gpt.model import Block
-from thinwire.tasks.registry import task_of
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.config.config import ModelConfig
+from thinwire.app.planning.resolve import consistency
+from thinwire.app.tasks.gpt.model import Block
+from thinwire.app.tasks.registry import task_of
 
 _OUT = Path("benchmarks/results/larger.jsonl")
 _FORWARD = "by=token+previous"

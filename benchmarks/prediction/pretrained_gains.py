@@ -23,12 +23,12 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from thinwire.cli.train import read_arguments
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.planning.resolve import consistency
+from thinwire.app.tasks.registry import task_of
 from thinwire.counters import Gained, add_gains, gain_db
 from thinwire.frame import Kind
-from thinwire.planning.resolve import consistency
 from thinwire.schemes import Sender, Visit, scheme
-from thinwire.tasks.registry import task_of
 
 _SCHEMES = {
     "forward, mean alone": "predicted(int4:group=64,by=mean)",

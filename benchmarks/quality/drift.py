@@ -26,7 +26,7 @@ import thinwire as tw
 from benchmarks.quality.cases import LR, Case
 from benchmarks.quality.measure import measure
 from benchmarks.quality.results import RESULTS, append
-from thinwire.train import build
+from thinwire.app.train import build
 
 CODECS = ("int8", "int4", "int3", "int2", "tile")
 _FILE = RESULTS.parent / "drift.jsonl"

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from benchmarks.quality.cases import DIRECT, Case, delta
 from benchmarks.quality.paired import against_fp32, between
 from benchmarks.quality.results import Results
-from thinwire.tools.study.paired import Difference
+from thinwire.app.tools.study.paired import Difference
 
 #: Of delta: at most so much above the loss of fp32.
 WITHIN = {"4/8": 0.005, "4/4": 0.005, "2/4": 0.03}

@@ -28,15 +28,15 @@ from rich.console import Console
 
 import thinwire as tw
 from benchmarks.quality.cases import Case
-from thinwire.config import by_name, config
-from thinwire.planning.resolve import consistency, spec_checks
-from thinwire.planning.resolve.choosing import choose_defaults
-from thinwire.runs import metrics, run_folder
-from thinwire.tasks.gpt import model
-from thinwire.tasks.gpt import text as data
-from thinwire.train import loop
-from thinwire.train.checkpoint.stop import Stop
-from thinwire.train.place import RankPlace
+from thinwire.app.config import by_name, config
+from thinwire.app.planning.resolve import consistency, spec_checks
+from thinwire.app.planning.resolve.choosing import choose_defaults
+from thinwire.app.runs import metrics, run_folder
+from thinwire.app.tasks.gpt import model
+from thinwire.app.tasks.gpt import text as data
+from thinwire.app.train import loop
+from thinwire.app.train.checkpoint.stop import Stop
+from thinwire.app.train.place import RankPlace
 from thinwire.utils.console.words import one_line
 
 _KEPT: tuple[str, ...] = (

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from benchmarks.quality.cases import Case
 from benchmarks.quality.results import Results
-from thinwire.tools.study.paired import Difference
+from thinwire.app.tools.study.paired import Difference
 
 
 def against_fp32(results: Results, cases: Sequence[Case], loss: str) -> Difference | None:

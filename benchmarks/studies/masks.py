@@ -18,12 +18,12 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from thinwire.cli.train import read_arguments
-from thinwire.planning.resolve import consistency
-from thinwire.tasks.base import IGNORED
-from thinwire.tasks.batches import BatchSampler
-from thinwire.tasks.registry import task_of
-from thinwire.train.loop import compute_lr
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.planning.resolve import consistency
+from thinwire.app.tasks.base import IGNORED
+from thinwire.app.tasks.batches import BatchSampler
+from thinwire.app.tasks.registry import task_of
+from thinwire.app.train.loop import compute_lr
 
 _EVERY = 20
 Found = tuple[float, float, float]  # energy not sent forward, empty tokens, energy of those

@@ -3,7 +3,7 @@
 
     sudo .venv/bin/python -m benchmarks.tools.link_emulation --json link_emulation.json
 
-The shaped link joins two network namespaces, as thinwire.tools.bench.pipeline.shaped says.
+The shaped link joins two network namespaces, as thinwire.app.tools.bench.pipeline.shaped says.
 A plain socket first checks the rate. Then two processes exchange messages through
 ``GlooTransport`` over that link, and through ``EmulatedTransport`` over loopback with the same
 rate and latency:
@@ -36,7 +36,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common.runs import own_command
-from thinwire.tools.bench.pipeline.shaped import (
+from thinwire.app.tools.bench.pipeline.shaped import (
     Port,
     heed_signals,
     plain_rate,

@@ -18,12 +18,12 @@ import urllib.request
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
-from thinwire.config.config import Config
-from thinwire.runs.run_folder import RunFolder
-from thinwire.runs.stored_run import StoredRun
-from thinwire.train.report.loggers import Loggers
-from thinwire.train.report.page import report
-from thinwire.train.report.page.history import FileTail
+from thinwire.app.config.config import Config
+from thinwire.app.runs.run_folder import RunFolder
+from thinwire.app.runs.stored_run import StoredRun
+from thinwire.app.train.report.loggers import Loggers
+from thinwire.app.train.report.page import report
+from thinwire.app.train.report.page.history import FileTail
 
 THINWIRE = [sys.executable, "-m", "thinwire"]
 POLL_S = 3  # as the page asks

@@ -15,13 +15,13 @@ _broken_packages.install()
 
 if TYPE_CHECKING:
     from thinwire import optim as optim
+    from thinwire.app.data.formats import register_format as register_format
     from thinwire.codecs import Bits as Bits
     from thinwire.codecs import Codec as Codec
     from thinwire.codecs import Ragged as Ragged
     from thinwire.codecs import TensorCodec as TensorCodec
     from thinwire.codecs import codec as codec
     from thinwire.codecs import register_codec as register_codec
-    from thinwire.data.formats import register_format as register_format
     from thinwire.data_parallel import CompressedDDP as CompressedDDP
     from thinwire.data_parallel import CompressedFSDP as CompressedFSDP
     from thinwire.data_parallel import GradientReducer as GradientReducer

@@ -4,7 +4,7 @@ import sys
 
 if __name__ == "__main__":
     try:
-        from thinwire.cli import main
+        from thinwire.app.cli import main
     except KeyboardInterrupt:
         print("thinwire: stopped", file=sys.stderr)
         sys.exit(130)

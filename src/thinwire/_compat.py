@@ -6,14 +6,15 @@ An earlier path gives the same module object as the present one, so nothing is r
 from __future__ import annotations
 
 import importlib
+import itertools
 import sys
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
 _MOVED = {
-    "thinwire.bench": "thinwire.tools.bench",
-    "thinwire.check": "thinwire.tools.check",
-    "thinwire.checkpoint": "thinwire.train.checkpoint",
+    "thinwire.bench": "thinwire.app.tools.bench",
+    "thinwire.check": "thinwire.app.tools.check",
+    "thinwire.checkpoint": "thinwire.app.train.checkpoint",
     "thinwire.console": "thinwire.utils.console",
     "thinwire.compatibility": "thinwire.utils.compatibility",
     "thinwire.data_parallel.components": "thinwire.data_parallel.pca",
@@ -24,13 +25,51 @@ _MOVED = {
     "thinwire.linear": "thinwire.optim.linear",
     "thinwire.network.sealed": "thinwire.network.tls",
     "thinwire.optimizers": "thinwire.optim",
-    "thinwire.plugins": "thinwire.config.plugins",
-    "thinwire.report": "thinwire.train.report",
-    "thinwire.resolving": "thinwire.planning.resolve",
-    "thinwire.settings": "thinwire.config",
+    "thinwire.plugins": "thinwire.app.config.plugins",
+    "thinwire.report": "thinwire.app.train.report",
+    "thinwire.resolving": "thinwire.app.planning.resolve",
+    "thinwire.settings": "thinwire.app.config",
     "thinwire.spec": "thinwire.utils.spec",
-    "thinwire.study": "thinwire.tools.study",
+    "thinwire.study": "thinwire.app.tools.study",
     "thinwire.units": "thinwire.utils.units",
+    "thinwire.utils.console.reply_printer": "thinwire.app.generate.reply_printer",
+}
+#: These packages were at the top. An installed command may still import ``thinwire.cli``.
+_OF_PROGRAM = ("cli", "config", "data", "launch", "planning", "tasks", "tools", "train")
+_MOVED |= {f"thinwire.{name}": f"thinwire.app.{name}" for name in _OF_PROGRAM}
+#: Modules that have a new name, below ``thinwire.app``. Their packages have their present names.
+_RENAMED = {
+    "cli.stored_run": "cli.run_options",
+    "jobs.start": "train.process_info",
+    "tasks.gpt.export": "export.gpt",
+    "tasks.pretrained.base_model.exporting": "export.pretrained",
+    "tasks.pretrained.exports": "tasks.pretrained.base_model",
+    "train.jobs": "jobs",
+}
+_MOVED |= {f"thinwire.app.{old}": f"thinwire.app.{new}" for old, new in _RENAMED.items()}
+#: Modules that have kept their names, by the package that they have left and their new one.
+_REGROUPED = {
+    ("config", "runs"): (
+        "adapter_config held_out kept_data resumed_settings run_exports run_info stored_settings"
+    ),
+    ("jobs", "evaluate"): "evaluate evaluate_several export_scores own_file",
+    ("jobs", "export"): "export model_usage publish",
+    ("jobs", "generate"): "conversation generate serve",
+    ("jobs", "runs"): "result",
+    ("launch", "generate"): "serving",
+    ("tasks.pretrained", "export"): "gguf",
+    ("tasks.pretrained.base_model", "export"): "disk_needs rounding trained unloaded",
+    ("train", "evaluate"): "exact_match simulated_export statistics",
+    ("train.checkpoint", "runs"): "joined_folder metrics new_folder run_folder",
+    ("train.checkpoint", "runs.checkpoint"): (
+        "checkpoint_part copied latest manifest reachable states weights"
+    ),
+    ("train.report", "runs"): "stored_scores",
+}
+_MOVED |= {
+    f"thinwire.app.{old}.{name}": f"thinwire.app.{new}.{name}"
+    for (old, new), names in _REGROUPED.items()
+    for name in names.split()
 }
 _PREDICT = "thinwire.predict"
 #: The names under which the classes of ``thinwire.predict`` were first released.
@@ -42,11 +81,14 @@ _OF_PREDICT = {
 }
 
 
-def _present(name: str) -> str | None:
-    """Return the present path of a module that has moved, or that lies in a package that has."""
-    for earlier, present in _MOVED.items():
-        if name == earlier or name.startswith(f"{earlier}."):
-            return present + name.removeprefix(earlier)
+def _follow_move(name: str) -> str | None:
+    """Return the next path of a module that has moved, or that lies in a package that has.
+
+    The outermost package is followed first. Importing the result follows any further move.
+    """
+    for earlier in itertools.accumulate(name.split("."), "{}.{}".format):
+        if earlier in _MOVED:
+            return _MOVED[earlier] + name.removeprefix(earlier)
     return None
 
 
@@ -54,7 +96,7 @@ class _Finder:
     """The finder and the loader of the earlier paths."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        if name != _PREDICT and _present(name) is None:
+        if name != _PREDICT and _follow_move(name) is None:
             return None
         return ModuleSpec(name, self)  # type: ignore[arg-type]  # importlib.abc is slow to import
 
@@ -62,7 +104,7 @@ class _Finder:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        present = _present(module.__name__)
+        present = _follow_move(module.__name__)
         if present is not None:
             # Python returns whatever stands under the name once the module has been executed.
             sys.modules[module.__name__] = importlib.import_module(present)

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from tests.forks import done
-from thinwire.cli import main
-from thinwire.tools.bench.bench_command import read_options
-from thinwire.tools.bench.option_values import writable
+from thinwire.app.cli import main
+from thinwire.app.tools.bench.bench_command import read_options
+from thinwire.app.tools.bench.option_values import writable
 from thinwire.utils.console.errors import ConfigError
 
 MISTAKES = {
@@ -47,7 +47,7 @@ def test_a_mistake_is_one_line_and_exit_code_2(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("thinwire.utils.ram.keep_heap", lambda **_: False)  # it would last
-    monkeypatch.setattr("thinwire.tools.bench.run.physical_memory", lambda: 1 << 34)
+    monkeypatch.setattr("thinwire.app.tools.bench.run.physical_memory", lambda: 1 << 34)
     words, message = MISTAKES[mistake]
     assert main(["bench", *words]) == 2
     captured = capsys.readouterr()

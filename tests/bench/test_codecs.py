@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 import torch
 
+from thinwire.app.tools.bench import OPS, codecs, report
+from thinwire.app.tools.bench.codecs import BenchCase, Data
+from thinwire.app.tools.bench.run import document
 from thinwire.codecs import codec
 from thinwire.native import library
-from thinwire.tools.bench import OPS, codecs, report
-from thinwire.tools.bench.codecs import BenchCase, Data
-from thinwire.tools.bench.run import document
 
 NUMEL = 4 * 1024
 LEVELS = (library.EAGER, *library.levels())

@@ -8,10 +8,10 @@ import pytest
 import torch
 from torch import Tensor
 
+from thinwire.app.tools.bench import peers
+from thinwire.app.tools.bench.codecs import BenchCase, Data
+from thinwire.app.tools.bench.peers import Peer
 from thinwire.codecs import codec
-from thinwire.tools.bench import peers
-from thinwire.tools.bench.codecs import BenchCase, Data
-from thinwire.tools.bench.peers import Peer
 
 NUMEL = 256 * 1024
 #: Peer, codec that it is compared to, and its root mean square error on Gaussian values at most.

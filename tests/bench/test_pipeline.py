@@ -15,13 +15,13 @@ import torch
 from thinwire.units import parse_latency, parse_rate
 
 from tests.forks import descendants, done, has_ended, thinwire
-from thinwire.config.config import ConfigError
-from thinwire.tools.bench.option_values import parse_lists
-from thinwire.tools.bench.pipeline import driver, runs, shaped
-from thinwire.tools.bench.pipeline.driver import PipelineBenchmark
-from thinwire.tools.bench.pipeline.pipeline_command import run
-from thinwire.tools.bench.pipeline.plans import list_cases, resolve_traffic
-from thinwire.tools.bench.pipeline.workload import Workload
+from thinwire.app.config.config import ConfigError
+from thinwire.app.tools.bench.option_values import parse_lists
+from thinwire.app.tools.bench.pipeline import driver, runs, shaped
+from thinwire.app.tools.bench.pipeline.driver import PipelineBenchmark
+from thinwire.app.tools.bench.pipeline.pipeline_command import run
+from thinwire.app.tools.bench.pipeline.plans import list_cases, resolve_traffic
+from thinwire.app.tools.bench.pipeline.workload import Workload
 
 SMALL = ["--compute", "2ms,4ms", "--schedule", "GPipe", "--rounds", "1", "--microbatches", "4"]
 COMMAND = ["bench", "pipeline", *SMALL, "--rate", "20mbit"]

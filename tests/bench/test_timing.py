@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from thinwire.tools.bench.timing import TimedOperation, Timing, measure
+from thinwire.app.tools.bench.timing import TimedOperation, Timing, measure
 
 
 class Clock:

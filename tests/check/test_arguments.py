@@ -9,7 +9,7 @@ import pytest
 
 from tests.blocks import block
 from tests.test_plugins import SIGN, written
-from thinwire.cli import main
+from thinwire.app.cli import main
 
 pytestmark = pytest.mark.usefixtures("registry")
 

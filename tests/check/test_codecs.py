@@ -16,10 +16,10 @@ from torch import Tensor
 import thinwire as tw
 from tests.blocks import block, loaded
 from tests.codecs.common import ALL
+from thinwire.app.tools.check import requirement
+from thinwire.app.tools.check.requirement import Result
+from thinwire.app.tools.check.suite import OF_CODECS, examine
 from thinwire.codecs import codec
-from thinwire.tools.check import requirement
-from thinwire.tools.check.requirement import Result
-from thinwire.tools.check.suite import OF_CODECS, examine
 
 BUILT_IN = [*ALL, "int6:hadamard,group=100", "tile:bits=3", "topk:0.3", "threshold:2/tile"]
 

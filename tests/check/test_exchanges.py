@@ -13,10 +13,10 @@ from thinwire.exchange.base import Outcome, Steps
 
 import thinwire as tw
 from tests.blocks import PLUGINS
-from thinwire.config import plugins
+from thinwire.app.config import plugins
+from thinwire.app.tools.check.suite import examine
 from thinwire.data_parallel.exchanges.peers import Round
 from thinwire.optim import sgd
-from thinwire.tools.check.suite import examine
 
 pytestmark = pytest.mark.usefixtures("registry")
 

@@ -15,8 +15,8 @@ import torch
 import tests.schemes.later  # noqa: F401  registers it
 import thinwire as tw
 from tests.blocks import loaded
-from thinwire.tools.check.requirement import Result
-from thinwire.tools.check.suite import OF_SCHEMES, examine
+from thinwire.app.tools.check.requirement import Result
+from thinwire.app.tools.check.suite import OF_SCHEMES, examine
 
 BUILT_IN = [
     "delta(int2,first=raw,second=int5,ref=fp32)",

@@ -6,10 +6,10 @@ import json
 
 import pytest
 
-from thinwire.data import large, limits, plain_json, records
-from thinwire.data.columns import Wanted
-from thinwire.data.large import Request
-from thinwire.data.stored import StoredRecords
+from thinwire.app.data import large, limits, plain_json, records
+from thinwire.app.data.columns import Wanted
+from thinwire.app.data.large import Request
+from thinwire.app.data.stored import StoredRecords
 from thinwire.utils.errors import DataError
 
 CHATS = Wanted(labelled=False)

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from thinwire.data import tables
+from thinwire.app.data import tables
 
 PIECES = st.sampled_from([*'",;\t|\\ \n\0{[', "\r\n", '\\"', '""', "a", "7", "text", "NA", "é"])
 CELLS = st.one_of(st.text(max_size=12), st.lists(PIECES, max_size=6).map("".join))

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from thinwire.data import conversations
+from thinwire.app.data import conversations
 
 HI = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello"}]
 

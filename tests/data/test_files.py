@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from thinwire.data import tables
+from thinwire.app.data import tables
 from thinwire.utils.errors import DataError
 
 CSV = "text,label\nFine,good\n"

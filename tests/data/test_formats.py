@@ -7,9 +7,9 @@ import pytest
 
 import thinwire as tw
 from tests.blocks import ROOT
-from thinwire.cli import main
-from thinwire.config import plugins
-from thinwire.data import formats, tables
+from thinwire.app.cli import main
+from thinwire.app.config import plugins
+from thinwire.app.data import formats, tables
 from thinwire.utils.errors import DataError
 
 SQLITE = ROOT / "examples" / "plugins" / "sqlite.py"

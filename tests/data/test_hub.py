@@ -10,10 +10,10 @@ from urllib.parse import unquote
 import pytest
 
 from tests.hubs import serving
-from thinwire.cli.train import read_arguments
-from thinwire.data import records, tables
-from thinwire.data.columns import Wanted
-from thinwire.launch.transfer import inputs
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.data import records, tables
+from thinwire.app.data.columns import Wanted
+from thinwire.app.launch.transfer import inputs
 from thinwire.utils.console.screen import console
 from thinwire.utils.errors import DataError
 from thinwire.utils.hub_requests import is_unreachable

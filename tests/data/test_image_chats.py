@@ -10,9 +10,9 @@ import datasets
 import pytest
 from PIL import Image
 
-from thinwire.data import large, records
-from thinwire.data.columns import Wanted
-from thinwire.data.images import chat_files
+from thinwire.app.data import large, records
+from thinwire.app.data.columns import Wanted
+from thinwire.app.data.images import chat_files
 from thinwire.utils.errors import DataError
 
 WANTED = Wanted(labelled=False, images=True)

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from thinwire.data import labels
+from thinwire.app.data import labels
 
 
 @pytest.mark.parametrize(

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from thinwire.data import large, plain_csv, records
-from thinwire.data.columns import Wanted
-from thinwire.data.large import Request
-from thinwire.data.stored import StoredRecords
-from thinwire.data.stream import TextStream
+from thinwire.app.data import large, plain_csv, records
+from thinwire.app.data.columns import Wanted
+from thinwire.app.data.large import Request
+from thinwire.app.data.stored import StoredRecords
+from thinwire.app.data.stream import TextStream
 from thinwire.utils.errors import DataError
 
 TEXTS = [

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from thinwire.data import records
-from thinwire.data.columns import Wanted
+from thinwire.app.data import records
+from thinwire.app.data.columns import Wanted
 
 
 def chat(*texts, **fields):

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from thinwire.data import records
-from thinwire.data.columns import Wanted
+from thinwire.app.data import records
+from thinwire.app.data.columns import Wanted
 
 CAUSAL = Wanted(labelled=False)
 MANUAL = "The ferry leaves at noon.\n" * 50

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.images import cifar_bytes, labelled, write_idx
-from thinwire.data.images import pictures
+from thinwire.app.data.images import pictures
 from thinwire.utils.errors import DataError
 
 Image: Any = pytest.importorskip("PIL.Image", reason="Pillow is not installed")

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from thinwire.data import records
-from thinwire.data.columns import Wanted
-from thinwire.data.records import Records
+from thinwire.app.data import records
+from thinwire.app.data.columns import Wanted
+from thinwire.app.data.records import Records
 from thinwire.utils.errors import DataError
 
 ROWS = [{"id": i, "body": f'text {i}, "quoted"\nand long', "stars": i % 3} for i in range(5)]

@@ -6,7 +6,7 @@ import ast
 import dataclasses
 from pathlib import Path
 
-from thinwire.data import rules
+from thinwire.app.data import rules
 
 
 def compares_rules(node: ast.AST) -> bool:

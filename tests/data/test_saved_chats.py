@@ -7,8 +7,8 @@ import json
 import pytest
 
 from tests.models import saved
-from thinwire.data import records, tables
-from thinwire.data.columns import Wanted
+from thinwire.app.data import records, tables
+from thinwire.app.data.columns import Wanted
 
 datasets = pytest.importorskip("datasets")
 pyarrow = pytest.importorskip("pyarrow")

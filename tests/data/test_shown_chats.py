@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from thinwire.cli.data import run
+from thinwire.app.cli.data import run
 
 ESCAPE = "\x1b[2J\x9b\x1c"
 

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from thinwire.data import files, records
-from thinwire.data.columns import Wanted
-from thinwire.data.images import pictures
-from thinwire.data.splits import find_split
+from thinwire.app.data import files, records
+from thinwire.app.data.columns import Wanted
+from thinwire.app.data.images import pictures
+from thinwire.app.data.splits import find_split
 
 NAMES = {
     "train": "train Training TRAIN train-00000-of-00001.parquet trainA x.train train_test.csv "

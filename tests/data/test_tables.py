@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from thinwire.data import records, tables
+from thinwire.app.data import records, tables
 from thinwire.utils.errors import DataError
 
 REVIEWS = [

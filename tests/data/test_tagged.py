@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from thinwire.data import records
-from thinwire.data.columns import Wanted
+from thinwire.app.data import records
+from thinwire.app.data.columns import Wanted
 from thinwire.utils.errors import DataError
 
 TAGGED = Wanted(labelled=True, tagged=True)

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from thinwire.data import records
-from thinwire.data.columns import Wanted
+from thinwire.app.data import records
+from thinwire.app.data.columns import Wanted
 from thinwire.utils.errors import DataError
 
 ASKED = {"role": "user", "content": "Hi"}

@@ -5,8 +5,8 @@ import json
 import pytest
 from PIL import Image
 
-from thinwire.data import json_rows, large, records
-from thinwire.data.columns import Wanted
+from thinwire.app.data import json_rows, large, records
+from thinwire.app.data.columns import Wanted
 from thinwire.utils.errors import DataError
 
 CHATS = Wanted(labelled=False, images=True)

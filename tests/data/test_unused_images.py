@@ -7,7 +7,7 @@ import pytest
 
 from tests.data.test_image_chats import WANTED, chat, load
 from tests.data.test_path_ends import draw
-from thinwire.data import large, records
+from thinwire.app.data import large, records
 
 CAPTION = {"file_name": "my cat.png", "text": "A cat."}
 

@@ -9,7 +9,7 @@ from torch import nn
 from torch.testing import assert_close
 
 import thinwire as tw
-from thinwire.tools.check.ranks import RANKS, together
+from thinwire.app.tools.check.ranks import RANKS, together
 
 SIZE = 37
 WARMUP = 3

@@ -8,13 +8,13 @@ import pytest
 import torch
 from torch import Tensor
 
+from thinwire.app.tools.check.ranks import together
 from thinwire.data_parallel.averager import Averager
 from thinwire.data_parallel.exchanges import Peers, exchange
 from thinwire.data_parallel.exchanges.accordion import Window
 from thinwire.data_parallel.exchanges.adaptive import Loss, Search
 from thinwire.data_parallel.reducer import GradientReducer
 from thinwire.network import Transport
-from thinwire.tools.check.ranks import together
 from thinwire.utils.errors import SpecError
 
 SHAPES = {"embedding": (300, 64), "wide": (64, 256), "narrow": (64, 16), "bias": (64,)}

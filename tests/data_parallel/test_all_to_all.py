@@ -4,9 +4,9 @@ import pytest
 import torch
 
 import thinwire as tw
+from thinwire.app.tools.check.ranks import DEADLINE, together
 from thinwire.data_parallel.exchanges import Peers
 from thinwire.data_parallel.exchanges.scatter import gather
-from thinwire.tools.check.ranks import DEADLINE, together
 
 
 def in_collective(work, ranks):

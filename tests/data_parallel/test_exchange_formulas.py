@@ -12,9 +12,9 @@ import torch
 from torch import Tensor
 from torch.testing import assert_close
 
+from thinwire.app.tools.check.ranks import RANKS, together
 from thinwire.data_parallel.averager import Averager
 from thinwire.data_parallel.exchanges import Peers, exchange
-from thinwire.tools.check.ranks import RANKS, together
 
 STEPS = 5
 #: An odd number of steps come before the checkpoint, since PowerGossip alternates.

@@ -6,11 +6,11 @@ import pytest
 import torch
 from torch import Tensor
 
+from thinwire.app.tools.check.ranks import together
 from thinwire.data_parallel.averager import Averager
 from thinwire.data_parallel.exchanges import Peers, exchange
 from thinwire.data_parallel.exchanges.graph import neighbours
 from thinwire.network import Transport
-from thinwire.tools.check.ranks import together
 from thinwire.utils.errors import SpecError
 
 SHAPES = {"matrix": (20, 30), "vector": (7,)}

@@ -8,10 +8,10 @@ import torch
 from torch import nn
 
 import thinwire as tw
+from thinwire.app.tools.check.ranks import DEADLINE, together
 from thinwire.data_parallel import ReplicaGroup
 from thinwire.data_parallel.parameters import ParameterExchange
 from thinwire.network.transport import ConnectionLost
-from thinwire.tools.check.ranks import DEADLINE, together
 
 
 def disconnect(transport, lost, after=0):

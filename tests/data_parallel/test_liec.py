@@ -11,11 +11,11 @@ import torch
 from torch import Tensor, nn
 
 import thinwire as tw
+from thinwire.app.tools.check.ranks import together
 from thinwire.data_parallel import LiecReducer, averages_of
 from thinwire.data_parallel.exchanges import exchange
 from thinwire.network import Transport
 from thinwire.pipeline.gradients import Gradients
-from thinwire.tools.check.ranks import together
 from thinwire.utils.errors import SpecError
 
 RANKS = 3

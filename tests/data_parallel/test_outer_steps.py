@@ -7,8 +7,8 @@ import torch
 from torch import nn
 
 import thinwire as tw
+from thinwire.app.tools.check.ranks import DEADLINE, together
 from thinwire.data_parallel import local
-from thinwire.tools.check.ranks import DEADLINE, together
 
 #: How far an inner step moves each weight, by rank. The mean is 2.
 PROGRESS = (1.0, 3.0)

@@ -8,7 +8,7 @@ import torch.distributed as dist
 
 import thinwire as tw
 from benchmarks.papers.pca_convergence import with_gap
-from thinwire.tools.check.ranks import together
+from thinwire.app.tools.check.ranks import together
 
 
 def samples(count=4000, features=30):

@@ -5,8 +5,8 @@ import torch
 from thinwire.exchange import Peers
 
 import thinwire as tw
+from thinwire.app.tools.check.ranks import DEADLINE, together
 from thinwire.network.transport import ConnectionLost, TransportError
-from thinwire.tools.check.ranks import DEADLINE, together
 from thinwire.utils.errors import PeerAborted
 
 

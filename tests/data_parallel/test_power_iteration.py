@@ -8,11 +8,11 @@ import pytest
 import torch
 from torch import Tensor
 
+from thinwire.app.tools.check.ranks import together
 from thinwire.data_parallel.averager import Averager
 from thinwire.data_parallel.exchanges import Peers, PowerSGD, exchange
 from thinwire.data_parallel.exchanges.power_iteration import PowerIteration
 from thinwire.network import Transport
-from thinwire.tools.check.ranks import together
 from thinwire.utils.errors import SpecError
 
 BEST = 0.95**4 / 4

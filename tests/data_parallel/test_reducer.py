@@ -8,7 +8,7 @@ from torch import nn
 
 import thinwire as tw
 from tests.distributed import replicas
-from thinwire.tools.check.ranks import together
+from thinwire.app.tools.check.ranks import together
 
 LOSSY = [
     "ef(int4:symmetric)",

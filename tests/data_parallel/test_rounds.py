@@ -8,7 +8,7 @@ from thinwire.exchange import Peers, coded, decoded
 from torch import Tensor
 
 import thinwire as tw
-from thinwire.tools.check.ranks import together
+from thinwire.app.tools.check.ranks import together
 
 RAW = tw.codec("raw")
 

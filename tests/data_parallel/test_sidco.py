@@ -7,7 +7,7 @@ from thinwire.exchange import Averaging, Call, Member, Peers, exchange
 from torch import Tensor
 
 import thinwire as tw
-from thinwire.tools.check.ranks import together
+from thinwire.app.tools.check.ranks import together
 
 MEMBERS = [
     Member("still", 0, (200, 100)),

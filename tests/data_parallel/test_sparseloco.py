@@ -6,14 +6,14 @@ import pytest
 import torch
 from torch import Tensor
 
-from thinwire.cli.train import read_arguments
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.planning.resolve.resolve import resolve
+from thinwire.app.tools.check.ranks import together
+from thinwire.app.train.report.overview import few_rounds_warning
 from thinwire.codecs import codec
 from thinwire.data_parallel.averager import Averager
 from thinwire.data_parallel.exchanges import Peers, exchange
 from thinwire.network import Transport
-from thinwire.planning.resolve.resolve import resolve
-from thinwire.tools.check.ranks import together
-from thinwire.train.report.overview import few_rounds_warning
 from thinwire.utils.errors import SpecError
 
 SHAPE = 8, 16  # of which an eighth is sent

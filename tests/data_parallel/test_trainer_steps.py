@@ -13,8 +13,8 @@ from safetensors.torch import load_file
 from torch import nn
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
+from thinwire.app.tools.check.ranks import DEADLINE, together
 from thinwire.data_parallel.trainer_steps import AgreedSteps, LocalTraining
-from thinwire.tools.check.ranks import DEADLINE, together
 
 SETTINGS = {
     "max_steps": 5,

@@ -25,25 +25,25 @@ from tests.machines import scripted
 from tests.models import saved, todays
 from tests.released import store
 from tests.released.test_runs import ARCHIVES
-from thinwire import cli
-from thinwire.config import by_name
-from thinwire.config.address import MeetingPoint
-from thinwire.config.config import Config, ConfigError
-from thinwire.jobs import arrange, preview
-from thinwire.launch.agent import meeting, opening
-from thinwire.launch.coordinator.collector import CheckpointCollector
-from thinwire.launch.job import Job
-from thinwire.launch.local import launcher, processes, rank, worker, workers
+from thinwire.app import cli
+from thinwire.app.config import by_name
+from thinwire.app.config.address import MeetingPoint
+from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.jobs import arrange, preview
+from thinwire.app.launch.agent import meeting, opening
+from thinwire.app.launch.coordinator.collector import CheckpointCollector
+from thinwire.app.launch.job import Job
+from thinwire.app.launch.local import launcher, processes, rank, worker, workers
+from thinwire.app.planning.arrange import sites
+from thinwire.app.planning.estimate import work
+from thinwire.app.planning.measure import absent, coding, timing
+from thinwire.app.planning.resolve import dtypes
+from thinwire.app.planning.simulation.costs import EdgeCost, MessageCost
+from thinwire.app.runs import out_folder
+from thinwire.app.runs.checkpoint import reachable
+from thinwire.app.runs.run_info import RunInfo
+from thinwire.app.tasks.registry import task_of
 from thinwire.pipeline.single_process import process_group
-from thinwire.planning.arrange import sites
-from thinwire.planning.estimate import work
-from thinwire.planning.measure import absent, coding, timing
-from thinwire.planning.resolve import dtypes
-from thinwire.planning.simulation.costs import EdgeCost, MessageCost
-from thinwire.runs import out_folder
-from thinwire.runs.checkpoint import reachable
-from thinwire.runs.run_info import RunInfo
-from thinwire.tasks.registry import task_of
 from thinwire.utils import devices
 from thinwire.utils.console.screen import console
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from tests import forks
-from thinwire.runs.metrics import read_metrics
+from thinwire.app.runs.metrics import read_metrics
 from thinwire.utils import devices
 
 KIND = devices.kind_of("auto")

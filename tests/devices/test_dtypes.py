@@ -16,19 +16,19 @@ import thinwire as tw
 from tests.devices.common import losses, on_an_accelerator, on_cuda, simulated, started, thinwire
 from tests.distributed.test_pretrained import options as llama_on_chats
 from tests.models import saved, todays
-from thinwire.cli.train import read_arguments
-from thinwire.config.choices import Recipe
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.config.choices import Recipe
+from thinwire.app.planning import precision
+from thinwire.app.planning.arithmetic import resolve_arithmetic
+from thinwire.app.planning.arrange import fitting
+from thinwire.app.planning.arrange.candidates import Constraints
+from thinwire.app.planning.arrange.sites import Site, Sites
+from thinwire.app.planning.resolve.consistency import complete_config
+from thinwire.app.runs.metrics import read_metrics
+from thinwire.app.tasks.pretrained.model import Pretrained
+from thinwire.app.tasks.registry import task_of
 from thinwire.models import lora, quantized
 from thinwire.models.tracing.caches import keeps_cache
-from thinwire.planning import precision
-from thinwire.planning.arithmetic import resolve_arithmetic
-from thinwire.planning.arrange import fitting
-from thinwire.planning.arrange.candidates import Constraints
-from thinwire.planning.arrange.sites import Site, Sites
-from thinwire.planning.resolve.consistency import complete_config
-from thinwire.runs.metrics import read_metrics
-from thinwire.tasks.pretrained.model import Pretrained
-from thinwire.tasks.registry import task_of
 from thinwire.utils import devices
 from thinwire.utils.products import find_fastest_dtype
 

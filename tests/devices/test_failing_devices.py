@@ -6,8 +6,8 @@ from unittest import mock
 import pytest
 import torch
 
-from thinwire.config.config import ConfigError
-from thinwire.planning.resolve import device
+from thinwire.app.config.config import ConfigError
+from thinwire.app.planning.resolve import device
 from thinwire.utils import devices
 
 MPS = torch.device("mps")

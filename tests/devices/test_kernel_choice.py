@@ -11,10 +11,10 @@ from tests.devices.common import CLOSE, KIND, on_an_accelerator, on_cuda, simula
 from tests.devices.test_quantized import quantized_layer
 from tests.models.test_bitsandbytes_kernel import fake_bitsandbytes
 from tests.models.test_experts import FAMILIES, TOKENS, save, with_lora
+from thinwire.app.tools.selftest import device_checks
 from thinwire.models import kernel_choice, narrow, quantized
 from thinwire.models.widening import Parts, nf4_levels, widen_by_torch
 from thinwire.native import library, triton_launch, triton_use
-from thinwire.tools.selftest import device_checks
 
 pytestmark = [*on_an_accelerator, on_cuda, simulated]
 WIDEN, MULTIPLY = "widen_weights", "multiply_codes"

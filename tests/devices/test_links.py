@@ -22,10 +22,10 @@ from tests.distributed import runs
 from tests.distributed.setup import Stage, batch, boundary
 from tests.distributed.test_pretrained import options as llama_on_chats
 from thinwire import reference_hashes
+from thinwire.app.train.build import build_run
+from thinwire.app.train.place import RankPlace
+from thinwire.app.train.step import train_step
 from thinwire.pipeline.link import LinkReceiver, LinkSender
-from thinwire.train.build import build_run
-from thinwire.train.place import RankPlace
-from thinwire.train.step import train_step
 from thinwire.utils import devices
 
 pytestmark = on_an_accelerator

@@ -16,18 +16,18 @@ from tests.devices.common import CLOSE, KIND, on_an_accelerator, on_cuda, simula
 from tests.models import saved, todays
 from tests.models.test_experts import save
 from tests.train.pretrained.test_memory import settings
+from thinwire.app.planning import precision
+from thinwire.app.planning.arithmetic import resolve_arithmetic
+from thinwire.app.planning.estimate import memory
+from thinwire.app.planning.estimate.work import example_inputs
+from thinwire.app.planning.measure import survey
+from thinwire.app.planning.measure.compute import time_one_pass
+from thinwire.app.tasks.base import MicrobatchSpec
+from thinwire.app.tasks.pretrained.model import Pretrained
+from thinwire.app.tasks.pretrained.preferences.model import PreferenceModel
 from thinwire.models import attention_kernels
 from thinwire.models.flattening import masks
 from thinwire.pipeline.single_process import process_group
-from thinwire.planning import precision
-from thinwire.planning.arithmetic import resolve_arithmetic
-from thinwire.planning.estimate import memory
-from thinwire.planning.estimate.work import example_inputs
-from thinwire.planning.measure import survey
-from thinwire.planning.measure.compute import time_one_pass
-from thinwire.tasks.base import MicrobatchSpec
-from thinwire.tasks.pretrained.model import Pretrained
-from thinwire.tasks.pretrained.preferences.model import PreferenceModel
 from thinwire.utils import devices
 
 pytestmark = on_an_accelerator

@@ -39,7 +39,7 @@ def run_module(name, *words):
     """Do ``python -m`` on a T4, without the slow checks that ``test_selftest.py`` covers."""
     import fake_gpu
 
-    from thinwire.tools.selftest import device_checks
+    from thinwire.app.tools.selftest import device_checks
 
     for check in ("_runs", "_codec_times", "_default_link", "_block"):
         setattr(device_checks, check, lambda device: ())

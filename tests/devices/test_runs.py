@@ -35,7 +35,7 @@ from tests.machines.test_serve import Endpoint
 from tests.models import saved
 from tests.train.pretrained import test_prefixes, test_seq2seq
 from tests.train.test_bad_steps import assert_skips_the_poison, poisoned
-from thinwire.runs.metrics import read_metrics
+from thinwire.app.runs.metrics import read_metrics
 from thinwire.utils import devices
 
 pytestmark = [*on_an_accelerator, pytest.mark.timeout(400)]

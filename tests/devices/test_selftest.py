@@ -6,9 +6,9 @@ import sys
 import pytest
 
 from tests.devices.common import DEVICES, KIND, on_an_accelerator, simulated
-from thinwire.cli import main
+from thinwire.app.cli import main
+from thinwire.app.tools.selftest import block, device_checks
 from thinwire.models import quantized
-from thinwire.tools.selftest import block, device_checks
 from thinwire.utils import devices
 
 pytestmark = on_an_accelerator

@@ -6,7 +6,7 @@ import torch
 from tests.devices.common import CLOSE, KIND, document, losses, on_an_accelerator, on_cuda, thinwire
 from tests.models import todays
 from tests.models.test_tables import TOKENS, count_bytes, model_of
-from thinwire.planning.precision import prepare_stage
+from thinwire.app.planning.precision import prepare_stage
 from thinwire.utils import devices
 
 pytestmark = [*on_an_accelerator, on_cuda]

@@ -12,8 +12,8 @@ from tests.chaos import Cluster
 from tests.devices.common import KIND
 from tests.distributed import runs
 from tests.forks import done
-from thinwire.config.config import ConfigError
-from thinwire.planning.resolve import device
+from thinwire.app.config.config import ConfigError
+from thinwire.app.planning.resolve import device
 from thinwire.utils import nvidia
 
 pytestmark = pytest.mark.skipif(KIND != "cpu", reason="this machine has an accelerator")

@@ -12,11 +12,11 @@ from tests.devices.common import KIND
 from tests.distributed import runs
 from tests.forks import done
 from thinwire import reference_hashes
-from thinwire.config.config import ConfigError
+from thinwire.app.config.config import ConfigError
+from thinwire.app.planning.estimate import storage
+from thinwire.app.tasks.registry import task_of
+from thinwire.app.train import data_ranks, fast_edges, out_of_memory
 from thinwire.pipeline.placement import Placement
-from thinwire.planning.estimate import storage
-from thinwire.tasks.registry import task_of
-from thinwire.train import data_ranks, fast_edges, out_of_memory
 
 without_one = pytest.mark.skipif(KIND != "cpu", reason="this machine has an accelerator")
 

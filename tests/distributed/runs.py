@@ -17,19 +17,19 @@ from safetensors.torch import load_file
 
 import thinwire as tw
 from thinwire import ranks
-from thinwire.cli.train import parse_train_args
-from thinwire.config.config import Config, ConfigError
-from thinwire.planning.resolve.choosing import choose_defaults
-from thinwire.planning.resolve.resolve import Launcher, resolve
-from thinwire.runs import metrics, run_folder
-from thinwire.runs.checkpoint import checkpoint_part, weights
-from thinwire.tasks.base import Data
-from thinwire.tasks.registry import task_of
-from thinwire.train.build import build_run
-from thinwire.train.checkpoint.resume import resume_run
-from thinwire.train.checkpoint.stop import Stop, Stopped
-from thinwire.train.loop import train
-from thinwire.train.place import RankPlace
+from thinwire.app.cli.train import parse_train_args
+from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.planning.resolve.choosing import choose_defaults
+from thinwire.app.planning.resolve.resolve import Launcher, resolve
+from thinwire.app.runs import metrics, run_folder
+from thinwire.app.runs.checkpoint import checkpoint_part, weights
+from thinwire.app.tasks.base import Data
+from thinwire.app.tasks.registry import task_of
+from thinwire.app.train.build import build_run
+from thinwire.app.train.checkpoint.resume import resume_run
+from thinwire.app.train.checkpoint.stop import Stop, Stopped
+from thinwire.app.train.loop import train
+from thinwire.app.train.place import RankPlace
 
 WORDS = [f"{a}{b}{c}" for a in "mnprt" for b in "aeiou" for c in ("k", "l", "sh")]
 TEXT = " ".join(WORDS[(7 * i * i + 3 * i) % len(WORDS)] for i in range(120))

@@ -18,14 +18,14 @@ import thinwire as tw
 from tests.distributed.pool import Pool
 from tests.distributed.runs import TEXT, TINY, Outcome, records, results, run, text_in
 from tests.distributed.setup import Case, batch, build
-from thinwire.cli.train import parse_train_args
-from thinwire.jobs.inspect import build_run_document
-from thinwire.planning.simulation.costs import MessageCost, Route, StageTimes
-from thinwire.planning.simulation.widths import OFF_PAIR, CodecChooser, nominal_bits
-from thinwire.runs.resumed_settings import load_to_evaluate
-from thinwire.train import loop
-from thinwire.train.auto import automatic
-from thinwire.train.build import Run
+from thinwire.app.cli.train import parse_train_args
+from thinwire.app.jobs.inspect import build_run_document
+from thinwire.app.planning.simulation.costs import MessageCost, Route, StageTimes
+from thinwire.app.planning.simulation.widths import OFF_PAIR, CodecChooser, nominal_bits
+from thinwire.app.runs.resumed_settings import load_to_evaluate
+from thinwire.app.train import loop
+from thinwire.app.train.auto import automatic
+from thinwire.app.train.build import Run
 
 CASE = Case("Interleaved1F1B", 2, forward="delta(int4)", backward="int4", steps=6)
 
@@ -103,7 +103,7 @@ def measured_as(rate: float) -> Iterator[None]:
 
     with (
         mock.patch.dict(
-            vars(sys.modules["thinwire.planning.measure.coding"]), _STEPS=1
+            vars(sys.modules["thinwire.app.planning.measure.coding"]), _STEPS=1
         ),  # timed in vain
         mock.patch.object(automatic.measurements, "measure_pipeline", measure),
         mock.patch.object(automatic.AutoPlanner, "update_compute_times"),

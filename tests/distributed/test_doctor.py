@@ -10,12 +10,12 @@ from rich.console import Console
 
 from tests.distributed.pool import Pool
 from tests.distributed.runs import TINY, place_of
-from thinwire.cli.doctor import parse_doctor_args
-from thinwire.jobs.doctor import run_doctor
-from thinwire.planning.measure.findings import list_problems
-from thinwire.planning.resolve import consistency
-from thinwire.planning.resolve.choosing import choose_defaults
-from thinwire.tasks.registry import task_of
+from thinwire.app.cli.doctor import parse_doctor_args
+from thinwire.app.jobs.doctor import run_doctor
+from thinwire.app.planning.measure.findings import list_problems
+from thinwire.app.planning.resolve import consistency
+from thinwire.app.planning.resolve.choosing import choose_defaults
+from thinwire.app.tasks.registry import task_of
 
 
 def examined(rank: int, world_size: int, words: list[str]) -> dict[str, Any]:

@@ -12,10 +12,10 @@ import torch
 from safetensors.torch import load_file
 
 from tests.distributed import runs
-from thinwire.cli.export import parse_export_args
-from thinwire.config.config import ConfigError
-from thinwire.export import export, publish
-from thinwire.runs import run_folder
+from thinwire.app.cli.export import parse_export_args
+from thinwire.app.config.config import ConfigError
+from thinwire.app.export import export, publish
+from thinwire.app.runs import run_folder
 from thinwire.utils.signals import handle_signals
 
 

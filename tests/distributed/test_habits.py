@@ -14,11 +14,11 @@ from tests.distributed.runs import TINIEST, TINY, Ending, assert_equal_runs, rec
 from tests.distributed.test_pretrained import losses, options, summary_of
 from tests.distributed.test_scoring import scored
 from tests.models import families
-from thinwire.cli import main
-from thinwire.cli.train import read_arguments
-from thinwire.export import publish
-from thinwire.tasks.pretrained import mix, texts
-from thinwire.train.report.page.content import Runs
+from thinwire.app.cli import main
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.export import publish
+from thinwire.app.tasks.pretrained import mix, texts
+from thinwire.app.train.report.page.content import Runs
 
 
 @pytest.mark.long

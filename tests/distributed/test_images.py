@@ -23,13 +23,13 @@ from tests.distributed.runs import (
     saved,
 )
 from tests.images import idx_in
-from thinwire.cli.train import parse_train_args
-from thinwire.planning.resolve import consistency
-from thinwire.runs.checkpoint import weights
-from thinwire.tasks import batches
-from thinwire.tasks.registry import task_of
-from thinwire.train import build
-from thinwire.train.loop import compute_lr
+from thinwire.app.cli.train import parse_train_args
+from thinwire.app.planning.resolve import consistency
+from thinwire.app.runs.checkpoint import weights
+from thinwire.app.tasks import batches
+from thinwire.app.tasks.registry import task_of
+from thinwire.app.train import build
+from thinwire.app.train.loop import compute_lr
 
 #: Four steps an epoch, the last one of fewer images.
 TINY = [

@@ -17,9 +17,9 @@ import torch.distributed as dist
 from tests.distributed import runs
 from tests.distributed.pool import Pool
 from tests.distributed.runs import TINY, Ending, run, text_in
+from thinwire.app.runs.checkpoint import weights
+from thinwire.app.train.checkpoint import checkpoints
 from thinwire.pipeline import state
-from thinwire.runs.checkpoint import weights
-from thinwire.train.checkpoint import checkpoints
 
 _KILLED = 9
 _SECONDS = 60  # that a run may take

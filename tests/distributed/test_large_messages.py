@@ -10,9 +10,9 @@ import torch
 import torch.distributed as dist
 
 import thinwire as tw
+from thinwire.app.planning.measure.coding import BiasStage, product_loss
+from thinwire.app.planning.resolve.budgets import default_schemes
 from thinwire.pipeline.link import LinkReceiver, LinkSender, link_state
-from thinwire.planning.measure.coding import BiasStage, product_loss
-from thinwire.planning.resolve.budgets import default_schemes
 from thinwire.schemes.prediction import token_statistics
 from thinwire.schemes.prediction.token_statistics import TokenStatistics
 

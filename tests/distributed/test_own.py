@@ -19,7 +19,7 @@ from tests.distributed.runs import (
     run,
     text_in,
 )
-from thinwire.config import plugins
+from thinwire.app.config import plugins
 
 RING = ["--parallel.data=3", "--train.batch=12", "--gradients=ring(int8)"]
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.distributed.pool import Pool
 from tests.distributed.runs import TINIEST, Outcome, records, results, run, text_in
-from thinwire.planning import precision
+from thinwire.app.planning import precision
 
 
 def with_a_scale(

@@ -15,17 +15,17 @@ from tests.command_lines import parse_generate_args
 from tests.distributed.pool import Pool
 from tests.distributed.runs import TINY, Ending, assert_equal_runs, place_of, run, text_in
 from tests.models import saved
-from thinwire.cli.export import parse_export_args
-from thinwire.cli.train import parse_train_args, read_arguments
-from thinwire.config.config import ConfigError
-from thinwire.export.export import export_run
-from thinwire.generate.generate import run_generation
-from thinwire.planning.resolve import consistency
-from thinwire.planning.resolve.choosing import build_sampler
-from thinwire.runs import run_folder
-from thinwire.tasks.registry import task_of
-from thinwire.train.build import build_optimizer
-from thinwire.train.loop import compute_lr
+from thinwire.app.cli.export import parse_export_args
+from thinwire.app.cli.train import parse_train_args, read_arguments
+from thinwire.app.config.config import ConfigError
+from thinwire.app.export.export import export_run
+from thinwire.app.generate.generate import run_generation
+from thinwire.app.planning.resolve import consistency
+from thinwire.app.planning.resolve.choosing import build_sampler
+from thinwire.app.runs import run_folder
+from thinwire.app.tasks.registry import task_of
+from thinwire.app.train.build import build_optimizer
+from thinwire.app.train.loop import compute_lr
 
 SHORT = [
     *("--train.batch=8", "--pipeline.microbatches=4", "--link.rate=none", "--threads=1"),

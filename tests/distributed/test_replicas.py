@@ -25,8 +25,8 @@ from tests.distributed.runs import (
     saved,
     text_in,
 )
-from thinwire.runs.checkpoint import checkpoint_part
-from thinwire.train import rounds
+from thinwire.app.runs.checkpoint import checkpoint_part
+from thinwire.app.train import rounds
 
 TWO = ["--parallel.data=2", "--forward=delta(int4)"]
 ALONE = [*TWO, "--parallel.sync-every=3"]

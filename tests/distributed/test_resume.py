@@ -27,8 +27,8 @@ from tests.distributed.runs import (
     saved,
     text_in,
 )
-from thinwire.runs.checkpoint import checkpoint_part
-from thinwire.runs.metrics import read_metrics
+from thinwire.app.runs.checkpoint import checkpoint_part
+from thinwire.app.runs.metrics import read_metrics
 from thinwire.utils.units import bytes_text
 
 NOISY = "int3:round=stochastic"

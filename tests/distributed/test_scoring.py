@@ -17,18 +17,18 @@ from tests.command_lines import parse_eval_args
 from tests.distributed.pool import Pool
 from tests.distributed.runs import TINY, run, text_in
 from tests.images import idx_in
-from thinwire.cli.recalibrate import parse_recalibrate_args
-from thinwire.config.config import ConfigError, PlanConfig
-from thinwire.config.requests import EvalRequest
-from thinwire.evaluate.evaluate import codec_off_warnings, evaluate_run
-from thinwire.planning.resolve import consistency
-from thinwire.runs import run_folder
-from thinwire.runs.checkpoint.latest import find_checkpoint
-from thinwire.tasks.batches import epoch_order
-from thinwire.tasks.registry import task_of
-from thinwire.train.build import build_run
-from thinwire.train.checkpoint.resume import load_weights
-from thinwire.train.place import RankPlace
+from thinwire.app.cli.recalibrate import parse_recalibrate_args
+from thinwire.app.config.config import ConfigError, PlanConfig
+from thinwire.app.config.requests import EvalRequest
+from thinwire.app.evaluate.evaluate import codec_off_warnings, evaluate_run
+from thinwire.app.planning.resolve import consistency
+from thinwire.app.runs import run_folder
+from thinwire.app.runs.checkpoint.latest import find_checkpoint
+from thinwire.app.tasks.batches import epoch_order
+from thinwire.app.tasks.registry import task_of
+from thinwire.app.train.build import build_run
+from thinwire.app.train.checkpoint.resume import load_weights
+from thinwire.app.train.place import RankPlace
 
 IMAGES = [
     *("--model.kind=resnet8", "--train.batch=12", "--train.epochs=4", "--train.lr=0.02"),

@@ -8,7 +8,7 @@ from tests.distributed import runs
 from tests.distributed.runs import Ending, assert_equal_runs
 from tests.train.one_process import IN_MEMORY, summary_of
 from tests.train.pretrained.test_prefixes import options, write_chats
-from thinwire.planning.estimate import storage
+from thinwire.app.planning.estimate import storage
 
 pytestmark = pytest.mark.long
 GB = 10**9

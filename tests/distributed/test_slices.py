@@ -5,9 +5,9 @@ import json
 import pytest
 
 from tests.distributed import runs
-from thinwire.cli.train import read_arguments
-from thinwire.config.config import ConfigError
-from thinwire.planning.resolve import consistency, spec_checks
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.config.config import ConfigError
+from thinwire.app.planning.resolve import consistency, spec_checks
 
 RAW = ["--forward=raw", "--backward=raw", "--gradients=raw"]
 SLICED = "--parallel.tensor=2"

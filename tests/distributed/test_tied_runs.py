@@ -14,7 +14,7 @@ from tests.distributed.runs import Ending, assert_equal_runs, run
 from tests.distributed.test_pretrained import SHORT, as_a_whole, losses, summary_of
 from tests.models import saved, todays
 from tests.train.pretrained import test_seq2seq
-from thinwire.runs.checkpoint import checkpoint_part
+from thinwire.app.runs.checkpoint import checkpoint_part
 
 pytestmark = pytest.mark.long
 

@@ -14,7 +14,7 @@ import torch.distributed as dist
 from tests.distributed.pool import Pool
 from tests.distributed.runs import TINY, run, text_in
 from tests.network.endpoints import socket_bytes, tcp_sockets
-from thinwire.train.build import Run
+from thinwire.app.train.build import Run
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="TCP_INFO is read as Linux has it")
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.forks import Fork, command, with_own_cache
-from thinwire.tools.bench.pipeline import shaped
+from thinwire.app.tools.bench.pipeline import shaped
 
 _NET, _MOUNTS, _NAMES = 0x40000000, 0x00020000, 0x04000000
 _INSIDE = (

@@ -22,7 +22,7 @@ from tests.machines.test_long_runs import plugin
 from tests.machines.test_scripts import EXAMPLES, RESULTS, under_torchrun
 from tests.network.nets import Net
 from tests.network.routes import measured_route
-from thinwire.runs.metrics import read_metrics
+from thinwire.app.runs.metrics import read_metrics
 
 TOKEN = "a-token-of-this-test"
 SMALL_GPU = forks.with_device("cuda", 7e6) | {"THINWIRE_KEY": KEY}

@@ -17,23 +17,23 @@ import torch
 from safetensors.torch import save_file
 
 from tests.nights.world import Timer
-from thinwire.config import by_name
-from thinwire.config.choices import Arrangement, Recipe
-from thinwire.config.given import Given
-from thinwire.config.requests import ArrangeRequest, as_json
-from thinwire.launch.agent import meeting
-from thinwire.launch.agent.environment import Environment
-from thinwire.launch.agent.joiner import Joiner
-from thinwire.launch.coordinator.coordinator import Coordinator
-from thinwire.launch.coordinator.no_recovery import NoRestartPolicy
-from thinwire.launch.coordinator.start import Setup
-from thinwire.launch.coordinator.totals import TrafficTotals
-from thinwire.launch.job import RunOffer
-from thinwire.launch.protocol.conversation import IDLE_TICK_S
+from thinwire.app.config import by_name
+from thinwire.app.config.choices import Arrangement, Recipe
+from thinwire.app.config.given import Given
+from thinwire.app.config.requests import ArrangeRequest, as_json
+from thinwire.app.launch.agent import meeting
+from thinwire.app.launch.agent.environment import Environment
+from thinwire.app.launch.agent.joiner import Joiner
+from thinwire.app.launch.coordinator.coordinator import Coordinator
+from thinwire.app.launch.coordinator.no_recovery import NoRestartPolicy
+from thinwire.app.launch.coordinator.start import Setup
+from thinwire.app.launch.coordinator.totals import TrafficTotals
+from thinwire.app.launch.job import RunOffer
+from thinwire.app.launch.protocol.conversation import IDLE_TICK_S
+from thinwire.app.runs.checkpoint import checkpoint_part
+from thinwire.app.runs.checkpoint.manifest import software_versions
+from thinwire.app.runs.run_info import RunInfo
 from thinwire.pipeline.state import fresh
-from thinwire.runs.checkpoint import checkpoint_part
-from thinwire.runs.checkpoint.manifest import software_versions
-from thinwire.runs.run_info import RunInfo
 
 TIMEOUT = 60
 HERE = "127.0.0.1"

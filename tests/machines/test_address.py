@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from thinwire.config.address import MeetingPoint, parse
-from thinwire.config.config import ConfigError
-from thinwire.launch.coordinator.no_recovery import assign_slots
-from thinwire.runs.checkpoint.reachable import ShardId
+from thinwire.app.config.address import MeetingPoint, parse
+from thinwire.app.config.config import ConfigError
+from thinwire.app.launch.coordinator.no_recovery import assign_slots
+from thinwire.app.runs.checkpoint.reachable import ShardId
 
 
 @pytest.mark.parametrize(

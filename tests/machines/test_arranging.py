@@ -13,9 +13,9 @@ from tests.chaos import KEY
 from tests.forks import done
 from tests.machines.hosts import hosts
 from tests.models import saved
-from thinwire.cli import main
-from thinwire.config import spelling
-from thinwire.tasks.batches import BatchSampler
+from thinwire.app.cli import main
+from thinwire.app.config import spelling
+from thinwire.app.tasks.batches import BatchSampler
 
 SMALL = ["--quick", "--model.dim=32", "--model.context=32", "--steps=3", "--json"]
 

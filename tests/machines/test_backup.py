@@ -14,10 +14,10 @@ from tests.chaos import Cluster
 from tests.machines.scripted import write_shards
 from tests.machines.test_chat import FINETUNE, QUESTIONS, chat, expected_turns, prepare, turns_of
 from tests.machines.test_copies import Machine
-from thinwire.launch.transfer import backup
-from thinwire.runs import result
-from thinwire.runs.checkpoint import checkpoint_part
-from thinwire.runs.run_info import RunInfo
+from thinwire.app.launch.transfer import backup
+from thinwire.app.runs import result
+from thinwire.app.runs.checkpoint import checkpoint_part
+from thinwire.app.runs.run_info import RunInfo
 
 
 def send(source, target, step, more=None, facts=None):

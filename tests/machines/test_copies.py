@@ -10,14 +10,14 @@ import pytest
 from tests import forks
 from tests.chaos import SOON_REPLACED, Cluster
 from tests.distributed.runs import TINY, Ending, run, text_in
-from thinwire.config import by_name
-from thinwire.launch.protocol.conversation import RpcEndpoint
-from thinwire.launch.transfer import copies
-from thinwire.runs import run_folder
-from thinwire.runs.checkpoint import checkpoint_part
-from thinwire.runs.checkpoint.checkpoint_part import CopyLevel
-from thinwire.runs.checkpoint.latest import scan_shards
-from thinwire.runs.run_info import RunInfo
+from thinwire.app.config import by_name
+from thinwire.app.launch.protocol.conversation import RpcEndpoint
+from thinwire.app.launch.transfer import copies
+from thinwire.app.runs import run_folder
+from thinwire.app.runs.checkpoint import checkpoint_part
+from thinwire.app.runs.checkpoint.checkpoint_part import CopyLevel
+from thinwire.app.runs.checkpoint.latest import scan_shards
+from thinwire.app.runs.run_info import RunInfo
 
 WORDS = ("--steps=80", "--checkpoint.every=5", "--checkpoint.copy-references=never")
 NOT_EXACT = "no longer equals an undisturbed one to the bit"

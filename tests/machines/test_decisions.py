@@ -13,16 +13,16 @@ import torch.distributed as dist
 
 from tests.machines import scripted
 from tests.machines.scripted import ARRANGE, HERE, NO_PAUSE, TIMEOUT, codes_of_leaving, slots_of
-from thinwire.config import by_name
-from thinwire.config.config import ConfigError
-from thinwire.launch import torchrun
-from thinwire.launch.agent import by_address, keys, meeting
-from thinwire.launch.coordinator import log, phases
-from thinwire.launch.job import RunOffer
+from thinwire.app.config import by_name
+from thinwire.app.config.config import ConfigError
+from thinwire.app.launch import torchrun
+from thinwire.app.launch.agent import by_address, keys, meeting
+from thinwire.app.launch.coordinator import log, phases
+from thinwire.app.launch.job import RunOffer
+from thinwire.app.runs import metrics
+from thinwire.app.runs.run_info import RunInfo
 from thinwire.network import interfaces
 from thinwire.network.tls.dialling import WrongKey
-from thinwire.runs import metrics
-from thinwire.runs.run_info import RunInfo
 from thinwire.utils.disk import write_json
 from thinwire.utils.errors import LinkError
 

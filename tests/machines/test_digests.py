@@ -9,8 +9,8 @@ import torch
 import xxhash
 from safetensors.torch import save_file
 
-from thinwire.launch.transfer import inputs
-from thinwire.tasks.pretrained.base_model import provenance
+from thinwire.app.launch.transfer import inputs
+from thinwire.app.tasks.pretrained.base_model import provenance
 from thinwire.utils import digest_cache
 from thinwire.utils.console.screen import console
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.machines import scripted
 from tests.machines.scripted import ARRANGE, TIMEOUT, slots_of
-from thinwire.runs.run_info import RunInfo
+from thinwire.app.runs.run_info import RunInfo
 
 clock = scripted.clock
 run = scripted.run

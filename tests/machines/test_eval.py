@@ -9,8 +9,8 @@ from tests.machines.networks import TOKEN, relay_on
 from tests.machines.test_chat import FINETUNE, prepare
 from tests.models import saved
 from tests.network.nets import Net
-from thinwire.runs.held_out import HELD_OUT
-from thinwire.runs.stored_scores import read_scores
+from thinwire.app.runs.held_out import HELD_OUT
+from thinwire.app.runs.stored_scores import read_scores
 
 EVAL = ["eval", "run", "other.jsonl", "--base", "--json"]
 

@@ -17,8 +17,8 @@ import transformers
 from tests.chaos import Cluster
 from tests.forks import with_device
 from tests.models import saved
-from thinwire.config import spelling
-from thinwire.runs.metrics import read_metrics
+from thinwire.app.config import spelling
+from thinwire.app.runs.metrics import read_metrics
 
 STEPS = 6
 #: The run is short, so it needs a high learning rate for its loss to fall.

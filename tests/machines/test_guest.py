@@ -16,10 +16,10 @@ from tests.chaos import Cluster
 from tests.distributed.runs import TINY, text_in
 from tests.machines.scripted import clock, new_joiner, run  # noqa: F401  fixtures
 from tests.machines.test_inputs import CHATS, machines, rows, write  # noqa: F401
-from thinwire.config import by_name, plugins
-from thinwire.config.config import Config, ConfigError
-from thinwire.launch.agent import leftovers, versions
-from thinwire.launch.job import RunOffer, Source
+from thinwire.app.config import by_name, plugins
+from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.launch.agent import leftovers, versions
+from thinwire.app.launch.job import RunOffer, Source
 from thinwire.models.loading import load_config
 from thinwire.utils import foreign_code
 from thinwire.utils.installation import Installation

@@ -19,8 +19,8 @@ from PIL import Image
 from tests import forks
 from tests.chaos import Cluster
 from tests.models import seeing
-from thinwire.runs.kept_samples import SAMPLES
-from thinwire.tasks.pretrained import sample_file
+from thinwire.app.runs.kept_samples import SAMPLES
+from thinwire.app.tasks.pretrained import sample_file
 from thinwire.utils import array_file
 
 pytestmark = pytest.mark.long

@@ -10,12 +10,12 @@ import pytest
 import torch
 from safetensors.torch import save
 
-from thinwire.config import by_name
-from thinwire.config.config import CAUSAL, CLASSIFIER, KINDS, VISION, ConfigError
-from thinwire.launch.transfer import inputs
-from thinwire.tasks.gpt import text
-from thinwire.tasks.pretrained import texts
-from thinwire.tasks.vision import images
+from thinwire.app.config import by_name
+from thinwire.app.config.config import CAUSAL, CLASSIFIER, KINDS, VISION, ConfigError
+from thinwire.app.launch.transfer import inputs
+from thinwire.app.tasks.gpt import text
+from thinwire.app.tasks.pretrained import texts
+from thinwire.app.tasks.vision import images
 from thinwire.utils.console.screen import console
 
 JUNK = b"\0\1 private"

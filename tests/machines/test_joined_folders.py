@@ -6,9 +6,9 @@ from unittest import mock
 
 import pytest
 
-from thinwire.config.config import ConfigError
-from thinwire.runs.joined_folder import JoinedFolders, Place
-from thinwire.runs.run_info import RunInfo
+from thinwire.app.config.config import ConfigError
+from thinwire.app.runs.joined_folder import JoinedFolders, Place
+from thinwire.app.runs.run_info import RunInfo
 
 DEFAULT = Path("runs/tiny-joined")
 
@@ -39,7 +39,7 @@ def test_an_unwritable_folder_is_left_unless_the_same_disk_is_full(
 ):
     join_and_leave(folders)
     monkeypatch.chdir(tmp_path)
-    write = "thinwire.runs.joined_folder.write_json"
+    write = "thinwire.app.runs.joined_folder.write_json"
     with mock.patch(write, side_effect=OSError(number, "can't write")):
         assert (folders.find_earlier() is not None) == is_found
 

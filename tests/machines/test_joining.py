@@ -16,8 +16,8 @@ from tests import forks
 from tests.chaos import KEY, Cluster
 from tests.distributed.runs import TINY, Ending, digests, run, text_in
 from tests.machines.hosts import hosts
-from thinwire.cli.train import read_arguments
-from thinwire.launch.transfer import inputs
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.launch.transfer import inputs
 from thinwire.utils.console.screen import console
 
 

@@ -12,11 +12,11 @@ from tests import forks
 from tests.chaos import Cluster
 from tests.distributed.runs import TINY, text_in
 from tests.machines.test_inputs import CASES, Machines, rows, samples, write
-from thinwire.config import by_name
-from thinwire.launch.transfer import inputs
-from thinwire.runs import kept_data, run_folder
-from thinwire.tasks.registry import task_of
-from thinwire.train.checkpoint import run_data
+from thinwire.app.config import by_name
+from thinwire.app.launch.transfer import inputs
+from thinwire.app.runs import kept_data, run_folder
+from thinwire.app.tasks.registry import task_of
+from thinwire.app.train.checkpoint import run_data
 from thinwire.utils.console.screen import console
 
 FILES = {"d/a.txt": "first " * 400, "d/b.txt": "second " * 400, "other.txt": "third " * 800}

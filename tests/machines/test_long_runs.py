@@ -13,17 +13,17 @@ from tests.chaos import Cluster
 from tests.forks import with_device
 from tests.machines import test_finetune
 from tests.models import saved
-from thinwire.config import by_name, spelling
-from thinwire.runs import resumed_settings
-from thinwire.runs.metrics import read_metrics
-from thinwire.runs.out_folder import write_config
+from thinwire.app.config import by_name, spelling
+from thinwire.app.runs import resumed_settings
+from thinwire.app.runs.metrics import read_metrics
+from thinwire.app.runs.out_folder import write_config
 
 PLUGIN = """
 import os, time, torch
 from pathlib import Path
 
 import thinwire as tw
-from thinwire.train import build, loop
+from thinwire.app.train import build, loop
 from thinwire.utils.console.bar import tracked
 
 tw.register_optimizer("unused")(torch.optim.SGD)

@@ -10,7 +10,7 @@ import pytest
 from tests import forks
 from tests.chaos import Cluster
 from tests.distributed.runs import TINY, digests, text_in
-from thinwire.runs.metrics import read_metrics
+from thinwire.app.runs.metrics import read_metrics
 
 THREE = ["--parallel.data=3", "--train.batch=12", "--pipeline.microbatches=2", "--train.warmup=0"]
 

@@ -16,12 +16,12 @@ from tests import forks
 from tests.chaos import KEY, Cluster
 from tests.distributed.runs import TINY, text_in
 from tests.train.pretrained.finetuning import ALONE, prepare
-from thinwire.cli import main, start_join
-from thinwire.config.config import Config, ConfigError
-from thinwire.launch.agent import meeting
-from thinwire.runs import metrics, out_folder, run_folder
-from thinwire.runs.metrics import read_metrics
-from thinwire.runs.run_info import RunInfo
+from thinwire.app.cli import main, start_join
+from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.launch.agent import meeting
+from thinwire.app.runs import metrics, out_folder, run_folder
+from thinwire.app.runs.metrics import read_metrics
+from thinwire.app.runs.run_info import RunInfo
 from thinwire.utils.disk import write_json
 
 TOKEN = "a-token-of-this-test"

@@ -9,7 +9,7 @@ from peft import AutoPeftModelForCausalLM
 from tests import forks
 from tests.chaos import Cluster
 from tests.models import saved
-from thinwire.tasks.batches import BatchSampler
+from thinwire.app.tasks.batches import BatchSampler
 
 
 def test_an_epoch_has_all_samples_of_each_replica():

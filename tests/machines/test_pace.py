@@ -3,7 +3,7 @@
 import pytest
 
 from tests.machines.scripted import Loop
-from thinwire.launch.transfer import pace
+from thinwire.app.launch.transfer import pace
 
 RATE = 2.5e6  # bytes a second, which is 20 Mbit/s
 

@@ -15,20 +15,20 @@ from huggingface_hub import constants
 from tests import forks
 from tests.machines.scripted import Computer
 from tests.models import saved, seeing
-from thinwire.cli import join as cli_join
-from thinwire.config import by_name, chat_template, plugins
-from thinwire.config.config import ConfigError
-from thinwire.config.field import PathKind
-from thinwire.data import files
-from thinwire.launch.job import RunOffer
-from thinwire.launch.pairing import job, pairs
-from thinwire.launch.transfer import inputs
+from thinwire.app.cli import join as cli_join
+from thinwire.app.config import by_name, chat_template, plugins
+from thinwire.app.config.config import ConfigError
+from thinwire.app.config.field import PathKind
+from thinwire.app.data import files
+from thinwire.app.launch.job import RunOffer
+from thinwire.app.launch.pairing import job, pairs
+from thinwire.app.launch.transfer import inputs
+from thinwire.app.planning.resolve.resolve import resolve
+from thinwire.app.runs import kept_data
+from thinwire.app.tasks.pretrained.continued_adapter import load_adapter_weights
+from thinwire.app.tasks.registry import task_of
 from thinwire.models.files import Files
 from thinwire.network.tls import sockets
-from thinwire.planning.resolve.resolve import resolve
-from thinwire.runs import kept_data
-from thinwire.tasks.pretrained.continued_adapter import load_adapter_weights
-from thinwire.tasks.registry import task_of
 from thinwire.utils import confinement, foreign_code
 from thinwire.utils.console.screen import console
 

@@ -16,19 +16,19 @@ from tests import forks
 from tests.machines import scripted
 from tests.machines.test_pauses import train
 from tests.released.pairing import find_free_port
-from thinwire.cli import main
-from thinwire.config.address import MeetingPoint
-from thinwire.config.config import ConfigError, LinkConfig
-from thinwire.config.requests import EvalRequest, as_json
-from thinwire.launch.agent import keys, meeting, opening, versions
-from thinwire.launch.pairing import choosing, exchange, pairs, reception
-from thinwire.launch.pairing.choosing import Need
-from thinwire.launch.pairing.pairs import NO, UNASKED, YES
+from thinwire.app.cli import main
+from thinwire.app.config.address import MeetingPoint
+from thinwire.app.config.config import ConfigError, LinkConfig
+from thinwire.app.config.requests import EvalRequest, as_json
+from thinwire.app.launch.agent import keys, meeting, opening, versions
+from thinwire.app.launch.pairing import choosing, exchange, pairs, reception
+from thinwire.app.launch.pairing.choosing import Need
+from thinwire.app.launch.pairing.pairs import NO, UNASKED, YES
+from thinwire.app.runs import out_folder
 from thinwire.network.tls import dialling, sockets
 from thinwire.network.tls.door import Door
 from thinwire.network.tls.key import Key
 from thinwire.network.tls.relay import Relay
-from thinwire.runs import out_folder
 from thinwire.utils import running
 
 clock = scripted.clock

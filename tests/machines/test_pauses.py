@@ -18,14 +18,14 @@ from tests.chaos import Cluster
 from tests.distributed.runs import TINY, text_in
 from tests.machines import scripted
 from tests.machines.scripted import NO_PAUSE, TIMEOUT, codes_of_leaving, slots_of
-from thinwire.cli.join import join
-from thinwire.config import by_name
-from thinwire.config.config import ConfigError
-from thinwire.launch.agent import meeting
-from thinwire.launch.job import Job, RunOffer
-from thinwire.launch.local import workers
+from thinwire.app.cli.join import join
+from thinwire.app.config import by_name
+from thinwire.app.config.config import ConfigError
+from thinwire.app.launch.agent import meeting
+from thinwire.app.launch.job import Job, RunOffer
+from thinwire.app.launch.local import workers
+from thinwire.app.runs.run_info import RunInfo
 from thinwire.network.tls.dialling import NoThinwire, RunEnded, WrongKey
-from thinwire.runs.run_info import RunInfo
 from thinwire.utils import ram
 
 clock = scripted.clock

@@ -10,7 +10,7 @@ import pytest
 from tests import forks
 from tests.chaos import Cluster
 from tests.models import saved
-from thinwire.config import spelling
+from thinwire.app.config import spelling
 
 #: A plugin runs in each process that reads the data or trains, and notes what happens there.
 SPY = """
@@ -21,9 +21,9 @@ import peft
 import transformers
 
 import thinwire as tw
-from thinwire.launch.local import worker
-from thinwire.planning.measure import survey
-from thinwire.tasks.pretrained.chats.rendering import ChatTemplate
+from thinwire.app.launch.local import worker
+from thinwire.app.planning.measure import survey
+from thinwire.app.tasks.pretrained.chats.rendering import ChatTemplate
 
 tw.register_optimizer("spy")(__import__("torch").optim.SGD)
 

@@ -24,19 +24,19 @@ from tests.machines.scripted import TIMEOUT, clock, run, write_shards  # noqa: F
 from tests.machines.test_finetune import layout, prepare
 from tests.released.store import losses_of
 from tests.released.test_runs import ARCHIVES, LOSSES
-from thinwire.config import by_name, spelling
-from thinwire.config.choices import Arrangement, compose
-from thinwire.config.config import ConfigError
-from thinwire.config.given import Given
-from thinwire.config.requests import from_json
-from thinwire.launch.agent import opening
-from thinwire.launch.coordinator.phases import Running
-from thinwire.planning.arrange.rearranging import make_home, make_request, read_given
-from thinwire.planning.resolve.choosing import build_sampler
-from thinwire.runs import metrics, run_info
-from thinwire.runs.checkpoint import reachable
-from thinwire.runs.run_info import Owner, Placement, RunInfo
-from thinwire.tasks.registry import task_of
+from thinwire.app.config import by_name, spelling
+from thinwire.app.config.choices import Arrangement, compose
+from thinwire.app.config.config import ConfigError
+from thinwire.app.config.given import Given
+from thinwire.app.config.requests import from_json
+from thinwire.app.launch.agent import opening
+from thinwire.app.launch.coordinator.phases import Running
+from thinwire.app.planning.arrange.rearranging import make_home, make_request, read_given
+from thinwire.app.planning.resolve.choosing import build_sampler
+from thinwire.app.runs import metrics, run_info
+from thinwire.app.runs.checkpoint import reachable
+from thinwire.app.runs.run_info import Owner, Placement, RunInfo
+from thinwire.app.tasks.registry import task_of
 
 PIPELINE = {"machines": 3, "pipeline.stages": 3, "pipeline.cuts": "2,3", "plan.forward": "raw"}
 MEASURED = Given(arrange="auto")

@@ -4,7 +4,7 @@ import dataclasses
 
 import pytest
 
-from thinwire.launch.failures import Failure, History, Remedy, choose_remedy
+from thinwire.app.launch.failures import Failure, History, Remedy, choose_remedy
 
 FAILURES = {
     "an error": Failure(1, ""),

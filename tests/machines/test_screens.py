@@ -17,7 +17,7 @@ from tests.chaos import KEY, Cluster
 from tests.machines.test_finetune import loss_of_answers, prepare
 from tests.machines.test_long_runs import plugin
 from tests.terminals import Terminal
-from thinwire.train.report.page.content import Runs
+from thinwire.app.train.report.page.content import Runs
 
 STORED = Path(__file__).with_name("screens")
 #: A step waits for as long as a file of its number exists, so that the test can look at it.

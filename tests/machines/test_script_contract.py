@@ -13,10 +13,10 @@ import torch
 import torch.distributed as dist
 
 from tests.machines.test_scripts import cluster, folder_with  # noqa: F401
-from thinwire.cli.start_join import _extract_script
-from thinwire.config.config import Config, ConfigError
-from thinwire.launch.script import entry_point, placing, store
-from thinwire.launch.transfer.inputs import fingerprint
+from thinwire.app.cli.start_join import _extract_script
+from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.launch.script import entry_point, placing, store
+from thinwire.app.launch.transfer.inputs import fingerprint
 
 # ruff: noqa: F811  The fixture is imported.
 HEAD = """

@@ -20,13 +20,13 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from tests.network import endpoints
-from thinwire.config import by_name
-from thinwire.config.config import ConfigError
-from thinwire.launch.script import ddp, local_steps
-from thinwire.launch.script.weighting import Weighting
+from thinwire.app.config import by_name
+from thinwire.app.config.config import ConfigError
+from thinwire.app.launch.script import ddp, local_steps
+from thinwire.app.launch.script.weighting import Weighting
+from thinwire.app.train.place import Roster
 from thinwire.network.tls.group import World
 from thinwire.network.tls.transport import SealedTransport
-from thinwire.train.place import Roster
 from thinwire.utils.errors import LinkError
 
 EXACT = {"plan.gradients": "raw"}

@@ -14,9 +14,9 @@ from safetensors.torch import load_file
 from tests import forks
 from tests.chaos import Cluster
 from tests.models import saved
-from thinwire.config import by_name
-from thinwire.config.config import ConfigError
-from thinwire.launch.script import checks, code
+from thinwire.app.config import by_name
+from thinwire.app.config.config import ConfigError
+from thinwire.app.launch.script import checks, code
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 MACHINES = ("first", "second")

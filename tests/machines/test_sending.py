@@ -18,15 +18,15 @@ from tests.models import saved
 from tests.models.test_dequantizing import in_fp8, in_mxfp4
 from tests.models.test_hub import Hub
 from tests.parity import save
-from thinwire.cli.train import read_arguments
-from thinwire.config.config import ConfigError
-from thinwire.launch.protocol.conversation import RpcEndpoint
-from thinwire.launch.transfer import packing, receiving
-from thinwire.launch.transfer.blocks import BLOCK
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.config.config import ConfigError
+from thinwire.app.launch.protocol.conversation import RpcEndpoint
+from thinwire.app.launch.transfer import packing, receiving
+from thinwire.app.launch.transfer.blocks import BLOCK
+from thinwire.app.planning.resolve import consistency
+from thinwire.app.tasks.registry import task_of
 from thinwire.models.files import INDEX, PARTIAL, WHOLE, tensor_file
 from thinwire.models.stored_weights import HAS_OWN_HEAD
-from thinwire.planning.resolve import consistency
-from thinwire.tasks.registry import task_of
 from thinwire.utils.console.screen import console
 
 NF4 = ("--lora.rank=2", "--model.dtype=nf4")

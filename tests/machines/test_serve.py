@@ -22,11 +22,11 @@ import transformers
 from tests import forks
 from tests.machines.test_chat import FINETUNE, QUESTIONS, TOKENS, expected_turns, prepare
 from tests.models import todays
-from thinwire.cli import generate, main, serve
-from thinwire.generate.serve import answer_orders
-from thinwire.generate.serving import engine
-from thinwire.generate.serving import server as http_server
-from thinwire.generate.serving.request import ApiError, parse_request
+from thinwire.app.cli import generate, main, serve
+from thinwire.app.generate.serve import answer_orders
+from thinwire.app.generate.serving import engine
+from thinwire.app.generate.serving import server as http_server
+from thinwire.app.generate.serving.request import ApiError, parse_request
 from thinwire.models.generate import StageMemoryError
 
 HELLO = [{"role": "user", "content": "Hello"}]

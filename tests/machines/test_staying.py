@@ -15,14 +15,14 @@ import pytest
 from tests import forks
 from tests.released import pairing
 from tests.released.pairing import find_free_port
-from thinwire.cli import main
-from thinwire.launch.agent import versions
-from thinwire.launch.pairing import exchange, folders, job_process, pairs, reception, staying
+from thinwire.app.cli import main
+from thinwire.app.launch.agent import versions
+from thinwire.app.launch.pairing import exchange, folders, job_process, pairs, reception, staying
+from thinwire.app.runs.checkpoint import reachable
+from thinwire.app.runs.stored_run import StoredRun
 from thinwire.network.tls import sockets
 from thinwire.network.tls.door import Door
 from thinwire.network.tls.key import Key
-from thinwire.runs.checkpoint import reachable
-from thinwire.runs.stored_run import StoredRun
 
 #: It replaces a job. It shows its arguments, and works for as long as the file ``hold`` exists.
 JOB = """

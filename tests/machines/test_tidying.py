@@ -10,18 +10,18 @@ import pytest
 
 from tests.machines import scripted
 from tests.machines.scripted import Computer, write_shards
-from thinwire.config import by_name
-from thinwire.config.address import MeetingPoint
-from thinwire.config.requests import EvalRequest, as_json
-from thinwire.launch.job import RunOffer, Source
-from thinwire.launch.pairing import folders, job, pairs, staying, tidying
-from thinwire.launch.pairing.job import JobJoiner
-from thinwire.launch.pairing.options import Limits
-from thinwire.launch.transfer import inputs
+from thinwire.app.config import by_name
+from thinwire.app.config.address import MeetingPoint
+from thinwire.app.config.requests import EvalRequest, as_json
+from thinwire.app.launch.job import RunOffer, Source
+from thinwire.app.launch.pairing import folders, job, pairs, staying, tidying
+from thinwire.app.launch.pairing.job import JobJoiner
+from thinwire.app.launch.pairing.options import Limits
+from thinwire.app.launch.transfer import inputs
+from thinwire.app.runs.checkpoint import checkpoint_part
+from thinwire.app.runs.joined_folder import JoinedFolders
+from thinwire.app.runs.run_info import RunInfo
 from thinwire.network.tls.key import Key
-from thinwire.runs.checkpoint import checkpoint_part
-from thinwire.runs.joined_folder import JoinedFolders
-from thinwire.runs.run_info import RunInfo
 
 clock = scripted.clock
 DAY_S = 86400

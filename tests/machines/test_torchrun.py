@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 
 from tests.machines.hosts import hosts
-from thinwire.launch.torchrun import Rendezvous
+from thinwire.app.launch.torchrun import Rendezvous
 
 
 def join() -> None:

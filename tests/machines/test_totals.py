@@ -16,8 +16,8 @@ from tests.chaos import Cluster
 from tests.machines import scripted
 from tests.machines.test_copies import Machine
 from tests.models import saved
-from thinwire.launch.protocol.conversation import FileRequest
-from thinwire.launch.transfer import blocks
+from thinwire.app.launch.protocol.conversation import FileRequest
+from thinwire.app.launch.transfer import blocks
 
 clock = scripted.clock
 run = scripted.run

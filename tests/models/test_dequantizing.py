@@ -16,8 +16,8 @@ from tests.models import saved
 from tests.models.families import tokens
 from tests.models.test_checkpoints import rewrite
 from tests.train.pretrained.test_adapters import CLASSES, EXPERTS, Run, base, configured
+from thinwire.app.tasks.pretrained.model import Pretrained
 from thinwire.models import dequantizing, quantized, weight_encoding
-from thinwire.tasks.pretrained.model import Pretrained
 
 
 def set_method(folder, **settings):

@@ -22,14 +22,14 @@ import thinwire as tw
 from tests import hubs
 from tests.models import saved
 from tests.models.families import made
-from thinwire.config import by_name
-from thinwire.launch.agent.guest import Guest
-from thinwire.launch.transfer import inputs, packing, prefetch
+from thinwire.app.config import by_name
+from thinwire.app.launch.agent.guest import Guest
+from thinwire.app.launch.transfer import inputs, packing, prefetch
+from thinwire.app.planning.resolve.resolve import Launcher, resolve
+from thinwire.app.tasks.pretrained import untrained_tokens
+from thinwire.app.tasks.pretrained.meta_model import build_meta_model
 from thinwire.models.files import WHOLE, Files
 from thinwire.models.hub import HubError
-from thinwire.planning.resolve.resolve import Launcher, resolve
-from thinwire.tasks.pretrained import untrained_tokens
-from thinwire.tasks.pretrained.meta_model import build_meta_model
 from thinwire.utils import hub_cache, hub_requests
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console

@@ -9,15 +9,15 @@ from safetensors.torch import load_file
 import thinwire as tw
 from tests.distributed import runs
 from tests.models import saved
-from thinwire.cli.train import read_arguments
-from thinwire.export.export import export_run
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.export.export import export_run
+from thinwire.app.runs.metrics import read_metrics
+from thinwire.app.runs.resumed_settings import load_to_evaluate
+from thinwire.app.tasks.pretrained.model import Pretrained
 from thinwire.models.experts import QuantizedExperts
 from thinwire.models.quantized import QuantizedLinear, count_parameters
 from thinwire.models.stored_weights import plain_name
 from thinwire.pipeline.single_process import process_group
-from thinwire.runs.metrics import read_metrics
-from thinwire.runs.resumed_settings import load_to_evaluate
-from thinwire.tasks.pretrained.model import Pretrained
 
 SIZES = {"vocab_size": 128, "hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 2}
 SIZES |= {"num_attention_heads": 2, "num_key_value_heads": 1, "head_dim": 8}

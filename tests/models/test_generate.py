@@ -9,6 +9,7 @@ import torch
 from torch.nn import functional
 
 import thinwire as tw
+from thinwire.app.tools.check.ranks import DEADLINE, together
 from thinwire.models.generate.batches import answer_batch, group_prompts
 from thinwire.models.generate.messages import (
     Capacity,
@@ -22,7 +23,6 @@ from thinwire.models.generate.messages import (
 from thinwire.models.generate.sampling import Sampler
 from thinwire.models.generate.worker import Worker
 from thinwire.models.images.table import FIRST_ID
-from thinwire.tools.check.ranks import DEADLINE, together
 from thinwire.utils.errors import FrameError
 
 VOCABULARY = 8

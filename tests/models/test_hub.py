@@ -15,13 +15,13 @@ from huggingface_hub import constants
 import thinwire as tw
 from tests.hubs import serving
 from tests.models import saved
-from thinwire.cli import main
-from thinwire.config.config import ConfigError
-from thinwire.launch.local.worker import make_failure
+from thinwire.app.cli import main
+from thinwire.app.config.config import ConfigError
+from thinwire.app.launch.local.worker import make_failure
+from thinwire.app.tasks.pretrained.meta_model import wrap_model_errors
+from thinwire.app.tasks.pretrained.tokens import Tokenizer
 from thinwire.models.files import INDEX, WHOLE, Files
 from thinwire.models.hub import HubError
-from thinwire.tasks.pretrained.meta_model import wrap_model_errors
-from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils.hub_file import HubFile
 from thinwire.utils.hub_requests import is_unreachable
 

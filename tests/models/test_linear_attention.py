@@ -13,10 +13,10 @@ import torch
 
 from tests.models import todays
 from tests.train.pretrained.test_adapters import configured
+from thinwire.app.tasks.pretrained.model import Pretrained
+from thinwire.app.tasks.pretrained.task import CausalTask
 from thinwire.models._transformers_internals import find_optional_kernel
 from thinwire.models.linear_attention import avoid_whole_layer_kernels, describe_kernels
-from thinwire.tasks.pretrained.model import Pretrained
-from thinwire.tasks.pretrained.task import CausalTask
 
 pytestmark = pytest.mark.skipif(
     any(map(importlib.util.find_spec, ("fla", "causal_conv1d", "mamba_ssm"))),

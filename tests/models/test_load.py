@@ -14,8 +14,8 @@ import thinwire as tw
 from tests import hubs
 from tests.models import saved
 from tests.models.families import CLASSES, FAMILIES, made, tokens
-from thinwire.config.config import ConfigError
-from thinwire.tasks.pretrained.tokens import Tokenizer
+from thinwire.app.config.config import ConfigError
+from thinwire.app.tasks.pretrained.tokens import Tokenizer
 
 
 @pytest.mark.long_except("LlamaForCausalLM", "GPT2LMHeadModel", "BertForSequenceClassification")

@@ -6,10 +6,10 @@ import transformers
 
 import thinwire as tw
 from tests.models import saved
-from thinwire.cli.train import read_arguments
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.planning.precision import prepare_stage
+from thinwire.app.tasks.pretrained.model import Pretrained
 from thinwire.models.quantized import QuantizedLinear
-from thinwire.planning.precision import prepare_stage
-from thinwire.tasks.pretrained.model import Pretrained
 
 TOKENS = torch.arange(5, 19).view(2, 7)
 

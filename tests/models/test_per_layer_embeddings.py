@@ -13,11 +13,11 @@ import thinwire as tw
 from tests.devices.common import losses, thinwire
 from tests.models import todays
 from tests.models.test_tables import TABLE, TOKENS, count_bytes, model_of
-from thinwire.cli.train import read_arguments
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.runs.metrics import read_metrics
+from thinwire.app.tasks.pretrained.model import Pretrained
 from thinwire.models.columns import whole_name
 from thinwire.models.packing import to_tuple
-from thinwire.runs.metrics import read_metrics
-from thinwire.tasks.pretrained.model import Pretrained
 
 pytestmark = pytest.mark.long
 TARGETS = ["q_proj", "per_layer_model_projection", "per_layer_input_gate"]

@@ -9,10 +9,10 @@ import pytest
 
 import thinwire as tw
 from tests.models import saved
-from thinwire.config.by_name import build
-from thinwire.config.config import ConfigError
+from thinwire.app.config.by_name import build
+from thinwire.app.config.config import ConfigError
+from thinwire.app.tasks.registry import task_of
 from thinwire.models.releases import OLDEST, describe_outdated
-from thinwire.tasks.registry import task_of
 
 
 def test_installed_releases_will_do() -> None:

@@ -9,8 +9,8 @@ from torch.utils.flop_counter import FlopCounterMode
 
 import thinwire as tw
 from tests.models import families
+from thinwire.app.tasks.vision.resnet import ResNetStage
 from thinwire.models.shrinking.rates import order_stepwise
-from thinwire.tasks.vision.resnet import ResNetStage
 
 
 def cnn():

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 import thinwire as tw
 from tests.models.families import CLASSIFIERS, EAGER, FAMILIES, IMAGES, LENGTH, made, tokens
-from thinwire.config import plugins
+from thinwire.app.config import plugins
 
 
 def run(stages: list[tw.ModelStage], x: Tensor, lengths: Tensor | None = None) -> Tensor:

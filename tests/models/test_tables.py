@@ -4,8 +4,8 @@ import pytest
 import torch
 
 from tests.models import todays
-from thinwire.cli.train import read_arguments
-from thinwire.tasks.pretrained.model import Pretrained
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.tasks.pretrained.model import Pretrained
 
 TOKENS = torch.arange(25, 53).view(2, 14)
 TABLE = "model.language_model.embed_tokens_per_layer.weight"

@@ -6,13 +6,13 @@ from torch import nn
 from torch.nn import functional
 
 from tests.models import saved
-from thinwire.cli.train import read_arguments
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.planning.precision import load_stages
+from thinwire.app.tasks.base import IGNORED
+from thinwire.app.tasks.pretrained.model import Pretrained
 from thinwire.models.narrow import NarrowLinear
 from thinwire.models.quantized import quantize
 from thinwire.pipeline.chunked_head import ChunkedHead
-from thinwire.planning.precision import load_stages
-from thinwire.tasks.base import IGNORED
-from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.utils.weight_formats import FORMATS
 
 DTYPES = ["float32", "bfloat16", *FORMATS]

@@ -10,8 +10,8 @@ import json
 
 import torch
 
-from thinwire.tools.selftest import codec_bytes as selftest
-from thinwire.tools.selftest.codec_bytes import CODECS, cases, integers
+from thinwire.app.tools.selftest import codec_bytes as selftest
+from thinwire.app.tools.selftest.codec_bytes import CODECS, cases, integers
 
 __all__ = ["GOLDEN", "SPECS", "cases", "digest", "integers"]
 

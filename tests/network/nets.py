@@ -19,7 +19,7 @@ import pytest
 
 from tests import forks
 from tests.machines.hosts import be_on
-from thinwire.tools.bench.pipeline import shaped
+from thinwire.app.tools.bench.pipeline import shaped
 
 _NETS = itertools.count()
 _NAT = """table ip nat {{

@@ -8,10 +8,10 @@ from pathlib import Path
 
 from tests.chaos import KEY
 from tests.network.endpoints import meet
+from thinwire.app.planning.measure.link import measure_sustained_link
 from thinwire.network.tls.key import Key
 from thinwire.network.tls.node import Card, Node
 from thinwire.network.tls.transport import SealedTransport
-from thinwire.planning.measure.link import measure_sustained_link
 
 PORT = 33340
 

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from thinwire.config.address import MeetingPoint
-from thinwire.launch.agent import opening
+from thinwire.app.config.address import MeetingPoint
+from thinwire.app.launch.agent import opening
 from thinwire.network import interfaces
 
 LAPTOP = {

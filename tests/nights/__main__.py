@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 
 from tests.nights.night import Night
-from thinwire.launch.coordinator.log import LOG
+from thinwire.app.launch.coordinator.log import LOG
 
 _MEMORY = Path("/dev/shm")  # where flushing a file takes no time
 

@@ -17,22 +17,22 @@ from types import SimpleNamespace
 from tests.nights import ranks
 from tests.nights.ranks import LAYERS, TIMEOUT_S, Group, Workers
 from tests.nights.world import Host, Link, Loop, World
-from thinwire.config import by_name, spelling
-from thinwire.config.choices import Arrangement, Recipe, compose
-from thinwire.config.given import Given
-from thinwire.config.requests import ArrangeRequest
-from thinwire.launch.agent import meeting
-from thinwire.launch.agent.environment import Environment
-from thinwire.launch.agent.joiner import Joiner
-from thinwire.launch.coordinator.coordinator import Coordinator
-from thinwire.launch.coordinator.log import LOG
-from thinwire.launch.coordinator.phases import Ended, Gathering, Paused
-from thinwire.launch.failures import MAX_RESTARTS, Failure
-from thinwire.planning.arrange.rearranging import Rearranging, read_first_request
-from thinwire.planning.resolve.device import Description
-from thinwire.runs import metrics, result
-from thinwire.runs.checkpoint.checkpoint_part import CopyLevel
-from thinwire.runs.stored_run import StoredRun
+from thinwire.app.config import by_name, spelling
+from thinwire.app.config.choices import Arrangement, Recipe, compose
+from thinwire.app.config.given import Given
+from thinwire.app.config.requests import ArrangeRequest
+from thinwire.app.launch.agent import meeting
+from thinwire.app.launch.agent.environment import Environment
+from thinwire.app.launch.agent.joiner import Joiner
+from thinwire.app.launch.coordinator.coordinator import Coordinator
+from thinwire.app.launch.coordinator.log import LOG
+from thinwire.app.launch.coordinator.phases import Ended, Gathering, Paused
+from thinwire.app.launch.failures import MAX_RESTARTS, Failure
+from thinwire.app.planning.arrange.rearranging import Rearranging, read_first_request
+from thinwire.app.planning.resolve.device import Description
+from thinwire.app.runs import metrics, result
+from thinwire.app.runs.checkpoint.checkpoint_part import CopyLevel
+from thinwire.app.runs.stored_run import StoredRun
 from thinwire.utils.console.errors import ConfigError
 
 #: The layers that the machines hold with which a run begins; the first one starts it.

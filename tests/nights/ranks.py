@@ -13,21 +13,21 @@ import zlib
 from pathlib import Path
 
 from tests.nights.world import Link
-from thinwire.config import by_name
-from thinwire.config.choices import compose
-from thinwire.config.requests import from_json
-from thinwire.launch.failures import Failure
-from thinwire.launch.messages import Phase
-from thinwire.launch.protocol.conversation import RpcEndpoint
+from thinwire.app.config import by_name
+from thinwire.app.config.choices import compose
+from thinwire.app.config.requests import from_json
+from thinwire.app.launch.failures import Failure
+from thinwire.app.launch.messages import Phase
+from thinwire.app.launch.protocol.conversation import RpcEndpoint
+from thinwire.app.runs import metrics, out_folder
+from thinwire.app.runs.checkpoint import checkpoint_part
+from thinwire.app.runs.checkpoint.checkpoint_part import CopyLevel, DamagedError
+from thinwire.app.runs.checkpoint.latest import scan_shards, shards_per_replica
+from thinwire.app.runs.checkpoint.weights import MODEL_FILE
+from thinwire.app.runs.run_folder import RunFolder
+from thinwire.app.runs.run_info import RunInfo
+from thinwire.app.train.checkpoint.stop import Stopped
 from thinwire.pipeline.state import fresh
-from thinwire.runs import metrics, out_folder
-from thinwire.runs.checkpoint import checkpoint_part
-from thinwire.runs.checkpoint.checkpoint_part import CopyLevel, DamagedError
-from thinwire.runs.checkpoint.latest import scan_shards, shards_per_replica
-from thinwire.runs.checkpoint.weights import MODEL_FILE
-from thinwire.runs.run_folder import RunFolder
-from thinwire.runs.run_info import RunInfo
-from thinwire.train.checkpoint.stop import Stopped
 
 LAYERS = 12
 CPU_LAYERS = 3  # that a machine holds without its GPU

@@ -18,7 +18,7 @@ def test_simulated_nights_keep_every_invariant(first, tmp_path):
 
 _ADMISSION = "coordinator.admission.AdmissionPolicy"
 _ERROR = "no command ends with an error by itself"
-#: What to replace below ``thinwire.launch`` and by what, and the invariant that this breaks.
+#: What to replace below ``thinwire.app.launch`` and by what, and the invariant that this breaks.
 FAULTS = {
     "only kills and timeouts are retried": (
         "failures._is_worth_restarting",
@@ -50,7 +50,7 @@ FAULTS = {
 
 def look_for_fault(name):
     target, replacement, invariant = FAULTS[name]
-    with mock.patch(f"thinwire.launch.{target}", replacement):
+    with mock.patch(f"thinwire.app.launch.{target}", replacement):
         for seed in range(1000):
             _, broken = simulate(seed)
             if broken and broken.startswith(invariant):

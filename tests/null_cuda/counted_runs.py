@@ -17,21 +17,21 @@ import transformers
 
 from tests.models import todays
 from tests.null_cuda.counter import Counter
-from thinwire.config import by_name
-from thinwire.config.choices import RANK
-from thinwire.config.given import Given
+from thinwire.app.config import by_name
+from thinwire.app.config.choices import RANK
+from thinwire.app.config.given import Given
+from thinwire.app.planning import arithmetic
+from thinwire.app.planning.resolve.preset import choose_recipe
+from thinwire.app.planning.resolve.resolve import resolve
+from thinwire.app.tasks.registry import task_of
+from thinwire.app.train.answering import Answerer
+from thinwire.app.train.build import build_run
+from thinwire.app.train.place import RankPlace
+from thinwire.app.train.step import train_step
 from thinwire.models import experts, kernel_choice
 from thinwire.models.kernel_choice import Way
 from thinwire.models.routers import count_active_experts
 from thinwire.pipeline.single_process import process_group
-from thinwire.planning import arithmetic
-from thinwire.planning.resolve.preset import choose_recipe
-from thinwire.planning.resolve.resolve import resolve
-from thinwire.tasks.registry import task_of
-from thinwire.train.answering import Answerer
-from thinwire.train.build import build_run
-from thinwire.train.place import RankPlace
-from thinwire.train.step import train_step
 from thinwire.utils import devices
 
 WAYS = {"torch": Way("torch"), "bitsandbytes": Way("bitsandbytes"), "triton": Way("triton", True)}

@@ -14,7 +14,7 @@ import transformers
 from tests.models import todays
 from tests.null_cuda.build import with_card
 from tests.plain_install import PLAIN
-from thinwire.config import spelling
+from thinwire.app.config import spelling
 from thinwire.models._transformers_internals import get_saved_layout, to_saved
 
 

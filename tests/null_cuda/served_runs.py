@@ -19,14 +19,14 @@ import torch
 import thinwire as tw
 from tests.null_cuda import counted_runs, served_jobs
 from tests.null_cuda.build import describe_card
-from thinwire.config import by_name, spelling
-from thinwire.config.requests import GenerateRequest
-from thinwire.generate import generate
-from thinwire.launch.local import launcher
-from thinwire.planning import arithmetic
-from thinwire.planning.arrange.cards import Card, parse_cards
-from thinwire.runs import resumed_settings
-from thinwire.runs.run_info import STAND_IN, RunInfo
+from thinwire.app.config import by_name, spelling
+from thinwire.app.config.requests import GenerateRequest
+from thinwire.app.generate import generate
+from thinwire.app.launch.local import launcher
+from thinwire.app.planning import arithmetic
+from thinwire.app.planning.arrange.cards import Card, parse_cards
+from thinwire.app.runs import resumed_settings
+from thinwire.app.runs.run_info import STAND_IN, RunInfo
 
 TIMEOUT_S = 1800
 

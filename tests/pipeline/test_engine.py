@@ -11,9 +11,9 @@ from torch.distributed import pipelining
 
 import thinwire as tw
 from tests.forks import Fork
-from thinwire.cli import main
+from thinwire.app.cli import main
+from thinwire.app.planning.simulation.trial import check_backend, check_engine
 from thinwire.pipeline import engine
-from thinwire.planning.simulation.trial import check_backend, check_engine
 
 
 def test_the_hooks_of_this_torch_are_those_that_we_override() -> None:

@@ -8,12 +8,12 @@ from torch import nn
 
 import thinwire as tw
 from tests.codecs.common import normal
+from thinwire.app.tools.check.ranks import together
 from thinwire.data_parallel.exchanges import exchange
 from thinwire.pipeline.assembly import Tie
 from thinwire.pipeline.control import Control
 from thinwire.pipeline.gradients import Gradients
 from thinwire.pipeline.tied import TiedGradients
-from thinwire.tools.check.ranks import together
 
 SHAPE = (7, 5)
 

@@ -10,11 +10,11 @@ from torch.nn.functional import cross_entropy
 
 import thinwire as tw
 from tests.codecs.common import normal
+from thinwire.app.tools.check.ranks import together
 from thinwire.pipeline import chunked_head
 from thinwire.pipeline.control import Control
 from thinwire.pipeline.link.boundary import MicroBatch, StepPlan
 from thinwire.pipeline.router_loss import RouterLoss, Routers
-from thinwire.tools.check.ranks import together
 
 IGNORED = 3  # also a valid class
 TARGET = torch.tensor([[1, 3, 0, 6, 2], [3, 3, 3, 3, 5], [4, 0, 3, 6, 6]])

@@ -7,9 +7,9 @@ import torch
 
 import thinwire as tw
 from tests.codecs.common import normal
+from thinwire.app.tools.check.ranks import together
 from thinwire.model_parallel import adaption
 from thinwire.model_parallel.tensor import TensorGroup
-from thinwire.tools.check.ranks import together
 
 
 @pytest.mark.parametrize(

@@ -9,12 +9,12 @@ from torch import nn
 
 import thinwire as tw
 from tests.pipeline.test_uneven import LENGTHS, SHAPES, TARGET, TOKENS, layers
+from thinwire.app.train.report.metric_names import read_scores
+from thinwire.app.train.report.scores import format_scores
 from thinwire.pipeline import chunked_head
 from thinwire.pipeline.chunked_head import ChunkedHead
 from thinwire.pipeline.link.boundary import TensorLayout
 from thinwire.pipeline.single_process import process_group
-from thinwire.train.report.metric_names import read_scores
-from thinwire.train.report.scores import format_scores
 
 WEIGHTS = torch.tensor([0.5, -1.0, 2.0, 1.0, 0.0, 3.0])
 

@@ -1,7 +1,7 @@
 """The recipe of ``finetune`` for settings by name."""
 
-from thinwire.config.given import Given
-from thinwire.planning.resolve.preset import choose_recipe
+from thinwire.app.config.given import Given
+from thinwire.app.planning.resolve.preset import choose_recipe
 
 
 def choose(settings, arrange="auto", nodes=1):

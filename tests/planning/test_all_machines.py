@@ -5,17 +5,22 @@ from dataclasses import replace
 import pytest
 
 from tests.planning.test_arrangements import FAST, SLOW, WORK, network
-from thinwire.cli.start_join import choose_rearranging
-from thinwire.config import by_name
-from thinwire.config.choices import Arrangement
-from thinwire.config.config import Config
-from thinwire.config.given import Given
-from thinwire.config.requests import Rearrangement
-from thinwire.planning.arrange import fitting
-from thinwire.planning.arrange.candidates import Constraints
-from thinwire.planning.arrange.rearranging import Rearranging, add_resume, make_request, read_given
-from thinwire.planning.arrange.search import Search
-from thinwire.runs.run_info import RunInfo
+from thinwire.app.cli.start_join import choose_rearranging
+from thinwire.app.config import by_name
+from thinwire.app.config.choices import Arrangement
+from thinwire.app.config.config import Config
+from thinwire.app.config.given import Given
+from thinwire.app.config.requests import Rearrangement
+from thinwire.app.planning.arrange import fitting
+from thinwire.app.planning.arrange.candidates import Constraints
+from thinwire.app.planning.arrange.rearranging import (
+    Rearranging,
+    add_resume,
+    make_request,
+    read_given,
+)
+from thinwire.app.planning.arrange.search import Search
+from thinwire.app.runs.run_info import RunInfo
 
 SNAIL = replace(SLOW, speed=0.01)
 

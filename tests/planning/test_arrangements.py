@@ -6,14 +6,14 @@ from dataclasses import replace
 
 import pytest
 
-from thinwire.planning.arrange import report
-from thinwire.planning.arrange.balancing import Balancer
-from thinwire.planning.arrange.candidates import OFF, Candidate, Constraints, Layout
-from thinwire.planning.arrange.search import EXACT, Search
-from thinwire.planning.arrange.sites import Site, Sites
-from thinwire.planning.estimate.work import BlockTiming, BlockWork, ModelWorkload
-from thinwire.tasks.base import ActivationBytes, MicrobatchSpec
-from thinwire.tasks.batches import SampleLengths
+from thinwire.app.planning.arrange import report
+from thinwire.app.planning.arrange.balancing import Balancer
+from thinwire.app.planning.arrange.candidates import OFF, Candidate, Constraints, Layout
+from thinwire.app.planning.arrange.search import EXACT, Search
+from thinwire.app.planning.arrange.sites import Site, Sites
+from thinwire.app.planning.estimate.work import BlockTiming, BlockWork, ModelWorkload
+from thinwire.app.tasks.base import ActivationBytes, MicrobatchSpec
+from thinwire.app.tasks.batches import SampleLengths
 
 #: Each of four blocks has 100 parameters, and keeps 1,000 bytes of a sample.
 BLOCK = BlockWork(100, 400, (8,), lambda load: ActivationBytes(1000 * load.rows, 10, 50))

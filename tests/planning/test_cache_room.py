@@ -4,9 +4,9 @@ import math
 
 import pytest
 
-from thinwire.config import by_name
-from thinwire.planning.estimate.cache_room import CacheRoom, FreeSpace, Holder
-from thinwire.planning.estimate.storage import Allowance, StorageNeed, choose_storage
+from thinwire.app.config import by_name
+from thinwire.app.planning.estimate.cache_room import CacheRoom, FreeSpace, Holder
+from thinwire.app.planning.estimate.storage import Allowance, StorageNeed, choose_storage
 
 GB = 10**9
 #: 20 GB at one end of a link, and 80 MB in a step.

@@ -2,8 +2,8 @@
 
 import pytest
 
-from thinwire.config.config import ConfigError
-from thinwire.planning.arrange.cards import CARDS, parse_cards
+from thinwire.app.config.config import ConfigError
+from thinwire.app.planning.arrange.cards import CARDS, parse_cards
 
 
 @pytest.mark.parametrize(

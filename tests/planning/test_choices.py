@@ -6,17 +6,17 @@ import json
 import pytest
 
 from tests.decisions import record
-from thinwire.config import by_name
-from thinwire.config.choices import Arrangement, Recipe, compose
-from thinwire.config.config import ConfigError
-from thinwire.config.field import Role
-from thinwire.config.given import Given
-from thinwire.config.requests import ArrangeRequest, Rearrangement, as_json, from_json
-from thinwire.jobs.arrange import _fill_gaps
-from thinwire.planning.arrange import rearranging
-from thinwire.planning.arrange.candidates import Candidate, Layout
-from thinwire.planning.resolve import budgets
-from thinwire.runs.run_info import RunInfo
+from thinwire.app.config import by_name
+from thinwire.app.config.choices import Arrangement, Recipe, compose
+from thinwire.app.config.config import ConfigError
+from thinwire.app.config.field import Role
+from thinwire.app.config.given import Given
+from thinwire.app.config.requests import ArrangeRequest, Rearrangement, as_json, from_json
+from thinwire.app.jobs.arrange import _fill_gaps
+from thinwire.app.planning.arrange import rearranging
+from thinwire.app.planning.arrange.candidates import Candidate, Layout
+from thinwire.app.planning.resolve import budgets
+from thinwire.app.runs.run_info import RunInfo
 
 FORWARD, BACKWARD = budgets.default_schemes(links=2, caches=False, trains_all=False)
 LAID_OUT = {"machines": 3, "pipeline.stages": 3, "plan.forward": FORWARD, "plan.backward": BACKWARD}

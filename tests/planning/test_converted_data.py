@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import yaml
 
-from thinwire.config import foreign
+from thinwire.app.config import foreign
 
 AXOLOTL = {"base_model": "a/model"}
 TRL = {"model_name_or_path": "a/model"}

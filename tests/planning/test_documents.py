@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from thinwire.config.config import ConfigError, DataConfig
-from thinwire.data import formats, large
-from thinwire.tasks.gpt import text
+from thinwire.app.config.config import ConfigError, DataConfig
+from thinwire.app.data import formats, large
+from thinwire.app.tasks.gpt import text
 
 
 def test_a_folder_gives_its_texts_and_counts_its_other_files(tmp_path: Path) -> None:

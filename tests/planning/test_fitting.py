@@ -9,20 +9,25 @@ import transformers
 
 from tests.models import saved, todays
 from tests.test_plan import TIMES
-from thinwire.cli.train import read_arguments
-from thinwire.config import by_name
-from thinwire.config.choices import Recipe
-from thinwire.config.config import ConfigError
-from thinwire.planning.arrange.candidates import Constraints
-from thinwire.planning.arrange.cards import parse_cards
-from thinwire.planning.arrange.fitting import fit_in_nf4, fit_to_memory, set_arithmetic, size_run
-from thinwire.planning.arrange.search import Search
-from thinwire.planning.arrange.sites import Site, Sites
-from thinwire.planning.estimate.card_times import estimate_block_times
-from thinwire.planning.resolve.consistency import complete_config
-from thinwire.tasks.pretrained.adapters import attention_targets
-from thinwire.tasks.pretrained.meta_model import build_meta_model
-from thinwire.tasks.registry import task_of
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.config import by_name
+from thinwire.app.config.choices import Recipe
+from thinwire.app.config.config import ConfigError
+from thinwire.app.planning.arrange.candidates import Constraints
+from thinwire.app.planning.arrange.cards import parse_cards
+from thinwire.app.planning.arrange.fitting import (
+    fit_in_nf4,
+    fit_to_memory,
+    set_arithmetic,
+    size_run,
+)
+from thinwire.app.planning.arrange.search import Search
+from thinwire.app.planning.arrange.sites import Site, Sites
+from thinwire.app.planning.estimate.card_times import estimate_block_times
+from thinwire.app.planning.resolve.consistency import complete_config
+from thinwire.app.tasks.pretrained.adapters import attention_targets
+from thinwire.app.tasks.pretrained.meta_model import build_meta_model
+from thinwire.app.tasks.registry import task_of
 
 OPEN = Recipe()
 GIVEN = Recipe(dtype="float32")

@@ -8,10 +8,10 @@ import transformers
 
 from tests import forks, hubs
 from tests.train.pretrained.finetuning import prepare
-from thinwire.cli import main
-from thinwire.config import spelling
-from thinwire.planning.arrange.report import format_duration
-from thinwire.planning.estimate import loading, storage
+from thinwire.app.cli import main
+from thinwire.app.config import spelling
+from thinwire.app.planning.arrange.report import format_duration
+from thinwire.app.planning.estimate import loading, storage
 from thinwire.utils.units import bytes_text
 
 pytestmark = pytest.mark.long

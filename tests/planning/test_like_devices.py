@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 
 from tests.planning.test_arrangements import BLOCK, SLOW, WORK, network
-from thinwire.planning.arrange.candidates import Constraints
-from thinwire.planning.arrange.search import Search
-from thinwire.planning.estimate.work import BlockTiming
-from thinwire.planning.measure.like_devices import DeviceTiming, settle_timings
+from thinwire.app.planning.arrange.candidates import Constraints
+from thinwire.app.planning.arrange.search import Search
+from thinwire.app.planning.estimate.work import BlockTiming
+from thinwire.app.planning.measure.like_devices import DeviceTiming, settle_timings
 
 #: The fixed part is so large that a single micro-batch looks best.
 TIMING = BlockTiming((16.0, 32.0), (1.0, 2.0), 0.5)

@@ -11,19 +11,19 @@ import transformers
 
 from tests.models import saved, todays
 from tests.train.pretrained.test_memory import CPU, settings
+from thinwire.app.planning.arrange.balancing import Balancer
+from thinwire.app.planning.arrange.candidates import Candidate, Constraints, Layout
+from thinwire.app.planning.arrange.sites import Site, Sites
+from thinwire.app.planning.estimate import memory
+from thinwire.app.planning.estimate.work import estimate_work, example_inputs, make_per_block_config
+from thinwire.app.tasks.base import ActivationBytes, MicrobatchSpec
+from thinwire.app.tasks.microbatches import Microbatching
+from thinwire.app.tasks.pretrained.estimates.footprint import ActivationEstimator
+from thinwire.app.tasks.pretrained.model import Pretrained
+from thinwire.app.tasks.registry import task_of
 from thinwire.models.attention_kernels import Heads, get_heads
 from thinwire.models.counting.blocks import BlockCounter
 from thinwire.models.counting.storages import StorageCounter
-from thinwire.planning.arrange.balancing import Balancer
-from thinwire.planning.arrange.candidates import Candidate, Constraints, Layout
-from thinwire.planning.arrange.sites import Site, Sites
-from thinwire.planning.estimate import memory
-from thinwire.planning.estimate.work import estimate_work, example_inputs, make_per_block_config
-from thinwire.tasks.base import ActivationBytes, MicrobatchSpec
-from thinwire.tasks.microbatches import Microbatching
-from thinwire.tasks.pretrained.estimates.footprint import ActivationEstimator
-from thinwire.tasks.pretrained.model import Pretrained
-from thinwire.tasks.registry import task_of
 
 #: One stage holds three micro-batches at once, and the other two.
 STAGES = [(ActivationBytes(1000, 10, 400), 3), (ActivationBytes(2000, 20, 700), 2)]

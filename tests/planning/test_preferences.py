@@ -9,11 +9,11 @@ from tests import forks
 from tests.models import saved
 from tests.planning.test_simulated_costs import BLOCK, OFF, WORK
 from tests.train.pretrained.finetuning import chat, prepare, summary_of, write_rows
-from thinwire.planning.arrange.balancing import Balancer
-from thinwire.planning.arrange.candidates import Constraints
-from thinwire.planning.arrange.sites import from_uploads
-from thinwire.planning.estimate.work import BlockTiming, PlanCosts
-from thinwire.tasks.base import SideTensor
+from thinwire.app.planning.arrange.balancing import Balancer
+from thinwire.app.planning.arrange.candidates import Constraints
+from thinwire.app.planning.arrange.sites import from_uploads
+from thinwire.app.planning.estimate.work import BlockTiming, PlanCosts
+from thinwire.app.tasks.base import SideTensor
 
 FROZEN = BLOCK._replace(has_gradients=False)
 TWO_PASSES = replace(

@@ -12,16 +12,16 @@ import pytest
 
 from tests.models import saved
 from tests.planning import recipes, test_arrangements
-from thinwire.cli.finetune_line import make_recipe
-from thinwire.config import by_name
-from thinwire.config.choices import Arrangement, Recipe
-from thinwire.config.given import Given
-from thinwire.config.requests import ArrangeRequest
-from thinwire.jobs.arrange import _find_best
-from thinwire.planning.arrange.candidates import Constraints
-from thinwire.planning.arrange.fitting import SizedRun
-from thinwire.planning.arrange.search import Search
-from thinwire.planning.resolve.preset import _choose_result, _choose_steps
+from thinwire.app.cli.finetune_line import make_recipe
+from thinwire.app.config import by_name
+from thinwire.app.config.choices import Arrangement, Recipe
+from thinwire.app.config.given import Given
+from thinwire.app.config.requests import ArrangeRequest
+from thinwire.app.jobs.arrange import _find_best
+from thinwire.app.planning.arrange.candidates import Constraints
+from thinwire.app.planning.arrange.fitting import SizedRun
+from thinwire.app.planning.arrange.search import Search
+from thinwire.app.planning.resolve.preset import _choose_result, _choose_steps
 
 
 @pytest.fixture(scope="module")

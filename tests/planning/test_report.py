@@ -10,12 +10,12 @@ import pytest
 from rich.console import Console
 
 from tests.test_plan import TIMES, WORK
-from thinwire.config.config import ConfigError
-from thinwire.planning.arrange import report
-from thinwire.planning.arrange.candidates import Candidate, Layout
-from thinwire.planning.arrange.search import EXACT, Search
-from thinwire.planning.arrange.sites import Site, Sites
-from thinwire.planning.measure import timing
+from thinwire.app.config.config import ConfigError
+from thinwire.app.planning.arrange import report
+from thinwire.app.planning.arrange.candidates import Candidate, Layout
+from thinwire.app.planning.arrange.search import EXACT, Search
+from thinwire.app.planning.arrange.sites import Site, Sites
+from thinwire.app.planning.measure import timing
 
 SITES = Sites([Site(name, times=TIMES) for name in "ab"], [[0.0, 0.01], [0.01, 0.0]])
 ALONE = Candidate(Layout((0,)), "1F1B", 4, (16,), (8,), step=3.6, seconds=3600)

@@ -6,20 +6,20 @@ from dataclasses import replace
 
 import pytest
 
-from thinwire.planning.arrange.candidates import OFF, Candidate, Constraints
-from thinwire.planning.arrange.search import Search
-from thinwire.planning.arrange.sites import Site, Sites
-from thinwire.planning.estimate.work import (
+from thinwire.app.planning.arrange.candidates import OFF, Candidate, Constraints
+from thinwire.app.planning.arrange.search import Search
+from thinwire.app.planning.arrange.sites import Site, Sites
+from thinwire.app.planning.estimate.work import (
     BlockTiming,
     BlockWork,
     CodingTimes,
     ModelWorkload,
     PlanCosts,
 )
-from thinwire.planning.measure.coding import CodingCost
-from thinwire.planning.simulation.costs import EdgeCost, Host, MessageCost, Network, Route
-from thinwire.tasks.base import ActivationBytes
-from thinwire.tasks.batches import SampleLengths
+from thinwire.app.planning.measure.coding import CodingCost
+from thinwire.app.planning.simulation.costs import EdgeCost, Host, MessageCost, Network, Route
+from thinwire.app.tasks.base import ActivationBytes
+from thinwire.app.tasks.batches import SampleLengths
 
 #: Four blocks have a million parameters together, and each puts out 2,048 values for a sample.
 BLOCK = BlockWork(250_000, 1_000_000, (64, 32), lambda load: ActivationBytes(10, 10, 10))
@@ -42,7 +42,7 @@ def known_coding_costs(monkeypatch: pytest.MonkeyPatch) -> None:
     cost = CodingCost(
         EdgeCost(MessageCost(CHANGE, 0.5, 0.25), MessageCost(CHANGE, 2, 1)), overhead=7
     )
-    monkeypatch.setattr("thinwire.planning.estimate.work.measure_coding", lambda *_: cost)
+    monkeypatch.setattr("thinwire.app.planning.estimate.work.measure_coding", lambda *_: cost)
 
 
 def replicas(every: int | None = None) -> Candidate:

@@ -10,14 +10,14 @@ import pytest
 
 from tests.network import endpoints
 from tests.planning.test_simulated_costs import DELTA, WORK
+from thinwire.app.planning.arrange.candidates import OFF, Constraints
+from thinwire.app.planning.arrange.sites import Site, Sites
+from thinwire.app.planning.estimate.work import CodingTimes
+from thinwire.app.planning.measure import link, survey
+from thinwire.app.planning.measure.coding import CodingCost
+from thinwire.app.planning.simulation.costs import EdgeCost, MessageCost
 from thinwire.network import TransportError
 from thinwire.pipeline.single_process import own_group
-from thinwire.planning.arrange.candidates import OFF, Constraints
-from thinwire.planning.arrange.sites import Site, Sites
-from thinwire.planning.estimate.work import CodingTimes
-from thinwire.planning.measure import link, survey
-from thinwire.planning.measure.coding import CodingCost
-from thinwire.planning.simulation.costs import EdgeCost, MessageCost
 from thinwire.utils.errors import LinkError
 
 PAYLOAD = 1448 / 1514  # of an Ethernet frame
@@ -83,7 +83,7 @@ def timed_codecs(rank, world_size):
     slower = 40.0 if rank else 1.0
     edge = EdgeCost(MessageCost(100, slower, 2 * slower), MessageCost(100, 3 * slower, 4 * slower))
     cost = CodingCost(edge, 5 * slower)
-    with mock.patch("thinwire.planning.estimate.work.measure_coding", return_value=cost):
+    with mock.patch("thinwire.app.planning.estimate.work.measure_coding", return_value=cost):
         return survey.measure_codecs(
             WORK, SITES, [] if rank else [OFF, DELTA], Constraints(), None
         ).site_times
@@ -110,7 +110,7 @@ def test_a_rank_other_than_the_first_can_time_real_codecs(pool):
 
 def test_a_single_machine_times_no_codec_in_advance():
     alone = Sites([Site("a"), Site("a", index=1)], [[0.0] * 2] * 2)
-    with mock.patch("thinwire.planning.estimate.work.measure_coding") as coding:
+    with mock.patch("thinwire.app.planning.estimate.work.measure_coding") as coding:
         survey.measure_codecs(WORK, alone, [DELTA], Constraints(), None)
     coding.assert_not_called()
 
@@ -131,7 +131,7 @@ def test_invalid_plans_and_times_of_another_rank_are_refused(plans, times):
     cost = CodingCost(EdgeCost(MessageCost(1), MessageCost(1)), 0.0)
     with (
         mock.patch.object(survey.ranks, "gather_json", side_effect=gathered),
-        mock.patch("thinwire.planning.estimate.work.measure_coding", return_value=cost),
+        mock.patch("thinwire.app.planning.estimate.work.measure_coding", return_value=cost),
         pytest.raises(LinkError, match="has sent invalid"),
     ):
         survey.measure_codecs(WORK, SITES, [DELTA], Constraints(), None)

@@ -66,7 +66,7 @@ def parameters(thing):
 
 
 def help_of(command):
-    from thinwire import cli
+    from thinwire.app import cli
 
     with contextlib.redirect_stdout(shown := io.StringIO()), contextlib.suppress(SystemExit):
         cli.main([*command.split(), "--help-all"])

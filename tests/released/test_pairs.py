@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.released import pairing
-from thinwire.launch.pairing import pairs
+from thinwire.app.launch.pairing import pairs
 from thinwire.network.tls.key import Key
 
 STORED = {

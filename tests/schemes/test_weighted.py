@@ -8,9 +8,9 @@ import torch
 
 import thinwire as tw
 from tests.schemes.links import Link, normal, off_the_wire, on_the_wire
+from thinwire.app.tools.check.ends import equal
 from thinwire.native import library
 from thinwire.schemes.prediction.token_statistics import SLOTS, TokenStatistics
-from thinwire.tools.check.ends import equal
 
 PLAIN = "predicted(entropy:3.2,by=token,weighted)"
 CACHING = "delta(entropy:1.4,first=entropy:3.2,second=entropy:2,by=token,weighted)"

@@ -12,12 +12,12 @@ from tests.stories.commands import Output
 from tests.stories.log import Entry
 from tests.stories.taps import SMALL_LIMIT
 from tests.stories.verdicts import BrokenClaimError, RefusedError, expect
-from thinwire.cli import finetune_line
-from thinwire.cli.arguments import parse_settings
-from thinwire.config.config import ConfigError
-from thinwire.data import large
-from thinwire.planning.resolve import choosing, preset
-from thinwire.tasks.registry import task_of
+from thinwire.app.cli import finetune_line
+from thinwire.app.cli.arguments import parse_settings
+from thinwire.app.config.config import ConfigError
+from thinwire.app.data import large
+from thinwire.app.planning.resolve import choosing, preset
+from thinwire.app.tasks.registry import task_of
 
 _EPOCHS = 3
 #: With these, the recipe is chosen without a look at the model's layers.

@@ -4,7 +4,7 @@ import dataclasses
 import json
 from typing import NamedTuple
 
-from thinwire.tasks.base import IGNORED
+from thinwire.app.tasks.base import IGNORED
 
 
 class Text(NamedTuple):

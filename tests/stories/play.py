@@ -44,7 +44,7 @@ class Report:
         lines = [f"seed {story.seed}: python -m tests.stories {self.mode} {story.seed}"]
         lines.append(f"  choices: {story.describe()}")
         if story.is_large:
-            lines.append(f"  with thinwire.data.large.TOKENIZED = {SMALL_LIMIT}")
+            lines.append(f"  with thinwire.app.data.large.TOKENIZED = {SMALL_LIMIT}")
         lines += [f"  $ {line}" for line in self.lines]
         lines += [f"  {part} is refused: {message}" for part, message in self.refusals.items()]
         lines += [f"  {part} BREAKS: {claim}" for part, claim in self.faults.items()]

@@ -14,8 +14,8 @@ from tests.models import seeing
 from tests.stories.inputs import render_chat
 from tests.stories.log import list_rows, list_texts
 from tests.stories.verdicts import expect
+from thinwire.app.tasks.base import IGNORED
 from thinwire.models.images.table import FIRST_ID
-from thinwire.tasks.base import IGNORED
 
 #: The notes of runs in which an answer does not follow what the template writes before it.
 _OTHER_PROMPTS = re.compile("grouped|split|off in the others|no chat template|tools only before")

@@ -9,9 +9,9 @@ from pathlib import Path
 
 from tests import forks
 from tests.stories.log import Entry
-from thinwire.data import large
+from thinwire.app.data import large
+from thinwire.app.train import build, loop, step
 from thinwire.models.generate.generator import TextGenerator
-from thinwire.train import build, loop, step
 
 #: The environment variable that has the tap, for the workers that are no forks.
 VARIABLE = "STORY_TAP"

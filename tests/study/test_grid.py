@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from thinwire.config import by_name
-from thinwire.config.config import ConfigError
-from thinwire.planning.resolve import consistency
-from thinwire.tools.study.grid import Grid, read
-from thinwire.tools.study.study_command import read_options
+from thinwire.app.config import by_name
+from thinwire.app.config.config import ConfigError
+from thinwire.app.planning.resolve import consistency
+from thinwire.app.tools.study.grid import Grid, read
+from thinwire.app.tools.study.study_command import read_options
 
 
 def grid_of(tmp_path: Path, text: str, **options: object) -> Grid:

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from thinwire.tools.study import slow_link, tables
-from thinwire.tools.study.grid import Grid, StudyPlan
-from thinwire.tools.study.paired import Difference, paired
-from thinwire.tools.study.results import append, curve, load
+from thinwire.app.tools.study import slow_link, tables
+from thinwire.app.tools.study.grid import Grid, StudyPlan
+from thinwire.app.tools.study.paired import Difference, paired
+from thinwire.app.tools.study.results import append, curve, load
 
 
 def test_a_difference_is_taken_seed_by_seed() -> None:

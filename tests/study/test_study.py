@@ -13,10 +13,10 @@ import pytest
 
 from tests.distributed.runs import text_in
 from tests.forks import Fork, thinwire
-from thinwire.config.config import ConfigError
-from thinwire.tools.study import runner, study_command
-from thinwire.tools.study.results import load
-from thinwire.tools.study.study_command import read_options
+from thinwire.app.config.config import ConfigError
+from thinwire.app.tools.study import runner, study_command
+from thinwire.app.tools.study.results import load
+from thinwire.app.tools.study.study_command import read_options
 from thinwire.utils.lock import FolderLock, is_held
 
 GRID = """

@@ -10,12 +10,12 @@ from rich.console import Console
 
 from tests.command_lines import parse_eval_args
 from tests.distributed import runs
-from thinwire.evaluate.evaluate import evaluate_run
+from thinwire.app.evaluate.evaluate import evaluate_run
+from thinwire.app.planning.resolve import consistency
+from thinwire.app.runs import run_folder
+from thinwire.app.train.checkpoint.earlier_samples import load_scored_data
+from thinwire.app.train.place import RankPlace
 from thinwire.pipeline.single_process import process_group
-from thinwire.planning.resolve import consistency
-from thinwire.runs import run_folder
-from thinwire.train.checkpoint.earlier_samples import load_scored_data
-from thinwire.train.place import RankPlace
 
 ONLY_RANK = RankPlace(0, 1, torch.device("cpu"))
 IN_MEMORY = ["--link.transport=memory", "--link.rate=none", "--pipeline.microbatches=1"]

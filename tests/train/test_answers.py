@@ -10,11 +10,11 @@ from tests.command_lines import parse_generate_args
 from tests.models import saved
 from tests.train.one_process import IN_MEMORY, ONLY_RANK, RAW, evaluate, summary_of, train
 from tests.train.pretrained.test_generation_settings import model_in
-from thinwire.config.config import ConfigError
-from thinwire.generate.generate import run_generation
+from thinwire.app.config.config import ConfigError
+from thinwire.app.generate.generate import run_generation
+from thinwire.app.planning.resolve import consistency
+from thinwire.app.runs import run_folder
 from thinwire.pipeline.single_process import process_group
-from thinwire.planning.resolve import consistency
-from thinwire.runs import run_folder
 
 QUESTIONS = ["red green", "blue", "old new", "warm", "one"]
 LIMIT = 64  # positions of the model

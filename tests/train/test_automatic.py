@@ -6,26 +6,26 @@ import dataclasses
 
 import pytest
 
-from thinwire.cli.train import read_arguments
-from thinwire.config.config import ConfigError
-from thinwire.config.plans import build_plan, read_edges, write_edges
-from thinwire.data_parallel.reducer import DEFAULT
-from thinwire.planning.resolve import consistency, spec_checks
-from thinwire.planning.resolve.resolve import resolve
-from thinwire.planning.simulation.costs import MessageCost, Route, StageTimes, StepSpec
-from thinwire.planning.simulation.widths import OFF_PAIR, CodecChooser, nominal_bits
-from thinwire.train.auto.automatic import (
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.config.config import ConfigError
+from thinwire.app.config.plans import build_plan, read_edges, write_edges
+from thinwire.app.planning.resolve import consistency, spec_checks
+from thinwire.app.planning.resolve.resolve import resolve
+from thinwire.app.planning.simulation.costs import MessageCost, Route, StageTimes, StepSpec
+from thinwire.app.planning.simulation.widths import OFF_PAIR, CodecChooser, nominal_bits
+from thinwire.app.train.auto.automatic import (
     _ADAPTIVE_BITS,
     AutoPlanner,
     _filter_compatible_specs,
     _replace_exchange,
     candidate_schemes,
 )
-from thinwire.train.auto.measurements import (
+from thinwire.app.train.auto.measurements import (
     build_network,
     estimate_probe_time,
     pick_finest_fast_spec,
 )
+from thinwire.data_parallel.reducer import DEFAULT
 
 
 def following(rate: float, pair: tuple[str, str], steps_s: float = 1.0) -> AutoPlanner:

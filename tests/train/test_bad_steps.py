@@ -15,15 +15,15 @@ from tests.forks import done
 from tests.images import idx_in
 from tests.models import saved
 from tests.train import one_process
-from thinwire.cli.train import read_arguments
-from thinwire.data import large
-from thinwire.planning import precision
-from thinwire.planning.resolve.consistency import complete_config
-from thinwire.runs.metrics import read_metrics
-from thinwire.tasks.origins import describe_origins
-from thinwire.tasks.registry import task_of
-from thinwire.train.bad_steps import NotFinite
-from thinwire.train.report.overview import format_results
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.data import large
+from thinwire.app.planning import precision
+from thinwire.app.planning.resolve.consistency import complete_config
+from thinwire.app.runs.metrics import read_metrics
+from thinwire.app.tasks.origins import describe_origins
+from thinwire.app.tasks.registry import task_of
+from thinwire.app.train.bad_steps import NotFinite
+from thinwire.app.train.report.overview import format_results
 
 POISON = "!"
 LINE = 7  # of the text that has it

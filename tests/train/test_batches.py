@@ -6,8 +6,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from thinwire.tasks import batches
-from thinwire.tasks.gpt import text as data
+from thinwire.app.tasks import batches
+from thinwire.app.tasks.gpt import text as data
 
 
 def test_each_epoch_visits_each_sample_once_in_an_order_of_its_own() -> None:

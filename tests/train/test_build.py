@@ -7,15 +7,15 @@ import dataclasses
 import pytest
 import torch
 
-from thinwire.cli.train import read_arguments
-from thinwire.config.config import Config
-from thinwire.planning.resolve import consistency
-from thinwire.planning.resolve.choosing import choose_defaults
-from thinwire.tasks import batches
-from thinwire.tasks.gpt import text as data
-from thinwire.tasks.gpt.model import Gpt
-from thinwire.tasks.gpt.text import ChunkSamples
-from thinwire.train.report import overview
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.config.config import Config
+from thinwire.app.planning.resolve import consistency
+from thinwire.app.planning.resolve.choosing import choose_defaults
+from thinwire.app.tasks import batches
+from thinwire.app.tasks.gpt import text as data
+from thinwire.app.tasks.gpt.model import Gpt
+from thinwire.app.tasks.gpt.text import ChunkSamples
+from thinwire.app.train.report import overview
 
 TEXT = data.Text(bytes(128 * 16 * 4), bytes(1024), "0" * 64, "a text")  # 4 steps an epoch
 TILE = "predicted(tile,by=token+previous)"

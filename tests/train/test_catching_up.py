@@ -8,14 +8,14 @@ import torch
 import thinwire as tw
 from tests.distributed.runs import entry_digest, text_in
 from tests.train.one_process import ONLY_RANK, on_ranks
-from thinwire.cli.train import parse_train_args
+from thinwire.app.cli.train import parse_train_args
+from thinwire.app.planning.resolve.choosing import choose_defaults
+from thinwire.app.planning.resolve.resolve import Launcher, resolve
+from thinwire.app.tasks.registry import task_of
+from thinwire.app.train import elastic
+from thinwire.app.train.build import build_run
+from thinwire.app.train.place import Roster
 from thinwire.pipeline.single_process import process_group
-from thinwire.planning.resolve.choosing import choose_defaults
-from thinwire.planning.resolve.resolve import Launcher, resolve
-from thinwire.tasks.registry import task_of
-from thinwire.train import elastic
-from thinwire.train.build import build_run
-from thinwire.train.place import Roster
 
 
 @dataclasses.dataclass

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from thinwire.cli import finetune
-from thinwire.runs.run_info import RunInfo
-from thinwire.train.report import details, overview
+from thinwire.app.cli import finetune
+from thinwire.app.runs.run_info import RunInfo
+from thinwire.app.train.report import details, overview
 
 #: The summary of a run about which there is nothing to note.
 PLAIN = {

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from thinwire.jobs import compare
+from thinwire.app.jobs import compare
 
 
 def summary(step_ms: float, train_s: float, val_loss: float, forward: str) -> dict[str, Any]:

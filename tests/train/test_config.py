@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from thinwire.cli.train import read_arguments
-from thinwire.config import by_name, config, quantities, spelling
-from thinwire.config.config import Config, ConfigError
-from thinwire.config.quantities import get_latency, get_rate
-from thinwire.planning.resolve import consistency, replication, spec_checks
-from thinwire.planning.resolve.resolve import resolve
-from thinwire.runs import out_folder
-from thinwire.tasks.gpt import memory
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.config import by_name, config, quantities, spelling
+from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.config.quantities import get_latency, get_rate
+from thinwire.app.planning.resolve import consistency, replication, spec_checks
+from thinwire.app.planning.resolve.resolve import resolve
+from thinwire.app.runs import out_folder
+from thinwire.app.tasks.gpt import memory
 
 
 def test_no_arguments_give_the_documented_defaults() -> None:

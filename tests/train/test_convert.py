@@ -10,12 +10,12 @@ import yaml
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from thinwire.cli import main
-from thinwire.cli.train import read_arguments
-from thinwire.config import foreign
-from thinwire.config.config import ConfigError, TrainConfig
-from thinwire.planning.resolve.consistency import complete_config
-from thinwire.train.loop import compute_lr
+from thinwire.app.cli import main
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.config import foreign
+from thinwire.app.config.config import ConfigError, TrainConfig
+from thinwire.app.planning.resolve.consistency import complete_config
+from thinwire.app.train.loop import compute_lr
 
 AXOLOTL = {"base_model": "a/model", "datasets": [{"path": "a/set", "type": "chat_template"}]}
 LORA = AXOLOTL | {"adapter": "lora"}

@@ -11,11 +11,11 @@ from tests.distributed.pool import Pool
 from tests.distributed.runs import TINY, results, run, text_in
 from tests.models import saved
 from tests.models.families import tokens
-from thinwire.cli.train import read_arguments
-from thinwire.config.config import Config, ConfigError
-from thinwire.planning.resolve import consistency
-from thinwire.tasks import cuts
-from thinwire.tasks.pretrained.model import Pretrained
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.planning.resolve import consistency
+from thinwire.app.tasks import cuts
+from thinwire.app.tasks.pretrained.model import Pretrained
 
 
 def resolved(*words: str) -> Config:

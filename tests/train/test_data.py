@@ -9,9 +9,9 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from thinwire.config.config import ConfigError, DataConfig
-from thinwire.tasks.base import IGNORED
-from thinwire.tasks.gpt import text as data
+from thinwire.app.config.config import ConfigError, DataConfig
+from thinwire.app.tasks.base import IGNORED
+from thinwire.app.tasks.gpt import text as data
 
 
 def test_the_embedded_text_splits_by_topic_and_always_the_same_way() -> None:

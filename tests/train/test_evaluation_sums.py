@@ -7,11 +7,11 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from thinwire.tasks.microbatches import Microbatching
-from thinwire.tasks.pretrained.samples import TextSamples
-from thinwire.tasks.pretrained.token_lists import tokens_from_lists
-from thinwire.train.build import Run
-from thinwire.train.evaluation import evaluate
+from thinwire.app.tasks.microbatches import Microbatching
+from thinwire.app.tasks.pretrained.samples import TextSamples
+from thinwire.app.tasks.pretrained.token_lists import tokens_from_lists
+from thinwire.app.train.build import Run
+from thinwire.app.train.evaluation import evaluate
 
 #: Eleven samples, whose labels are their numbers.
 SAMPLES = TextSamples(tokens_from_lists([[5]] * 11), context=1, pad=0, labels=torch.arange(11))

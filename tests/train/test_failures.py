@@ -12,14 +12,14 @@ import torch
 from torch.distributed.pipelining._backward import stage_backward
 
 import thinwire as tw
-from thinwire.config.config import Config, ConfigError
-from thinwire.launch.local.worker import make_failure
-from thinwire.launch.transfer import receiving
+from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.launch.local.worker import make_failure
+from thinwire.app.launch.transfer import receiving
+from thinwire.app.planning.resolve.device import select_device
+from thinwire.app.runs import run_folder
+from thinwire.app.train.bad_steps import NotFinite
 from thinwire.network import TransportError
 from thinwire.pipeline.failures import Failures
-from thinwire.planning.resolve.device import select_device
-from thinwire.runs import run_folder
-from thinwire.train.bad_steps import NotFinite
 from thinwire.utils.console.errors import blame
 from thinwire.utils.console.words import is_disk_full
 from thinwire.utils.errors import get_reason

@@ -1,6 +1,6 @@
 """What both ends expected is told at the end of a run."""
 
-from thinwire.train.report.details import describe_prediction_gain
+from thinwire.app.train.report.details import describe_prediction_gain
 
 
 def test_gains_are_told_by_link_and_kind() -> None:

@@ -10,9 +10,9 @@ import pytest
 
 from tests.distributed.pool import Pool
 from tests.distributed.runs import TINY, Ending, run, text_in
-from thinwire.cli import main
+from thinwire.app.cli import main
+from thinwire.app.jobs.inspect import format_specs
 from thinwire.codecs.reference_format import REFERENCE_FORMATS
-from thinwire.jobs.inspect import format_specs
 
 
 def test_progress_checkpoints_references_and_traffic_are_shown(

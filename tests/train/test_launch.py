@@ -20,11 +20,11 @@ from tests.distributed import runs
 from tests.distributed.pool import Pool
 from tests.forks import Fork, done, has_ended, thinwire
 from tests.images import idx_in
-from thinwire.cli.train import read_arguments
-from thinwire.config.config import ConfigError
-from thinwire.jobs import inspect as inspection
-from thinwire.launch.local import launcher
-from thinwire.train.report.details import describe_details
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.config.config import ConfigError
+from thinwire.app.jobs import inspect as inspection
+from thinwire.app.launch.local import launcher
+from thinwire.app.train.report.details import describe_details
 
 TILE = "predicted(tile,by=token+previous)"
 TINY = ["--quick", "--steps", "4", "--threads", "1", "--model.dim", "32", "--model.context", "32"]

@@ -5,9 +5,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from thinwire.planning.measure.link import PROBES
-from thinwire.planning.simulation.costs import Route
-from thinwire.train.auto import measurements
+from thinwire.app.planning.measure.link import PROBES
+from thinwire.app.planning.simulation.costs import Route
+from thinwire.app.train.auto import measurements
 
 
 def test_the_route_of_several_replicas_has_the_worst_of_each_measurement():

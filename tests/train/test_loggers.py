@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from thinwire.config.config import Config, ConfigError
-from thinwire.train.report.loggers import Loggers, parse_logger_names
+from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.train.report.loggers import Loggers, parse_logger_names
 
 
 class Client:

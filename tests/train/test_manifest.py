@@ -17,11 +17,11 @@ from safetensors.torch import load_file, save_file
 
 from tests.distributed.pool import Pool, WorkerError
 from tests.distributed.runs import TINY, Ending, loaded, run, text_in
-from thinwire.config.config import ConfigError
-from thinwire.runs.checkpoint import checkpoint_part
-from thinwire.runs.checkpoint.manifest import find_manifest_fault
-from thinwire.runs.metrics import read_metrics
-from thinwire.runs.run_info import RunInfo
+from thinwire.app.config.config import ConfigError
+from thinwire.app.runs.checkpoint import checkpoint_part
+from thinwire.app.runs.checkpoint.manifest import find_manifest_fault
+from thinwire.app.runs.metrics import read_metrics
+from thinwire.app.runs.run_info import RunInfo
 
 
 @pytest.fixture(scope="module")

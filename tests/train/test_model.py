@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 
-from thinwire.config.config import Config, ModelConfig, PipelineConfig, TrainConfig
-from thinwire.tasks import cuts
-from thinwire.tasks.gpt.model import (
+from thinwire.app.config.config import Config, ModelConfig, PipelineConfig, TrainConfig
+from thinwire.app.tasks import cuts
+from thinwire.app.tasks.gpt.model import (
     Gpt,
     GptStage,
     build_stage,

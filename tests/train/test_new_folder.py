@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests import forks
-from thinwire.runs import new_folder
+from thinwire.app.runs import new_folder
 
 OWN = {"notes.txt": "mine", "gguf/model.gguf": "mine too"}
 

@@ -5,9 +5,9 @@ import torch
 from torch import nn
 
 import thinwire as tw
-from thinwire.config.config import ConfigError, TrainConfig
+from thinwire.app.config.config import ConfigError, TrainConfig
+from thinwire.app.train.build import build_optimizer
 from thinwire.optim import optimizer
-from thinwire.train.build import build_optimizer
 
 
 class Heavy(torch.optim.SGD):

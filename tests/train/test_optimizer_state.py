@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from thinwire.runs.checkpoint import weights
+from thinwire.app.runs.checkpoint import weights
 
 
 def parameters(value):

@@ -6,7 +6,7 @@ import pytest
 
 from tests.forks import done
 from tests.images import idx_in
-from thinwire.train.report.page.content import Runs
+from thinwire.app.train.report.page.content import Runs
 
 
 def told(folder, *words):

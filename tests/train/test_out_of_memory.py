@@ -5,9 +5,9 @@ import re
 import pytest
 import torch
 
-from thinwire.config import by_name
-from thinwire.runs import resumed_settings
-from thinwire.train import out_of_memory
+from thinwire.app.config import by_name
+from thinwire.app.runs import resumed_settings
+from thinwire.app.train import out_of_memory
 
 ERROR = torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 20.00 MiB.")
 LORA = {"model.kind": "causal-lm", "model.path": "base", "lora.rank": 8, "nproc": 2}

@@ -2,8 +2,8 @@
 
 import pytest
 
-from thinwire.cli.train import read_arguments
-from thinwire.train.replicas import build_exchange
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.train.replicas import build_exchange
 
 
 @pytest.mark.parametrize(

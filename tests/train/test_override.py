@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from thinwire.cli.train import parse_train_args
-from thinwire.config import by_name, spelling
-from thinwire.config import config as configuration
-from thinwire.config.config import Config, ConfigError
-from thinwire.runs import resumed_settings
+from thinwire.app.cli.train import parse_train_args
+from thinwire.app.config import by_name, spelling
+from thinwire.app.config import config as configuration
+from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.runs import resumed_settings
 from thinwire.utils.console.words import typed
 
 

@@ -4,11 +4,11 @@ import pytest
 import torch
 
 import tests.schemes.later  # noqa: F401  registers it
-from thinwire.cli.train import read_arguments
-from thinwire.config.config import Config
-from thinwire.planning.estimate import step_time
-from thinwire.planning.resolve import consistency
-from thinwire.tasks.gpt.model import Gpt
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.config.config import Config
+from thinwire.app.planning.estimate import step_time
+from thinwire.app.planning.resolve import consistency
+from thinwire.app.tasks.gpt.model import Gpt
 
 FIRST, CHANGE = 2144, 1120  # bytes of 2,048 values in int8 and int4
 

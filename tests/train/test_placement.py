@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from thinwire.cli.train import read_arguments
-from thinwire.config.config import ConfigError
-from thinwire.planning.resolve import consistency
-from thinwire.planning.resolve.choosing import choose_defaults
-from thinwire.tasks.gpt import text as data
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.config.config import ConfigError
+from thinwire.app.planning.resolve import consistency
+from thinwire.app.planning.resolve.choosing import choose_defaults
+from thinwire.app.tasks.gpt import text as data
 
 TEXT = data.Text(bytes(16 * 16 * 4), bytes(1024), "0" * 64, "a text")
 #: A step's activations are few beside the matrix that both ends share.

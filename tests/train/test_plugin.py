@@ -15,16 +15,16 @@ from tests.distributed.runs import TEXT, TINY
 from tests.forks import as_ranks, command
 from tests.test_plugins import SIGN, written
 from tests.train.test_launch import run, summary_of
-from thinwire.cli import main
-from thinwire.cli.recalibrate import parse_recalibrate_args
-from thinwire.cli.train import parse_train_args, read_arguments
-from thinwire.config import by_name, plugins, spelling
-from thinwire.config.config import ConfigError
-from thinwire.config.spelling import to_toml
-from thinwire.jobs.inspect import build_run_document
-from thinwire.planning.resolve import consistency
-from thinwire.tasks.gpt import text as data
-from thinwire.train import data_ranks
+from thinwire.app.cli import main
+from thinwire.app.cli.recalibrate import parse_recalibrate_args
+from thinwire.app.cli.train import parse_train_args, read_arguments
+from thinwire.app.config import by_name, plugins, spelling
+from thinwire.app.config.config import ConfigError
+from thinwire.app.config.spelling import to_toml
+from thinwire.app.jobs.inspect import build_run_document
+from thinwire.app.planning.resolve import consistency
+from thinwire.app.tasks.gpt import text as data
+from thinwire.app.train import data_ranks
 
 
 @pytest.mark.long

@@ -5,12 +5,12 @@ import dataclasses
 import pytest
 
 from tests.models import saved
-from thinwire.cli.train import read_arguments
-from thinwire.config.config import ConfigError, ResolvedConfig
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.config.config import ConfigError, ResolvedConfig
+from thinwire.app.planning.resolve import consistency
+from thinwire.app.tasks.registry import task_of
+from thinwire.app.train import own_data
 from thinwire.pipeline.single_process import process_group
-from thinwire.planning.resolve import consistency
-from thinwire.tasks.registry import task_of
-from thinwire.train import own_data
 
 
 @pytest.fixture(scope="module")

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.models import saved
-from thinwire.cli import main
-from thinwire.cli.data import parse_data_args
+from thinwire.app.cli import main
+from thinwire.app.cli.data import parse_data_args
 
 REVIEWS = "text;stars\nGood, not great;4\nDear;1\nFine;4\n;4\n"
 

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="forks on Linux 
 BEGIN = """
 import os, signal, sys, time
 from pathlib import Path
-from thinwire.launch.local import processes
+from thinwire.app.launch.local import processes
 processes.preload_modules(["numpy"])
 import torch
 drawn = torch.rand(1)

@@ -8,10 +8,10 @@ from torch import nn
 from tests.command_lines import parse_eval_args
 from tests.images import idx_in
 from tests.train.one_process import IN_MEMORY, evaluate, summary_of, train
-from thinwire.cli.recalibrate import parse_recalibrate_args
-from thinwire.config.config import ConfigError
-from thinwire.planning.resolve import consistency
-from thinwire.tasks.registry import task_of
+from thinwire.app.cli.recalibrate import parse_recalibrate_args
+from thinwire.app.config.config import ConfigError
+from thinwire.app.planning.resolve import consistency
+from thinwire.app.tasks.registry import task_of
 
 
 @pytest.fixture(scope="module")

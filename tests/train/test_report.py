@@ -13,20 +13,20 @@ import pytest
 from rich.console import Console
 from thinwire.exchange import exchange
 
-from thinwire.config.config import Config, ConfigError, LinkConfig, PipelineConfig, PlanConfig
-from thinwire.counters import LinkCounters
-from thinwire.planning.resolve import consistency
-from thinwire.runs import out_folder
-from thinwire.train.report import details, overview
-from thinwire.train.report.progress import Progress, default_log_interval
-from thinwire.train.report.step_costs import (
+from thinwire.app.config.config import Config, ConfigError, LinkConfig, PipelineConfig, PlanConfig
+from thinwire.app.planning.resolve import consistency
+from thinwire.app.runs import out_folder
+from thinwire.app.train.report import details, overview
+from thinwire.app.train.report.progress import Progress, default_log_interval
+from thinwire.app.train.report.step_costs import (
     StepCosts,
     compute_step_costs,
     describe_bottleneck,
     suggest_flag,
 )
-from thinwire.train.report.summary import cpu_costs_per_step
-from thinwire.train.report.traffic import sum_traffic
+from thinwire.app.train.report.summary import cpu_costs_per_step
+from thinwire.app.train.report.traffic import sum_traffic
+from thinwire.counters import LinkCounters
 from thinwire.utils.console.screen import LiveLine
 from thinwire.utils.disk import write_json
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from thinwire.cli.train import read_arguments
-from thinwire.config.config import ConfigError
-from thinwire.planning.resolve import combinations
-from thinwire.planning.resolve.resolve import Launcher, resolve
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.config.config import ConfigError
+from thinwire.app.planning.resolve import combinations
+from thinwire.app.planning.resolve.resolve import Launcher, resolve
 
 LAUNCHERS = {
     "train": ("", Launcher()),

@@ -8,11 +8,11 @@ from safetensors.torch import load_file
 
 from tests.distributed import runs
 from tests.train.one_process import summary_of, tiny_gpt, train
-from thinwire.planning import precision
-from thinwire.runs import metrics
-from thinwire.runs.checkpoint import checkpoint_part
-from thinwire.runs.checkpoint.checkpoint_part import DamagedError
-from thinwire.train.report.journal import StepTimeTotals
+from thinwire.app.planning import precision
+from thinwire.app.runs import metrics
+from thinwire.app.runs.checkpoint import checkpoint_part
+from thinwire.app.runs.checkpoint.checkpoint_part import DamagedError
+from thinwire.app.train.report.journal import StepTimeTotals
 
 OPTIONS = ["--steps=5", "--train.eval-steps=2", "--checkpoint.every=2", "--train.measure-every=3"]
 

@@ -4,11 +4,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from thinwire.config.config import ParallelConfig, TrainConfig
-from thinwire.planning.precision import LossScale
-from thinwire.train import rounds
-from thinwire.train.loop import compute_lr
-from thinwire.train.rounds import RoundWork, TimedRounds
+from thinwire.app.config.config import ParallelConfig, TrainConfig
+from thinwire.app.planning.precision import LossScale
+from thinwire.app.train import rounds
+from thinwire.app.train.loop import compute_lr
+from thinwire.app.train.rounds import RoundWork, TimedRounds
 
 
 @pytest.mark.parametrize(

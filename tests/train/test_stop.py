@@ -14,8 +14,13 @@ from rich.console import Console
 from tests.distributed import runs
 from tests.distributed.pool import Pool
 from tests.train.test_launch import long_run, run
-from thinwire.launch.messages import Phase, format_aborted, resume_command, torchrun_resume_command
-from thinwire.train.checkpoint.stop import Stop
+from thinwire.app.launch.messages import (
+    Phase,
+    format_aborted,
+    resume_command,
+    torchrun_resume_command,
+)
+from thinwire.app.train.checkpoint.stop import Stop
 from thinwire.utils.signals import SIGNALS, active_signals
 
 

@@ -6,21 +6,21 @@ import pytest
 import torch
 
 import thinwire as tw
-from thinwire.cli.train import read_arguments
-from thinwire.config.config import Config, ConfigError
-from thinwire.config.quantities import parse_size
-from thinwire.planning.estimate import step_time, storage
-from thinwire.planning.estimate.storage import (
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.config.quantities import parse_size
+from thinwire.app.planning.estimate import step_time, storage
+from thinwire.app.planning.estimate.storage import (
     StorageNeed,
     choose_storage,
     describe_references,
     estimate_ref_storage,
     slow_disk_warning,
 )
-from thinwire.planning.resolve import consistency
-from thinwire.runs.checkpoint import checkpoint_part
+from thinwire.app.planning.resolve import consistency
+from thinwire.app.runs.checkpoint import checkpoint_part
+from thinwire.app.tasks.gpt.model import Gpt
 from thinwire.store.slots import slot_size
-from thinwire.tasks.gpt.model import Gpt
 
 ROW = 2048 + 16 * 6  # bytes of 2,048 values in int8
 SLOT = slot_size(ROW)

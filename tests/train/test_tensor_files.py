@@ -10,7 +10,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from thinwire.config.config import ConfigError
+from thinwire.app.config.config import ConfigError
 from thinwire.models.tensor_files import TensorFiles, write_tensors
 
 TENSORS = {

@@ -8,11 +8,11 @@ from torch import nn
 
 import thinwire as tw
 from tests.train.one_process import on_ranks
-from thinwire.cli.train import read_arguments
-from thinwire.planning.resolve import consistency
-from thinwire.runs.checkpoint.weights import Entry
-from thinwire.tasks.base import ShardedLayer
-from thinwire.train.slices import TensorParallelShards
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.planning.resolve import consistency
+from thinwire.app.runs.checkpoint.weights import Entry
+from thinwire.app.tasks.base import ShardedLayer
+from thinwire.app.train.slices import TensorParallelShards
 
 
 @pytest.fixture

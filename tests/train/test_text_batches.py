@@ -4,9 +4,9 @@ from types import SimpleNamespace
 
 import torch
 
-from thinwire.tasks.pretrained.pairs import PairSamples, PairSplit
-from thinwire.tasks.pretrained.samples import TextSamples, pack_sample_bounds, round_to_bucket
-from thinwire.tasks.pretrained.token_lists import tokens_from_lists
+from thinwire.app.tasks.pretrained.pairs import PairSamples, PairSplit
+from thinwire.app.tasks.pretrained.samples import TextSamples, pack_sample_bounds, round_to_bucket
+from thinwire.app.tasks.pretrained.token_lists import tokens_from_lists
 
 PAD, NO = 99, -100  # the padding token, and the target that torch's cross entropy ignores
 TEXTS = [[10, 11, 12], [20, 21, 22, 23, 24, 25, 26], [30, 31]]

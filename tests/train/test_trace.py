@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from tests.train.one_process import tiny_gpt, train
-from thinwire.train.report import trace
-from thinwire.train.report.trace import Span
+from thinwire.app.train.report import trace
+from thinwire.app.train.report.trace import Span
 
 
 class LinkToRank0:

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from thinwire.planning.widening import UpcastMode
+from thinwire.app.planning.widening import UpcastMode
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])

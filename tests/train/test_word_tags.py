@@ -5,8 +5,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from thinwire.data.record import Record
-from thinwire.tasks.pretrained.tags import sort_tags, tokenize_tagged
+from thinwire.app.data.record import Record
+from thinwire.app.tasks.pretrained.tags import sort_tags, tokenize_tagged
 
 NO = -100  # the target that torch's cross entropy ignores
 TAGS = ["O", "B-LOC", "B-PER"]

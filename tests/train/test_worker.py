@@ -8,12 +8,12 @@ import pytest
 import torch
 
 import thinwire as tw
-from thinwire.config.config import Config, LinkConfig, ModelConfig
-from thinwire.launch.local import worker
-from thinwire.planning import threads as run_threads
-from thinwire.planning.resolve import consistency
-from thinwire.train import build
-from thinwire.train.place import RankPlace
+from thinwire.app.config.config import Config, LinkConfig, ModelConfig
+from thinwire.app.launch.local import worker
+from thinwire.app.planning import threads as run_threads
+from thinwire.app.planning.resolve import consistency
+from thinwire.app.train import build
+from thinwire.app.train.place import RankPlace
 
 
 def failed_allocation() -> RuntimeError:

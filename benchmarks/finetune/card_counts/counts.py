@@ -43,7 +43,7 @@ def count_rows(
     """Yield the counts of the whole model for each path."""
     from tests.models import todays
     from tests.null_cuda import counted_runs, runs
-    from thinwire.planning.arrange.cards import parse_cards
+    from thinwire.app.planning.arrange.cards import parse_cards
 
     model = MODELS[family]
     (card,) = parse_cards(card_name)

@@ -106,12 +106,12 @@ def digest_without_reading(get, entry):
     return "0" * 32 if entry.size > 1e8 else get(entry)
 
 
-@wraps("thinwire.tasks.pretrained.untrained_tokens", "find_untrained_tokens")
+@wraps("thinwire.app.tasks.pretrained.untrained_tokens", "find_untrained_tokens")
 def take_all_tokens_as_trained(*args):
     return {}  # Rows of zeros would all look untrained.
 
 
-@wraps("thinwire.train.examples", "_generate_replies")
+@wraps("thinwire.app.train.examples", "_generate_replies")
 def answer_briefly(generate, generator, asker, prompts, max_length):
     return generate(generator, asker, prompts, min(map(len, prompts), default=0) + 2)
 
@@ -128,13 +128,13 @@ def log_compilation(compile_kernel, source, *args, **kwargs):
     return compile_kernel(source, *args, **kwargs)
 
 
-@wraps("thinwire.train.build", "build_stages")
+@wraps("thinwire.app.train.build", "build_stages")
 def log_load(build, *args):
     log("load")
     return build(*args)
 
 
-@wraps("thinwire.train.step", "train_step")
+@wraps("thinwire.app.train.step", "train_step")
 def log_step(step, *args, **kwargs):
     attention = enter_mode().attention
     attention.clear()

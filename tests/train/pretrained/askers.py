@@ -9,9 +9,9 @@ from pathlib import Path
 import tokenizers
 import transformers
 
-from thinwire.runs.chat_setup import ChatSetup
-from thinwire.tasks.pretrained.chats.asking import Asker
-from thinwire.tasks.pretrained.tokens import Tokenizer
+from thinwire.app.runs.chat_setup import ChatSetup
+from thinwire.app.tasks.pretrained.chats.asking import Asker
+from thinwire.app.tasks.pretrained.tokens import Tokenizer
 
 TEMPLATES = Path(str(importlib.metadata.distribution("trl").locate_file("trl/chat_templates")))
 #: How a tokenizer has the tags of its template. Added ones are found after normalizing.

@@ -3,7 +3,7 @@
 import json
 
 from tests.train import one_process
-from thinwire.cli.export import run as run_export
+from thinwire.app.cli.export import run as run_export
 
 
 def train_on_chats(home, *options, system="", thought=""):

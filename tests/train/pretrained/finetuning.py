@@ -9,7 +9,7 @@ import transformers
 from tests import forks
 from tests.models import saved
 from tests.train.pretrained.gguf_runs import save_base
-from thinwire.runs.metrics import read_metrics
+from thinwire.app.runs.metrics import read_metrics
 
 ALONE = ["--nproc=1", "--train.examples=0", "--device=cpu"]
 PAIRS = [(question, "green one") for question in saved.texts(12)]

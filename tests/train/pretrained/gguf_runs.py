@@ -14,10 +14,10 @@ from safetensors.torch import load_file, save_file
 from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers, processors, trainers
 
 from tests.models import todays
-from thinwire.cli.train import read_arguments
-from thinwire.export import pretrained
-from thinwire.tasks.pretrained.base_model import kept_files
-from thinwire.tasks.pretrained.model import Pretrained
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.export import pretrained
+from thinwire.app.tasks.pretrained.base_model import kept_files
+from thinwire.app.tasks.pretrained.model import Pretrained
 
 TEXTS = [
     "Hello, world! It's 2026; we'LL see what THEY'RE doing with 1234567 or 3.14159.",

@@ -10,18 +10,18 @@ import torch
 import transformers
 
 from tests.models import seeing
-from thinwire.cli.train import parse_train_args
+from thinwire.app.cli.train import parse_train_args
+from thinwire.app.planning.resolve.choosing import choose_defaults
+from thinwire.app.planning.resolve.images import suit_images
+from thinwire.app.planning.resolve.resolve import resolve
+from thinwire.app.tasks.registry import task_of
+from thinwire.app.train import step
+from thinwire.app.train.answering import Answerer
+from thinwire.app.train.build import build_run
+from thinwire.app.train.place import RankPlace
 from thinwire.models.generate import pieces
 from thinwire.models.generate.batches import answer_batch, group_prompts
 from thinwire.pipeline.single_process import process_group
-from thinwire.planning.resolve.choosing import choose_defaults
-from thinwire.planning.resolve.images import suit_images
-from thinwire.planning.resolve.resolve import resolve
-from thinwire.tasks.registry import task_of
-from thinwire.train import step
-from thinwire.train.answering import Answerer
-from thinwire.train.build import build_run
-from thinwire.train.place import RankPlace
 
 #: The images 0 and 2 have equal placeholders.
 SIZES = [(24, 16), (16, 32), (24, 16)]

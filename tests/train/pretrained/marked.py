@@ -8,10 +8,10 @@ import tokenizers
 import torch
 import transformers
 
-from thinwire.cli.train import read_arguments
-from thinwire.planning.resolve.choosing import build_sampler
-from thinwire.planning.resolve.consistency import complete_config
-from thinwire.tasks.registry import task_of
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.planning.resolve.choosing import build_sampler
+from thinwire.app.planning.resolve.consistency import complete_config
+from thinwire.app.tasks.registry import task_of
 
 MARKS = [f"m{number}" for number in range(3000)]
 _WORDS = ["<pad>", "?", "<start>", "<end>", "user", "assistant", "bad", "long" * 15, *MARKS]

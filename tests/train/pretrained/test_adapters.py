@@ -14,12 +14,12 @@ import transformers
 
 from tests.models import saved
 from tests.models.families import tokens
-from thinwire.cli.train import read_arguments
-from thinwire.config.config import ConfigError
-from thinwire.export import pretrained
-from thinwire.tasks.pretrained.adapters import add_adapters
-from thinwire.tasks.pretrained.base_model import kept_files
-from thinwire.tasks.pretrained.model import Pretrained
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.config.config import ConfigError
+from thinwire.app.export import pretrained
+from thinwire.app.tasks.pretrained.adapters import add_adapters
+from thinwire.app.tasks.pretrained.base_model import kept_files
+from thinwire.app.tasks.pretrained.model import Pretrained
 
 # PEFT warns when it loads a base whose folder has the adapter too.
 pytestmark = pytest.mark.filterwarnings("ignore:Already found a `peft_config`")

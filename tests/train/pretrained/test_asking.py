@@ -5,8 +5,8 @@ import tokenizers
 import transformers
 
 from tests.train.pretrained import askers
-from thinwire.data.record import Record
-from thinwire.tasks.pretrained.tokens import Tokenizer
+from thinwire.app.data.record import Record
+from thinwire.app.tasks.pretrained.tokens import Tokenizer
 
 NAMES = sorted(path.stem for path in askers.TEMPLATES.glob("*.jinja"))
 CALL = {"id": "123456789", "type": "function", "function": {"name": "look", "arguments": {}}}

@@ -17,8 +17,8 @@ import transformers
 from tests import hubs
 from tests.models import saved
 from tests.train.pretrained.test_adapters import CLASSES, Run, base
-from thinwire.config.config import ConfigError
-from thinwire.export import publish
+from thinwire.app.config.config import ConfigError
+from thinwire.app.export import publish
 
 
 def read(path: Path) -> Any:

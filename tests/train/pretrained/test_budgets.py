@@ -9,21 +9,21 @@ from tests.models import saved
 from tests.train import one_process
 from tests.train.pretrained import test_seq2seq, test_token_classifier
 from tests.train.pretrained.test_prefixes import losses, options, write_chats
-from thinwire.cli.train import parse_train_args
-from thinwire.config.choices import Recipe
-from thinwire.config.requests import AS_TRAINED
-from thinwire.planning.arrange import fitting
-from thinwire.planning.arrange.candidates import Constraints
-from thinwire.planning.arrange.search import Search
-from thinwire.planning.arrange.sites import Site, Sites
-from thinwire.planning.estimate import storage
-from thinwire.planning.estimate.cache_room import CacheRoom, FreeSpace
-from thinwire.planning.estimate.work import BlockTiming, PlanCosts
-from thinwire.planning.resolve import choosing
-from thinwire.planning.resolve.budgets import abbreviate_budget_spec, parse_bit_budget
-from thinwire.planning.resolve.choosing import choose_defaults
-from thinwire.planning.resolve.resolve import resolve
-from thinwire.tasks.registry import task_of
+from thinwire.app.cli.train import parse_train_args
+from thinwire.app.config.choices import Recipe
+from thinwire.app.config.requests import AS_TRAINED
+from thinwire.app.planning.arrange import fitting
+from thinwire.app.planning.arrange.candidates import Constraints
+from thinwire.app.planning.arrange.search import Search
+from thinwire.app.planning.arrange.sites import Site, Sites
+from thinwire.app.planning.estimate import storage
+from thinwire.app.planning.estimate.cache_room import CacheRoom, FreeSpace
+from thinwire.app.planning.estimate.work import BlockTiming, PlanCosts
+from thinwire.app.planning.resolve import choosing
+from thinwire.app.planning.resolve.budgets import abbreviate_budget_spec, parse_bit_budget
+from thinwire.app.planning.resolve.choosing import choose_defaults
+from thinwire.app.planning.resolve.resolve import resolve
+from thinwire.app.tasks.registry import task_of
 
 
 @pytest.fixture(scope="module")

@@ -18,8 +18,8 @@ from tests.train.pretrained.test_chats import (
     saved,
     tokens,
 )
-from thinwire.config.config import ConfigError
-from thinwire.tasks.pretrained.tokens import Tokenizer
+from thinwire.app.config.config import ConfigError
+from thinwire.app.tasks.pretrained.tokens import Tokenizer
 
 MARK, END_OF_MARK = "{% generation %}", "{% endgeneration %}"
 CONTENT = "{{ m.content }}"

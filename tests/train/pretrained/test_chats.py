@@ -11,12 +11,12 @@ import pytest
 import tokenizers
 import transformers
 
-from thinwire.config import by_name, chat_template
-from thinwire.config.config import ConfigError
-from thinwire.data import conversations
-from thinwire.data.record import Record
-from thinwire.runs import out_folder, resumed_settings
-from thinwire.tasks.pretrained.tokens import Tokenizer
+from thinwire.app.config import by_name, chat_template
+from thinwire.app.config.config import ConfigError
+from thinwire.app.data import conversations
+from thinwire.app.data.record import Record
+from thinwire.app.runs import out_folder, resumed_settings
+from thinwire.app.tasks.pretrained.tokens import Tokenizer
 
 PLAIN = (
     "{% for m in messages %}{{ m.role }}: {{ m.content }}<end>{% endfor %}"

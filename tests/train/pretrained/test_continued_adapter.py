@@ -18,12 +18,12 @@ from tests.train.pretrained.finetuning import (
     summary_of,
     tuned,
 )
-from thinwire.cli.arguments import merge_settings
-from thinwire.config import by_name
-from thinwire.config.config import ConfigError
-from thinwire.runs import adapter_config, chat_setup
-from thinwire.runs.run_info import RunInfo
-from thinwire.tasks.pretrained import continued_adapter
+from thinwire.app.cli.arguments import merge_settings
+from thinwire.app.config import by_name
+from thinwire.app.config.config import ConfigError
+from thinwire.app.runs import adapter_config, chat_setup
+from thinwire.app.runs.run_info import RunInfo
+from thinwire.app.tasks.pretrained import continued_adapter
 
 #: The first step has all chats, so that its loss is that of the adapter as it was given.
 WHOLE = ["--train.batch=12", "--steps=2", "--train.lr=0.002"]

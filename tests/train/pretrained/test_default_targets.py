@@ -13,11 +13,11 @@ import transformers
 from tests.models import saved, todays
 from tests.planning import recipes
 from tests.train.pretrained.test_adapters import Run, base, configured, trained
-from thinwire.config.choices import Recipe
-from thinwire.config.config import ConfigError
-from thinwire.tasks.pretrained.adapters import add_adapters, choose_default_targets
-from thinwire.tasks.pretrained.model import Pretrained
-from thinwire.tasks.pretrained.task import CausalTask
+from thinwire.app.config.choices import Recipe
+from thinwire.app.config.config import ConfigError
+from thinwire.app.tasks.pretrained.adapters import add_adapters, choose_default_targets
+from thinwire.app.tasks.pretrained.model import Pretrained
+from thinwire.app.tasks.pretrained.task import CausalTask
 
 MAMBA = {"mamba_n_heads": 4, "mamba_d_state": 4, "mamba_chunk_size": 4}
 HYBRIDS: dict[str, dict[str, Any]] = {

@@ -10,7 +10,7 @@ from tests import hubs
 from tests.models import saved
 from tests.train.pretrained.gguf_runs import save_todays_base
 from tests.train.pretrained.test_adapters import Run
-from thinwire.export import pretrained
+from thinwire.app.export import pretrained
 from thinwire.utils.console.errors import NoSpaceError
 
 MODEL = "--model.path=somebody/model"

@@ -10,10 +10,10 @@ import tokenizers
 import torch
 import transformers
 
-from thinwire.config import by_name
-from thinwire.tasks.base import IGNORED
-from thinwire.tasks.pretrained import texts
-from thinwire.tasks.pretrained.task import CausalTask
+from thinwire.app.config import by_name
+from thinwire.app.tasks.base import IGNORED
+from thinwire.app.tasks.pretrained import texts
+from thinwire.app.tasks.pretrained.task import CausalTask
 
 NUM_WORDS = 12_000
 SPECIAL = ["<s>", "</s>", "user", "assistant"]

@@ -18,12 +18,12 @@ from tests.train.pretrained.finetuning import (
     write_rows,
 )
 from tests.train.pretrained.test_continued_adapter import save_adapter
-from thinwire.cli import main
-from thinwire.cli.finetune_line import split_model_and_data
-from thinwire.config import by_name
-from thinwire.config.config import ConfigError
-from thinwire.planning.resolve.resolve import resolve
-from thinwire.runs import adapter_config
+from thinwire.app.cli import main
+from thinwire.app.cli.finetune_line import split_model_and_data
+from thinwire.app.config import by_name
+from thinwire.app.config.config import ConfigError
+from thinwire.app.planning.resolve.resolve import resolve
+from thinwire.app.runs import adapter_config
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 

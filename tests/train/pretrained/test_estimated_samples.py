@@ -11,13 +11,13 @@ import pytest
 import torch
 
 from tests.models import saved
-from thinwire.cli.train import read_arguments
-from thinwire.data import large
-from thinwire.planning.resolve.consistency import complete_config
-from thinwire.tasks.batches import Samples
-from thinwire.tasks.pretrained import sample_file
-from thinwire.tasks.pretrained.texts import Texts
-from thinwire.tasks.registry import task_of
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.data import large
+from thinwire.app.planning.resolve.consistency import complete_config
+from thinwire.app.tasks.batches import Samples
+from thinwire.app.tasks.pretrained import sample_file
+from thinwire.app.tasks.pretrained.texts import Texts
+from thinwire.app.tasks.registry import task_of
 
 WORDS = ["the", "red", "house", "is", "warm", "and", "a", "small", "dog", "sees", "blue", "cars"]
 

@@ -14,8 +14,8 @@ from PIL import Image
 from tests.forks import done
 from tests.models import saved
 from tests.train.one_process import evaluate, summary_of
-from thinwire.config.config import ConfigError
-from thinwire.evaluate import evaluate as job
+from thinwire.app.config.config import ConfigError
+from thinwire.app.evaluate import evaluate as job
 
 
 def write_chats(path, count, length):

@@ -13,8 +13,8 @@ from tests import forks
 from tests.models import todays
 from tests.train.pretrained import finetuning
 from tests.train.pretrained.gguf_runs import save_mxfp4_base, save_todays_base
-from thinwire.cli import eval as command
-from thinwire.config.config import ConfigError
+from thinwire.app.cli import eval as command
+from thinwire.app.config.config import ConfigError
 
 NAMES = {"token_embd": "model.embed_tokens", "output": "lm_head", "attn_output": "self_attn.o_proj"}
 NAMES |= {f"attn_{x}": f"self_attn.{x}_proj" for x in "qkv"}

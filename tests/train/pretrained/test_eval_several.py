@@ -12,13 +12,13 @@ from tests.models import saved
 from tests.train.one_process import evaluate, summary_of
 from tests.train.pretrained.test_eval_compares import finetune, load, loss_of, write_chats
 from tests.train.pretrained.test_eval_compares import folder as folder
-from thinwire.cli import eval_runs
-from thinwire.config.config import ConfigError
+from thinwire.app.cli import eval_runs
+from thinwire.app.config.config import ConfigError
+from thinwire.app.runs.held_out import HELD_OUT
+from thinwire.app.runs.kept_samples import KEPT_SAMPLES
+from thinwire.app.runs.stored_scores import SCORES, read_scores
 from thinwire.models import loading
 from thinwire.models.stored_weights import StoredWeights
-from thinwire.runs.held_out import HELD_OUT
-from thinwire.runs.kept_samples import KEPT_SAMPLES
-from thinwire.runs.stored_scores import SCORES, read_scores
 
 
 @pytest.fixture(scope="module")

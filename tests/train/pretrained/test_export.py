@@ -9,9 +9,9 @@ import torch
 
 from tests.models import saved
 from tests.models.families import CLASSIFIERS, FAMILIES, tokens
-from thinwire.cli.train import read_arguments
-from thinwire.export import pretrained
-from thinwire.tasks.pretrained.model import Pretrained
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.export import pretrained
+from thinwire.app.tasks.pretrained.model import Pretrained
 
 
 @pytest.mark.long_except("LlamaForCausalLM", "BertForSequenceClassification")

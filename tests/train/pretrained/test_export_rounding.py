@@ -6,7 +6,7 @@ import torch
 from safetensors.torch import load_file
 
 from tests.train.pretrained.gguf_runs import Run, save_base
-from thinwire.export.rounding import make_generator, round_trained
+from thinwire.app.export.rounding import make_generator, round_trained
 
 
 def draw(deviation, seed):

@@ -3,17 +3,17 @@
 import pytest
 
 from tests.models import saved, todays
-from thinwire.cli.train import read_arguments
-from thinwire.config.config import ConfigError
-from thinwire.launch.preparing import check_inputs
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.config.config import ConfigError
+from thinwire.app.launch.preparing import check_inputs
+from thinwire.app.planning.estimate.work import make_per_block_config
+from thinwire.app.planning.resolve.consistency import complete_config
+from thinwire.app.tasks.base import MicrobatchSpec, share_models
+from thinwire.app.tasks.pretrained import facts
+from thinwire.app.tasks.pretrained.meta_model import build_meta_model
+from thinwire.app.tasks.pretrained.model import Pretrained
+from thinwire.app.tasks.registry import task_of
 from thinwire.models import split
-from thinwire.planning.estimate.work import make_per_block_config
-from thinwire.planning.resolve.consistency import complete_config
-from thinwire.tasks.base import MicrobatchSpec, share_models
-from thinwire.tasks.pretrained import facts
-from thinwire.tasks.pretrained.meta_model import build_meta_model
-from thinwire.tasks.pretrained.model import Pretrained
-from thinwire.tasks.registry import task_of
 
 
 def configure(folder, *words, family="qwen3.5"):

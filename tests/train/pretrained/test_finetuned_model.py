@@ -20,13 +20,13 @@ from tests.train.pretrained.finetuning import (
     tuned,
     write_rows,
 )
-from thinwire.cli.train import read_arguments
-from thinwire.config.choices import Arrangement, compose
-from thinwire.config.config import ConfigError
-from thinwire.config.given import Given
-from thinwire.planning.resolve.resolve import resolve
-from thinwire.tasks.pretrained.model import Pretrained
-from thinwire.tasks.registry import task_of
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.config.choices import Arrangement, compose
+from thinwire.app.config.config import ConfigError
+from thinwire.app.config.given import Given
+from thinwire.app.planning.resolve.resolve import resolve
+from thinwire.app.tasks.pretrained.model import Pretrained
+from thinwire.app.tasks.registry import task_of
 
 END = 3  # the id of <|im_end|>
 PIPELINE = ["--nproc=2", "--forward=raw", "--backward=raw", "--plan.tied=raw"]

@@ -12,12 +12,12 @@ import transformers
 
 import thinwire as tw
 from tests.models import saved
-from thinwire.config import by_name
+from thinwire.app.config import by_name
+from thinwire.app.tasks.pretrained.generation import PretrainedGeneration
+from thinwire.app.tasks.pretrained.seq2seq_model import Seq2SeqGeneration
 from thinwire.models.generate.batches import answer_batch
 from thinwire.models.generate.messages import Sampling
 from thinwire.network import MemoryTransport
-from thinwire.tasks.pretrained.generation import PretrainedGeneration
-from thinwire.tasks.pretrained.seq2seq_model import Seq2SeqGeneration
 
 PROMPT, MOST = torch.tensor([7, 8, 9, 10, 8]), 12
 LONG_ROPE = {

@@ -12,8 +12,8 @@ import transformers
 
 from tests.models import saved
 from tests.train.pretrained.gguf_runs import CHATML, Run, byte_level, save_base, split_by
-from thinwire.config.config import ConfigError
-from thinwire.export import export
+from thinwire.app.config.config import ConfigError
+from thinwire.app.export import export
 
 
 def test_transformers_reads_the_weights_back(tmp_path):
@@ -104,7 +104,7 @@ def test_the_command_refuses_before_it_reads_a_checkpoint(
 
 def test_asking_for_a_family_imports_no_large_library():
     code = (
-        "import sys; from thinwire.export.gguf import can_export;"
+        "import sys; from thinwire.app.export.gguf import can_export;"
         "assert can_export('qwen3_moe') and not can_export('gpt2');"
         "assert not {'torch', 'transformers', 'gguf'} & {*sys.modules}"
     )

@@ -11,14 +11,14 @@ import torch
 import transformers
 
 from tests.train.pretrained.gguf_runs import SPACED
-from thinwire.config.config import ConfigError
-from thinwire.tasks.pretrained.chats.rendering import ChatTemplate
+from thinwire.app.config.config import ConfigError
+from thinwire.app.tasks.pretrained.chats.rendering import ChatTemplate
 
 gguf = pytest.importorskip("gguf")
 
-from thinwire.export.gguf.architecture import GgufConverter  # noqa: E402
-from thinwire.export.gguf.families import build_converter  # noqa: E402
-from thinwire.export.gguf.vocabulary import Vocabulary  # noqa: E402
+from thinwire.app.export.gguf.architecture import GgufConverter  # noqa: E402
+from thinwire.app.export.gguf.families import build_converter  # noqa: E402
+from thinwire.app.export.gguf.vocabulary import Vocabulary  # noqa: E402
 
 SIZES = {
     "hidden_size": 32,

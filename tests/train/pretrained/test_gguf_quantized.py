@@ -14,10 +14,10 @@ import pytest
 import torch
 
 from tests.train.pretrained.gguf_runs import Run, save_base
-from thinwire.cli.export import parse_export_args
-from thinwire.config.config import ConfigError
-from thinwire.export import export
-from thinwire.export.gguf.writing import write_gguf
+from thinwire.app.cli.export import parse_export_args
+from thinwire.app.config.config import ConfigError
+from thinwire.app.export import export
+from thinwire.app.export.gguf.writing import write_gguf
 from thinwire.utils.signals import handle_signals
 
 MATRIX = torch.randn(8, 256, generator=torch.Generator().manual_seed(0))
@@ -65,7 +65,7 @@ def test_a_value_whose_scale_overflows_is_refused(dtype, value, tmp_path):
 
 
 def test_a_type_may_be_typed_in_upper_case(tmp_path):
-    with mock.patch("thinwire.runs.resumed_settings.load_to_evaluate"):
+    with mock.patch("thinwire.app.runs.resumed_settings.load_to_evaluate"):
         assert "q4_k_m" in parse_export_args([str(tmp_path), "--to=gguf", "--dtype=Q4_K_M"])
 
 
@@ -124,7 +124,7 @@ def test_the_program_has_ended_before_a_signal_ends_the_command(number, install,
         assert not psutil.pid_exists(int(script.with_suffix(".pid").read_text()))
         sys.exit()
 
-    with mock.patch("thinwire.export.gguf.llama_quantize.Bar") as bar:
+    with mock.patch("thinwire.app.export.gguf.llama_quantize.Bar") as bar:
         advance = bar().__enter__().advance
         advance.side_effect = lambda _: signal.raise_signal(number)
         with handle_signals(leave), pytest.raises(SystemExit):

@@ -18,10 +18,10 @@ from tests.train.pretrained.gguf_runs import (
     save_mxfp4_base,
     save_todays_base,
 )
-from thinwire.config.config import ConfigError
-from thinwire.export.gguf import tensors
-from thinwire.export.gguf.families import build_converter
-from thinwire.export.gguf.server_defaults import pin_templates
+from thinwire.app.config.config import ConfigError
+from thinwire.app.export.gguf import tensors
+from thinwire.app.export.gguf.families import build_converter
+from thinwire.app.export.gguf.server_defaults import pin_templates
 
 QUESTION = [{"role": "user", "content": "a"}]
 

@@ -8,10 +8,10 @@ import torch
 import transformers
 
 from tests.train.pretrained.gguf_runs import Run, save_base, save_mxfp4_base
-from thinwire.config.config import QUANTIZED, ConfigError
-from thinwire.export import export
-from thinwire.export.pretrained import estimate_gguf_sizes
-from thinwire.tasks.pretrained.model import Pretrained
+from thinwire.app.config.config import QUANTIZED, ConfigError
+from thinwire.app.export import export
+from thinwire.app.export.pretrained import estimate_gguf_sizes
+from thinwire.app.tasks.pretrained.model import Pretrained
 
 IDS = torch.arange(5, 45).view(2, 20)
 LORA = ("--lora.rank=2", "--lora.targets=all-linear")

@@ -4,9 +4,9 @@ import pytest
 
 from tests.train.pretrained.exported_runs import export, train_on_chats
 from tests.train.pretrained.gguf_runs import Run, save_base
-from thinwire.config.config import ConfigError
-from thinwire.export import pretrained
-from thinwire.runs import resumed_settings
+from thinwire.app.config.config import ConfigError
+from thinwire.app.export import pretrained
+from thinwire.app.runs import resumed_settings
 
 pytestmark = pytest.mark.long
 CONVERTER = """#!/usr/bin/env python3

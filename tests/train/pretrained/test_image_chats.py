@@ -11,15 +11,15 @@ import torch
 from tests.models import seeing
 from tests.train.pretrained import image_runs
 from tests.train.pretrained.image_runs import ALIKE, MIXED, SAME, answer, ask, load_data, prepare
-from thinwire.config.config import ConfigError
+from thinwire.app.config.config import ConfigError
+from thinwire.app.planning.resolve.images import suit_images
+from thinwire.app.runs.stored_settings import KEPT
+from thinwire.app.tasks.pretrained import sample_file
+from thinwire.app.tasks.pretrained.image_chats.store import RowStore
+from thinwire.app.tasks.registry import task_of
 from thinwire.models.images import tower
 from thinwire.models.images.table import FIRST_ID
 from thinwire.models.images.trial import ImageTrial
-from thinwire.planning.resolve.images import suit_images
-from thinwire.runs.stored_settings import KEPT
-from thinwire.tasks.pretrained import sample_file
-from thinwire.tasks.pretrained.image_chats.store import RowStore
-from thinwire.tasks.registry import task_of
 
 WAYS = {
     "prefix": (MIXED, "--train.recompute=true"),

@@ -12,8 +12,8 @@ from tests.train.pretrained.exported_runs import export, train_on_chats
 from tests.train.pretrained.gguf_runs import save_todays_base
 from tests.train.pretrained.image_runs import ALIKE, MIXED, answer, ask, load_data, prepare
 from tests.train.pretrained.test_model_usage import execute
-from thinwire.data.images import chat_files
-from thinwire.runs.stored_settings import KEPT
+from thinwire.app.data.images import chat_files
+from thinwire.app.runs.stored_settings import KEPT
 
 pytestmark = pytest.mark.long
 CONVERTER = """

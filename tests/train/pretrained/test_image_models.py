@@ -11,9 +11,9 @@ import torch
 from PIL import Image
 
 import thinwire as tw
-from thinwire.cli.train import read_arguments
-from thinwire.planning.resolve.consistency import complete_config
-from thinwire.tasks.registry import task_of
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.planning.resolve.consistency import complete_config
+from thinwire.app.tasks.registry import task_of
 
 MEAN, STD = [0.4, 0.5, 0.6], [0.2, 0.3, 0.4]
 

@@ -9,9 +9,9 @@ import torch
 
 from tests.train.pretrained import marked
 from tests.train.pretrained.marked import MARKS
-from thinwire.config.config import ConfigError
-from thinwire.data import formats, large, stored
-from thinwire.tasks.pretrained import large_split
+from thinwire.app.config.config import ConfigError
+from thinwire.app.data import formats, large, stored
+from thinwire.app.tasks.pretrained import large_split
 
 CHATS = ("--data.loss=assistant", "--data.pack=false")
 

@@ -10,10 +10,10 @@ import torch
 
 from tests.models import saved
 from tests.train.pretrained.test_texts import given, training
-from thinwire.config.config import ConfigError
-from thinwire.tasks.base import IGNORED
-from thinwire.tasks.registry import task_of
-from thinwire.train.build import _check_samples
+from thinwire.app.config.config import ConfigError
+from thinwire.app.tasks.base import IGNORED
+from thinwire.app.tasks.registry import task_of
+from thinwire.app.train.build import _check_samples
 
 CONTEXT = 8
 ALL = ("--data.validation=0", f"--model.context={CONTEXT}")

@@ -10,13 +10,13 @@ import transformers
 from tests.distributed import runs
 from tests.models import saved
 from tests.models.test_experts import save
-from thinwire.cli.train import read_arguments
-from thinwire.config.config import ConfigError
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.config.config import ConfigError
+from thinwire.app.planning.estimate import memory
+from thinwire.app.planning.resolve import consistency
+from thinwire.app.tasks.batches import SampleLengths
+from thinwire.app.tasks.pretrained.model import Pretrained
 from thinwire.pipeline.single_process import process_group
-from thinwire.planning.estimate import memory
-from thinwire.planning.resolve import consistency
-from thinwire.tasks.batches import SampleLengths
-from thinwire.tasks.pretrained.model import Pretrained
 
 CPU = torch.device("cpu")
 NF4 = ["--lora.rank=8", "--model.dtype=nf4"]

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from tests.models import saved
-from thinwire.cli.train import read_arguments
-from thinwire.config.config import ConfigError, ResolvedConfig
-from thinwire.launch.preparing import resolve_plan
-from thinwire.planning.resolve.consistency import complete_config
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.config.config import ConfigError, ResolvedConfig
+from thinwire.app.launch.preparing import resolve_plan
+from thinwire.app.planning.resolve.consistency import complete_config
 
 LLAMA = {"model_type": "llama", "architectures": ["LlamaForCausalLM"], "num_hidden_layers": 2}
 VIT = {"model_type": "vit", "architectures": ["ViTForImageClassification"]}

@@ -13,18 +13,18 @@ import transformers
 from tests.models import saved
 from tests.train import one_process
 from tests.train.pretrained.test_seq2seq import model as seq2seq_model
-from thinwire.cli.train import parse_train_args
-from thinwire.config import by_name, spelling
-from thinwire.config.config import ConfigError
-from thinwire.planning.resolve.choosing import build_sampler
-from thinwire.planning.resolve.resolve import resolve
-from thinwire.runs import resumed_settings
-from thinwire.runs.metrics import read_metrics
-from thinwire.tasks.batches import BatchSampler, SampleLengths
-from thinwire.tasks.microbatches import Microbatching, divide_among_replicas
-from thinwire.tasks.pretrained.samples import TextSamples
-from thinwire.tasks.pretrained.token_lists import tokens_from_lists
-from thinwire.tasks.registry import task_of
+from thinwire.app.cli.train import parse_train_args
+from thinwire.app.config import by_name, spelling
+from thinwire.app.config.config import ConfigError
+from thinwire.app.planning.resolve.choosing import build_sampler
+from thinwire.app.planning.resolve.resolve import resolve
+from thinwire.app.runs import resumed_settings
+from thinwire.app.runs.metrics import read_metrics
+from thinwire.app.tasks.batches import BatchSampler, SampleLengths
+from thinwire.app.tasks.microbatches import Microbatching, divide_among_replicas
+from thinwire.app.tasks.pretrained.samples import TextSamples
+from thinwire.app.tasks.pretrained.token_lists import tokens_from_lists
+from thinwire.app.tasks.registry import task_of
 
 TEXTS = {"model.kind": "causal-lm", "model.path": "model"}
 IN_MEMORY = ["--link.transport=memory", "--pipeline.stages=2"]

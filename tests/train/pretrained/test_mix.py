@@ -8,7 +8,7 @@ import torch
 
 from tests.train.pretrained import marked
 from tests.train.pretrained.marked import MARKS
-from thinwire.tasks.batches import BatchSampler, Pool, Rotation
+from thinwire.app.tasks.batches import BatchSampler, Pool, Rotation
 
 
 @pytest.fixture(scope="module")

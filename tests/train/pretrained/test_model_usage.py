@@ -9,8 +9,8 @@ import transformers
 from tests.models import todays
 from tests.train.pretrained.exported_runs import export, train_on_chats
 from tests.train.pretrained.gguf_runs import Run, save_base
-from thinwire.export.model_usage import describe_usage
-from thinwire.runs.run_exports import read_card_metadata
+from thinwire.app.export.model_usage import describe_usage
+from thinwire.app.runs.run_exports import read_card_metadata
 
 pytestmark = pytest.mark.long
 SYSTEM = 'Say """no""" in {json}, C:\\new\n```\nthinwire_step: 99\n```'

@@ -5,8 +5,8 @@ import json
 import pytest
 
 from tests.train.pretrained.gguf_runs import CHATML
-from thinwire.export.gguf.modelfile import list_template_notes
-from thinwire.runs.chat_setup import ChatSetup, read_sampling
+from thinwire.app.export.gguf.modelfile import list_template_notes
+from thinwire.app.runs.chat_setup import ChatSetup, read_sampling
 
 
 @pytest.mark.parametrize(

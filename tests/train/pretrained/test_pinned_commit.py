@@ -9,9 +9,9 @@ from huggingface_hub import constants
 
 from tests import forks, hubs
 from tests.models import saved
-from thinwire.cli.arguments import load_settings
-from thinwire.config import by_name
-from thinwire.runs import resumed_settings
+from thinwire.app.cli.arguments import load_settings
+from thinwire.app.config import by_name
+from thinwire.app.runs import resumed_settings
 
 MODEL = "somebody/model"
 FIRST = "c" * 40

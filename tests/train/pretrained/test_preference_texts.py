@@ -13,13 +13,13 @@ import transformers
 from tests.models import saved
 from tests.planning import recipes
 from tests.train.pretrained import test_chats
-from thinwire.cli import data as data_command
-from thinwire.config import by_name
-from thinwire.config.config import ConfigError
-from thinwire.tasks.origins import describe_origins
-from thinwire.tasks.pretrained import sample_file
-from thinwire.tasks.pretrained.texts import load_texts
-from thinwire.tasks.registry import task_of
+from thinwire.app.cli import data as data_command
+from thinwire.app.config import by_name
+from thinwire.app.config.config import ConfigError
+from thinwire.app.tasks.origins import describe_origins
+from thinwire.app.tasks.pretrained import sample_file
+from thinwire.app.tasks.pretrained.texts import load_texts
+from thinwire.app.tasks.registry import task_of
 
 TEMPLATES = Path(str(importlib.metadata.distribution("trl").locate_file("trl/chat_templates")))
 

@@ -13,14 +13,14 @@ import torch
 import thinwire as tw
 from tests.distributed import runs
 from tests.models import saved
-from thinwire.export.export import export_run
+from thinwire.app.export.export import export_run
+from thinwire.app.planning.resolve.budgets import default_schemes
+from thinwire.app.runs.resumed_settings import load_to_evaluate
+from thinwire.app.tasks.base import IGNORED
+from thinwire.app.tasks.pretrained.preferences.reference import choose_difference_scheme
+from thinwire.app.tasks.pretrained.preferences.samples import PreferenceSamples
+from thinwire.app.tasks.pretrained.token_lists import Tokens
 from thinwire.pipeline.single_process import process_group
-from thinwire.planning.resolve.budgets import default_schemes
-from thinwire.runs.resumed_settings import load_to_evaluate
-from thinwire.tasks.base import IGNORED
-from thinwire.tasks.pretrained.preferences.reference import choose_difference_scheme
-from thinwire.tasks.pretrained.preferences.samples import PreferenceSamples
-from thinwire.tasks.pretrained.token_lists import Tokens
 
 PAIRS = 6
 CONTEXT = 24  # which truncates some answers

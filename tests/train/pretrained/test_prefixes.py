@@ -10,17 +10,17 @@ import transformers
 from tests.models import saved, todays
 from tests.train import one_process
 from tests.train.pretrained.test_microbatches import IN_MEMORY, positions_counted, text
-from thinwire.cli.train import parse_train_args
-from thinwire.export.export import export_run
-from thinwire.planning.resolve.resolve import resolve
-from thinwire.runs import resumed_settings
-from thinwire.runs.metrics import read_metrics
-from thinwire.tasks.base import IGNORED
-from thinwire.tasks.batches import Batch, SampleLengths
-from thinwire.tasks.microbatches import Microbatching, PrefixSharing
-from thinwire.tasks.registry import task_of
-from thinwire.tasks.shared_prefixes import choose_prefixes, match_prefixes
-from thinwire.train.report import details
+from thinwire.app.cli.train import parse_train_args
+from thinwire.app.export.export import export_run
+from thinwire.app.planning.resolve.resolve import resolve
+from thinwire.app.runs import resumed_settings
+from thinwire.app.runs.metrics import read_metrics
+from thinwire.app.tasks.base import IGNORED
+from thinwire.app.tasks.batches import Batch, SampleLengths
+from thinwire.app.tasks.microbatches import Microbatching, PrefixSharing
+from thinwire.app.tasks.registry import task_of
+from thinwire.app.tasks.shared_prefixes import choose_prefixes, match_prefixes
+from thinwire.app.train.report import details
 
 TEMPLATE = (
     "{% for m in messages %}{{ m.role }}: {% if m.role == 'assistant' %}{% generation %}"

@@ -11,12 +11,12 @@ from PIL import Image
 from tests.data.test_accounting import said, write
 from tests.models import saved
 from tests.train.pretrained import test_seq2seq
-from thinwire.cli.train import read_arguments
-from thinwire.data import large
-from thinwire.jobs.preview import build_data_preview
-from thinwire.planning.resolve.choosing import choose_defaults
-from thinwire.planning.resolve.consistency import complete_config
-from thinwire.tasks.registry import task_of
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.data import large
+from thinwire.app.jobs.preview import build_data_preview
+from thinwire.app.planning.resolve.choosing import choose_defaults
+from thinwire.app.planning.resolve.consistency import complete_config
+from thinwire.app.tasks.registry import task_of
 
 TEXTS = saved.texts(12)
 

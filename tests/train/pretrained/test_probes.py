@@ -16,13 +16,13 @@ from tests.train import one_process
 from tests.train.pretrained.finetuning import chat, summary_of, write_rows
 from tests.train.pretrained.test_preferences import options_of
 from tests.train.pretrained.test_prefixes import losses, options, write_chats
+from thinwire.app.runs.metrics import read_metrics
+from thinwire.app.train import base_probe, probe
+from thinwire.app.train.link_harm import LinkHarm
+from thinwire.app.train.link_probes import list_probed_steps
+from thinwire.app.train.probe import Probe
 from thinwire.models.block_order import RecordedStage
 from thinwire.pipeline.link import LinkReceiver
-from thinwire.runs.metrics import read_metrics
-from thinwire.train import base_probe, probe
-from thinwire.train.link_harm import LinkHarm
-from thinwire.train.link_probes import list_probed_steps
-from thinwire.train.probe import Probe
 
 TINY_BOUND = "--plan.max-kl=1e-12"
 

@@ -13,17 +13,17 @@ import torch
 
 from tests.models import todays
 from tests.train.pretrained import askers
-from thinwire.config import by_name
-from thinwire.config.requests import GenerateRequest
-from thinwire.evaluate import exact_match
-from thinwire.generate import conversation, generate
-from thinwire.generate.reply_printer import ReplyPrinter
+from thinwire.app.config import by_name
+from thinwire.app.config.requests import GenerateRequest
+from thinwire.app.evaluate import exact_match
+from thinwire.app.generate import conversation, generate
+from thinwire.app.generate.reply_printer import ReplyPrinter
+from thinwire.app.tasks.pretrained.chats.chat_setup import load_chat_setup
+from thinwire.app.tasks.pretrained.generation import PretrainedGeneration
+from thinwire.app.tasks.pretrained.prompts import Prompt
+from thinwire.app.tasks.replies import Reply, ReplyReader
+from thinwire.app.train import examples
 from thinwire.models import TextGenerator, Token
-from thinwire.tasks.pretrained.chats.chat_setup import load_chat_setup
-from thinwire.tasks.pretrained.generation import PretrainedGeneration
-from thinwire.tasks.pretrained.prompts import Prompt
-from thinwire.tasks.replies import Reply, ReplyReader
-from thinwire.train import examples
 
 NAMES = sorted(path.stem for path in askers.TEMPLATES.glob("*.jinja"))
 QUESTION = {"role": "user", "content": "Where to?"}

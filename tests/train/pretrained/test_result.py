@@ -18,14 +18,14 @@ from safetensors.torch import load_file
 
 from tests import forks
 from tests.train.pretrained.finetuning import finetune, prepare, summary_of
-from thinwire.cli import finishing, main
-from thinwire.cli.export import run as export
-from thinwire.config import by_name, spelling
-from thinwire.config.config import ConfigError
-from thinwire.export import publish
-from thinwire.export.export import export_local_copy
-from thinwire.runs import resumed_settings
-from thinwire.tasks.pretrained.base_model import provenance
+from thinwire.app.cli import finishing, main
+from thinwire.app.cli.export import run as export
+from thinwire.app.config import by_name, spelling
+from thinwire.app.config.config import ConfigError
+from thinwire.app.export import publish
+from thinwire.app.export.export import export_local_copy
+from thinwire.app.runs import resumed_settings
+from thinwire.app.tasks.pretrained.base_model import provenance
 
 
 @pytest.fixture(scope="module")
@@ -110,7 +110,7 @@ def test_an_export_to_a_full_disk_names_commands_that_deliver_it(
             full = shutil.disk_usage(run)._replace(free=0)
             patch.setattr(shutil, "disk_usage", lambda _: full)
         else:
-            patch.setattr("thinwire.export.publish.write_model_card", fill)
+            patch.setattr("thinwire.app.export.publish.write_model_card", fill)
         assert main(["finetune", "--resume=.", "--json"]) == 2
     error = json.loads(capsys.readouterr().out)["error"]
     assert error.endswith("finish it with: thinwire finetune --resume .")

@@ -13,12 +13,12 @@ import transformers
 from tests import forks, hubs
 from tests.chaos import KEY, Cluster
 from tests.machines.test_chat import FINETUNE, SYSTEM, TOKENS, chat, expected_turns, prepare
-from thinwire.cli import main
-from thinwire.cli.export import parse_export_args
-from thinwire.cli.finetune_line import add_model_and_data
-from thinwire.cli.stand_in import open_as_run
-from thinwire.cli.train import parse_train_args
-from thinwire.runs.stored_run import StoredRun
+from thinwire.app.cli import main
+from thinwire.app.cli.export import parse_export_args
+from thinwire.app.cli.finetune_line import add_model_and_data
+from thinwire.app.cli.stand_in import open_as_run
+from thinwire.app.cli.train import parse_train_args
+from thinwire.app.runs.stored_run import StoredRun
 
 QUESTION = "one two"
 ASK = [QUESTION, "--chat", f"--tokens={TOKENS}", "--json"]
@@ -183,7 +183,9 @@ def test_an_adapter_of_peft_is_scored_beside_its_base(home):
 @pytest.mark.parametrize(("share", "nodes", "dtype"), [(0.75, 1, "bfloat16"), (0.75, 2, "float32")])
 def test_a_model_is_held_in_the_first_type_that_fits(home, monkeypatch, share, nodes, dtype):
     size = 4 * transformers.AutoModelForCausalLM.from_pretrained("base").num_parameters()
-    monkeypatch.setattr("thinwire.planning.estimate.memory.physical_memory", lambda: share * size)
+    monkeypatch.setattr(
+        "thinwire.app.planning.estimate.memory.physical_memory", lambda: share * size
+    )
     with open_as_run("base", {"nodes": str(nodes), "device": "cpu"}) as folder:
         assert StoredRun(folder).read_config().model.dtype == dtype
     assert not folder.exists()

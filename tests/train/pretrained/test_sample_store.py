@@ -14,9 +14,9 @@ from tests import forks
 from tests.chaos import Cluster
 from tests.train.pretrained import marked
 from tests.train.pretrained.marked import MARKS
-from thinwire.config.config import ConfigError
-from thinwire.runs.kept_samples import KEPT_SAMPLES, OWNED, SAMPLES
-from thinwire.tasks.pretrained import sample_file, texts, validation
+from thinwire.app.config.config import ConfigError
+from thinwire.app.runs.kept_samples import KEPT_SAMPLES, OWNED, SAMPLES
+from thinwire.app.tasks.pretrained import sample_file, texts, validation
 from thinwire.utils import array_file
 
 CHATS = ("--data.loss=assistant", "--data.pack=false")

@@ -10,13 +10,13 @@ import pytest
 import torch
 
 from tests.models import saved
-from thinwire.cli.train import read_arguments
-from thinwire.config.config import ConfigError
-from thinwire.export import pretrained
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.config.config import ConfigError
+from thinwire.app.export import pretrained
+from thinwire.app.planning.resolve.consistency import complete_config
+from thinwire.app.tasks.base import IGNORED
+from thinwire.app.tasks.registry import task_of
 from thinwire.models.generate.messages import Sampling
-from thinwire.planning.resolve.consistency import complete_config
-from thinwire.tasks.base import IGNORED
-from thinwire.tasks.registry import task_of
 
 _LAYERS: dict[str, dict[str, Any]] = {
     "T5ForConditionalGeneration": {"d_kv": 8, "d_ff": 32, "num_layers": 2, "num_heads": 2},

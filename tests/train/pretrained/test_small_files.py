@@ -12,12 +12,12 @@ from PIL import Image
 from tests import forks
 from tests.train.pretrained.finetuning import chat, prepare, summary_of, write_rows
 from tests.train.pretrained.test_finetuned_model import chosen, loaded
-from thinwire.cli import main
-from thinwire.cli.finetune_line import join_data_paths, split_model_and_data
-from thinwire.config import by_name
-from thinwire.data import files, records
-from thinwire.data.columns import Wanted
-from thinwire.launch.transfer import inputs
+from thinwire.app.cli import main
+from thinwire.app.cli.finetune_line import join_data_paths, split_model_and_data
+from thinwire.app.config import by_name
+from thinwire.app.data import files, records
+from thinwire.app.data.columns import Wanted
+from thinwire.app.launch.transfer import inputs
 from thinwire.utils.console.screen import console
 from thinwire.utils.errors import DataError
 
@@ -26,7 +26,7 @@ NAMES += [f"one-of-many-files-{number}.jsonl" for number in range(12)]
 SPY = """
 import torch
 import thinwire as tw
-from thinwire.train import evaluation, examples, loop  # The first validation is not counted.
+from thinwire.app.train import evaluation, examples, loop  # The first validation is not counted.
 
 def counting(*arguments, evaluate=evaluation.evaluate, **options):
     with open("validations", "a") as file:

@@ -10,8 +10,8 @@ import torch
 
 from tests.models import saved
 from tests.train.pretrained.test_estimated_samples import given
-from thinwire.data import formats, large
-from thinwire.tasks.base import IGNORED
+from thinwire.app.data import formats, large
+from thinwire.app.tasks.base import IGNORED
 
 SHORT = list(zip(saved.texts(40)[:20], saved.texts(40)[20:], strict=True))
 LONG = ("red", " ".join(saved.WORDS * 9))

@@ -12,19 +12,19 @@ import torch
 import transformers
 
 from tests.models import saved
-from thinwire.cli.train import read_arguments
-from thinwire.config.config import Config, ConfigError
-from thinwire.data.records import Record
-from thinwire.planning.resolve.consistency import complete_config
-from thinwire.runs import stored_settings
-from thinwire.tasks.base import IGNORED
-from thinwire.tasks.batches import Samples
-from thinwire.tasks.pretrained.meta_model import read_max_positions
-from thinwire.tasks.pretrained.samples import pack_sample_bounds
-from thinwire.tasks.pretrained.texts import Texts, resolve_context
-from thinwire.tasks.pretrained.token_lists import tokens_from_lists
-from thinwire.tasks.pretrained.tokens import Tokenizer
-from thinwire.tasks.registry import task_of
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.data.records import Record
+from thinwire.app.planning.resolve.consistency import complete_config
+from thinwire.app.runs import stored_settings
+from thinwire.app.tasks.base import IGNORED
+from thinwire.app.tasks.batches import Samples
+from thinwire.app.tasks.pretrained.meta_model import read_max_positions
+from thinwire.app.tasks.pretrained.samples import pack_sample_bounds
+from thinwire.app.tasks.pretrained.texts import Texts, resolve_context
+from thinwire.app.tasks.pretrained.token_lists import tokens_from_lists
+from thinwire.app.tasks.pretrained.tokens import Tokenizer
+from thinwire.app.tasks.registry import task_of
 
 
 @pytest.fixture(scope="module")
@@ -389,7 +389,7 @@ def test_many_texts_have_the_tokens_that_each_has(
 ) -> None:
     found = [Record(text, None, "a") for text in saved.texts(7)]
     whole = Tokenizer(causal).encode_for_lm(found, "all")
-    monkeypatch.setattr("thinwire.tasks.pretrained.tokens.CHUNK", 3)
+    monkeypatch.setattr("thinwire.app.tasks.pretrained.tokens.CHUNK", 3)
     parts = Tokenizer(causal).encode_for_lm(found, "all")
     assert torch.equal(whole.ids, parts.ids)
     assert torch.equal(whole.starts, parts.starts)

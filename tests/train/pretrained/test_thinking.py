@@ -22,22 +22,22 @@ from tests.train.pretrained.test_chats import (
     saved,
     tokens,
 )
-from thinwire.config import by_name, chat_template
-from thinwire.config.config import ConfigError
-from thinwire.data.conversations import add_template_arguments
-from thinwire.data.record import Record, RecordList
-from thinwire.runs import resumed_settings
-from thinwire.tasks.pretrained.base_model import base_files
-from thinwire.tasks.pretrained.chats.chat_setup import load_chat_setup
-from thinwire.tasks.pretrained.chats.checks import (
+from thinwire.app.config import by_name, chat_template
+from thinwire.app.config.config import ConfigError
+from thinwire.app.data.conversations import add_template_arguments
+from thinwire.app.data.record import Record, RecordList
+from thinwire.app.runs import resumed_settings
+from thinwire.app.tasks.pretrained.base_model import base_files
+from thinwire.app.tasks.pretrained.chats.chat_setup import load_chat_setup
+from thinwire.app.tasks.pretrained.chats.checks import (
     Asking,
     choose_asking,
     list_dropped_calls,
     list_dropped_thoughts,
 )
-from thinwire.tasks.pretrained.chats.template_defaults import add_defaults, read_defaults
-from thinwire.tasks.pretrained.prompts import extract_prompt
-from thinwire.tasks.pretrained.tokens import Tokenizer
+from thinwire.app.tasks.pretrained.chats.template_defaults import add_defaults, read_defaults
+from thinwire.app.tasks.pretrained.prompts import extract_prompt
+from thinwire.app.tasks.pretrained.tokens import Tokenizer
 
 TEMPLATES = Path(str(importlib.metadata.distribution("trl").locate_file("trl/chat_templates")))
 QWEN = str(TEMPLATES / "qwen3_8.jinja")

@@ -9,12 +9,12 @@ import torch
 
 from tests.models import saved
 from tests.models.families import configured
-from thinwire.cli.train import read_arguments
-from thinwire.export import pretrained
-from thinwire.planning.resolve.consistency import complete_config
-from thinwire.tasks.base import IGNORED
-from thinwire.tasks.pretrained.entities import EntityLoss, extract_entities
-from thinwire.tasks.registry import task_of
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.export import pretrained
+from thinwire.app.planning.resolve.consistency import complete_config
+from thinwire.app.tasks.base import IGNORED
+from thinwire.app.tasks.pretrained.entities import EntityLoss, extract_entities
+from thinwire.app.tasks.registry import task_of
 
 TAGS = ["O", "B-COLOUR", "I-COLOUR"]
 COLOURS = ("red", "green", "blue")

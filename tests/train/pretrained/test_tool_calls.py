@@ -14,10 +14,10 @@ import torch
 import trl.chat_template_utils
 
 from tests.train.pretrained import askers
-from thinwire.config.config import ConfigError
+from thinwire.app.config.config import ConfigError
+from thinwire.app.tasks.pretrained.chats.asking import Asker
 from thinwire.models.generate.messages import Sampling
 from thinwire.models.generate.sampling import Sampler
-from thinwire.tasks.pretrained.chats.asking import Asker
 
 QUESTION = [{"role": "user", "content": "Do it."}]
 RELATIVES = [

@@ -11,8 +11,8 @@ import transformers
 from safetensors.torch import load_file, save_file
 
 from tests.train.pretrained.test_adapters import EXPERTS, Run, base
-from thinwire.config.config import ConfigError
-from thinwire.export import pretrained
+from thinwire.app.config.config import ConfigError
+from thinwire.app.export import pretrained
 from thinwire.models.stored_weights import StoredWeights
 
 MIXTURE = "Qwen3MoeForCausalLM"

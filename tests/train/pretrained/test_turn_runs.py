@@ -11,7 +11,7 @@ import transformers
 from tests import forks
 from tests.models import todays
 from tests.train.pretrained.finetuning import first_loss, write_rows
-from thinwire.runs.metrics import read_metrics
+from thinwire.app.runs.metrics import read_metrics
 
 EXACT = ["--forward=raw", "--backward=raw", "--link.rate=none", "--train.examples=0"]
 EXACT += ["--device=cpu", "--data.validation=0", "--out=run"]

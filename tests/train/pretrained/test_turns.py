@@ -11,10 +11,10 @@ import pytest
 import tokenizers
 import transformers
 
-from thinwire.data.record import Record
-from thinwire.tasks.pretrained.chats.rows import GROUPED, WHOLE, describe_turns
-from thinwire.tasks.pretrained.preferences.tokens import encode_pairs
-from thinwire.tasks.pretrained.tokens import Tokenizer
+from thinwire.app.data.record import Record
+from thinwire.app.tasks.pretrained.chats.rows import GROUPED, WHOLE, describe_turns
+from thinwire.app.tasks.pretrained.preferences.tokens import encode_pairs
+from thinwire.app.tasks.pretrained.tokens import Tokenizer
 
 FOLDER = Path(str(importlib.metadata.distribution("trl").locate_file("trl/chat_templates")))
 MODELS = sorted(x.stem for x in FOLDER.glob("*.jinja") if not x.stem.endswith("_training"))

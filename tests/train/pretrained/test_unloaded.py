@@ -10,7 +10,7 @@ from safetensors.torch import load_file, save_file
 
 from tests.models import todays
 from tests.train.pretrained.gguf_runs import Run, save_base
-from thinwire.export import pretrained
+from thinwire.app.export import pretrained
 
 LORA = ("--lora.rank=2", "--lora.targets=q_proj")
 MTP = {"mtp.fc.weight": torch.arange(8.0).view(2, 4) / 3}

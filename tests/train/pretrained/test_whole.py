@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 from tests.models import saved
-from thinwire.cli.train import read_arguments
-from thinwire.config.config import ConfigError
-from thinwire.planning.resolve.consistency import complete_config
-from thinwire.planning.resolve.placement import to_data_parallel
-from thinwire.tasks.base import Undivided, list_stages
-from thinwire.tasks.registry import task_of
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.config.config import ConfigError
+from thinwire.app.planning.resolve.consistency import complete_config
+from thinwire.app.planning.resolve.placement import to_data_parallel
+from thinwire.app.tasks.base import Undivided, list_stages
+from thinwire.app.tasks.registry import task_of
 
 
 def test_a_model_of_one_block_is_a_replica_in_each_process(tmp_path: Path) -> None:

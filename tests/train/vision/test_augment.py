@@ -7,7 +7,7 @@ import itertools
 import torch
 from torch.nn import functional
 
-from thinwire.tasks.vision.augment import crop_flip
+from thinwire.app.tasks.vision.augment import crop_flip
 
 IMAGES = torch.arange(2 * 3 * 6 * 5, dtype=torch.uint8).view(2, 3, 6, 5).repeat(300, 1, 1, 1)
 NUMBERS = torch.arange(600)

@@ -8,9 +8,9 @@ import pytest
 import torch
 
 from tests.images import cifar_bytes
-from thinwire.config.config import ConfigError
-from thinwire.tasks.vision import files
-from thinwire.tasks.vision.parts import RawImages
+from thinwire.app.config.config import ConfigError
+from thinwire.app.tasks.vision import files
+from thinwire.app.tasks.vision.parts import RawImages
 
 
 def loaded(folder: Path) -> RawImages:

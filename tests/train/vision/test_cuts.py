@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from thinwire.cli.train import read_arguments
-from thinwire.config.config import Config, ConfigError
-from thinwire.planning.resolve import consistency
-from thinwire.tasks.vision import cuts
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.planning.resolve import consistency
+from thinwire.app.tasks.vision import cuts
 
 
 def resolved(*words: str) -> Config:

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 import torch
 
-from thinwire.config.config import ConfigError, DataConfig
-from thinwire.tasks.vision import files, images
+from thinwire.app.config.config import ConfigError, DataConfig
+from thinwire.app.tasks.vision import files, images
 
 Image: Any = pytest.importorskip("PIL.Image", reason="Pillow is not installed")
 

@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 
 from benchmarks.common import idx
 from tests.images import Bytes, idx_bytes, labelled, write_idx
-from thinwire.config.config import ConfigError
-from thinwire.tasks.vision import files, parts
-from thinwire.tasks.vision.parts import ImageSplit, RawImages
+from thinwire.app.config.config import ConfigError
+from thinwire.app.tasks.vision import files, parts
+from thinwire.app.tasks.vision.parts import ImageSplit, RawImages
 
 
 def loaded(folder: Path) -> RawImages:

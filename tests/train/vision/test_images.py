@@ -8,10 +8,10 @@ import pytest
 import torch
 
 from tests.images import idx_in, labelled, write_idx
-from thinwire.config.config import ConfigError, DataConfig
-from thinwire.tasks.base import IGNORED
-from thinwire.tasks.vision import images
-from thinwire.tasks.vision.images import Augmentation, Images, ImageSamples
+from thinwire.app.config.config import ConfigError, DataConfig
+from thinwire.app.tasks.base import IGNORED
+from thinwire.app.tasks.vision import images
+from thinwire.app.tasks.vision.images import Augmentation, Images, ImageSamples
 
 
 def loaded(folder: Path, **more: object) -> Images:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 import torch
 
-from thinwire.config.by_name import build
-from thinwire.config.config import Config
-from thinwire.planning.resolve import consistency
-from thinwire.tasks.stage import BuiltInStage
-from thinwire.tasks.vision.resnet import ResNet
+from thinwire.app.config.by_name import build
+from thinwire.app.config.config import Config
+from thinwire.app.planning.resolve import consistency
+from thinwire.app.tasks.stage import BuiltInStage
+from thinwire.app.tasks.vision.resnet import ResNet
 
 
 def config(kind: str, stages: int = 1, **more: object) -> Config:

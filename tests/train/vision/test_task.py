@@ -8,18 +8,18 @@ import pytest
 import torch
 
 from tests.images import idx_in, labelled, write_idx
-from thinwire.cli.train import read_arguments
-from thinwire.config.config import Config, ConfigError
-from thinwire.planning.estimate import step_time, storage
-from thinwire.planning.resolve import consistency
-from thinwire.planning.resolve.choosing import choose_defaults
-from thinwire.tasks.base import Data, Model
-from thinwire.tasks.batches import Splits
-from thinwire.tasks.registry import task_of
-from thinwire.tasks.vision import task
-from thinwire.train import build
-from thinwire.train.place import RankPlace
-from thinwire.train.report import overview, step_costs
+from thinwire.app.cli.train import read_arguments
+from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.planning.estimate import step_time, storage
+from thinwire.app.planning.resolve import consistency
+from thinwire.app.planning.resolve.choosing import choose_defaults
+from thinwire.app.tasks.base import Data, Model
+from thinwire.app.tasks.batches import Splits
+from thinwire.app.tasks.registry import task_of
+from thinwire.app.tasks.vision import task
+from thinwire.app.train import build
+from thinwire.app.train.place import RankPlace
+from thinwire.app.train.report import overview, step_costs
 
 
 def made(folder: Path, *words: str) -> tuple[Config, Data, Splits, Model]:

@@ -1,0 +1,175 @@
+"""``thinwire generate``: continue a text with the model of a run."""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+import functools
+import math
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from thinwire.app.cli import several_machines, start_join
+from thinwire.app.cli.run_options import build_run_parser, extract_settings
+from thinwire.app.cli.stand_in import open_as_run
+from thinwire.app.config.config import CAUSAL, KINDS, Config, ConfigError
+from thinwire.app.config.requests import OFF, GenerateRequest
+from thinwire.app.launch.local import launcher
+from thinwire.app.runs import resumed_settings
+from thinwire.app.runs.stored_run import StoredRun
+from thinwire.utils.console.parser import Parser
+
+if TYPE_CHECKING:
+    from thinwire.app.launch.agent.opening import LastMeeting
+
+_EXAMPLES = """examples:
+  thinwire generate runs/one "The import statement"
+  thinwire generate runs/one "What is 2 plus 2?" --chat --link.rate 10mbit --link.latency 50ms
+  thinwire generate runs/one "What is the total?" --image receipt.jpg
+  thinwire generate runs/one "…" --nodes 2      shows the line for the other machine
+"""
+_DESCRIPTION = (
+    "Continue a text with the model of a run, whose stages run on several processes. Reports "
+    "the time per token, and how much of it is spent on the links."
+)
+_DEFAULTS = GenerateRequest("")
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Run ``thinwire generate`` with these arguments, and return its exit code."""
+    words = ["generate", *arguments]
+    with several_machines.share_errors_unless_joined(words):
+        return launch_generation(_parse_options(arguments), _DEFAULTS, words)
+
+
+def _parse_options(arguments: Sequence[str]) -> dict[str, Any]:
+    parser = build_parser("generate", _DESCRIPTION, _EXAMPLES, _DEFAULTS)
+    parser.add_argument("prompt", metavar="PROMPT", help="the text to continue")
+    parser.add_argument("--chat", action="store_true", help="send the prompt as a chat message")
+    return vars(parser.read(arguments))
+
+
+def build_parser(
+    command: str, description: str, examples: str, defaults: GenerateRequest
+) -> Parser:
+    """Return a parser with the options that ``generate``, ``chat`` and ``serve`` share."""
+    nproc = "processes to start, each with a stage (default: as in training)"
+    parser = build_run_parser(command, description, examples, nproc)
+    system = 'the system prompt, or "" for none (default: that of most training chats)'
+    if not defaults.converses:
+        system += "; it implies --chat"
+    parser.add_argument("--system", metavar="TEXT", help=system)
+    if not defaults.serves:  # There, each request names its model.
+        parser.add_argument("--base", action="store_true", help="answer without the run's adapters")
+    for name, kind, meaning in (
+        ("tokens", int, "maximum number of new tokens"),
+        ("temperature", float, "sampling temperature; 0 always takes the most likely token"),
+        ("top_p", float, "sample from the most likely tokens whose probabilities add up to this"),
+        ("seed", int, "random seed for sampling"),
+    ):
+        flags = dict.fromkeys((f"--{name.replace('_', '-')}", f"--{name}"))
+        default = getattr(defaults, name)
+        text = f"{meaning} (default {default})"
+        if default is None:
+            text = f"{meaning} (default: the model's own, which also gives top_k and min_p)"
+        parser.add_argument(*flags, dest=name, type=kind, metavar="VALUE", help=text)
+    # The other commands know the option only to say where it belongs.
+    text = "an image that the prompt shows, before it or at an <image>; it implies --chat"
+    text = argparse.SUPPRESS if defaults.converses else f"{text}, and may be repeated"
+    parser.add_argument("--image", dest="images", action="append", metavar="FILE", help=text)
+    text = "codec for hidden states, such as int8 for long prompts on a slow link"
+    parser.add_argument("--codec", help=f"{text} (default: raw, or the run's own if it is sparse)")
+    several_machines.add_options(parser)
+    return parser
+
+
+def _build_request(
+    options: dict[str, Any], defaults: GenerateRequest
+) -> tuple[dict[str, Any], Path, GenerateRequest]:
+    """Return the settings among the options, the run's folder, and the request."""
+    fields = {name: options.pop(name) for name in vars(defaults) if name in options}
+    if fields.get("codec") == OFF:
+        fields["codec"] = "raw"
+    if fields.keys() & {"system", "images"}:
+        fields["chat"] = True
+    request = dataclasses.replace(defaults, **fields)
+    _validate_request(request)
+    return extract_settings(options), Path(options["run"]), request
+
+
+def _load_config(folder: Path, values: dict[str, Any], request: GenerateRequest) -> Config:
+    config = resumed_settings.load_to_generate(folder, values)
+    if request.base and config.lora.rank is None:
+        raise ConfigError(f"--base is for adapters, but {folder} has trained all weights")
+    if request.converses and KINDS[config.model.kind] != CAUSAL:
+        raise ConfigError(
+            f"thinwire chat is for pretrained causal language models, but this one is a "
+            f"{config.model.kind}; use thinwire generate or thinwire eval"
+        )
+    return config
+
+
+class GenerationJob(NamedTuple):
+    """The work of a command. ``launch`` does it on all machines, and returns the exit code."""
+
+    config: Config
+    folder: Path
+    request: GenerateRequest
+    launch: Callable[[LastMeeting | None], int]
+
+
+def launch_generation(
+    options: dict[str, Any],
+    defaults: GenerateRequest,
+    words: Sequence[str],
+    run_job: Callable[[GenerationJob], int] = lambda job: job.launch(None),
+) -> int:
+    """Generate on this machine, or with those that join it; returns the exit code."""
+    with open_as_run(options["run"], options) as folder:
+        return run_job(_make_job(options | {"run": folder}, defaults, words))
+
+
+def _make_job(
+    options: dict[str, Any], defaults: GenerateRequest, words: Sequence[str]
+) -> GenerationJob:
+    network = several_machines.pop_options(options)
+    values, folder, request = _build_request(options, defaults)
+    load_config = functools.partial(_load_config, folder, request=request)
+    if request.converses:
+        values.setdefault("link.rate", "none")  # Nobody wants to talk over an emulated link.
+    nodes = several_machines.count_nodes(folder, network, request.converses and "address" in values)
+    if nodes > 1:
+        start_join.try_meeting(values, network, nodes, folder)
+    if nodes == 1 and request.converses:  # Further processes are of use only for further GPUs.
+        stored = StoredRun(folder).read_config()
+        ranks = min(stored.ranks, len(stored.get_ranks(0)))
+        values.setdefault("nproc", 1 if stored.device == "cpu" else ranks)
+
+    def launch(last: LastMeeting | None) -> int:
+        if nodes == 1:
+            return launcher.launch(load_config(values), folder, request, words)
+        return start_join.coordinate_stored_job(
+            folder, request, nodes, values, network, load_config, words[0], last
+        )
+
+    return GenerationJob(load_config(values), folder, request, launch)
+
+
+def _validate_request(request: GenerateRequest) -> None:
+    """Raise ConfigError if a number is out of its range, or the prompt is no text."""
+    for name, is_valid, expected in (
+        ("tokens", 0 < request.tokens < 2**31, "a number above 0"),
+        ("temperature", 0 <= request.temperature < math.inf, "a number from 0 on"),
+        ("top_p", request.top_p is None or 0 < request.top_p <= 1, "above 0, and at most 1"),
+        ("seed", 0 <= request.seed < 2**63, "a number from 0 on"),
+    ):
+        if not is_valid:
+            raise ConfigError(f"--{name} is {getattr(request, name)}; write {expected}")
+    if request.images and request.converses:
+        raise ConfigError("chat and serve take no images; ask with thinwire generate --image")
+    if not (request.prompt or request.converses or request.images):
+        raise ConfigError("the prompt is empty; write how the text begins")
+    # Python turns the bytes of an argument that are not UTF-8 into surrogates.
+    if any("\ud800" <= character <= "\udfff" for character in f"{request.prompt}{request.system}"):
+        raise ConfigError("the prompt is not UTF-8 text")

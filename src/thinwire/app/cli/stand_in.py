@@ -1,0 +1,171 @@
+"""Lets ``chat``, ``generate`` and ``eval`` take a model or an adapter in place of a run.
+
+Their jobs read all settings from a run's folder, so such a model gets a temporary one, the
+stand-in. It has no checkpoint, and its id tells the ranks so.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from thinwire.app.cli import start_join
+from thinwire.app.cli.arguments import merge_settings
+from thinwire.app.cli.run_options import DTYPE, extract_settings
+from thinwire.app.config import by_name, spelling
+from thinwire.app.config.choices import Arrangement, Recipe
+from thinwire.app.config.config import KINDS, PRETRAINED, ConfigError
+from thinwire.app.config.model_kind import read_model_json
+from thinwire.app.launch import preparing
+from thinwire.app.launch.local import processes
+from thinwire.app.launch.local.scratch import scratch_folder
+from thinwire.app.runs import adapter_config, chat_setup, run_exports, stored_settings
+from thinwire.app.runs.run_info import RUN_FILE, STAND_IN, RunInfo
+from thinwire.utils.console.screen import console, notify, waiting
+from thinwire.utils.units import bytes_text
+
+#: The options that decide what is loaded, and where.
+_OF_THE_MODEL = ("model.path", DTYPE, "device", "plugin")
+_WEIGHTS_SHARE = 0.8  # of a device's memory; caches and activations need the rest
+
+
+@contextlib.contextmanager
+def open_as_run(source: str, options: Mapping[str, Any], scores: bool = False) -> Iterator[Path]:
+    """Yield the folder of the run that ``source`` names, or a stand-in. Raises ConfigError.
+
+    Args:
+        source: A run, one of its exports, or any model or adapter, also on the hub.
+        options: All options of the command, as they were parsed.
+        scores: Whether the command is ``eval``.
+    """
+    run = find_exact_run(source)
+    if run is not None:
+        if DTYPE in options:
+            raise ConfigError(f"{run} keeps the type of its training; leave --model.dtype out")
+        yield run
+        return
+    values = _derive_settings(source, options, scores)
+    name = re.sub(r"[^\w-]+", "-", Path(source).absolute().name)[:40]
+    with scratch_folder() as scratch:
+        folder = scratch / (name or "root")
+        folder.mkdir()
+        values["data.path"] = str(folder)  # A run has to name data, but these are never read.
+        values |= _choose_dtype(values, options)
+        (folder / spelling.CONFIG_FILE).write_text(spelling.format_toml(values), encoding="utf-8")
+        # As after training on chats, a prompt is tokenized as transformers does it.
+        RunInfo.create(folder, STAND_IN, system=values.get("data.system") or "", chats=True)
+        yield folder
+
+
+def find_exact_run(source: str) -> Path | None:
+    """Return the run that gives the answers of ``source``; None if that has to be loaded itself."""
+    folder = Path(source)
+    if run_exports.has_file(folder, spelling.CONFIG_FILE, RUN_FILE):
+        return folder
+    run = run_exports.find_owner(folder)
+    if run is None or stored_settings.is_kept(source):
+        return run
+    info = RunInfo.read_if_any(run)
+    # Any other whole model may have been merged or rounded, and then answers otherwise.
+    is_exact = adapter_config.is_adapter(source) or folder.name == info.export_to
+    has_shards = bool(info.parts) or any(run.glob("rank-*"))
+    if is_exact and has_shards and run_exports.is_result(folder, run):
+        return run
+    if not run_exports.is_loadable(folder):
+        raise ConfigError(f"{source} has nothing that transformers loads; name its run, {run}")
+    return None
+
+
+def _derive_settings(source: str, options: Mapping[str, Any], scores: bool) -> dict[str, Any]:
+    """Return the settings of a run that would begin with ``source``. Raises ConfigError."""
+    folder = Path(source)
+    run_exports.check_spelling(source, may_be_bare=False)
+    # Loading says best what is wrong with an id, such as that the model is gated.
+    may_be_id = re.fullmatch(r"\w[\w.-]*/[\w.-]+(@.+)?", source) and not os.path.lexists(source)
+    is_adapter = adapter_config.is_adapter(source)
+    if not (is_adapter or may_be_id or read_model_json(source)):
+        runs = [folder / name for name in run_exports.list_runs(folder)]
+        if run_exports.has_file(folder.parent, RUN_FILE):
+            runs.append(folder.parent)
+        raise ConfigError(
+            f"{source} is not a run folder, nor a model or an adapter; name one, as "
+            f"{runs[-1] if runs else 'runs/one or OWNER/NAME'}"
+        )
+    if scores and not (options["files"] or "data.path" in options):
+        raise ConfigError(f"{source} has no held-out data; name a file to score after it")
+    if scores and "dtype" in options:
+        raise ConfigError(f"--dtype scores the export of a run, but {source} is none; name a run")
+    typed = extract_settings({name: options[name] for name in _OF_THE_MODEL if name in options})
+    del typed["json"]
+    if is_adapter:
+        typed["lora.adapter"] = source
+    elif options.get("base") or "model.path" in typed:
+        option = "--base" if options.get("base") else "--model.path"
+        raise ConfigError(f"{option} is for a run or an adapter, but {source} is a whole model")
+    else:
+        # Only weights beside an adapter can be frozen and quantized. A new one changes nothing.
+        typed |= {"model.path": source, "lora.rank": 1}
+        # In training, a column of classes tells that.
+        if "ForSequenceClassification" in str(read_model_json(source).get("architectures")):
+            typed["model.kind"] = "classifier"
+    alone = Arrangement(nproc=1, stages=1, forward="raw", backward="raw")
+    values = {"device": "auto", "link.rate": "none", **merge_settings({}, typed), **alone.settings}
+    # Further training does not inherit this, since all tokens of a chat would then count.
+    if chat_setup.joins_texts(source):
+        values["data.loss"] = "completion"
+    config = by_name.build(values)
+    if KINDS[config.model.kind] not in PRETRAINED:
+        raise ConfigError(f"{source} is no model of transformers; name a run that has trained it")
+    return values | {"model.kind": config.model.kind, "data.rules": config.data.rules}
+
+
+def _choose_dtype(values: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings of the first dtype that ``finetune`` would try, and that fits.
+
+    Each machine gets an equal share of the model, and is taken to have this one's memory.
+    """
+    config = by_name.build(values)
+    is_joined = bool(options.keys() & {"via", "listen", "address", "with"})
+    nodes = start_join.parse_nodes(options.get("nodes", "2" if is_joined else "1"))
+    nproc = Arrangement.from_settings(extract_settings(dict(options))).nproc or 1
+    processes.preload_modules(["numpy"])  # without its threads, so that this process can fork
+    with waiting(console(to_stderr=True), "loading torch …"):
+        processes.preload_modules(preparing.modules_to_preload(config))
+
+    def choose() -> dict[str, Any]:
+        from thinwire.app.planning.arrange.fitting import apply_recipe
+        from thinwire.app.planning.estimate.memory import device_capacity
+        from thinwire.app.planning.resolve.device import select_device
+        from thinwire.app.planning.resolve.dtypes import assume_sites, choose_dtypes
+        from thinwire.app.planning.resolve.resolve import resolve
+        from thinwire.app.tasks.registry import task_of
+
+        resolved = resolve(config)
+        task_of(resolved).count_blocks(resolved)  # This reports a model that can't be built.
+        cards = {select_device(config.device, rank) for rank in range(nproc)}
+        capacity = nodes * sum(device_capacity(card) or 0 for card in cards)
+        recipe = Recipe(dtype=values.get(DTYPE), prefers_bf16=True)
+        trials = choose_dtypes(resolved, recipe, assume_sites(resolved, nodes))
+        for trial in trials:
+            model = task_of(resolved).build_model_before_data(apply_recipe(resolved, trial))
+            size, _ = (model and model.estimate_weight_size([0])) or (0, 0)
+            if recipe.dtype or not capacity or size <= _WEIGHTS_SHARE * capacity:
+                break
+        if size > capacity > 0 and not recipe.dtype:
+            raise ConfigError(
+                f"{config.model.path} takes {bytes_text(size)} even in {trial.dtype}, but there "
+                f"are {bytes_text(capacity)}; add machines with --nodes {nodes + 1}, or try it "
+                f"anyway with --model.dtype {trial.dtype}"
+            )
+        return {"settings": trial.settings, "is_first": trial is trials[0]}
+
+    with waiting(console(to_stderr=True), "examining the model …"):
+        chosen = processes.run_in_fork(choose)
+    if not chosen["is_first"]:
+        dtype = chosen["settings"][DTYPE]
+        notify(f"note: the model is held in {dtype} to fit into memory; --model.dtype changes that")
+    return dict(chosen["settings"])

@@ -1,0 +1,86 @@
+"""``thinwire train``: train a model with the settings as they are given, or resume a run."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from thinwire.app.cli.arguments import load_settings, parse_settings
+from thinwire.app.cli.finishing import finish_export
+from thinwire.app.config.choices import compose
+from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.data import files
+from thinwire.app.launch.agent.mistakes import share_config_errors
+from thinwire.app.launch.local import launcher
+from thinwire.app.runs import resumed_settings, stored_settings
+from thinwire.utils.console import outcome
+from thinwire.utils.console.errors import blame
+from thinwire.utils.errors import DataError
+
+_EXAMPLES = """examples:
+  thinwire train                                    the embedded text on two processes
+  thinwire train --quick                            the same on only 256 samples
+  thinwire train --compare                          also uncompressed and in bf16
+  thinwire train --model.path Qwen/Qwen2.5-0.5B --data.path chats.jsonl --lora.rank 8
+  thinwire train run.toml --forward 'delta(int2)' --link.rate 30mbit
+  thinwire train --model.kind resnet8 --data.path mnist/ --pipeline.cuts layer1,layer2
+  thinwire train --resume runs/one                  go on with a run that was stopped
+  torchrun --nproc-per-node 2 -m thinwire train run.toml
+"""
+_RESUME = (
+    "go on with the run in this folder, with its own settings; pipeline, link, plan, processes and "
+    "more epochs or steps may be given again"
+)
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Run ``thinwire train`` with these arguments, and return its exit code."""
+    words = ["train", *arguments]
+    with share_config_errors(words):
+        config, resumed = parse_train_args(arguments)
+        outcome.expect(config.json)  # A file of settings may ask for it too.
+        is_alone = config.address is None and not launcher.is_torchrun()
+        # Missing data is reported before the slow import of torch, unless another machine has it.
+        if resumed is None and is_alone and config.data.path is not None:
+            with blame("--data.path", DataError):
+                files.check(config.data.path)
+        is_first_rank = os.environ.get("RANK", "0") == "0"
+        if resumed and is_first_rank and finish_export(config, resumed, "train", is_alone):
+            return 0
+        return launcher.launch(config, resumed, None, words)
+
+
+def read_arguments(arguments: Sequence[str]) -> Config:
+    """Parse the arguments of ``thinwire train`` into a configuration; raises ConfigError."""
+    return parse_train_args(arguments)[0]
+
+
+def parse_train_args(arguments: Sequence[str]) -> tuple[Config, Path | None]:
+    """Parse the arguments of ``thinwire train``: the configuration, and the run to resume."""
+    summary = (
+        "Train a model in pipeline stages whose links are compressed. For a pretrained model, "
+        "thinwire finetune has more suitable defaults."
+    )
+    path, values, options = parse_settings(
+        arguments, "train", summary, _EXAMPLES, {"resume": _RESUME}
+    )
+    resume = options.get("resume")
+    if resume is None:
+        config = compose(load_settings(path, values))
+        if config.plan.auto and config.plan.edges:
+            raise ConfigError(
+                "auto chooses the schemes of every edge; leave --plan.edges out, or auto"
+            )
+        source = config.model.path
+        if source is not None and stored_settings.is_kept(source):
+            raise ConfigError(
+                f"--model.path {source} holds only a run's model files, without weights; "
+                f"write them with thinwire export {Path(source).parent}, and name that folder"
+            )
+        return config, None
+    if path is not None:
+        raise ConfigError(f"--resume {resume} has its own settings; leave {path} out")
+    world_size = os.environ.get("WORLD_SIZE") if launcher.is_torchrun() else None
+    processes = None if world_size is None else int(world_size)
+    return resumed_settings.load_to_resume(Path(resume), values, processes), Path(resume)

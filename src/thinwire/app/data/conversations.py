@@ -1,0 +1,530 @@
+"""Reads conversations in their usual forms into messages with ``role`` and ``content``.
+
+The chat templates of the transformers library take these messages. A malformed conversation raises
+a ValueError that describes the fault; the caller adds the file and the line.
+"""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import io
+import json
+import re
+import tokenize
+import unicodedata
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from thinwire.app.data import message_parts
+from thinwire.app.data.broken_rows import CellError
+from thinwire.app.data.rules import RULES, rules_for_finding_chats, switches
+
+Message = dict[str, Any]
+
+SYSTEM, USER, ASSISTANT, TOOL = "system", "user", "assistant", "tool"
+_SPELLINGS = {
+    SYSTEM: ("system prompt", "system message", "developer"),
+    USER: ("human", "prompter", "customer", "question", "you", "prompt", "instruction", "input"),
+    ASSISTANT: (
+        *("gpt", "chatgpt", "bot", "chatbot", "ai", "model", "llm", "answer", "response"),
+        *("output", "completion", "bing", "bard", "claude", "gemini", "function_call", "tool_call"),
+    ),
+    TOOL: ("function", "observation", "tool_response", "ipython"),
+}
+_ROLES = {name: role for role, names in _SPELLINGS.items() for name in (role, *names)}
+SPEAKERS = ("role", "from", "speaker", "author", "sender")
+SAID = ("content", "value", "text", "message", "utterance", "parts", "msg", "body")
+_ORDER = (SYSTEM, USER, TOOL, ASSISTANT)  # of a turn whose keys are roles
+_INSIDE = ("messages", "conversations", "conversation")
+COMPLETION = "completion"
+#: The key under which the first message has its conversation's arguments for the chat template.
+TEMPLATE_ARGUMENTS = "chat_template_kwargs"
+#: The fields that a message may have beside its role and its content.
+FIELDS = ("name", "tool_calls", "tool_call_id", *message_parts.REASONING, *message_parts.MARKS)
+_SAID_BESIDE = ("tools", *message_parts.REASONING)  # Parts can become these instead of a text.
+_ANSWERS = re.compile(r"""\{(["']text["']:.*)?["']answer_start["']:""", re.DOTALL)
+_MESSAGE = re.compile(r"""\{["'](role|from)["']: ["'](assistant|gpt)["']""")
+_ANY_MESSAGE = re.compile(
+    r"""\s*\{\s*["'](role|from)["']\s*:\s*["'](system|user|assistant|tool|human|gpt)["']"""
+)
+#: The JSON of a message, of a list of them, or of an object with such a list. RE2 reads this too.
+WRITTEN_MESSAGES = re.compile(
+    r"""^\s*(\{\s*["'](messages|conversations?)["']\s*:\s*)?\[?\s*"""
+    r"""\{\s*["'](role|from|content|value)["']\s*:"""
+)
+#: A tag of the usual chat templates, such as those of ChatML, DeepSeek, Mistral and Gemma.
+TAG = re.compile(
+    r"<[|\uff5c][\w\u2581]+[|\uff5c]?>|<\w+\|>|<(start|end)_of_turn>|\[/?INST\]|<<SYS>>"
+)
+_PRINTED_OBJECT = r"'\{[^'\\]*(?:\\.[^'\\]*)*'"  # a JSON object, as Python quotes its text
+_PRINTED_OBJECTS = re.compile(rf"\[(?:{_PRINTED_OBJECT},?\s*)+\]")
+_ARRAY = re.compile(r"array\((\[.*?\]),?\s*(dtype=\w+)?\)", re.DOTALL)  # as numpy prints one
+_OF_A_PAIR = ""  # the role of the two texts of a pair, which no message can have
+
+
+class EmptyError(ValueError):
+    """A row that is left out rather than refused, and the ``reason`` under which it is counted."""
+
+    def __init__(self, message: str, reason: str) -> None:
+        super().__init__(message)
+        self.reason = reason
+
+
+def read(value: Any, rules: int = RULES) -> list[Message]:
+    """Return the messages of a conversation in any of its usual forms; JSON of one, too.
+
+    ``role`` or ``from`` says who speaks, in any usual spelling; other roles stay as they are.
+    """
+    value = _split_printed_texts(value, rules)
+    value = parse_literal(value) if isinstance(value, str) else value
+    if isinstance(value, Mapping):
+        inner = next((value[name] for name in _INSIDE if name in value), None)
+        if inner is not None and switches(rules).converts_chat_forms:
+            chat = add_system(read(inner, rules), value.get(SYSTEM), rules)
+            if switches(rules).reads_template_arguments:
+                chat = add_template_arguments(chat, value.get(TEMPLATE_ARGUMENTS))
+            return add_tools(chat, value.get("tools"), rules)
+        value = _transpose(value) if inner is None else inner
+    if not isinstance(value, Sequence) or isinstance(value, str | bytes) or not value:
+        raise ValueError("is not a list of messages with role and content")
+    value = decode_messages(value, rules)
+    if all(isinstance(entry, str) for entry in value):  # who speaks takes turns
+        if switches(rules).decodes_listed_json and any(map(_ANY_MESSAGE.match, value)):
+            raise ValueError("has a message as a text that is not valid JSON")
+        return [
+            {"role": ASSISTANT if place % 2 else USER, "content": said}
+            for place, said in enumerate(value)
+        ]
+    messages: list[Message] = []
+    for entry in value:
+        for one in _rewrite(entry, rules) if switches(rules).converts_chat_forms else [entry]:
+            messages += _read_entry(one, len(messages) + 1, rules)
+    if not messages:
+        raise EmptyError("has no messages", "no text")
+    return _merge_calls(messages) if switches(rules).merges_calls else messages
+
+
+def decode_messages(value: Any, rules: int) -> Any:
+    """Return a list of messages that are each a JSON text as objects; other values as they are.
+
+    A damaged message stays a text among the objects, so that ``read`` refuses it.
+    """
+    texts = _split_printed_texts(value, rules)
+    is_listed = isinstance(texts, list) and any(isinstance(entry, str) for entry in texts)
+    if not is_listed or not switches(rules).decodes_listed_json:
+        return value
+    entries = [_decode_object(entry) for entry in texts]
+    return entries if any(map(is_message, entries)) else value
+
+
+def _split_printed_texts(value: Any, rules: int) -> Any:
+    """Return the JSON texts of a list that datasets has printed into a CSV cell without commas,
+    which Python would read as one text; other values as they are."""
+    is_printed = isinstance(value, str) and _PRINTED_OBJECTS.fullmatch(value)
+    if is_printed and switches(rules).decodes_listed_json:
+        with contextlib.suppress(ValueError):
+            return [parse_literal(text) for text in re.findall(_PRINTED_OBJECT, value)]
+    return value
+
+
+def _decode_object(entry: Any) -> Any:
+    """Return the object that a text is the JSON of; anything else as it is."""
+    if isinstance(entry, str) and entry.lstrip().startswith("{"):
+        with contextlib.suppress(ValueError):
+            if isinstance(decoded := parse_literal(entry), Mapping):
+                return decoded
+    return entry
+
+
+def _merge_calls(messages: list[Message]) -> list[Message]:
+    """Make one message of a turn whose text and calls are several, as ms-swift writes them."""
+    joined = messages[:1]
+    for message in messages[1:]:
+        last = joined[-1]
+        if "tool_calls" in message and _continues_turn(last, message):
+            calls = [*last.get("tool_calls", ()), *message["tool_calls"]]
+            added = {key: value for key, value in message.items() if last.get(key) in (None, "")}
+            joined[-1] = last | added | {"content": last["content"], "tool_calls": calls}
+        else:
+            joined.append(message)
+    return joined
+
+
+def _continues_turn(last: Message, call: Message) -> bool:
+    """Return whether a message with calls can join the last one and lose no text and no mask."""
+    if last["role"] != ASSISTANT or call["role"] != ASSISTANT or call["content"].strip():
+        return False
+    both_think = all(any(map(one.get, message_parts.REASONING)) for one in (last, call))
+    return is_learned(last) == is_learned(call) and not both_think
+
+
+def _rewrite(entry: Any, rules: int) -> list[Any]:
+    """Return the usual form of a message, which may be none or several."""
+    if not isinstance(entry, Mapping):
+        return [entry]
+    if len(entry) == 2 and all(isinstance(value, str) for value in entry.values()):
+        return [entry]
+    author = entry.get("author")
+    if isinstance(author, Mapping) and "role" in author:
+        entry = {**entry, "author": author["role"]}
+    elif "role" not in entry and (isinstance(author, Mapping) or "actor" in entry):
+        raise ValueError(
+            "is the export of a group chat, as from Discord or Telegram, which has no assistant; "
+            "save conversations with the roles user and assistant"
+        )
+    speaker = next((key for key in SPEAKERS if isinstance(entry.get(key), str)), None)
+    if speaker is None:
+        return [entry]
+    said = next((key for key in SAID if entry.get(key) is not None), None)
+    is_null = said is None and any(key in entry for key in SAID)
+    role = get_role(entry[speaker])
+    if not switches(rules).reads_empty_messages:
+        if role == SYSTEM and is_null:
+            return []
+    elif role == SYSTEM and (said is None or entry[said] == []):
+        others = {key for key, value in entry.items() if value not in (None, [])} - {speaker}
+        if "tools" in others:
+            entry = {**entry, said or "content": ""}
+        elif is_null or others <= {*FIELDS}:  # An unknown key may hold the text, and is refused.
+            return []
+    elif role == TOOL and said and message_parts.is_tool_data(entry[said]):
+        entry = {**entry, said: message_parts.format_result(entry[said])}
+    return message_parts.rewrite(entry, speaker, said, rules)
+
+
+def get_role(speaker: Any) -> str | None:
+    """Return the usual role that ``speaker`` spells; None if it spells none."""
+    return _ROLES.get(_fold_role(speaker)) if isinstance(speaker, str) else None
+
+
+def make_pair(first: str, second: str) -> list[Message]:
+    """Return the content of a record with two texts that are classified together."""
+    return [{"role": _OF_A_PAIR, "content": text} for text in (first, second)]
+
+
+def is_pair(content: Any) -> bool:
+    """Return whether ``make_pair`` has made the content of a record."""
+    return not isinstance(content, str) and content[0]["role"] == _OF_A_PAIR
+
+
+def parse_cell(value: Any) -> Any:
+    """Return the messages or SQuAD's answers that a cell has as text; other values as they are."""
+    if not isinstance(value, str):
+        return value
+    if looks_like_chat(value) or _MESSAGE.match(value) or _ANSWERS.match(value):
+        with contextlib.suppress(ValueError):
+            return parse_literal(_ARRAY.sub(r"\1", value) if _ANSWERS.match(value) else value)
+    return value
+
+
+def parse_messages(value: Any, is_answer: bool) -> Any:
+    """Return the messages that a text is the JSON of; other texts and values as they are.
+
+    The messages of an answer include one of the assistant. Without it, they are JSON to be learned.
+    """
+    if isinstance(value, str) and looks_like_messages(value):
+        with contextlib.suppress(ValueError):
+            parsed = parse_literal(value)
+            has_answer = any(message["role"] == ASSISTANT for message in read(parsed))
+            if are_messages(parsed) and (has_answer or not is_answer):
+                return parsed
+    return value
+
+
+def looks_like_messages(text: str) -> bool:
+    """Return whether a text is meant as the JSON of messages, even if it is damaged."""
+    if not WRITTEN_MESSAGES.match(text):
+        return False
+    keys = {*re.findall(r"""["'](\w+)["']\s*:""", text)}
+    return (
+        keys >= {"role", "content"} or keys >= {"role", "tool_calls"} or keys >= {"from", "value"}
+    )
+
+
+def find_unknown_role(value: Any) -> Any:
+    """Return the first role in a list of messages of which none has a usual one; else None."""
+    match value:
+        case [{"role": role, "content": _}, *_] | [{"from": role, "value": str()}, *_]:
+            return None if are_messages(value) else role
+    return None
+
+
+def are_messages(value: Any) -> bool:
+    """Return whether a list or an object is meant as messages, not as JSON to be written."""
+    if isinstance(value, Mapping):
+        value = next((value[name] for name in _INSIDE if name in value), None) or _transpose(value)
+    return isinstance(value, list) and any(map(is_message, value))
+
+
+def is_conversation(value: Any, rules: int = RULES) -> bool:
+    """Return whether ``read`` takes it."""
+    if isinstance(value, str) and value.lstrip()[:1] not in ("[", "{"):
+        return False
+    value = decode_messages(value, rules)
+    if isinstance(value, list) and all(isinstance(entry, str) for entry in value):
+        return False  # words of another kind
+    try:
+        return bool(read(value, rules_for_finding_chats(rules)))
+    except ValueError:
+        return False
+
+
+def is_message(value: Any) -> bool:
+    """Return whether it is one message of a conversation, with a usual role."""
+    if not isinstance(value, Mapping):
+        return False
+    speaker = next((value[key] for key in SPEAKERS if isinstance(value.get(key), str)), "")
+    return _fold_role(speaker) in _ROLES and any(key in value for key in (*SAID, "tool_calls"))
+
+
+def make_exchange(
+    prompt: Any, answer: Any, marked: bool = False, rules: int = RULES
+) -> list[Message]:
+    """Return the messages of a question and its answer, each a text or a list of messages.
+
+    The answer's messages may include the question. With ``marked``, the first message of the answer
+    gets the mark that ``find_completion`` reads.
+    """
+    said = read_side(answer, ASSISTANT, rules)
+    if said[0]["role"] != ASSISTANT:
+        return said
+    if marked:
+        are_texts = isinstance(prompt, str) and isinstance(answer, str | int | float)
+        said[0] = said[0] | {COMPLETION: "text" if are_texts else "messages"}
+    return [*read_side(prompt, USER, rules), *said]
+
+
+def find_completion(messages: Sequence[Message]) -> tuple[int, bool]:
+    """Return the place at which the answer of an exchange begins, and whether the exchange is
+    nothing but two plain texts. Unless it is marked, the answer is its last message."""
+    place = next((i for i, m in enumerate(messages) if COMPLETION in m), len(messages) - 1)
+    are_texts = messages[place].get(COMPLETION) == "text"
+    return place, are_texts and len(messages) == 2 and "tools" not in messages[0]
+
+
+def add_system(messages: list[Message], system: Any, rules: int = RULES) -> list[Message]:
+    """Prepend the text of a system column, unless the conversation has a system message."""
+    if not system or messages[0]["role"] == SYSTEM:
+        return messages
+    said = _read_content(system, rules)
+    return [{"role": SYSTEM, "content": said}, *messages] if said.strip() else messages
+
+
+def add_tools(messages: list[Message], tools: Any, rules: int = RULES) -> list[Message]:
+    """Add the ``tools`` that the assistant may call, with names and parameters, to the first
+    message."""
+    if not tools:
+        return messages
+    tools = _split_printed_texts(tools, rules)
+    tools = parse_literal(tools) if isinstance(tools, str) else tools
+    if isinstance(tools, list) and switches(rules).decodes_listed_json:
+        tools = [_decode_object(tool) for tool in tools]
+    if not isinstance(tools, list) or not all(isinstance(tool, Mapping) for tool in tools):
+        raise ValueError("has tools that are not a list of objects")
+    if switches(rules).converts_tool_forms:
+        tools = [one for tool in tools for one in _list_functions(tool)]
+    functions = [tool if "function" in tool else _to_function(tool, rules) for tool in tools]
+    return [{**messages[0], "tools": functions}, *messages[1:]] if functions else messages
+
+
+def add_template_arguments(messages: list[Message], arguments: Any) -> list[Message]:
+    """Add arguments for the chat template, an object or its JSON, to the first message."""
+    if isinstance(arguments, str):
+        with contextlib.suppress(ValueError):
+            arguments = parse_literal(arguments)
+    if arguments in (None, "", {}):
+        return messages
+    if not isinstance(arguments, Mapping) or not all(isinstance(key, str) for key in arguments):
+        raise ValueError('is not an object of arguments, such as {"enable_thinking": false}')
+    # datasets writes null for the arguments that only other rows have.
+    filled = {name: value for name, value in arguments.items() if value is not None}
+    return [{**messages[0], TEMPLATE_ARGUMENTS: filled}, *messages[1:]] if filled else messages
+
+
+def _list_functions(tool: Mapping[str, Any]) -> list[Any]:
+    """Return the functions that Gemini groups in one tool, or else the tool itself."""
+    group = tool.get("functionDeclarations") or tool.get("function_declarations")
+    is_group = isinstance(group, list) and all(isinstance(one, Mapping) for one in group)
+    return list(group or ()) if is_group else [tool]
+
+
+def _to_function(tool: Mapping[str, Any], rules: int) -> dict[str, Any]:
+    names = {}
+    if switches(rules).converts_chat_forms:
+        names["input_schema"] = "parameters"  # Anthropic's word
+    function = {names.get(key, key): value for key, value in tool.items() if key != "type"}
+    return {"type": "function", "function": function}
+
+
+def is_learned(message: Message) -> bool:
+    """Return whether a message is the assistant's, and ``read`` has not marked it as masked."""
+    return message["role"] == ASSISTANT and message.get("weight") is not False
+
+
+def read_side(value: Any, role: str, rules: int) -> list[Message]:
+    """Return the messages of a question or of an answer; a text is one message of ``role``."""
+    if isinstance(value, Mapping) and isinstance(value.get("text"), list):  # several right answers
+        value = value["text"]
+    if isinstance(value, list) and all(isinstance(text, str) for text in value):
+        if not value:
+            raise EmptyError("has no answer", "no answer")
+        value = value[0]
+    if isinstance(value, str):
+        return [{"role": role, "content": value}]
+    if isinstance(value, int | float) and not isinstance(value, bool):
+        return [{"role": role, "content": str(value)}]
+    return read(value, rules)
+
+
+def parse_literal(text: str) -> Any:
+    """Parse JSON, or the Python literal that pandas writes into a .csv for a list."""
+    for parse in (json.loads, ast.literal_eval, _parse_numpy):
+        try:
+            return parse(text.strip())
+        except (ValueError, SyntaxError, RecursionError, MemoryError, tokenize.TokenError):
+            continue
+    raise ValueError("is a text, neither JSON nor a list of messages")
+
+
+def _parse_numpy(text: str) -> Any:
+    """Parse a list as numpy prints it, without commas between its objects."""
+    tokens = [token.string for token in tokenize.generate_tokens(io.StringIO(text).readline)]
+    filled = ["[", *filter(str.strip, tokens[1:])]
+    parted = [
+        f"{token}," if (token, following) == ("}", "{") else token
+        for token, following in zip(filled, [*filled[1:], ""], strict=True)
+    ]
+    return ast.literal_eval(" ".join(parted))
+
+
+def looks_like_chat(text: str) -> bool:
+    """Return whether a text is meant as a conversation, even if it is damaged."""
+    return re.match(r"""\s*\[\s*\{\s*["'](role|from|content|value)["']\s*:""", text) is not None
+
+
+def _transpose(value: Mapping[str, Any]) -> Any:
+    """Messages that are kept as a list of roles and one of contents."""
+    columns = [column for column in value.values() if isinstance(column, list)]
+    if len(columns) < len(value) or len({len(column) for column in columns}) != 1:
+        return [value]
+    return [dict(zip(value, row, strict=True)) for row in zip(*columns, strict=True)]
+
+
+def _read_entry(entry: Any, number: int, rules: int) -> list[Message]:
+    """One message, or those of a turn that names who speaks by its keys or by its order."""
+    if isinstance(entry, Sequence) and not isinstance(entry, str | bytes) and len(entry) == 2:
+        return make_exchange(entry[0], entry[1], rules=rules)
+    if not isinstance(entry, Mapping):
+        fault = f"has {type(entry).__name__} as message {number}, not role and content"
+        raise CellError(fault, "a message that is no object")
+    speaker = next((key for key in SPEAKERS if isinstance(entry.get(key), str)), None)
+    if not (entry[speaker].strip() if speaker else SPEAKERS[0] not in entry):
+        raise CellError(f"has an empty role in message {number}", "an empty role")
+    if speaker is None:
+        return _read_role_keys(entry, number, rules)
+    said = next((key for key in SAID if key in entry), None)
+    others = {k: v for k, v in entry.items() if k not in (speaker, said) and v not in (None, [])}
+    called = _fold_role(entry[speaker])
+    message = {"role": _ROLES.get(called, entry[speaker]), **others}
+    if any(message.get(mark, 1) in (0, "0") for mark in ("weight", "train")):
+        message["weight"] = False  # other than the 0 of runs that learned it all the same
+    content = entry.get(said)
+    if called in ("function_call", "tool_call") and isinstance(content, str):
+        message["tool_calls"], content = content, None
+    if "function_call" in message:
+        message["tool_calls"] = [message.pop("function_call")]
+    reads_empty = switches(rules).reads_empty_messages
+    if reads_empty and not content and isinstance(message.get("refusal"), str):  # as OpenAI has it
+        content = message.pop("refusal")
+    is_silent = content is None and not others
+    if reads_empty and content is None:
+        is_silent = others.keys() <= {*FIELDS}
+    elif reads_empty and content in ([], [""]):
+        is_silent = message["role"] in (USER, ASSISTANT) and not others.keys() & _SAID_BESIDE
+    if "tool_calls" in message:
+        message["tool_calls"] = _read_calls(message["tool_calls"], rules)
+    elif is_silent:
+        fault = f"has nothing that the {message['role']} says in message {number}"
+        raise EmptyError(fault, "no text in a message")
+    elif said is None and content is None:
+        fault = f"has no text in message {number}, only {', '.join(map(str, entry))}"
+        raise CellError(fault, "a message without a text")
+    if "tools" in message and switches(rules).converts_chat_forms:
+        # These tools come from a part, in which they are JSON.
+        message = add_tools([message], message.pop("tools"), rules)[0]
+    return [{"role": message.pop("role"), "content": _read_content(content, rules), **message}]
+
+
+def _read_role_keys(entry: Mapping[str, Any], number: int, rules: int) -> list[Message]:
+    """Return the messages of an entry whose keys are roles, such as ``user`` and ``assistant``."""
+    roles = {key: _ROLES.get(_fold_role(key)) for key, said in entry.items() if said is not None}
+    if not roles or None in roles.values():
+        fault = f"has no role in message {number}, only {', '.join(map(str, entry))}"
+        raise CellError(fault, "a message without a role")
+    turns = list(roles)
+    if switches(rules).converts_chat_forms:
+        turns.sort(key=lambda key: _ORDER.index(roles[key]))
+    return [{"role": roles[key], "content": _read_content(entry[key], rules)} for key in turns]
+
+
+def _fold_role(role: str) -> str:
+    return unicodedata.normalize("NFKC", role).strip(" :.#*").casefold()
+
+
+def _read_content(content: Any, rules: int) -> str:
+    """Return the content of a message as one text; a list of parts may only contain texts."""
+    if content is None:
+        return ""
+    if isinstance(content, str):
+        return content
+    if isinstance(content, Mapping):
+        content = next(
+            (content[name] for name in ("parts", "content") if name in content), [content]
+        )
+        content = [content] if isinstance(content, str) else content
+    if not isinstance(content, Sequence) or isinstance(content, bytes):
+        raise ValueError(f"has {type(content).__name__} where a text belongs")
+    if switches(rules).converts_message_parts:
+        content = [message_parts.join_text(x) if isinstance(x, Mapping) else x for x in content]
+    texts: list[Any] = [part.get("text") if isinstance(part, Mapping) else part for part in content]
+    for part, text in zip(content, texts, strict=True):
+        if not isinstance(text, str):
+            kind = part.get("type") if isinstance(part, Mapping) else type(part).__name__
+            raise ValueError(f"has a part of type {kind}, which can't be trained on")
+    return "".join(texts)
+
+
+def _read_calls(calls: Any, rules: int) -> list[Any]:
+    """Calls of tools with their arguments as an object, which templates write out."""
+    calls = parse_literal(calls) if isinstance(calls, str) else calls
+    found = []
+    for given in calls if isinstance(calls, list) else [calls]:
+        call = parse_literal(given) if isinstance(given, str) else given
+        if not isinstance(call, Mapping):
+            raise ValueError(f"has {type(call).__name__} where the call of a tool belongs")
+        inner = call.get("function") or {k: call[k] for k in call if k != "type"}
+        function = dict(inner) if isinstance(inner, Mapping) else {}
+        if not isinstance(function.get("name"), str):
+            raise ValueError("has the call of a tool without a name")
+        key = next((k for k in message_parts.ARGUMENT_KEYS if function.get(k) is not None), None)
+        if switches(rules).converts_tool_forms and key is not None:
+            function["arguments"] = function.pop(key)
+        if isinstance(function.get("arguments"), str):
+            function["arguments"] = _parse_arguments(function["arguments"], function["name"], rules)
+        outer = {k: v for k, v in call.items() if k == "id" and v is not None}
+        found.append({**outer, "type": "function", "function": function})
+    return found
+
+
+def _parse_arguments(text: str, name: str, rules: int) -> Any:
+    """Decode the arguments of a call, which some files have encoded as JSON more than once."""
+    try:
+        value = parse_literal(text) if text.strip() else {}
+    except ValueError:
+        fault = f"has a call of {name} whose arguments are not JSON"
+        raise CellError(fault, "arguments that are not JSON") from None
+    decodes_again = switches(rules).converts_tool_forms
+    if decodes_again and isinstance(value, str) and value.lstrip()[:1] in ("", "{", "[", '"'):
+        return _parse_arguments(value, name, rules)
+    return value

@@ -1,0 +1,355 @@
+"""Records on disk, for files that are too large for memory.
+
+A folder has the concatenated texts in ``content``, and the metadata of each record in ``rows``.
+Only the metadata are held in memory, about 40 bytes for each record.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import hashlib
+import itertools
+import json
+import os
+import weakref
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, overload
+
+import numpy as np
+import xxhash
+
+from thinwire.app.data.record import Record, RecordList
+from thinwire.utils import disk
+
+_FLUSHED, _FLUSHED_SIZE = 1 << 12, 1 << 23  # records, and their characters
+LONG = 1 << 16  # characters
+#: ``key``: a hash of the content; ``source``: the file, whose row or line has the ``number``.
+_ROW = np.dtype(
+    [
+        *(("start", "<i8"), ("key", "<u8"), ("number", "<i8")),
+        *(("size", "<i4"), ("label", "<i4"), ("source", "<i4"), ("kind", "u1")),
+    ]
+)
+#: Messages are stored as JSON. Plain ones, which have only a role and a content, have ``APART``
+#: between these, a byte that UTF-8 lacks.
+TEXT, _UNFINISHED, _MESSAGES, _EXCHANGE, PLAIN_MESSAGES, PLAIN_EXCHANGE = range(6)
+APART = b"\xff"
+_NO_LABEL = -1
+_MOST_HELD, _MOST_HELD_BYTES = 1000, 1 << 18  # the latter of texts without labels
+_SPREAD = 0x9E3779B97F4A7C15  # an odd number: multiplying by it mixes the order of hashes
+
+
+class StoredRecords(Sequence[Record]):
+    """The records in ``folder``, read when they are asked for."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        about = json.loads((folder / "about.json").read_text(encoding="utf-8"))
+        self._labels: list[str] = about["labels"]
+        self._sources: list[tuple[str, str]] = [(path, word) for path, word in about["sources"]]
+        self.rows = np.fromfile(folder / "rows", _ROW)
+        self._content = disk.open_binary(folder / "content", os.O_RDONLY)
+        weakref.finalize(self, os.close, self._content)
+
+    def __len__(self) -> int:
+        return len(self.rows)
+
+    @overload
+    def __getitem__(self, at: int) -> Record: ...
+    @overload
+    def __getitem__(self, at: slice) -> list[Record]: ...
+    def __getitem__(self, at: int | slice) -> Record | list[Record]:
+        if isinstance(at, slice):
+            return [self._record(row) for row in self.rows[at]]
+        return self._record(self.rows[at])
+
+    def __iter__(self) -> Iterator[Record]:
+        return map(self._record, self.rows)
+
+    @property
+    def sizes(self) -> np.ndarray:
+        """The bytes of each record."""
+        sizes: np.ndarray = self.rows["size"]
+        return sizes
+
+    @property
+    def are_texts(self) -> bool:
+        """Whether all are texts, none a conversation."""
+        return bool(self.mark_texts().all())
+
+    def mark_texts(self) -> np.ndarray:
+        """Return whether each record is a text."""
+        are_texts: np.ndarray = self.rows["kind"] < _MESSAGES
+        return are_texts
+
+    @property
+    def sha256(self) -> str:
+        """The hexadecimal digest of the contents, the labels and their order."""
+        digest = hashlib.sha256(np.ascontiguousarray(self.rows["key"]).tobytes())
+        digest.update(np.ascontiguousarray(self.rows["label"]).tobytes())
+        digest.update(json.dumps(self._labels).encode())
+        return digest.hexdigest()
+
+    def text(self, at: int) -> bytes:
+        """Return the content of a record that is a text, in UTF-8."""
+        return self._read(self.rows[at])
+
+    @property
+    def are_unfinished(self) -> np.ndarray:
+        """Whether each record's text continues in the next record."""
+        unfinished: np.ndarray = self.rows["kind"] == _UNFINISHED
+        return unfinished
+
+    def is_continued(self, at: int) -> bool:
+        """Return whether the next record has the rest of this one's text, and is not held out."""
+        row = self.rows[at]
+        if row["kind"] != _UNFINISHED or at + 1 == len(self):
+            return False
+        return bool(self.rows[at + 1]["start"] == row["start"] + row["size"])
+
+    def select(self, indices: np.ndarray) -> StoredRecords:
+        """Return some of the records, which can be read as long as this object exists."""
+        selected = copy.copy(self)
+        selected.rows = self.rows[indices]
+        return selected
+
+    def count_labels(self) -> Counter[str | None]:
+        """Return how many records have each label, None where they have none."""
+        counts = np.bincount(self.rows["label"] + 1, minlength=len(self._labels) + 1).tolist()
+        found = Counter[str | None]()
+        for label, count in zip([None, *self._labels], counts, strict=True):
+            if count:
+                found[label] += count
+        return found
+
+    def rename(self, names: Mapping[str, str]) -> None:
+        """Give each label its name of ``names``, in the folder too."""
+        self._labels = [names.get(label, label) for label in self._labels]
+        _describe(self.folder, self._labels, self._sources)
+
+    def classes(self, names: Sequence[str]) -> np.ndarray:
+        """Return the place of each record's label in ``names``, -1 where it is none of them."""
+        places = {name: place for place, name in enumerate(names)}
+        by_number = np.array([*(places.get(label, -1) for label in self._labels), -1])
+        found: np.ndarray = by_number[self.rows["label"]]
+        return found
+
+    def hold_out(self, folder: Path, fraction: float, seed: int) -> StoredRecords:
+        """Move ``fraction`` of the records into ``folder``, but no more than an exact loss needs.
+
+        They are chosen by their content, among the records that occur only once.
+        """
+        order = (self.rows["key"] ^ np.uint64(seed)) * np.uint64(_SPREAD)
+        count = min(max(1, round(fraction * len(order))), len(order) - 1, _MOST_HELD)
+        first = np.flatnonzero(order <= np.partition(order, count)[count])
+        _, places, counts = np.unique(order[first], return_index=True, return_counts=True)
+        once = first[places[counts == 1] if (counts == 1).any() else places][:count]
+        if not self._labels:
+            most = int(np.searchsorted(self.sizes[once].cumsum(), _MOST_HELD_BYTES))
+            once = once[: max(1, most)]
+        are_held = np.isin(order, order[once])
+        folder.mkdir()
+        os.link(self.folder / "content", folder / "content")
+        _describe(folder, self._labels, self._sources)
+        self.rows[are_held].tofile(folder / "rows")
+        self.keep(~are_held)
+        return StoredRecords(folder)
+
+    def files(self) -> tuple[list[str], np.ndarray]:
+        """Return the names of the files, and the number of each record's file."""
+        return [path for path, _ in self._sources], self.rows["source"]
+
+    def keep(self, which: np.ndarray) -> None:
+        """Keep the records that are true in ``which``, in the folder too."""
+        self.rows = self.rows[which]
+        self.rows.tofile(self.folder / "rows")
+
+    def _read(self, row: Any) -> bytes:
+        return disk.read_at(self._content, int(row["size"]), int(row["start"]))
+
+    def _record(self, row: Any) -> Record:
+        kind, stored = int(row["kind"]), self._read(row)
+        content: Any = unpack(stored) if kind >= PLAIN_MESSAGES else stored.decode()
+        if kind in (_MESSAGES, _EXCHANGE):
+            content = json.loads(content)
+        label = None if row["label"] == _NO_LABEL else self._labels[row["label"]]
+        path, word = self._sources[row["source"]]
+        place = f"{word} {row['number']}" if word else ""
+        is_exchange = kind in (_EXCHANGE, PLAIN_EXCHANGE)
+        return Record(content, label, path, place, is_exchange, kind == _UNFINISHED)
+
+
+@dataclasses.dataclass(frozen=True)
+class Position:
+    """How much a writer has written."""
+
+    count: int
+    size: int
+
+
+class Writer:
+    """Writes records into a new ``folder``; ``close`` ends it. ``packs``: whether plain messages
+    are stored as such, which changes the digest."""
+
+    def __init__(self, folder: Path, packs: bool = True) -> None:
+        folder.mkdir(parents=True)
+        self._packs = packs
+        self._folder = folder
+        self._content, self._rows = (folder / "content").open("wb"), (folder / "rows").open("wb")
+        self._labels: dict[str, int] = {}
+        self._sources: dict[tuple[str, str], int] = {}
+        self._pending: list[Record] = []
+        self._waiting = 0
+        self._at = Position(0, 0)
+        self._aside = ThreadPoolExecutor(1)  # writes while the next texts are read
+        self._written: Future[int] | None = None
+
+    def __len__(self) -> int:
+        return self._at.count + len(self._pending)
+
+    def append(self, record: Record, more: Iterable[str] = ()) -> None:
+        """Write a record whose text goes on with ``more``; a long text without a label as several,
+        so that parts can be read."""
+        if not isinstance(record.content, str) or record.label is not None:
+            rest = "".join(more)
+            self._add(
+                dataclasses.replace(record, content=record.content + rest) if rest else record
+            )
+            return
+        text, first = "", 0
+        for part in itertools.chain([record.content], more):
+            text, first = text[first:] + part, 0
+            while len(text) - first > LONG:
+                last = text.find("\n", first + LONG // 2, first + LONG) + 1 or first + LONG
+                self._add(dataclasses.replace(record, content=text[first:last], unfinished=True))
+                first = last
+        is_whole = not first and text is record.content
+        self._add(record if is_whole else dataclasses.replace(record, content=text[first:]))
+
+    def extend(
+        self,
+        texts: memoryview,
+        sizes: np.ndarray,
+        labels: np.ndarray | int,
+        source: np.ndarray | int,
+        numbers: np.ndarray,
+        kinds: np.ndarray | int = TEXT,
+    ) -> None:
+        """Write many records at once, whose ``texts`` follow each other."""
+        ends = sizes.cumsum(dtype=np.int64)
+        starts = ends - sizes
+        rows = np.empty(len(sizes), _ROW)
+        contents = map(texts.__getitem__, map(slice, starts.tolist(), ends.tolist()))
+        rows["key"] = np.fromiter(map(xxhash.xxh3_64_intdigest, contents), np.uint64, len(sizes))
+        rows["start"], rows["size"], rows["number"] = starts + self._at.size, sizes, numbers
+        rows["label"], rows["source"], rows["kind"] = labels, source, kinds
+        self._wait()
+        self._written = self._aside.submit(self._content.write, texts)
+        self._rows.write(rows.tobytes())
+        self._at = Position(self._at.count + len(rows), self._at.size + len(texts))
+
+    def label(self, name: str | None) -> int:
+        """Return the number that stands for a label."""
+        return _NO_LABEL if name is None else self._labels.setdefault(name, len(self._labels))
+
+    def source(self, path: str, word: str) -> int:
+        """The number that stands for a file, whose ``word`` is counted: its lines, or its rows."""
+        return self._sources.setdefault((path, word), len(self._sources))
+
+    def clear(self) -> None:
+        """Forget all records."""
+        self.truncate(Position(0, 0))
+
+    def position(self) -> Position:
+        """Where the next record will be."""
+        self._flush()
+        return self._at
+
+    def truncate(self, position: Position) -> None:
+        """Discard the records after ``position``."""
+        self._flush()
+        self._wait()
+        for file, size in (
+            (self._content, position.size),
+            (self._rows, position.count * _ROW.itemsize),
+        ):
+            file.seek(size)
+            file.truncate()
+        self._at = position
+
+    def close(self) -> StoredRecords:
+        """Return the records that were written."""
+        self._flush()
+        self._wait()
+        self._aside.shutdown()
+        self._content.close()
+        self._rows.close()
+        _describe(self._folder, [*self._labels], [*self._sources])
+        return StoredRecords(self._folder)
+
+    def _add(self, record: Record) -> None:
+        self._pending.append(record)
+        self._waiting += record.size
+        if len(self._pending) == _FLUSHED or self._waiting > _FLUSHED_SIZE:
+            self._flush()
+
+    def _wait(self) -> None:
+        """Until all texts are written."""
+        if self._written is not None:
+            self._written.result()
+            self._written = None
+
+    def _flush(self) -> None:
+        """Write the pending records."""
+        records, self._pending, self._waiting = self._pending, [], 0
+        if not records:
+            return
+        contents, kinds = zip(*(_encode(record, self._packs) for record in records), strict=True)
+        places = [record.place.partition(" ") for record in records]
+        sources = [
+            self.source(record.path, word)
+            for record, (word, _, _) in zip(records, places, strict=True)
+        ]
+        self.extend(
+            memoryview(b"".join(contents)),
+            np.array([len(content) for content in contents]),
+            np.array([self.label(record.label) for record in records]),
+            np.array(sources),
+            np.array([int(number or 0) for _, _, number in places]),
+            np.array(kinds),
+        )
+
+
+def _describe(folder: Path, labels: Sequence[str], sources: Sequence[tuple[str, str]]) -> None:
+    about = {"labels": labels, "sources": sources}
+    (folder / "about.json").write_text(json.dumps(about), encoding="utf-8")
+
+
+def _encode(record: Record, packs: bool) -> tuple[bytes, int]:
+    """Return the bytes and the kind of a record."""
+    if isinstance(content := record.content, str):
+        return content.encode(), _UNFINISHED if record.unfinished else TEXT
+    if packs and all(len(message) == 2 for message in content):
+        texts = (message[key].encode() for message in content for key in ("role", "content"))
+        return APART.join(texts), PLAIN_EXCHANGE if record.exchange else PLAIN_MESSAGES
+    written = json.dumps(content, ensure_ascii=False, default=str)
+    return written.encode(errors="backslashreplace"), _EXCHANGE if record.exchange else _MESSAGES
+
+
+def unpack(content: bytes) -> list[dict[str, str]]:
+    """Return plain messages from their stored form."""
+    texts = [text.decode() for text in content.split(APART)]
+    return [{"role": r, "content": c} for r, c in zip(texts[::2], texts[1::2], strict=True)]
+
+
+def hash_records(records: RecordList | StoredRecords) -> np.ndarray:
+    """Return a hash of each record's content."""
+    if isinstance(records, StoredRecords):
+        keys: np.ndarray = records.rows["key"]
+        return keys
+    contents = (_encode(record, True)[0] for record in records)
+    return np.fromiter(map(xxhash.xxh3_64_intdigest, contents), np.uint64, len(records))

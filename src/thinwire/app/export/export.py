@@ -1,0 +1,492 @@
+"""``thinwire export`` and ``--export-to``: write a trained model as other libraries read it."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import os
+import re
+import shutil
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+
+import torch
+from rich.console import Console
+from torch import Tensor
+
+import thinwire as tw
+from thinwire import ranks
+from thinwire.app.config import by_name, plugins, spelling
+from thinwire.app.config.config import (
+    CAUSAL,
+    KINDS,
+    LANGUAGE,
+    QUANTIZED,
+    VISION,
+    Config,
+    ConfigError,
+)
+from thinwire.app.config.plans import OFF, forward_text
+from thinwire.app.config.requests import HELD
+from thinwire.app.export import gguf, model_usage, pretrained, publish
+from thinwire.app.export.gguf import hf_converter, projector
+from thinwire.app.export.gpt import save_as_gpt2
+from thinwire.app.runs import out_folder, result, resumed_settings, stored_settings
+from thinwire.app.runs.checkpoint import checkpoint_part
+from thinwire.app.runs.checkpoint.latest import find_checkpoint
+from thinwire.app.runs.checkpoint.weights import MODEL_FILE
+from thinwire.app.runs.new_folder import atomic_folder, recover_replacement
+from thinwire.app.runs.run_exports import read_card_metadata
+from thinwire.app.runs.run_folder import RunFolder
+from thinwire.app.runs.run_info import RunInfo
+from thinwire.app.runs.stored_run import StoredRun
+from thinwire.app.tasks.base import INITIAL_PREFIX
+from thinwire.app.tasks.pretrained.base_model import provenance
+from thinwire.app.tasks.pretrained.chats.chat_setup import load_chat_setup
+from thinwire.app.train.checkpoint import base_model, resume
+from thinwire.app.train.place import RankPlace
+from thinwire.app.train.report import loggers
+from thinwire.models.files import Files
+from thinwire.models.tensor_files import TensorFiles, check_space, to_layout, write_tensors
+from thinwire.utils.console.bar import Bar
+from thinwire.utils.console.errors import NoSpaceError
+from thinwire.utils.console.screen import console, say, say_detail, waiting
+from thinwire.utils.console.words import printable, shell_line
+from thinwire.utils.signals import clean_up_on_signal
+
+_CHUNK_BYTES = 2**23  # of a file that one rank sends to another
+_MERGED = "merged"  # the folder in which llama.cpp's converter finds a model
+_SHOWN_CHARACTERS = 100  # of a system prompt
+_WHOLE_MODEL_FILE = re.compile(
+    r"config\.json|model\.safetensors(\.index\.json)?|model-\d{5}-of-\d{5}\.safetensors"
+)
+
+
+def export_run(
+    config: Config,
+    folder: Path,
+    form: str,
+    out: Path,
+    dtype: str | None = None,
+    step: int | None = None,
+    merge_into: str | None = None,
+) -> int:
+    """Write the model of the run in ``folder`` into the new folder ``out``; returns the exit code.
+
+    That is the run's result, unless ``step`` names another checkpoint. ``merge_into`` is ``held``
+    or, by default, ``original``. Raises ConfigError if the model can't be exported; nothing is
+    written then.
+    """
+    if dtype is not None:
+        _check_dtype(dtype, form)
+    if merge_into is not None and form not in ("hf", gguf.MERGED):
+        raise ConfigError(f"--to {form} merges nothing; leave --merge-into out")
+    # A run that has not quantized its base has held the original.
+    as_held = merge_into == HELD and config.model.dtype in QUANTIZED
+    plugins.load_all(config.plugin)
+    if form in gguf.FORMS:
+        dtype = gguf.shorten_type(dtype or "f16")
+        pretrained.check_gguf_exportable(config, form, folder, dtype)
+    shards = result.find_shards(folder, step)
+    check_destinations(config)
+    saved_step = shards[0].manifest["step"]
+    _write_export(
+        config, folder, lambda _: open_weights(shards), saved_step, form, out, dtype, as_held
+    )
+    if changes := _list_unvalidated_changes(config, form, dtype, as_held):
+        line = f"note: these are not the weights that were validated, since {' and '.join(changes)}"
+        say(console(True), f"{line}; the loss and the answers may differ")
+    return 0
+
+
+def _list_unvalidated_changes(
+    config: Config, form: str, dtype: str | None, as_held: bool
+) -> list[str]:
+    """Return how the weights of an export differ from those with which the run has computed."""
+    changes = []
+    trained = config.model.dtype
+    if trained in QUANTIZED and form in ("hf", gguf.MERGED) and not as_held:
+        changes.append(
+            f"the adapter was trained on the base in {trained}, but is merged into the original "
+            f"(--merge-into {HELD} avoids that)"
+        )
+    # Rounding to float16 keeps three more bits than to bfloat16, and is not worth a note.
+    precise = ["float32", "float16"]
+    if not config.lora.rank:  # Only a merge leaves the values that this type can hold.
+        precise.append(str(trained))
+    if dtype is not None and gguf.DTYPES.get(dtype, dtype) not in precise:
+        rounding = f"the weights are rounded to {dtype}"
+        if gguf.DTYPES.get(dtype, dtype) == "bfloat16" and form != gguf.ADAPTER:
+            rounding += " (stochastically where a small change would be lost)"
+        changes.append(rounding)
+    return changes
+
+
+def _check_dtype(dtype: str, form: str) -> None:
+    """Raise ConfigError unless an export to ``form`` can have weights of ``dtype``."""
+    if form not in ("hf", *gguf.FORMS):
+        raise ConfigError(f"--to {form} writes the weights as they were trained; leave --dtype out")
+    if form == "hf" and dtype in ("q8_0", *gguf.BELOW_8_BITS):
+        raise ConfigError(f"--dtype {dtype} is a type of GGUF; add --to gguf")
+    if form == gguf.ADAPTER and dtype in gguf.BELOW_8_BITS:
+        raise ConfigError(
+            f"--dtype {dtype} is for a whole model; use --to gguf, or leave --dtype out, since an "
+            f"adapter in f16 also runs on a base in {dtype}"
+        )
+
+
+def check_destinations(config: Config, folder: Path | None = None) -> None:
+    """Raise ConfigError if ``--log``, ``--export-to`` or ``--push`` would fail later in a run.
+
+    The run in ``folder`` may replace its own earlier export.
+    """
+    loggers.parse_logger_names(config)
+    if config.export_to is not None:
+        out = Path(config.export_to).absolute()
+        recover_replacement(out)
+        is_taken = os.path.lexists(out) and not (folder and _is_export_of_run(out, folder))
+        if is_taken or Path(config.out or "runs").absolute().is_relative_to(out):
+            raise ConfigError(
+                f"--export-to {config.export_to} is taken; name a new folder, or none"
+            )
+        parent = next(path for path in out.parents if os.path.lexists(path))
+        if not parent.is_dir() or not os.access(parent, os.W_OK):
+            raise ConfigError(f"--export-to {config.export_to}: can't make a folder in {parent}")
+    if config.push is not None:
+        publish.check_push_access(config.push)
+
+
+def _is_export_of_run(out: Path, folder: Path) -> bool:
+    """Return whether ``out`` is an export of the run in ``folder``."""
+    if not out.is_dir():
+        return False
+    if stored_settings.is_early_export(out):
+        return out.resolve().parent == folder.resolve()
+    return bool(read_card_metadata(out).get("run") == RunInfo.read(folder).run)
+
+
+def is_export_current(config: Config, folder: Path) -> bool:
+    """Return whether ``export_to`` has the result of the run in ``folder``."""
+    out = Path(str(config.export_to))
+    if not (_is_export_of_run(out, folder) and any(out.glob("*.safetensors"))):
+        return False
+    return read_card_metadata(out).get("step") == RunInfo.read(folder).result_step
+
+
+def gather_and_export(config: Config, place: RankPlace, run_folder: RunFolder) -> None:
+    """Gather a complete run's model on rank 0, which writes it to ``export_to`` (collective)."""
+    latest, _ = find_checkpoint(run_folder, place.rank, place.world_size)
+    assert latest is not None
+    if place.rank == 0:
+        step = RunInfo.read(run_folder.folder).result_step
+        if latest.key.step != step:
+            raise ConfigError(f"step {step} of {run_folder.folder}, its result, is damaged")
+
+    # Each shard that rank 0 can't read is sent by the first rank that can.
+    local_shards = resume.first_replica_shards(latest)
+    files = {writer: shard.folder / MODEL_FILE for writer, shard in local_shards.items()}
+    held = ranks.gather_json([[shard, path.stat().st_size] for shard, path in files.items()])
+    senders: dict[int, tuple[int, int]] = {}
+    for rank, shards in enumerate(held):
+        for shard, size in shards:
+            senders.setdefault(shard, (rank, size))
+    remote = {shard: senders[shard] for shard in sorted(senders) if senders[shard][0] != 0}
+    for shard, (sender, _) in remote.items():
+        if sender == place.rank:
+            _send_file(files[shard])
+
+    def collect_weights(scratch: Path) -> Mapping[str, Tensor]:
+        received = sum(size for _, size in remote.values())
+        if received:  # These files stay until the export is complete.
+            check_space(scratch, received + _estimate_export([*files.values()], received))
+        return _open_model_files([*files.values(), *_receive_files([*remote.values()], scratch)])
+
+    if place.rank == 0:
+        _write_final_export(config, run_folder.folder, collect_weights, latest.key.step)
+    elif run_folder.local_rank == 0:
+        _mark_export_done(run_folder.folder)
+
+
+def _estimate_export(local_files: Sequence[Path], remote_bytes: int) -> int:
+    """Return the bytes of a run's weights, taking the others' files to be like the local ones."""
+    weights = sum(x.nbytes for x in to_layout(_open_model_files(local_files)).values())
+    local_bytes = sum(path.stat().st_size for path in local_files)
+    return weights + remote_bytes * weights // max(1, local_bytes)
+
+
+def export_local_copy(config: Config, folder: Path) -> None:
+    """Write the model of a complete run to ``export_to``, from the shards on this machine."""
+    shards = result.find_shards(folder)
+    _write_final_export(config, folder, lambda _: open_weights(shards), shards[0].manifest["step"])
+
+
+def _write_final_export(
+    config: Config, folder: Path, fetch: Callable[[Path], Mapping[str, Tensor]], step: int
+) -> None:
+    full_form = "safetensors" if KINDS[config.model.kind] == VISION else "hf"
+    form = "adapter" if config.lora.rank else full_form
+    out = Path(str(config.export_to))
+    recover_replacement(out)
+    local_config = resumed_settings.load_to_evaluate(
+        folder, {"push": config.push, "json": config.json}
+    )
+    if os.path.lexists(out) and not _is_export_of_run(out, folder):  # It was made during the run.
+        raise ConfigError(f"--export-to {out} is taken; move that folder away")
+    try:
+        _write_export(local_config, folder, fetch, step, form, out)
+    except NoSpaceError:
+        command = shell_line("thinwire", "export", str(folder), "--to", form, "--out", "FOLDER")
+        raise ConfigError(
+            f"the disk of {out} has no room for the export; free some space, or write it to "
+            f"another disk with: {command}"
+        ) from None
+    _mark_export_done(folder)
+
+
+def _mark_export_done(folder: Path) -> None:
+    """Note that the export is done: repeating or extending the run must not upload again."""
+    # The settings that the run had may have been lowered for lack of memory.
+    stored = spelling.read_toml(folder / spelling.CONFIG_FILE)
+    out_folder.write_config(folder, by_name.build(stored | {"export_to": None, "push": None}))
+
+
+def _send_file(path: Path) -> None:
+    with path.open("rb") as file:
+        while chunk := file.read(_CHUNK_BYTES):
+            ranks.send_bytes(chunk, 0)
+
+
+def _receive_files(files: Sequence[tuple[int, int]], folder: Path) -> list[Path]:
+    """Store files in ``folder`` as they arrive; each is given by its sender and its size."""
+    total = sum(size for _, size in files)
+    paths = [folder / f"{index}.safetensors" for index in range(len(files))]
+    with Bar("collecting the weights", total) as bar:
+        for path, (sender, size) in zip(paths, files, strict=True):
+            with path.open("wb") as file:
+                for _ in range(0, size, _CHUNK_BYTES):
+                    bar.advance(file.write(ranks.receive_bytes(sender)))
+    return paths
+
+
+def _write_export(
+    config: Config,
+    folder: Path,
+    fetch: Callable[[Path], Mapping[str, Tensor]],
+    step: int,
+    form: str,
+    out: Path,
+    dtype: str | None = None,
+    as_held: bool = False,
+) -> None:
+    """Write and upload an export; ``fetch`` returns the weights, and gets a scratch folder."""
+    screen = console(config.json)
+    base = StoredRun(folder).base_identity
+    held_type = config.model.dtype if as_held else None
+    if form in ("hf", gguf.MERGED) or (form == "adapter" and _adapter_exports_base(config, folder)):
+        base_model.check_base_unchanged(config, folder)
+    replaces = functools.partial(_is_outdated, out, form)
+    with (
+        atomic_folder(out, replaces if _is_export_of_run(out, folder) else None) as temporary,
+        clean_up_on_signal(lambda: shutil.rmtree(temporary, ignore_errors=True)),
+        waiting(screen, "writing the model …"),
+    ):
+        scratch = temporary / ".received"
+        scratch.mkdir()
+        weights = fetch(scratch)
+        layout = to_layout(weights)
+        _write_files(config, weights, folder, form, scratch, out, dtype, as_held)
+        shutil.rmtree(scratch)
+        usage = model_usage.describe_usage(config, folder, form, temporary)
+        publish.write_model_card(
+            StoredRun(folder).read_config(),
+            form,
+            step,
+            temporary,
+            provenance.make_card_metadata(RunInfo.read(folder).run, step, base, held_type),
+            usage.markdown,
+            result.read_explanation(folder, step),
+            usage.setup.max_pixels,
+        )
+    values = sum(tensor.numel() for tensor in layout.values())
+    merged = ", merged into their base" if form in ("hf", gguf.MERGED) and config.lora.rank else ""
+    content = f"{values:,} values in {len(weights)} tensors{merged}"
+    kind = "adapter" if form in ("adapter", gguf.ADAPTER) else "model"
+    held = f", with the base as held in {held_type}" if as_held else ""
+    short = f"{kind} of step {step}{held}: {out}"
+    say_detail(screen, f"step {step} of {folder}: {content}{held}, in {out}", short)
+    _warn_of_lossy_links(config)
+    if config.push is not None:
+        say(screen, f"uploaded to {publish.push_to_hub(out, config.push)}")
+    if system := usage.setup.system:
+        say(screen, f"ask it with the system prompt of its training: {_shorten(system)}")
+    if form in gguf.FORMS:
+        _print_gguf_commands(screen, form, folder, out, usage.setup.max_pixels is not None)
+        if pretrained.needs_projector(config, folder):
+            say(console(True), f"note: {projector.describe_projector(out)}")
+            say(screen, f"for images, run: {model_usage.format_image_command(form, out, out)}")
+
+
+def _is_outdated(out: Path, form: str, name: str) -> bool:
+    """Return whether a file of the export in ``out`` must go, even if no new one has its name.
+
+    Only the files of a whole model must, since they may be sharded differently, or give way to an
+    adapter. An adapter's own files and the tokenizer's keep their names throughout a run.
+    """
+    if form == "adapter" and (out / "adapter_config.json").exists():
+        return False  # A whole model beside an adapter is its base, or the user's own merge.
+    return _WHOLE_MODEL_FILE.fullmatch(name) is not None
+
+
+def _write_files(
+    config: Config,
+    weights: Mapping[str, Tensor],
+    folder: Path,
+    form: str,
+    scratch: Path,
+    out: Path,
+    dtype: str | None,
+    as_held: bool,
+) -> None:
+    """Write a model into the folder above ``scratch``, which will be named ``out``."""
+    temporary = scratch.parent
+    if form == "safetensors":
+        write_tensors(to_layout(weights), weights.items(), temporary / MODEL_FILE)
+    elif form in gguf.FORMS:
+        assert dtype is not None
+        if pretrained.needs_hf_converter(config, folder):
+            _merge_and_convert(config, weights, folder, scratch, out, dtype, as_held)
+        else:
+            pretrained.export_gguf(config, weights, form, folder, temporary, dtype, as_held)
+        if pretrained.needs_projector(config, folder):
+            _add_projector(config, folder, form, scratch)
+    else:
+        stored_as = getattr(torch, gguf.DTYPES.get(dtype, dtype)) if dtype else None
+        write_for_transformers(config, weights, form, folder, temporary, stored_as, as_held)
+        publish.update_base_path(temporary, out)
+    if form in ("adapter", "hf") and KINDS[config.model.kind] == CAUSAL:
+        load_chat_setup(config, folder).write(temporary)
+
+
+def write_for_transformers(
+    config: Config,
+    weights: Mapping[str, Tensor],
+    form: str,
+    folder: Path,
+    out: Path,
+    dtype: torch.dtype | None = None,
+    as_held: bool = False,
+) -> None:
+    """Write the run in ``folder`` to ``out`` in the ``form`` ``hf`` or ``adapter``.
+
+    Raises ConfigError if the run's kind of model has no such form.
+    """
+    task = KINDS[config.model.kind]
+    if task == VISION:
+        raise ConfigError(
+            f"{folder} has trained a {config.model.kind}, which no other library can load; use "
+            "--to safetensors"
+        )
+    if form == "adapter" and config.lora.rank is None:
+        raise ConfigError(f"{folder} has trained all weights, no adapter; use --to hf")
+    if task == LANGUAGE:
+        save_as_gpt2(config.model, weights, out, dtype)
+    else:
+        pretrained.export_run(config, weights, form, folder, out, dtype, as_held)
+
+
+def _add_projector(config: Config, folder: Path, form: str, scratch: Path) -> None:
+    """Try to add the projector to the export above ``scratch``, and mention it in the Modelfile."""
+    export = scratch.parent
+    if form == gguf.MERGED:  # An adapter is exported without downloading its base.
+        merged = scratch / _MERGED
+        weights = str(merged) if merged.exists() else config.model.source
+        processor = StoredRun(folder).find_model_files(config)
+        for note in projector.write_projector(weights, processor, scratch, export):
+            say(console(True), f"note: {note}")
+    projector.add_modelfile_comment(export, model_usage.format_image_command(form, export, Path()))
+
+
+def _shorten(prompt: str) -> str:
+    line = printable(prompt)
+    if len(line) <= _SHOWN_CHARACTERS:
+        return line
+    return f"{line[:_SHOWN_CHARACTERS]}… (its README.md has the rest)"
+
+
+def _warn_of_lossy_links(config: Config) -> None:
+    """Say if a model may have learned to rely on the compression of its links."""
+    plan = config.plan
+    if config.num_stages > 1 and (
+        plan.merge or (plan.forward != OFF and tw.scheme(plan.forward).sparse)
+    ):
+        say(
+            console(True),
+            f"note: it was trained with {forward_text(plan)}, and may do worse without; see "
+            "thinwire compensate",
+        )
+
+
+def _merge_and_convert(
+    config: Config,
+    weights: Mapping[str, Tensor],
+    folder: Path,
+    scratch: Path,
+    out: Path,
+    dtype: str,
+    as_held: bool,
+) -> None:
+    """Merge a run in ``scratch``, and let llama.cpp's converter write GGUF into the folder above.
+
+    If the converter fails, the merged model is kept beside ``out``, since a merge can take an hour.
+    """
+    merged = scratch / _MERGED
+    # The converter would round to nearest, which loses small changes in bfloat16.
+    stored_as = torch.bfloat16 if dtype == "bf16" else None
+    bits = hf_converter.count_written_bits(dtype)
+    pretrained.export_run(config, weights, "hf", folder, merged, stored_as, as_held, bits)
+    try:
+        with waiting(console(config.json), "converting the model with llama.cpp …"):
+            pretrained.convert_to_gguf(config, folder, merged, scratch.parent, dtype)
+    except ConfigError as error:
+        names = (f"{out.name}-merged{number or ''}" for number in itertools.count())
+        rescued = next(path for path in map(out.with_name, names) if not os.path.lexists(path))
+        merged.rename(rescued)
+        raise ConfigError(
+            f"{error}; the merged model is kept in {rescued}, so try again with: "
+            f"{hf_converter.format_commands(rescued, dtype)}"
+        ) from None
+
+
+def _adapter_exports_base(config: Config, folder: Path) -> bool:
+    """Return whether the export of an adapter reads values of the base."""
+    if config.lora.tokens is not None and not pretrained.read_backup_rows(folder):
+        return True
+    # A classifier's folder may hold its base, unless that is gone.
+    is_classifier = config.model.kind.endswith("classifier")
+    return is_classifier and pretrained.is_base_readable(Files(config.model.source))
+
+
+def _print_gguf_commands(
+    screen: Console, form: str, folder: Path, out: Path, has_images: bool
+) -> None:
+    """Print how llama.cpp serves a GGUF export, and how Ollama imports it under its run's name."""
+    say(screen, f"for llama.cpp, run: {model_usage.format_server_command(form, out, out)}")
+    if form == gguf.ADAPTER:
+        line = "for Ollama, export with --to gguf, since many of its releases can't apply adapters"
+        say(screen, line)
+        return
+    name = "-".join(re.findall(r"[a-z0-9]+", folder.resolve().name.lower()))[:80] or "tuned"
+    command = shell_line("ollama", "create", name, "-f", str(out / gguf.MODELFILE))
+    caveat = ", with text only and no images" if has_images else ""
+    say(screen, f"for Ollama{caveat}, run: {command}")
+
+
+def open_weights(shards: list[checkpoint_part.Shard]) -> Mapping[str, Tensor]:
+    """Return the weights of a checkpoint by name; each is read when it is asked for."""
+    return _open_model_files([shard.folder / MODEL_FILE for shard in shards])
+
+
+def _open_model_files(paths: Sequence[Path]) -> Mapping[str, Tensor]:
+    weights = TensorFiles(paths)
+    weights.leave_out(INITIAL_PREFIX)  # Only training needs the values with which it began.
+    return weights

@@ -1,0 +1,246 @@
+"""``thinwire plan MODEL DATA``: arrange the run of ``finetune`` on machines that are not there."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from thinwire.app.config.config import Config, ConfigError, ResolvedConfig
+from thinwire.app.config.field import Role
+from thinwire.app.config.requests import ArrangeRequest
+from thinwire.app.jobs.arrange import Choice, Way, search_arrangement
+from thinwire.app.planning.arrange import fitting, report
+from thinwire.app.planning.arrange.candidates import Candidate
+from thinwire.app.planning.arrange.search import Search
+from thinwire.app.planning.estimate import cache_room, disk, storage
+from thinwire.app.planning.estimate.card_times import estimate_block_times
+from thinwire.app.planning.estimate.images import estimate_encoding
+from thinwire.app.planning.estimate.loading import estimate_loading_seconds
+from thinwire.app.planning.measure.absent import Copies, DataSheets
+from thinwire.app.planning.resolve.budgets import is_caching_budget
+from thinwire.app.planning.resolve.images import check_image_settings
+from thinwire.app.planning.resolve.resolve import resolve
+from thinwire.app.planning.threads import count_idle_threads
+from thinwire.app.tasks.base import Data, share_models
+from thinwire.app.tasks.cuts import stage_blocks
+from thinwire.app.tasks.pretrained.estimated_samples import StoredSplit
+from thinwire.app.tasks.pretrained.texts import Texts
+from thinwire.app.tasks.registry import task_of
+from thinwire.pipeline.single_process import process_group
+from thinwire.utils.console.screen import console
+from thinwire.utils.weight_formats import FORMATS
+
+
+@share_models()
+def forecast_run(request: ArrangeRequest, surveyor: Copies, scratch: Path) -> dict[str, Any]:
+    """Return the plan of a run as JSON values; see docs/reference/planning.md.
+
+    Raises:
+        ConfigError: The run does not fit, or a setting is invalid.
+    """
+    config = resolve(request.compose_survey())
+    torch.set_num_threads(count_idle_threads(config))
+    data = task_of(config).load_data(config.with_estimated_lengths(), scratch)
+    check_image_settings(ResolvedConfig.freeze(config, machines=len(surveyor.machines.sites)), data)
+    with process_group():
+        choice = _arrange(config, data, surveyor, request)
+        fit = choice.fit
+        search, candidates, best = _choose_first_machine(choice.search, choice.best)
+        in_nf4 = choice.in_nf4 and _describe_nf4(choice.in_nf4, surveyor)
+        searched = choice.search if best is choice.best else search
+        more_disk = _describe_more_disk(searched, candidates, best, surveyor)
+        alone = _list_single_machines(choice, search, candidates, surveyor)
+        if not alone:
+            alone = _arrange_largest_alone(config, data, choice, surveyor, request)
+    machines = len(search.sites.machines)
+    on_all = [x for x in (best, *candidates) if len(x.count_processes(search.sites)) == machines]
+    on_all = [x for x in on_all if x.every <= 1 or search.fixed.every]
+    files = disk.measure_model_files(config.model.source)
+    model_bytes = None if files is None else sum(files.sizes.values())
+    blocks = _list_blocks_by_machine(search, best)
+    tower = data.images.table.interface.weights if data.images else ()
+    downloads = files and [disk.measure_download(fit, files, x, tower) for x in blocks]
+    # The batch is no option of a candidate, since the run chooses it by its stages.
+    sized = dataclasses.replace(fit.recipe, batch=request.recipe.batch).apply_accumulation(config)
+    changes = fitting.list_changes(request.recipe, sized)
+    first = search.sites.sites[best.layout.order[0]]
+    return report.results_to_dict(search, candidates, best, changes) | {
+        "fits": True,
+        "is_sampled": isinstance(data, Texts) and isinstance(data.train, StoredSplit),
+        "model_kind": fit.config.model.kind,
+        "dtype": fit.config.model.dtype,
+        "batch": search.work.batch,
+        "batch_counts": fit.work.sample_noun,
+        "lora_targets": fit.config.lora.targets if fit.config.lora.rank else None,
+        "trained_parameters": fit.work.parameters,
+        "chosen": _describe_way(fit, search, best, surveyor),
+        "nf4": in_nf4,
+        "alone": alone,
+        "all": _describe_way(fit, search, on_all[0], surveyor) if on_all else None,
+        "model_bytes": model_bytes,
+        "loading_seconds": estimate_loading_seconds(fit, blocks, model_bytes),
+        "download_bytes": files and files.lacking,
+        "machine_download_bytes": downloads,
+        "others_weight_bytes": sum(search.work.blocks[i].weights for x in blocks[1:] for i in x),
+        "checkpoint_bytes": cache_room.estimate_checkpoint_bytes(fit.config, fit.model),
+        "export_bytes": cache_room.estimate_export_bytes(fit.model),
+        "merged_bytes": 4 * fit.model.num_parameters,
+        "free_disk_bytes": search.room and search.room.spaces[0].disk,
+        "reference_bytes": _count_reference_bytes(search, best),
+        "more_disk": more_disk,
+        "images": data.images and estimate_encoding(fit, data.images, first),
+    }
+
+
+def _count_reference_bytes(search: Search, candidate: Candidate) -> int:
+    """Return the most bytes of cached activations on the disk of one machine."""
+    if search.room is None or not storage.has_references(candidate.plan[0]):
+        return 0
+    holders = search.list_holders(candidate)
+    return round(
+        candidate.cached * search.room.count_disk_bytes(holders, candidate.layout.replicas)
+    )
+
+
+def _describe_more_disk(
+    search: Search, candidates: list[Candidate], best: Candidate, surveyor: Copies
+) -> dict[str, Any] | None:
+    """Return the disk space for all references, and the hours then; None if it gains nothing."""
+    room = search.room
+    if room is None or not any(is_caching_budget(forward) for forward, _ in search.plans):
+        return None
+    pipelines = ((search.list_holders(x), x.layout.replicas) for x in candidates if x.cuts)
+    if all(room.estimate_share(*ranks) == 1 for ranks in pipelines):  # This spares a search.
+        return None
+    roomy = copy.copy(search)
+    roomy.room = None
+    way = roomy.choose_simplest(roomy.find_candidates())
+    if not is_caching_budget(way.plan[0]) or way.seconds >= best.seconds:
+        return None
+    ranks = roomy.list_holders(way), way.layout.replicas
+    lacking = room.count_lacking_bytes(*ranks)
+    limit = room.suggest_limit(*ranks)
+    if not lacking and limit is None:
+        return None
+    return {
+        "bytes": {surveyor.machines.sites[k].name: nbytes for k, nbytes in lacking.items()},
+        "ref_disk": limit,
+        "hours": way.seconds / 3600,
+    }
+
+
+def _arrange(config: Config, data: Data, surveyor: Copies, request: ArrangeRequest) -> Choice:
+    choice = search_arrangement(config, data, surveyor, request, console(True, quiet=True))
+    assert choice is not None  # This is the first rank.
+    return choice
+
+
+def _choose_first_machine(
+    search: Search, best: Candidate
+) -> tuple[Search, list[Candidate], Candidate]:
+    """Search again with any machine as the first, which the user is yet to choose."""
+    search = search.constrain(starter=False)
+    candidates = search.find_candidates()
+    other = search.choose_simplest(candidates)
+    return search, candidates, other if report.is_much_faster(other, best) else best
+
+
+def _describe_way(
+    fit: fitting.SizedRun, search: Search, candidate: Candidate, surveyor: Copies
+) -> dict[str, Any]:
+    sites = search.sites
+    used = [sites.sites[k] for k in candidate.layout.order]
+    needs = search.balancer.rank_memory(candidate)
+    return {
+        "kind": candidate.kind,
+        "machines": [surveyor.machines.sites[k].name for k in candidate.count_processes(sites)],
+        "weights": fitting.describe_weights(fit.config),
+        "hours": candidate.seconds / 3600,
+        "float32_hours": _estimate_float32_hours(fit, search, candidate, surveyor),
+        "devices": [
+            {"name": site.name, "needs": need.total, "has": site.memory}
+            for site, need in zip(used, needs, strict=True)
+        ],
+    }
+
+
+def _describe_nf4(way: Way, surveyor: Copies) -> dict[str, Any]:
+    """Describe the run in NF4, with the option that chooses it."""
+    search, _, best = _choose_first_machine(way.search, way.best)
+    return _describe_way(way.fit, search, best, surveyor) | {"option": report.NF4_OPTION}
+
+
+def _estimate_float32_hours(
+    fit: fitting.SizedRun, search: Search, candidate: Candidate, surveyor: Copies
+) -> float | None:
+    """Return the hours of a run whose cards in float16 fall back to float32, if it has any."""
+    sites = [*search.sites.sites]
+    in_float16 = [k for k in candidate.layout.order if sites[k].arithmetic.dtype == "float16"]
+    if not in_float16 or not isinstance(surveyor, DataSheets):
+        return None
+    if not fit.config.uses_fastest_dtype:  # A precision that the user has given is kept.
+        return None
+    for k in in_float16:
+        times = estimate_block_times(fit, surveyor.cards[k], "float32")
+        sites[k] = dataclasses.replace(sites[k], times=times)
+    slowed = dataclasses.replace(search.sites, sites=sites)
+    # A run keeps its arrangement when it falls back, so no other one is searched for.
+    fallback = Search(
+        search.work, slowed, search.plans, fixed=search.fixed, costs=search.costs, room=search.room
+    )
+    return fallback.simulate_run(candidate).seconds / 3600
+
+
+def _list_single_machines(
+    choice: Choice, search: Search, candidates: list[Candidate], surveyor: Copies
+) -> list[dict[str, Any]]:
+    """Describe the run on each machine that holds it alone."""
+    ways = []
+    for number in range(len(search.sites.machines)):
+        for candidate in (choice.best, *candidates):
+            if [*candidate.count_processes(search.sites)] == [number] and candidate.every <= 1:
+                ways.append(_describe_way(choice.fit, search, candidate, surveyor))
+                break
+    return ways
+
+
+def _arrange_largest_alone(
+    config: Config, data: Data, choice: Choice, surveyor: Copies, request: ArrangeRequest
+) -> list[dict[str, Any]]:
+    """Describe the run on the machine with the most memory, where narrower weights may fit."""
+    sites = choice.search.sites
+    memories = [sum(sites.sites[k].memory for k in machine) for machine in sites.machines]
+    work = choice.fit.work
+    frozen = sum(block.weights - block.tables - 4 * block.parameters for block in work.blocks)
+    form = FORMATS.get(choice.fit.config.model.dtype)
+    # The weights take at least so much in NF4, which spares a large model a long search.
+    if form and frozen * FORMATS["nf4"].bits / form.bits > max(memories):
+        return []
+    largest = surveyor.select_machine(memories.index(max(memories)))
+    kept = request.arrangement.select(Role.MEMORY | Role.SCHEDULE | Role.CODECS)
+    try:
+        alone = _arrange(config, data, largest, dataclasses.replace(request, arrangement=kept))
+    except ConfigError:
+        return []
+    ways = [_describe_way(alone.fit, alone.search, alone.best, largest)]
+    if alone.in_nf4:
+        ways.append(_describe_way(*alone.in_nf4, largest))
+    return ways
+
+
+def _list_blocks_by_machine(search: Search, candidate: Candidate) -> list[list[int]]:
+    """Return the blocks that the ranks of each machine hold."""
+    machines = []
+    first = 0
+    for processes in candidate.count_processes(search.sites).values():
+        blocks: list[int] = []
+        for rank in range(first, first + processes):
+            for stage in search.balancer.stages_at(candidate, rank % candidate.layout.ranks):
+                blocks += stage_blocks(candidate.stops, stage)
+        machines.append(blocks)
+        first += processes
+    return machines

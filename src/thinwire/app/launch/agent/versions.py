@@ -1,0 +1,119 @@
+"""Compares the installations and the clocks of two machines when they meet."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterator, Mapping
+from importlib import metadata
+from typing import TYPE_CHECKING, Any
+
+import thinwire
+from thinwire.app.config.config import ConfigError
+from thinwire.utils.console.words import printable
+from thinwire.utils.installation import Installation, identify_own
+
+if TYPE_CHECKING:
+    from thinwire.app.launch.agent.environment import Environment
+
+_CLOCK_S = 60.0
+_MAX_CHARS = 64  # of a version
+#: Raise it when the messages between machines change, since the release number may stay the same.
+_PROTOCOL = 14
+
+
+@functools.cache
+def get_versions() -> dict[str, str]:
+    """Return the installed versions. That of torch may differ, as each gives the golden bytes."""
+    return {
+        "thinwire": f"{thinwire.__version__}+{_PROTOCOL}",
+        "torch": metadata.version("torch").partition("+")[0],
+    }
+
+
+def describe_self(environment: Environment) -> dict[str, Any]:
+    """Return the part of a coordinator's greeting that ``compare_greeting`` reads."""
+    versions = get_versions()
+    return {
+        "host": environment.host,
+        "time": environment.read_wall_clock(),
+        "code": identify_own(),
+        "releases": versions,
+        # Only protocols up to 7 read this. They show it as it is, so it tells them to update.
+        "versions": versions | {"thinwire": f"the newer {versions['thinwire']}"},
+    }
+
+
+class MismatchError(ConfigError):
+    """Raised for a difference between two machines, with a message that names both."""
+
+
+def compare_greeting(
+    greeting: Mapping[str, Any],
+    now: float,
+    format_mismatch: Callable[[str, str, str, Mapping[str, Any]], str],
+) -> Iterator[str]:
+    """Yield a note on each difference from the coordinator's machine.
+
+    Raises:
+        MismatchError: The two installations can't work together.
+    """
+    for name, ours in get_versions().items():
+        theirs = greeting.get("releases", greeting["versions"])[name]
+        if ours != theirs:
+            difference = format_mismatch(name, ours, theirs, greeting)
+            if name != "torch":
+                raise MismatchError(f"{difference}{format_older(greeting)}; install the same")
+            yield f"note: {difference}; that works if both give the same bytes"
+    warning = format_other_code(Installation.from_json(greeting["code"]), greeting["host"])
+    if warning:
+        yield warning
+    ahead = now - greeting["time"]
+    if abs(ahead) > _CLOCK_S:
+        yield (
+            f"note: this clock is {ahead / 60:+.0f} minutes from that of {greeting['host']}; the "
+            "run does not mind, but logs can't be compared"
+        )
+
+
+def format_other_version(ours: str, theirs: str, host: str) -> str:
+    """Return the line for a paired machine that has another version of thinwire."""
+    order = _parse_protocol(ours) - _parse_protocol(theirs)
+    difference = f"thinwire is {ours} here and {printable(theirs[:_MAX_CHARS])} on {host}"
+    return f"{difference}{_format_older(order, 'this machine', host)}; install the same"
+
+
+def _parse_protocol(version: str) -> int:
+    protocol = version.rpartition("+")[2][:_MAX_CHARS]
+    return int(protocol) if protocol.isdecimal() else 0
+
+
+def format_other_code(theirs: Installation | None, host: str) -> str:
+    """Return a warning if the machine ``host`` has other code than this one, or else ""."""
+    ours = identify_own()
+    if theirs is None or ours.digest == theirs.digest:
+        return ""
+    older = _format_older(_compare_dates(ours, theirs), "this machine", host)
+    return (
+        f"warning: thinwire's code differs: it is {ours} here, and {theirs} on {host}{older}; "
+        "the run may fail or train wrongly, so install the same commit on all machines"
+    )
+
+
+def format_older(greeting: Mapping[str, Any]) -> str:
+    """Return a clause that names the machine with the older thinwire, if that is known."""
+    theirs = greeting.get("releases", greeting["versions"])["thinwire"]
+    order = _PROTOCOL - _parse_protocol(theirs)
+    if not order:
+        order = _compare_dates(identify_own(), Installation.from_json(greeting["code"]))
+    return _format_older(order, greeting.get("name", "this machine"), greeting["host"])
+
+
+def _compare_dates(ours: Installation, theirs: Installation) -> int:
+    """Return by how many seconds our commit is newer, or 0 if either is not known."""
+    return ours.time - theirs.time if ours.commit and theirs.commit else 0
+
+
+def _format_older(order: int, here: str, there: str) -> str:
+    if not order:
+        return ""
+    return f"; {there if order > 0 else here} has the older one"

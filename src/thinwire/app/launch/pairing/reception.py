@@ -1,0 +1,241 @@
+"""The side of a command that pairs with staying machines, and tells them its key."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import functools
+import secrets
+import socket
+import time
+from collections.abc import Callable, Mapping, Sequence
+
+from thinwire.app.config.address import parse
+from thinwire.app.launch.agent import versions
+from thinwire.app.launch.pairing import exchange, pairs
+from thinwire.app.launch.pairing.exchange import Answer, Question
+from thinwire.app.launch.pairing.pairs import MAX_PAIRS, NO, UNASKED, Pair
+from thinwire.network.tls import dialling
+from thinwire.network.tls.door import Door
+from thinwire.network.tls.key import Key
+from thinwire.network.tls.sockets import Socket, spawn
+from thinwire.network.tls.tickets import Claim, Reply, Way
+from thinwire.utils import running
+from thinwire.utils.console.errors import ConfigError
+from thinwire.utils.console.screen import notify
+from thinwire.utils.console.words import shell_line
+
+_RELAY_S = 2.0  # between two attempts to take a pair's place at the relay
+_WATCH_S = 1.0  # between two looks for revoked pairs
+_OVERDUE_S = 10.0  # A staying machine asks every two seconds.
+
+
+@dataclasses.dataclass(frozen=True)
+class Invitation:
+    """A command, as staying machines get to know it.
+
+    Attributes:
+        key: The run's key.
+        title: A few words on the command, which those machines show.
+        meeting: The ``meeting`` of a new pair.
+        address: The address that the command shows for joining.
+        run_id: The id of the run whose data the machines get, or "".
+    """
+
+    key: Key
+    title: str
+    meeting: Mapping[str, str]
+    address: str = ""
+    run_id: str = ""
+
+    def is_dialled_by(self, pair: Pair) -> bool:
+        """Return whether a paired machine finds this command, as far as that is known."""
+        if "via" in self.meeting or "via" in pair.meeting:
+            return self.meeting.get("via") == pair.meeting.get("via")
+        # Only the ports are compared, since one machine has many addresses.
+        meetings = self.meeting, pair.meeting
+        ours, theirs = (each.get("listen", "").rpartition(":")[2] for each in meetings)
+        return ours == theirs
+
+    def format_move(self, pair: Pair) -> str:
+        """Return the advice that makes a paired machine dial this command's present address."""
+        address = "NEW-ADDRESS" if self.address == pair.address else self.address
+        return f"type there: {shell_line('thinwire', 'join', address, '--stay')}"
+
+
+def find_employer(pair: Pair) -> running.Command | None:
+    """Return the other command of this machine for which a paired machine works, if any."""
+    return next((x for x in running.list_commands() if pair.name in x.pairs), None)
+
+
+class Reception:
+    """Answers the staying machines that dial a command, and says why one does not come.
+
+    Args:
+        invitation: The command.
+        invited: The pairs whose machines are told its key.
+        on_hired: Is given the names of those that have come, whenever there is a further one.
+
+    Attributes:
+        invited: These pairs, and those that have been made since.
+        revoked: The badges of the revoked machines that know the key.
+    """
+
+    def __init__(
+        self,
+        invitation: Invitation,
+        invited: Sequence[Pair],
+        on_hired: Callable[[list[str]], object] = list,
+    ) -> None:
+        self.invited = [*invited]
+        self.revoked: set[str] = set()
+        self._invitation = invitation
+        self._key = invitation.key
+        self._on_hired = on_hired
+        self._hired: list[str] = []
+        self._lines: dict[str, str] = {}  # the last one on each pair that has been heard of
+        self._version = versions.get_versions()["thinwire"]
+        self._refusal = Answer(socket.gethostname(), version=self._version)
+        self._welcome = dataclasses.replace(
+            self._refusal, key=self._key.text, job=secrets.token_hex(8), title=invitation.title
+        )
+
+    def open(self, door: Door, is_waiting: Callable[[], bool] = lambda: True) -> None:
+        """Begin to answer the machines that come to this door, also through the relay.
+
+        ``is_waiting`` returns whether the command still lacks a machine.
+        """
+        self._accept: Callable[[Socket], object] = door.accept
+        door.serve_pair = self._serve_caller
+        for pair in self.invited:
+            spawn(self._listen_at_relay(pair))
+        spawn(self._watch_pairs(is_waiting))
+
+    async def _listen_at_relay(self, pair: Pair) -> None:
+        meeting = self._invitation.meeting
+        if "via" not in meeting:
+            return
+        point = parse(meeting["via"], may_be_here=True)
+        registration = (point.host, point.port), meeting["token"], pair.key
+        while True:  # An earlier command of this machine keeps the paired one until it ends.
+            with contextlib.suppress(OSError):
+                (await dialling.register(*registration, Way.TRIAL)).close()
+                break
+            await asyncio.sleep(_RELAY_S)
+        # The registration of the run itself reports the relay's errors.
+        await dialling.listen_via(*registration, self._accept, lambda error: None)
+
+    async def _watch_pairs(self, is_waiting: Callable[[], bool]) -> None:
+        """Notice revoked pairs, and explain the absence of others, until the command ends."""
+        overdue_at = time.monotonic() + _OVERDUE_S
+        while True:
+            await asyncio.sleep(_WATCH_S)
+            revoked = pairs.list_revoked(self._key) if self.invited else []
+            self.revoked.update(pairs.make_badge(pair_id, self._key) for pair_id in revoked)
+            for pair in self.invited if is_waiting() else ():
+                if pair.name not in self._hired and pairs.reload_pair(pair) is None:
+                    self._say(pair, f"the pair with {pair.name} is revoked, so it does not come")
+                elif pair.id not in self._lines and time.monotonic() > overdue_at:
+                    self._explain_absence(pair)
+
+    def _explain_absence(self, pair: Pair) -> None:
+        # The command has named both of these causes when it began.
+        if self._invitation.is_dialled_by(pair) and find_employer(pair) is None:
+            self._say(
+                pair,
+                f"{pair.name} does not ask for work. It dials {pair.address}; check that it is "
+                "awake, and that thinwire join --stay runs there. If this machine's address has "
+                f"changed, {self._invitation.format_move(pair)}",
+            )
+
+    def _say(self, pair: Pair, line: str) -> None:
+        """Show a line on a pair, unless it is empty or is still true."""
+        if line and line != self._lines.get(pair.id):
+            notify(line)
+        self._lines[pair.id] = line
+
+    async def _serve_caller(self, plain: Socket, claim: Claim) -> None:
+        # The files are read for each caller, so that a revoked pair is refused at once.
+        for pair in (None, *pairs.list_staying()):
+            key = self._key if pair is None else pair.key
+            if claim.is_proven(key.secret):
+                plain.send(Reply.YES)
+                reply = functools.partial(self._reply, pair)
+                await exchange.answer(Socket.taking(plain), key, reply)
+                return
+        plain.send(Reply.NO)
+
+    def _reply(self, pair: Pair | None, question: Question) -> Answer:
+        try:
+            if pair is None:
+                return dataclasses.replace(self._welcome, secret=self._pair(question).secret)
+            address = parse(question.address, may_be_here=True).typed
+            if address != pair.address:  # Later commands have to meet it there too.
+                pairs.update_pair(pair, address=address, meeting=self._invitation.meeting)
+            if pair.shown != self._invitation.address:
+                pairs.update_pair(pair, shown=self._invitation.address)
+            if pair.secret not in (other.secret for other in self.invited):
+                return self._refusal
+            self._let_in(pair)
+        except ConfigError as error:
+            return dataclasses.replace(self._refusal, refusal=str(error))
+        self._say(pair, self._find_obstacle(pair, question))
+        return self._welcome
+
+    def _let_in(self, pair: Pair) -> None:
+        """Note that a machine is told the key. Raises ConfigError."""
+        pairs.note_shared_key(pair, self._key)
+        if self._invitation.run_id:
+            pairs.note_shared_run(pair, self._invitation.run_id)
+        if pair.name not in self._hired:
+            self._hired.append(pair.name)
+            self._on_hired(self._hired)
+
+    def _find_obstacle(self, pair: Pair, question: Question) -> str:
+        """Return why a machine that asks does not join now, or ""."""
+        if not question.version:  # Its installation may have been updated since.
+            return (
+                f"note: thinwire join --stay on {pair.name} is of an older version; update "
+                "thinwire there, and restart that command"
+            )
+        if question.version != self._version:
+            difference = versions.format_other_version(self._version, question.version, pair.name)
+            return f"{difference}. Once {pair.name} has this version, it joins by itself"
+        if question.failed_job == self._welcome.job:
+            return f"{pair.name} can't join: {exchange.shorten(question.failure)}"
+        if question.busy:
+            return f"{pair.name} is busy with {exchange.shorten(question.busy)}, and comes after it"
+        return ""
+
+    def _pair(self, question: Question) -> Pair:
+        """Make and store a new pair with a caller that has the run's key. Raises ConfigError."""
+        if pairs.is_key_revoked(self._key):
+            raise ConfigError("a revoked machine knows this key; pair during the next command")
+        pair_id = pairs.make_pair_id(question.machine_id)
+        others = {pair.id: pair for pair in pairs.list_staying()}
+        earlier = others.pop(pair_id, None)
+        if len(others) >= MAX_PAIRS:
+            raise ConfigError(f"it has {MAX_PAIRS} pairs already")
+        pair = Pair(
+            pair_id,
+            pairs.choose_name(pairs.clean_name(question.name), others.values()),
+            stays=False,
+            secret=Key().text,
+            address=parse(question.address, may_be_here=True).typed,
+            time=time.time(),
+            meeting=self._invitation.meeting,
+            shown=self._invitation.address,
+            # A caller may only claim the id of an earlier pair, so it does not inherit a yes.
+            consent=NO if earlier and earlier.consent == NO else UNASKED,
+        )
+        pairs.save_pair(pair)
+        self._let_in(pair)
+        self._say(pair, "")
+        self.invited.append(pair)
+        spawn(self._listen_at_relay(pair))
+        notify(
+            f"{pair.name} is now paired, so later commands with --nodes need no key there; undo "
+            f"that with: {shell_line('thinwire', 'pairs', '--revoke', pair.name)}"
+        )
+        return pair

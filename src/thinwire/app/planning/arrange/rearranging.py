@@ -1,0 +1,221 @@
+"""Decides what a run keeps when its machines change, and asks for its next arrangement.
+
+Beside what the user has given, a run may have a ``home``. That is the arrangement with which it
+began, if its machines were not measured. It returns there when all of them are back. A home without
+processes has only the codecs of such a run, which has been left to measuring since.
+
+Nothing here imports torch.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from thinwire.app.config import by_name, spelling
+from thinwire.app.config.choices import Arrangement, Recipe
+from thinwire.app.config.config import BY_EPOCHS, BY_REPLICAS, Config, ConfigError
+from thinwire.app.config.field import PathKind, Role
+from thinwire.app.config.given import Given
+from thinwire.app.config.requests import ArrangeRequest, Rearrangement
+from thinwire.app.planning.resolve import budgets
+from thinwire.app.runs.run_info import RUN_FILE, RunInfo
+from thinwire.app.runs.stored_run import StoredRun
+from thinwire.utils.json_records import parse_record
+
+#: Given with ``--resume``, these are meant for the next arrangement, and may not suit the last.
+FOR_NEXT = Role.PLACEMENT | Role.MEMORY
+#: A run stores the contents of these files, or paths that are valid in any working folder.
+_PATHS = by_name.list_path_names(
+    PathKind.DATA, PathKind.WEIGHTED_DATA, PathKind.INPUT, PathKind.FIRST_INPUT
+)
+
+
+class Rearranging(enum.Enum):
+    """What ``--resume`` does with the arrangement of a run."""
+
+    NO = enum.auto()
+    LAID_OUT = enum.auto()  # The user has given another layout.
+    MEASURED = enum.auto()  # The user has given ``--arrange``, or another number of ``--nodes``.
+
+
+def make_home(config: Config) -> Arrangement:
+    """Return the whole arrangement of resolved settings."""
+    home = Arrangement.from_settings(by_name.to_values(config)).select(FOR_NEXT | Role.TRAFFIC)
+    return home.place_on({k: len(config.get_ranks(k)) for k in range(config.machines or 1)})
+
+
+def can_grow_to(home: Arrangement, machines: int) -> bool:
+    """Return whether a run may take so many machines by itself."""
+    return not home.processes or machines <= len(home.processes)
+
+
+def read_given(folder: Path, config: Config) -> tuple[Given, Arrangement]:
+    """Return what was given to the run in ``folder``, which has ``config``, and its home."""
+    info = RunInfo.read_if_any(folder)
+    given = info.given
+    home = info.home
+    if given is None:
+        given, home = guess_given(info, config)
+    try:
+        by_name.build(_check_types(Arrangement.from_settings(given)).settings)
+        is_shrunk = home and len(home.processes) > len(home.order) == (config.machines or 1)
+    except (TypeError, ValueError):  # The entries are damaged.
+        return Given(), make_home(config)
+    if home is None or (home.processes and not is_shrunk):
+        home = make_home(config)
+    return replace(given, typed=()), home
+
+
+def _check_types(arrangement: Arrangement) -> Arrangement:
+    return parse_record(Arrangement, vars(arrangement))
+
+
+def guess_given(info: RunInfo, config: Config) -> tuple[Given, Arrangement | None]:
+    """Guess what was given to a run of a release up to 3cc7fdf6, and read its home if it has one.
+
+    Those stored a mixture of given and chosen settings. All count as given, but default budgets.
+    """
+    given = Given(by_name.to_values(config))
+    home = None
+    with contextlib.suppress(AttributeError, LookupError, TypeError, ValueError):
+        stored = info.layout or {**info.arrange, "settings": info.arrange["values"]}
+        chosen = _check_types(Arrangement.from_settings(stored["settings"]))
+        chosen = chosen.select(FOR_NEXT | Role.TRAFFIC)
+        if stored.get("processes"):
+            home = chosen.place_on(dict(enumerate(stored["processes"])))
+            home = _check_types(replace(home, order=stored["homes"]))
+            given = Given(chosen.settings)
+        else:
+            home = Arrangement()
+            given = Given(chosen.settings, arrange="all" if stored.get("uses_all") else "auto")
+    asked = Arrangement.from_settings(given)
+    if _has_default_budgets(asked):
+        asked = asked.select(~Role.CODECS)
+    return replace(given, settings=asked.settings), home
+
+
+def _has_default_budgets(arrangement: Arrangement) -> bool:
+    return budgets.is_default_pair(str(arrangement.forward), str(arrangement.backward))
+
+
+def add_resume(
+    folder: Path, config: Config, typed: Given, is_laid_out: bool = False
+) -> tuple[Given, Arrangement]:
+    """Return what is given, and the home, after ``typed`` has resumed the run in ``folder``."""
+    given, home = read_given(folder, config)
+    if is_laid_out:
+        given = replace(given, arrange="none")
+        home = make_home(config)
+    elif typed.arrange != "none":
+        if home.processes:  # The user withdraws the layout.
+            given = given.drop(by_name.list_names(FOR_NEXT))
+            home = home.select(Role.TRAFFIC)
+        given = _set_arrange(given, typed.arrange)
+    if home.settings:
+        home = home.defer_to(by_name.select(typed, Role.TRAFFIC))
+    return given.add(typed), home
+
+
+def _set_arrange(given: Given, mode: str) -> Given:
+    # Only a run that takes all its machines keeps a given number of stages.
+    return replace(given if mode == "all" else given.drop(["parallel.pipeline"]), arrange=mode)
+
+
+def read_first_request(
+    folder: Path, typed: Given, arrange: str | None, machines: int
+) -> ArrangeRequest | None:
+    """Return the request to arrange the run in ``folder``, unless its training has begun.
+
+    ``typed`` and ``arrange`` are the settings and the option with which it is resumed.
+    """
+    info = RunInfo.read(folder)
+    if info.steps or info.arrange is None:
+        return None
+    try:
+        first = parse_record(ArrangeRequest, _convert_released_request(info.arrange))
+        written = {name: value for name, value in first.given.items() if value is not None}
+        settings = {**first.given, **spelling.convert_values(written, folder)}
+    except (AttributeError, LookupError, TypeError, ValueError):
+        raise ConfigError(f"{folder / RUN_FILE} is damaged") from None
+    given = replace(first.given, settings=settings).add(typed)
+    given = _set_arrange(given, arrange or given.arrange)
+    stored = spelling.read_toml(folder / spelling.CONFIG_FILE)
+    others = {**first.recipe.others, **{name: stored[name] for name in _PATHS if name in stored}}
+    export_to = StoredRun(folder).find_export({**given, **others, **first.recipe.settings})
+    others |= {"out": None, "export_to": export_to} | by_name.select(typed, ~Role.ARRANGEMENT)
+    # The default learning rate follows the rank and the optimizer, which may be typed now.
+    recipe = replace(first.recipe, others=others).defer_to(others).fill(given, lr=None)
+    return ArrangeRequest(given, recipe, Arrangement.for_machines(given, machines))
+
+
+def _convert_released_request(stored: dict[str, Any]) -> dict[str, Any]:
+    """Return a request in today's form. Releases up to 3cc7fdf6 stored all its settings as one."""
+    if "values" not in stored:
+        return stored
+    arrange = "all" if stored.get("uses_all") else "auto"
+    given = Given(arrange=arrange).add(stored["values"])
+    recipe = vars(Recipe.from_settings(given)) | {"reasons": stored["lines"]}
+    recipe |= {name: stored[name] for name in ("prefers_bf16", "fewer_targets") if name in stored}
+    if stored.get("open_batch"):
+        _, recipe["samples"], *_, sets_eval_steps = stored["open_batch"]
+        chosen = ["train.batch", "train.eval_steps"] if sets_eval_steps else ["train.batch"]
+        given = given.drop(chosen)
+    return {"given": vars(given), "recipe": recipe, "arrangement": {}}
+
+
+def find_obstacle(config: Config) -> str | None:
+    """Return why a run can't be arranged again, if it can't."""
+    if config.parallel.elastic:
+        return "its training is elastic"
+    if config.data.own:
+        return "each machine has its own data"
+    if config.plan.merge:
+        return "its model merges tokens before each link"
+    return None
+
+
+def make_request(
+    config: Config, given: Given, home: Arrangement, machines: int | None, typed: Mapping[str, Any]
+) -> ArrangeRequest:
+    """Return the request that arranges a run again, on so many ``machines`` or on this one alone.
+
+    The recipe stays that of ``config``. ``typed`` are the settings of the present ``--resume``.
+    """
+    recipe = Recipe.from_config(config)
+    # The numbers of replicas and stages are only wishes.
+    typed = by_name.select(typed, Role.SCHEDULE | Role.MEMORY)
+    if machines == len(home.processes):
+        whole = home.defer_to(typed).place_on(dict(enumerate(home.processes)))
+        return ArrangeRequest(given, recipe, whole, Rearrangement())
+    asked = Arrangement.from_settings(given)
+    fixed = _keep_traffic(config, asked, home)
+    if (machines or 1) == 1:
+        fixed = fixed.select(~Role.LOCAL_STEPS)
+    wishes = Rearrangement()
+    if not home.processes:
+        fixed = fixed.defer_to(asked.select(Role.MEMORY).settings)
+        wishes = Rearrangement(replicas=asked.data, stages=asked.pipeline)
+    elif home.data and home.data > 1:
+        wishes = Rearrangement(replicas=home.data, stages=sum(home.processes) // home.data)
+    elif sum(home.processes) > 1:  # A single process is neither a pipeline nor replicas.
+        wishes = Rearrangement(replicas=1)
+    fixed = replace(fixed.defer_to(typed), machines=machines)
+    return ArrangeRequest(given, recipe, fixed, wishes)
+
+
+def _keep_traffic(config: Config, asked: Arrangement, home: Arrangement) -> Arrangement:
+    """Return the codecs and the local steps that a run keeps on other machines."""
+    kept = (home if home.settings else asked).select(Role.TRAFFIC)
+    if kept.gradients == BY_REPLICAS:  # It would replace the search's choice.
+        kept = replace(kept, gradients=None)
+    names_codec = {asked.forward, asked.backward} - {None, BY_EPOCHS}
+    if _has_default_budgets(kept) and not names_codec:  # They suit one number of links only.
+        return kept.select(~Role.CODECS)
+    if kept.forward or kept.backward:  # The search chooses both or neither.
+        return kept.fill(kept.settings, forward=config.plan.forward, backward=config.plan.backward)
+    return kept

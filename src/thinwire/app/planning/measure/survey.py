@@ -1,0 +1,230 @@
+"""Measures the machines of a run, with one process on each: devices, memory, links and codecs."""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import math
+import socket
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+
+import thinwire as tw
+from thinwire import ranks
+from thinwire.app.config.config import KINDS, PRETRAINED, Config
+from thinwire.app.config.quantities import get_latency, get_rate
+from thinwire.app.planning.arrange.candidates import Constraints
+from thinwire.app.planning.arrange.fitting import SizedRun
+from thinwire.app.planning.arrange.sites import Site, Sites
+from thinwire.app.planning.estimate.work import BlockTiming, CodingTimes, ModelWorkload, PlanCosts
+from thinwire.app.planning.measure.like_devices import DeviceTiming, settle_timings
+from thinwire.app.planning.measure.link import (
+    SETTLING_S,
+    is_measurement_list,
+    measure_sustained_link,
+)
+from thinwire.app.planning.measure.timing import time_blocks
+from thinwire.app.planning.simulation.costs import Network, Route
+from thinwire.app.planning.waiting import wait_for_all_ranks
+from thinwire.network.tls.group import make_transport
+from thinwire.utils import devices
+from thinwire.utils.cgroups import count_usable_cores
+from thinwire.utils.console.bar import expected, tracked
+from thinwire.utils.console.words import printable
+from thinwire.utils.errors import LinkError
+from thinwire.utils.json_records import parse_record
+from thinwire.utils.products import find_fastest_dtype
+from thinwire.utils.ram import available_memory
+
+#: The share of the free memory that a run may plan with; estimates err, and memory fragments.
+USABLE_SHARE = 0.92
+_ALL_PAIRS = 6  # up to this many machines, all pairs are measured, and not only those of the first
+#: A pass takes as long as so many tokens do, which keeps a device 90 % busy with 512 tokens.
+_FIXED_TOKENS = 50
+_LOCAL_BANDWIDTH = 4e9  # bit/s between two processes of a machine
+
+
+def local_devices(config: Config) -> list[torch.device]:
+    """Return the devices that this machine offers: the one that is named, or all of its kind."""
+    return devices.choose_all(config.device)
+
+
+def usable_memory(device: torch.device) -> float:
+    """Return the bytes of a device with which a run may plan."""
+    memory = devices.memory(devices.activate(device))
+    return USABLE_SHARE * (memory.free if memory else available_memory() or 2**62)
+
+
+def unfused_attention_dtypes(config: Config, device: torch.device) -> tuple[str, ...]:
+    """Return the dtypes in which a device has no fused attention kernel for the run's model."""
+    if device.type == "cpu" or KINDS[config.model.kind] not in PRETRAINED:
+        return ()
+    # These modules take long to import, and other kinds of models do without them.
+    from thinwire.app.tasks.pretrained import meta_model
+    from thinwire.app.tasks.pretrained.estimates import footprint
+
+    hf_config = meta_model.load_hf_config(config)
+    return footprint.math_attention_dtypes(hf_config, config, devices.activate(device))
+
+
+def _describe_device(config: Config, device: torch.device) -> dict[str, Any]:
+    """Return the fields of a ``Site`` that the other machines are sent."""
+    return {
+        # This comes first, since kernels take memory.
+        "math_attention": unfused_attention_dtypes(config, device),
+        "fastest": find_fastest_dtype(device),
+        "memory": usable_memory(device),
+        "device": str(device),
+        "has_bf16": devices.has_bf16(device),
+        "has_fixed_segments": devices.has_fixed_segments(device),
+    }
+
+
+def gather_devices(config: Config) -> tuple[Sites, float]:
+    """Return all devices without links and times, and the least free RAM (collective)."""
+    local = [_describe_device(config, device) for device in local_devices(config)]
+    replies = ranks.gather_json([socket.gethostname(), available_memory() or 2**62, local])
+    hosts = [printable(str(host))[:64] for host, _, _ in replies]
+    sites = []
+    for rank, (host, (_, _, offered)) in enumerate(zip(hosts, replies, strict=True)):
+        if hosts.count(host) > 1:
+            host += f" {hosts[: rank + 1].count(host)}"
+        for index, facts in enumerate(offered):
+            name = f"{host} {facts['device']}" if len(offered) > 1 else host
+            sites.append(parse_record(Site, facts | {"name": name, "index": index}))
+    return Sites(sites, [[0.0] * len(sites)] * len(sites)), min(ram for _, ram, _ in replies)
+
+
+def time_devices(sites: Sites, fit: SizedRun, rank: int) -> Sites:
+    """Time the model on all devices; the machines compute at once, as in training (collective).
+
+    A single device is not timed, since there is nothing to share or to choose by its speed.
+    """
+    if len(sites.sites) == 1:
+        return dataclasses.replace(sites, sites=[_set_nominal_times(sites.sites[0], fit)])
+
+    def time_all() -> list[DeviceTiming]:
+        ranks.barrier()
+        local = []
+        with wait_for_all_ranks(fit.config.pipeline.first_deadline):  # Kernels may be compiled.
+            for device, k in zip(local_devices(fit.config), sites.machines[rank], strict=True):
+                free = sites.sites[k].memory
+                times = time_blocks(fit.config, fit.model, fit.work, devices.activate(device), free)
+                local.append([_describe_product(device), times])
+        gathered = itertools.chain(*ranks.gather_json(local))
+        return [DeviceTiming(str(name), [*map(_parse_timing, times)]) for name, times in gathered]
+
+    return dataclasses.replace(sites, sites=settle_timings(sites.sites, time_all))
+
+
+def _describe_product(device: torch.device) -> str:
+    """Return a name that devices share if they should be equally fast when they are idle."""
+    cores = count_usable_cores()
+    if device.type != "cpu":
+        cores = min(cores, 1)  # One core feeds an accelerator.
+    return f"{device.type} {devices.product_name(device)} with {cores:g} cores"
+
+
+def _set_nominal_times(site: Site, fit: SizedRun) -> Site:
+    """Return a device with nominal times, under which memory alone limits the usual micro-batch."""
+    sample = 1e-6 * (fit.work.extent.usual or 2 * _FIXED_TOKENS)
+    fixed = 1e-6 * _FIXED_TOKENS
+    timing = BlockTiming((fixed, 2 * fixed), (sample, 2 * sample))
+    return dataclasses.replace(site, times=[timing] * len(fit.work.blocks))
+
+
+def _parse_timing(values: Sequence[Any]) -> BlockTiming:
+    (a, b), (c, d), update = values
+    return BlockTiming((float(a), float(b)), (float(c), float(d)), float(update))
+
+
+def measure_links(sites: Sites, config: Config, rank: int) -> Sites:
+    """Measure the links between the machines, one after the other (collective)."""
+    machines = sites.machines
+    measured = []
+    pairs = [*itertools.combinations(range(len(machines)), 2)]
+    if len(machines) > _ALL_PAIRS:
+        pairs = pairs[: len(machines) - 1]
+    transport: tw.Transport = make_transport()
+    if (rate := get_rate(config.link)) is not None:
+        transport = tw.EmulatedTransport(transport, rate, get_latency(config.link))
+    with expected("measuring the links", len(pairs) * 2 * SETTLING_S):
+        for first, second in pairs:
+            ranks.barrier()
+            if rank in (first, second):
+                route = measure_sustained_link(transport, first + second - rank)
+                if rank == first:
+                    measured.append([first, second, route])
+    transport.close()
+    replies = ranks.gather_json(measured)
+    links = [(a, b, Route(*route)) for reply in replies for a, b, route in reply]
+    return connect_devices(sites, Network.from_links(len(machines), links))
+
+
+def connect_devices(sites: Sites, network: Network) -> Sites:
+    """Return the devices with their links, from the ``network`` between their machines."""
+    owners = [number for number, machine in enumerate(sites.machines) for _ in machine]
+    rates = {
+        (a, b): _LOCAL_BANDWIDTH
+        if i == j
+        else network.rates.get((i, j), min(network.hosts[i].up, network.hosts[j].down))
+        for (a, i), (b, j) in itertools.permutations(enumerate(owners), 2)
+    }
+    updated = [
+        dataclasses.replace(
+            site,
+            up=max((rate for (a, _), rate in rates.items() if a == k), default=math.inf),
+            down=max((rate for (_, b), rate in rates.items() if b == k), default=math.inf),
+        )
+        for k, site in enumerate(sites.sites)
+    ]
+    return Sites(updated, [[network.get_latency(i, j) for j in owners] for i in owners], rates)
+
+
+def measure_codecs(
+    work: ModelWorkload,
+    sites: Sites,
+    plans: Sequence[tuple[str, str]],
+    fixed: Constraints,
+    group: Any,
+) -> PlanCosts:
+    """Time the first rank's ``plans`` on every machine, since one may lack kernels (collective).
+
+    ``group`` is a process group of this rank alone.
+
+    Raises:
+        LinkError: A rank is gone, or has sent invalid plans or times.
+    """
+    costs = PlanCosts(work, group)
+    if len(sites.machines) == 1:  # The search times the plans that it needs, if any.
+        return costs
+    # Only a pipeline uses the plans, and it needs two devices in each replica.
+    least_replicas = fixed.replicas or (2 if fixed.every else 1)
+    may_cut = len(work.blocks) > 1 and len(sites.sites) >= 2 * least_replicas
+    managed = [plan for plan in plans if may_cut and plan[0] != "off"]
+    coded = [*dict.fromkeys(timed for plan in managed for timed in costs.list_plans_to_time(plan))]
+    coded = _parse_plans(ranks.gather_json(coded)[0])
+    for plan in tracked("timing the codecs", coded, len(coded)):
+        replies = ranks.gather_json([float(seconds) for seconds in costs.local_coding_times(plan)])
+        for rank, times in enumerate(replies):
+            if not is_measurement_list(times, len(CodingTimes._fields)):
+                raise LinkError(f"rank {rank} has sent invalid times of its codecs: {times!r:.80}")
+        costs.site_times[plan] = [
+            CodingTimes(*times)
+            for times, machine in zip(replies, sites.machines, strict=True)
+            for _ in machine
+        ]
+    return costs
+
+
+def _parse_plans(value: Any) -> list[tuple[str, str]]:
+    """Return the pairs of spec strings in a received value; ``Plan`` checks the strings later."""
+
+    def is_pair(plan: Any) -> bool:
+        return isinstance(plan, list) and [type(spec) for spec in plan] == [str, str]
+
+    if not isinstance(value, list) or not all(map(is_pair, value)):
+        raise LinkError(f"rank 0 has sent invalid plans: {value!r:.80}")
+    return [(forward, backward) for forward, backward in value]

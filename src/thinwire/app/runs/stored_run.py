@@ -1,0 +1,192 @@
+"""Answers the questions that commands have about a run folder. It needs no torch."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from thinwire.app.config import by_name, spelling
+from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.runs.run_info import RunInfo
+from thinwire.app.runs.stored_settings import KEPT, complete_old_settings, is_early_export
+from thinwire.utils.console.words import shell_line
+from thinwire.utils.disk import write_json
+
+#: The run folder of a machine that has joined has this file.
+CLAIM = ".joined"
+#: That of the machine that has started a run for others has this one.
+KEY_FILE = "key"
+
+
+@dataclasses.dataclass(frozen=True)
+class StoredRun:
+    """A run as its folder on this machine has it, which docs/reference/run-folder.md describes.
+
+    Each answer is read anew, since the run may be in progress. The folder need not exist.
+    ``result.py`` finds the weights in it, and ``RunFolder`` is the view of a rank that trains.
+    """
+
+    folder: Path
+
+    # How far the run has come
+
+    @property
+    def info(self) -> RunInfo:
+        """The intact entries of ``run.json``. ``RunInfo.read`` refuses a damaged file instead."""
+        return RunInfo.read_if_any(self.folder)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all steps are done, and this machine has the summary."""
+        return self.summary_path.exists()
+
+    @property
+    def has_joined(self) -> bool:
+        """Whether another machine has started the run."""
+        return (self.folder / CLAIM).exists()
+
+    @property
+    def has_invited(self) -> bool:
+        """Whether this machine has started the run for others to join."""
+        return (self.folder / KEY_FILE).exists()
+
+    @property
+    def is_result_elsewhere(self) -> bool:
+        """Whether this machine has joined the run, and lacks its result."""
+        return self.has_joined and not self.is_complete
+
+    @property
+    def is_unfinished(self) -> bool:
+        """Whether ``--resume`` has steps or an export to do here."""
+        if not self.info.run or self.has_joined:  # Only the starting machine resumes.
+            return False
+        try:
+            values = self.read_values()
+        except ConfigError:
+            return False
+        # A run removes export_to from its settings once the export is done.
+        return bool(values.get("export_to")) or not self.is_complete
+
+    @property
+    def command(self) -> str:
+        """The name of the command with which the run was last started."""
+        noted = self.info.command
+        if noted in ("finetune", "start", "train"):
+            return noted
+        return "start" if self.has_invited else "train"  # Earlier releases did not note it.
+
+    @property
+    def resume_command(self) -> str:
+        """The command line that resumes the run as it was last started."""
+        return shell_line("thinwire", self.command, "--resume", str(self.folder))
+
+    # Its summary
+
+    @property
+    def summary_path(self) -> Path:
+        """The place of ``summary.json``, which only a complete run has."""
+        return self.folder / "summary.json"
+
+    def read_summary(self) -> Any:
+        """Return the content of ``summary.json``. Raises OSError or ValueError."""
+        return json.loads(self.summary_path.read_bytes())
+
+    def write_summary(self, summary: Mapping[str, Any]) -> None:
+        """Write ``summary.json``, which marks the run as complete. Raises OSError."""
+        write_json(self.summary_path, summary)
+
+    def delete_summary(self) -> None:
+        """Mark the run as incomplete, so that its last steps are repeated."""
+        self.summary_path.unlink(missing_ok=True)
+
+    # Its settings
+
+    def read_config(self) -> Config:
+        """Return the settings with which the run was last trained. Raises ConfigError."""
+        return by_name.build(self._read_settings_file(""))
+
+    def read_values(self, option: str = "") -> dict[str, Any]:
+        """Return the settings with which the run is used now, by name. Raises ConfigError.
+
+        Errors begin with the ``option`` that has named the folder.
+        """
+        values = self._read_settings_file(option)
+        if values.get("compare"):
+            what = "resume" if option else "evaluate"
+            raise ConfigError(
+                f"{option}{self.folder} holds compared runs; {what} one of them, as "
+                f"{self.folder / 'compressed'}"
+            )
+        if self._replaces_base(values):
+            values["model.path"] = str(self.folder / KEPT)
+        # Earlier releases have recorded the commit only in run.json.
+        commit = self.base_identity.get("commit")
+        if isinstance(commit, str):
+            values["model.commit"] = commit
+        return values
+
+    def _read_settings_file(self, option: str) -> dict[str, Any]:
+        path = self.folder / spelling.CONFIG_FILE
+        if not path.is_file():
+            raise ConfigError(
+                f"{option}{self.folder} is not a run folder: it has no {path.name}; name the "
+                "--out folder of a run"
+            )
+        return complete_old_settings(spelling.read_toml(path))
+
+    def _replaces_base(self, values: Mapping[str, Any]) -> bool:
+        """Return whether the base model is gone, and the run has all that it needs of it."""
+        source = values.get("model.path")
+        if source is None or values.get("lora.rank") is not None:
+            return False
+        # A machine that has joined may have received only its stages.
+        is_whole = Path(source).exists() and not Path(source, "thinwire-partial.json").exists()
+        return not is_whole and (self.folder / KEPT / "config.json").is_file()
+
+    # Its model
+
+    @property
+    def base_identity(self) -> Mapping[str, Any]:
+        """The recorded base. A machine that has only its stages knows it from its backup."""
+        return self.info.base or RunInfo.read_if_any(self.folder / spelling.BACKUP).base
+
+    def find_model_files(self, config: Config) -> str:
+        """Return where the configuration and the tokenizer of the run's model are."""
+        kept = self.folder / KEPT
+        return str(kept) if kept.is_dir() else config.model.source
+
+    def find_shard_root(self, config: Config) -> Path:
+        """Return the folder into which this machine's ranks write their checkpoints."""
+        return Path(config.checkpoint.dir or self.folder)
+
+    def has_learned_answers(self, config: Config) -> bool:
+        """Return whether the run was trained on the answers in chats."""
+        return config.data.loss == "assistant" or self.info.chats
+
+    def read_classes(self) -> tuple[str, ...]:
+        """Return the classes of the run's pretrained classifier, if its folder has them."""
+        kept = self.folder / KEPT / "config.json"
+        if not kept.is_file():
+            return ()
+        try:
+            names = json.loads(kept.read_text(encoding="utf-8"))["id2label"]
+            return tuple(str(names[str(place)]) for place in range(len(names)))
+        except (OSError, ValueError, KeyError, TypeError):
+            raise ConfigError(f"{kept} does not list the classes of the run") from None
+
+    def find_export(self, values: Mapping[str, Any]) -> str | None:
+        """Return where a resumed run exports to, also if it has done so before or has moved."""
+        noted = self.info.export_to
+        if noted != "":
+            return None if noted is None else str(self.folder / noted)
+        # The run has not begun, or it is one of an earlier release. ``finetune`` names it so.
+        own = self.folder / ("adapter" if values.get("lora.rank") else "export")
+        if values.get("export_to") is None:
+            return str(own) if is_early_export(own) else None
+        stored = Path(values["export_to"])
+        # The folder above was the run's, but the run has moved or is resumed from another place.
+        has_moved = stored.name == own.name and not stored.parent.exists()
+        return str(own if has_moved else stored)

@@ -1,0 +1,65 @@
+"""Interprets the settings that runs have stored, also those of earlier releases."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+from thinwire.app.config import spelling
+from thinwire.app.config.config import Config, ConfigError
+
+KEPT = "model"  # in the folder of a pretrained model's run: its configuration and tokenizer
+IMAGES = ".images.json"  # A run keeps no copy of its images, but can name one that has changed.
+
+
+def complete_old_settings(values: dict[str, Any]) -> dict[str, Any]:
+    """Complete the settings of a stored run with those that its release did not have."""
+    if values.get("model.kind") == "causal-lm":
+        # Sharing changes the rows that links have cached, and a bound changes their bits.
+        values = {"pipeline.share_prefix": False, "plan.max_kl": None} | values
+        values = {"data.estimate_lengths": True} | values
+    if "data.rules" in values:
+        return values
+    # The first release had no data rules, and it summed tied gradients without compression.
+    return {"data.rules": 1, "plan.tied": "raw"} | values
+
+
+def is_early_export(out: Path) -> bool:
+    """Return whether a folder was exported by a release that did not record the run there."""
+    try:
+        card = (out / "README.md").read_bytes()
+    except OSError:
+        return False
+    return b", trained with thinwire" in card and b"thinwire_run" not in card
+
+
+def is_kept(source: str) -> bool:
+    """Return whether ``source`` is the copy of a model's files in a run folder, without weights."""
+    folder = Path(source)
+    return folder.name == KEPT and (folder.parent / spelling.CONFIG_FILE).is_file()
+
+
+def count_machines(config: Config) -> int:
+    """Return the number of machines over which a stored run has spread one copy of its model."""
+    if not config.machines:
+        return 1
+    return config.get_machine(config.ranks * config.parallel.tensor - 1) + 1
+
+
+def check_plugins(where: str, files: Iterable[str]) -> None:
+    """Refuse a run whose plugins have moved."""
+    for file in files:
+        if not Path(file).is_file():
+            raise ConfigError(
+                f"{where}: its plugin {file} is not there; name where it is with --plugin"
+            )
+
+
+def identify_loss(settings: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the name of a run's loss, "" for the ordinary one, and the settings that define it."""
+    if settings.get("train.dpo") != "true":
+        return ("",)
+    # This loss is relative to the model that the run began with.
+    names = ("model.path", "lora.adapter", "train.beta", "train.loss_type")
+    return "DPO", *(settings.get(name, "") for name in names)

@@ -1,0 +1,116 @@
+"""Identifies the base of a run, and records which run, step and base an export comes from.
+
+An adapter fits only the weights that it was trained on. A model on the hub is identified by its
+commit, and a folder by a digest of its tensors, which does not depend on the files that hold them.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+import xxhash
+from torch import Tensor
+
+from thinwire.app.config.config import ConfigError
+from thinwire.app.runs.run_exports import RECORDED, read_card_metadata
+from thinwire.models.files import Files, read
+from thinwire.utils.console.bar import Bar
+from thinwire.utils.console.errors import blame
+from thinwire.utils.console.words import printable
+from thinwire.utils.digest_cache import CachedDigest
+
+_BLOCK = 1 << 24  # bytes that are hashed between two advances of the bar
+
+
+def identify_model(source: str, previous: Mapping[str, Any] | None = None) -> dict[str, Any]:
+    """Return the ``commit`` or the ``digest`` of a model, as JSON values.
+
+    Args:
+        source: The model's folder or id.
+        previous: An earlier result. Its digest is taken if the files have not been touched since.
+
+    Raises:
+        ConfigError: The model can't be read.
+    """
+    files = Files(source)
+    with blame("--model.path", OSError, ValueError):
+        folder = files.need("config.json").parent.resolve()
+        if re.search(r"/models--[^/]+/snapshots/[^/]+$", folder.as_posix()):
+            return {"commit": folder.name}
+        weights = files.weights()
+        paths = [files.need(name) for name in sorted({*weights.values()})]
+        # The index decides which tensors of the files count.
+        cached = CachedDigest(f"tensors {sorted(weights.items())}", paths)
+        if previous and previous.get("stamp") == cached.stamp:
+            return dict(previous)
+        digest = cached.get()
+        if digest is None:
+            digest = _hash_weights(files, weights, cached.size)
+            cached.put(digest)
+    return {"digest": digest, "stamp": cached.stamp if cached.is_settled else None}
+
+
+def _hash_weights(files: Files, weights: Mapping[str, str], size: int) -> str:
+    digest = xxhash.xxh3_128()
+    with Bar("checking the base model", size) as bar:
+        hasher = functools.partial(_hash_tensor, bar)
+        for name in sorted(weights):
+            digest.update(name.encode() + read(files, {name: name}, weights, hasher)[name])
+    return digest.hexdigest()
+
+
+def _hash_tensor(bar: Bar, name: str, tensor: Tensor) -> bytes:
+    digest = xxhash.xxh3_128()
+    for block in tensor.flatten().view(torch.uint8).split(_BLOCK):
+        digest.update(block.numpy().data)
+        bar.advance(len(block))
+    return digest.digest()
+
+
+def check_base(source: str, recorded: Mapping[str, Any], subject: str) -> None:
+    """Raise ConfigError unless ``source`` has the ``recorded`` identity, if there is one.
+
+    ``subject`` names the run or the adapter in the message.
+    """
+    kind = next((kind for kind in ("commit", "digest") if kind in recorded), None)
+    if kind is None:  # Earlier releases have recorded none.
+        return
+    current = identify_model(source, recorded)
+    if kind not in current:
+        print(
+            f"note: {subject} knows its base by a {kind}, with which {source} can't be compared",
+            file=sys.stderr,
+        )
+    elif current[kind] != recorded[kind]:
+        advice = "name the earlier weights with --model.path"
+        if kind == "commit":
+            name = "OWNER/NAME" if Path(source).exists() else Files(source).source
+            advice += printable(f" {name}@{recorded[kind]}")
+        raise ConfigError(
+            f"the base model has changed: {source} does not have the weights that {subject} was "
+            f"trained on; {advice}"
+        )
+
+
+def check_adapter(adapter: str, source: str) -> None:
+    """Raise ConfigError if an exported adapter has recorded another base than ``source``."""
+    record = read_card_metadata(adapter)
+    base = {name.removeprefix("base_"): record[name] for name in record if "base_" in name}
+    check_base(source, base, f"the adapter {adapter}")
+
+
+def make_card_metadata(
+    run: str, step: int, base: Mapping[str, Any], merged_into: str | None = None
+) -> dict[str, Any]:
+    """Return the entries that the model card of an export records.
+
+    ``merged_into`` is the type of a quantized base, if the export has that instead of the original.
+    """
+    values = run, step, base.get("commit"), base.get("digest"), merged_into
+    return {f"thinwire_{name}": value for name, value in zip(RECORDED, values, strict=True)}

@@ -1,0 +1,569 @@
+"""A pretrained model of the transformers library as the ``Model`` of a run."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import functools
+import inspect
+import itertools
+import sys
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from thinwire.app.config.config import (
+    CAUSAL,
+    KINDS,
+    MICROBATCH_TOKENS,
+    QUANTIZED,
+    Config,
+    ConfigError,
+    LoraConfig,
+)
+from thinwire.app.data.rules import switches
+from thinwire.app.runs.stored_settings import is_kept
+from thinwire.app.tasks import cuts
+from thinwire.app.tasks.base import (
+    SHARED_MODELS,
+    ActivationBytes,
+    MicrobatchSpec,
+    Model,
+    TiedParameter,
+    filter_cross_rank_ties,
+    is_averaging_weights,
+    list_stages,
+)
+from thinwire.app.tasks.pretrained.adapters import add_adapters
+from thinwire.app.tasks.pretrained.estimates import footprint
+from thinwire.app.tasks.pretrained.estimates.weight_sizes import WeightSizes
+from thinwire.app.tasks.pretrained.flattening import choose_flattening, describe_obstacle
+from thinwire.app.tasks.pretrained.meta_model import (
+    build_meta_model,
+    drop_towers,
+    untie_head,
+    wrap_model_errors,
+)
+from thinwire.app.tasks.pretrained.tokens import Tokenizer
+from thinwire.models import find_adapter, split, token_rows
+from thinwire.models.counting.blocks import BlockCounter, Correction
+from thinwire.models.cutting import Balance, get_base
+from thinwire.models.files import Files
+from thinwire.models.flattening.trial import Flattening
+from thinwire.models.holding import Holding, read_received
+from thinwire.models.loading import allocate, improvise, load_config, materialise
+from thinwire.models.narrow import is_stored_in_bf16
+from thinwire.models.shells import edit_copy, keep_only
+from thinwire.models.stored_weights import StoredWeights
+from thinwire.models.tables import (
+    find_offloadable,
+    input_embedding_names,
+    keep_in_ram,
+    only_looks_up,
+    table_weights,
+)
+from thinwire.models.tracing.watched import Watched
+from thinwire.utils import devices
+from thinwire.utils.console.errors import blame
+from thinwire.utils.console.words import Detail, counted
+from thinwire.utils.units import bytes_text
+
+
+def quantization_args(config: Config) -> tuple[str | None, bool, bool]:
+    """Return a run's ``form``, ``with_experts`` and ``narrows`` for ``materialise``."""
+    form = config.model.dtype if config.model.dtype in QUANTIZED else None
+    return form, switches(config.data.rules).quantizes_experts, config.has_bf16_vocab
+
+
+def _has_checkpointing(config: Config) -> bool:
+    return bool(config.train.recompute or config.train.offload or config.train.recompute_above)
+
+
+def _checkpoint_activations(model: Any, config: Config) -> None:
+    """Keep only the inputs of blocks for the backward pass, in RAM if the run asks for that."""
+    enable = getattr(model, "activation_checkpointing_enable", model.gradient_checkpointing_enable)
+    if not config.train.offload or devices.kind_of(config.device) in ("cpu", "mps"):
+        enable()  # these compute in RAM
+    elif "offload" in inspect.signature(enable).parameters:
+        enable(offload=True)
+    else:
+        raise ConfigError("--train.offload needs a newer transformers; pip install -U transformers")
+
+
+def _prepare_lora(model: Any, config: Config, adds_new_layers: bool) -> Any:
+    """Return the result of ``add_adapters``, with leaner layers and the rows of ``lora.tokens``."""
+    peft_model, lora = add_adapters(model, config, adds_new_layers), config.lora
+    if lora.rank is not None and switches(config.data.rules).mixes_lora_precision:
+        from thinwire.models.lora import cast_small_matrices, keep_masters  # which needs PEFT
+
+        cast_small_matrices(model, switches(config.data.rules).rounds_lora_once)
+        keep_masters(model)
+    with blame(f"--lora.tokens {lora.tokens}", ValueError):
+        if lora.tokens is not None:
+            token_rows.add(model, lora.token_ids, with_embedding=not config.train.frozen)
+    return peft_model
+
+
+def _splits_per_layer_embeddings(config: Config) -> bool:
+    """Return whether the stages of a run hold the per-layer embeddings of their own blocks."""
+    # Without adapters, a checkpoint has the whole table under one name.
+    is_possible = config.lora.rank is not None and config.num_stages > 1
+    # Stages repeat the layers beside the table, whose adapters would diverge in local steps.
+    is_possible = is_possible and not is_averaging_weights(config)
+    return is_possible and switches(config.data.rules).splits_per_layer_embeddings
+
+
+def _add_neftune_noise(alpha: float, embedding: nn.Module, tokens: Any, x: Tensor) -> Tensor:
+    """Add NEFTune's uniform noise (arXiv 2310.05914), whose norm does not depend on the shape."""
+    bound = alpha / x[0].numel() ** 0.5
+    return x + torch.empty_like(x).uniform_(-bound, bound) if embedding.training else x
+
+
+class Pretrained(Model):
+    """The pretrained model of a run, split into stages.
+
+    The weights take no memory before ``build_stages`` is called. ``source`` is the location of the
+    model's configuration, if that is not with its weights.
+    """
+
+    def __init__(
+        self, config: Config, context: int, classes: Sequence[str], source: str | None = None
+    ) -> None:
+        self.config, self.context, self.classes = config, context, classes
+        shared = SHARED_MODELS.get({})
+        # Activation checkpointing changes a plan only by giving gradients to frozen first blocks.
+        may_freeze = bool(config.train.frozen) or config.lora.targets != "all-linear"
+        key = config.model, config.lora, may_freeze and _has_checkpointing(config)
+        if key not in shared:
+            shared[key] = self._build_module(source)
+        self.module, self.towers = shared[key]
+        #: The model of transformers, which PEFT's ``module`` wraps.
+        self.base: Any = get_base(self.module)
+        adapter = find_adapter(self.base)
+        self.freeze_adapted(self.base)
+        if isinstance(adapter, Watched) and _splits_per_layer_embeddings(config):
+            adapter = adapter.split_per_layer_embeddings(self.base)
+        trained = edit_copy(self.base, dict.fromkeys(self.towers)) if self.towers else self.base
+        with blame("--pipeline.stages", ValueError):
+            balance = self._blocks_per_stage(config)
+            self.stages = split(trained, config.num_stages, balance, adapter=adapter)
+        self._embedding_names = input_embedding_names(self.base)
+        self._add_router_loss()
+        # A model whose stages hand over anything else than values for each position is left alone.
+        layouts = [x for stage in self.stages for side in stage.layouts or () for x in side or ()]
+        is_causal = KINDS[config.model.kind] == CAUSAL
+        self.is_by_position = is_causal and all(layout.input == 0 for layout in layouts)
+        self._flattening = Flattening()
+        # A model with another source is exported or generates, and neither flattens texts.
+        if self.is_by_position and source is None:
+            is_traced = isinstance(adapter, Watched)
+            self._flattening = choose_flattening(self.stages[0], config, context, is_traced)
+        for stage in self.stages:
+            stage.flattening = self._flattening
+        self.can_pack = self.is_by_position and all(stage.packs for stage in self.stages)
+        self._shorter: dict[int, Pretrained] = {}
+        # A cache of the class would keep the weights of a discarded model on their device.
+        self._cached_trace = functools.lru_cache(maxsize=16)(type(self).trace_stages)
+        noises = config.model.dropout, config.lora.dropout, config.train.neftune_noise_alpha
+        self.is_stochastic = any(noises)
+        # Each copy of a prefix would draw its own noise.
+        is_exact = self._flattening.shares_prefixes and not self.is_stochastic
+        self.shares_prefixes = config.may_share_prefixes and is_exact
+        self._check_ties()
+        self._sizes = {
+            name: (t.numel(), t.requires_grad)
+            for stage in self.stages
+            for name, t in stage.named_tensors().items()
+            if isinstance(t, nn.Parameter)
+        }
+
+    def _build_module(self, source: str | None) -> tuple[Any, list[str]]:
+        """Return the whole model with its adapters, and its towers, which no stage has."""
+        config = self.config
+        model = build_meta_model(config, self.classes, source, self.example_input())
+        untie_head(model, config)
+        _, towers = drop_towers(model)
+        for name in towers:
+            model.get_submodule(name).requires_grad_(False)
+        self._freeze_blocks(model)
+        if _has_checkpointing(config):
+            _checkpoint_activations(model, config)
+        if alpha := config.train.neftune_noise_alpha:
+            reader = model.get_encoder() if model.config.is_encoder_decoder else model
+            add_noise = functools.partial(_add_neftune_noise, alpha)
+            reader.get_input_embeddings().register_forward_hook(add_noise)
+        return _prepare_lora(model, config, adds_new_layers=source is None), towers
+
+    def _check_ties(self) -> None:
+        """Refuse local steps if a weight that is trained has copies on several ranks."""
+        config = self.config
+        if not (is_averaging_weights(config) and filter_cross_rank_ties(config, self.ties)):
+            return
+        setting = "--gradients" if config.parallel.sync_every is None else "--parallel.sync-every"
+        which = ""
+        if config.lora.tokens is not None:
+            names = Tokenizer.from_config(config).hf.convert_ids_to_tokens(config.lora.token_ids)
+            which = f" for {', '.join(map(str, names))}"
+        raise ConfigError(
+            f"{config.model.path} has weights{which} that are tied across pipeline ranks, and "
+            f"local steps would make their copies diverge; leave out {setting}"
+        )
+
+    def freeze_adapted(self, model: nn.Module) -> None:
+        """Freeze further parameters once the model has its adapters. By default there are none."""
+
+    def example_input(self) -> Tensor | None:
+        """Return an input for finding the cuts, if the configuration does not give its shape."""
+        return None
+
+    def _blocks_per_stage(self, config: Config) -> Balance:
+        """Return the number of blocks in each stage if cuts were named, or else ``"params"``."""
+        if config.pipeline.cuts is None:
+            return "params"
+        ends = cuts.stage_ends(config, find_adapter(self.base).pieces(self.base))
+        return [stop - first for first, stop in itertools.pairwise((0, *ends))]
+
+    def _add_router_loss(self) -> None:
+        """Add the load-balancing loss of a mixture of experts, unless the run began without it."""
+        config = self.config
+        if KINDS[config.model.kind] != CAUSAL or not switches(config.data.rules).adds_router_loss:
+            return
+        try:
+            for stage in self.stages:
+                stage.balance_routers(config.train.router_loss)
+        except ValueError as error:
+            raise ConfigError(f"--train.router-loss: {error}; leave the setting out") from None
+        if self.stages[0].routers and config.train.optimizer.startswith("halp"):
+            raise ConfigError(
+                "halp needs a loss that adds up over samples, which the load-balancing loss of a "
+                "mixture of experts does not; set --train.router-loss 0"
+            )
+
+    def _freeze_blocks(self, model: Any) -> None:
+        """Freeze the first blocks and the layers before them."""
+        frozen, adapter = self.config.train.frozen, find_adapter(model)
+        if not frozen:
+            return
+        blocks = adapter.pieces(model)
+        if frozen > blocks:
+            raise ConfigError(
+                f"train.frozen is {frozen} but {self.config.model.path} has {blocks} blocks: "
+                f"nothing would be left to train; with {blocks} the head alone is trained"
+            )
+        if frozen == blocks and getattr(model.config, "tie_word_embeddings", False):
+            raise ConfigError(
+                f"train.frozen is {frozen}, all blocks of {self.config.model.path}, whose head is "
+                "its embedding, and frozen too: nothing would be left to train"
+            )
+        first = dict(adapter.part(model, 0, frozen).module.named_parameters())
+        if frozen < blocks:
+            rest = dict(adapter.part(model, frozen, blocks).module.named_parameters())
+        else:  # the head stands in the last piece
+            body = adapter.part(model, blocks - 1, blocks).module
+            inner = f"{getattr(adapter, 'layers', '')}."
+            rest = {n: p for n, p in body.named_parameters() if not n.startswith(inner)}
+        for name, parameter in first.items():
+            if name not in rest:
+                parameter.requires_grad_(False)
+
+    @property
+    def num_parameters(self) -> int:
+        return sum(size for size, _ in self._sizes.values())
+
+    @property
+    def frozen_summary(self) -> str:
+        return f"all but {counted(self.num_trainable, 'parameter')}"
+
+    @property
+    def num_trainable(self) -> int:
+        """The number of trainable parameters."""
+        return sum(size for size, learns in self._sizes.values() if learns)
+
+    @property
+    def adapter_summary(self) -> str:
+        if self.config.lora.rank is None:
+            return ""
+        return f", of which LoRA trains {self.num_trainable:,},"
+
+    @property
+    def notes(self) -> Sequence[str]:
+        notes = []
+        if obstacle := describe_obstacle(self._flattening, self.config):
+            notes.append(obstacle)
+        if self.towers:
+            notes.append("only the language model is trained; an export keeps the vision tower")
+        if routers := self.stages[0].routers:
+            note = (
+                f"the routers' load-balancing loss is added with a weight of "
+                f"{routers.coefficient:g}, and logged separately as aux_loss"
+            )
+            notes.append(Detail(note))
+        if self.config.train.offload_embeddings:
+            notes.append(self._describe_tables_in_ram())
+        return notes
+
+    def _describe_tables_in_ram(self) -> str:
+        config = self.config
+        if config.is_on_cpu:
+            return "--train.offload-embeddings has no effect on a CPU, which has all weights in RAM"
+        size = 0
+        for rank in range(config.ranks):
+            size += self.estimate_table_size(list_stages(config, rank))
+        if size:
+            return f"frozen embeddings of {bytes_text(size)} stay in RAM, to save GPU memory"
+        return (
+            "--train.offload-embeddings has no effect, since the embedding is trained, or is also "
+            "the head of its process"
+        )
+
+    @property
+    def vocab_size(self) -> int:
+        return getattr(self.base.config.get_text_config(), "vocab_size", 1)
+
+    @property
+    def hidden_size(self) -> int:
+        return getattr(self.base.config.get_text_config(), "hidden_size", 0)
+
+    def build_stages(self, indices: Sequence[int]) -> list[Any]:
+        return self.build_stages_on(indices, torch.device("cpu"))
+
+    def build_stages_on(self, indices: Sequence[int], device: torch.device) -> list[Any]:
+        """Load the stages tensor by tensor, so that the host never holds a whole one."""
+        stages = [self.stages[index] for index in indices]
+        source = self.config.model.source
+        config = self.config
+        model = self.base
+        offloads = config.train.offload_embeddings and devices.has_own_memory(device.type)
+        with wrap_model_errors(source):
+            files = Files(source)
+            if is_kept(source) or (files.partial and not files.partial.names):
+                # The run's own weights are about to follow.
+                in_ram = find_offloadable(stages, table_weights(model)) if offloads else set()
+                allocate(stages)
+                for stage in stages:
+                    keep_in_ram(stage, in_ram)
+                    stage.to(device)
+                return stages
+            forms = *quantization_args(config), self._narrows_tables, offloads
+            materialise(stages, model, files, device, config.train.seed, *forms)
+        for stage in stages:
+            stage.train()
+        return stages
+
+    def build_dummy_stage(self, index: int, device: torch.device) -> Any:
+        stage: Any = self.stages[index]
+        if device.type != "meta":
+            forms = *quantization_args(self.config), self._narrows_tables
+            stage = improvise(stage, self.base, device, *forms)
+        return stage.train()
+
+    def copy_for_length(self, positions: int) -> Pretrained:
+        if positions in (0, self.context):
+            return self
+        if positions not in self._shorter:
+            self._shorter[positions] = copy.copy(self)
+            self._shorter[positions].context = positions
+        return self._shorter[positions]
+
+    def estimate_weight_size(self, indices: Sequence[int]) -> tuple[int, int]:
+        stages = [self.stages[index] for index in indices]
+        tensors = {n: t for stage in stages for n, t in stage.named_tensors().items()}
+        trained = sum(tensor.numel() for tensor in tensors.values() if tensor.requires_grad)
+        size = self._weight_sizes.count_all(stages)
+        if self.config.train.offload_embeddings and devices.has_own_memory(self.config.device):
+            size -= self._weight_sizes.count_tables(stages)
+        return size, trained
+
+    def estimate_table_size(self, indices: Sequence[int]) -> int:
+        return self._weight_sizes.count_tables([self.stages[index] for index in indices])
+
+    @functools.cached_property
+    def _weight_sizes(self) -> WeightSizes:
+        return WeightSizes(self.base, self.config, self._narrows_tables)
+
+    @functools.cached_property
+    def _narrows_tables(self) -> bool:
+        """Whether all frozen tables of tokens are held in bfloat16, as they are stored."""
+        may_narrow = (
+            self.config.has_bf16_vocab and switches(self.config.data.rules).keeps_table_dtype
+        )
+        return may_narrow and is_stored_in_bf16(load_config(self.config.model.source))
+
+    def estimate_activations(self, index: int, load: MicrobatchSpec) -> ActivationBytes:
+        load = load._replace(positions=load.positions or self.context)
+        return self._activations.estimate(self.stages[index], load)
+
+    def measure_activations(
+        self, indices: Sequence[int], load: MicrobatchSpec, device: torch.device
+    ) -> Mapping[str, tuple[float, float]]:
+        # The models that have an adapter of their own compute with torch's kernels alone.
+        if not isinstance(find_adapter(self.base), Watched):
+            return {}
+        return self._activations.measure([self.stages[i] for i in indices], load, device)
+
+    def correct_activations(self, ratios: Mapping[str, tuple[float, float]]) -> None:
+        self._activations.corrections = {name: Correction(*x) for name, x in ratios.items()}
+
+    @functools.cached_property
+    def _activations(self) -> footprint.ActivationEstimator:
+        blocks = footprint.block_names([*self._sizes])
+        counter = BlockCounter(
+            self.base, blocks, self._flattening.mixers, *quantization_args(self.config)
+        )
+
+        def make_inputs(rows: int, positions: int) -> Sequence[Tensor]:
+            return self.copy_for_length(positions).all_meta_inputs(rows)
+
+        return footprint.ActivationEstimator(
+            self.base, self.config, counter, make_inputs, self.can_pack, self.texts_per_sample
+        )
+
+    def block_range(self, stage_index: int) -> range:
+        return self.stages[stage_index].model_part.pieces
+
+    def math_attention_dtypes(self, device: torch.device) -> tuple[str, ...]:
+        return footprint.math_attention_dtypes(self.base.config, self.config, device)
+
+    def reduce_memory(self, stages: Sequence[Any]) -> None:
+        """Skip padding and compute the head in chunks, unless the run began otherwise."""
+        config, last = self.config, stages[-1]
+        if config.has_own_widths and self.is_by_position:
+            for stage in stages:
+                stage.tokens_per_pass = config.pipeline.microbatch_tokens or MICROBATCH_TOKENS
+        is_last = last.stage_index == config.num_stages - 1
+        is_causal = KINDS[config.model.kind] == CAUSAL
+        if is_last and is_causal and switches(config.data.rules).chunks_head:
+            try:
+                last.chunk_head()
+            except ValueError as error:
+                print(f"note: {error}, so all logits are held in memory", file=sys.stderr)
+
+    def meta_input(self, rows: int) -> Tensor:
+        return torch.empty(rows, self.context, dtype=torch.int64, device="meta")
+
+    def all_meta_inputs(self, rows: int) -> tuple[Tensor, ...]:
+        """Return all inputs of the first stage."""
+        return (self.meta_input(rows),)
+
+    def meta_boundary(self, edge: int, rows: int) -> Tensor:
+        return self.trace_outputs(rows)[edge][0]
+
+    def meta_output(self, rows: int) -> Tensor:
+        return self.trace_outputs(rows)[-1][0]
+
+    def meta_stage_io(
+        self, stage_index: int, num_stages: int, rows: int
+    ) -> tuple[tuple[Tensor, ...], tuple[Tensor, ...]]:
+        crossing = [self.all_meta_inputs(rows), *self.trace_outputs(rows)]
+        return crossing[stage_index], crossing[stage_index + 1]
+
+    def boundary_numel(self, edge: int) -> int:
+        return sum(x.numel() for x in self.trace_outputs(1)[edge] if x.is_floating_point())
+
+    def has_gradients(self, edge: int) -> bool:
+        return any(x.requires_grad for x in self.trace_outputs(1)[edge])
+
+    def trace_outputs(self, rows: int) -> list[tuple[Tensor, ...]]:
+        """Return the outputs of each stage."""
+        return self._cached_trace(self, rows)
+
+    def trace_stages(self, rows: int) -> list[tuple[Tensor, ...]]:
+        """Run the stages on the meta device. ``trace_outputs`` remembers the results."""
+        return [*self.stages[-1].trace_boundaries(self.all_meta_inputs(rows))][1:]
+
+    def named_tensors(self, stages: Sequence[Any]) -> dict[str, Tensor]:
+        """With LoRA, return only the trainable tensors; the others are in the base model's
+        files."""
+        tensors = {n: t for stage in stages for n, t in stage.named_tensors().items()}
+        if self.config.lora.rank is None:
+            return tensors
+        return {name: tensor for name, tensor in tensors.items() if tensor.requires_grad}
+
+    def assemble_model(self) -> Any:
+        """Return the whole model with the weights that were loaded into its only stage."""
+        # The stage shares its submodules with the model, but not the tensors of the root module.
+        for tensors in ("_parameters", "_buffers"):
+            getattr(self.base, tensors).update(getattr(self.only_stage, tensors))
+        return self.module
+
+    @property
+    def only_stage(self) -> Any:
+        """The stage of a model that has a single one, with or without its weights."""
+        (stage,) = self.stages
+        return stage
+
+    def read_base_tensor(self, name: str, like: Tensor) -> Tensor:
+        """Return the value with which a tensor began the run; it may be mapped from its file.
+
+        Raises:
+            ConfigError: The source lacks the tensor, or has it in another shape than ``like``.
+        """
+        with wrap_model_errors(source := self.config.model.source):
+            value = dict(self.stored_weights.read([name])).get(name)
+            if value is not None and value.shape == like.shape:
+                return value
+            shell: Any = keep_only(self.only_stage, {name})
+            if name not in shell.state_dict():  # No stage has the towers.
+                raise ValueError(f"it has no {name} of shape {tuple(like.shape)}")
+            # A new layer is drawn as it was for the run, and anything else is refused.
+            materialise([shell], self.base, Files(source), seed=self.config.train.seed)
+            drawn: Tensor = shell.state_dict()[name]
+            return drawn
+
+    def read_held_tensor(self, name: str, like: Tensor) -> Tensor:
+        """Return ``read_base_tensor`` with the rounding that it has in the run's stages."""
+        holding = self.holding
+        if name not in holding.quantized:
+            value = self.read_base_tensor(name, like)
+            return value.bfloat16() if name in holding.vocabulary else value
+        with wrap_model_errors(source := self.config.model.source):
+            parts = read_received(Files(source), name, holding.shape(name), holding.get_form(name))
+            if parts is None and holding.is_mxfp4(name):
+                parts = self.stored_weights.read_mxfp4(name, holding.shape(name))
+        weight = like if parts else self.read_base_tensor(name, like)
+        with wrap_model_errors(source):
+            return holding.round_weight(name, weight, parts)
+
+    @functools.cached_property
+    def holding(self) -> Holding:
+        """The forms in which the run holds its tensors. The stages must not have been loaded."""
+        forms = *quantization_args(self.config), self._narrows_tables
+        return Holding(self.stages, self.base, *forms)
+
+    @functools.cached_property
+    def stored_weights(self) -> StoredWeights:
+        """The tensors that the files of the base provide for this model."""
+        return StoredWeights(self.base, Files(self.config.model.source))
+
+    @property
+    def ties(self) -> Sequence[TiedParameter]:
+        owners: dict[str, list[int]] = {}
+        shapes: dict[str, tuple[int, ...]] = {}
+        for stage in self.stages:
+            for name, parameter in stage.tied.items():
+                owners.setdefault(name, []).append(stage.stage_index)
+                shapes[name] = tuple(parameter.shape)
+        return [
+            TiedParameter(name, shapes[name], tuple(stages), self._is_looked_up(name, stages))
+            for name, stages in owners.items()
+        ]
+
+    def _is_looked_up(self, name: str, indices: Sequence[int]) -> bool:
+        """Return whether a tied parameter is a table of tokens in all its stages but the last."""
+        if indices[0] != 0 or name not in self._embedding_names:
+            return False
+        return all(only_looks_up(self.stages[index], name) for index in indices[:-1])
+
+    def tied_parameters(self, stages: Sequence[Any]) -> dict[str, nn.Parameter]:
+        return {name: p for stage in stages for name, p in stage.tied.items()}
+
+
+def build_unsplit_model(
+    config: Config, lora: LoraConfig, classes: Sequence[str] = (), source: str | None = None
+) -> Pretrained:
+    """Return the model of a run in one stage, with the adapters of ``lora`` and without weights."""
+    pipeline = dataclasses.replace(config.pipeline, stages=1, cuts=None)
+    unsplit = dataclasses.replace(config.draft(), pipeline=pipeline, lora=lora)
+    return Pretrained(unsplit, 1, classes, source)

@@ -1,0 +1,115 @@
+"""The form in which tokenized texts are stored, and sent to other machines and ranks.
+
+docs/reference/run-folder.md describes it. Ranks between the first and the last stage may get only
+an outline, without the token ids: they have to compute the same batches and the same sizes of the
+tensors that cross the links, but never look at a token.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from thinwire.app.config.config import ConfigError
+from thinwire.app.data.table import LeftOut
+from thinwire.app.tasks.batches import Pool
+from thinwire.app.tasks.pretrained.image_chats.image_set import ImageSet
+from thinwire.app.tasks.pretrained.parts import TextSplit
+from thinwire.app.tasks.pretrained.texts import Texts
+from thinwire.utils import array_file, confinement
+from thinwire.utils.console.words import find_details, mark_details, one_line
+from thinwire.utils.json_records import parse_value
+
+VERSION = 1
+_SPLITS = ("train", "validation", "test")
+_NO_METADATA = (*_SPLITS, "hashes", "folder")
+_METADATA = [field.name for field in dataclasses.fields(Texts) if field.name not in _NO_METADATA]
+
+
+class DamagedSamplesError(ConfigError):
+    """Raised for a file of samples that can't be read."""
+
+
+def write_file(texts: Texts, path: Path) -> None:
+    """Write a file that only its owner can read. Raises OSError."""
+    array_file.write_file(path, _serialize(texts, with_tokens=True))
+
+
+def read_file(path: Path, is_verified: bool = False) -> Texts:
+    """Map a file, after checking its checksum unless it ``is_verified`` already."""
+    confinement.check(path)
+    try:
+        content = array_file.map_file(path, VERSION)
+        if not is_verified:
+            array_file.verify_file(path)
+        return _build_texts(*content)
+    except (OSError, ValueError, LookupError, TypeError, RecursionError) as error:
+        reason = getattr(error, "strerror", None) or one_line(error)
+        raise DamagedSamplesError(f"the file of samples {path} is damaged: {reason}") from None
+
+
+def to_bytes(texts: Texts, with_tokens: bool = False) -> bytes:
+    """Serialize ``texts`` for another rank; without ``with_tokens``, only their outline."""
+    texts = strip_private(texts)
+    if not with_tokens:
+        texts = dataclasses.replace(texts, prompts=(), expected=(), system="")
+        if not isinstance(texts.train, TextSplit):  # Its placeholder tokens give as many samples.
+            texts = dataclasses.replace(texts, train=TextSplit(texts.train.tokens))
+    return b"".join(_serialize(texts, with_tokens))
+
+
+def from_bytes(message: bytes) -> Texts:
+    """Deserialize the result of ``to_bytes``. Missing token ids are 0, and take no memory."""
+    return _build_texts(*array_file.parse(message, VERSION))
+
+
+def strip_private(texts: Texts) -> Texts:
+    """Return the part of ``texts`` that other machines may get."""
+    texts = dataclasses.replace(texts, held_out="", hashes=None)
+    if texts.images is None:
+        return texts
+    # They do not even learn the names of images.
+    images = dataclasses.replace(texts.images, files=())
+    return dataclasses.replace(texts, images=images, prompts=(), expected=(), left_out=())
+
+
+def _serialize(texts: Texts, with_tokens: bool) -> Iterator[bytes]:
+    document: dict[str, Any] = {name: getattr(texts, name) for name in _METADATA}
+    document["details"] = find_details(texts.notes)
+    document["images"] = texts.images and dataclasses.asdict(texts.images)
+    arrays: dict[str, array_file.Array] = {}
+    if texts.hashes is not None:
+        arrays["hashes"] = texts.hashes.view(np.int64)
+    for name in _SPLITS:
+        split: TextSplit | None = getattr(texts, name)
+        if split is None:
+            continue
+        document[name] = {"pools": split.pools, "is_partial": split.is_partial}
+        spooled = {} if split.spool is None else split.spool.arrays
+        for key, array in split.to_arrays().items():
+            if with_tokens or key not in ("ids", "places"):
+                arrays[f"{name}.{key}"] = spooled.get(key, array)
+    return array_file.serialize(VERSION, document, arrays)
+
+
+def _build_texts(document: Any, arrays: Mapping[str, np.ndarray]) -> Texts:
+    fields = {name: document[name] for name in _METADATA}
+    fields["classes"] = tuple(fields["classes"])
+    fields["notes"] = mark_details(fields["notes"], document["details"])
+    fields["left_out"] = parse_value(list[LeftOut], fields["left_out"])
+    fields["images"] = parse_value(ImageSet | None, fields["images"])
+    fields["hashes"] = arrays["hashes"].view(np.uint64) if "hashes" in arrays else None
+    fields["test"] = None
+    for name in document.keys() & {*_SPLITS}:
+        prefix = f"{name}."
+        own = {key.removeprefix(prefix): x for key, x in arrays.items() if key.startswith(prefix)}
+        fields[name] = dataclasses.replace(
+            TextSplit.from_arrays(own),
+            pools=parse_value(list[Pool], document[name]["pools"]),
+            is_partial=bool(document[name]["is_partial"]),
+        )
+    return Texts(**fields)

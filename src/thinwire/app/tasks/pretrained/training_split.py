@@ -1,0 +1,136 @@
+"""Tokenizes the training records of a run, in the way that their size and their mix ask for."""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+
+from thinwire.app.config.config import CAUSAL, KINDS
+from thinwire.app.data.record import Record, RecordList
+from thinwire.app.data.records import Records
+from thinwire.app.data.rules import switches
+from thinwire.app.data.stored import StoredRecords, hash_records
+from thinwire.app.data.unusable import Faults, Tried
+from thinwire.app.tasks.pretrained.estimated_samples import StoredSplit, make_stored_split
+from thinwire.app.tasks.pretrained.large_split import tokenize_stored
+from thinwire.app.tasks.pretrained.mix import Mix
+from thinwire.app.tasks.pretrained.parts import SplitBuilder, TextSplit, concat_splits
+from thinwire.app.tasks.pretrained.screening import check_faults, count_other_rows, keep_usable
+from thinwire.app.tasks.pretrained.shares import (
+    count_bytes_by_file,
+    count_targets_by_file,
+    describe_shares,
+)
+
+
+@dataclasses.dataclass(frozen=True)
+class Training:
+    """A training split, and what has been found while it was made.
+
+    Attributes:
+        hashes: The result of ``hash_records`` for the records that it has.
+        faults: The unusable records of large data, which no screening has found before.
+        digest: For large data, the bytes that stand for the split in the digest of the run's data.
+        largest_token: For large data, the highest id.
+    """
+
+    split: TextSplit | StoredSplit
+    notes: Sequence[str]
+    hashes: np.ndarray | None = None
+    faults: Faults = dataclasses.field(default_factory=Faults)
+    digest: bytes | None = None
+    largest_token: int = 0
+
+
+def build_training_split(
+    builder: SplitBuilder,
+    dataset: Records,
+    records: Sequence[Record],
+    whole: bool,
+    scratch: Path | None,
+) -> Training:
+    """Tokenize the ``records`` of ``dataset`` that are not held out. Raises DataError.
+
+    ``whole`` is the attribute of ``Texts``, and ``scratch`` the argument of ``tokenize_stored``.
+    """
+    faults = Faults()
+    if isinstance(records, StoredRecords):
+        training = _build_large(builder, dataset, records, whole, scratch)
+        if training is not None:
+            return training
+        records = keep_usable(builder.config, builder.tokenizer, records, faults)
+        check_faults(dataset.unusable, faults, count_other_rows(dataset), Tried.ALL)
+    if isinstance(dataset, Mix) and dataset.pools:
+        split, targets = _build_mix(builder, dataset, whole)
+    else:
+        split = builder.build_split(records)
+        targets = count_targets_by_file(split)
+    notes = _describe_shares(builder, targets, "tokens")
+    return Training(split, notes, np.unique(hash_records(RecordList(records))), faults)
+
+
+def _build_large(
+    builder: SplitBuilder,
+    dataset: Records,
+    records: StoredRecords,
+    whole: bool,
+    scratch: Path | None,
+) -> Training | None:
+    """Return the split of records on disk; None if they have to be tokenized as small data are."""
+    config = builder.config
+    data = config.data
+    is_causal = KINDS[config.model.kind] == CAUSAL and switches(data.rules).keeps_texts_apart
+    if is_causal and not (data.estimate_lengths or data.is_whole):
+        large = tokenize_stored(builder, dataset, scratch)
+        notes = [*large.notes, *_describe_shares(builder, large.targets, "tokens")]
+        return Training(
+            large.split, notes, large.hashes, large.faults, large.digest, large.largest_token
+        )
+    if data.long_texts is not None or records is dataset.validation:
+        return None
+    keeping = dataclasses.replace(builder, keeps_all=True)
+    split = make_stored_split(keeping, records, builder.packed and not whole)
+    if split is None:
+        return None
+    notes = [*_describe_shares(builder, count_bytes_by_file(records), "text"), split.note]
+    return Training(split, notes, digest=records.sha256.encode())
+
+
+def _build_mix(
+    builder: SplitBuilder, mix: Mix, whole: bool
+) -> tuple[TextSplit, collections.Counter[str]]:
+    """Return the split of a mix, and the targets that an epoch takes from each file.
+
+    Each pool is packed alone, so that a sample has the same tokens in every epoch that takes it.
+    """
+    sections = []
+    pools = []
+    targets = collections.Counter[str]()
+    for records, pool in zip(mix.list_sections(), [None, *mix.pools], strict=True):
+        if not records:
+            continue
+        section = builder.pack_split(builder.build_split(records), whole)
+        count = section.count_samples()
+        if builder.packed and section.spans is None:  # Rules up to 2 cut their stream anywhere.
+            count = len(section.tokens.ids) // builder.context
+        share = 1.0
+        if pool is not None and count:
+            pools.append(pool.rescale(count))
+            share = pools[-1].drawn / count
+        sections.append(section)
+        for path, size in count_targets_by_file(section).items():
+            targets[path] += round(share * size)
+    return dataclasses.replace(concat_splits(sections), pools=pools), targets
+
+
+def _describe_shares(
+    builder: SplitBuilder, by_file: collections.Counter[str], unit: str
+) -> list[str]:
+    config = builder.config
+    if KINDS[config.model.kind] != CAUSAL:
+        return []
+    return describe_shares(by_file, unit, config.data.is_whole)

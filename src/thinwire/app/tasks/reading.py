@@ -1,0 +1,72 @@
+"""Builds the requests that read a run's texts, for every model and for ``thinwire data``."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from pathlib import Path
+
+from thinwire.app.config.config import CAUSAL, KINDS, SEQ2SEQ, TOKEN_CLASSIFIER, Config, DataConfig
+from thinwire.app.data.columns import Wanted
+from thinwire.app.data.large import Request
+from thinwire.app.data.rows import Field
+from thinwire.app.data.rules import switches
+
+_FIRST_TABLES = (".jsonl", ".ndjson", ".csv", ".tsv", ".parquet")  # all that rules 1 know
+
+
+def make_gpt_data_request(data: DataConfig) -> Request:
+    """Return the request for the texts of the built-in GPT."""
+    assert data.path is not None
+    columns = Wanted(labelled=False, plain=True, rules=data.reading_rules)
+    # Its validation text is held in memory, which data that are large enough to be stored exceed.
+    fraction = DataConfig().held_out if data.is_whole else data.held_out
+    return Request(data.path, columns, data.format, fraction=fraction, seed=data.seed)
+
+
+def make_hf_data_request(config: Config, classes: Sequence[str] | None = None) -> Request:
+    """Return the request for the texts of a pretrained model that already has ``classes``."""
+    data, kind, form = config.data, KINDS[config.model.kind], config.data.format
+    assert data.path is not None
+    is_legacy = not switches(data.reading_rules).detects_columns and kind != SEQ2SEQ
+    labelled = kind not in (CAUSAL, SEQ2SEQ)
+    if is_legacy and Path(data.path).is_file() and Path(data.path).suffix not in _FIRST_TABLES:
+        form = "text"
+    columns = Wanted(
+        data.text,
+        data.label if labelled else None,
+        labelled,
+        answers=data.loss == "assistant" or kind == SEQ2SEQ,
+        by_name=is_legacy,
+        tagged=kind == TOKEN_CLASSIFIER,
+        pairs=kind == SEQ2SEQ,
+        rules=data.reading_rules,
+        completions=data.loss == "completion" or config.train.dpo,
+        has_classes=bool(classes),
+        preferences=config.train.dpo,
+        joins_pairs=config.train.dpo and data.loss == "completion",
+        system=data.system or "",
+        images=_wants_images(config),
+        copied_from=data.copied_from,
+    )
+    names = tuple(classes or ())
+    return Request(data.path, columns, form, data.validation_path, names, data.held_out, data.seed)
+
+
+def why_field_unused(field: Field) -> str | None:
+    """Return why a field of messages is lost if only their contents are used."""
+    return None if field.key == "content" else "only the contents of messages are used"
+
+
+def _wants_images(config: Config) -> bool | None:
+    """Return the value of ``Wanted.images``."""
+    if KINDS[config.model.kind] != CAUSAL or config.train.dpo:
+        return None
+    if not config.data.max_pixels:
+        return False
+    if config.data.text and config.model.path:  # A model of text then reads only these columns.
+        from thinwire.models.files import Files
+
+        with contextlib.suppress(OSError, ValueError, AttributeError):  # Loading it reports these.
+            return Files(config.model.source).has_vision_config()
+    return True

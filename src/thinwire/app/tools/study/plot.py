@@ -1,0 +1,79 @@
+"""Plots of a study: scores over bytes sent, and the loss over time in bytes; needs matplotlib."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import matplotlib
+
+matplotlib.use("Agg")
+from matplotlib import pyplot, ticker
+from matplotlib.lines import Line2D
+
+from thinwire.app.tools.study.results import Result
+from thinwire.app.tools.study.tables import codecs_and_metric
+
+_MARKERS = "osv^"
+
+
+def draw(findings: Mapping[str, Any], curves: Mapping[str, Sequence[Result]], file: Path) -> None:
+    """Draw each plan's score over the MB of a run, and its validation loss over the MB so far.
+
+    A plan has the same colour in both panels.
+    """
+    names = [plan["name"] for plan in findings["plans"] if plan["runs"]]
+    palette = pyplot.get_cmap("tab10" if len(names) <= 10 else "tab20")
+    colours = {name: palette(number % 20) for number, name in enumerate(names)}
+    height = 4.6 + 0.16 * max(0, len(names) - 4)
+    figure, (left, right) = pyplot.subplots(1, 2, figsize=(12, height), layout="constrained")
+    _scores(left, findings, colours)
+    _curves(right, curves, colours)
+    for axis in (left, right):
+        axis.set_xscale("log")
+        axis.xaxis.set_minor_formatter(ticker.NullFormatter())
+        axis.grid(alpha=0.3)
+    lines = [Line2D([], [], color=colour, marker=".", linewidth=1) for colour in colours.values()]
+    figure.legend(lines, colours, loc="outside lower center", ncols=3, fontsize=7)
+    figure.suptitle(findings["title"])
+    figure.savefig(file, dpi=100)
+    pyplot.close(figure)
+
+
+def _scores(axis: Any, findings: Mapping[str, Any], colours: Mapping[str, Any]) -> None:
+    plans = [plan for plan in findings["plans"] if plan["runs"]]
+    codecs, metric = codecs_and_metric(findings)
+    markers = dict(zip(codecs, _MARKERS, strict=False))
+    for plan in plans:
+        for codec, marker in markers.items():
+            if codec in plan["scores"]:
+                score = plan["scores"][codec][metric]
+                axis.errorbar(
+                    plan["mbytes"],
+                    score["mean"],
+                    yerr=score["error"] or 0.0,
+                    fmt=marker,
+                    capsize=3,
+                    markersize=5,
+                    color=colours[plan["name"]],
+                )
+    shapes = [Line2D([], [], color="gray", marker=m, linewidth=0) for m in markers.values()]
+    axis.legend(shapes, [f"codec {codec}" for codec in markers], fontsize=7)
+    axis.set_xlabel("MB a run, all links")
+    axis.set_ylabel(f"{metric}, {findings['split']} split")
+
+
+def _curves(axis: Any, curves: Mapping[str, Sequence[Result]], colours: Mapping[str, Any]) -> None:
+    for name, runs in curves.items():
+        if runs:
+            points = runs[0]["curve"]
+            sent = [sum(point["bytes"].values()) / 1e6 for point in points]
+            losses = [point["val_loss_codec"] for point in points]
+            axis.plot(sent, losses, ".-", linewidth=1, color=colours[name])
+    axis.set_yscale("log")  # a plan that diverges would flatten all others
+    axis.yaxis.set_major_formatter(ticker.ScalarFormatter())
+    axis.yaxis.set_minor_formatter(ticker.ScalarFormatter())
+    axis.tick_params(axis="y", which="minor", labelsize=6)
+    axis.set_xlabel("MB so far, all links (first seed)")
+    axis.set_ylabel("validation loss, codec on")

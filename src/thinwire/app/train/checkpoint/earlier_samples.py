@@ -1,0 +1,134 @@
+"""Loads the data of a stored run, whose files today's reader may turn into other samples.
+
+A mend of reading gets no switch. A run that has stored its samples does not notice it. Any other
+run keeps its held-out records, and migrates if its files can be shown to be unchanged.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+from pathlib import Path
+from typing import Any, TypeVar, cast
+
+from thinwire.app.config.config import CAUSAL, KINDS, TEXTS, Config, ConfigError, ResolvedConfig
+from thinwire.app.data.stored import hash_records
+from thinwire.app.runs import held_out, kept_data, kept_samples
+from thinwire.app.runs.run_info import RunInfo
+from thinwire.app.runs.stored_settings import KEPT
+from thinwire.app.tasks.base import Data
+from thinwire.app.tasks.registry import task_of
+from thinwire.app.train.checkpoint import run_data
+from thinwire.utils.console.wrapping import to_stderr
+
+C = TypeVar("C", bound=Config)
+
+
+def load_run_data(config: C, folder: Path | None, scratch: Path | None) -> tuple[C, Data]:
+    """Return the data of a new run or of that in ``folder``. Raises ConfigError.
+
+    The settings gain the ``data.pinned`` and ``data.earlier_digests`` that go with the data.
+    """
+    task = task_of(config)
+    data = task.load_data(config, scratch)
+    digests = set() if folder is None else run_data.read_digests(config, folder)
+    if folder is None or digests <= {data.sha256}:
+        return replace_data(config, pinned=data.pinned), data
+    if config.data.own:  # The checkpoints have the digest of all machines' data.
+        earlier = _compute_uneven_digest(config, scratch)
+        return replace_data(config, earlier_digests=[earlier or data.sha256]), data
+    # A run has checkpoints of two digests only while it migrates.
+    is_same = data.sha256 in digests or _are_inputs_unchanged(config, data, folder)
+    if data.sha256 not in digests and (is_same or data.images is not None):
+        pinned = _read_pinned(folder, data)
+        if pinned:
+            data = task.load_data(replace_data(config, pinned=pinned), scratch)
+    config = replace_data(config, pinned=data.pinned)
+    if is_same or _compute_uneven_digest(config, scratch) in digests:
+        config = replace_data(config, earlier_digests=sorted(digests - {data.sha256}))
+    return config, data
+
+
+def load_scored_data(config: C, folder: Path, scratch: Path | None) -> tuple[C, Data]:
+    """Like ``load_run_data``, for ``eval``. A run's own data are its stored held-out samples."""
+    from thinwire.app.tasks.pretrained import sample_file
+    from thinwire.app.tasks.pretrained.task import CausalTask
+    from thinwire.app.tasks.pretrained.texts import Texts
+
+    if config.data.is_whole:
+        return config, task_of(config).load_data(config, scratch)
+    data: Data | None = None
+    path = folder / kept_samples.KEPT_SAMPLES / kept_samples.OWNED
+    is_own = Path(str(config.data.path)).name not in (held_out.HELD_OUT, kept_samples.SAMPLES)
+    if is_own and path.exists():
+        CausalTask().load_facts(config, scratch).check_stages(config)
+        try:
+            data = sample_file.read_file(path)
+        except sample_file.DamagedSamplesError as error:
+            to_stderr(f"thinwire: note: {error}; the data are read again")
+    if data is None:
+        config, data = load_run_data(config, folder if is_own else None, scratch)
+    elif data.sha256 not in run_data.read_digests(config, folder):  # It has begun to migrate.
+        config = replace_data(config, earlier_digests=sorted(run_data.read_digests(config, folder)))
+    if isinstance(data, Texts) and KINDS[config.model.kind] == CAUSAL:
+        data = data.drop_training()
+    return config, data
+
+
+def replace_data(config: C, **changes: Any) -> C:
+    """Return settings, final or not, with other values in those of their data."""
+    data = dataclasses.replace(config.data, **changes)
+    if isinstance(config, ResolvedConfig):
+        return cast(C, ResolvedConfig.freeze(config, data=data))
+    return dataclasses.replace(config, data=data)
+
+
+def _read_pinned(folder: Path, data: Data) -> list[int]:
+    """Return the hashes of the records that a run has held out, unless ``data`` hold out these."""
+    with contextlib.suppress(ConfigError):
+        records, _ = held_out.read_records(folder / held_out.HELD_OUT)
+        hashes = {*hash_records(records).tolist()}
+        if hashes != {
+            *hash_records(held_out.parse_records(json.loads(data.held_out or "[]"))).tolist()
+        }:
+            return sorted(hashes)
+    return []
+
+
+def _compute_uneven_digest(config: Config, scratch: Path | None) -> str | None:
+    """Return the digest that a mix had in the releases that took the same records each epoch."""
+    if config.data.mix and not kept_samples.is_sent(config.data):
+        with contextlib.suppress(ConfigError):  # The run may have its samples, but not its data.
+            uneven = replace_data(config, mixes_unevenly=True)
+            return task_of(config).load_data(uneven, scratch).sha256
+    return None
+
+
+def _are_inputs_unchanged(config: Config, data: Data, folder: Path) -> bool:
+    """Return whether the run's records show that only the reader can have changed its samples."""
+    if run_data.has_moved(config.data, folder) or not kept_data.are_local(config.data):
+        return False
+    kept = kept_data.read_kept_data(folder)
+    if kept is not None:
+        are_files_same = kept.is_intact() or kept.find_change(config.data) is None
+    else:
+        recorded = RunInfo.read(folder).files_sha256 or held_out.read_digest(folder)
+        are_files_same = recorded == held_out.hash_files(kept_data.stamp_files(config.data))
+    if not are_files_same or run_data.describe_changed_image(data, folder):
+        return False
+    return KINDS[config.model.kind] not in TEXTS or _is_same_tokenizer(config, folder)
+
+
+def _is_same_tokenizer(config: Config, folder: Path) -> bool:
+    """Return whether the base still has the tokens and the template that the run has kept."""
+    from thinwire.app.tasks.pretrained.tokens import Tokenizer
+
+    try:
+        kept = Tokenizer(str(folder / KEPT)).hf
+    except ConfigError:
+        return False
+    now = Tokenizer.from_config(config).hf
+    # The kept template may begin with lines that set the defaults of its arguments.
+    is_same_template = str(now.chat_template or "") in str(kept.chat_template or "")
+    return is_same_template and now.get_vocab() == kept.get_vocab()

@@ -1,0 +1,471 @@
+"""Resume a run: restore the state of this rank from the newest checkpoint.
+
+With the same processes and stages, each rank reads its own shard and continues exactly. Otherwise
+weights and optimizer state are restored by name, from shards on this machine or from a rank that
+has them, and the references of the links are dropped.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import hashlib
+import math
+import shutil
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+from rich.console import Console
+from safetensors import SafetensorError
+from safetensors.torch import load_file
+
+from thinwire import ranks
+from thinwire.app.config import by_name, spelling
+from thinwire.app.config.config import BY_REPLICAS, Config, ConfigError
+from thinwire.app.config.plans import build_plan
+from thinwire.app.planning.estimate import storage
+from thinwire.app.planning.resolve.budgets import add_bits
+from thinwire.app.planning.resolve.replication import expand_local_steps
+from thinwire.app.runs import resumed_settings, stored_settings
+from thinwire.app.runs.checkpoint import checkpoint_part, weights
+from thinwire.app.runs.checkpoint.checkpoint_part import CopyLevel
+from thinwire.app.runs.checkpoint.latest import (
+    LatestCheckpoint,
+    find_checkpoint,
+    shards_per_replica,
+)
+from thinwire.app.runs.checkpoint.manifest import software_versions
+from thinwire.app.runs.run_folder import RunFolder
+from thinwire.app.runs.stored_run import StoredRun
+from thinwire.app.train.checkpoint.checkpoints import PROGRESS_FILE
+from thinwire.data_parallel.exchanges import exchange
+from thinwire.models.files import open_any_size
+from thinwire.pipeline.state import fresh
+from thinwire.utils.console.errors import RunCompleteError
+from thinwire.utils.console.screen import say, say_detail
+from thinwire.utils.console.words import counted
+from thinwire.utils.devices import set_generator_states
+from thinwire.utils.spec import respell_spec
+
+if TYPE_CHECKING:
+    from thinwire.app.train.build import Run
+    from thinwire.app.train.report.journal import Journal
+
+
+@dataclasses.dataclass(frozen=True)
+class ResumedProgress:
+    """The progress of a resumed run: its last step, and the saved state of the journal."""
+
+    step: int = 0
+    journal_state: Mapping[str, Any] | None = None
+    steps_ms: tuple[float, ...] = ()
+
+    def restore_journal(self, journal: Journal) -> None:
+        """Restore the journal."""
+        if self.journal_state is not None:
+            journal.load_state_dict(self.journal_state, self.steps_ms)
+
+
+_SHARED_FIELDS = ("text", "config", "steps", "steps_per_epoch", "threads", "versions", "journal")
+
+
+def resume_run(run: Run, run_folder: RunFolder, screen: Console) -> ResumedProgress:
+    """Restore this rank from the run's newest complete checkpoint (collective).
+
+    Raises ConfigError on all ranks if the run is complete, or its data or settings have changed.
+    """
+    place = run.place
+    try:
+        fits = functools.partial(_has_same_stages, run, run_folder)
+        checkpoint, lines = find_checkpoint(run_folder, place.rank, place.world_size, fits)
+    except ConfigError:
+        if not place.is_follower:
+            raise
+        # One of this replica's machines is new, and the other replicas have the model.
+        checkpoint = None
+        lines = []
+    for line in lines:
+        _print_resume_line(screen, line)
+    if checkpoint is None:
+        unless = "" if place.coordinator is None else ", unless another replica has one"
+        line = f"there is no complete checkpoint yet: the run starts from scratch{unless}"
+        say_detail(screen, f"resume: {line}")
+        return ResumedProgress()
+    metadata = _gather_metadata(checkpoint, run_folder, place.rank)
+    before = read_saved_config(metadata, run_folder.folder)
+    # Earlier releases stored local steps as they were typed. If the stored exchange is unknown
+    # today, the run has been given another one, and the comparison below resets its state.
+    with contextlib.suppress(ConfigError):
+        before = expand_local_steps(before)
+    metadata["replicas"] = before.parallel.data
+    migrates = metadata["text"] != run.data.sha256
+    _check_resumable(run, run_folder, metadata, before, checkpoint.key.step)
+    for line in _describe_resume_changes(run, metadata):
+        _print_resume_line(screen, line)
+    is_alike = checkpoint.has_same_layout and _can_use_own_shards(before, run.config)
+    if migrates:  # The references are those of other samples.
+        progress, _ = _restore_by_name(run, run_folder, checkpoint, metadata)
+        lines = [_describe_migration(run, metadata, progress.step)]
+    elif is_alike and _has_tied_copies(run, checkpoint):
+        progress, lines = _restore_own_shard(run, run_folder, checkpoint, before)
+    else:
+        progress, lines = _restore_by_name(run, run_folder, checkpoint, metadata)
+    for line in lines:
+        _print_resume_line(screen, line)
+    # Machines of two kinds may round differently.
+    if not all(ranks.gather_json(run.replicas.are_weights_in_sync())):
+        load_weights(run, run_folder, checkpoint)
+        run.replicas.reset_exchange(progress.step)
+        line = "the replicas' weights differ: all go on with those of the first one"
+        _print_resume_line(screen, line)
+    say_detail(screen, f"resume: goes on after step {progress.step} of {run.steps}")
+    return progress
+
+
+def read_saved_config(manifest: Mapping[str, Any], folder: Path) -> Config:
+    """Return the settings with which a shard was written."""
+    return by_name.build(
+        stored_settings.complete_old_settings(spelling.from_toml(manifest["config"], folder))
+    )
+
+
+def _has_same_stages(run: Run, run_folder: RunFolder, manifest: Mapping[str, Any]) -> bool:
+    """Return whether a shard has the stages that this rank has now, cut at the same places."""
+    if manifest["stages"] != [stage.stage_index for stage in run.stages]:
+        return False
+    saved_config = read_saved_config(manifest, run_folder.folder)
+    return run.task.partition_key(saved_config) == run.task.partition_key(run.config)
+
+
+def _print_resume_line(screen: Console, line: str) -> None:
+    say(screen, f"resume: {line}")
+
+
+def _gather_metadata(
+    checkpoint: LatestCheckpoint, run_folder: RunFolder, rank: int
+) -> dict[str, Any]:
+    """Return the facts that all manifests share, from the first rank that has one (collective)."""
+    has_summary = StoredRun(run_folder.folder).is_complete
+    local: dict[str, Any] = {"complete": has_summary and rank == 0}
+    if checkpoint.shards:
+        manifest = checkpoint.shards[min(checkpoint.shards)].manifest
+        local |= {name: manifest[name] for name in _SHARED_FIELDS}
+        local["pipeline_step"] = manifest["pipeline"]["step"]
+        local["were"] = [manifest["num_stages"], manifest["world_size"]]
+    gathered = ranks.gather_json(local)
+    shared: dict[str, Any] = next(fields for fields in gathered if "text" in fields)
+    return shared | {"complete": gathered[0]["complete"]}
+
+
+def _check_resumable(
+    run: Run, run_folder: RunFolder, metadata: Mapping[str, Any], old_config: Config, step: int
+) -> None:
+    """Raise ConfigError if the data or settings have changed, or no steps are left."""
+    prefix = f"--resume {run_folder.folder}"
+    migrates = metadata["text"] != run.data.sha256
+    # A replica that follows others gets their weights, whatever its own were trained on.
+    if migrates and not (
+        metadata["text"] in run.config.data.earlier_digests or run.place.is_follower
+    ):
+        raise ConfigError(f"{prefix}: {run.task.mismatch_message}")
+    for entry in resumed_settings.iter_forbidden_changes(old_config, run.config):
+        raise ConfigError(f"{prefix}: {entry.name} is not what the run was trained with")
+    # Of large data, a run of more steps has more samples.
+    has_other_samples = migrates or run.samples.training.is_shuffled
+    if metadata["steps_per_epoch"] != run.steps_per_epoch and not has_other_samples:
+        raise ConfigError(
+            f"{prefix}: with {run.config.pipeline.microbatches} micro-batches and "
+            f"parallel.data {run.config.parallel.data} an epoch has {run.steps_per_epoch} steps, "
+            f"it had {metadata['steps_per_epoch']}; leave both as they were"
+        )
+    if run.place.is_follower:
+        return
+    # After a migration, the same epochs may have some steps more or fewer.
+    train = run.config.train
+    is_as_long = (train.epochs, train.steps) == (old_config.train.epochs, old_config.train.steps)
+    least = step if migrates and is_as_long else metadata["steps"]
+    if metadata["complete"] and step == metadata["steps"] and (is_as_long or step == run.steps):
+        raise RunCompleteError(
+            f"{prefix} is complete: all {step} steps are done; raise --train.epochs or "
+            "--train.steps to train longer"
+        )
+    if run.steps < least:
+        raise ConfigError(
+            f"{prefix}: {run.steps} steps are fewer than its {least}; a resumed run can only train "
+            "longer"
+        )
+    stale = metadata["journal"].get("best", {}).get("stale", 0)
+    if metadata["complete"] and stale >= (run.config.train.early_stopping_patience or math.inf):
+        raise RunCompleteError(
+            f"{prefix} has stopped early, after step {step}; raise "
+            f"--train.early-stopping-patience above {stale} to train longer"
+        )
+
+
+def _describe_migration(run: Run, metadata: Mapping[str, Any], step: int) -> str:
+    """Say what a run keeps whose files now give other samples, and what that may cost."""
+    epoch, done = divmod(step, run.steps_per_epoch)
+    effect = "the next epoch is the first with the new samples"
+    if done:
+        effect = (
+            f"the rest of epoch {epoch + 1} may repeat samples of its first "
+            f"{counted(done, 'step')}, and skip as many others"
+        )
+    if metadata["steps_per_epoch"] != run.steps_per_epoch:
+        effect += (
+            f"; an epoch has {run.steps_per_epoch} steps instead of {metadata['steps_per_epoch']}"
+        )
+    return (
+        "the samples have changed, since this release reads the same files better. The run keeps "
+        f"its weights, optimizer, step and held-out records, and drops its references; {effect}"
+    )
+
+
+def _describe_resume_changes(run: Run, metadata: Mapping[str, Any]) -> list[str]:
+    """Return notes on changes that make the results differ from those of an uninterrupted run."""
+    lines = []
+    if run.steps > metadata["steps"]:
+        lines.append(
+            f"note: {run.steps} steps instead of {metadata['steps']}: from here on the learning "
+            "rate follows the longer schedule"
+        )
+    threads = torch.get_num_threads()
+    if threads != metadata["threads"]:
+        lines.append(
+            f"note: {threads} torch threads instead of {metadata['threads']}: losses may differ in "
+            "their last digits"
+        )
+    for name, version in software_versions().items():
+        if version != metadata["versions"][name]:
+            lines.append(f"note: {name} {version} instead of {metadata['versions'][name]}")
+    return lines
+
+
+def _restore_own_shard(
+    run: Run, run_folder: RunFolder, checkpoint: LatestCheckpoint, old_config: Config
+) -> tuple[ResumedProgress, list[str]]:
+    """Restore everything from this rank's own shard; ``old_config``: the settings that wrote it."""
+    shard = checkpoint.shards[run.place.rank]
+    tensors = run.named_tensors()
+    with _reraise_as_damaged(shard):
+        run.load_state(weights.read_entries(shard.folder, shard.manifest["weights"], tensors))
+        if run.tensor_shards is not None:
+            run.tensor_shards.load_counters(shard.manifest["slices"])
+        progress = load_file(shard.folder / PROGRESS_FILE)
+        set_generator_states(progress, run.place.device)
+        steps_ms = tuple(map(float, progress["steps_ms"].tolist()))
+        if "loss_scale" in progress:  # absent in checkpoints of earlier versions
+            run.scale.load_state(progress["loss_scale"])
+        if progress.get("has_left_float16"):
+            run.fallback.leave_float16("the run has overflowed before")
+        is_same_exchange = _exchange_settings(old_config) == _exchange_settings(run.config)
+        if is_same_exchange:
+            run.replicas.load(shard.folder, shard.manifest)
+    rank_folder = checkpoint_part.rank_folder(run_folder.shard_root, run.place.rank)
+    _copy_references(shard.folder.parent, rank_folder)
+    links = shard.manifest["pipeline"]
+    if old_config.train.precision != run.config.train.precision:
+        # Frozen stages run again, or the links would keep their outputs in the old precision.
+        links = links | {"frozen": links["frozen"] | {"inputs": 0}}
+    # The links' counters and predictions were saved under their schemes with the added bits.
+    if added_bits := shard.manifest["journal"].get("link_harm", {}).get("added_bits"):
+        run.pipeline.recode(build_plan(add_bits(run.config.plan, added_bits)))
+    lines = run.pipeline.restore(shard.folder, links)
+    if any(ranks.gather_json(shard.content < CopyLevel.WHOLE)):
+        lines.append(
+            "note: a copy without references stands in for a lost checkpoint, so the run no longer "
+            "equals an undisturbed one to the bit; --checkpoint.copy-references always avoids that"
+        )
+    if not is_same_exchange:
+        run.replicas.reset_exchange(checkpoint.key.step)
+        lines.append("the exchange between replicas has changed, so its state is reset")
+    _pin_checkpoint_references(run, run_folder, shard.folder)
+    state = dict(shard.manifest["journal"])
+    was_stopped = shard.manifest["attempt"] != run_folder.attempt  # else the same process continues
+    has_steps_left = checkpoint.key.step < run.steps
+    is_same_timing = _timing_settings(old_config) == _timing_settings(run.config)
+    if was_stopped and has_steps_left and not is_same_timing:
+        # An average of the times with both settings would describe neither.
+        state["clock"] = {}
+        steps_ms = ()
+    return ResumedProgress(checkpoint.key.step, state, steps_ms), lines
+
+
+def _exchange_settings(config: Config) -> tuple[str, bool] | None:
+    """Return the settings on which the saved state of the replicas' exchange depends; None for a
+    single replica."""
+    if config.parallel.data == 1:
+        return None
+    return respell_spec(config.plan.gradients, exchange), config.parallel.sync_every is None
+
+
+def _can_use_own_shards(old_config: Config, config: Config) -> bool:
+    """Return whether each replica can continue from its own shard: after local steps, or an
+    exchange without agreement, their optimizers differ."""
+    if old_config.parallel.tensor != config.parallel.tensor:
+        return False
+    return not _has_own_optimizers(old_config) or _has_own_optimizers(config)
+
+
+def _has_tied_copies(run: Run, checkpoint: LatestCheckpoint) -> bool:
+    """Return whether each rank has saved the tied parameters that it trains now (collective).
+
+    One that borrowed the rows of an embedding has not, and ``plan.tied`` may have changed since.
+    """
+    if not run.model.ties:
+        return True
+    tied = set(map(id, run.model.tied_parameters(run.stages).values()))
+    names = {name for name, tensor in run.named_tensors().items() if id(tensor) in tied}
+    saved = checkpoint.shards[run.place.rank].manifest["weights"]["names"]
+    return all(ranks.gather_json(names.issubset(saved)))
+
+
+def _has_own_optimizers(config: Config) -> bool:
+    if config.parallel.data == 1 or config.plan.gradients == BY_REPLICAS:
+        return False
+    return config.parallel.sync_every is not None or not exchange(config.plan.gradients).agrees
+
+
+def _timing_settings(config: Config) -> tuple[Any, ...]:
+    """Return the settings that affect the time of a step and may change on a resume."""
+    return (
+        config.link,
+        config.plan,
+        config.traffic,
+        config.pipeline,
+        config.parallel,
+        config.threads,
+        config.train.precision,
+    )
+
+
+def _pin_checkpoint_references(
+    run: Run, run_folder: RunFolder, except_folder: Path | None = None
+) -> None:
+    """Keep the references that this rank's other checkpoints need until those are deleted, since
+    the run may still be resumed from one of them."""
+    for root in run_folder.all_shard_roots():
+        for shard in checkpoint_part.iter_shards(checkpoint_part.rank_folder(root, run.place.rank)):
+            if shard.folder != except_folder and shard.manifest["run"] == run_folder.run_id:
+                run.pipeline.hold(shard.folder, shard.manifest["pipeline"])
+
+
+def _copy_references(old_folder: Path, rank_folder: Path) -> None:
+    """Copy the stored references from ``old_folder``, if this rank's folder has moved."""
+    source = old_folder / checkpoint_part.REFERENCES
+    target = rank_folder / checkpoint_part.REFERENCES
+    if old_folder.resolve() == rank_folder.resolve() or not source.is_dir():
+        return
+    target.mkdir(exist_ok=True)
+    for rows in storage.list_reference_files(source):
+        shutil.copyfile(rows, target / rows.name)
+
+
+@contextlib.contextmanager
+def _reraise_as_damaged(shard: checkpoint_part.Shard) -> Iterator[None]:
+    """Raise errors inside as DamagedError with the name of the shard: even files with correct
+    digests may have unexpected content."""
+    try:
+        yield
+    except (SafetensorError, LookupError, TypeError, ValueError, RuntimeError) as error:
+        reason = " ".join(str(error).split())
+        raise checkpoint_part.DamagedError(
+            f"{shard.folder} is not a checkpoint shard of this run: {reason}"
+        ) from error
+
+
+def _restore_by_name(
+    run: Run, run_folder: RunFolder, checkpoint: LatestCheckpoint, metadata: Mapping[str, Any]
+) -> tuple[ResumedProgress, list[str]]:
+    """Restore weights and optimizer state by name; all state of the old processes is reset."""
+    step = checkpoint.key.step
+    load_weights(run, run_folder, checkpoint)
+    run.replicas.reset_exchange(step)
+    # The generators' states can't be carried over, so this seeds a stream that no new run uses.
+    digest = hashlib.sha256(f"resumed:{run.config.train.seed}:{step}".encode()).digest()
+    torch.manual_seed(int.from_bytes(digest[:7], "little"))
+    stages, processes = metadata["were"]
+    effects = "the links' counters are reset"
+    restoration = run.pipeline.restore_links(Path(), fresh(metadata["pipeline_step"]))
+    if restoration.has_dropped_references:
+        effects += " and their references are dropped: samples are sent as first visits"
+    if restoration.has_dropped_predictions:
+        effects += "; the links' predictors are trained from scratch"
+    if run.replicas.has_peers:
+        effects += "; replicas drop their state from earlier gradients"
+    _pin_checkpoint_references(run, run_folder)
+    before = metadata["replicas"]
+    now = run.place.replicas
+    replicas = "" if before == now else f", in {counted(now, 'replica')} instead of {before}"
+    line = (
+        f"the run had {counted(stages, 'stage')} on {counted(processes, 'process')}, and now has "
+        f"{counted(run.config.num_stages, 'stage')} on {counted(run.place.world_size, 'process')}"
+        f"{replicas}: {effects}"
+    )
+    state = dict(metadata["journal"])
+    state["sent_before"] = state.get("sent", 0)  # The progress line goes on counting from there.
+    if step < run.steps:  # its times were measured on other processes
+        state["clock"] = {}
+    return ResumedProgress(step, state), [line]
+
+
+def load_weights(run: Run, run_folder: RunFolder, checkpoint: LatestCheckpoint) -> None:
+    """Load the weights and optimizer state of this rank's stages from the checkpoint's first
+    replica, whose shards may be on any machine (collective)."""
+    tensors = run.named_tensors()
+    run.load_state(fetch_entries(tensors, first_replica_shards(checkpoint), run.place.rank))
+
+
+def first_replica_shards(checkpoint: LatestCheckpoint) -> dict[int, checkpoint_part.Shard]:
+    """Return the shards of a checkpoint's first replica that this rank can read."""
+    return {
+        writer: shard
+        for writer, shard in checkpoint.shards.items()
+        if 0 <= writer - checkpoint.first_rank < shards_per_replica(shard)
+    }
+
+
+def fetch_entries(
+    tensors: Mapping[str, torch.Tensor],
+    shards: Mapping[int, checkpoint_part.Shard],
+    rank: int,
+    with_state: bool = True,
+) -> dict[str, weights.Entry]:
+    """Return the entries of ``tensors``, read from local shards or received from the first rank
+    that has them (collective). All ranks send and receive in the same order, by receiver and
+    name. ``with_state`` includes the state of the optimizer."""
+    local = {name: p for p in shards.values() for name in p.manifest["weights"]["names"]}
+    lacking = sorted(set(tensors) - set(local))
+    inventories = ranks.gather_json({"has": sorted(local), "lacking": lacking})
+    owners: dict[str, int] = {}
+    for holder, held in enumerate(inventories):
+        for name in held["has"]:
+            owners.setdefault(name, holder)
+    entries: dict[str, weights.Entry] = {}
+    for shard in shards.values():
+        names = [n for n in tensors if local.get(n) is shard]
+        entries |= _read_entries(shard, names, with_state)
+    for receiver, held in enumerate(inventories):
+        for name in held["lacking"]:
+            if name not in owners:
+                raise ConfigError(f"--resume: no shard of the checkpoint holds {name}")
+            if rank == owners[name]:
+                entry = _read_entries(local[name], [name], with_state)[name]
+                ranks.send_bytes(weights.serialize_entry(entry), receiver)
+            elif rank == receiver:
+                entries[name] = weights.deserialize_entry(ranks.receive_bytes(owners[name]))
+    return entries
+
+
+def _read_entries(
+    shard: checkpoint_part.Shard, names: Iterable[str], with_state: bool
+) -> dict[str, weights.Entry]:
+    """Read entries from a shard, ``with_state`` of the optimizer if the shard has any."""
+    with _reraise_as_damaged(shard):
+        if with_state and shard.content >= CopyLevel.TRAINING:
+            return weights.read_entries(shard.folder, shard.manifest["weights"], names)
+        with open_any_size(shard.folder / weights.MODEL_FILE) as file:
+            return {name: weights.Entry(file.get_tensor(name), {}) for name in names}

@@ -1,0 +1,138 @@
+"""Compares stored runs: the settings in which they differ, and their columns in the table."""
+
+from __future__ import annotations
+
+import dataclasses
+import zlib
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from thinwire.app.runs.stored_scores import HELD_OUT, NAMED_LOSS, Score
+from thinwire.app.runs.stored_settings import identify_loss
+from thinwire.app.train.report.metric_names import read_scores, select_shares
+from thinwire.app.train.report.score_table import (
+    UNFINISHED,
+    VALIDATION,
+    Column,
+    ScoreTable,
+    build_table,
+    shorten_paths,
+)
+
+#: These say where a run writes and what it shows, and do not change the model.
+_INCIDENTAL = ("out", "export_to", "push", "log", "trace", "json", "verbose", "address", "threads")
+#: These are shown if they differ, also if no run was given them.
+_LEADING = (
+    *("model.path", "model.dtype", "data.path"),
+    *("train.lr", "train.batch", "train.epochs", "train.steps", "lora.rank"),
+)
+_MAX_CHARACTERS, _SHOWN_CHARACTERS = 300, 24  # of a setting's value
+
+
+def compare_runs(runs: Sequence[dict[str, Any]]) -> ScoreTable:
+    """Return the table of runs, and add to each its ``differences`` and its ``verdict``."""
+    differences = dict(_iter_differences(runs))
+    columns = []
+    for number, run in enumerate(runs):
+        run["differences"] = {name: values[number] for name, values in differences.items()}
+        facts = dict(run["differences"])
+        if any(other["continues"] for other in runs):
+            facts["continues"] = run["continues"] or "–"
+        if any(other["records"] for other in runs):
+            facts["data"] = _format_records(run["records"])
+        facts["state"] = run["state"]
+        columns.append(Column(run["name"], run["step"], _list_scores(run, runs), facts))
+    table = build_table(columns)
+    for run in runs:
+        run["verdict"] = table.verdict if run["name"] == table.subject else ""
+    return table
+
+
+def _iter_differences(runs: Sequence[Mapping[str, Any]]) -> Iterator[tuple[str, list[str]]]:
+    """Yield each setting of interest in which the runs differ, with the values they have used."""
+    used = [*map(_list_used_values, runs)]
+    names = [name for run in runs for name in run["options"] or ()]
+    # Runs of earlier releases have not recorded which of their settings were given.
+    old = [run["settings"] for run in runs if run["options"] is None]
+    names += [name for one in old for name in one if len({x.get(name) for x in old}) > 1]
+    for name in dict.fromkeys([*_LEADING, *names]):
+        is_shown_as_parent = name == "lora.adapter"
+        if name in _INCIDENTAL or name.startswith("checkpoint.") or is_shown_as_parent:
+            continue
+        values = [settings.get(name, "none") for settings in used]  # A file leaves None out.
+        if len({*values}) == 1:
+            continue
+        short = [*map(shorten_paths, values)]
+        is_path = name.endswith(".path") or name == "data.validation"
+        yield name, short if is_path and len({*short}) == len({*values}) else values
+
+
+def _list_used_values(run: Mapping[str, Any]) -> dict[str, str]:
+    """Return the settings of a run, with the steps and the epochs that follow from each other."""
+    summary = run["summary"]
+    values = {**(run["options"] or {}), **run["settings"]}
+    if run["planned_steps"]:
+        values["train.steps"] = str(run["planned_steps"])
+    if "train.steps" in run["settings"] and "epochs" in summary:
+        values["train.epochs"] = str(summary["epochs"])
+    return {name: _shorten_text(value) for name, value in values.items()}
+
+
+def _shorten_text(value: str) -> str:
+    """Return a value, or the beginning and a checksum of a long one such as a chat template."""
+    if len(value) <= _MAX_CHARACTERS:
+        return value
+    return f"{value[:_SHOWN_CHARACTERS]}… {zlib.crc32(ascii(value).encode()):08x}"
+
+
+def _format_records(records: Mapping[str, int]) -> str:
+    counts = [f"{count:,} {noun}" for noun, count in records.items() if noun != "held_out"]
+    if records.get("held_out"):
+        counts.append(f"{records['held_out']:,} held out")
+    return ", ".join(counts) or "–"
+
+
+def _list_scores(run: Mapping[str, Any], runs: Sequence[Mapping[str, Any]]) -> list[Score]:
+    """Return the validation of a run, and the scores that ``eval`` has stored."""
+    scores = [Score(**fields) for fields in run["scores"]]
+    if run["val_loss"] is None:
+        return scores
+    summary = run["summary"]
+    is_complete = "data" in summary
+    loss_name, *_ = identify_loss(run["settings"])
+    parts = [loss_name + NAMED_LOSS] if loss_name else []
+    if not is_complete:
+        parts.append(UNFINISHED)
+    # A run that continues another does not begin with the base, and another loss has none.
+    before = {} if run["continues"] or loss_name else read_scores(summary, "val", "_before")
+    validation = Score(
+        VALIDATION,
+        sha256=VALIDATION,
+        samples=0,
+        targets=0,
+        variant=", ".join(parts),
+        step=run["step"],
+        time=0.0,
+        value=run["val_loss"],
+        base=before.get("loss"),
+        digest=repr(_identify_validation(run, runs)) if is_complete else "",
+        shares=select_shares(read_scores(summary, "val")),
+        base_shares=before,
+    )
+    for score in scores:
+        if score.variant == HELD_OUT and score.base is not None:
+            validation = dataclasses.replace(validation, base=score.base)
+    return [validation, *(score for score in scores if score.variant != HELD_OUT)]
+
+
+def _identify_validation(run: Mapping[str, Any], runs: Sequence[Mapping[str, Any]]) -> object:
+    """Return a key that runs share if their validation losses can be compared."""
+    settings = run["settings"]
+    data = run["summary"]["data"]
+    key = settings.get("train.quick"), identify_loss(settings)  # The former takes fewer samples.
+    # Earlier releases have recorded only the digest of all data, which a later run may share.
+    for other in (run, *runs):
+        twin = other["summary"].get("data", {})
+        if "validation_digest" in twin and twin.get("sha256") == data.get("sha256"):
+            return *key, twin["validation_digest"]
+    return *key, data.get("sha256")
