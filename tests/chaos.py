@@ -28,7 +28,7 @@ import traceback
 from pathlib import Path
 
 from tests import forks
-from tests.distributed.runs import TINY, digests, text_in
+from tests.app.pooled_runs import TINY, digests, text_in
 from tests.models import saved
 from tests.network.proxy import Proxy
 from thinwire.app.runs.metrics import read_metrics

@@ -12,9 +12,9 @@ import signal
 import pytest
 
 from tests import forks
+from tests.app.planning.test_resolving import FEATURES, verdict
+from tests.app.pooled_runs import TINY, text_in
 from tests.chaos import Cluster
-from tests.distributed.runs import TINY, text_in
-from tests.train.test_resolving import FEATURES, verdict
 
 PAIRS = [pair for pair in itertools.combinations(FEATURES, 2) if verdict(*pair) == "yes"]
 STEPS = 24

@@ -45,9 +45,9 @@ settings.load_profile("shared cores")
 
 #: These take times by the clock, or look for what is left on the machine.
 ALONE = (
-    "tests/bench/test_pipeline.py::test_rows_have",
-    "tests/distributed/test_doctor.py::test_an_emulated_link",
-    "tests/machines/networks.py::test_the_arrangement_measures",
+    "tests/app/tools/bench/test_pipeline.py::test_rows_have",
+    "tests/app/jobs/test_doctor.py::test_an_emulated_link",
+    "tests/app/launch/networks.py::test_the_arrangement_measures",
     "tests/network/test_emulate.py::test_on_the_clock",
     "tests/test_benchmarks.py::test_shaped_hosts",
 )

@@ -24,10 +24,7 @@ import transformers
 from tokenizers import pre_tokenizers
 
 from tests import forks
-from tests.models import todays
-from tests.train.one_process import summary_of
-from tests.train.pretrained import finetuning
-from tests.train.pretrained.gguf_runs import (
+from tests.app.export.gguf_runs import (
     QWEN,
     QWEN35,
     SPACED,
@@ -41,6 +38,9 @@ from tests.train.pretrained.gguf_runs import (
     split_by,
     todays_tokenizer,
 )
+from tests.app.one_process import summary_of
+from tests.app.tasks.pretrained import finetuning
+from tests.models import todays
 from thinwire.app.cli.export import run as export
 from thinwire.app.config.config import ConfigError
 from thinwire.app.export.gguf import MIXED_TYPES

@@ -16,9 +16,9 @@ from typing import Any
 
 import pytest
 
+from tests.app.export.exported_runs import export, train_on_chats
+from tests.app.export.gguf_runs import CHATML, QWEN, save_base, split_by
 from tests.models import todays
-from tests.train.pretrained.exported_runs import export, train_on_chats
-from tests.train.pretrained.gguf_runs import CHATML, QWEN, save_base, split_by
 from thinwire.app.runs import resumed_settings
 from thinwire.app.tasks.pretrained.tokens import Tokenizer
 

@@ -19,9 +19,9 @@ from peft import PeftModel
 from trl import SFTConfig, SFTTrainer
 
 import thinwire as tw
-from tests.distributed import runs
+from tests.app import pooled_runs as runs
+from tests.app.tasks.pretrained import test_prefixes
 from tests.models import saved
-from tests.train.pretrained import test_prefixes
 from thinwire.app.export.export import export_run
 from thinwire.app.runs.resumed_settings import load_to_evaluate
 from thinwire.pipeline.single_process import process_group

@@ -12,8 +12,8 @@ import transformers
 from trl import DPOConfig, DPOTrainer
 
 from tests import parity
-from tests.distributed import runs
-from tests.train.pretrained.test_preferences import CONTEXT, PAIRS, write_pairs
+from tests.app import pooled_runs as runs
+from tests.app.tasks.pretrained.test_preferences import CONTEXT, PAIRS, write_pairs
 from thinwire.pipeline.single_process import process_group
 
 LLAMA = "LlamaForCausalLM"

@@ -20,9 +20,9 @@ import pytest
 import transformers
 from tokenizers import pre_tokenizers
 
+from tests.app.launch.hosts import hosts
+from tests.app.launch.staying import post_question
 from tests.blocks import ROOT
-from tests.machines.hosts import hosts
-from tests.machines.staying import post_question
 from tests.models import todays
 from tests.plain_install import PLAIN, become, find_foreign_lines
 

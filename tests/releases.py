@@ -12,13 +12,14 @@ import sys
 import pytest
 import torch
 
-from tests import test_plan
+from tests.app.cli import test_plan
+from tests.app.launch import test_script_contract, test_scripts
+from tests.app.pooled_runs import TINY, text_in
+from tests.app.train.distributed import test_automatic
 from tests.blocks import ROOT
-from tests.distributed import test_automatic, test_data_parallel, test_frozen, test_losses
+from tests.distributed import test_data_parallel, test_frozen, test_losses
 from tests.distributed.pool import Pool
-from tests.distributed.runs import TINY, text_in
 from tests.distributed.setup import Case, merged, run
-from tests.machines import test_script_contract, test_scripts
 from tests.pipeline import test_engine
 from thinwire.app.runs.metrics import read_metrics
 from thinwire.pipeline.engine import SCHEDULES, SINGLE, TESTED_TORCH

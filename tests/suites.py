@@ -91,7 +91,7 @@ SUITES = {
     ),
     "oldest": Suite(
         "finetune with the oldest transformers, PEFT and Accelerate that are allowed",
-        "tests/machines/test_finetune.py",
+        "tests/app/launch/test_finetune.py",
         needs="build/oldest/installed",
         environment=_path("src"),
         python=str(ROOT / "build/oldest/bin/python"),
@@ -163,7 +163,7 @@ SUITES = {
     ),
     "networks": Suite(
         "start and join behind routers; it needs root and nftables",
-        "tests/machines/networks.py tests/machines/staying.py",
+        "tests/app/launch/networks.py tests/app/launch/staying.py",
         turns=ODD,
         parts=4,
         is_light=True,
@@ -177,7 +177,7 @@ SUITES = {
     ),
     "chaos": Suite(
         "runs that are killed, stopped and cut off",
-        "tests/machines/faults.py",
+        "tests/app/launch/faults.py",
         turns=EVEN,
         parts=4,
         is_light=True,
@@ -185,7 +185,7 @@ SUITES = {
     "triton": Suite(
         "the GPU kernels, compiled and in Triton's interpreter",
         "-k triton -m 'not gpu' tests/native/test_triton.py tests/native/test_dispatch.py "
-        "tests/native/test_triton_weights.py tests/test_selftest.py",
+        "tests/native/test_triton_weights.py tests/app/tools/test_selftest.py",
         needs="build/triton/installed",
         environment=_path("src", "build/triton"),
         is_light=True,

@@ -17,7 +17,7 @@ import pytest
 import torch
 
 from tests import forks
-from tests.machines.test_serve import wait_until
+from tests.app.generate.test_serve import wait_until
 from tests.models import todays
 from tests.suites import ROOT
 

@@ -1,5 +1,5 @@
 """What holds for every codec, where ``thinwire check`` asks for less: any lengths, devices, and
-what errors say. The rest is in tests/check."""
+what errors say. The rest is in tests/app/tools/check."""
 
 import dataclasses
 

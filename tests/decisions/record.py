@@ -20,8 +20,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from tests.app.launch import scripted
 from tests.decisions.cases import CASES, RELEASED
-from tests.machines import scripted
 from tests.models import saved, todays
 from tests.released import store
 from tests.released.test_runs import ARCHIVES

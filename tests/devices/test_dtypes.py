@@ -13,8 +13,8 @@ from safetensors.torch import load_file, save_file
 from torch.utils._python_dispatch import TorchDispatchMode
 
 import thinwire as tw
+from tests.app.train.distributed.test_pretrained import options as llama_on_chats
 from tests.devices.common import losses, on_an_accelerator, on_cuda, simulated, started, thinwire
-from tests.distributed.test_pretrained import options as llama_on_chats
 from tests.models import saved, todays
 from thinwire.app.cli.train import read_arguments
 from thinwire.app.config.choices import Recipe

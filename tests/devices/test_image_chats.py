@@ -2,10 +2,10 @@
 
 import pytest
 
+from tests.app.tasks.pretrained import image_runs
+from tests.app.tasks.pretrained.image_runs import MIXED
 from tests.devices.common import CLOSE, KIND, on_an_accelerator, simulated
 from tests.models import seeing
-from tests.train.pretrained import image_runs
-from tests.train.pretrained.image_runs import MIXED
 
 pytestmark = on_an_accelerator
 

@@ -10,6 +10,8 @@ import pytest
 import torch
 
 import thinwire as tw
+from tests.app import pooled_runs as runs
+from tests.app.train.distributed.test_pretrained import options as llama_on_chats
 from tests.devices.common import (
     CLOSE,
     DEVICES,
@@ -18,9 +20,7 @@ from tests.devices.common import (
     on_cuda,
     simulated,
 )
-from tests.distributed import runs
 from tests.distributed.setup import Stage, batch, boundary
-from tests.distributed.test_pretrained import options as llama_on_chats
 from thinwire import reference_hashes
 from thinwire.app.train.build import build_run
 from thinwire.app.train.place import RankPlace

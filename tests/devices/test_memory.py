@@ -12,10 +12,10 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils.checkpoint import checkpoint
 
 import thinwire as tw
+from tests.app.tasks.pretrained.test_memory import settings
 from tests.devices.common import CLOSE, KIND, on_an_accelerator, on_cuda, simulated
 from tests.models import saved, todays
 from tests.models.test_experts import save
-from tests.train.pretrained.test_memory import settings
 from thinwire.app.planning import precision
 from thinwire.app.planning.arithmetic import resolve_arithmetic
 from thinwire.app.planning.estimate import memory

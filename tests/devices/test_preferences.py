@@ -5,6 +5,7 @@ import math
 import pytest
 import torch
 
+from tests.app.tasks.pretrained.test_preferences import options_of
 from tests.devices import test_flattening
 from tests.devices.common import (
     CLOSE,
@@ -15,7 +16,6 @@ from tests.devices.common import (
     simulated,
     thinwire,
 )
-from tests.train.pretrained.test_preferences import options_of
 
 pytestmark = [*on_an_accelerator, pytest.mark.timeout(400)]
 

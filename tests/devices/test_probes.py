@@ -2,9 +2,9 @@
 
 import pytest
 
+from tests.app.tasks.pretrained.finetuning import chat, summary_of, write_rows
 from tests.devices.common import KIND, on_an_accelerator, thinwire
 from tests.models import todays
-from tests.train.pretrained.finetuning import chat, summary_of, write_rows
 
 pytestmark = [*on_an_accelerator, pytest.mark.timeout(400)]
 

@@ -13,6 +13,13 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from tests.app.generate import test_chat
+from tests.app.generate.test_serve import Endpoint
+from tests.app.launch import test_finetune
+from tests.app.pooled_runs import TINY, text_in
+from tests.app.tasks.pretrained import test_prefixes, test_seq2seq
+from tests.app.train.distributed.test_pretrained import options as llama_on_chats
+from tests.app.train.test_bad_steps import assert_skips_the_poison, poisoned
 from tests.chaos import KEY, Cluster
 from tests.devices.common import (
     CLOSE,
@@ -26,15 +33,9 @@ from tests.devices.common import (
     started,
     thinwire,
 )
-from tests.distributed.runs import TINY, text_in
-from tests.distributed.test_pretrained import options as llama_on_chats
 from tests.forks import with_device
 from tests.images import idx_in
-from tests.machines import test_chat, test_finetune
-from tests.machines.test_serve import Endpoint
 from tests.models import saved
-from tests.train.pretrained import test_prefixes, test_seq2seq
-from tests.train.test_bad_steps import assert_skips_the_poison, poisoned
 from thinwire.app.runs.metrics import read_metrics
 from thinwire.utils import devices
 

@@ -3,9 +3,9 @@
 import pytest
 import torch
 
+from tests.app import pooled_runs as runs
 from tests.devices.common import CLOSE, KIND, on_an_accelerator, simulated
 from tests.devices.test_links import demands
-from tests.distributed import runs
 from tests.distributed.test_tied_rows import (
     Case,
     assert_is_the_tied_model,

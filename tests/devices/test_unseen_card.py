@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from tests.app import pooled_runs as runs
 from tests.chaos import Cluster
 from tests.devices.common import KIND
-from tests.distributed import runs
 from tests.forks import done
 from thinwire.app.config.config import ConfigError
 from thinwire.app.planning.resolve import device

@@ -8,8 +8,8 @@ import torch
 import torch.distributed as dist
 
 import thinwire as tw
+from tests.app import pooled_runs as runs
 from tests.devices.common import KIND
-from tests.distributed import runs
 from tests.forks import done
 from thinwire import reference_hashes
 from thinwire.app.config.config import ConfigError

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.distributed.runs import run
-from tests.distributed.test_pretrained import as_a_whole, losses, options
-from tests.distributed.test_scoring import scored
+from tests.app.evaluate.test_scoring import scored
+from tests.app.pooled_runs import run
+from tests.app.train.distributed.test_pretrained import as_a_whole, losses, options
 
 
 @pytest.mark.long

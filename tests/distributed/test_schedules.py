@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.distributed import runs
+from tests.app import pooled_runs as runs
 from tests.distributed.pool import Pool
 from tests.distributed.setup import Case, Outcome, merged, run, without_run
 

@@ -2,14 +2,14 @@
 
 import pytest
 
-from tests.distributed.runs import Ending, run
-from tests.distributed.test_pretrained import losses
-from tests.pipeline.test_uneven import SCHEDULES, assert_takes_the_plain_step
-from tests.train.pretrained.test_microbatches import (
+from tests.app.pooled_runs import Ending, run
+from tests.app.tasks.pretrained.test_microbatches import (
     assert_trains_like_transformers,
     chats,
     positions_counted,
 )
+from tests.app.train.distributed.test_pretrained import losses
+from tests.pipeline.test_uneven import SCHEDULES, assert_takes_the_plain_step
 
 
 @pytest.mark.long_except("Ahead1F1B")

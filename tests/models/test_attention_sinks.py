@@ -6,8 +6,8 @@ import pytest
 import torch
 from transformers.models.gpt_oss import modeling_gpt_oss
 
+from tests.app.tasks.pretrained.test_adapters import configured
 from tests.models import todays
-from tests.train.pretrained.test_adapters import configured
 from thinwire.app.tasks.pretrained.meta_model import build_meta_model
 from thinwire.models import attention_sinks
 from thinwire.models.attention_kernels import Heads

@@ -12,10 +12,10 @@ from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 from transformers.integrations.mxfp4 import convert_moe_packed_tensors
 
 import thinwire as tw
+from tests.app.tasks.pretrained.test_adapters import CLASSES, EXPERTS, Run, base, configured
 from tests.models import saved
 from tests.models.families import tokens
 from tests.models.test_checkpoints import rewrite
-from tests.train.pretrained.test_adapters import CLASSES, EXPERTS, Run, base, configured
 from thinwire.app.tasks.pretrained.model import Pretrained
 from thinwire.models import dequantizing, quantized, weight_encoding
 

@@ -7,7 +7,7 @@ import transformers
 from safetensors.torch import load_file
 
 import thinwire as tw
-from tests.distributed import runs
+from tests.app import pooled_runs as runs
 from tests.models import saved
 from thinwire.app.cli.train import read_arguments
 from thinwire.app.export.export import export_run

@@ -11,8 +11,8 @@ import types
 import pytest
 import torch
 
+from tests.app.tasks.pretrained.test_adapters import configured
 from tests.models import todays
-from tests.train.pretrained.test_adapters import configured
 from thinwire.app.tasks.pretrained.model import Pretrained
 from thinwire.app.tasks.pretrained.task import CausalTask
 from thinwire.models._transformers_internals import find_optional_kernel

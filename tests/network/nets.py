@@ -18,7 +18,7 @@ from functools import partial
 import pytest
 
 from tests import forks
-from tests.machines.hosts import be_on
+from tests.app.launch.hosts import be_on
 from thinwire.app.tools.bench.pipeline import shaped
 
 _NETS = itertools.count()

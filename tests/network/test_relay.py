@@ -14,8 +14,8 @@ import pytest
 
 import thinwire
 from tests import forks
+from tests.app.pooled_runs import TINIEST, text_in
 from tests.chaos import KEY, Cluster
-from tests.distributed.runs import TINIEST, text_in
 from thinwire.network.tls import dialling, door, sockets, tickets
 from thinwire.network.tls.key import Key, is_weak
 from thinwire.network.tls.relay import Relay

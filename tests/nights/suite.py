@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 
-from tests.machines.test_nights import run_apart
+from tests.app.launch.test_nights import run_apart
 from tests.nights.__main__ import run_nights, simulate
 
 pytestmark = pytest.mark.timeout(900)

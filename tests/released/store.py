@@ -23,8 +23,8 @@ from unittest import mock
 if __name__ == "__main__":
     sys.path.insert(0, "")
 
+from tests.app import pooled_runs as runs
 from tests.chaos import Cluster
-from tests.distributed import runs
 from tests.distributed.pool import Pool
 from tests.models import saved, seeing, todays
 

@@ -109,7 +109,7 @@ START_HELP = SettingsHelp(
 )
 _MEASURED = "chosen when the run is arranged"
 _IF_NEEDED = "only if the run does not fit otherwise"
-#: tests/test_help.py compares these with the settings of a run.
+#: tests/app/cli/test_help.py compares these with the settings of a run.
 FINETUNE_HELP = SettingsHelp(
     {
         **START_HELP.defaults,

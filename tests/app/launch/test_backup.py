@@ -1,0 +1,169 @@
+"""The backup on a machine that has joined, and what a complete run leaves on the disks."""
+
+import asyncio
+import json
+import shutil
+import socket
+from functools import partial
+
+import pytest
+from safetensors.torch import load_file
+
+from tests import forks
+from tests.app.generate.test_chat import (
+    FINETUNE,
+    QUESTIONS,
+    chat,
+    expected_turns,
+    prepare,
+    turns_of,
+)
+from tests.app.launch.scripted import write_shards
+from tests.app.launch.test_copies import Machine
+from tests.chaos import Cluster
+from thinwire.app.launch.transfer import backup
+from thinwire.app.runs import result
+from thinwire.app.runs.checkpoint import checkpoint_part
+from thinwire.app.runs.run_info import RunInfo
+
+
+def send(source, target, step, more=None, facts=None):
+    async def transfer():
+        sender = Machine(source, 1e9)
+        sender.offered = backup.list_backup_files(source, source, step, 2) | (more or {})
+        store = backup.BackupStore(target, target, step, 2)
+        sizes = {name: path.stat().st_size for name, path in sender.offered.items()}
+        await sender.hub.fetch(store.plan_requests(sizes))
+        await store.commit(facts or {})
+
+    asyncio.run(asyncio.wait_for(transfer(), 30))
+
+
+@pytest.fixture
+def joined(tmp_path):
+    """The folder of a machine that has the backup of step 3."""
+    folder = tmp_path / "joined"
+    (folder / ".joined").mkdir(parents=True)
+    RunInfo.create(folder, "id")
+    RunInfo.update(folder, steps=9, committed=6)
+    write_shards(tmp_path, 3)
+    send(tmp_path, folder, 3)
+    return folder
+
+
+def values_in(folder):
+    shards = result.find_shards(folder)
+    return [int(x[0]) for s in shards for x in load_file(s.folder / "model.safetensors").values()]
+
+
+def test_a_backup_replaces_the_last_one_and_has_only_weights(tmp_path, joined, capsys):
+    write_shards(tmp_path, 5)
+    send(tmp_path, joined, 5)
+    send(tmp_path, joined, 5)
+    assert values_in(joined) == [5, 5]
+    assert "the model of step 5 of 9" in capsys.readouterr().err
+    names = [path.name for path in joined.glob("backup/rank-*/*/*")]
+    assert sorted(names) == ["manifest.json"] * 2 + ["model.safetensors"] * 2
+
+
+def test_a_backup_leaves_what_the_user_has_copied_into_its_folder(tmp_path, joined):
+    write_shards(joined / "backup", 2)
+    (joined / "backup/rank-0/tuned").mkdir()
+    write_shards(tmp_path, 5)
+    send(tmp_path, joined, 5)
+    names = sorted(path.name for path in joined.glob("backup/rank-0/*"))
+    assert names == ["step-00000002", "step-00000005", "tuned"]
+
+
+@pytest.mark.parametrize("fault", ["weights", "manifest", "run", "name", "rows", "facts"])
+def test_a_faulty_backup_is_refused_and_the_last_one_stays(tmp_path, joined, fault):
+    write_shards(tmp_path, 5, "other" if fault == "run" else "id")
+    shard = tmp_path / "rank-1/step-00000005"
+    damaged = {"weights": shard / "model.safetensors", "manifest": shard / "manifest.json"}
+    if fault in damaged:
+        damaged[fault].write_bytes(damaged[fault].read_bytes()[:-2] + b"00")
+    if fault == "rows":
+        (tmp_path / "base-rows.safetensors").write_text("no tensors")
+    more = {"backup/../config.toml": shard / "manifest.json"} if fault == "name" else {}
+    with pytest.raises((OSError, checkpoint_part.DamagedError)):
+        send(tmp_path, joined, 5, more, {"parts": ["/"]} if fault == "facts" else {})
+    assert values_in(joined) == [3, 3]
+
+
+def finetune(cluster, *words):
+    """Run ``finetune`` or ``chat`` on the first machine, and let the second one join."""
+    address = f"127.0.0.1:{cluster.port}"
+    first = cluster.typed("first", *words, "--nodes=2", "--address=127.0.0.1")
+    machines = first, cluster.typed("second", "join", address)
+    cluster.completes(*machines)
+    return [machine.err.read_text() for machine in machines]
+
+
+@pytest.fixture(scope="module")
+def complete(tmp_path_factory):
+    """A complete run with trained tokens and AQ-SGD, whose second machine has only its stage."""
+    folder = tmp_path_factory.mktemp("complete")
+    prepare(folder / "first", tie_word_embeddings=False)
+    words = [word for word in FINETUNE if "steps" not in word]
+    words += [
+        "--pipeline.cuts=1",
+        "--train.epochs=2",
+        "--lora.tokens=2,5",
+        "--forward=delta(int4)",
+    ]
+    with Cluster(folder) as cluster:
+        cluster.screens = finetune(cluster, *words)
+    return cluster
+
+
+@pytest.fixture
+def second(complete, tmp_path):
+    """The folder of the second machine, with its run in ``run``."""
+    shutil.copytree(complete.folder / "second/runs/run-joined", tmp_path / "run")
+    return tmp_path
+
+
+@pytest.mark.long
+def test_both_screens_say_where_the_backup_is(complete):
+    assert f"backups of the adapter go to {socket.gethostname()}" in complete.screens[0]
+    assert "thinwire export runs/run-joined --to adapter" in complete.screens[1]
+
+
+@pytest.mark.long
+def test_the_other_machine_exports_the_same_adapter_without_the_base(complete, second):
+    shown = forks.done("export", "run", "--to=adapter", "--out=adapter", cwd=second).stderr
+    best = json.loads((complete.run / "summary.json").read_text())["best_step"]
+    assert f"the model of step {best} of" in shown
+    for name in ("adapter_model.safetensors", "chat_template.jinja", "README.md"):
+        assert (second / "adapter" / name).read_bytes() == (
+            complete.run / "adapter" / name
+        ).read_bytes()
+
+
+@pytest.mark.long
+def test_the_other_machine_chats_once_it_is_given_the_base(complete, second):
+    base = f"--model.path={complete.folder / 'first/base'}"
+    with forks.Fork(partial(chat, QUESTIONS, base), second) as process:
+        answers = [turn["text"] for turn in turns_of(process)]
+    assert answers == [text for text, _ in expected_turns(complete.folder / "first", QUESTIONS)]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("line", ["export run --to=hf", "generate run red --nproc=1"])
+def test_without_the_base_one_line_says_how_to_name_it(second, line):
+    shown = forks.done(*line.split(), cwd=second, code=2).stderr
+    assert "name the whole model with --model.path" in shown.splitlines()[-1]
+
+
+@pytest.mark.long
+def test_a_complete_run_has_no_references_left_and_still_trains_longer(complete):
+    def list_references():
+        return [*complete.folder.rglob("*.rows"), *complete.folder.rglob("link-*")]
+
+    assert not list_references()
+    with Cluster(complete.folder) as cluster:
+        finetune(cluster, "finetune", "--resume=run", "--train.epochs=3", "--checkpoint.every=50")
+    assert {path.relative_to(complete.folder).parts[0] for path in list_references()} == {
+        "first",
+        "second",
+    }

@@ -1,0 +1,254 @@
+"""What a joining machine is told of code, what it refuses, and what stays on its disk."""
+
+# ruff: noqa: F811  Fixtures are imported.
+import dataclasses
+import json
+import os
+import shlex
+import shutil
+import subprocess
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from tests.app.launch.scripted import clock, new_joiner, run  # noqa: F401  fixtures
+from tests.app.launch.test_inputs import CHATS, machines, rows, write  # noqa: F401
+from tests.app.pooled_runs import TINY, text_in
+from tests.blocks import ROOT
+from tests.chaos import Cluster
+from thinwire.app.config import by_name, plugins
+from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.launch.agent import leftovers, versions
+from thinwire.app.launch.job import RunOffer, Source
+from thinwire.models.loading import load_config
+from thinwire.utils import foreign_code
+from thinwire.utils.installation import Installation
+
+OURS = Installation("1" * 64, "a" * 40, 1_800_000_000)
+OLDER = Installation("2" * 64, "b" * 40, 1_700_000_000)
+
+
+def files_in(folder):
+    return sorted(path.name for path in Path(folder).rglob("*") if path.is_file())
+
+
+# The received data.
+
+
+@pytest.fixture
+def received(machines):
+    """Receive a folder of chats, and return a function that makes a command that uses them."""
+    write(machines.first, {"d/a.jsonl": rows("a"), "d/more/b.jsonl": rows("b")})
+    machines.start(CHATS, ["data"])
+    machines.join()
+
+    def make_command():
+        inputs = leftovers.ReceivedInputs(machines.sources)
+        inputs.mark_in_use()
+        return inputs
+
+    return make_command
+
+
+def test_nothing_is_left_of_received_data(received):
+    assert received().delete_data() == len(rows("a") + rows("b"))
+    assert not [*Path().iterdir()]
+
+
+def test_files_that_were_not_received_stay(received):
+    command = received()
+    (folder,) = command.folders()
+    write(Path(), {f"{folder}/d/mine.jsonl": "", "thinwire-received/other/c.jsonl": "", "a": ""})
+    command.delete_data()
+    assert (files_in("."), command.folders()) == (["a", "c.jsonl", "mine.jsonl"], [])
+
+
+def test_the_last_command_that_uses_the_data_deletes_it(received):
+    first, second = received(), received()
+    assert first.delete_data() == 0
+    (line,) = leftovers.describe_leftovers(first.folders(), [], "")
+    assert line.startswith("another command here still uses thinwire-received/")
+    assert second.delete_data() > 0
+    assert not [*Path().iterdir()]
+
+
+def test_a_command_that_has_died_keeps_nothing(received):
+    for lock in received()._marks.values():
+        lock.release()
+    received().delete_data()
+    assert not [*Path().iterdir()]
+
+
+def test_a_copy_of_the_machine_s_own_stays(machines):
+    for folder in (machines.first, machines.second):
+        write(folder, {"d/a.jsonl": rows("a")})
+    machines.start(CHATS, ["data"])
+    machines.join()
+    command = leftovers.ReceivedInputs(machines.sources)
+    command.mark_in_use()
+    assert command.delete_data() == 0
+    assert sorted(map(str, Path().rglob("*"))) == ["d", "d/a.jsonl"]
+
+
+@pytest.mark.long
+def test_a_complete_run_leaves_no_data_names_the_rest_and_trains_longer(tmp_path):
+    home = tmp_path / "second"
+    (tmp_path / "first").mkdir()
+    data = Path(text_in(tmp_path / "first")).name
+    with Cluster(tmp_path) as cluster:
+        for words in (
+            [*TINY, f"--data.path={data}", "--send=data", "--out=run", "--steps=2"],
+            ["--resume=run", f"--data.path={data}", "--steps=4"],
+        ):
+            first, second = cluster.start(*words), cluster.join("second", "--no-code")
+            cluster.completes(first, second)
+            assert [path.name for path in home.iterdir()] == ["runs"]
+        assert len(cluster.losses()) == 4
+        deleted, kept, _ = second.err.read_text().splitlines()[-3:]
+    assert deleted.endswith("has been deleted")
+    subprocess.run(shlex.split(kept.rpartition(": ")[2]), cwd=home, check=True)
+    assert not files_in(home)
+
+
+# Code.
+
+
+@pytest.fixture
+def no_code():
+    with mock.patch.dict(os.environ):
+        foreign_code.refuse()
+        yield
+
+
+def source(setting, name):
+    return Source(setting, name, "", {name: {".": [1, "digest"]}}, False, True, name, [])
+
+
+@pytest.mark.parametrize(
+    ("fields", "plugin", "name"),
+    [
+        ({"sources": [source("plugin", "a/hooks.py")]}, ["a/hooks.py"], "hooks.py"),
+        ({"sources": [source("script", "own.py")], "script": ["own.py"]}, [], "own.py"),
+        ({"script": ["-m trl.scripts.sft"]}, [], "trl.scripts.sft"),
+        ({"sources": [source("code", "tool.py")]}, [], "tool.py"),
+        ({}, ["here.py"], "here.py"),
+    ],
+)
+def test_code_is_refused_by_the_greeting_alone(no_code, new_joiner, fields, plugin, name):
+    offer = RunOffer(by_name.to_values(Config()) | {"plugin": plugin}, **fields)
+    machine = new_joiner()
+    with pytest.raises(ConfigError, match=rf"has code \({name}\), which --no-code refuses"):
+        machine.check_greeting(dataclasses.asdict(offer) | {"host": "desk", "is_held": False})
+
+
+def test_a_plugin_that_a_later_message_names_is_not_run(no_code, tmp_path):
+    (tmp_path / "late.py").write_text("raise SystemExit")
+    with pytest.raises(ConfigError, match="--no-code refuses"):
+        plugins.load_all([str(tmp_path / "late.py")])
+
+
+def test_a_model_may_not_name_a_kernel_on_the_hub(no_code, tmp_path):
+    config = {"model_type": "llama", "auto_map": {"AutoModel": "own.Model"}}
+    (tmp_path / "config.json").write_text(json.dumps(config | {"attn_implementation": "sdpa"}))
+    load_config(tmp_path)
+    (tmp_path / "config.json").write_text(json.dumps(config | {"attn_implementation": "some/one"}))
+    with pytest.raises(ValueError, match="some/one that its model names"):
+        load_config(tmp_path)
+
+
+@pytest.mark.long
+def test_a_machine_that_refuses_a_plugin_gets_no_file_and_the_next_is_told_of_it(tmp_path):
+    (tmp_path / "first").mkdir()
+    shutil.copy(ROOT / "examples/plugins/halve.py", tmp_path / "first/own.py")
+    with Cluster(tmp_path) as cluster:
+        first = cluster.train("--plugin=own.py", "--steps=2")
+        cluster.until(lambda: "--key" in cluster.shown())
+        refusing = cluster.join("careful", "--no-code")
+        assert (refusing.wait(60), [*(tmp_path / "careful").iterdir()]) == (2, [])
+        second = cluster.join()
+        cluster.completes(first, second)
+        assert "has code (own.py), which --no-code refuses" in first.err.read_text()
+        assert "this machine runs code from " in second.err.read_text()
+
+
+# Other code of thinwire itself.
+
+
+@pytest.fixture
+def installed(monkeypatch):
+    monkeypatch.setattr(versions, "identify_own", lambda: OURS)
+
+
+def compare(theirs, **fields):
+    """Return the notes of ``laptop`` on a greeting of ``desk``, which has the code ``theirs``."""
+    greeting = {"versions": versions.get_versions(), "host": "desk", "name": "laptop", "time": 0}
+    greeting |= ({"code": [*theirs]} if theirs else {}) | fields
+    return [*versions.compare_greeting(greeting, 0, lambda name, *_: f"{name} differs")]
+
+
+def with_thinwire(version):
+    return versions.get_versions() | {"thinwire": version}
+
+
+def test_two_commits_with_the_same_source_get_no_warning(installed):
+    assert compare(OLDER._replace(digest=OURS.digest)) == []
+
+
+@pytest.mark.parametrize(
+    ("theirs", "clause"),
+    [
+        (OLDER, "bbbbbbbb of 2023-11-14 22:13 UTC on desk; desk has the older one;"),
+        (OLDER._replace(time=1_900_000_000), "on desk; this machine has the older one;"),
+        (OURS._replace(digest="3" * 64, is_modified=True), "to source 33333333 on desk; the run"),
+        (Installation("3" * 64), "source 33333333 of an unknown commit on desk; the run"),
+    ],
+)
+def test_the_warning_says_which_code_is_older_if_that_is_known(installed, theirs, clause):
+    (warning,) = compare(theirs)
+    assert clause in warning
+
+
+@pytest.mark.parametrize(
+    ("theirs", "fields", "older"),
+    [
+        (None, {"versions": with_thinwire("0.1.0")}, "desk"),
+        # The protocol decides, whatever the dates of the commits are.
+        (OLDER._replace(time=1_900_000_000), {"versions": with_thinwire("0.1.0+3")}, "desk"),
+        (OLDER, {"releases": with_thinwire("0.1.0+1000")}, "laptop"),
+    ],
+    ids=["no protocol", "protocol 3", "a later protocol"],
+)
+def test_another_protocol_is_refused_with_the_name_of_the_older_machine(
+    installed, theirs, fields, older
+):
+    with pytest.raises(versions.MismatchError, match=f"; {older} has the older one; install the"):
+        compare(theirs, **fields)
+
+
+def test_a_machine_of_protocol_3_reads_that_the_starter_is_newer(run):
+    greeting = versions.describe_self(run.own.environment)
+    # Such a machine shows only this entry, after its own version.
+    assert greeting["versions"]["thinwire"] == f"the newer {greeting['releases']['thinwire']}"
+
+
+@pytest.mark.parametrize(("theirs", "is_named"), [(OLDER, True), (OURS, False)])
+def test_other_code_is_told_here_and_named_by_a_failure(run, installed, capsys, theirs, is_named):
+    run.start()
+    desk, laptop = run.machines("desk", "laptop")
+    laptop.says("code", fields=theirs)
+    run.wait()
+    assert ("laptop has the older one" in capsys.readouterr().out) == is_named
+    laptop.fails("rank 1 was given other sample_ids")
+    run.wait()
+    cause = "a likely cause is that thinwire's code differs on desk and laptop"
+    assert [cause in machine.ending[1] for machine in (desk, laptop)] == [is_named] * 2
+
+
+def test_a_refusal_is_shown_even_before_the_starting_machine_is_ready(run, capsys):
+    run.start()
+    laptop = run.connect("laptop")
+    laptop.says("leaving", code=2, why="it differs", is_mismatch=True)
+    laptop.end()
+    run.wait()
+    assert "laptop is not in the run: it differs" in capsys.readouterr().out

@@ -1,0 +1,182 @@
+"""Preference training over compressed links. ``tests/parity_dpo.py`` compares it with TRL."""
+
+import json
+import math
+import random
+import re
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+
+import thinwire as tw
+from tests.app import pooled_runs as runs
+from tests.models import saved
+from thinwire.app.export.export import export_run
+from thinwire.app.planning.resolve.budgets import default_schemes
+from thinwire.app.runs.resumed_settings import load_to_evaluate
+from thinwire.app.tasks.base import IGNORED
+from thinwire.app.tasks.pretrained.preferences.reference import choose_difference_scheme
+from thinwire.app.tasks.pretrained.preferences.samples import PreferenceSamples
+from thinwire.app.tasks.pretrained.token_lists import Tokens
+from thinwire.pipeline.single_process import process_group
+
+PAIRS = 6
+CONTEXT = 24  # which truncates some answers
+
+
+def write_pairs(path, count=PAIRS, longest=20):
+    draw = random.Random(0)
+
+    def message(role, most):
+        words = draw.choices(saved.WORDS, k=draw.randint(2, most))
+        return [{"role": role, "content": " ".join(words)}]
+
+    with path.open("w") as file:
+        for _ in range(count):
+            answers = {side: message("assistant", longest) for side in ("chosen", "rejected")}
+            print(json.dumps({"prompt": message("user", 12), **answers}), file=file)
+    return path
+
+
+def options_of(folder, count=16, longest=20, **sizes):
+    base = saved.save(folder / "base", **sizes)
+    pairs = write_pairs(folder / "pairs.jsonl", count, longest)
+    return [
+        *(f"--model.path={base}", f"--data.path={pairs}", "--dpo", "--link.rate=none"),
+        *("--train.batch=4", "--train.lr=3e-3", "--data.validation=0.25"),
+    ]
+
+
+def train_in_process(options, run):
+    with process_group():
+        words = [*options, "--link.transport=memory"]
+        assert runs.run(0, 1, words, str(run)).how == "complete"
+    return json.loads((run / "summary.json").read_text())
+
+
+def steps_of(run):
+    return [record for record in runs.records(run, "pairs_per_s") if "loss" in record]
+
+
+@pytest.mark.parametrize(
+    ("shares", "inputs", "target", "lengths"),
+    [
+        (False, [1, 2, 3, 4, 1, 2, 3], [0, 0, 4, 5, 0, 0, 6], [4, 3]),
+        (True, [1, 2, 3, 4, 3], [0, 0, 4, 5, 6], [4, -2, 1]),
+    ],
+)
+def test_a_pair_is_one_row(shares, inputs, target, lengths):
+    ids = torch.tensor([1, 2, 3, 4, 5, 1, 2, 3, 6])
+    tokens = Tokens(ids, torch.tensor([0, 5, 9]), ids > 3)
+    samples = PreferenceSamples(tokens, torch.tensor([2]), 8, 0, None, shares)
+    batch = samples.get_batch(torch.tensor([0]))
+    padding = [0] * (16 - len(inputs))
+    assert batch.inputs.tolist() == [inputs + padding]
+    assert batch.target.masked_fill(batch.target == IGNORED, 0).tolist() == [target + padding]
+    assert batch.lengths.tolist() == [lengths]
+
+
+@pytest.mark.parametrize(
+    ("forward", "expected"),
+    [
+        (default_schemes(1, caches=False, trains_all=False)[0], "entropy:1.4"),
+        (default_schemes(1, caches=True, trains_all=False)[0], "entropy:1.4"),
+        (default_schemes(4, caches=False, trains_all=False)[0], "entropy:2.4"),
+        ("int8", "entropy:6"),
+        ("bf16", "bf16"),
+        ("raw", "raw"),
+    ],
+)
+def test_the_bits_of_the_difference_follow_those_of_the_link(forward, expected):
+    assert choose_difference_scheme(None, tw.scheme(forward)) == tw.scheme(expected)
+
+
+def test_the_default_plan_begins_at_ln_2_within_its_bits(tmp_path):
+    sizes = {"hidden_size": 256, "num_hidden_layers": 2, "max_position_embeddings": 256}
+    options = options_of(tmp_path, longest=200, **sizes)
+    options += ["--lora.rank=4", "--pipeline.stages=2", "--train.epochs=1"]
+    summary = train_in_process(options, tmp_path / "run")
+    first, second, _ = steps_of(tmp_path / "run")
+    assert first["loss"] == pytest.approx(math.log(2), abs=1e-7)
+    assert first["rewards/margins"] == 0 != second["rewards/margins"]
+    links = {link["direction"]: link for link in summary["links"]}
+    values = links["backward"]["values"]  # of one pass
+    assert links["forward"]["values"] == 2 * values
+    assert 8 * links["forward"]["payload_bytes"] / values <= 4.6
+    assert 8 * links["backward"]["payload_bytes"] / values <= 2
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "layout",
+    [
+        ["--nproc=2"],
+        ["--nproc=2", "--model.dtype=nf4"],
+        ["--nproc=2", "--parallel.data=2"],
+        ["--nproc=2", "--forward=off", "--backward=off", "--pipeline.microbatches=2"],
+    ],
+    ids=" ".join,
+)
+def test_a_continued_adapter_resumes_to_the_bit_without_its_files(layout, tmp_path, pool):
+    options = options_of(tmp_path, count=18, hidden_size=64)
+    supervised = [word for word in options if word != "--dpo"]
+    supervised += ["--lora.rank=4", "--lora.tokens=5,6", "--steps=2", "--pipeline.stages=1"]
+    train_in_process(supervised, tmp_path / "first")
+    adapter = tmp_path / "adapter"
+    assert (
+        export_run(load_to_evaluate(tmp_path / "first", {}), tmp_path / "first", "adapter", adapter)
+        == 0
+    )
+    options += [f"--lora.adapter={adapter}", "--train.epochs=2", "--checkpoint.every=3", *layout]
+
+    def run(name, resumed=False, crash_after=None):
+        words = [] if resumed else options
+        ending = runs.Ending(crash_after=crash_after)
+        return pool.run(runs.run, words, str(tmp_path / name), resumed, ending)[0].how
+
+    assert run("whole") == "complete"
+    assert run("killed", crash_after=4) == "crashed"
+    shutil.rmtree(adapter)
+    assert run("killed", resumed=True) == "complete"
+    assert steps_of(tmp_path / "whole")[0]["loss"] == pytest.approx(math.log(2), abs=1e-7)
+    assert steps_of(tmp_path / "killed") == steps_of(tmp_path / "whole")
+    assert runs.saved(tmp_path / "killed") == runs.saved(tmp_path / "whole")
+
+
+@pytest.mark.long
+def test_replicas_and_frozen_stages_take_the_steps_of_one_stage(tmp_path, pool):
+    options = options_of(tmp_path, count=18)  # The last step has one pair for two replicas.
+    options += [
+        "--lora.rank=4",
+        "--train.frozen=1",
+        "--train.epochs=2",
+        "--parallel.shards=shuffled",
+    ]
+    train_in_process([*options, "--pipeline.stages=1"], tmp_path / "one")
+    replicated = [*options, "--nproc=2", "--parallel.data=2", "--gradients=raw"]
+    assert pool.run(runs.run, replicated, str(tmp_path / "replicas"))[0].how == "complete"
+    split = [*options, "--pipeline.cuts=1", "--forward=delta(raw,first=raw)", "--backward=raw"]
+    summary = train_in_process(split, tmp_path / "split")
+    assert summary["links"][0]["rested"] > 0
+    # A skipped stage's outputs are read from references in half precision.
+    for name, error in (("replicas", 1e-4), ("split", 2e-3)):
+        for step, expected in zip(
+            steps_of(tmp_path / name), steps_of(tmp_path / "one"), strict=True
+        ):
+            for key in ("loss", "grad_norm", "rewards/chosen", "entropy", "pairs"):
+                assert step[key] == pytest.approx(expected[key], abs=error), (name, key)
+
+
+def test_the_engine_and_the_reports_know_nothing_of_preferences():
+    package = Path(tw.__file__).parent
+    files = [
+        x for name in ("pipeline", "launch", "train/report") for x in (package / name).rglob("*.py")
+    ]
+    assert files
+    assert not [
+        x
+        for x in files
+        if re.search(r"\bdpo\b|\bpreference|rewards/", x.read_text(), re.IGNORECASE)
+    ]
