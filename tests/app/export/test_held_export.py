@@ -78,3 +78,16 @@ def test_a_gguf_file_has_the_experts_of_gpt_oss_as_held_and_its_announced_size(r
 def test_an_adapter_has_no_base_to_choose(tmp_path):
     with pytest.raises(ConfigError, match="leave --merge-into out"):
         export.export_run(None, tmp_path, "adapter", tmp_path / "out", merge_into="held")
+
+
+@pytest.mark.long_except("default")
+@pytest.mark.parametrize(
+    "option",
+    ["--lora.targets=all-linear", "--lora.modules-to-save=lm_head"],
+    ids=["default", "head"],
+)
+def test_the_announced_size_is_that_of_the_gguf_file_of_a_tied_model(option, tmp_path):
+    save_base(tmp_path, tie_word_embeddings=True)
+    run = Run(tmp_path, "--lora.rank=2", option)
+    size = sum(x.n_bytes for x in gguf.GGUFReader(run.export("gguf", "q8_0")).tensors)
+    assert estimate_gguf_sizes(run.config, run.folder, ["q8_0"], False) == [size]

@@ -6,7 +6,7 @@ from tests.app.export.exported_runs import export, train_on_chats
 from tests.app.export.gguf_runs import Run, save_base
 from thinwire.app.config.config import ConfigError
 from thinwire.app.export import pretrained
-from thinwire.app.runs import resumed_settings
+from thinwire.app.runs import inference_settings
 
 pytestmark = pytest.mark.long
 CONVERTER = """#!/usr/bin/env python3
@@ -95,7 +95,7 @@ def test_a_line_says_before_training_that_an_option_rules_gguf_out(tmp_path):
 
 
 def test_a_line_says_before_training_whether_the_converter_is_there(run):
-    config = resumed_settings.load_to_evaluate(run, {})
+    config = inference_settings.load_to_evaluate(run, {})
     assert pretrained.describe_gguf_export(config).endswith("which is not on PATH")
     install(run)
     assert "will call" in pretrained.describe_gguf_export(config)

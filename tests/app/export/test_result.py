@@ -24,7 +24,7 @@ from thinwire.app.config import by_name, spelling
 from thinwire.app.config.config import ConfigError
 from thinwire.app.export import publish
 from thinwire.app.export.export import export_local_copy
-from thinwire.app.runs import resumed_settings
+from thinwire.app.planning.resolve import resuming
 from thinwire.app.tasks.pretrained.base_model import provenance
 
 
@@ -192,7 +192,7 @@ def test_a_renewed_adapter_keeps_files_that_are_named_like_those_of_a_model(run)
     names = ["adapter_model.safetensors.bak", "model.safetensors", "config.json", "my_vocab.txt"]
     for name in names:
         (run / "adapter" / name).write_text("{}")
-    export_local_copy(resumed_settings.load_to_resume(run, {}, None), run)
+    export_local_copy(resuming.load_to_resume(run, {}, None), run)
     assert [name for name in names if not (run / "adapter" / name).exists()] == []
 
 
@@ -212,7 +212,7 @@ def test_a_run_of_an_earlier_release_takes_its_adapter_along(is_exported, run):
         shutil.rmtree(run / "adapter")
         settings = run / spelling.CONFIG_FILE
         settings.write_text('export_to = "run/adapter"\n' + settings.read_text())
-    assert resumed_settings.load_to_resume(run, {}, None).export_to == str(run / "adapter")
+    assert resuming.load_to_resume(run, {}, None).export_to == str(run / "adapter")
 
 
 @pytest.mark.parametrize("is_complete", [True, False])

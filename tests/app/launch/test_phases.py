@@ -109,8 +109,8 @@ def test_the_starter_builds_the_model_only_a_few_times(tmp_path, words):
         first = cluster.typed("first", *FINETUNE, *options, *words)
         cluster.completes(first, cluster.typed("second", "join", f"127.0.0.1:{cluster.port}"))
     assert max(noted(home, "post_init").values()) <= 10
-    # It gets adapters to check them, to plan, to train, to export, and to size the GGUF files.
-    assert noted(home, "get_peft_model").total() == 5
+    # It gets adapters to check them, to plan, to train and to export.
+    assert noted(home, "get_peft_model").total() == 4
 
 
 @pytest.mark.long

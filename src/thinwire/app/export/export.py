@@ -31,7 +31,7 @@ from thinwire.app.config.requests import HELD
 from thinwire.app.export import gguf, model_usage, pretrained, publish
 from thinwire.app.export.gguf import hf_converter, projector
 from thinwire.app.export.gpt import save_as_gpt2
-from thinwire.app.runs import out_folder, result, resumed_settings, stored_settings
+from thinwire.app.runs import inference_settings, out_folder, result, stored_settings
 from thinwire.app.runs.checkpoint import checkpoint_part
 from thinwire.app.runs.checkpoint.latest import find_checkpoint
 from thinwire.app.runs.checkpoint.weights import MODEL_FILE
@@ -227,7 +227,7 @@ def _write_final_export(
     form = "adapter" if config.lora.rank else full_form
     out = Path(str(config.export_to))
     recover_replacement(out)
-    local_config = resumed_settings.load_to_evaluate(
+    local_config = inference_settings.load_to_evaluate(
         folder, {"push": config.push, "json": config.json}
     )
     if os.path.lexists(out) and not _is_export_of_run(out, folder):  # It was made during the run.

@@ -15,7 +15,7 @@ import torch
 from safetensors.torch import load, save, save_file
 from torch import Tensor
 
-from thinwire.app.config.config import CAUSAL, KINDS, SEQ2SEQ, Config, ConfigError
+from thinwire.app.config.config import CAUSAL, KINDS, SEQ2SEQ, Config, ConfigError, LoraConfig
 from thinwire.app.config.requests import Reason
 from thinwire.app.config.spelling import BACKUP, BASE_ROWS
 from thinwire.app.data.rules import switches
@@ -153,9 +153,20 @@ def estimate_gguf_sizes(
     check_own_gguf(config, folder)
     from thinwire.app.export.gguf.writing import estimate_file_size
 
+    if config.lora.rank is not None and not _may_merge_change_sizes(config):
+        # PEFT would take seconds to add the adapters to a large model, and to merge them.
+        config = dataclasses.replace(config.draft(), lora=LoraConfig())
     trained = open_trained_model(config, {}, folder, as_held)
     merged = MergedTensors(trained, build_converter(trained.skeleton.config))
     return [estimate_file_size(merged.layout, dtype, merged.list_mxfp4()) for dtype in dtypes]
+
+
+def _may_merge_change_sizes(config: Config) -> bool:
+    """Return whether a run's adapters may untie the head, or widen tensors of a quantized base."""
+    if config.lora.modules_to_save or config.lora.tokens:
+        return True
+    with wrap_model_errors(config.model.source):
+        return read_quantization(Files(config.model.source)) is not None
 
 
 def describe_gguf_export(config: Config) -> str:
