@@ -8,6 +8,7 @@ import re
 import shlex
 import subprocess
 import sys
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -74,6 +75,21 @@ def test_every_package_of_the_code_is_there() -> None:
     assert len(paths) > 40
     places = (ROOT, *(path.parent for path in (ROOT / "src/thinwire").rglob("__init__.py")))
     assert [p for p in paths if not any((place / p).exists() for place in places)] == []
+
+
+def test_the_map_has_the_packages_in_the_order_that_the_linter_holds() -> None:
+    picture = FENCED.search((ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8"))[2]
+    # The names stand to the left of the descriptions.
+    drawn = [name for line in picture.splitlines()[1:] for name in re.findall(r"\w+", line[:42])]
+    settings = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+    contracts = settings["tool"]["importlinter"]["contracts"]
+    for folder, contract in zip(("src/thinwire", "src/thinwire/app"), contracts, strict=False):
+        packages = {path.parent.name for path in (ROOT / folder).glob("*/__init__.py")}
+        layers = [layer.split(" | ") for layer in contract["layers"]]
+        depths = {name: depth for depth, names in enumerate(layers) for name in names}
+        assert packages <= {*drawn}
+        order = [depths[name] for name in drawn if name in packages]
+        assert order == sorted(order)
 
 
 def commands(page: Path) -> Iterator[str]:
