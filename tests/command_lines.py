@@ -2,13 +2,13 @@
 
 from thinwire.app.cli import eval as eval_command
 from thinwire.app.cli import generate
-from thinwire.app.runs import resumed_settings
+from thinwire.app.runs import inference_settings
 
 
 def parse_eval_args(arguments):
     """Return the settings, the run's folder and the request of ``thinwire eval``."""
     values, folder, request = eval_command._build_request(eval_command._parse_options(arguments))
-    return resumed_settings.load_to_evaluate(folder, values), folder, request
+    return inference_settings.load_to_evaluate(folder, values), folder, request
 
 
 def parse_generate_args(arguments):

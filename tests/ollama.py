@@ -19,7 +19,7 @@ import pytest
 from tests.app.export.exported_runs import export, train_on_chats
 from tests.app.export.gguf_runs import CHATML, QWEN, save_base, split_by
 from tests.models import todays
-from thinwire.app.runs import resumed_settings
+from thinwire.app.runs import inference_settings
 from thinwire.app.tasks.pretrained.tokens import Tokenizer
 
 pytestmark = pytest.mark.skipif(
@@ -93,7 +93,7 @@ def ollama(tmp_path_factory):
 
 def check_prompts(ollama: Ollama, run: Path, system: str) -> None:
     ollama.run("ollama", "create", "tuned", "-f", export(run, "gguf") / "Modelfile")
-    tokenizer = Tokenizer.of_run(resumed_settings.load_to_evaluate(run, {}), run)
+    tokenizer = Tokenizer.of_run(inference_settings.load_to_evaluate(run, {}), run)
     opening = [{"role": "system", "content": system}] if system else []
     other = [{"role": "system", "content": "Be brief."}]
     roles = ("user", "assistant", "user")

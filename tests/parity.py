@@ -23,7 +23,7 @@ from tests.app import pooled_runs as runs
 from tests.app.tasks.pretrained import test_prefixes
 from tests.models import saved
 from thinwire.app.export.export import export_run
-from thinwire.app.runs.resumed_settings import load_to_evaluate
+from thinwire.app.runs.inference_settings import load_to_evaluate
 from thinwire.pipeline.single_process import process_group
 
 FAMILIES = tomllib.loads(Path(__file__).parent.joinpath("models", "parity.toml").read_text())

@@ -23,8 +23,8 @@ import httpx
 
 from thinwire.app.export.export import open_weights
 from thinwire.app.export.pretrained import export_gguf
+from thinwire.app.runs.inference_settings import load_to_evaluate
 from thinwire.app.runs.result import find_shards
-from thinwire.app.runs.resumed_settings import load_to_evaluate
 
 #: The first is the export that ``finetune`` suggests.
 MERGES = [("held", "q8_0"), ("held", "q4_0"), ("original", "q4_0")]

@@ -40,6 +40,7 @@ _MOVED |= {f"thinwire.{name}": f"thinwire.app.{name}" for name in _OF_PROGRAM}
 #: Modules that have a new name, below ``thinwire.app``. Their packages have their present names.
 _RENAMED = {
     "cli.stored_run": "cli.run_options",
+    "config.resumed_settings": "runs.inference_settings",
     "jobs.start": "train.process_info",
     "tasks.gpt.export": "export.gpt",
     "tasks.pretrained.base_model.exporting": "export.pretrained",
@@ -49,9 +50,7 @@ _RENAMED = {
 _MOVED |= {f"thinwire.app.{old}": f"thinwire.app.{new}" for old, new in _RENAMED.items()}
 #: Modules that have kept their names, by the package that they have left and their new one.
 _REGROUPED = {
-    ("config", "runs"): (
-        "adapter_config held_out kept_data resumed_settings run_exports run_info stored_settings"
-    ),
+    ("config", "runs"): "adapter_config held_out kept_data run_exports run_info stored_settings",
     ("jobs", "evaluate"): "evaluate evaluate_several export_scores own_file",
     ("jobs", "export"): "export model_usage publish",
     ("jobs", "generate"): "conversation generate serve",

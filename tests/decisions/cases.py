@@ -29,6 +29,9 @@ CASES = [
     ),
     ("cpu", f"train {GPT}", "train --resume run --train.batch 8"),
     ("cpu", f"train {GPT} --nproc 3", "train --resume run --parallel.pipeline none"),
+    ("cpu", f"train {GPT} --pipeline.cuts 1,2,3", "train --resume run --nproc 2"),
+    ("cpu", f"train {GPT} --pipeline.cuts 1,2,3", "train --resume run --nproc 3"),
+    ("cpu", f"train {GPT} --nproc 4", "train --resume run --parallel.data 2"),
     # The machines are laid out by the user.
     ("cpu cpu", f"start {GPT}"),
     ("cpu cpu", f"start {GPT} --link.rate 100mbit --checkpoint.every 7"),

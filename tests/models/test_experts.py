@@ -11,8 +11,8 @@ from tests.app import pooled_runs as runs
 from tests.models import saved
 from thinwire.app.cli.train import read_arguments
 from thinwire.app.export.export import export_run
+from thinwire.app.runs.inference_settings import load_to_evaluate
 from thinwire.app.runs.metrics import read_metrics
-from thinwire.app.runs.resumed_settings import load_to_evaluate
 from thinwire.app.tasks.pretrained.model import Pretrained
 from thinwire.models.experts import QuantizedExperts
 from thinwire.models.quantized import QuantizedLinear, count_parameters

@@ -25,7 +25,7 @@ from thinwire.app.generate import generate
 from thinwire.app.launch.local import launcher
 from thinwire.app.planning import arithmetic
 from thinwire.app.planning.arrange.cards import Card, parse_cards
-from thinwire.app.runs import resumed_settings
+from thinwire.app.runs import inference_settings
 from thinwire.app.runs.run_info import STAND_IN, RunInfo
 
 TIMEOUT_S = 1800
@@ -113,7 +113,7 @@ def serve_rank(folder, dtype):
         mock.patch.object(arithmetic, "find_fastest_dtype", return_value=card.fastest),
         counted_runs.hold_experts(dtype),
     ):
-        config = resumed_settings.load_to_generate(folder / "run", {})
+        config = inference_settings.load_to_generate(folder / "run", {})
         request = GenerateRequest("", chat=True, converses=True, serves=True)
         return launcher.launch(config, folder / "run", request)
 

@@ -23,7 +23,7 @@ def compares_rules(node: ast.AST) -> bool:
 def test_no_other_source_file_compares_the_number() -> None:
     own = Path(rules.__file__)
     found = set()
-    for file in own.parents[1].rglob("*.py"):
+    for file in own.parents[2].rglob("*.py"):
         source = file.read_text(encoding="utf-8")
         if "rules" in source.lower() and any(map(compares_rules, ast.walk(ast.parse(source)))):
             found.add(file)

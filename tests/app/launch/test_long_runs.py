@@ -14,7 +14,7 @@ from tests.chaos import Cluster
 from tests.forks import with_device
 from tests.models import saved
 from thinwire.app.config import by_name, spelling
-from thinwire.app.runs import resumed_settings
+from thinwire.app.planning.resolve import resuming
 from thinwire.app.runs.metrics import read_metrics
 from thinwire.app.runs.out_folder import write_config
 
@@ -196,4 +196,4 @@ def test_one_machine_outlasts_an_error_of_its_driver_and_a_plain_kill(tmp_path):
 
 def test_a_run_without_checkpoints_by_time_resumes_without_them(tmp_path):
     write_config(tmp_path, by_name.build({"checkpoint.minutes": None}))
-    assert resumed_settings.load_to_resume(tmp_path, {}, None).checkpoint.minutes is None
+    assert resuming.load_to_resume(tmp_path, {}, None).checkpoint.minutes is None

@@ -11,7 +11,7 @@ from thinwire.app.cli.train import parse_train_args
 from thinwire.app.config import by_name, spelling
 from thinwire.app.config import config as configuration
 from thinwire.app.config.config import Config, ConfigError
-from thinwire.app.runs import resumed_settings
+from thinwire.app.runs import inference_settings
 from thinwire.utils.console.words import typed
 
 
@@ -39,9 +39,9 @@ def test_a_run_goes_on_by_the_rules_that_it_began_with(tmp_path: Path) -> None:
     stored.write_text(before.replace(f"rules = {configuration.RULES}\n", ""))
     assert stored.read_text() != before
     assert parse_train_args(["--resume", str(tmp_path)])[0].data.rules == 1
-    assert resumed_settings.load_to_evaluate(tmp_path, {}).data.rules == 1
+    assert inference_settings.load_to_evaluate(tmp_path, {}).data.rules == 1
     assert (
-        resumed_settings.load_to_evaluate(tmp_path, {"data.path": "other"}).data.rules
+        inference_settings.load_to_evaluate(tmp_path, {"data.path": "other"}).data.rules
         == configuration.RULES
     )
 
@@ -113,9 +113,9 @@ def test_other_data_are_evaluated_by_the_classes_that_the_run_has_learned(tmp_pa
     (tmp_path / "model" / "config.json").write_text('{"id2label": {"0": "b", "1": "a"}}')
     text = '[model]\nkind = "classifier"\npath = "somewhere"\n[train]\nsamples = 100\n'
     (tmp_path / "config.toml").write_text(text)
-    own = resumed_settings.load_to_evaluate(tmp_path, {})
+    own = inference_settings.load_to_evaluate(tmp_path, {})
     assert (own.data.classes, own.train.samples) == ((), 100)
-    other = resumed_settings.load_to_evaluate(tmp_path, {"data.path": "other.csv"})
+    other = inference_settings.load_to_evaluate(tmp_path, {"data.path": "other.csv"})
     assert (other.data.classes, other.train.samples) == (("b", "a"), None)
 
 

@@ -10,7 +10,8 @@ import pytest
 
 from thinwire.app.config import by_name, spelling
 from thinwire.app.config.config import ConfigError
-from thinwire.app.runs.resumed_settings import load_to_evaluate, load_to_generate, load_to_resume
+from thinwire.app.planning.resolve.resuming import load_to_resume
+from thinwire.app.runs.inference_settings import load_to_evaluate, load_to_generate
 
 REPLICAS = {"nproc": 4, "parallel.data": 2, "parallel.sync_every": 5, "pipeline.stages": 2}
 CUT = {"nproc": 2, "pipeline.stages": 2, "pipeline.cuts": "1"}

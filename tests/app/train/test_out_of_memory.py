@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from thinwire.app.config import by_name
-from thinwire.app.runs import resumed_settings
+from thinwire.app.planning.resolve import resuming
 from thinwire.app.train import out_of_memory
 
 ERROR = torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 20.00 MiB.")
@@ -25,7 +25,7 @@ def ladder(values):
 @pytest.mark.parametrize("more", [{}, {"pipeline.microbatches": 2}, {"train.recompute_above": "9"}])
 def test_relief_ends_with_single_samples_and_changes_only_what_a_resumed_run_may(more):
     first, *_, last = ladder(LORA | {"train.batch": 8} | more)
-    assert not [*resumed_settings.iter_forbidden_changes(first, last)]
+    assert not [*resuming.iter_forbidden_changes(first, last)]
     assert last.train.recompute
     assert last.pipeline.microbatch_tokens == 1 or last.microbatch_rows == 1
 

@@ -28,7 +28,7 @@ from thinwire.app.data import files as data_files
 from thinwire.app.export import gguf
 from thinwire.app.launch.local import launcher, processes
 from thinwire.app.launch.local.scratch import scratch_folder
-from thinwire.app.runs import held_out, kept_data, resumed_settings, run_exports, stored_settings
+from thinwire.app.runs import held_out, inference_settings, kept_data, run_exports, stored_settings
 from thinwire.app.runs.kept_samples import KEPT_SAMPLES, OWNED
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
@@ -75,7 +75,7 @@ def run(arguments: Sequence[str]) -> int:
             start_join.try_meeting(options, network, nodes, runs[0])
         values, folder, request = _build_requests(runs, options, nodes)
         if nodes == 1:
-            config = resumed_settings.load_to_evaluate(folder, values)
+            config = inference_settings.load_to_evaluate(folder, values)
             return launcher.launch(config, folder, request, words)
         # This machine does that before the others join, since it decides which files they get.
         request = dataclasses.replace(request, finds_own_data=False)
@@ -162,7 +162,7 @@ def _prepare_other(folder: Path, options: dict[str, Any], nodes: int) -> dict[st
     options = {name: x for name, x in options.items() if name not in _PROCESS_OPTIONS}
     with blame(str(folder), ConfigError):
         values, _, request = _build_request(options | {"run": folder})
-        config: Config = resolve(resumed_settings.load_to_evaluate(folder, values))
+        config: Config = resolve(inference_settings.load_to_evaluate(folder, values))
         if nodes > 1:
             with scratch_folder() as scratch:
                 config = resolve(_load_joined_config(folder, request, values))
@@ -186,7 +186,7 @@ def _build_request(options: dict[str, Any]) -> tuple[dict[str, Any], Path, EvalR
     dtypes, merge_into = _pop_exports(options)
     folder = Path(options["run"])
     values = extract_settings(options)
-    config = resumed_settings.load_to_evaluate(folder, values)
+    config = inference_settings.load_to_evaluate(folder, values)
     trained = StoredRun(folder).read_config()
     # Without links, no codec changes anything.
     has_links = trained.pipeline.stages != 1 or bool(config.plan.merge)
@@ -316,7 +316,7 @@ def _load_joined_config(folder: Path, request: EvalRequest, values: dict[str, An
             "file that the others may see"
         )
     values = values | {"data.own": False}
-    config = resumed_settings.load_to_evaluate(folder, values, generates=bool(request.generate))
+    config = inference_settings.load_to_evaluate(folder, values, generates=bool(request.generate))
     if 1 < trained.num_stages != config.num_stages:
         notify(
             f"note: the model has {config.num_stages} stages here and had {trained.num_stages} in "

@@ -9,7 +9,7 @@ from typing import Any
 
 from thinwire.app.config.config import CAUSAL, KINDS, WHOLE, Config
 from thinwire.app.launch.local import processes
-from thinwire.app.runs import resumed_settings
+from thinwire.app.runs import inference_settings
 from thinwire.app.runs.stored_run import StoredRun
 
 
@@ -48,7 +48,7 @@ def _read_asking(folder: Path, given: dict[str, Any]) -> tuple[dict[str, Any], s
     from thinwire.app.tasks.pretrained.tokens import Tokenizer
 
     of_model = {name: value for name, value in given.items() if not name.startswith("data.")}
-    trained = resumed_settings.load_to_evaluate(folder, of_model)
+    trained = inference_settings.load_to_evaluate(folder, of_model)
     tokenizer = Tokenizer.of_run(trained, folder)
     setup = load_chat_setup(trained, folder, tokenizer)
     arguments = dict(setup.arguments)
@@ -70,7 +70,7 @@ def _treat_file(folder: Path, values: dict[str, Any], loss: str | None) -> dict[
     from thinwire.app.tasks.pretrained.tokens import Tokenizer
 
     # The context was chosen for the run's own data.
-    config = resumed_settings.load_to_evaluate(folder, values | {"model.context": 0})
+    config = inference_settings.load_to_evaluate(folder, values | {"model.context": 0})
     treatment = treat_texts(config, Tokenizer.from_config(config), loss)
     chosen: dict[str, Any] = {"data.loss": treatment.loss, "data.pack": treatment.pack}
     if treatment.pack:  # Other samples take 8,192 tokens, or more if the run has.

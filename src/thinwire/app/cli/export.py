@@ -11,7 +11,7 @@ from thinwire.app.config.config import PUSH_HELP, Config
 from thinwire.app.config.model_kind import read_model_json
 from thinwire.app.config.requests import BASES
 from thinwire.app.export import gguf
-from thinwire.app.runs import resumed_settings, run_exports
+from thinwire.app.runs import inference_settings, run_exports
 from thinwire.app.runs.new_folder import require_new_path
 from thinwire.utils.console.parser import Parser, within
 
@@ -81,7 +81,7 @@ def parse_export_args(
         options.step = run_exports.read_card_metadata(named)["step"]
     out = require_new_path(options.out, _name_export(folder, options.to, options.dtype))
     overrides = {} if options.model is None else {"model.path": options.model}
-    config = resumed_settings.load_to_evaluate(folder, overrides | {"push": options.push})
+    config = inference_settings.load_to_evaluate(folder, overrides | {"push": options.push})
     return config, folder, options.to, out, options.dtype, options.step, options.merge_into
 
 

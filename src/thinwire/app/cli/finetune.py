@@ -28,12 +28,13 @@ from thinwire.app.planning.arrange.rearranging import (
     add_resume,
     make_request,
 )
-from thinwire.app.runs import kept_data, resumed_settings, stored_settings
+from thinwire.app.planning.resolve import resuming
+from thinwire.app.runs import inference_settings, kept_data, stored_settings
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.runs.stored_settings import KEPT
 from thinwire.utils.console import outcome
-from thinwire.utils.console.screen import console, say
+from thinwire.utils.console.screen import console, notify, say
 from thinwire.utils.console.words import listed, shell_line
 from thinwire.utils.units import bytes_text
 
@@ -137,7 +138,7 @@ def _default_send_option(values: Mapping[str, Any]) -> str:
 
 
 def _resume_run(folder: Path, given: Given, options: dict[str, str]) -> int:
-    resumed_settings.load_to_evaluate(folder, {})  # which refuses what is no run folder
+    inference_settings.load_to_evaluate(folder, {})  # which refuses what is no run folder
     stored = spelling.read_toml(folder / spelling.CONFIG_FILE)
     settings = {**stored, **given}
     outcome.expect(bool(settings.get("json")))
@@ -164,7 +165,7 @@ def _resume_alone(
     """Resume a run on this machine, where one that had others is arranged again."""
     measures = start_join.choose_rearranging(stored, typed, options) is Rearranging.MEASURED
     changes = by_name.select(typed, ~FOR_NEXT) if measures else dict(typed)
-    config = resumed_settings.load_to_resume(folder, changes, None)
+    config = resuming.load_to_resume(folder, changes, log=notify)
     if finish_export(config, folder, "finetune"):
         return 0
     request = None
@@ -252,7 +253,7 @@ def _suggest_gguf(folder: Path, base: Sequence[str], nodes: Sequence[str]) -> It
         dtypes.remove("f16")
         export += ["--dtype", dtypes[0], *base]
     try:
-        config = resumed_settings.load_to_evaluate(folder, {})
+        config = inference_settings.load_to_evaluate(folder, {})
         size, *sizes = map(bytes_text, estimate_gguf_sizes(config, folder, dtypes, bool(base)))
     except ConfigError:  # The layout of llama.cpp's converter is unknown, or the export says why.
         yield f"for Ollama and llama.cpp: {shell_line(*export)}"

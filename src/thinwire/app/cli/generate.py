@@ -16,7 +16,7 @@ from thinwire.app.cli.stand_in import open_as_run
 from thinwire.app.config.config import CAUSAL, KINDS, Config, ConfigError
 from thinwire.app.config.requests import OFF, GenerateRequest
 from thinwire.app.launch.local import launcher
-from thinwire.app.runs import resumed_settings
+from thinwire.app.runs import inference_settings
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.utils.console.parser import Parser
 
@@ -99,7 +99,7 @@ def _build_request(
 
 
 def _load_config(folder: Path, values: dict[str, Any], request: GenerateRequest) -> Config:
-    config = resumed_settings.load_to_generate(folder, values)
+    config = inference_settings.load_to_generate(folder, values)
     if request.base and config.lora.rank is None:
         raise ConfigError(f"--base is for adapters, but {folder} has trained all weights")
     if request.converses and KINDS[config.model.kind] != CAUSAL:

@@ -12,7 +12,7 @@ from typing import Any
 from thinwire.app.cli.arguments import settings_by_name
 from thinwire.app.config import spelling
 from thinwire.app.config.config import PLUGIN_HELP, Config, ConfigError
-from thinwire.app.runs import resumed_settings
+from thinwire.app.runs import inference_settings
 from thinwire.app.runs.run_exports import find_run
 from thinwire.utils.console.parser import Parser
 
@@ -58,7 +58,7 @@ def get_setting_help(name: str) -> str:
 def load_run_config(options: dict[str, Any]) -> tuple[Config, Path]:
     """Return the settings with which a run is evaluated, and its folder; changes ``options``."""
     folder = find_run(Path(options.pop("run")), needs_result=True)
-    return resumed_settings.load_to_evaluate(folder, extract_settings(options)), folder
+    return inference_settings.load_to_evaluate(folder, extract_settings(options)), folder
 
 
 def extract_settings(options: dict[str, Any]) -> dict[str, Any]:

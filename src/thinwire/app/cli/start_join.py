@@ -27,12 +27,13 @@ from thinwire.app.launch.messages import show_activity
 from thinwire.app.launch.script import entry_point
 from thinwire.app.planning.arrange import rearranging
 from thinwire.app.planning.arrange.rearranging import FOR_NEXT, Rearranging
-from thinwire.app.runs import resumed_settings, stored_settings
+from thinwire.app.planning.resolve import resuming
+from thinwire.app.runs import stored_settings
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.utils.console import outcome
 from thinwire.utils.console.errors import UnknownOptionError
-from thinwire.utils.console.screen import console
+from thinwire.utils.console.screen import console, notify
 from thinwire.utils.console.streams import lasting
 
 _EXAMPLES = """examples:
@@ -449,7 +450,7 @@ def _load_resume_config(
     if values.setdefault("parallel.elastic", _was_elastic(stored)) and stored.machines:
         replicas = (saved | values)["parallel.data"]  # of whose slots some may stay free
         values["machines"] = replicas * max(1, stored.machines // stored.parallel.data)
-    return resumed_settings.load_to_resume(resume, values, None)
+    return resuming.load_to_resume(resume, values, log=notify)
 
 
 def _was_elastic(stored: Config) -> bool:

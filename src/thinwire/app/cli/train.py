@@ -13,9 +13,11 @@ from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.data import files
 from thinwire.app.launch.agent.mistakes import share_config_errors
 from thinwire.app.launch.local import launcher
-from thinwire.app.runs import resumed_settings, stored_settings
+from thinwire.app.planning.resolve import resuming
+from thinwire.app.runs import stored_settings
 from thinwire.utils.console import outcome
 from thinwire.utils.console.errors import blame
+from thinwire.utils.console.screen import notify
 from thinwire.utils.errors import DataError
 
 _EXAMPLES = """examples:
@@ -45,8 +47,7 @@ def run(arguments: Sequence[str]) -> int:
         if resumed is None and is_alone and config.data.path is not None:
             with blame("--data.path", DataError):
                 files.check(config.data.path)
-        is_first_rank = os.environ.get("RANK", "0") == "0"
-        if resumed and is_first_rank and finish_export(config, resumed, "train", is_alone):
+        if resumed and _is_first_rank() and finish_export(config, resumed, "train", is_alone):
             return 0
         return launcher.launch(config, resumed, None, words)
 
@@ -83,4 +84,9 @@ def parse_train_args(arguments: Sequence[str]) -> tuple[Config, Path | None]:
         raise ConfigError(f"--resume {resume} has its own settings; leave {path} out")
     world_size = os.environ.get("WORLD_SIZE") if launcher.is_torchrun() else None
     processes = None if world_size is None else int(world_size)
-    return resumed_settings.load_to_resume(Path(resume), values, processes), Path(resume)
+    log = notify if _is_first_rank() else None
+    return resuming.load_to_resume(Path(resume), values, processes, log), Path(resume)
+
+
+def _is_first_rank() -> bool:
+    return os.environ.get("RANK", "0") == "0"

@@ -36,6 +36,10 @@ class Given(Mapping[str, Any]):
         """Return these settings with those of a command line, which replace them."""
         return Given({**self, **typed}, sorted({*self.typed, *typed}), self.arrange)
 
+    def select_typed(self) -> Given:
+        """Return only the settings of the present command line."""
+        return self.drop({*self} - {*self.typed})
+
     def drop(self, names: Collection[str]) -> Given:
         """Return these settings without some."""
         settings = {name: value for name, value in self.items() if name not in names}

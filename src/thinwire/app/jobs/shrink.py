@@ -22,7 +22,7 @@ from thinwire.app.export import export
 from thinwire.app.planning.resolve.device import select_device
 from thinwire.app.planning.resolve.machine import check_machine
 from thinwire.app.planning.resolve.resolve import resolve
-from thinwire.app.runs import result, resumed_settings
+from thinwire.app.runs import inference_settings, result
 from thinwire.app.runs.new_folder import atomic_folder
 from thinwire.app.runs.stored_settings import KEPT
 from thinwire.app.tasks.batches import Batch, epoch_order
@@ -83,7 +83,7 @@ def _load_source_model(
                 "with --data.path"
             )
         return {**overrides, "model.path": source}, {}
-    run = resumed_settings.load_to_evaluate(folder, {})
+    run = inference_settings.load_to_evaluate(folder, {})
     if KINDS[run.model.kind] == LANGUAGE:
         raise ConfigError(f"for the built-in GPT, shrink the output of thinwire export {folder}")
     values = {}

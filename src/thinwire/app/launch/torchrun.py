@@ -26,6 +26,7 @@ from thinwire.app.launch.failures import Failure
 from thinwire.app.launch.local import worker
 from thinwire.app.launch.local.scratch import scratch_folder
 from thinwire.app.launch.messages import print_exit_reason, torchrun_resume_command
+from thinwire.app.planning.arrange.rearranging import record_resume
 from thinwire.app.planning.resolve import device
 from thinwire.app.planning.resolve.choosing import choose_defaults
 from thinwire.app.planning.resolve.images import suit_images
@@ -139,6 +140,8 @@ def _prepare_and_run(
     if folder is None and context.rank == 0 and request is None:
         out_folder.check_out_folder(config.out)
         folder = run_folder.create_new_run_folder(config)
+    elif folder is not None and context.rank == 0 and request is None:
+        record_resume(folder, config)
     worker.run_request(config, folder, resume_dir is not None, context, request, scratch)
 
 

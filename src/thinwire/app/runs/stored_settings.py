@@ -47,6 +47,11 @@ def count_machines(config: Config) -> int:
     return config.get_machine(config.ranks * config.parallel.tensor - 1) + 1
 
 
+def count_named_machines(values: Mapping[str, Any]) -> int:
+    """Return the number of machines that settings name. Without an address, there is one."""
+    return (values.get("machines") or 2) if values.get("address") else 1
+
+
 def check_plugins(where: str, files: Iterable[str]) -> None:
     """Refuse a run whose plugins have moved."""
     for file in files:

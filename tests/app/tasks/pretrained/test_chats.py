@@ -15,7 +15,8 @@ from thinwire.app.config import by_name, chat_template
 from thinwire.app.config.config import ConfigError
 from thinwire.app.data import conversations
 from thinwire.app.data.record import Record
-from thinwire.app.runs import out_folder, resumed_settings
+from thinwire.app.planning.resolve import resuming
+from thinwire.app.runs import out_folder
 from thinwire.app.tasks.pretrained.tokens import Tokenizer
 
 PLAIN = (
@@ -258,8 +259,7 @@ def test_a_run_keeps_its_template_without_the_file(tmp_path: Path) -> None:
     out_folder.write_config(tmp_path, chat_template.inline_template(config))
     file.unlink()
     assert (
-        Tokenizer.from_config(resumed_settings.load_to_resume(tmp_path, {}, None)).hf.chat_template
-        == LINES
+        Tokenizer.from_config(resuming.load_to_resume(tmp_path, {}, None)).hf.chat_template == LINES
     )
 
 

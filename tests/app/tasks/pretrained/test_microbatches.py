@@ -16,9 +16,9 @@ from tests.models import saved
 from thinwire.app.cli.train import parse_train_args
 from thinwire.app.config import by_name, spelling
 from thinwire.app.config.config import ConfigError
+from thinwire.app.planning.resolve import resuming
 from thinwire.app.planning.resolve.choosing import build_sampler
 from thinwire.app.planning.resolve.resolve import resolve
-from thinwire.app.runs import resumed_settings
 from thinwire.app.runs.metrics import read_metrics
 from thinwire.app.tasks.batches import BatchSampler, SampleLengths
 from thinwire.app.tasks.microbatches import Microbatching, divide_among_replicas
@@ -206,9 +206,7 @@ def test_stored_settings_keep_the_kind_of_micro_batches(given, tokens, tmp_path)
 def test_a_resumed_run_can_change_the_kind_of_micro_batches(stored, given, tokens, tmp_path):
     config = by_name.build(TEXTS | stored | {"nproc": 1})
     (tmp_path / "config.toml").write_text(spelling.to_toml(config))
-    assert (
-        resumed_settings.load_to_resume(tmp_path, given, None).pipeline.microbatch_tokens == tokens
-    )
+    assert resuming.load_to_resume(tmp_path, given, None).pipeline.microbatch_tokens == tokens
 
 
 def test_the_number_and_the_size_of_micro_batches_exclude_each_other():

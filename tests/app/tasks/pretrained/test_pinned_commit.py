@@ -11,7 +11,7 @@ from tests import forks, hubs
 from tests.models import saved
 from thinwire.app.cli.arguments import load_settings
 from thinwire.app.config import by_name
-from thinwire.app.runs import resumed_settings
+from thinwire.app.runs import inference_settings
 
 MODEL = "somebody/model"
 FIRST = "c" * 40
@@ -67,7 +67,7 @@ def test_a_run_and_its_adapter_outlast_a_new_commit(hub, tmp_path, monkeypatch):
     hub.main = "d" * 40
     hub.paths.clear()
     assert load_settings(None, {"lora.adapter": "run/adapter"})["model.commit"] == FIRST
-    assert resumed_settings.load_to_generate(Path("run"), {}).model.source == f"{MODEL}@{FIRST}"
+    assert inference_settings.load_to_generate(Path("run"), {}).model.source == f"{MODEL}@{FIRST}"
     typed = [f"--model.path={MODEL}", "--model.revision=v1"]
     forks.done("finetune", "--resume=run", "--steps=2", *typed, cwd=tmp_path)
     forks.done("export", "run", cwd=tmp_path)

@@ -15,7 +15,7 @@ from tests.app import pooled_runs as runs
 from tests.models import saved
 from thinwire.app.export.export import export_run
 from thinwire.app.planning.resolve.budgets import default_schemes
-from thinwire.app.runs.resumed_settings import load_to_evaluate
+from thinwire.app.runs.inference_settings import load_to_evaluate
 from thinwire.app.tasks.base import IGNORED
 from thinwire.app.tasks.pretrained.preferences.reference import choose_difference_scheme
 from thinwire.app.tasks.pretrained.preferences.samples import PreferenceSamples
@@ -171,10 +171,9 @@ def test_replicas_and_frozen_stages_take_the_steps_of_one_stage(tmp_path, pool):
 
 def test_the_engine_and_the_reports_know_nothing_of_preferences():
     package = Path(tw.__file__).parent
-    files = [
-        x for name in ("pipeline", "launch", "train/report") for x in (package / name).rglob("*.py")
-    ]
-    assert files
+    folders = [package / name for name in ("pipeline", "app/launch", "app/train/report")]
+    assert all(folder.is_dir() for folder in folders)
+    files = [file for folder in folders for file in folder.rglob("*.py")]
     assert not [
         x
         for x in files

@@ -12,8 +12,9 @@ from tests.app.tasks.pretrained.test_microbatches import IN_MEMORY, positions_co
 from tests.models import saved, todays
 from thinwire.app.cli.train import parse_train_args
 from thinwire.app.export.export import export_run
+from thinwire.app.planning.resolve import resuming
 from thinwire.app.planning.resolve.resolve import resolve
-from thinwire.app.runs import resumed_settings
+from thinwire.app.runs import inference_settings
 from thinwire.app.runs.metrics import read_metrics
 from thinwire.app.tasks.base import IGNORED
 from thinwire.app.tasks.batches import Batch, SampleLengths
@@ -83,7 +84,7 @@ def assert_is_the_step_of_transformers(folder, chats):
     expected = load(folder / "model")
     run = folder / "run"
     assert losses(run) == pytest.approx([sgd_step(expected, chats)], abs=1e-5)
-    assert export_run(resumed_settings.load_to_evaluate(run, {}), run, "hf", folder / "hf") == 0
+    assert export_run(inference_settings.load_to_evaluate(run, {}), run, "hf", folder / "hf") == 0
     found = load(folder / "hf").state_dict()
     torch.testing.assert_close(found, expected.state_dict(), atol=1e-6, rtol=0)
 
@@ -243,7 +244,7 @@ def test_prefixes_that_begin_alike_give_their_rows_different_ids():
 
 def test_a_run_of_an_earlier_release_goes_on_without_sharing(tmp_path):
     (tmp_path / "config.toml").write_text('[model]\nkind = "causal-lm"\npath = "model"\n')
-    assert not resumed_settings.load_to_resume(tmp_path, {}, None).pipeline.share_prefix
+    assert not resuming.load_to_resume(tmp_path, {}, None).pipeline.share_prefix
 
 
 def test_frequent_prompts_become_prefixes_and_rare_ones_share_the_header():

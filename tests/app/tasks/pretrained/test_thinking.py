@@ -26,7 +26,7 @@ from thinwire.app.config import by_name, chat_template
 from thinwire.app.config.config import ConfigError
 from thinwire.app.data.conversations import add_template_arguments
 from thinwire.app.data.record import Record, RecordList
-from thinwire.app.runs import resumed_settings
+from thinwire.app.planning.resolve import resuming
 from thinwire.app.tasks.pretrained.base_model import base_files
 from thinwire.app.tasks.pretrained.chats.chat_setup import load_chat_setup
 from thinwire.app.tasks.pretrained.chats.checks import (
@@ -285,7 +285,7 @@ def test_a_run_keeps_how_it_was_asked(tmp_path: Path) -> None:
     options += ["--train.steps=1", "--train.batch=2", *one_process.IN_MEMORY, *one_process.RAW]
     one_process.train(run, options)
 
-    stored = resumed_settings.load_to_resume(run, {}, None)
+    stored = resuming.load_to_resume(run, {}, None)
     setup = load_chat_setup(stored, run)
     kept = transformers.AutoTokenizer.from_pretrained(run / "model")
     arguments = {"enable_thinking": True, "reasoning_effort": "low"}

@@ -22,7 +22,7 @@ from thinwire.app.cli.train import parse_train_args
 from thinwire.app.jobs.inspect import build_run_document
 from thinwire.app.planning.simulation.costs import MessageCost, Route, StageTimes
 from thinwire.app.planning.simulation.widths import OFF_PAIR, CodecChooser, nominal_bits
-from thinwire.app.runs.resumed_settings import load_to_evaluate
+from thinwire.app.runs.inference_settings import load_to_evaluate
 from thinwire.app.train import loop
 from thinwire.app.train.auto import automatic
 from thinwire.app.train.build import Run

@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING
 
 from thinwire.app.config import by_name
 from thinwire.app.config.config import Config, ResolvedConfig
-from thinwire.app.config.field import Role
 from thinwire.app.config.requests import (
     ArrangeRequest,
     DoctorRequest,
@@ -39,7 +38,7 @@ from thinwire.app.launch.messages import (
     resume_command,
     resume_hint,
 )
-from thinwire.app.planning.arrange.rearranging import add_resume
+from thinwire.app.planning.arrange.rearranging import record_resume
 from thinwire.app.planning.resolve.resolve import resolve
 from thinwire.app.runs import kept_data, stored_settings
 from thinwire.app.runs.run_info import RunInfo
@@ -168,12 +167,8 @@ def _run_job(
         kept_data.store_kept_data(scratch, folder)
         if StoredRun(folder).command != command:
             RunInfo.record_launch(folder, command=command)
-    # A later arrangement has to keep what a resume gives.
-    if request is None and not is_new and folder and by_name.select(config.given, Role.ARRANGEMENT):
-        given, home = add_resume(folder, config, config.given)
-        RunInfo.record_launch(folder, given=given, home=home)
-    elif request is None and not is_new and folder and (earlier := RunInfo.read(folder).given):
-        RunInfo.record_launch(folder, given=earlier.add(config.given))  # Reports show these.
+        if not is_new:
+            record_resume(folder, config)
     job = Job(
         by_name.to_values(config),
         request=as_json(request),

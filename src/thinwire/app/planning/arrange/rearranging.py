@@ -23,6 +23,7 @@ from thinwire.app.config.field import PathKind, Role
 from thinwire.app.config.given import Given
 from thinwire.app.config.requests import ArrangeRequest, Rearrangement
 from thinwire.app.planning.resolve import budgets
+from thinwire.app.planning.resolve.kept_layout import LAYOUT, read_layout
 from thinwire.app.runs.run_info import RUN_FILE, RunInfo
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.utils.json_records import parse_record
@@ -32,6 +33,10 @@ FOR_NEXT = Role.PLACEMENT | Role.MEMORY
 #: A run stores the contents of these files, or paths that are valid in any working folder.
 _PATHS = by_name.list_path_names(
     PathKind.DATA, PathKind.WEIGHTED_DATA, PathKind.INPUT, PathKind.FIRST_INPUT
+)
+_FILLED_IN = (
+    *("nproc", "nprocs", "pipeline.stages", "pipeline.stages_per_rank"),
+    *("pipeline.schedule", "pipeline.first_ahead"),
 )
 
 
@@ -78,7 +83,8 @@ def _check_types(arrangement: Arrangement) -> Arrangement:
 def guess_given(info: RunInfo, config: Config) -> tuple[Given, Arrangement | None]:
     """Guess what was given to a run of a release up to 3cc7fdf6, and read its home if it has one.
 
-    Those stored a mixture of given and chosen settings. All count as given, but default budgets.
+    Those stored a mixture of given and chosen settings. All count as given, but default budgets
+    and the settings that every run has had filled in.
     """
     given = Given(by_name.to_values(config))
     home = None
@@ -96,7 +102,7 @@ def guess_given(info: RunInfo, config: Config) -> tuple[Given, Arrangement | Non
     asked = Arrangement.from_settings(given)
     if _has_default_budgets(asked):
         asked = asked.select(~Role.CODECS)
-    return replace(given, settings=asked.settings), home
+    return replace(given, settings=asked.settings).drop(_FILLED_IN), home
 
 
 def _has_default_budgets(arrangement: Arrangement) -> bool:
@@ -118,7 +124,21 @@ def add_resume(
         given = _set_arrange(given, typed.arrange)
     if home.settings:
         home = home.defer_to(by_name.select(typed, Role.TRAFFIC))
+    if home.processes == make_home(config).processes:  # Otherwise it may return to its layout.
+        layout = read_layout(config)
+        given = given.drop([name for name in LAYOUT if given.get(name) != layout[name]])
     return given.add(typed), home
+
+
+def record_resume(folder: Path, config: Config) -> None:
+    """Record what a resume without a coordinator has given, for later resumes and for reports."""
+    typed = config.given.select_typed()
+    earlier = RunInfo.read(folder).given
+    if by_name.select(typed, Role.ARRANGEMENT):
+        given, home = add_resume(folder, config, typed)
+        RunInfo.record_launch(folder, given=given, home=home)
+    elif earlier is not None:
+        RunInfo.record_launch(folder, given=earlier.add(typed))
 
 
 def _set_arrange(given: Given, mode: str) -> Given:

@@ -45,12 +45,7 @@ def complete_config(config: Config, world_size: int | None = None) -> Config:
     ``world_size`` is the value that torchrun has set, or None without torchrun. Launchers call
     ``resolve.resolve``, which also expands aliases and checks codec strings. Raises ConfigError.
     """
-    if config.parallel.inprocess:
-        config = dataclasses.replace(
-            config,
-            parallel=dataclasses.replace(config.parallel, inprocess=False),
-            link=dataclasses.replace(config.link, transport="memory"),
-        )
+    config = _expand_inprocess(config)
     task = task_of(config)
     _check_numeric_settings(config, task)
     _check_paths(config, task)
@@ -77,6 +72,29 @@ def complete_config(config: Config, world_size: int | None = None) -> Config:
         local_ranks = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
     task.check_size(config, local_ranks)
     return config
+
+
+def check_layout(config: Config, world_size: int | None = None) -> None:
+    """Raise ConfigError if ``complete_config`` would refuse the processes, stages or schedule.
+
+    Unlike that function, it reads no file and imports no torch, so it can be tried many times.
+    """
+    check_bounds(config)
+    task = task_of(config)
+    config = _fill_in_machines(_expand_inprocess(config), world_size)
+    config = _fill_in_schedule(_fill_in_stages(config, world_size, task), config.pipeline, task)
+    replication.check_shares(config)
+    _check_pipeline(config, task)
+
+
+def _expand_inprocess(config: Config) -> Config:
+    if not config.parallel.inprocess:
+        return config
+    return dataclasses.replace(
+        config,
+        parallel=dataclasses.replace(config.parallel, inprocess=False),
+        link=dataclasses.replace(config.link, transport="memory"),
+    )
 
 
 def _fill_in_stages(config: Config, world_size: int | None, task: Task) -> Config:

@@ -23,13 +23,9 @@ _LOCAL_STEP_SETTINGS = {
 }
 
 
-def check_replicas(config: Config) -> None:
-    """Raise ConfigError for settings that don't work with this number of replicas."""
-    from thinwire.data_parallel.exchanges.local import check_rounds
-    from thinwire.utils.errors import SpecError
-
+def check_shares(config: Config) -> None:
+    """Raise ConfigError unless each replica has a share of the batch."""
     replicas = config.parallel.data
-    sync_every = config.parallel.sync_every
     shares = config.shares
     batch = config.train.batch
     if len(shares) != replicas or sum(shares) != batch:
@@ -39,6 +35,16 @@ def check_replicas(config: Config) -> None:
         )
     if not min(shares):
         raise ConfigError(f"train.batch {batch} is too small for {replicas} replicas; raise it")
+
+
+def check_replicas(config: Config) -> None:
+    """Raise ConfigError for settings that don't work with this number of replicas."""
+    from thinwire.data_parallel.exchanges.local import check_rounds
+    from thinwire.utils.errors import SpecError
+
+    replicas = config.parallel.data
+    sync_every = config.parallel.sync_every
+    check_shares(config)
     if replicas == 1:
         if sync_every is not None:
             raise ConfigError(

@@ -27,9 +27,10 @@ from thinwire.app.config import by_name, spelling
 from thinwire.app.config.config import BY_REPLICAS, Config, ConfigError
 from thinwire.app.config.plans import build_plan
 from thinwire.app.planning.estimate import storage
+from thinwire.app.planning.resolve import resuming
 from thinwire.app.planning.resolve.budgets import add_bits
 from thinwire.app.planning.resolve.replication import expand_local_steps
-from thinwire.app.runs import resumed_settings, stored_settings
+from thinwire.app.runs import stored_settings
 from thinwire.app.runs.checkpoint import checkpoint_part, weights
 from thinwire.app.runs.checkpoint.checkpoint_part import CopyLevel
 from thinwire.app.runs.checkpoint.latest import (
@@ -171,7 +172,7 @@ def _check_resumable(
         metadata["text"] in run.config.data.earlier_digests or run.place.is_follower
     ):
         raise ConfigError(f"{prefix}: {run.task.mismatch_message}")
-    for entry in resumed_settings.iter_forbidden_changes(old_config, run.config):
+    for entry in resuming.iter_forbidden_changes(old_config, run.config):
         raise ConfigError(f"{prefix}: {entry.name} is not what the run was trained with")
     # Of large data, a run of more steps has more samples.
     has_other_samples = migrates or run.samples.training.is_shuffled
