@@ -91,7 +91,7 @@ def _label_images(
     first = not switches(rules).finds_image_layouts
 
     def from_table() -> Pictures | None:
-        return lists.find(path, found, beside, label, copy.deepcopy(left_out), rules)
+        return lists.label_by_tables(path, found, beside, label, copy.deepcopy(left_out), rules)
 
     has_list = not first and (label is not None or lists.has_metadata(beside))
     if has_list and (pictures := from_table()):
@@ -101,9 +101,12 @@ def _label_images(
     try:
         return _label_by_folders(path, found, in_folders, rules)
     except _NoClassesError:
-        if not first and (pictures := from_table() or lists.from_names(found, in_folders, rules)):
-            return pictures
-        raise
+        if first:
+            raise
+        pictures = from_table() or lists.label_by_names(found, in_folders, rules)
+        if pictures is None:
+            raise
+        return pictures
 
 
 def are_meant(path: str, rules: int = RULES) -> bool:
