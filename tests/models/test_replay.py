@@ -18,5 +18,5 @@ def test_a_replay_repeats_in_place_operations_and_needs_no_other_input():
     with Recording() as recording:
         bias, _ = biases(table, hidden)
     replay = recording.trace_back(bias)
-    assert id(hidden) not in replay.needs
+    assert id(hidden) not in replay.needed_ids
     assert replay({id(table): torch.arange(5.0)}, torch.device("cpu")).tolist() == [-1, 3, 5]

@@ -200,13 +200,14 @@ class Gate:
         for key, name in self._map_weights(replay).items():
             path, _, last = name.rpartition(".")
             real[key] = getattr(self._module.get_submodule(path), last)
-        return replay({k: x for k, x in real.items() if k in replay.needs}, self.run.device)
+        return replay({k: x for k, x in real.items() if k in replay.needed_ids}, self.run.device)
 
     def trace_back(self, leaf: int, args: Any, named: Any) -> tuple[list[str], list[Tensor]]:
         """Return the names of the weights and the arguments that one output depends on."""
         taken, replay = self._replay(leaf, args, named)
         pairs = zip(taken, tree_leaves((args, named)), strict=True)
-        return [*self._map_weights(replay).values()], [x for t, x in pairs if id(t) in replay.needs]
+        arguments = [real for traced, real in pairs if id(traced) in replay.needed_ids]
+        return [*self._map_weights(replay).values()], arguments
 
     def _replay(self, leaf: int, args: Any, named: Any) -> tuple[list[Any], Replay]:
         """Return the arguments of a traced run, and the operations that compute one output."""
@@ -224,7 +225,7 @@ class Gate:
         trace = self._traces[key]
         if leaf not in trace.replays:
             replay = trace.replays[leaf] = trace.recording.trace_back(trace.output[leaf])
-            if replay.is_general:
+            if replay.fits_all_sizes:
                 self._general[leaf, kind] = trace.taken, replay
         return trace.taken, trace.replays[leaf]
 
@@ -235,7 +236,7 @@ class Gate:
             id(x): f"{path}.{name}" if path else name
             for path, module in self.ghost.named_modules()
             for name, x in module.__dict__.items()
-            if isinstance(x, Tensor) and id(x) in replay.needs
+            if isinstance(x, Tensor) and id(x) in replay.needed_ids
         }
 
 
