@@ -1,4 +1,13 @@
-"""Finish the export of a run that ``--resume`` finds with all its steps done."""
+"""Exports the result of a run whose steps are all done.
+
+The export is the last thing that a run does, and can still fail: the disk may be full, or the user
+may press Ctrl-C. No training is lost then, since the result is in the run's checkpoint.
+
+* ``export_patiently`` exports at the end of a run, and waits for disk space.
+* ``hint_resume_on_abort`` adds the command that resumes the run to the message of a failure.
+* ``finish_export`` makes up for the export when that command is typed, if possible without
+  starting any rank.
+"""
 
 from __future__ import annotations
 
@@ -26,8 +35,8 @@ def finish_export(
 ) -> bool:
     """Export a complete run if its export is pending, and return whether the run is finished.
 
-    If other machines hold shards of the result, the run is reopened instead. Its ranks then resume
-    after the last step, and end normally.
+    If this command can't export by itself, as when other machines hold shards of the result, the
+    run is reopened instead. Its ranks then resume after the last step, and end normally.
 
     Args:
         config: The settings of the resumed run.
@@ -36,84 +45,94 @@ def finish_export(
         is_alone: Whether this command may end by itself, since no other machine runs it too.
         fetches: Whether the result is copied to this machine at the end of the run.
 
+    Returns:
+        True if nothing is left to do, and False if the caller has to start the ranks.
+
     Raises:
         ConfigError: The export exists already, or can't be written.
     """
-    if not StoredRun(folder).is_complete or not (config.export_to or fetches):
+    run = StoredRun(folder)
+    needs_result = config.export_to or fetches
+    if not run.is_complete or not needs_result:
         return False
-    stored = StoredRun(folder).read_config()
-    if _get_stopping_criteria(config) != _get_stopping_criteria(stored):
-        return False
+    stored_config = run.read_config()
+    if _get_stopping_criteria(config) != _get_stopping_criteria(stored_config):
+        return False  # The user has changed how long the run trains.
     with waiting(console(config.json), "loading torch …"):
         # This loads numpy without its threads, so that this process can fork.
         processes.preload_modules(["numpy", "thinwire.app.export.export"])
     from thinwire.app.export import export
     from thinwire.app.runs import result
 
-    # A run drops export_to from its settings once the export and the upload are done.
-    is_due = stored.export_to or config.push or not export.is_export_current(config, folder)
-    if config.export_to and not is_due:
+    # A run drops export_to from its stored settings once the export and the upload are done.
+    is_pending = stored_config.export_to or config.push
+    if config.export_to and not is_pending and export.is_export_current(config, folder):
         if not is_alone:
             return False  # The ranks say on every machine that the run is complete.
         kept_samples.delete_training_data(folder)  # A killed command may have left them.
         raise ConfigError(
             f"--resume {folder} is complete, and its result is in {config.export_to}; raise "
-            f"{_format_limit_flags(stored)} to train longer"
+            f"{_format_limit_flags(stored_config)} to train longer"
         )
-    is_local = result.has_local_result(folder)
-    if is_local and not config.export_to:
+
+    has_local_result = result.has_local_result(folder)
+    if has_local_result and not config.export_to:
+        return False  # The result was only to be fetched, and it is here already.
+    if not has_local_result or not is_alone:
+        run.delete_summary()  # This reopens the run, so that its ranks repeat its end.
         return False
-    if not (is_local and is_alone):
-        StoredRun(folder).delete_summary()
-        return False
+
     kept_samples.delete_training_data(folder)
     export.check_destinations(config, folder)
     with hint_resume_on_abort(folder, command):
         export.export_local_copy(config, folder)
     if config.json:
-        outcome.print_result(StoredRun(folder).read_summary())
+        outcome.print_result(run.read_summary())
     return True
 
 
 def export_patiently(config: Config, folder: Path) -> None:
-    """Export a complete run; one that can pause waits for disk space, up to its limit for that."""
+    """Export a complete run. If the disk is full, retry for up to ``pipeline.pause_limit``."""
     from thinwire.app.export import export
 
-    limit_s = config.pipeline.pause_limit if (config.machines or 1) > 1 else 0
+    can_pause = (config.machines or 1) > 1  # A run on one machine fails at once.
+    limit_s = config.pipeline.pause_limit if can_pause else 0
     screen = console(config.json)
-    since = None
+    paused_at: float | None = None
     while True:
         try:
             export.export_local_copy(config, folder)
             return
         except (ConfigError, OSError) as error:
-            left_s = limit_s if since is None else since + limit_s - time.time()
-            if left_s <= 0 or not is_disk_full(error):
+            remaining_s = limit_s
+            if paused_at is not None:
+                remaining_s = paused_at + limit_s - time.time()
+            if remaining_s <= 0 or not is_disk_full(error):
                 raise
-            if since is None:
-                since = time.time()
-                start = time.strftime("%H:%M")
-                say(screen, f"thinwire: paused since {start}; waiting for disk space: {error}")
+            if paused_at is None:  # Only the first failure is announced.
+                paused_at = time.time()
+                clock = time.strftime("%H:%M")
+                say(screen, f"thinwire: paused since {clock}; waiting for disk space: {error}")
         with waiting(screen, "waiting for disk space …"):
-            time.sleep(min(_RETRY_S, left_s))
+            time.sleep(min(_RETRY_S, remaining_s))
 
 
 @contextlib.contextmanager
 def hint_resume_on_abort(folder: Path, command: str) -> Iterator[None]:
     """Show how ``command`` resumes the final export, if an error or a signal interrupts it.
 
-    A signal ends the process at once, after the command's temporary folder ``scratch`` is deleted.
+    A signal ends the process at once, after cleanups such as deleting the command's scratch folder.
     """
     phase = Phase("complete", folder)
 
-    def format_resume(folder: Path) -> str:
+    def format_resume_command(folder: Path) -> str:
         return shell_line("thinwire", command, "--resume", str(folder))
 
     def abort_on_signal(signum: int, frame: object) -> None:
         try:
             # Passing the signal on would print a second line, and lose the exit code of SIGHUP.
             run_cleanups()
-            print_exit_reason(format_aborted(signum, phase, format_resume))
+            print_exit_reason(format_aborted(signum, phase, format_resume_command))
             outcome.print_failure(128 + signum)
         finally:
             # This may run inside a finalizer, where Python would print SystemExit and discard it.
@@ -123,15 +142,19 @@ def hint_resume_on_abort(folder: Path, command: str) -> Iterator[None]:
         with handle_signals(abort_on_signal):
             yield
     except ConfigError as error:
-        raise ConfigError(f"{error}{resume_hint(phase, format_resume)}") from None
+        raise ConfigError(f"{error}{resume_hint(phase, format_resume_command)}") from None
 
 
 def _get_stopping_criteria(config: Config) -> tuple[int | None, ...]:
+    """Return the settings that decide when training ends: steps, epochs and patience."""
     train = config.train
-    return train.steps or None, None if train.steps else train.epochs, train.early_stopping_patience
+    if train.steps:  # They replace the epochs.
+        return train.steps, None, train.early_stopping_patience
+    return None, train.epochs, train.early_stopping_patience
 
 
 def _format_limit_flags(config: Config) -> str:
+    """Name the options that let a complete run train longer."""
     if config.train.early_stopping_patience:
         return "--train.early-stopping-patience, --train.epochs or --train.steps"
     return "--train.epochs or --train.steps"
