@@ -79,7 +79,7 @@ class BeforeAfterAnswers:
         data = self._run.data
         assert isinstance(data, Texts)
         examples = []
-        for (prompt, ids), (answer, is_trained) in zip(data.prompts, data.expected, strict=True):
+        for prompt, ids, answer, is_trained in data.examples:
             expected = self._asker.read_reply(ids).read_all(answer).answer.strip()
             answers = {"expected": expected, "before": before.get(prompt), "after": after[prompt]}
             examples.append({"prompt": prompt, **answers, "trained": is_trained})
@@ -98,8 +98,8 @@ class BeforeAfterAnswers:
             if generator is None:
                 return {}
             assert isinstance(run.data, Texts)
-            texts = [text for text, _ in run.data.prompts]
-            prompts = [ids for _, ids in run.data.prompts]
+            texts = [example.text for example in run.data.examples]
+            prompts = [example.ids for example in run.data.examples]
             replies = _generate_replies(generator, self._asker, prompts, self._answerer.max_length)
         return dict(zip(texts, replies, strict=True))
 

@@ -146,9 +146,9 @@ def check_answers(folder, run, model, chats):
     model.eval().generation_config.eos_token_id = None
     expected = [model.generate(**x, max_new_tokens=6, do_sample=False)[0, -6:] for x in asked]
     with Answerer(run, Path("unused")).open_generator() as generator:
-        found = [generator.answers(torch.tensor([ids]), 6, ())[0] for _, ids in run.data.prompts]
+        prompts = [example.ids for example in run.data.examples]
+        found = [generator.answers(torch.tensor([ids]), 6, ())[0] for ids in prompts]
         # In pieces that cut the images, and in batches, the answers are the same.
-        prompts = [ids for _, ids in run.data.prompts]
         with mock.patch.object(pieces, "PIECE_TOKENS", 7):
             for batch in group_prompts(prompts, [100] * len(prompts), 10_000):
                 answers = answer_batch(generator, batch, lambda _, tokens: len(tokens) == 6)

@@ -61,8 +61,8 @@ def test_columns_get_the_tokens_and_prompts_of_the_same_chats(name, tmp_path):
     data = loaded(chosen(tmp_path, name)[0])
     assert data.sha256 == loaded(chosen(tmp_path)[0]).sha256
     tokenizer = transformers.AutoTokenizer.from_pretrained(tmp_path / "base")
-    assert data.prompts
-    for question, ids in data.prompts:
+    assert data.examples
+    for question, ids, _, _ in data.examples:
         asked = tokenizer.apply_chat_template(chat(question, "")[:1], add_generation_prompt=True)
         assert ids == asked["input_ids"]
     assert not any("template" in note for note in data.notes)
@@ -73,7 +73,7 @@ def test_a_run_on_completions_asks_bare_questions_and_says_so(tmp_path):
     write_columns(tmp_path)
     data = loaded(chosen(tmp_path, "trl.jsonl", data_loss="completion")[0])
     assert END not in data.train.tokens.ids
-    assert not any(END in ids for _, ids in data.prompts)
+    assert not any(END in example.ids for example in data.examples)
     assert any("no chat template is used" in note for note in data.notes)
 
 

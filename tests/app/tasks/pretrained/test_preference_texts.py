@@ -208,7 +208,7 @@ def test_pairs_with_the_same_prompt_are_held_out_together(model, tmp_path):
     )
     assert (len(trained), len(held_out), len(found.validation.tokens)) == (15, 5, 20)
     assert not trained & held_out
-    ((_, prompt),), ((expected, is_trained),) = found.prompts, found.expected
+    ((_, prompt, expected, is_trained),) = found.examples
     assert (tuple(prompt) in held_out, is_trained) == (True, False)
     assert saved.tokenizer().decode(expected).startswith("red")
 

@@ -1,5 +1,6 @@
 """A run tokenizes once, keeps its samples as privately as its data, and names unusable rows."""
 
+import dataclasses
 import errno
 import json
 import shutil
@@ -45,6 +46,16 @@ def test_a_command_tokenizes_once_and_keeps_private_parts_apart(model, tmp_path,
     assert not len(sample_file.read_file(first.folder / OWNED).train.tokens)
     for name in (".", SAMPLES, OWNED):
         assert not stat.S_IMODE((first.folder / name).stat().st_mode) & 0o077
+
+
+def test_a_file_of_samples_stores_every_attribute_of_the_texts(model, tmp_path):
+    marked.write_chats(tmp_path / "a.jsonl", MARKS[:8])
+    folder = load(model, tmp_path, scratch=tmp_path).folder
+    document, arrays = array_file.map_file(folder / OWNED, sample_file.VERSION)
+    attributes = {field.name for field in dataclasses.fields(texts.Texts)}
+    # These data have no test split, and the examples are stored as two lists.
+    assert attributes - {*document, *arrays} == {"test", "folder", "examples"}
+    assert {"prompts", "expected"} <= {*document}
 
 
 def test_any_damage_to_a_file_of_samples_is_named(model, tmp_path):

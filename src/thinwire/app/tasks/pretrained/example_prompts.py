@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import itertools
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -24,6 +24,22 @@ _CONTINUATION = 48  # tokens of such a text that are shown as expected
 _ENOUGH = 4000  # characters that have the tokens for both
 
 
+class Example(NamedTuple):
+    """A prompt whose answers a run shows.
+
+    Attributes:
+        text: The prompt as it is shown.
+        ids: Its tokens.
+        answer: The tokens of the answer that the data give to it.
+        is_trained: Whether the run trains on that answer.
+    """
+
+    text: str
+    ids: list[int]
+    answer: list[int]
+    is_trained: bool
+
+
 def pick_examples(
     config: Config,
     tokenizer: Tokenizer,
@@ -31,8 +47,8 @@ def pick_examples(
     validation: Sequence[Record] | None,
     val_split: TextSplit,
     defaults: Mapping[str, Any],
-) -> list[tuple[Prompt, bool]]:
-    """Return the prompts of ``train.examples``, each with whether it is trained on.
+) -> list[Example]:
+    """Return the prompts of ``train.examples``.
 
     They are held out, except for the last of several, and for those that would be missing.
     """
@@ -47,7 +63,7 @@ def pick_examples(
         train = [train[index] for index in spaced_indices(len(train), max_train).tolist()]
     trained = _list_prompts(config, tokenizer, train, defaults)
     first = max(1, count - 1)
-    examples: dict[str, tuple[Prompt, bool]] = {}
+    examples: dict[str, Example] = {}
     for prompts, is_trained, limit in (
         (held, False, first),
         (trained, True, count),
@@ -55,7 +71,8 @@ def pick_examples(
     ):
         for prompt in prompts:
             if len(examples) < limit:
-                examples.setdefault(prompt.text, (prompt, is_trained))
+                example = Example(prompt.text, prompt.ids, prompt.answer, is_trained)
+                examples.setdefault(prompt.text, example)
     return [*examples.values()]
 
 

@@ -17,6 +17,7 @@ import numpy as np
 from thinwire.app.config.config import ConfigError
 from thinwire.app.data.table import LeftOut
 from thinwire.app.tasks.batches import Pool
+from thinwire.app.tasks.pretrained.example_prompts import Example
 from thinwire.app.tasks.pretrained.image_chats.image_set import ImageSet
 from thinwire.app.tasks.pretrained.parts import TextSplit
 from thinwire.app.tasks.pretrained.texts import Texts
@@ -26,8 +27,13 @@ from thinwire.utils.json_records import parse_value
 
 VERSION = 1
 _SPLITS = ("train", "validation", "test")
-_NO_METADATA = (*_SPLITS, "hashes", "folder")
-_METADATA = [field.name for field in dataclasses.fields(Texts) if field.name not in _NO_METADATA]
+#: The first keys of a file's JSON document, in their order. Each is an attribute of ``Texts``,
+#: except that its ``examples`` are stored as the two lists ``prompts`` and ``expected``.
+_KEYS = (
+    *("context", "pad", "classes", "cut", "sha256", "source", "skipped", "whole", "notes"),
+    *("left_out", "separator", "date", "prompts", "expected", "system", "thinking", "arguments"),
+    *("has_pairs", "records", "held_out", "images", "num_examples", "pinned", "unused_images"),
+)
 
 
 class DamagedSamplesError(ConfigError):
@@ -56,7 +62,7 @@ def to_bytes(texts: Texts, with_tokens: bool = False) -> bytes:
     """Serialize ``texts`` for another rank; without ``with_tokens``, only their outline."""
     texts = strip_private(texts)
     if not with_tokens:
-        texts = dataclasses.replace(texts, prompts=(), expected=(), system="")
+        texts = dataclasses.replace(texts, examples=(), system="")
         if not isinstance(texts.train, TextSplit):  # Its placeholder tokens give as many samples.
             texts = dataclasses.replace(texts, train=TextSplit(texts.train.tokens))
     return b"".join(_serialize(texts, with_tokens))
@@ -74,11 +80,14 @@ def strip_private(texts: Texts) -> Texts:
         return texts
     # They do not even learn the names of images.
     images = dataclasses.replace(texts.images, files=())
-    return dataclasses.replace(texts, images=images, prompts=(), expected=(), left_out=())
+    return dataclasses.replace(texts, images=images, examples=(), left_out=())
 
 
 def _serialize(texts: Texts, with_tokens: bool) -> Iterator[bytes]:
-    document: dict[str, Any] = {name: getattr(texts, name) for name in _METADATA}
+    values = dict(vars(texts))
+    values["prompts"] = [(example.text, example.ids) for example in texts.examples]
+    values["expected"] = [(example.answer, example.is_trained) for example in texts.examples]
+    document = {key: values[key] for key in _KEYS}
     document["details"] = find_details(texts.notes)
     document["images"] = texts.images and dataclasses.asdict(texts.images)
     arrays: dict[str, array_file.Array] = {}
@@ -97,7 +106,9 @@ def _serialize(texts: Texts, with_tokens: bool) -> Iterator[bytes]:
 
 
 def _build_texts(document: Any, arrays: Mapping[str, np.ndarray]) -> Texts:
-    fields = {name: document[name] for name in _METADATA}
+    fields = {key: document[key] for key in _KEYS}
+    examples = zip(fields.pop("prompts"), fields.pop("expected"), strict=True)
+    fields["examples"] = [Example(*prompt, *expected) for prompt, expected in examples]
     fields["classes"] = tuple(fields["classes"])
     fields["notes"] = mark_details(fields["notes"], document["details"])
     fields["left_out"] = parse_value(list[LeftOut], fields["left_out"])

@@ -77,10 +77,7 @@ def _has_samples(config: Config, texts: Texts) -> bool:
 
 def _fit_examples(config: Config, texts: Texts) -> Texts:
     """Return the texts with as many examples as a resumed run asks for."""
-    count = config.train.examples
-    return dataclasses.replace(
-        texts, prompts=texts.prompts[:count], expected=texts.expected[:count]
-    )
+    return dataclasses.replace(texts, examples=texts.examples[: config.train.examples])
 
 
 def _read_sent(config: Config) -> Texts:

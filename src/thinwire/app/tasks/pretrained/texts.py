@@ -34,7 +34,7 @@ from thinwire.app.tasks.pretrained.chats.checks import (
 )
 from thinwire.app.tasks.pretrained.documents import count_samples, splits_texts
 from thinwire.app.tasks.pretrained.estimated_samples import StoredSplit
-from thinwire.app.tasks.pretrained.example_prompts import pick_examples
+from thinwire.app.tasks.pretrained.example_prompts import Example, pick_examples
 from thinwire.app.tasks.pretrained.hf_tokenizer import choose_pad_token
 from thinwire.app.tasks.pretrained.image_chats.catalog import lend_images, show_images
 from thinwire.app.tasks.pretrained.image_chats.image_set import ImageSet
@@ -69,54 +69,64 @@ from thinwire.utils.errors import DataError
 _NUM_PROBES = 501  # chats whose system prompts are compared
 
 
-@dataclasses.dataclass(frozen=True)
+@dataclasses.dataclass(frozen=True, kw_only=True)
 class Texts(Data):
     """The tokenized texts of a run.
 
+    ``Data`` describes the attributes that are not listed here, and ``sample_file`` stores them.
+
     Attributes:
         context: The length of the longest sample.
-        classes: The names of the labels.
-        cut: The number of texts that were truncated to one sample.
-        whole: Whether samples are packed with whole texts.
+        pad: The padding token.
         separator: The token after which a pair of texts has its second token type.
-        prompts: The prompts of ``train.examples``, each as a text and as tokens.
-        expected: For each of them the tokens of the data's answer, and whether it is trained on.
+        classes: The names of the labels.
+        whole: Whether samples are packed with whole texts.
+        has_pairs: Whether every two texts are the sides of a preference pair.
+        cut: The number of texts that were truncated to one sample.
         system: The system prompt that most chats share, or "".
         arguments: The chat template's arguments for most chats; None if no chat is trained.
-        has_pairs: Whether every two texts are the sides of a preference pair.
-        num_examples: The value of ``train.examples`` for which the prompts were picked.
+        examples: The prompts whose answers the run shows before and after training.
+        num_examples: The value of ``train.examples`` for which they were picked.
         hashes: The result of ``hash_records`` for the records that are trained on.
     """
 
+    # The samples.
     train: TextSplit | StoredSplit
     validation: TextSplit
     test: TextSplit | None
+    images: ImageSet | None = None
+    sha256: str
+    folder: Path | None = None
+
+    # Their layout.
     context: int
     pad: int
-    classes: tuple[str, ...]
-    cut: int
-    sha256: str
-    source: str
-    skipped: Mapping[str, int]
-    whole: bool = False
-    notes: Sequence[str] = ()
-    left_out: Sequence[LeftOut] = ()
     separator: int | None = None
-    date: str | None = None
-    prompts: Sequence[tuple[str, list[int]]] = ()
-    expected: Sequence[tuple[list[int], bool]] = ()
+    classes: tuple[str, ...]
+    whole: bool = False
+    has_pairs: bool = False
+
+    # How the chats were written, so that the model is later asked in the same way.
     system: str = ""
     thinking: str | None = None
     arguments: Mapping[str, Any] | None = None
-    has_pairs: bool = False
+    date: str | None = None
+
+    # Which records are trained on, and which are held out.
     records: Mapping[str, int] | None = None
-    held_out: str = ""
-    images: ImageSet | None = None
-    num_examples: int = 0
-    pinned: Sequence[int] = ()
-    unused_images: str | None = None
     hashes: np.ndarray | None = None
-    folder: Path | None = None
+    held_out: str = ""
+    pinned: Sequence[int] = ()
+
+    # What the run tells the user.
+    source: str
+    notes: Sequence[str] = ()
+    left_out: Sequence[LeftOut] = ()
+    skipped: Mapping[str, int]
+    cut: int
+    unused_images: str | None = None
+    examples: Sequence[Example] = ()
+    num_examples: int = 0
 
     def drop_training(self) -> Texts:
         """Return the texts for scoring a run, in which held-out samples replace the trained ones.
@@ -131,7 +141,7 @@ class Texts(Data):
             return []
         splits = [self.validation, self.test, self.train if is_trained else None]
         parts = [split.tokens.ids for split in splits if split is not None]
-        parts += [torch.tensor(ids) for _, ids in self.prompts if is_trained]
+        parts += [torch.tensor(example.ids) for example in self.examples if is_trained]
         numbers: set[int] = set()
         for ids in (chunk for part in parts for chunk in part.split(1 << 16)):
             numbers.update(self.images.table.locate(ids[ids >= FIRST_ID])[0].unique().tolist())
@@ -239,17 +249,18 @@ def _build_texts(
 
     splits = {"train": train_split, "validate": val_split, "test": test}
     _check_vocab(builder, splits.values(), training.largest_token, vocab_size)
-    needed = splits | ({"validate": None} if validation is not None and not validation else {})
-    if empty := [purpose for purpose, split in needed.items() if split and not split.has_targets]:
-        raise _explain_empty(builder, empty[0], train)
+    if validation is not None and not validation:  # The run holds nothing out.
+        del splits["validate"]
+    _check_targets(builder, splits, train)
+
     examples = pick_examples(
         config, tokenizer, train, validation, val_split, asking.arguments or {}
     )
-    images = tokenizer.images
     notes = [*asking.notes]
-    if images is not None:
-        notes += images.notes
-        notes += [] if data.is_whole else describe_trained_images(train, validation or ())
+    if tokenizer.images is not None:
+        notes += tokenizer.images.notes
+        if not data.is_whole:
+            notes += describe_trained_images(train, validation or ())
     notes += [*training.notes, *builder.list_notes(), *loss_notes(config, dataset)]
     notes += [*template_notes(config, dataset, tokenizer), *dataset.notes]
     dataset = add_faults(dataset, training.faults)
@@ -257,31 +268,34 @@ def _build_texts(
         train=train_split,
         validation=val_split,
         test=test,
+        images=tokenizer.images,
+        sha256=_hash_splits([training.digest or train_split, val_split, test], builder),
+        # Their layout.
         context=builder.context,
         pad=choose_pad_token(tokenizer.hf, vocab_size),
-        classes=(*builder.classes,),
-        cut=builder.num_truncated,
-        sha256=_hash_splits([training.digest or train_split, val_split, test], builder),
-        source=",".join(data.weights),
-        skipped=count_causes(dataset.left_out),
-        whole=whole,
-        notes=tuple(notes),
-        left_out=(*list_left_out(config, dataset, tokenizer), *leaked),
         separator=find_separator(tokenizer.hf) if is_pair(dataset.train[0].content) else None,
-        date=tokenizer.date,
-        prompts=[(prompt.text, prompt.ids) for prompt, _ in examples],
-        expected=[(prompt.answer, is_trained) for prompt, is_trained in examples],
-        num_examples=config.train.examples,
+        classes=(*builder.classes,),
+        whole=whole,
+        has_pairs=config.train.dpo,
+        # How the chats were written.
         system=common_system_prompt(dataset.train),
         thinking=asking.thinking,
         arguments=asking.arguments,
-        has_pairs=config.train.dpo,
+        date=tokenizer.date,
+        # Which records are trained on.
         records=_count_records(config, dataset, len(validation or ())),
+        hashes=training.hashes,
         held_out="" if data.is_whole else held_out.serialize_records(validation or ()),
         pinned=[*data.pinned],
-        hashes=training.hashes,
-        images=images,
+        # What the run tells the user.
+        source=",".join(data.weights),
+        notes=tuple(notes),
+        left_out=(*list_left_out(config, dataset, tokenizer), *leaked),
+        skipped=count_causes(dataset.left_out),
+        cut=builder.num_truncated,
         unused_images=explain_unused_images(config, dataset),
+        examples=examples,
+        num_examples=config.train.examples,
     )
 
 
@@ -297,6 +311,17 @@ def _count_records(config: Config, dataset: Records, num_held_out: int) -> dict[
     noun = "texts" if dataset.train.are_texts else "chats"
     total = len(list_usual_epoch(dataset)) + len(dataset.validation or ())
     return {"pairs" if config.train.dpo else noun: total, "held_out": num_held_out}
+
+
+def _check_targets(
+    builder: SplitBuilder,
+    splits: Mapping[str, TextSplit | StoredSplit | None],
+    train: Sequence[Record],
+) -> None:
+    """Refuse a split that has no token to predict; ``splits`` has each under its purpose."""
+    for purpose, split in splits.items():
+        if split and not split.has_targets:
+            raise _explain_empty(builder, purpose, train)
 
 
 def _explain_empty(builder: SplitBuilder, purpose: str, train: Sequence[Record]) -> ConfigError:
