@@ -12,7 +12,7 @@ import transformers
 
 from tests.app.export.gguf_runs import SPACED
 from thinwire.app.config.config import ConfigError
-from thinwire.app.tasks.pretrained.chats.rendering import ChatTemplate
+from thinwire.app.tasks.pretrained.chats.template import ChatTemplate
 
 gguf = pytest.importorskip("gguf")
 

@@ -362,6 +362,12 @@ def is_learned(message: Message) -> bool:
     return message["role"] == ASSISTANT and message.get("weight") is not False
 
 
+def reasoning_of(message: Message) -> str:
+    """Return the reasoning in a field of a message, or "" if that has no text."""
+    texts = (message.get(name) for name in message_parts.REASONING)
+    return next((text for text in texts if isinstance(text, str) and text.strip()), "")
+
+
 def read_side(value: Any, role: str, rules: int) -> list[Message]:
     """Return the messages of a question or of an answer; a text is one message of ``role``."""
     if isinstance(value, Mapping) and isinstance(value.get("text"), list):  # several right answers

@@ -15,7 +15,8 @@ from pathlib import Path
 
 from thinwire.app.export.gguf import BASE, MODELFILE
 from thinwire.app.runs.chat_setup import ChatSetup
-from thinwire.app.tasks.pretrained.chats.rendering import ChatTemplate, TemplateError
+from thinwire.app.tasks.pretrained.chats.rendering import TemplateError
+from thinwire.app.tasks.pretrained.chats.template import ChatTemplate
 from thinwire.app.tasks.pretrained.tokens import Tokenizer
 
 _MARK = "Xq7Zj"  # No template writes this text by itself.

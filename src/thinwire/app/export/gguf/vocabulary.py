@@ -15,7 +15,8 @@ from typing import Any
 from gguf import TokenType
 
 from thinwire.app.config.config import ConfigError
-from thinwire.app.tasks.pretrained.chats.rendering import ChatTemplate, TemplateError
+from thinwire.app.tasks.pretrained.chats.rendering import TemplateError
+from thinwire.app.tasks.pretrained.chats.template import ChatTemplate
 
 _SPACE = "▁"  # SentencePiece writes this for a space.
 _CONTRACTIONS = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)"

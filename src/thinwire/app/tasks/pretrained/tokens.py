@@ -31,12 +31,10 @@ from thinwire.app.runs.stored_settings import KEPT
 from thinwire.app.tasks.pretrained.chats.control_tokens import ControlTokens
 from thinwire.app.tasks.pretrained.chats.encoding import ChatWriter
 from thinwire.app.tasks.pretrained.chats.image_tokens import ImageWriter
-from thinwire.app.tasks.pretrained.chats.rendering import (
-    ChatTemplate,
-    TemplateError,
-    common_prefix_length,
-)
+from thinwire.app.tasks.pretrained.chats.rendering import TemplateError
 from thinwire.app.tasks.pretrained.chats.rows import WHOLE, Row, WrittenChat
+from thinwire.app.tasks.pretrained.chats.spans import common_prefix_length
+from thinwire.app.tasks.pretrained.chats.template import ChatTemplate
 from thinwire.app.tasks.pretrained.chats.template_defaults import add_defaults, read_defaults
 from thinwire.app.tasks.pretrained.chats.thinking import OFF, ON, Thinking
 from thinwire.app.tasks.pretrained.facts import load_facts

@@ -18,7 +18,8 @@ from thinwire.app.data.record import Record
 from thinwire.app.data.rows import Field
 from thinwire.app.data.table import LeftOut
 from thinwire.app.tasks.batches import spaced_indices
-from thinwire.app.tasks.pretrained.chats.rendering import TemplateError, common_prefix_length
+from thinwire.app.tasks.pretrained.chats.rendering import TemplateError
+from thinwire.app.tasks.pretrained.chats.spans import common_prefix_length
 from thinwire.app.tasks.pretrained.chats.thinking import OFF, ON, PER_CHAT
 from thinwire.app.tasks.pretrained.prompts import find_answers
 from thinwire.app.tasks.pretrained.tokens import Tokenizer

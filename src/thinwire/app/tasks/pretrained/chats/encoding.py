@@ -8,8 +8,10 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 from thinwire.app.data.conversations import ASSISTANT, USER, Message, is_learned
-from thinwire.app.tasks.pretrained.chats.rendering import ChatForm, ChatTemplate, TemplateError
+from thinwire.app.tasks.pretrained.chats.probes import ChatForm
+from thinwire.app.tasks.pretrained.chats.rendering import TemplateError
 from thinwire.app.tasks.pretrained.chats.rows import RowEncoder, WrittenChat
+from thinwire.app.tasks.pretrained.chats.template import ChatTemplate
 from thinwire.app.tasks.pretrained.chats.turns import write_turns
 
 _MAX_TRIALS = 1024  # results that are kept

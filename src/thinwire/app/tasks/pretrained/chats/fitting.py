@@ -7,10 +7,11 @@ import itertools
 import json
 from collections.abc import Sequence
 
-from thinwire.app.data.conversations import ASSISTANT, SYSTEM, TOOL, USER, Message
+from thinwire.app.data.conversations import ASSISTANT, SYSTEM, TOOL, USER, Message, reasoning_of
 from thinwire.app.data.message_parts import REASONING
 from thinwire.app.tasks.pretrained.chats import schemas, tool_calls
-from thinwire.app.tasks.pretrained.chats.rendering import ChatTemplate, TemplateError, reasoning_of
+from thinwire.app.tasks.pretrained.chats.rendering import TemplateError
+from thinwire.app.tasks.pretrained.chats.template import ChatTemplate
 from thinwire.app.tasks.pretrained.chats.tool_calls import Tools
 
 _SYSTEM_MARK = "probe4x7s"

@@ -1,162 +1,72 @@
-"""Writes conversations with a chat template, and finds the assistant's answers in the text.
+"""Runs the chat template of a tokenizer, to write a conversation as text.
 
-A template without ``{% generation %}`` marks does not say where an answer begins and ends. A few
-short chats with known contents (probes) show what it writes around an answer. A real chat is then
-written with a placeholder in each message next to an answer, so that the answer is searched for
-only between its neighbours, and no message can be mistaken for the template's own text.
+Templates differ in the form in which they take messages: some need a list of parts as the content,
+and others the arguments of a call, or the list of tools, as JSON text. The renderer tries these
+forms on a few probes, and converts each message to the one that the template writes.
 """
 
 from __future__ import annotations
 
-import bisect
-import contextlib
 import copy
 import datetime
 import functools
-import itertools
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
-from thinwire.app.data.conversations import ASSISTANT, SYSTEM, TOOL, USER, Message, is_learned
+from thinwire.app.data.conversations import SYSTEM, Message
 from thinwire.app.data.message_parts import REASONING
 from thinwire.app.tasks.pretrained.chats.control_tokens import ControlTokens
 from thinwire.app.tasks.pretrained.chats.image_tokens import ImageWriter, has_images
-from thinwire.app.tasks.replies import TAG
+from thinwire.app.tasks.pretrained.chats.probes import (
+    ASKED,
+    CALLED,
+    FUNCTION,
+    NAME,
+    NEXT,
+    QUESTION,
+    make_message,
+)
 from thinwire.utils.console.words import one_line
 
-# The words of probes have nine letters and digits, which Mistral asks of the id of a call.
-_QUESTION, _ANSWER, _NEXT, _NAME, _ID = (f"probe{number}x7q" for number in range(5))
-_PARAMETERS = {"type": "object", "properties": {"a": {"type": "string", "description": "a"}}}
-_FUNCTION = {"name": _NAME, "description": "a", "parameters": _PARAMETERS | {"required": ["a"]}}
-_CALL = {"id": _ID, "type": "function", "function": {"name": _NAME, "arguments": {"a": _ANSWER}}}
-_ASKED: Message = {"role": USER, "content": _QUESTION}
-_ANSWERED: Message = {"role": ASSISTANT, "content": _ANSWER}
-_CALLED: Message = {"role": ASSISTANT, "content": "", "tool_calls": [_CALL]}
-
-_PLACEHOLDER = re.compile(r"probe5x7q(\d+)q")
-_THOUGHT = re.compile(r"<[^<>\s]*think[^<>\s]*>|\[/?THINK\]|<\|channel>")
-_THOUGHT_END, _HIDDEN_END = "</think>", "probe6x7q"
-_OPEN_THOUGHT = re.compile(r"<([^<>\s/|]*think[^<>\s/|]*)>\s*")
-_EMPTY_THOUGHT = re.compile(r"\A\s*(<think>)?\s*</think>\s*")
 _CLOCK = re.compile(r"""strftime_now\(\s*(["'])([^"']*)\1\s*\)""")
-_GENERATION_MARK = re.compile(r"\{%[-+]?\s*generation\s*[-+]?%\}")
 
 
 class TemplateError(ValueError):
     """The chat template can't write a conversation, or its answers can't be found."""
 
 
-class AnswerSpan(NamedTuple):
-    """The characters of an assistant's message: its header from ``header_start``, then its own
-    text from ``start`` to ``stop``."""
-
-    header_start: int
-    start: int
-    stop: int
-    is_learned: bool
-
-
-class _AnswerPrefix(NamedTuple):
-    """The text between a message and the answer to it: the ``header`` that every answer has, and
-    the ``thought`` that only the generation prompt may open or close. If a finished chat has
-    another header than the prompt, ``unsent`` is its rest."""
-
-    header: str
-    thought: str
-    unsent: str = ""
-
-
-class _AnswerSuffix(NamedTuple):
-    """The text after an answer: its ``closing`` and the next message's ``heading``, or ``final``
-    at the end of the chat."""
-
-    closing: str
-    heading: str
-    final: str
-
-
-class ChatForm(NamedTuple):
-    """The properties of a chat by which templates decide how they write it."""
-
-    has_history: bool  # an answer that is not the last message
-    has_system: bool
-    has_calls: bool
-    has_reasoning: bool  # in a field
-    has_thoughts: bool  # in a content
-
-    @classmethod
-    def of_chat(cls, messages: Sequence[Message]) -> ChatForm:
-        """Return the form of a chat."""
-        answers = [message for message in messages if message["role"] == ASSISTANT]
-        return cls(
-            any(message["role"] == ASSISTANT for message in messages[:-1]),
-            messages[0]["role"] == SYSTEM,
-            any("tool_calls" in answer for answer in answers),
-            any(map(reasoning_of, answers)),
-            any(_THOUGHT_END in answer["content"] for answer in answers),
-        )
-
-    def make_probe(self) -> list[Message]:
-        """Return a short chat of this form."""
-        thought: Message = {REASONING[0]: _NEXT} if self.has_reasoning else {}
-        answer = _ANSWERED | thought
-        if self.has_thoughts:
-            answer["content"] = f"<think>\n{_NEXT}\n{_THOUGHT_END}\n\n{_ANSWER}"
-        calling = [_CALLED | thought, _make_message(TOOL, _QUESTION)] if self.has_calls else []
-        chat = [_ASKED, *calling, answer] * 3
-        if not self.has_history:
-            chat = chat[:2]
-        return [_make_message(SYSTEM, _NAME), *chat] if self.has_system else chat
-
-
-class ChatTemplate:
-    """The chat template of a tokenizer.
-
-    Args:
-        tokenizer: A tokenizer of the transformers library that has a template.
-        with_tools: Whether the chats name tools, for which a tokenizer may have another template.
-        keep_format: Whether messages are not converted to the form that the template expects.
-        alias_reasoning: Whether a message's reasoning is given under each of its usual names.
-        day: The date that the template writes instead of today's.
-        arguments: Further arguments of the template, such as ``enable_thinking``.
-        follows_prompt: Whether an answer goes on with a thought that the generation prompt opens,
-            and has its reasoning even if the template does not write that.
-        images: Writes the images of chats.
-        controls: The tokens that the texts of messages must not become.
-    """
+class ChatRenderer:
+    """Writes chats with one template. ``ChatTemplate`` owns it, and describes its arguments."""
 
     def __init__(
         self,
         tokenizer: Any,
+        *,
         with_tools: bool,
         keep_format: bool,
-        alias_reasoning: bool = False,
-        day: datetime.date | None = None,
-        *,
-        arguments: Mapping[str, Any] | None = None,
-        follows_prompt: bool = False,
-        images: ImageWriter | None = None,
-        controls: ControlTokens | None = None,
+        alias_reasoning: bool,
+        day: datetime.date | None,
+        arguments: Mapping[str, Any],
+        images: ImageWriter | None,
+        controls: ControlTokens | None,
     ) -> None:
+        self._tokenizer = tokenizer
+        self._tools = [{"type": "function", "function": FUNCTION}] if with_tools else None
+        self._keep_format = keep_format
+        self._alias_reasoning = alias_reasoning
+        self._day = day
+        self._arguments = arguments
         self._images = images
         self._controls = controls
-        self._tokenizer, self._eos = tokenizer, tokenizer.eos_token or ""
-        self._keep_format, self._alias_reasoning = keep_format, alias_reasoning
-        self._day = day
-        self._arguments = arguments or {}
-        self._follows_prompt = follows_prompt
-        self._tools = [{"type": "function", "function": _FUNCTION}] if with_tools else None
-        self._prompt = functools.cache(self._probe_answer_prefix)
         self._last_prompt: tuple[list[Message] | None, str] = None, ""
-        self._ending = functools.cache(self._probe_answer_suffix)
 
     def render(self, messages: Sequence[Message], prompt: bool = False) -> str:
         """Render a chat as text. With ``prompt``, append the generation prompt."""
         if prompt and messages == self._last_prompt[0]:  # The two sides of a pair have the same.
             return self._last_prompt[1]
-        text: str = self._apply_template(messages, tokenize=False, add_generation_prompt=prompt)
+        text: str = self.apply_template(messages, tokenize=False, add_generation_prompt=prompt)
         if self._images is not None and has_images(messages):
             try:
                 text = self._images.expand(text, messages)
@@ -182,121 +92,8 @@ class ChatTemplate:
                     )
         return text
 
-    def tokenize(self, messages: Sequence[Message]) -> list[int]:
-        """Return the tokens of a chat of which all count.
-
-        It is corrected only if a model would be given, or would generate, other tokens.
-        """
-        if self._miswrites_thoughts(messages) or self.changes_prompt_tokens:
-            with contextlib.suppress(TemplateError):  # The check of the prompts reports that.
-                return self.tokenize_with_mask(messages)[0]
-        return self._encode(self.render_checked(messages))
-
-    def validate(self) -> None:
-        """Raise TemplateError unless the template writes a question and its answer."""
-        try:
-            text = self.render([_ASKED, _ANSWERED])
-        except TemplateError as error:
-            reason = one_line(error.__cause__ or error)
-            raise TemplateError(f"the template fails: {reason}") from None
-        if _QUESTION not in text or _ANSWER not in text:
-            raise TemplateError("the template does not write the contents of a chat's messages")
-
-    def tokenize_with_mask(self, messages: Sequence[Message]) -> tuple[list[int], list[bool]]:
-        """Return the tokens of a chat, and which of them are in answers that are to be learned."""
-        if not self._has_generation_tags or self._miswrites_thoughts(messages):
-            text, answers = self._locate_answers(messages, edits=True)
-            cuts = [answer.start for answer in answers] if self.changes_prompt_tokens else []
-            ids, offsets = self._encode_in_pieces(text, cuts)
-            learned = [(a.start, a.stop) for a in answers if a.is_learned]
-            return ids, overlap_mask(len(ids), offsets.__getitem__, learned)
-        if any("tool_calls" in message for message in messages):
-            self.render_checked(messages)
-        ids, mask = self._tokenize_with_hf_mask(messages)
-        if all(is_learned(message) for message in messages if message["role"] == ASSISTANT):
-            return ids, mask
-        text, answers = self._locate_answers(messages, edits=False)
-        unlearned = [(a.header_start, a.stop) for a in answers if not a.is_learned]
-        offsets = self._encode_with_offsets(text)[1]
-        excluded = overlap_mask(len(offsets), offsets.__getitem__, unlearned)
-        return ids, [is_counted and not out for is_counted, out in zip(mask, excluded, strict=True)]
-
-    def has_prompt(self, messages: Sequence[Message]) -> bool:
-        """Return whether the template can ask for an answer to these messages."""
-        with contextlib.suppress(TemplateError):
-            return bool(messages and self.render(messages, prompt=True))
-        return False
-
-    def write_answer(self, messages: Sequence[Message], prompt: str) -> str:
-        """Return the last message as a model generates it, up to a tag that ends it.
-
-        ``prompt`` is the generation prompt for the messages before it.
-        """
-        *earlier, message = messages
-        role = earlier[-1]["role"] if earlier else None
-        prefix = self._prompt(role if role in (USER, TOOL) else None)
-        chat = [*earlier, *self._hide_thought_ends([message])]
-        text = self.render_checked(chat)
-        header = prompt.removesuffix(prefix.thought)
-        if text.startswith(header):
-            body = text[len(header) :]
-        else:  # The finished chat has another history or another header than the prompt.
-            *_, (piece, _) = self._split_at_answers(chat)
-            body = _split_after(piece, prefix.header)[1].removeprefix(prefix.unsent)
-        body, _ = self._split_at_answer_end(body.replace(_HIDDEN_END, _THOUGHT_END), None)
-        body = self._follow_prompt(body, chat[-1], prefix.thought, is_last=True)
-        body = self._append_stop_tag(body, message)
-        return body[_prefilled_length(body, prefix.thought) :]
-
-    def find_answer_end(
-        self, messages: Sequence[Message], place: int, text: str, is_prompt: bool
-    ) -> int | None:
-        """Return where the answer at ``place`` ends in the ``text`` of a longer chat.
-
-        Returns None if that can't be told.
-        """
-        # A template may leave a system message out, or move it.
-        for after in range(place + 1, len(messages)):
-            role = messages[after]["role"]
-            if role == ASSISTANT:
-                break
-            marked = list(messages)
-            _insert_placeholders(marked, place, after - 1)
-            pieces = _PLACEHOLDER.split(self.render(marked, is_prompt))
-            if pieces[1::2] == [str(place), str(after)] and "".join(pieces[::2]) == text:
-                return len(pieces[0]) + len(self._split_at_answer_end(pieces[2], role)[0])
-        return None
-
-    def remove_marks(self, text: str) -> str:
-        """Return a text without its tags, its white space and the thoughts that prompts write."""
-        return "".join(TAG.sub("", text.replace(self._prompt(USER).thought, "")).split())
-
-    @property
-    def end_of_turn(self) -> str | None:
-        """The tag with which a model learns to end its last answer, if there is one."""
-        text, (answer,) = self._locate_answers([_ASKED, _ANSWERED], edits=True)
-        tags = TAG.findall(_text_after(text[: answer.stop], _ANSWER))
-        return tags[-1] if tags else None
-
-    def find_turn_tags(self) -> set[str] | None:
-        """Return the tags that close and open turns; None if the messages have to bring them."""
-        chat = [_ASKED, _ANSWERED, _make_message(USER, _NEXT)]
-        try:
-            text = self.render(chat)
-        except TemplateError:  # The first real chat reports it.
-            return set()
-        gaps = re.split(f"{_QUESTION}|{_ANSWER}|{_NEXT}", text)[1:3]
-        if not "".join(gaps[:1]).strip():
-            return None
-        tags = {tag for gap in gaps for tag in TAG.findall(gap)[:2]}
-        with contextlib.suppress(TemplateError):
-            with_system = self.render([_make_message(SYSTEM, _NAME), *chat])
-            tags |= {*TAG.findall(with_system)} - {*TAG.findall(text)}
-        return {tag for tag in tags if not _THOUGHT.match(tag)}
-
-    # Calls of the transformers library.
-
-    def _apply_template(self, messages: Sequence[Message], **options: Any) -> Any:
+    def apply_template(self, messages: Sequence[Message], **options: Any) -> Any:
+        """Convert the messages, and call ``apply_chat_template`` of transformers with them."""
         chat, tools = (
             [*map(self._message_converter, messages)],
             messages[0].get("tools", self._tools),
@@ -324,57 +121,7 @@ class ChatTemplate:
         except Exception as error:
             raise TemplateError(f"the chat template refuses it: {one_line(error)}") from error
 
-    def _tokenize_with_hf_mask(self, messages: Sequence[Message]) -> tuple[list[int], list[bool]]:
-        encoded = self._apply_template(
-            messages,
-            return_dict=True,
-            return_assistant_tokens_mask=True,
-            tokenizer_kwargs={"verbose": False},
-        )
-        mask = [*map(bool, encoded["assistant_masks"])]
-        images = self._images
-        if images is None or not has_images(messages):
-            return encoded["input_ids"], mask
-        # The marked characters move as the images before them grow.
-        text = self._apply_template(messages, tokenize=False)
-        offsets = self._encode_with_offsets(text)[1]
-        spans = []
-        for is_counted, group in itertools.groupby(range(len(mask)), mask.__getitem__):
-            if is_counted:
-                tokens = list(group)
-                ends = offsets[tokens[0]][0], offsets[tokens[-1]][1]
-                start, stop = (len(images.expand(text[:end], messages, False)) for end in ends)
-                spans.append((start, stop))
-        ids, offsets = self._encode_with_offsets(self.render(messages))
-        return ids, overlap_mask(len(ids), offsets.__getitem__, spans)
-
-    def _encode(self, text: str) -> list[int]:
-        ids: list[int] = self._tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"]
-        return ids
-
-    def _encode_in_pieces(
-        self, text: str, cuts: Sequence[int]
-    ) -> tuple[list[int], list[tuple[int, int]]]:
-        """Tokenize the pieces of a text between ``cuts`` each on its own."""
-        ids, offsets = [], []
-        for begin, end in itertools.pairwise([0, *cuts, len(text)]):
-            piece_ids, piece_offsets = self._encode_with_offsets(text[begin:end])
-            ids += piece_ids
-            offsets += [(begin + start, begin + stop) for start, stop in piece_offsets]
-        return ids, offsets
-
-    def _encode_with_offsets(self, text: str) -> tuple[list[int], list[tuple[int, int]]]:
-        encoded = self._tokenizer(
-            text, add_special_tokens=False, return_offsets_mapping=True, verbose=False
-        )
-        if "offset_mapping" not in encoded:
-            raise TemplateError(
-                "the tokenizer does not report the offsets of its tokens, so the answers can't be "
-                "found; leave out --data.loss assistant"
-            )
-        return encoded["input_ids"], encoded["offset_mapping"]
-
-    # Probes.
+    # The form of messages that the template takes.
 
     def _try_template(self, *chat: Message) -> str:
         """Return the text of messages that are not converted, or "" if the template fails."""
@@ -389,11 +136,11 @@ class ChatTemplate:
     @functools.cached_property
     def _takes_tools_as_text(self) -> bool:
         """Whether the template fails on a system message's tools unless they are a text."""
-        tools = [{"type": "function", "function": _FUNCTION}]
-        system = _make_message(SYSTEM, _NEXT) | {"tools": tools}
-        if self._keep_format or self._try_template(system, _ASKED):
+        tools = [{"type": "function", "function": FUNCTION}]
+        system = make_message(SYSTEM, NEXT) | {"tools": tools}
+        if self._keep_format or self._try_template(system, ASKED):
             return False
-        return _NAME in self._try_template(_tools_to_json(system), _ASKED)
+        return NAME in self._try_template(_tools_to_json(system), ASKED)
 
     @functools.cached_property
     def _message_converter(self) -> Callable[[Message], Message]:
@@ -404,320 +151,12 @@ class ChatTemplate:
 
         if self._keep_format:
             return dict
-        if not is_rendered(_QUESTION, _ASKED) and is_rendered(_QUESTION, _content_to_parts(_ASKED)):
+        if not is_rendered(QUESTION, ASKED) and is_rendered(QUESTION, _content_to_parts(ASKED)):
             return _content_to_parts
-        json_call = _arguments_to_json(_CALLED)
-        if not is_rendered(_NAME, _ASKED, _CALLED) and is_rendered(_NAME, _ASKED, json_call):
+        json_call = _arguments_to_json(CALLED)
+        if not is_rendered(NAME, ASKED, CALLED) and is_rendered(NAME, ASKED, json_call):
             return _arguments_to_json
         return dict
-
-    @functools.cached_property
-    def _has_generation_tags(self) -> bool:
-        """Whether the template marks its answers. Marks around the thought tag that its generation
-        prompt writes are not used: a model never generates this tag, and TRL replaces them too."""
-        template = self._tokenizer.chat_template
-        if isinstance(template, dict):
-            template = (self._tools and template.get("tool_use")) or template.get("default", "")
-        if not _GENERATION_MARK.search(template):
-            return False
-        thought = self._prompt(USER).thought.strip()
-        marked = itertools.compress(*self._tokenize_with_hf_mask([_ASKED, _ANSWERED]))
-        return not thought or thought not in self._tokenizer.decode(list(marked))
-
-    def _probe_answer_prefix(self, role: str | None) -> _AnswerPrefix:
-        """Return what precedes an answer to a message of ``role``, None for any other place."""
-        if role is None:
-            header, thought, _ = self._prompt(USER)
-            closed = _text_after(self.render([_ASKED]), _QUESTION)
-            return _AnswerPrefix(header.removeprefix(_common_prefix(header, closed)), thought)
-        chat = [_ASKED] if role == USER else [_ASKED, _CALLED, _make_message(TOOL, _QUESTION)]
-        prompt = _text_after(self.render(chat, prompt=True), _QUESTION, _NAME, _ID)
-        written = self.render([*chat, _ANSWERED]).rpartition(_ANSWER)[0]
-        tag = _THOUGHT.search(prompt)
-        header, thought = (prompt[: tag.start()], prompt[tag.start() :]) if tag else (prompt, "")
-        written = _text_after(written, _QUESTION, _NAME, _ID)
-        common = _common_prefix(header, written)
-        unsent = "" if common == header else _THOUGHT.split(written.removeprefix(common))[0]
-        return _AnswerPrefix(common, thought, unsent)
-
-    def _probe_answer_suffix(self, role: str) -> _AnswerSuffix:
-        """Return what follows an answer before a message of ``role``."""
-        chat = [_ASKED, _CALLED if role == TOOL else _ANSWERED]
-        final = _text_after(self.render(chat), _ANSWER)
-        continued = self.render([*chat, _make_message(role, _NEXT)])
-        gap = _text_after(continued, _ANSWER).partition(_NEXT)[0]
-        unended = final.removesuffix(self._eos)
-        if gap.startswith(final):
-            closing = final
-        elif role != USER and (usual := self._ending(USER).closing).strip() and usual in gap:
-            closing = _split_after(gap, usual)[0]
-        elif gap.startswith(unended) and TAG.search(unended):  # EOS follows the whole chat
-            closing = unended
-        else:  # the last answer has another closing than this one
-            first = re.match(rf"\s*({TAG.pattern})\s*", gap)
-            closing = first[0] if first else _common_prefix(gap, final)
-        return _AnswerSuffix(
-            closing, re.split(f"{_NAME}|{_ID}", gap.removeprefix(closing))[0], final
-        )
-
-    @functools.cached_property
-    def writes_reasoning(self) -> bool:
-        """Whether the template writes the field with the reasoning of a last answer."""
-        try:
-            return _NEXT in self.render([_ASKED, _ANSWERED | {REASONING[0]: _NEXT}])
-        except TemplateError:
-            return False
-
-    @functools.cached_property
-    def thought_marks(self) -> tuple[str, str] | None:
-        """The texts before and after a thought, if the template shows them in some place."""
-        with contextlib.suppress(TemplateError):
-            if opened := _OPEN_THOUGHT.fullmatch(self._prompt(USER).thought):
-                closing = f"</{opened[1]}>"
-                return opened[0], f"\n{closing}\n\n" if opened[0].endswith("\n") else closing
-            if self._strips_thoughts:
-                return "<think>\n", f"\n{_THOUGHT_END}\n\n"
-            # Some templates of Gemma 4 write reasoning only beside a call.
-            call = _text_after(self.render([_ASKED, _CALLED | {REASONING[0]: _NEXT}]), _QUESTION)
-            before, _, after = _split_after(call, self._prompt(USER).header)[1].partition(_NEXT)
-            closing_tag = re.match(rf"\s*({TAG.pattern})", after)
-            if closing_tag and _THOUGHT.match(before):
-                return before, closing_tag[0]
-        return None
-
-    def _miswrites_thoughts(self, messages: Sequence[Message]) -> bool:
-        """Return whether a finished chat lacks a thought that the model generates, or is given."""
-        if not self._follows_prompt:
-            return False
-        if self._lacks_prefill:
-            return True
-        if self.writes_reasoning or self.thought_marks is None:
-            return False
-        answers = (message for message in messages if message["role"] == ASSISTANT)
-        return any(reasoning_of(m) or _THOUGHT_END in m["content"] for m in answers)
-
-    @functools.cached_property
-    def _lacks_prefill(self) -> bool:
-        """Whether a finished answer lacks the thought that the prompt opens or closes."""
-        try:
-            prompt, text = self.render([_ASKED], prompt=True), self.render([_ASKED, _ANSWERED])
-            thought = self._prompt(USER).thought
-        except TemplateError:
-            return False
-        if not thought:
-            return False
-        # A further line break would become one token with that of the prompt.
-        is_merged = bool(_OPEN_THOUGHT.fullmatch(thought)) and text[len(prompt) :][:1].isspace()
-        return is_merged or not text.startswith(prompt) or self.changes_prompt_tokens
-
-    @functools.cached_property
-    def changes_prompt_tokens(self) -> bool:
-        """Whether a prompt has other tokens before an answer, and the two can be tokenized apart.
-
-        GPT-2's tokenizer has one token for two line breaks only at the end of a text.
-        """
-        if not self._follows_prompt:
-            return False
-        try:
-            prompt = self.render([_ASKED], prompt=True)
-        except TemplateError:
-            return False
-        alone, whole = self._encode(prompt), self._encode(prompt + _ANSWER)
-        # A model has learned a space as a part of the next word, so that is left as it is.
-        if whole[: len(alone)] == alone or prompt.endswith(" "):
-            return False
-        decode = self._tokenizer.decode  # Some tokenizers begin each text with a space.
-        return bool(decode(alone + self._encode(_ANSWER)) == decode(whole))
-
-    @functools.cached_property
-    def _drops_past_thoughts(self) -> bool:
-        """Whether only the last answer has a thought block, even an empty one, as with Qwen3."""
-        last, earlier = (
-            _text_after(self.render([_ASKED, _ANSWERED, *more]).partition(_ANSWER)[0], _QUESTION)
-            for more in ([], [_make_message(USER, _NEXT)])
-        )
-        return bool(_THOUGHT.search(last)) and not _THOUGHT.search(earlier)
-
-    @functools.cached_property
-    def _strips_thoughts(self) -> bool:
-        """Whether even the last answer loses the thought in its content, as with DeepSeek-R1."""
-        thinking = _make_message(ASSISTANT, f"<think>{_NEXT}{_THOUGHT_END}{_ANSWER}")
-        return _NEXT not in self.render([_ASKED, thinking])
-
-    @functools.cached_property
-    def _tool_call_ends_chat(self) -> bool:
-        """Whether a last call of a tool ends as if no result were to follow, as with OLMo 3."""
-        try:
-            closing, _, final = self._ending(TOOL)
-            call = _text_after(self.render([_ASKED, _CALLED]), _QUESTION)
-            return _NAME in call and closing not in final
-        except TemplateError:  # it knows no tools
-            return False
-
-    # Finding the answers.
-
-    def _locate_answers(
-        self, messages: Sequence[Message], edits: bool
-    ) -> tuple[str, list[AnswerSpan]]:
-        """Return the text of a chat and its answers.
-
-        With ``edits``, each answer is written as a model has to generate it: with its thought block
-        and with a tag that ends it.
-        """
-        last_question = max((i for i, m in enumerate(messages) if m["role"] == USER), default=0)
-        if edits:
-            messages = self._hide_thought_ends(messages)
-        parts: list[str] = []
-        answers, length = [], 0
-        for piece, indices in self._split_at_answers(messages):
-            text = piece.replace(_HIDDEN_END, _THOUGHT_END)
-            if indices:
-                index = indices.start
-                before = messages[index - 1]["role"] if index else None
-                after = messages[indices.stop]["role"] if indices.stop < len(messages) else None
-                prompt = self._prompt(before if before in (USER, TOOL) else None)
-                header, body = _split_after(text, prompt.header)
-                body, rest = self._split_at_answer_end(body, after)
-                if edits and len(indices) == 1:
-                    is_last = index > last_question
-                    body = self._restore_thought(body, messages[index], prompt, is_last)
-                    if self._follows_prompt:
-                        body = self._follow_prompt(body, messages[index], prompt.thought, is_last)
-                if edits and after is None:
-                    body = self._append_stop_tag(body, messages[-1])
-                start = len(header) + _prefilled_length(body, prompt.thought)
-                stop = len(header + body)
-                learned = is_learned(messages[index])
-                answers.append(AnswerSpan(length, length + start, length + stop, learned))
-                text = header + body + rest
-            parts.append(text)
-            length += len(text)
-        return "".join(parts), answers
-
-    def _hide_thought_ends(self, messages: Sequence[Message]) -> Sequence[Message]:
-        """Return messages in whose contents the template finds no thought to remove."""
-        if not self._strips_thoughts:
-            return messages
-        hidden = [*messages]
-        for at, message in enumerate(messages):
-            if message["role"] == ASSISTANT:
-                text = message["content"].replace(_THOUGHT_END, _HIDDEN_END)
-                hidden[at] = message | {"content": text}
-        return hidden
-
-    def _split_at_answers(self, messages: Sequence[Message]) -> Iterator[tuple[str, range]]:
-        """Cut the text of a chat into pieces, each with the indices of the answers in it."""
-        answers = [message["role"] == ASSISTANT for message in messages]
-        chat, runs = list(messages), {}
-        for is_answer, group in itertools.groupby(range(len(chat)), answers.__getitem__):
-            if is_answer:
-                indices = list(group)
-                runs[indices[0]] = range(indices[0], indices[-1] + 1)
-                _insert_placeholders(chat, indices[0], indices[-1])
-        first, *others = _PLACEHOLDER.split(self.render(chat))
-        pieces, numbers = [first, *others[1::2]], [0, *map(int, others[::2]), len(chat)]
-        if "".join(pieces) != self.render_checked(messages):
-            raise _answers_not_found_error("it changes with the contents of the messages")
-        for piece, (begin, end) in zip(pieces, itertools.pairwise(numbers), strict=True):
-            if begin in runs and end == runs[begin].stop:
-                yield from self._separate_answers(piece, runs.pop(begin), messages)
-            else:
-                yield piece, range(0)
-        if runs:
-            raise _answers_not_found_error(
-                f"it leaves out a message next to message {min(runs) + 1}"
-            )
-
-    def _separate_answers(
-        self, text: str, indices: range, messages: Sequence[Message]
-    ) -> Iterator[tuple[str, range]]:
-        """Cut the text of answers that follow each other, if each has a header of its own."""
-        header = self._prompt(None).header
-        starts = [match.start() for match in re.finditer(re.escape(header), text)] if header else []
-        if len(starts) == len(indices):
-            cuts = itertools.pairwise([0, *starts[1:], len(text)])
-            for index, (begin, end) in zip(indices, cuts, strict=True):
-                yield text[begin:end], range(index, index + 1)
-        elif len({is_learned(messages[index]) for index in indices}) == 1:
-            yield text, indices
-        else:
-            raise _answers_not_found_error(
-                f"it joins message {indices[0] + 1} with one of another weight"
-            )
-
-    def _split_at_answer_end(self, text: str, next_role: str | None) -> tuple[str, str]:
-        """Split ``text`` where its answer ends; ``next_role`` is None at the chat's end."""
-        ending = self._ending(USER)
-        if next_role is None:
-            extra = ending.final.removeprefix(ending.closing)
-            is_heading = ending.final.startswith(ending.closing) and extra.strip() != self._eos
-            stop = len(text.removesuffix(extra) if is_heading and extra.strip() else text)
-        elif next_role == ASSISTANT:
-            stop = len(text)
-        else:
-            closing, heading, _ = self._ending(next_role)
-            stop = text.rfind(heading) if heading in text else len(text)
-            if next_role != TOOL and closing.strip() and closing in text[:stop]:
-                # The heading may be longer than in the probe, as by Mistral's list of tools.
-                stop = text.rfind(closing, 0, stop) + len(closing)
-            if text.startswith(tag := self._role_tag(next_role), stop):
-                stop += len(tag)
-        stop = len(text[:stop].rstrip(" "))  # a space belongs to the next word
-        return text[:stop], text[stop:]
-
-    def _role_tag(self, role: str) -> str:
-        """Return the tag that opens a message of ``role`` if it has to end the answer before it,
-        because answers have no closing of their own, as with GLM."""
-        tag = TAG.match(self._ending(role).heading)
-        if not tag or self._ending(USER).closing.strip() or tag[0] == self._tokenizer.bos_token:
-            return ""
-        return tag[0] if tag[0].startswith("<") else ""
-
-    def _append_stop_tag(self, body: str, message: Message) -> str:
-        """Return the last answer of a chat with a tag that ends it."""
-        closing, _, final = self._ending(USER)
-        if self._tool_call_ends_chat:
-            return body.removesuffix(final) + closing
-        if TAG.search(final) or body.rstrip().endswith(self._eos):
-            return body
-        return body + (self._role_tag(TOOL if "tool_calls" in message else USER) or self._eos)
-
-    def _restore_thought(
-        self, body: str, message: Message, prompt: _AnswerPrefix, is_last: bool
-    ) -> str:
-        """Return an answer with the thought block that it has while it is generated."""
-        if self._drops_past_thoughts and not _THOUGHT.match(body.lstrip()):
-            alone = _text_after(self.render([_ASKED, message]), _QUESTION)
-            closing, _, final = self._ending(USER)
-            return _split_after(alone, self._prompt(USER).header)[1].removesuffix(final) + closing
-        tags = TAG.findall(prompt.thought)  # two if the prompt has an empty thought block
-        return prompt.thought + body if is_last and tags[1:] and tags[0] not in body else body
-
-    def _follow_prompt(self, body: str, message: Message, prefill: str, is_last: bool) -> str:
-        """Return an answer with its reasoning, in the thought that ``prefill`` opens."""
-        reasoning = reasoning_of(message)
-        if not self.writes_reasoning and (marks := self.thought_marks):
-            if _HIDDEN_END in message["content"] or _THOUGHT_END in message["content"]:
-                body = _EMPTY_THOUGHT.sub("", body)
-            elif reasoning and is_last and marks[0] + reasoning not in body:
-                body = marks[0] + reasoning.strip() + marks[1] + _EMPTY_THOUGHT.sub("", body)
-        opened = _OPEN_THOUGHT.fullmatch(prefill)
-        # An earlier answer stays as it is if the template has shortened or removed its thought.
-        is_shortened = not is_last and not self._drops_past_thoughts
-        closing = f"</{opened[1]}>" if opened else ""
-        if not opened or (is_shortened and (reasoning or closing in body)):
-            return body
-        if closing not in body:
-            if body.lstrip().startswith(prefill.strip()):  # The data end within the thought.
-                return body
-            body = closing + ("\n\n" if prefill.endswith("\n") else "") + body
-        return prefill + body.lstrip().removeprefix(prefill.strip()).lstrip()
-
-
-def reasoning_of(message: Message) -> str:
-    """Return the reasoning in a field of a message, or "" if that has no text."""
-    texts = (message.get(name) for name in REASONING)
-    return next((text for text in texts if isinstance(text, str) and text.strip()), "")
 
 
 @functools.lru_cache(maxsize=4)
@@ -726,60 +165,6 @@ def _pin_template_date(template: str, day: datetime.date | None) -> str:
     if day is None:
         return template
     return _CLOCK.sub(lambda call: f"({json.dumps(day.strftime(call[2]))})", template)
-
-
-def _prefilled_length(body: str, thought: str) -> int:
-    """Return the number of an answer's first characters that the generation prompt supplies."""
-    if thought.rstrip().endswith(_THOUGHT_END):  # the prompt turns thinking off
-        prefill = _THOUGHT_END + thought.rpartition(_THOUGHT_END)[2]
-        return len(_split_after(body, prefill)[0]) if _THOUGHT.match(body) else 0
-    if not thought or not body.startswith(thought):
-        return 0
-    rest = body[len(thought) :].lstrip()
-    return len(body) - len(rest) if rest.startswith(_THOUGHT_END) else len(thought)
-
-
-def _insert_placeholders(chat: list[Message], first: int, last: int) -> None:
-    """Put placeholders into the messages before and after the answers from ``first`` to ``last``.
-
-    They go inside of blanks and tags at the edge of a content, since templates look at these.
-    """
-    for index, number in ((first - 1, first), (last + 1, last + 1)):
-        if 0 <= index < len(chat):
-            content = chat[index]["content"]
-            if index < first:
-                at = len(content.rstrip().removesuffix("</tool_response>"))
-            else:
-                at = len(content) - len(content.lstrip().removeprefix("<tool_response>"))
-            marked = f"{content[:at]}probe5x7q{number}q{content[at:]}"
-            chat[index] = chat[index] | {"content": marked}
-
-
-def overlap_mask(
-    count: int, locate: Callable[[int], tuple[int, int]], spans: Sequence[tuple[int, int]]
-) -> list[bool]:
-    """Return which tokens overlap one of the spans, by the rule of transformers' assistant mask.
-
-    There are ``count`` tokens, and ``locate`` returns the characters of one.
-    """
-    mask = [False] * count
-    for start, stop in spans:
-        first = bisect.bisect_right(range(count), start, key=lambda token: locate(token)[1])
-        last = bisect.bisect_left(range(count), stop, key=lambda token: locate(token)[0])
-        mask[first:last] = [True] * (last - first)
-    return mask
-
-
-def _answers_not_found_error(reason: str) -> TemplateError:
-    return TemplateError(
-        f"the answers can't be found in the text of the chat template, since {reason}; leave out "
-        "--data.loss assistant, or give another template with --data.chat-template"
-    )
-
-
-def _make_message(role: str, content: str) -> Message:
-    call = {"name": _NAME, "tool_call_id": _ID} if role == TOOL else {}
-    return {"role": role, "content": content, **call}
 
 
 def _content_to_parts(message: Message) -> Message:
@@ -810,28 +195,3 @@ def _remove_system_tools(message: Message) -> Message:
     if not _has_system_tools(message):
         return message
     return {key: value for key, value in message.items() if key != "tools"}
-
-
-def _text_after(text: str, *words: str) -> str:
-    """Return the text after the last of these words."""
-    return re.split("|".join(words), text)[-1]
-
-
-def _split_after(text: str, separator: str) -> tuple[str, str]:
-    """Split ``text`` after the first ``separator``, or at its beginning if there is none."""
-    at = text.find(separator) + len(separator) if separator in text else 0
-    return text[:at], text[at:]
-
-
-def common_prefix_length(first: Sequence[Any], second: Sequence[Any]) -> int:
-    """Return how many items two texts, or two lists, share at their beginning."""
-    sizes = range(1, min(len(first), len(second)) + 1)
-    # Slices are compared many times faster than their items one by one.
-    return bisect.bisect_left(sizes, True, key=lambda size: first[:size] != second[:size])
-
-
-def _common_prefix(text: str, other: str) -> str:
-    """Return the beginning that two texts share, which does not end inside of a tag."""
-    size = common_prefix_length(text, other)
-    cut = (tag.start() for tag in TAG.finditer(text) if tag.start() < size < tag.end())
-    return text[: next(cut, size)]

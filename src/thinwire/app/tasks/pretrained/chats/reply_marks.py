@@ -15,11 +15,9 @@ from typing import Any
 
 from thinwire.app.data.conversations import ASSISTANT, USER, Message
 from thinwire.app.data.message_parts import REASONING
-from thinwire.app.tasks.pretrained.chats.rendering import (
-    ChatTemplate,
-    TemplateError,
-    common_prefix_length,
-)
+from thinwire.app.tasks.pretrained.chats.rendering import TemplateError
+from thinwire.app.tasks.pretrained.chats.spans import common_prefix_length
+from thinwire.app.tasks.pretrained.chats.template import ChatTemplate
 from thinwire.app.tasks.pretrained.chats.thinking import THOUGHT_TAGS
 from thinwire.app.tasks.replies import TAG, ReplyMarks, ThoughtMarks, squeeze
 

@@ -14,7 +14,7 @@ import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from thinwire.app.tasks.pretrained.chats.rendering import common_prefix_length, overlap_mask
+from thinwire.app.tasks.pretrained.chats.spans import common_prefix_length, overlap_mask
 from thinwire.app.tasks.pretrained.chats.turns import Turn
 from thinwire.app.tasks.replies import TAG
 from thinwire.utils.console.words import counted

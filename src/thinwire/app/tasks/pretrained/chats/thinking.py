@@ -9,9 +9,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from thinwire.app.config.config import ConfigError
-from thinwire.app.data.conversations import ASSISTANT, USER, Message
+from thinwire.app.data.conversations import ASSISTANT, USER, Message, reasoning_of
 from thinwire.app.data.message_parts import REASONING
-from thinwire.app.tasks.pretrained.chats.rendering import ChatTemplate, TemplateError, reasoning_of
+from thinwire.app.tasks.pretrained.chats.rendering import TemplateError
+from thinwire.app.tasks.pretrained.chats.template import ChatTemplate
 
 #: The values of ``data.thinking``.
 ON, OFF, PER_CHAT = "on", "off", "per-chat"

@@ -15,8 +15,9 @@ from typing import Any
 
 from thinwire.app.data.conversations import USER
 from thinwire.app.tasks.pretrained.chats import schemas
-from thinwire.app.tasks.pretrained.chats.rendering import ChatTemplate, TemplateError
+from thinwire.app.tasks.pretrained.chats.rendering import TemplateError
 from thinwire.app.tasks.pretrained.chats.reply_marks import write_reply
+from thinwire.app.tasks.pretrained.chats.template import ChatTemplate
 from thinwire.app.tasks.replies import TAG, ReplyMarks, ToolCall
 
 #: The descriptions of functions, as OpenAI's API and chat templates take them.

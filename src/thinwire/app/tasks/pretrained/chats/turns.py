@@ -12,11 +12,9 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from thinwire.app.data.conversations import SYSTEM, USER, Message
-from thinwire.app.tasks.pretrained.chats.rendering import (
-    ChatTemplate,
-    TemplateError,
-    common_prefix_length,
-)
+from thinwire.app.tasks.pretrained.chats.rendering import TemplateError
+from thinwire.app.tasks.pretrained.chats.spans import common_prefix_length
+from thinwire.app.tasks.pretrained.chats.template import ChatTemplate
 
 #: Up to so many messages, each prompt is rendered whole. That takes quadratic time.
 _SHORT_CHAT = 24

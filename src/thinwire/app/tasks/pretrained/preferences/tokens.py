@@ -12,8 +12,8 @@ import torch
 from thinwire.app.config.config import ConfigError
 from thinwire.app.data.conversations import ASSISTANT
 from thinwire.app.data.record import Record
-from thinwire.app.tasks.pretrained.chats.rendering import common_prefix_length
 from thinwire.app.tasks.pretrained.chats.rows import Row, describe_turns
+from thinwire.app.tasks.pretrained.chats.spans import common_prefix_length
 from thinwire.app.tasks.pretrained.parts import SplitBuilder, TextSplit
 from thinwire.app.tasks.pretrained.places import compress_locations
 from thinwire.app.tasks.pretrained.prompts import Prompt, extract_prompt
