@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from thinwire.app.data.columns import Columns, Wanted, detect_columns
+from thinwire.app.data.column_detection import detect_columns
+from thinwire.app.data.columns import Columns, Wanted
 from thinwire.utils.errors import DataError
 
 LONG = ["The coffee was hot.", "We waited an hour.", "A lovely garden here.", "It rained in."]

@@ -18,7 +18,7 @@ import pyarrow
 from pyarrow import compute, types
 
 from thinwire.app.data import column_names, conversations, message_parts
-from thinwire.app.data.columns import fold_name
+from thinwire.app.data.column_names import fold_name
 
 Decoder = Callable[[Any], Any]
 #: A column, and the keys that lead to a value inside of it. Lists on the way have no key.

@@ -1,7 +1,8 @@
-"""The usual names of table columns, in the spelling of ``columns.fold_name``."""
+"""The usual names of table columns, and the plain spelling in which names are compared."""
 
 from __future__ import annotations
 
+import functools
 import re
 
 TEXTS = {
@@ -98,6 +99,24 @@ TURNS = (
     "time",
 )
 PARTS = {"split", "set", "subset", "partition", "part", "usage", "data split"}
+
+
+@functools.lru_cache(maxsize=1 << 16)
+def fold_name(name: str) -> str:
+    """Return a column's name without case, blanks and signs: ``reviewText`` is ``Review_text``."""
+    parted = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", str(name))
+    return " ".join(re.split(r"[\W_]+", parted)).strip().casefold()
+
+
+@functools.lru_cache(maxsize=1 << 16)
+def strip_number(name: str) -> str:
+    """Return the plain name of a column that is one of several, as ``sentence1``."""
+    return re.sub(r" ?([0-9]+| [ab])$", "", fold_name(name))
+
+
+def is_usual(name: str) -> bool:
+    """Return whether a column has one of the usual names of texts."""
+    return strip_number(name) in TEXTS
 
 
 def is_chat_id(name: str) -> bool:

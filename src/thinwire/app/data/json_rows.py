@@ -10,7 +10,7 @@ from typing import Any
 
 from thinwire.app.data import column_names, conversations, encodings, grid, limits, splits
 from thinwire.app.data.broken_rows import BrokenRow, take_intact
-from thinwire.app.data.columns import fold_name
+from thinwire.app.data.column_names import fold_name
 from thinwire.app.data.files import File
 from thinwire.app.data.json_values import iter_values
 from thinwire.app.data.rules import RULES, switches

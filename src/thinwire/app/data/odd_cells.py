@@ -8,7 +8,8 @@ from collections.abc import Callable
 from typing import Any
 
 from thinwire.app.data import conversations, media_columns
-from thinwire.app.data.columns import Columns, MediaError, Rows, fold_name
+from thinwire.app.data.column_names import fold_name
+from thinwire.app.data.columns import Columns, MediaError, Rows
 from thinwire.app.data.rows import is_filled
 
 

@@ -7,8 +7,8 @@ import itertools
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from thinwire.app.data import columns
 from thinwire.app.data.broken_rows import BrokenRow
+from thinwire.app.data.column_names import fold_name
 from thinwire.app.data.table import Row, Table
 
 _TRANSLATIONS = "translation"
@@ -57,6 +57,6 @@ def spread_languages(table: Table, text: str | None) -> Table:
 
 def find_usual(names: Sequence[str]) -> str | None:
     """Return the ``--data.text`` for columns whose names mean a pair, or None."""
-    of_plain = {columns.fold_name(name): name for name in names}
+    of_plain = {fold_name(name): name for name in names}
     pairs = (pair for pair in _USUAL if of_plain.keys() >= {*pair})
     return next((",".join(of_plain[name] for name in pair) for pair in pairs), None)

@@ -13,6 +13,8 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from thinwire.app.data import (
+    column_detection,
+    column_names,
     columns,
     doubts,
     files,
@@ -517,7 +519,7 @@ class _Reader:
             self._described.append(reader.columns)
             note = f"{table.path}: {reader.columns.described}"
             self._notes[Detail(note) if reader.columns.is_usual else note] = None
-        advice = columns.describe_unlearned_preferences(
+        advice = column_detection.describe_unlearned_preferences(
             reader.columns, sample.columns, sample.rows, self._wanted
         )
         if advice is not None:  # It goes first, since a run shows only a few notes.
@@ -567,7 +569,7 @@ class _Reader:
         if wanted.tagged:
             return earlier or tagged.detect_columns(names, rows, wanted, where)
         if earlier:
-            return columns.extend_columns(earlier, names, rows, wanted, where)
+            return column_detection.extend_columns(earlier, names, rows, wanted, where)
         if wanted.pairs and wanted.text is None:
             wanted = dataclasses.replace(wanted, text=pairs.find_usual(names))
         if part != "train" and wanted.labelled is not False and self._recognised:
@@ -575,7 +577,7 @@ class _Reader:
             if label not in names and not wanted.exact:
                 # it may be for others to judge a model by
                 wanted = dataclasses.replace(wanted, label=None, labelled=None, by_name=True)
-        return columns.detect_columns(names, rows, wanted, where)
+        return column_detection.detect_columns(names, rows, wanted, where)
 
     def _choose_contents(self, contents: Contents) -> Contents:
         """Leave out the tables of a folder that has texts too, if the texts are the larger."""
@@ -590,9 +592,10 @@ class _Reader:
         for table in unnamed:
             with contextlib.suppress(DataError):
                 head = [row for _, row in itertools.islice(_iter_weighed_rows(table), _HEAD)]
-                found = columns.detect_columns(table.columns, head, wanted, "")
+                found = column_detection.detect_columns(table.columns, head, wanted, "")
                 is_chat = found.kind != "text" and wanted.labelled is False and not wanted.plain
-                is_usual = found.kind != "text" or columns.is_usual(found.text[0]) or found.label
+                has_usual_name = found.kind != "text" or column_names.is_usual(found.text[0])
+                is_usual = has_usual_name or found.label
                 # Stored runs have chosen the texts if the first image was not at its path.
                 reader = RowReader(table, found, wanted, guesses_files=False)
                 for place, row in _iter_weighed_rows(table) if is_usual else ():

@@ -11,7 +11,7 @@ from typing import Any
 
 from thinwire.app.data import column_names, conversations
 from thinwire.app.data.broken_rows import BrokenRow, take_intact
-from thinwire.app.data.columns import fold_name
+from thinwire.app.data.column_names import fold_name
 from thinwire.app.data.table import Contents, Document, LeftOut, Row, Table
 from thinwire.utils.errors import DataError
 

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.app.data import (
+    column_detection,
     column_names,
-    columns,
     conversations,
     image_chats,
     image_values,
@@ -23,6 +23,7 @@ from thinwire.app.data import (
     tagged,
 )
 from thinwire.app.data.broken_rows import BrokenRow, CellError, UnusableRowError, get_kind
+from thinwire.app.data.column_names import fold_name, strip_number
 from thinwire.app.data.columns import Columns, Wanted
 from thinwire.app.data.conversations import ASSISTANT, COMPLETION, SYSTEM, USER, Message
 from thinwire.app.data.grid import has_value
@@ -204,7 +205,7 @@ class RowReader:
             raise row.leave_out(self.table.path, place)
         for name, reason in self.columns.refused:
             cell = row.get(name)
-            plain_name = columns.fold_name(name)
+            plain_name = fold_name(name)
             if is_filled(cell) and media_columns.is_medium(plain_name, cell, self.wanted.rules):
                 raise UnusableRowError(self.table.path, place, reason)
 
@@ -228,7 +229,7 @@ class RowReader:
                     fault = f"'{name}' has {row[name]}, which is no image and no path"
                     raise CellError(fault, "a number instead of an image")
             cells = {name: sources for name, sources in cells.items() if sources}
-            stems = {name: columns.strip_number(name) for name in cells}
+            stems = {name: strip_number(name) for name in cells}
             names = media_columns.choose_columns(cells, stems) if cells else []
             chat, is_taken = image_chats.place_images(chat, [x for n in names for x in cells[n]])
             guessed = self.account.guessed if self.guesses_files else None
@@ -261,7 +262,7 @@ class RowReader:
             return found
         names = tuple(name for name, value in row.items() if is_filled(value))
         if names not in self._shapes and not (wanted.text or wanted.labelled):
-            shape = columns.match_shape(names, row, wanted)
+            shape = column_detection.match_shape(names, row, wanted)
             if shape is not None:  # One row says less about the columns of images than all do.
                 words = {n for n in shape.used if n and not media_columns.is_lone_image(row.get(n))}
                 images = tuple(name for name in found.images if name not in words)
@@ -311,7 +312,7 @@ class RowReader:
         reads_forms = switches(self.wanted.rules).reads_pair_forms
         chosen, is_exchange = self._read_content(place, row, found, unused)
         is_whole = isinstance(chosen, list) and not any(COMPLETION in m for m in chosen)
-        if reads_forms and is_whole and columns.fold_name(name) == column_names.REJECTED_RESPONSE:
+        if reads_forms and is_whole and fold_name(name) == column_names.REJECTED_RESPONSE:
             rejected = self._replace_answer(place, chosen, name, row.get(name), unused)
         else:
             rejected, _ = self._read_content(place, other_row, other_columns, unused)
@@ -337,7 +338,7 @@ class RowReader:
         """Return why a pair of three texts stays plain; None if it becomes a chat."""
         wanted = self.wanted
         # Only TRL's column 'prompt' is known to hold more than questions.
-        is_of_trl = columns.fold_name(found.text[0]) == "prompt" and not wanted.text
+        is_of_trl = fold_name(found.text[0]) == "prompt" and not wanted.text
         if not switches(wanted.rules).reads_pair_forms:
             return "the run has earlier data rules" if is_of_trl and not found.frame else None
         if wanted.joins_pairs:
@@ -479,9 +480,7 @@ class RowReader:
                 return answer
             return _to_text(answer)
         several = answer.get("text") if isinstance(answer, Mapping) else answer
-        if not isinstance(several, list) or (
-            several is answer and columns.fold_name(name) != "answers"
-        ):
+        if not isinstance(several, list) or (several is answer and fold_name(name) != "answers"):
             return _to_text(answer)
         if not several:
             raise conversations.EmptyError("", "no answer")

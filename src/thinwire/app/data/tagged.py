@@ -7,8 +7,9 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from thinwire.app.data import columns, labels
+from thinwire.app.data import column_detection, labels
 from thinwire.app.data.broken_rows import CellError
+from thinwire.app.data.column_names import fold_name
 from thinwire.app.data.columns import Columns, NoColumnError, Rows, Wanted
 from thinwire.app.data.conll import OUTSIDE
 from thinwire.app.data.record import Record, Tag
@@ -36,13 +37,13 @@ def detect_columns(names: Sequence[str], rows: Rows, wanted: Wanted, where: str)
         for plain_name in known:
             for name in names:
                 values = [row[name] for row in rows if row.get(name) is not None]
-                if columns.fold_name(name) == plain_name and values and isinstance(values[0], kind):
+                if fold_name(name) == plain_name and values and isinstance(values[0], kind):
                     return name
         return None
 
     def look_up(given: str, option: str) -> str:
         """Return the column that a setting names, in any spelling."""
-        found = find_named((columns.fold_name(given),), object)
+        found = find_named((fold_name(given),), object)
         if found is None:
             raise DataError(
                 f"{where}: there is no column '{given}'{nearest(given, names)}; set --data.{option}"
@@ -59,7 +60,7 @@ def detect_columns(names: Sequence[str], rows: Rows, wanted: Wanted, where: str)
             f"{where}: there are neither words in 'tokens' with their 'ner_tags' nor a 'text' with "
             f"its 'entities'; there is {', '.join(names)}: choose with --data.text and --data.label"
         )
-    return Columns("tags", (text,), label=label, part=columns.find_split(names, rows))
+    return Columns("tags", (text,), label=label, part=column_detection.find_split(names, rows))
 
 
 def record(table: Table, place: str, row: Mapping[str, Any], found: Columns) -> Record | str:

@@ -10,7 +10,7 @@ import shlex
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from thinwire.app.data import columns, image_values
+from thinwire.app.data import column_detection, image_values
 from thinwire.app.data.broken_rows import UnusableRowError
 from thinwire.app.data.images import chat_files
 from thinwire.app.data.row_picks import OBJECTS, Pick
@@ -121,7 +121,9 @@ def _find_option(reader: RowReader, column: str) -> str | None:
     with contextlib.suppress(DataError):
         rows = [pick.row for pick in picks]
         names = [*dict.fromkeys(name for row in rows for name in row)]
-        trial = RowReader(table, columns.detect_columns(names, rows, wanted, table.path), wanted)
+        trial = RowReader(
+            table, column_detection.detect_columns(names, rows, wanted, table.path), wanted
+        )
         # The first rows have embedded images whole, and the picked ones are from all over.
         first_rows = itertools.islice(table.rows(), _MOST_TRIED)
         for place, row in itertools.chain(first_rows, ((x.place, x.row) for x in picks)):

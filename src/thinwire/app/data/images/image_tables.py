@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from thinwire.app.data import files, labels, places, tables
-from thinwire.app.data.columns import fold_name
+from thinwire.app.data.column_names import fold_name
 from thinwire.app.data.images.image_files import (
     Picture,
     PicturePart,

@@ -20,8 +20,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import PurePosixPath
 from typing import Any, NamedTuple
 
-from thinwire.app.data import columns, files, labels, places, tables
+from thinwire.app.data import column_detection, columns, files, labels, places, tables
 from thinwire.app.data.broken_rows import BrokenRow, take_intact
+from thinwire.app.data.column_names import fold_name
 from thinwire.app.data.files import File, LeftOver
 from thinwire.app.data.images.image_files import PicturePart, Pictures, Placed, check_train
 from thinwire.app.data.splits import Part, find_split
@@ -220,10 +221,12 @@ def _detect_table_columns(
         return None
     others = [name for name in table.columns if name != image_column]
     # A table may lack the column that the user has named, as that of a test split often does.
-    if label_column is None or columns.fold_name(label_column) in map(columns.fold_name, others):
-        class_column = columns.find_label(others, head, label_column, table.path)
+    if label_column is None or fold_name(label_column) in map(fold_name, others):
+        class_column = column_detection.find_label(others, head, label_column, table.path)
         if class_column is not None:
-            return _TableColumns(image_column, class_column, columns.find_split(others, head))
+            return _TableColumns(
+                image_column, class_column, column_detection.find_split(others, head)
+            )
     left_out.add(table.path, "no column with classes")
     return None
 

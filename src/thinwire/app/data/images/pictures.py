@@ -9,7 +9,16 @@ import dataclasses
 from collections.abc import Callable, Sequence
 from pathlib import Path, PurePosixPath
 
-from thinwire.app.data import arrays, columnar, columns, files, labels, places, tables
+from thinwire.app.data import (
+    arrays,
+    column_detection,
+    columnar,
+    columns,
+    files,
+    labels,
+    places,
+    tables,
+)
 from thinwire.app.data.files import File, LeftOver
 from thinwire.app.data.images import image_tables, lists
 from thinwire.app.data.images.image_files import (
@@ -131,7 +140,7 @@ def _has_chats(every: Sequence[File], rules: int) -> bool:
         with contextlib.suppress(DataError):
             for table in tables.read(str(file.path), rules=rules).tables:
                 _, row = next(table.rows(), ("", {}))
-                if columns.detect_columns(table.columns, [row], wanted, "").kind != "text":
+                if column_detection.detect_columns(table.columns, [row], wanted, "").kind != "text":
                     return True
     return False
 
