@@ -1,4 +1,17 @@
-"""Decides which machine gets which slot of a training run, and which ones have to wait."""
+"""Decides which machine gets which slot of a training run, and which ones have to wait.
+
+A slot is one machine's share of the ranks. Its stages were chosen for that machine's devices, and
+that machine has its checkpoint shards. A slot whose machine is lost is therefore reserved for a
+while, and only then given to another one. This file has these words for machines:
+
+* The *owner* of a slot is the machine that had it when the ranks were last started.
+* A *member* has a slot now, and an *outsider* is connected but has none.
+* A *stranger* is a member that has not trained in its slot before. It stays one until the run has
+  saved its next checkpoint.
+* A *newcomer* is an outsider for which the run stops, in order to be arranged with it.
+
+Slot 0 always belongs to the starting machine, so 0 also stands for "no slot" of another machine.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +37,12 @@ from thinwire.app.runs.checkpoint import reachable
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.utils.console.words import counted, listed
 
-_GRACE_S = 30.0  # of silence, after which a join that was typed since then replaces a machine
-_TYPING_S = 60.0  # for the join lines to be typed, before a resumed run misses a machine
-_MAX_CALM_S = 4 * 3600.0
+#: After so long a silence, a machine is replaced by a join that has been typed since.
+_GRACE_S = 30.0
+#: A resumed run leaves the user at least this long to type the join lines.
+_TYPING_S = 60.0
+#: The longest time for which a run trains on before it stops for a newcomer.
+_MAX_INTAKE_DELAY_S = 4 * 3600.0
 
 
 class AdmissionPolicy(StartPolicy):
@@ -35,7 +51,7 @@ class AdmissionPolicy(StartPolicy):
     Attributes:
         info: The state that the ranks have recorded, as of this tick.
         is_complete: Whether the ranks have taken the last step, and have validated the result.
-        strangers: The saved step when each machine came that has not trained in its slot before.
+        strangers: For each stranger, the step of the newest checkpoint when it took its slot.
         intakes: Says when the run may stop for the next newcomer.
     """
 
@@ -52,28 +68,29 @@ class AdmissionPolicy(StartPolicy):
         self.is_complete = False
         self.strangers: dict[Machine, int] = {}
         # The run trains ever longer before it stops for a machine that comes and goes.
-        self.intakes = Backoff(self.timeout, _MAX_CALM_S)
-        self._unfit: set[Machine] = set()  # These take no slot of the present arrangement.
-        self._began = read_clock()
+        self.intakes = Backoff(self.timeout, _MAX_INTAKE_DELAY_S)
+        # These take no slot of the present arrangement.
+        self._unfit_machines: set[Machine] = set()
+        self._created_at = read_clock()
         self.roster.arrange(setup.offer.config, {}, {}, setup.nodes)
 
     def tick(self, phase: Phase) -> Phase:
         # The phase is read first, since the ranks record their result before they report that.
         self.is_complete |= self.run.agent.phase_name == "complete"
         self.info = RunInfo.read(self.folder)
-        self._miss_absent_owners()
+        self._vacate_slots_of_absent_owners()
         return super().tick(phase)
 
     def install(
         self, setup: Setup, slots: Mapping[int, Machine], vacancies: Mapping[int, Vacancy]
     ) -> None:
-        """Let the run have this setup, with these machines."""
+        """Switch to another arrangement, and forget what was learned about the last one."""
         hosts = listed([machine.host for machine in slots.values()])
         LOG.info("arrangement %d has %s, in this order", setup.placement.number, hosts)
         self.setup = setup
         self.roster.arrange(setup.offer.config, slots, vacancies)
         self.is_complete = False
-        self._unfit.clear()
+        self._unfit_machines.clear()
         self.recovery.forget_failures()
         self.recovery.relief = {}
 
@@ -89,15 +106,19 @@ class AdmissionPolicy(StartPolicy):
         return self.can_pause and config.parallel.rearrange and not find_obstacle(config)
 
     @property
+    def _has_begun(self) -> bool:
+        """Whether ranks have been started, under this command or under an earlier one."""
+        return self.run.attempts > 0 or self.setup.offer.resumed
+
+    @property
     def can_rearrange(self) -> bool:
         """Whether the run has begun, and may change its machines."""
-        has_begun = self.run.attempts > 0 or self.setup.offer.resumed
-        return has_begun and self.is_arranged and self.is_flexible and 0 in self.roster.slots
+        return self._has_begun and self.is_arranged and self.is_flexible and 0 in self.roster.slots
 
     def find_reachable_step(self, machines: Sequence[Machine]) -> int:
         """Return the newest step that the starting machine and ``machines`` can restore, or 0."""
-        remote = {shard for machine in machines for shard in machine.shards}
-        return reachable.find_reachable_step(self.folder, self.roster.config, remote)
+        remote_shards = {shard for machine in machines for shard in machine.shards}
+        return reachable.find_reachable_step(self.folder, self.roster.config, remote_shards)
 
     # The lines on the screens.
 
@@ -108,8 +129,10 @@ class AdmissionPolicy(StartPolicy):
 
     def format_alert(self) -> str:
         timeout = f"{self.timeout:g} s"
-        for vacancy in () if self.can_pause else self.list_missing():
-            return f"{vacancy.name} has left; waiting up to {timeout} for thinwire join"
+        if not self.can_pause:  # Otherwise the pause has a line of its own.
+            missing = self.list_missing()
+            if missing:
+                return f"{missing[0].name} has left; waiting up to {timeout} for thinwire join"
         for machine in self.roster.slots.values():
             if machine.is_silent and self.can_pause:
                 return f"{machine.host} is silent; the run pauses after {timeout}"
@@ -129,31 +152,36 @@ class AdmissionPolicy(StartPolicy):
         """Name the machines for which the run waits."""
         return listed([vacancy.name for vacancy in self.list_missing()])
 
-    def format_left_out(self, count: int) -> str:
-        """Return the last line of a machine that has been measured in vain."""
+    def format_left_out(self, num_members: int) -> str:
+        """Return the last line of a machine that was measured, but gets no slot."""
         if self.setup.given.arrange == "all":
             return "this machine is left out, since the run can't be arranged with it"
         reason = "this machine is left out, since it would not make the run faster"
-        return f"{reason}; {self._format_way_in(count)} --arrange all"
+        return f"{reason}; {self._format_joining_hint(num_members)} --arrange all"
 
-    def _format_way_in(self, count: int) -> str:
-        """Say how a machine gets into a run that has ``count`` others."""
+    def _format_joining_hint(self, num_members: int) -> str:
+        """Say how the user gets one more machine into a run that has ``num_members``."""
         return (
             f"to use this one too, stop the run on {self.run.environment.host} with Ctrl-C, join "
-            f"again here, and type there: {self.setup.resume_command(count + 1)}"
+            f"again here, and type there: {self.setup.resume_command(num_members + 1)}"
         )
 
     # Machines that are lost.
 
     def list_missing(self) -> list[Vacancy]:
         """Return the vacancies that keep the run from going on."""
-        return [x for slot, x in self.roster.vacancies.items() if self._is_needed(slot)]
+        vacancies = self.roster.vacancies
+        return [vacancy for slot, vacancy in vacancies.items() if self._is_slot_needed(slot)]
 
-    def _is_needed(self, slot: int) -> bool:
+    def _is_slot_needed(self, slot: int) -> bool:
+        """Return whether the run needs a slot: to train, or afterwards to collect the result."""
         return not self.is_complete or slot in self.collector.list_holders(self.info)
 
     def is_dispensable(self, slot: int) -> bool:
-        return slot > 0 and not (self.run.attempts and self._is_needed(slot))
+        if slot == 0:
+            return False
+        # Before the first start, any other machine can take the slot.
+        return not self.run.attempts or not self._is_slot_needed(slot)
 
     def is_watched(self, slot: int) -> bool:
         return True
@@ -165,9 +193,10 @@ class AdmissionPolicy(StartPolicy):
         self.vacate_slot(slot, reason, has_left)
 
     def let_go(self, slot: int, reason: str) -> None:
-        # Its command stays, and dials again.
-        self.roster.slots[slot].halt_ranks()
-        self.roster.slots[slot].link.end(reason)
+        # The machine is not dismissed: its command keeps running, and dials again.
+        machine = self.roster.slots[slot]
+        machine.halt_ranks()
+        machine.link.end(reason)
         self.recovery.forget_failures()  # They may have come from its absence.
 
     def dismiss(self, machine: Machine, code: int, reason: str) -> None:
@@ -177,24 +206,27 @@ class AdmissionPolicy(StartPolicy):
 
     def set_aside(self, machine: Machine) -> None:
         """Take a machine's slot from it. It may still take part in the next arrangement."""
-        self._unfit.add(machine)
+        self._unfit_machines.add(machine)
         for slot, member in self.roster.slots.items():
             if member is machine:
-                self._open_slot(slot, read_clock(), has_left=True)
+                self._record_vacancy(slot, read_clock(), has_left=True)
 
-    def _open_slot(self, slot: int, since: float, has_left: bool) -> None:
+    def _record_vacancy(self, slot: int, since: float, has_left: bool) -> None:
+        """Free a slot, and let the run wait for a machine to take it."""
         owners = self.setup.placement.owners
-        name = self.roster.format_name(slot, owners[slot].host if owners else "a machine")
+        host = owners[slot].host if owners else "a machine"
+        name = self.roster.format_name(slot, host)
         is_revoked = any(map(self.run.is_revoked, self.roster.list_members([slot])))
         self.roster.vacate(slot, Vacancy(name, since, has_left, is_revoked))
 
-    def _miss_absent_owners(self) -> None:
+    def _vacate_slots_of_absent_owners(self) -> None:
         """Let a resumed run treat a machine that does not come as one that it has lost."""
         roster = self.roster
-        is_overdue = read_clock() > self._began + max(self.timeout, _TYPING_S)
+        is_overdue = read_clock() > self._created_at + max(self.timeout, _TYPING_S)
         if is_overdue and not self.run.attempts and self.can_rearrange:
-            for slot in {*range(roster.size)} - roster.slots.keys() - roster.vacancies.keys():
-                self._open_slot(slot, self._began, has_left=False)
+            absent_slots = {*range(roster.size)} - roster.slots.keys() - roster.vacancies.keys()
+            for slot in absent_slots:
+                self._record_vacancy(slot, self._created_at, has_left=False)
 
     # Machines that take a slot.
 
@@ -203,64 +235,81 @@ class AdmissionPolicy(StartPolicy):
 
     def _find_owned_slot(self, machine: Machine) -> int:
         """Return the slot that the machine's folder has, or had at the last start, or else 0."""
-        present = {other.id: slot for slot, other in self.roster.slots.items() if self.is_arranged}
-        stored = {owner.id: slot for slot, owner in enumerate(self.setup.placement.owners)}
-        return (stored | present).get(machine.id, 0) if machine.id else 0
+        if not machine.id:  # It has no run folder by which it could be recognized.
+            return 0
+        slot_by_id = {owner.id: slot for slot, owner in enumerate(self.setup.placement.owners)}
+        if self.is_arranged:
+            slot_by_id |= {member.id: slot for slot, member in self.roster.slots.items()}
+        return slot_by_id.get(machine.id, 0)
 
     def list_open_slots(self, machine: Machine) -> list[int]:
-        free = self.roster.list_free_slots()
-        if self.is_complete:
-            return self.collector.list_result_slots(machine, free, self.info)
-        if machine in self._unfit:
+        free_slots = self.roster.list_free_slots()
+        if self.is_complete:  # Only a machine that has shards of the result is of use now.
+            return self.collector.list_result_slots(machine, free_slots, self.info)
+        if machine in self._unfit_machines:
             return []
-        own = self._find_owned_slot(machine)
-        if own in free and self.is_arranged:
-            return [own]
-        waits = {slot: self._count_reserved_seconds(slot, machine) for slot in free}
-        if free and min(waits.values()) > 0 and self.run.is_news(machine, "reserved"):
-            wait = format_duration(math.ceil(min(waits.values())))
+        owned_slot = self._find_owned_slot(machine)
+        if owned_slot in free_slots and self.is_arranged:
+            return [owned_slot]
+        waits_s = {slot: self._count_reserved_seconds(slot, machine) for slot in free_slots}
+        open_slots = [slot for slot in free_slots if waits_s[slot] <= 0]
+        if free_slots and not open_slots and self.run.is_news(machine, "reserved"):
+            wait = format_duration(math.ceil(min(waits_s.values())))
             self.run.announce(f"a lost machine keeps its place for another {wait}", [machine])
-        return [slot for slot in free if waits[slot] <= 0]
+        return open_slots
 
     def _count_reserved_seconds(self, slot: int, machine: Machine) -> float:
-        """Return how long a machine has yet to wait for a free slot that is another one's."""
-        member = self.roster.slots.get(slot)
+        """Return how long ``machine`` has yet to wait for a free slot that is another one's."""
+        member = self.roster.slots.get(slot)  # A free slot may still have a disconnected member.
         if not self.is_arranged and (member is None or not self.run.attempts):
             return 0.0  # The machines have yet to be measured.
         if self.is_arranged and not self.setup.placement.owners:
-            return 0.0
+            return 0.0  # No slot has an owner yet.
         if member is not None and member.id == machine.id:
-            return 0.0
-        vacancy = self.roster.vacancies.get(slot, Vacancy("", self._began))
-        since = vacancy.since if member is None else read_clock() - member.link.silent
+            return 0.0  # The member itself has dialled again.
+
+        # A slot that has had no machine under this command is reserved from its beginning.
+        vacancy = self.roster.vacancies.get(slot, Vacancy("", self._created_at))
+        lost_at = vacancy.since if member is None else read_clock() - member.link.silent
         # Somebody has typed the line in order to replace the machine, and it was not just waiting.
-        is_fresh = not machine.shards and machine.connected_at > since - GONE_S
-        if vacancy.has_left and (is_fresh or super().find_own_slot(machine) == slot):
-            return 0.0
-        reserved_s = min(_GRACE_S, self.timeout / 2) if is_fresh else self.timeout
-        return since + reserved_s - read_clock()
+        is_replacement = not machine.shards and machine.connected_at > lost_at - GONE_S
+        if vacancy.has_left and (is_replacement or super().find_own_slot(machine) == slot):
+            return (
+                0.0  # The owner has ended its command, and this one replaces it or has its shards.
+            )
+        reserved_s = min(_GRACE_S, self.timeout / 2) if is_replacement else self.timeout
+        return lost_at + reserved_s - read_clock()
 
     def fill_slot(self, slot: int, machine: Machine) -> None:
         if slot in self.roster.slots and self.run.attempts:
             self.recovery.interruption = f"{self.roster.slots[slot].host} was lost"
-        step = self.info.committed
-        has_newest = step > self.setup.placement.after_step and any(
-            shard.step == step for shard in machine.shards
-        )
-        owners = self.setup.placement.owners if self.is_arranged else ()
-        is_alike = not owners or owners[slot].device == machine.device
-        # An owner without any shard has come too late for the last checkpoint.
-        has_trained = self._find_owned_slot(machine) == slot and (machine.shards or not step)
-        is_known = is_alike and (has_newest or has_trained)
-        if not is_known and (self.run.attempts or self.setup.offer.resumed):
-            self.strangers[machine] = step
+        if self._has_begun and not self._has_trained_in_slot(machine, slot):
+            self.strangers[machine] = self.info.committed
         super().fill_slot(slot, machine)
 
+    def _has_trained_in_slot(self, machine: Machine, slot: int) -> bool:
+        """Return whether a machine is known to be able to train in a slot of this arrangement."""
+        placement = self.setup.placement
+        if (
+            self.is_arranged
+            and placement.owners
+            and placement.owners[slot].device != machine.device
+        ):
+            return False
+        saved_step = self.info.committed
+        has_newest_shard = any(shard.step == saved_step for shard in machine.shards)
+        if has_newest_shard and saved_step > placement.after_step:
+            return True  # That checkpoint was saved in the present arrangement.
+        if saved_step and not machine.shards:
+            return False  # Even if it is the owner, it has come too late for the last checkpoint.
+        return self._find_owned_slot(machine) == slot
+
     def record_owners(self) -> None:
-        """Store whose the slots are. No rank may run, since those write the same file."""
+        """Store the members as owners. No rank may be running, since ranks write the same file."""
         owners = list_owners([*self.roster.slots.values()])
-        for slot, earlier in enumerate(self.setup.placement.owners):
-            owners[slot] = dataclasses.replace(owners[slot], device=earlier.device)
+        # A slot keeps the device for which it was arranged, whichever machine has it now.
+        for slot, earlier_owner in enumerate(self.setup.placement.owners):
+            owners[slot] = dataclasses.replace(owners[slot], device=earlier_owner.device)
         placement = dataclasses.replace(self.setup.placement, owners=owners)
         if placement != self.setup.placement:
             self.setup = dataclasses.replace(self.setup, placement=placement)
@@ -273,26 +322,38 @@ class AdmissionPolicy(StartPolicy):
 
     def find_unlike_machines(self) -> list[Machine]:
         """Return the machines whose slots were arranged for other devices, and say so once."""
-        owners = self.setup.placement.owners if self.is_arranged else ()
-        unlike = []
+        owners = self.setup.placement.owners
+        if not self.is_arranged or not owners:
+            return []
+        are_all_present = len(self.roster.slots) == len(owners)
+        unlike_machines = []
         for slot, machine in self.roster.slots.items():
-            if owners and machine.device != owners[slot].device:
-                unlike.append(machine)
-                if len(self.roster.slots) == len(owners) and self.run.is_news(machine, "device"):
-                    line = f"{machine.host} computes on {machine.device}, but its part of the run"
-                    self.run.announce(f"{line} was arranged for {owners[slot].device}")
-        return unlike
+            arranged_device = owners[slot].device
+            if machine.device == arranged_device:
+                continue
+            unlike_machines.append(machine)
+            if are_all_present and self.run.is_news(machine, "device"):
+                self.run.announce(
+                    f"{machine.host} computes on {machine.device}, but its part of the run was "
+                    f"arranged for {arranged_device}"
+                )
+        return unlike_machines
 
     def refuse_strangers_without_checkpoint(self) -> bool:
-        """Take their slots from machines with which the run would have to begin again."""
+        """Take their slots from strangers with which the run would have to begin again.
+
+        Returns whether any machine has lost its slot.
+        """
         slots = self.roster.slots
-        strangers = [slot for slot, machine in slots.items() if self.is_stranger(machine)]
-        if not strangers or not self.info.committed or self.find_reachable_step([*slots.values()]):
+        stranger_slots = [slot for slot, machine in slots.items() if self.is_stranger(machine)]
+        if not stranger_slots or not self.info.committed:
             return False
+        if self.find_reachable_step([*slots.values()]):
+            return False  # These machines can restore a checkpoint.
         if reachable.find_result_step(self.folder, self.roster.config):
             return False  # The ranks say what a run needs in order to train longer.
         reason = "the lost machine alone has its checkpoint; bring its run folder here"
-        for slot in strangers:
+        for slot in stranger_slots:
             if self.is_flexible:
                 self.run.announce(f"{reason}, or wait until the run begins again", [slots[slot]])
                 self.set_aside(slots[slot])
@@ -303,6 +364,7 @@ class AdmissionPolicy(StartPolicy):
     # Machines for which the run has no slot.
 
     def _can_grow(self) -> bool:
+        """Return whether the run may be arranged again with one more machine."""
         has_room = can_grow_to(self.setup.home, self.roster.size + 1)
         return has_room and self.can_rearrange and not self.is_complete
 
@@ -313,52 +375,68 @@ class AdmissionPolicy(StartPolicy):
 
     def handle_extra_machine(self, machine: Machine) -> None:
         roster = self.roster
-        reason = f"the run has its {counted(roster.size, 'machine')}"
         if self.is_complete:
             if self.list_missing() and self.run.is_news(machine, "result"):
                 line = "the lost machine alone has the result; join from its folder"
                 self.run.announce(line, [machine])
-        elif roster.list_free_slots():
+            return
+        if roster.list_free_slots():
             return  # It gets that slot unless the owner is back in time.
-        elif obstacle := find_obstacle(roster.config):
+        reason = f"the run has its {counted(roster.size, 'machine')}"
+        obstacle = find_obstacle(roster.config)
+        if obstacle:
             self.dismiss(machine, 2, f"{reason}, and takes no more, since {obstacle}")
         elif not can_grow_to(self.setup.home, roster.size + 1) or not self.is_flexible:
-            way_in = self._format_way_in(roster.size)
-            self.dismiss(machine, 2, f"{reason}, as its settings say; {way_in}")
+            hint = self._format_joining_hint(roster.size)
+            self.dismiss(machine, 2, f"{reason}, as its settings say; {hint}")
+        # Otherwise it stays connected, and ``find_newcomers`` returns it in time.
 
     def is_machine_arriving(self, besides: Sequence[Machine] = ()) -> bool:
         """Return whether a machine without a slot is checking or fetching the run's files."""
-        besides = [*besides, *self.roster.slots.values()]
-        # It may be silent for a while, as it loads its libraries.
-        heard = (m for m in self.roster.machines if not m.link.ended and m.link.silent < _GRACE_S)
-        busy = (machine for machine in heard if machine.state is State.BUSY)
-        return any(not (m.lack or m.is_held or m in besides) for m in busy)
+        ignored = [*besides, *self.roster.slots.values()]
+        for machine in self.roster.machines:
+            # It may be silent for a while, as it loads its libraries.
+            is_heard = not machine.link.ended and machine.link.silent < _GRACE_S
+            is_waiting = machine.lack or machine.is_held
+            if (
+                is_heard
+                and machine.state is State.BUSY
+                and not is_waiting
+                and machine not in ignored
+            ):
+                return True
+        return False
 
-    def list_ready_outsiders(self, members: int) -> list[Machine]:
-        """Return as many ready machines without a slot as may be measured with so many others."""
-        # Such a machine has dialled again, and its earlier link has yet to fall silent.
-        ids = {machine.id for machine in self.roster.slots.values()} - {""}
-        ready = [
-            machine
-            for machine in self.roster.list_outsiders()
-            if machine.is_ready and (machine.id not in ids or read_clock() > machine.since + LOSS_S)
-        ]
-        places = len(self.setup.home.processes)
-        return ready[: places - members] if places else ready
+    def list_ready_outsiders(self, num_members: int) -> list[Machine]:
+        """Return the ready outsiders, as far as the run has room beside ``num_members``."""
+        member_ids = {member.id for member in self.roster.slots.values() if member.id}
+        ready = []
+        for machine in self.roster.list_outsiders():
+            # A member that has dialled again is an outsider until its earlier link falls silent.
+            may_be_member = machine.id in member_ids and read_clock() <= machine.since + LOSS_S
+            if machine.is_ready and not may_be_member:
+                ready.append(machine)
+        max_machines = len(self.setup.home.processes)  # It is 0 if measuring decides the number.
+        return ready[: max_machines - num_members] if max_machines else ready
 
     def find_newcomers(self) -> list[Machine]:
-        """Return the machines that the run takes in now, if the measuring speaks for them."""
+        """Return the outsiders for which the run stops now, to measure whether they help."""
         roster = self.roster
-        has_steps_left = not 0 < self.info.steps <= self.info.committed
+        is_last_step_saved = 0 < self.info.steps <= self.info.committed
         ready = self.list_ready_outsiders(roster.size)
-        if not (ready and self._can_grow() and has_steps_left) or roster.list_free_slots():
+        if not ready or not self._can_grow() or is_last_step_saved:
             return []
-        left_s = self.intakes.due_at - read_clock()
-        if left_s <= 0:
+        if roster.list_free_slots():
+            return []  # An outsider takes a free slot before the run grows.
+        remaining_s = self.intakes.due_at - read_clock()
+        if remaining_s <= 0:
+            # A run that returns to its first arrangement takes all of them at once.
             return ready if self.setup.home.processes else ready[:1]
         for machine in ready:
             if self.run.is_news(machine, "intake"):
-                line = f"the run was arranged a moment ago, and trains without {machine.host} for "
-                line += f"another {format_duration(left_s)}"
+                line = (
+                    f"the run was arranged a moment ago, and trains without {machine.host} for "
+                    f"another {format_duration(remaining_s)}"
+                )
                 self.run.announce(line, [machine, roster.slots[0]])
         return []
