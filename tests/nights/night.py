@@ -124,7 +124,7 @@ class Command(Environment):
         resume = folder if folder.exists() else None
         if resume and StoredRun(folder).is_complete and result.has_local_result(folder):
             return 0
-        (folder / metrics.SUMMARY).unlink(missing_ok=True)
+        (folder / "summary.json").unlink(missing_ok=True)
         given = Given() if resume else night.given
         stored = spelling.read_toml(folder / spelling.CONFIG_FILE) if resume else {}
         nodes = stored.get("machines", len(night.cards))

@@ -265,7 +265,7 @@ class Group:
             self.best_weights = shards[0].manifest["best_weights"]
         elif any(RunInfo.read(folder).committed for folder in folders):
             return self._finish(Failure(2, "no checkpoint is complete"))
-        if step == STEPS and (folders[0] / metrics.SUMMARY).exists():
+        if step == STEPS and (folders[0] / "summary.json").exists():
             return self._finish(Failure(2, "the run is complete", is_resumable=False))
         night.check_start(self, step)
         job = self.ranks[0].job
@@ -387,7 +387,7 @@ class Group:
         yield from self._wait(3, writes=True)
         for folder in folders:
             RunInfo.update(folder, committed=STEPS, best=self.best)
-        (folders[0] / metrics.SUMMARY).write_text("{}")
+        (folders[0] / "summary.json").write_text("{}")
         self.night.validated = step, self.weights
         self._enter("complete")
         yield

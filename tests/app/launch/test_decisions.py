@@ -19,7 +19,6 @@ from thinwire.app.launch import torchrun
 from thinwire.app.launch.agent import by_address, keys, meeting
 from thinwire.app.launch.coordinator import log, phases
 from thinwire.app.launch.job import RunOffer
-from thinwire.app.runs import metrics
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.network import interfaces
 from thinwire.network.tls.dialling import WrongKey
@@ -338,14 +337,14 @@ def test_a_resumed_run_counts_on_from_the_bytes_of_a_run_without_a_result(run):
 
 def test_the_summary_of_a_complete_run_explains_all_bytes_of_the_sockets(run):
     row = {"kind": "activations", "sent_bytes": 900, "uncompressed_bytes": 3600}
-    write_json(run.folder / metrics.SUMMARY, {"traffic": {"kinds": [row]}})
+    write_json(run.folder / "summary.json", {"traffic": {"kinds": [row]}})
     run.start()
     for machine in send_1230_bytes(run):
         machine.says("ended", code=0)
     run.own.phase_name = "complete"
     run.wait()
     meeting._save_traffic(run.folder, run.totals.bytes_by_kind, run.coordinator)
-    traffic = json.loads((run.folder / metrics.SUMMARY).read_text())["traffic"]
+    traffic = json.loads((run.folder / "summary.json").read_text())["traffic"]
     sent = {row["kind"]: row["sent_bytes"] for row in traffic["kinds"]}
     assert sent == {"activations": 900, "sent again": 7, "other overhead": 323}
     assert (traffic["sent_bytes"], traffic["uncompressed_bytes"]) == (1230, 3930)

@@ -19,7 +19,7 @@ from tests.chaos import KEY, Cluster
 from thinwire.app.cli import main, start_join
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.launch.agent import meeting
-from thinwire.app.runs import metrics, out_folder, run_folder
+from thinwire.app.runs import out_folder, run_folder
 from thinwire.app.runs.metrics import read_metrics
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.utils.disk import write_json
@@ -102,7 +102,7 @@ def test_only_an_unfinished_run_in_the_way_is_offered_for_resuming(folder):
     with pytest.raises(ConfigError) as refusal:
         out_folder.check_out_folder(config.out)
     assert str(refusal.value).endswith(f"go on with: thinwire finetune --resume {folder}")
-    write_json(folder / metrics.SUMMARY, {})
+    write_json(folder / "summary.json", {})
     with pytest.raises(ConfigError, match="not empty; name a new folder"):
         out_folder.check_out_folder(config.out)
 

@@ -23,7 +23,7 @@ import transformers
 import thinwire as tw
 from thinwire.app.launch.local import worker
 from thinwire.app.planning.measure import survey
-from thinwire.app.tasks.pretrained.chats.rendering import ChatTemplate
+from thinwire.app.tasks.pretrained.chats.template import ChatTemplate
 
 tw.register_optimizer("spy")(__import__("torch").optim.SGD)
 

@@ -94,7 +94,7 @@ class StoredRun:
         """Return the content of ``summary.json``. Raises OSError or ValueError."""
         return json.loads(self.summary_path.read_bytes())
 
-    def write_summary(self, summary: Mapping[str, Any]) -> None:
+    def write_summary(self, summary: dict[str, Any]) -> None:
         """Write ``summary.json``, which marks the run as complete. Raises OSError."""
         write_json(self.summary_path, summary)
 

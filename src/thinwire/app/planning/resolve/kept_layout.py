@@ -54,17 +54,16 @@ def keep_layout(
     """
     layout = read_layout(before)
     typed = given.select_typed()
-    changed = {
-        name: typed[name] for name in layout if typed.get(name, layout[name]) != layout[name]
-    }
+    changed = {name: x for name, x in typed.items() if name in layout and x != layout[name]}
     has_other_machines = count_named_machines(values) != (before.machines or 1)
     has_other_launch = has_other_machines or world_size not in (None, before.processes)
     if not (changed or has_other_launch):
         return Arrangement.from_settings(values), []
 
+    # The typed options, the codecs and the number of replicas never give way.
     fixed = {name: values[name] for name in values if name in typed or name not in LAYOUT}
     if not values["address"] and "machines" not in typed:
-        fixed["machines"] = None
+        fixed["machines"] = None  # A run of several machines is resumed on this one alone.
     if has_other_launch or changed.keys() & _PER_MACHINE:
         layout |= dict.fromkeys(_PER_MACHINE)
     # An option counts only while the run follows it, since a later command may have withdrawn it.
@@ -96,11 +95,12 @@ def _list_choices(layout: Mapping[str, Any], changed: Mapping[str, Any]) -> list
         processes = []  # Each of these implies their number.
     if "link.transport" in changed:  # The same stages get other processes.
         stages.remove("pipeline.stages_per_rank")
-    parts = [schedule, ["nprocs"], processes, stages, depth, ["parallel.shares"]]
-    parts = [
-        part for part in parts if any(map(layout.get, part)) and changed.keys().isdisjoint(part)
-    ]
-    return [{name: layout[name] for name in part} for part in parts]
+    choices = []
+    for part in (schedule, ["nprocs"], processes, stages, depth, ["parallel.shares"]):
+        choice = {name: layout[name] for name in part}
+        if any(choice.values()) and not choice.keys() & changed:
+            choices.append(choice)
+    return choices
 
 
 def _iter_subsets(wishes: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
