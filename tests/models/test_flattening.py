@@ -4,10 +4,11 @@ import pytest
 import torch
 import transformers
 from torch.nn.utils.rnn import pad_sequence
+from transformers import masking_utils
 
 import thinwire as tw
 from tests.models import todays
-from thinwire.models.flattening import mixers
+from thinwire.models.flattening import masks, mixers
 from thinwire.models.flattening.texts import FlatTexts
 from thinwire.models.flattening.trial import try_flattening
 from thinwire.models.shells import edit_copy
@@ -161,6 +162,27 @@ def check_branches(model, device="cpu", prefix_rows=0):
 @pytest.mark.parametrize("family", [*todays.FAMILIES, *OTHERS])
 def test_branches_have_the_loss_and_gradient_of_separate_texts(family, prefix_rows):
     check_branches(build(family).train(), prefix_rows=prefix_rows)
+
+
+@pytest.mark.parametrize("attention", ["sdpa", "eager"])
+@pytest.mark.parametrize("sizes", [[7, 2, 5], [4, 3]], ids=str)
+def test_each_text_of_a_row_has_the_masks_of_transformers(sizes, attention):
+    rules = {
+        "full_attention": masking_utils.causal_mask_function,
+        "sliding_attention": masking_utils.sliding_window_causal_mask_function(3),
+        "chunked_attention": masking_utils.chunked_causal_mask_function(2, torch.tensor([0])),
+    }
+    config = transformers.LlamaConfig(attn_implementation=attention)
+    config.update({"layer_types": [*rules], "sliding_window": 3, "attention_chunk_size": 2})
+    texts = FlatTexts([sizes], sum(sizes))
+    arguments = masks.make_arguments(config, masks.MaskForm.BY_LAYER_TYPE, texts, torch.zeros(()))
+    positions = [torch.arange(size) for size in sizes]
+    assert arguments["position_ids"].tolist() == [torch.cat(positions).tolist()]
+    for kind, rule in rules.items():
+        expected = torch.block_diag(*(rule(0, 0, x[:, None], x) for x in positions))
+        mask = arguments["attention_mask"][kind][0, 0]
+        visible = mask == 0 if attention == "eager" else mask
+        assert visible.tolist() == expected.tolist(), kind
 
 
 def test_a_model_that_shares_no_prefix_runs_each_branch_as_a_whole_text():

@@ -117,6 +117,17 @@ def check_kernels(device):
     check_a_head_and_a_nan(device)
 
 
+def test_a_launch_gets_the_levels_of_its_format():
+    def get_levels(form):
+        parts = Parts(**empty_parts((1, 64), form, "cpu"))
+        return weight_kernels._describe_parts(parts, None)["levels"].tolist()
+
+    magnitudes = [0, 0.5, 1, 1.5, 2, 3, 4, 6]  # of E2M1, in the OCP's Microscaling specification
+    assert get_levels("mxfp4") == magnitudes + [-x for x in magnitudes]
+    # These are the first three of the QLoRA paper, appendix E.
+    assert get_levels("nf4")[:3] == pytest.approx([-1, -0.6961928, -0.5250731], abs=1e-6)
+
+
 def test_the_kernels_agree_with_plain_torch_under_the_interpreter():
     run_under_the_interpreter(__file__)
 

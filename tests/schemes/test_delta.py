@@ -285,6 +285,15 @@ def test_sections_that_do_not_fit_are_refused_with_all_state_untouched(change, r
 # Once a visit.
 
 
+@pytest.mark.parametrize("form", ["evaluated", "stateless"])
+def test_evaluation_sends_a_value_in_the_codec_of_first_visits(form):
+    plain = getattr(scheme("delta(int2,first=bf16,second=int4)"), form)()
+    x = normal(4, WIDTH)
+    sections = plain.sender().encode(x, 0, full(range(4)))
+    y = plain.receiver().decode(off_the_wire(on_the_wire(sections)), 0, full(range(4)))
+    assert torch.equal(y, x.bfloat16().float())
+
+
 def test_evaluation_leaves_the_state_untouched():
     link, x = Link("delta(int4)"), normal(2, WIDTH)
     link.step(x, [0, 1])

@@ -56,6 +56,18 @@ def error(link: Link, seed: int = 99) -> float:
     return float((link.move(x, 0, there) - x).norm() / x.norm())
 
 
+def test_both_ends_keep_what_the_receiver_has_decoded_from_a_predicted_change() -> None:
+    link = Link("delta(int2,first=int4,ref=fp32,by=token)")
+    x, there = batch(0)
+    for step in range(3):
+        link.begin(there)
+        y = link.move(x + 0.1 * batch(step)[0], 0, there)
+        for end in (link.sender, link.receiver):
+            end.end_step()
+            references = torch.stack(end.store.rows(range(ROWS)))
+            assert torch.equal(references.view(torch.float32), y.flatten(1))
+
+
 @pytest.mark.parametrize("by", ["token", "token+previous", "target+token", "position+token+mean"])
 def test_what_is_expected_makes_the_rest_small(by: str) -> None:
     link = Link(f"predicted(int3,by={by})")

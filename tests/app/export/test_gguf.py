@@ -24,6 +24,17 @@ def test_transformers_reads_the_weights_back(tmp_path):
     torch.testing.assert_close(found, load(run.export("hf")).state_dict(), atol=0, rtol=0)
 
 
+def test_llama_cpps_scale_gives_an_adapter_the_change_of_lora(tmp_path):
+    save_base(tmp_path, num_hidden_layers=1)
+    run = Run(tmp_path, "--lora.rank=2", "--lora.alpha=6", "--lora.targets=v_proj")
+    file = gguf.GGUFReader(run.export("gguf-adapter"))
+    tensors = {tensor.name: torch.tensor(tensor.data) for tensor in file.tensors}
+    a, b = (tensors[f"blk.0.attn_v.weight.lora_{factor}"] for factor in "ab")
+    scale = file.fields["adapter.lora.alpha"].contents() / len(a)
+    trained_a, trained_b = (run.weights[name] for name in sorted(run.weights))
+    torch.testing.assert_close(scale * b @ a, 6 / 2 * trained_b @ trained_a)
+
+
 def test_q8_0_keeps_other_rows_in_f16_and_says_so(tmp_path, capsys):
     save_base(tmp_path, intermediate_size=72)
     tensors = gguf.GGUFReader(Run(tmp_path).export("gguf", "q8_0")).tensors

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
+
+import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
@@ -41,6 +44,28 @@ def test_fixed_batches_come_again_in_another_order(count: int, batch: int, least
 def test_the_order_of_fixed_batches_changes() -> None:
     first, second = epochs_of(batches.BatchSampler(100, 4, 1, fixed=True), 2)
     assert first != second
+
+
+def test_a_sampler_gives_each_epoch_all_samples_in_a_new_order() -> None:
+    epochs = epochs_of(batches.BatchSampler(30, 4, 1), 3)
+    orders = [tuple(index for (batch,) in steps for index in batch) for steps in epochs]
+    assert [sorted(order) for order in orders] == [list(range(30))] * 3
+    assert len(set(orders)) == 3
+
+
+@pytest.mark.parametrize("fixed", [False, True])
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_a_resumed_sampler_goes_on_through_whole_epochs(replicas: int, fixed: bool) -> None:
+    sampler = batches.BatchSampler(12, 4, 1, fixed=fixed, replicas=replicas)
+
+    def list_steps(start: int) -> list[tuple[int, list[int]]]:
+        steps = itertools.islice(sampler.iter_steps(start), 12 - start)
+        return [(epoch, torch.cat(parts).tolist()) for epoch, parts in steps]
+
+    whole = list_steps(0)
+    assert [epoch for epoch, _ in whole] == [step // 3 for step in range(12)]
+    for done in range(1, 7):
+        assert list_steps(done) == whole[done:]
 
 
 def epochs_of(

@@ -1,14 +1,23 @@
-"""The rules that decide about a step: its learning rate, its loss scale, and timed rounds."""
+"""The rules that decide about a step: its learning rate, its loss's scale, and timed rounds."""
 
+import dataclasses
 from types import SimpleNamespace
 
 import pytest
+import torch
+from torch.nn import functional
 
+from tests.app import pooled_runs as runs
+from tests.app.one_process import ONLY_RANK, tiny_gpt
 from thinwire.app.config.config import ParallelConfig, TrainConfig
 from thinwire.app.planning.precision import LossScale
+from thinwire.app.tasks.batches import BatchSampler
 from thinwire.app.train import rounds
+from thinwire.app.train.build import build_run
 from thinwire.app.train.loop import compute_lr
 from thinwire.app.train.rounds import RoundWork, TimedRounds
+from thinwire.app.train.step import train_step
+from thinwire.pipeline.single_process import process_group
 
 
 @pytest.mark.parametrize(
@@ -84,6 +93,29 @@ def test_the_loss_scale_of_another_precision_is_not_restored(needed, value):
     scale = LossScale(needed)
     scale.load_state(LossScale(not needed).to_tensor())
     assert scale.value == value
+
+
+def test_the_gradients_of_replicas_add_up_to_that_of_their_whole_batch(tmp_path, monkeypatch):
+    """One run takes the place of each replica in turn. Their batches have 3 and 2 samples."""
+    options = [*tiny_gpt(tmp_path), "--pipeline.stages=1", "--train.clip=0"]
+    with process_group():
+        config, data = runs._given(options, tmp_path / "run", 1, resumed=False)
+        run = build_run(config, data, ONLY_RANK, tmp_path)
+        monkeypatch.setattr(run.optimizer, "step", lambda: None)
+        run.replicas.reducer = "that of two replicas"
+        (model,) = run.stages
+        gradients = []
+        for rank in range(2):
+            place = dataclasses.replace(ONLY_RANK, rank=rank, world_size=2, replicas=2)
+            replica = dataclasses.replace(run, place=place)
+            vars(replica)["sampler"] = BatchSampler(5, 6, 1, replicas=2)
+            train_step(replica, 1 + rank, next(replica.iter_batches()), None, False, lambda: None)
+            gradients.append([weight.grad.clone() for weight in model.parameters()])
+        run.pipeline.close()
+    whole = run.samples.training.get_batch(torch.arange(5))
+    loss = functional.cross_entropy(model(whole.inputs).flatten(0, 1), whole.target.flatten())
+    expected = torch.autograd.grad(loss, [*model.parameters()])
+    torch.testing.assert_close([*map(torch.add, *gradients)], [*expected])
 
 
 class Replica:

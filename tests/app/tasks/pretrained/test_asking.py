@@ -6,6 +6,8 @@ import transformers
 
 from tests.app.tasks.pretrained import askers
 from thinwire.app.data.record import Record
+from thinwire.app.runs.chat_setup import ChatSetup
+from thinwire.app.tasks.pretrained.chats.asking import Asker
 from thinwire.app.tasks.pretrained.tokens import Tokenizer
 
 NAMES = sorted(path.stem for path in askers.TEMPLATES.glob("*.jinja"))
@@ -58,6 +60,21 @@ def test_results_follow_their_calls_wherever_the_client_has_them(name):
     tidy = asker.encode_chat([*opening, first, second, question])
     assert asker.encode_chat([*opening, second, question, first]) == tidy
     assert "of one" in asker.tokenizer.hf.decode(asker.encode_chat([first, question]))
+
+
+@pytest.mark.parametrize(
+    ("given", "shown"),
+    [([], ["Of the run."]), (["Of the chat."], ["Of the chat."]), ([""], [])],
+    ids=["none", "own", "empty"],
+)
+def test_only_a_chat_without_a_system_message_gets_that_of_the_run(given, shown):
+    asker = Asker(askers.build("qwen3").tokenizer, ChatSetup(system="Of the run."))
+
+    def make_chat(systems):
+        return [*(say("system", text) for text in systems), say("user", "Hi")]
+
+    expected = askers.render(asker, make_chat(shown), add_generation_prompt=True)
+    assert asker.encode_chat(make_chat(given)) == askers.encode(asker, expected)
 
 
 def test_a_template_without_tools_is_told_of_them():

@@ -1,5 +1,6 @@
 """Preference training over compressed links. ``tests/parity_dpo.py`` compares it with TRL."""
 
+import contextlib
 import json
 import math
 import random
@@ -7,8 +8,11 @@ import re
 import shutil
 from pathlib import Path
 
+import peft
 import pytest
 import torch
+import transformers
+from torch.nn import functional
 
 import thinwire as tw
 from tests.app import pooled_runs as runs
@@ -17,6 +21,7 @@ from thinwire.app.export.export import export_run
 from thinwire.app.planning.resolve.budgets import default_schemes
 from thinwire.app.runs.inference_settings import load_to_evaluate
 from thinwire.app.tasks.base import IGNORED
+from thinwire.app.tasks.pretrained.preferences.loss import PreferenceLoss
 from thinwire.app.tasks.pretrained.preferences.reference import choose_difference_scheme
 from thinwire.app.tasks.pretrained.preferences.samples import PreferenceSamples
 from thinwire.app.tasks.pretrained.token_lists import Tokens
@@ -76,6 +81,78 @@ def test_a_pair_is_one_row(shares, inputs, target, lengths):
     assert batch.inputs.tolist() == [inputs + padding]
     assert batch.target.masked_fill(batch.target == IGNORED, 0).tolist() == [target + padding]
     assert batch.lengths.tolist() == [lengths]
+
+
+@pytest.mark.parametrize("loss_type", ["sigmoid", "sigmoid_norm", "hinge", "ipo"])
+def test_the_loss_of_a_padded_pair_is_that_of_its_paper(loss_type):
+    ids = torch.tensor([1, 2, 3, 4, 5, 1, 2, 3, 6])
+    tokens = Tokens(ids, torch.tensor([0, 5, 9]), ids > 3)
+    samples = PreferenceSamples(tokens, torch.tensor([2]), 8, 0, shares_prompts=True)
+    batch = samples.pad_batch(samples.get_batch(torch.tensor([0])), 2)
+    logits = torch.randn(4, 16, 7, generator=torch.Generator().manual_seed(0))
+    ratios = logits[0].log_softmax(1) - logits[2].log_softmax(1)
+    chosen = ratios[2, 4] + ratios[3, 5]
+    rejected = ratios[4, 6]
+    beta = 0.2
+    expected = {
+        "sigmoid": -functional.logsigmoid(beta * (chosen - rejected)),
+        "sigmoid_norm": -functional.logsigmoid(beta * (chosen / 2 - rejected)),
+        "hinge": torch.relu(1 - beta * (chosen - rejected)),
+        "ipo": (chosen / 2 - rejected - 1 / (2 * beta)) ** 2,
+    }
+    objective = PreferenceLoss(beta, loss_type, contextlib.nullcontext)
+    loss, _ = objective.sum_loss(logits, batch.target, batch.extras)
+    torch.testing.assert_close(loss / objective.tokens(batch.target), expected[loss_type])
+
+
+def score_answers(model, tokenizer, pairs):
+    """Return the log-probabilities of the chosen and of the rejected answers, [2, pairs]."""
+    scores = []
+    for side in ("chosen", "rejected"):
+        for pair in pairs:
+            start = len(tokenizer.encode(pair["prompt"]))
+            ids = torch.tensor(tokenizer.encode(pair["prompt"] + pair[side] + tokenizer.eos_token))
+            logits = model(ids[None]).logits[0, start - 1 : -1]
+            scores.append(-functional.cross_entropy(logits, ids[start:], reduction="sum"))
+    return torch.stack(scores).view(2, -1)
+
+
+def test_two_stages_continue_an_adapter_with_the_steps_of_peft_and_torch(tmp_path):
+    pairs = [
+        {"prompt": "one two three", "chosen": " red is warm", "rejected": " blue"},
+        {"prompt": "old new", "chosen": " cold", "rejected": " green are two"},
+    ]
+    (tmp_path / "pairs.jsonl").write_text("\n".join(map(json.dumps, pairs)))
+    base = saved.save(tmp_path / "base", num_hidden_layers=2, initializer_range=0.2)
+    lora = peft.LoraConfig(
+        r=2, target_modules=["v_proj"], lora_dropout=0.5, init_lora_weights=False
+    )
+    torch.manual_seed(0)
+    model = peft.get_peft_model(transformers.LlamaForCausalLM.from_pretrained(base), lora).eval()
+    model.save_pretrained(tmp_path / "adapter")
+    options = [
+        *(f"--model.path={base}", f"--lora.adapter={tmp_path}/adapter", "--dpo", "--steps=2"),
+        *(f"--data.path={tmp_path}/pairs.jsonl", "--data.validation=0", "--data.loss=completion"),
+        *("--pipeline.stages=2", "--forward=raw", "--backward=raw", "--link.rate=none"),
+        *("--train.optimizer=sgd(momentum=0)", "--train.lr=0.1", "--train.weight-decay=0"),
+        *("--train.schedule=constant", "--train.clip=0", "--train.batch=2", "--train.beta=0.3"),
+    ]
+    train_in_process(options, tmp_path / "run")
+    first, second = steps_of(tmp_path / "run")
+
+    tokenizer = saved.tokenizer()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    reference = score_answers(model, tokenizer, pairs).detach()
+    for step in (first, second):  # Only in the second does the policy differ from the reference.
+        chosen, rejected = 0.3 * (score_answers(model, tokenizer, pairs) - reference)
+        loss = -functional.logsigmoid(chosen - rejected).mean()
+        found = step["loss"], step["rewards/chosen"], step["rewards/rejected"]
+        expected = loss.item(), chosen.mean().item(), rejected.mean().item()
+        assert found == pytest.approx(expected, abs=1e-5)
+        assert step["rewards/accuracies"] == (chosen > rejected).float().mean()
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
 
 
 @pytest.mark.parametrize(

@@ -124,6 +124,19 @@ def test_a_model_that_stops_in_the_thought_of_its_prompt_has_answered():
     assert parse(asker, prompt, encode(tokenizer, ANSWER)) == Reply(ANSWER, "", is_thinking=True)
 
 
+@pytest.mark.parametrize(
+    ("pieces", "stops", "answer"),
+    [
+        (["one", " two; three."], [".", ";"], "one two"),
+        (["a", "-", "-", "-", "b"], ["---"], "a"),
+        (["a", "-", "-", "b", "-"], ["---"], "a--b-"),
+    ],
+)
+def test_an_answer_ends_before_its_earliest_stop_string(pieces, stops, answer):
+    reader = ReplyReader(lambda ids: "".join(pieces[k] for k in ids), stop_strings=stops)
+    assert reader.read_all(range(len(pieces))).answer == answer
+
+
 def test_characters_that_are_spelled_as_bytes_come_once_and_in_linear_time():
     vocabulary = {f"<0x{byte:02X}>": byte for byte in range(256)} | {"▁a": 256}
     tokenizer = tokenizers.Tokenizer(tokenizers.models.BPE(vocabulary, [], byte_fallback=True))

@@ -9,15 +9,21 @@ import stat
 from functools import partial
 
 import pytest
+import torch
 import xxhash
 
 from tests import forks
 from tests.app.tasks.pretrained import marked
 from tests.app.tasks.pretrained.marked import MARKS
 from tests.chaos import Cluster
+from thinwire.app.config import by_name
 from thinwire.app.config.config import ConfigError
+from thinwire.app.runs import kept_samples
 from thinwire.app.runs.kept_samples import KEPT_SAMPLES, OWNED, SAMPLES
-from thinwire.app.tasks.pretrained import sample_file, texts, validation
+from thinwire.app.tasks.pretrained import sample_file, sample_store, texts, validation
+from thinwire.app.tasks.pretrained.example_prompts import Example
+from thinwire.app.tasks.pretrained.parts import TextSplit
+from thinwire.app.tasks.pretrained.token_lists import Tokens
 from thinwire.utils import array_file
 
 CHATS = ("--data.loss=assistant", "--data.pack=false")
@@ -56,6 +62,92 @@ def test_a_file_of_samples_stores_every_attribute_of_the_texts(model, tmp_path):
     # These data have no test split, and the examples are stored as two lists.
     assert attributes - {*document, *arrays} == {"test", "folder", "examples"}
     assert {"prompts", "expected"} <= {*document}
+
+
+def make_texts(digest="a", **fields):
+    """Return two texts for training and one for validation, which need no tokenizer."""
+    ids = torch.arange(5, dtype=torch.int32)
+    train = TextSplit(Tokens(ids, torch.tensor([0, 2, 5]), ids > 0), **fields)
+    held = TextSplit(Tokens(ids + 5, torch.tensor([0, 5])))
+    splits = {"train": train, "validation": held, "test": None}
+    layout = {"context": 8, "pad": 0, "classes": ()}
+    return texts.Texts(**splits, **layout, sha256=digest, source="a.jsonl", skipped={}, cut=0)
+
+
+def store_texts(scratch, data, **settings):
+    """Return what a command with these settings gets, whose tokenizer would give ``data``."""
+    scratch.mkdir(exist_ok=True)
+    config = by_name.build({"model.path": "base", "data.path": "a.jsonl"} | settings)
+    return sample_store.load_samples(config, scratch, lambda: data)
+
+
+def test_a_split_comes_back_from_its_file_as_it_was(tmp_path):
+    tensors = {
+        "labels": torch.tensor([1, 0]),
+        "prefixes": torch.tensor([1]),
+        "spans": torch.tensor([[0, 2], [2, 5]]),
+        "order": torch.tensor([1, 0]),
+    }
+    written = make_texts(is_partial=True, **tensors)
+    sample_file.write_file(written, tmp_path / SAMPLES)
+    found = sample_file.read_file(tmp_path / SAMPLES)
+    torch.testing.assert_close({name: getattr(found.train, name) for name in tensors}, tensors)
+    assert found.train.tokens.ids.tolist() == [0, 1, 2, 3, 4]
+    assert found.train.tokens.loss_mask.tolist() == [False, True, True, True, True]
+    assert found.validation.tokens.ids.tolist() == [5, 6, 7, 8, 9]
+    assert (found.train.is_partial, found.validation.is_partial) == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("setting", "value", "is_reused"),
+    [
+        ("train.lr", 0.5, True),
+        ("model.dtype", "nf4", True),
+        ("train.seed", 7, False),  # It draws the records of large data.
+        ("train.dpo", True, False),
+        ("data.seed", 7, False),
+        ("data.system", "Be brief.", False),
+        ("data.date", "2020-01-01", False),
+        ("model.context", 7, False),
+    ],
+)
+def test_samples_are_reused_unless_a_setting_changes_them(setting, value, is_reused, tmp_path):
+    store_texts(tmp_path, make_texts("old"))
+    found = store_texts(tmp_path, make_texts("new"), **{setting: value})
+    assert found.sha256 == ("old" if is_reused else "new")
+
+
+def test_a_resumed_command_reads_the_samples_that_its_run_has_stored_last(tmp_path):
+    for name in ("old", "new"):
+        data = store_texts(tmp_path / name, make_texts(name))
+        kept_samples.store_samples(data.folder, tmp_path)
+    kept_samples.use_stored_samples(tmp_path / "old", tmp_path)
+    assert store_texts(tmp_path / "old", make_texts("edited")).sha256 == "new"
+
+
+def test_a_resumed_run_gets_its_first_examples_and_no_more_than_were_stored(tmp_path):
+    examples = [Example("a", [1], [3], True), Example("b", [2], [4], False)]
+    data = dataclasses.replace(make_texts(), num_examples=2, examples=examples)
+    data = store_texts(tmp_path, data)
+    kept_samples.store_samples(data.folder, tmp_path)
+    kept_samples.use_stored_samples(tmp_path, tmp_path)
+    found = store_texts(tmp_path, None, **{"train.examples": 1})
+    assert [*found.examples] == examples[:1]
+    configs = (by_name.build({"model.path": "base", "train.examples": count}) for count in (2, 3))
+    assert [sample_store.is_enough(config, data) for config in configs] == [True, False]
+
+
+def test_deleting_the_training_data_leaves_only_the_held_out_samples(tmp_path):
+    kept_samples.store_samples(store_texts(tmp_path, make_texts()).folder, tmp_path)
+    kept_samples.delete_training_data(tmp_path)
+    assert [path.name for path in (tmp_path / KEPT_SAMPLES).iterdir()] == [OWNED]
+
+
+def test_samples_are_not_joined_with_the_held_out_samples_of_other_data(tmp_path):
+    old, new = (store_texts(tmp_path / name, make_texts(name)).folder for name in ("old", "new"))
+    shutil.copy(new / OWNED, old / OWNED)  # A kill may come between the two files.
+    with pytest.raises(sample_file.DamagedSamplesError, match="do not match"):
+        sample_store.read_folder(old)
 
 
 def test_any_damage_to_a_file_of_samples_is_named(model, tmp_path):

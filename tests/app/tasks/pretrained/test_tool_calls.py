@@ -106,6 +106,17 @@ WEATHER = describe_tool("weather", {"city": {"type": "string"}}, required=["city
 OSLO = {"name": "weather", "arguments": {"city": "Oslo"}}
 
 
+@pytest.mark.parametrize("name", ["qwen3_8_v2", "glm4moe"])  # They write values without quotes.
+def test_a_text_that_looks_like_another_type_stays_a_text(name):
+    asker = askers.build(name)
+    types = {"code": "string", "flag": "string", "count": "integer"}
+    tool = describe_tool("send", {key: {"type": kind} for key, kind in types.items()})
+    function = {"name": "send", "arguments": {"code": "7", "flag": "true", "count": 7}}
+    message = {"content": "", "tool_calls": [{"type": "function", "function": function}]}
+    prompt, tokens = write_reply(asker, [tool], message)
+    assert read_calls(asker.read_reply(prompt, [tool]).read_all(tokens)) == [function]
+
+
 @pytest.mark.parametrize("preamble", ["", "I will look."])
 def test_gpt_oss_may_name_its_channel_before_the_function(preamble):
     asker = askers.build("gptoss")

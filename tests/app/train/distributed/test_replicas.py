@@ -10,6 +10,8 @@ from typing import Any
 from unittest import mock
 
 import pytest
+import torch
+import transformers
 from safetensors.torch import load_file, save_file
 
 from tests.app.pooled_runs import (
@@ -25,6 +27,7 @@ from tests.app.pooled_runs import (
     text_in,
 )
 from tests.distributed.pool import Pool
+from tests.models import saved as saved_models
 from thinwire.app.runs.checkpoint import checkpoint_part
 from thinwire.app.train import rounds
 
@@ -42,6 +45,30 @@ def test_too_few_samples_for_each_replica_are_refused(pool: Pool, tmp_path: Path
     found = pool.run(run, options, str(tmp_path / "run"), world_size=4)
     assert found[0].how.startswith("replica 1: ")
     assert "3 samples" in found[0].how
+
+
+@pytest.mark.long
+def test_replicas_with_unequal_texts_have_the_loss_and_gradient_of_transformers(
+    pool: Pool, tmp_path: Path
+) -> None:
+    base = saved_models.save(tmp_path / "base", num_hidden_layers=1)
+    texts = ["red is warm", "one two three are old green cold new blue"]
+    (tmp_path / "a.jsonl").write_text("\n".join(json.dumps({"text": text}) for text in texts))
+    options = [
+        *(f"--model.path={base}", f"--data.path={tmp_path}/a.jsonl", "--data.pack=false"),
+        *("--data.validation=0", "--train.batch=2", "--steps=1", "--link.rate=none"),
+        *("--parallel.data=2", "--gradients=raw", "--pipeline.microbatches=1"),
+    ]
+    assert pool.run(run, options, str(tmp_path / "run"))[0].how == "complete"
+    step = records(tmp_path / "run")[0]
+
+    model = transformers.LlamaForCausalLM.from_pretrained(base)
+    texts = [f"{text} </s>" for text in texts]
+    batch = saved_models.tokenizer()(texts, padding=True, return_tensors="pt")
+    labels = batch.input_ids.masked_fill(batch.attention_mask == 0, -100)
+    loss = model(batch.input_ids, labels=labels).loss
+    norm = torch.nn.utils.get_total_norm(torch.autograd.grad(loss, [*model.parameters()]))
+    assert (step["loss"], step["grad_norm"]) == pytest.approx((loss.item(), norm.item()), rel=1e-5)
 
 
 @pytest.mark.long
