@@ -75,7 +75,16 @@ def _path(*folders: str) -> dict[str, str]:
 # The turns are spread so that all take about as long. `.ci/run` adds the fuzzer to turns 1 and 5.
 SUITES = {
     "short": Suite("the tests of make test", f"{BOTH_CORES} -m 'not long and not gpu'"),
-    "long": Suite("the tests that it leaves out", f"{BOTH_CORES} -m 'long and not gpu'", parts=8),
+    "long": Suite(
+        "the tests that it leaves out, except those of the suite recorded",
+        f"{BOTH_CORES} -m 'long and not gpu' --ignore=tests/released --ignore=tests/decisions",
+        parts=8,
+    ),
+    # With the suite `short`, each turn runs all tests of these two folders.
+    "recorded": Suite(
+        "the long tests of earlier releases' stored runs, and of the recorded decisions",
+        f"{BOTH_CORES} -m 'long and not gpu' tests/released tests/decisions",
+    ),
     "simulated-cuda": Suite(
         "kernels and whole runs on two simulated CUDA devices",
         f"{BOTH_CORES} -m gpu",

@@ -1,6 +1,7 @@
 """The summary of ``make test-all`` can be trusted, and no test is left out for good."""
 
 import collections
+import shlex
 from fnmatch import fnmatchcase
 
 import pytest
@@ -42,6 +43,14 @@ def test_consecutive_turns_run_all_tests_of_a_suite_equally_often(name):
             runs.update(test for test in tests if conftest.is_in_part(test, f"{number}/{count}"))
     assert runs.keys() == {*tests}
     assert len({*runs.values()}) == 1
+
+
+def test_the_folders_that_the_suite_long_ignores_run_whole_in_every_turn():
+    long, recorded = (shlex.split(suites.SUITES[name].arguments) for name in ("long", "recorded"))
+    ignored = [word.removeprefix("--ignore=") for word in long if word.startswith("--ignore=")]
+    assert ignored == ["tests/released", "tests/decisions"]
+    assert recorded == [word.removeprefix("--ignore=") for word in long]
+    assert {*map(suites.SUITES["recorded"].choose_part, range(suites.TURNS))} == {(0, 1)}
 
 
 def test_a_suite_of_another_turn_is_not_built_and_the_summary_names_its_turn(monkeypatch, capsys):
