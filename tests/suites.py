@@ -180,6 +180,10 @@ SUITES = {
     "nights": Suite(
         "the coordinator in 500 simulated nights", f"{BOTH_CORES} tests/nights/suite.py", parts=4
     ),
+    "faults": Suite(
+        "that short tests catch 30 faults, each planted in a copy of the source",
+        f"{BOTH_CORES} tests/faults/suite.py",
+    ),
     "stories": Suite(
         "seeded stories of fine-tuning, in which each record is accounted for",
         f"{BOTH_CORES} tests/stories/suite.py",
