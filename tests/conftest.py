@@ -39,8 +39,8 @@ os.environ["OMP_NUM_THREADS"] = "1"
 # Otherwise each run would ask the desktop to stay awake, from a process beside its ranks.
 os.environ.pop("DBUS_SESSION_BUS_ADDRESS", None)
 
-# nor does it say anything of the code how long an example took
-settings.register_profile("shared cores", deadline=None)
+# On shared cores, the time of an example says nothing about the code. Each run draws new examples.
+settings.register_profile("shared cores", deadline=None, max_examples=50)
 settings.load_profile("shared cores")
 
 #: These take times by the clock, or look for what is left on the machine.
@@ -53,6 +53,7 @@ ALONE = (
 )
 #: All tests that were collected, before any is deselected.
 COLLECTED = pytest.StashKey[list[pytest.Item]]()
+_LOGGING = pytest.StashKey[object]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -91,6 +92,23 @@ def is_in_part(name: str, part: str) -> bool:
 def pytest_collection_finish() -> None:
     gc.freeze()  # Each search for garbage would otherwise visit all modules and tests again.
     atexit.register(gc.unfreeze)  # Triton reports what is never collected as leaked.
+
+
+@pytest.hookimpl(specname="pytest_runtest_protocol", wrapper=True)
+def pytest_capture_logs_on_demand(item: pytest.Item) -> Generator[None, object, object]:
+    """In the workers of xdist, capture logs only for the tests that ask for ``caplog``.
+
+    pytest visits each of the thousands of loggers of torch and transformers six times for a test,
+    which takes longer than most tests do. With ``-n 0``, each failure is shown with its logs.
+    """
+    plugins = item.config.pluginmanager
+    plugin = item.config.stash.setdefault(_LOGGING, plugins.get_plugin("logging-plugin"))
+    needs_logs = "caplog" in item.fixturenames or not hasattr(item.config, "workerinput")
+    if needs_logs and not plugins.is_registered(plugin):
+        plugins.register(plugin, "logging-plugin")
+    elif not needs_logs and plugins.is_registered(plugin):
+        plugins.unregister(plugin)
+    return (yield)
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

@@ -9,6 +9,7 @@ import pytest
 from tests import conftest, suites
 
 
+@pytest.mark.long_except("*SKIPPED*")
 @pytest.mark.parametrize(
     ("body", "result", "code"),
     [("pass", "passed", 0), ("pytest.skip()", "SKIPPED", 1), ("assert False", "FAILED", 1)],
@@ -24,6 +25,7 @@ def test_only_a_suite_that_has_checked_something_passes(
     assert f"{result:8}one: " in capsys.readouterr().out
 
 
+@pytest.mark.long
 def test_a_suite_is_told_its_turn(tmp_path, monkeypatch):
     body = f"assert os.environ['{suites.TURN_VARIABLE}'] == '17'"
     (tmp_path / "test_one.py").write_text(f"import os\ndef test_one(): {body}\n")

@@ -154,6 +154,7 @@ def test_a_study_refuses_a_folder_in_which_it_would_change_the_users_file(tmp_pa
     assert f"{name} was not written by a study" in capsys.readouterr().err
 
 
+@pytest.mark.long
 def test_a_study_recognizes_the_files_of_an_earlier_one(tmp_path, monkeypatch):
     monkeypatch.setattr(
         "thinwire.app.tools.study.plot.draw", lambda *args: args[-1].write_text("plot")

@@ -121,7 +121,7 @@ def test_any_order_of_requests_gets_the_tokens_of_transformers(family, has_adapt
                 chat += [*draw.choice([[], OPENING]), *tokens, END]
 
 
-@pytest.mark.long_except("gemma4")
+@pytest.mark.long
 @pytest.mark.parametrize("family", FAMILIES)
 def test_a_chat_is_read_once_despite_side_requests(family):
     draw = random.Random(0)

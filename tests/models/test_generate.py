@@ -234,6 +234,7 @@ def test_a_cache_of_an_unknown_kind_gets_its_prompt_in_one_pass():
     assert lengths == [600, 1, 1, 1, 1]
 
 
+@pytest.mark.long_except("1")
 @pytest.mark.parametrize("failing", [0, 1, 2])
 def test_a_stage_that_runs_out_of_memory_fails_one_text_and_halves_a_batch(failing):
     def work(rank, transport):

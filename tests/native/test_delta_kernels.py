@@ -221,7 +221,7 @@ def test_a_sum_that_cannot_be_kept_is_refused_at_both_ends(kept, level):
     assert not step.decode(False, level, None)[0]
 
 
-@pytest.mark.long_except("int8 symmetric-shape1", "int4-shape1")
+@pytest.mark.long_except("int4-shape1")
 @pytest.mark.parametrize("shape", LARGE)
 @pytest.mark.parametrize("kept", REFERENCES)
 def test_two_threads_do_a_step_as_the_twin(kept, shape, two_threads):

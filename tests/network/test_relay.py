@@ -91,6 +91,7 @@ def test_a_relay_keeps_its_limits():
     asyncio.run(serve())
 
 
+@pytest.mark.long
 def test_a_relay_needs_only_the_standard_library_and_serves_a_run(tmp_path):
     address = f"127.0.0.1:{free_port()}"
     words = [sys.executable, "-S", "-m", "thinwire", "relay", f"--address={address}"]

@@ -23,7 +23,7 @@ def regressed(make, **options):
     return problem.gap(w), optimizer
 
 
-@pytest.mark.long_except("HALP-*-1e-16")
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("make", "options", "least", "most"),
     [

@@ -34,11 +34,7 @@ def check_migration(pool, folder, case, stored_losses):
 
 
 @pytest.mark.long_except(
-    "69e97e5-*",
-    "126108d-sparseloco",
-    "126108d-local-spec",
-    "bea3ee4c-weighted-prefix",
-    "2b6fd98b-finetune-mix",
+    "69e97e5-delta", "69e97e5-tied-predicted", "126108d-sparseloco", "2b6fd98b-finetune-mix"
 )
 @pytest.mark.parametrize(
     ("release", "case"), [(release, case) for release in LOSSES for case in LOSSES[release]]

@@ -75,7 +75,7 @@ def test_each_visit_keeps_its_budget_with_all_headers_and_refines_the_last(width
     assert errors == sorted(errors, reverse=True)
 
 
-@pytest.mark.long_except("96-*")
+@pytest.mark.long_except("96-dtype1-delta*")
 @both
 @pytest.mark.parametrize(
     ("width", "dtype"), [(128, torch.float32), (96, torch.bfloat16), (20, torch.float16)]

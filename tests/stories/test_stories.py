@@ -41,6 +41,16 @@ def assert_story_holds(mode, seed, folder):
     return report
 
 
+@pytest.mark.long_except(
+    "turns and tools",
+    "one more than a batch",
+    "cut pairs",
+    "packed chats",
+    "mix",
+    "broken line",
+    "large document",
+    "shared images",
+)
 @pytest.mark.parametrize("name", STORIES)
 def test_each_record_is_trained_held_out_or_counted(name, tmp_path):
     seed, _ = STORIES[name]

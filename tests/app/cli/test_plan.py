@@ -172,6 +172,7 @@ def test_a_file_of_links_may_have_a_mark_of_its_encoding_and_any_usual_unit(tmp_
     assert found.sites[1].up == 2 * found.sites[0].up > 1.9e9
 
 
+@pytest.mark.long
 def test_the_command_plans_a_run_of_the_product(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -90,6 +90,7 @@ def test_a_model_that_llama_cpp_would_change_is_refused(model_type, changes, mes
     assert not [*(tmp_path / "gguf-f32").iterdir()]
 
 
+@pytest.mark.long_except("*-words[0134]-*")
 @pytest.mark.parametrize(
     ("model_type", "words", "form", "dtype", "message"),
     [

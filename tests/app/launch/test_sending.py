@@ -120,7 +120,7 @@ def test_a_received_stage_is_refused_as_a_whole_model():
         tw.load(folder, 0, 1)
 
 
-@pytest.mark.long_except("*columns are*", "*not distinct*")
+@pytest.mark.long_except("change[12]-*")
 @pytest.mark.parametrize(
     ("change", "says"),
     [

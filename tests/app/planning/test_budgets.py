@@ -76,7 +76,7 @@ def deep(tmp_path_factory):
     return [word for word in words if not word.startswith(("--link.transport", "--pipeline."))]
 
 
-@pytest.mark.long_except("--nproc=4 --lora*", "*V1F1B*", "*rules=5*")
+@pytest.mark.long_except("--nproc=4 --lora.rank=2-*")
 @pytest.mark.parametrize(
     ("more", "bits"),
     [
@@ -181,7 +181,7 @@ def test_other_text_models_learn_within_budgets_and_resume_to_the_bit(kind, tmp_
     assert losses(tmp_path / "parts") == losses(tmp_path / "whole")
 
 
-@pytest.mark.long_except("100000.0-inf-*")
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("rate", "disk", "caches"), [(1e5, float("inf"), True), (1e9, 1e12, False), (1e5, 1e5, False)]
 )

@@ -125,6 +125,7 @@ def test_a_given_precision_decides_on_autocast(precision: str, is_mixed: bool) -
     assert set_arithmetic(machine(1e9), config).sites[0].arithmetic.is_mixed is is_mixed
 
 
+@pytest.mark.long
 def test_an_embedding_stays_in_ram_only_where_that_saves_recomputing_or_a_narrower_dtype(tmp_path):
     """The embedding has 268 MB, and so has the head."""
     saved.save(tmp_path)

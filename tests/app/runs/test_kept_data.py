@@ -72,6 +72,7 @@ def test_a_file_that_is_only_touched_has_not_changed(scratch):
     assert kept_data.find_replacement(config.data, scratch) is None
 
 
+@pytest.mark.long_except("a table", "a mix", "validation", "images")
 @pytest.mark.parametrize("case", CASES)
 def test_a_machine_is_sent_the_copy_of_data_that_are_gone(case, scratch, monkeypatch):
     settings, read, unread = CASES[case]

@@ -267,7 +267,7 @@ def test_the_time_of_a_probe_is_recorded_apart_from_that_of_its_step(words, tmp_
     assert max(step["step_ms"], *step["timers_ms"].values()) < 3600e3
 
 
-@pytest.mark.long_except("qwen3")
+@pytest.mark.long
 @pytest.mark.parametrize(
     "family", ["qwen3", "qwen3.5-moe", "gpt-oss", "gemma4", "gemma4-e4b", "nemotron-h"]
 )

@@ -165,6 +165,7 @@ def test_our_classifier_goes_on_with_its_head(tmp_path):
     assert first_loss(tmp_path / "run") == pytest.approx(summary_of(tmp_path / "one")["val_loss"])
 
 
+@pytest.mark.long_except("changes[0-4]-*")
 @pytest.mark.parametrize(
     ("changes", "given", "cause"),
     [

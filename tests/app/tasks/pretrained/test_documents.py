@@ -82,6 +82,7 @@ def count_targets(samples, indices=None):
     return collections.Counter(words[words >= 0].tolist()), firsts
 
 
+@pytest.mark.long_except("[0-5]")
 @pytest.mark.parametrize("seed", range(12))
 def test_each_token_of_a_document_is_trained_once_or_held_out(tmp_path, seed):
     draw = random.Random(seed)

@@ -53,7 +53,7 @@ def write_columns(home):
         csv.writer(file).writerows([("question", "answer"), *PAIRS])
 
 
-@pytest.mark.long_except("alpaca.json", "table.csv")
+@pytest.mark.long_except("table.csv")
 @pytest.mark.parametrize("name", ["alpaca.json", "joined.jsonl", "table.csv", "trl.jsonl"])
 def test_columns_get_the_tokens_and_prompts_of_the_same_chats(name, tmp_path):
     prepare(tmp_path)

@@ -44,6 +44,7 @@ def test_each_word_of_an_uneven_document_is_trained_once(model, tmp_path, gap, p
     assert count_all(splits, sampler) == collections.Counter(MARKS)
 
 
+@pytest.mark.long_except("true")
 @pytest.mark.parametrize("pack", ["true", "false"])
 def test_each_chat_is_trained_held_out_or_named(model, tmp_path, pack):
     questions = {70: "bad", 411: "bad", 500: "? " * 40}
@@ -69,6 +70,7 @@ def test_a_file_with_many_unusable_rows_is_refused(model, tmp_path):
     assert [[*item.places] for item in data.left_out] == [["line 1", "line 2", "line 3"]]
 
 
+@pytest.mark.long
 def test_one_drawn_row_does_not_refuse_its_file(model, tmp_path):
     marked.write_chats(tmp_path / "a.jsonl", MARKS[:1000])
     for number in range(20):
@@ -77,7 +79,7 @@ def test_one_drawn_row_does_not_refuse_its_file(model, tmp_path):
     assert 0 < len(data.left_out) < 20
 
 
-@pytest.mark.long_except("2")
+@pytest.mark.long
 @pytest.mark.parametrize("replicas", [1, 2])
 def test_more_steps_extend_the_subset_of_few(model, tmp_path, replicas):
     path = marked.write_chats(tmp_path / "a.jsonl", MARKS)

@@ -69,6 +69,7 @@ def test_a_model_that_cannot_fit_is_refused_without_weights_or_data(eight_billio
     )
 
 
+@pytest.mark.long
 def test_activations_that_cannot_fit_name_activation_checkpointing(tmp_path, monkeypatch):
     base = saved.save(tmp_path / "base")
     words = [f"--model.path={base}", f"--data.path={saved.chats(tmp_path / 'chats.jsonl')}"]

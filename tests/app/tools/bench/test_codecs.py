@@ -27,6 +27,7 @@ def usual() -> dict[str, Any]:
     return measured()
 
 
+@pytest.mark.long
 def test_every_usual_codec_has_a_row_of_its_own_for_each_operation(usual: dict[str, Any]) -> None:
     alone = [
         (row["op"], row["codec"], row["dtype"])

@@ -92,6 +92,7 @@ def test_what_fails_is_a_row_with_input_and_expectation_and_exit_code_1(
     assert "rows failed float32 (2, 1): byte 1 is another one alone; compute nothing" in shown
 
 
+@pytest.mark.long
 def test_a_scheme_is_checked_over_a_built_in_codec_and_the_document_tells_all(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

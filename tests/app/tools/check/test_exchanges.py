@@ -85,6 +85,7 @@ def test_ranks_that_differ_in_the_last_bit_do_not_agree() -> None:
     assert wrong(apart) == {"agree", "replicas"}
 
 
+@pytest.mark.long
 def test_a_gradient_is_not_to_be_changed() -> None:
     def changed(made: Any, found: Outcome, tensors: Any) -> Outcome:
         for tensor in tensors:

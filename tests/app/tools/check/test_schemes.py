@@ -45,7 +45,7 @@ def last(registry: None, tmp_path: Path) -> ModuleType:
     return loaded("last", tmp_path)
 
 
-@pytest.mark.long_except("last(bf16)")
+@pytest.mark.long
 @pytest.mark.usefixtures("last")
 @pytest.mark.parametrize("spec", ["last(int8:round=stochastic)", "last(bf16)"])
 def test_the_scheme_of_the_documentation_does_all_that_is_asked(spec: str) -> None:
