@@ -1,7 +1,7 @@
 """The layout of the source: the earlier import paths, and libraries' private names."""
 
 import ast
-import importlib
+import importlib.util
 import re
 import subprocess
 import sys
@@ -46,6 +46,7 @@ def test_a_module_is_followed_through_all_its_moves(package, module, present):
 
 
 def test_an_earlier_path_that_never_existed_is_not_found():
+    assert importlib.util.find_spec("thinwire.train.nothing") is None
     with pytest.raises(ModuleNotFoundError):
         importlib.import_module("thinwire.train.nothing")
 

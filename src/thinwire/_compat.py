@@ -5,7 +5,7 @@ An earlier path gives the same module object as the present one, so nothing is r
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
 import itertools
 import sys
 from importlib.machinery import ModuleSpec
@@ -95,9 +95,14 @@ class _Finder:
     """The finder and the loader of the earlier paths."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        if name != _PREDICT and _follow_move(name) is None:
+        present = "thinwire.schemes.prediction" if name == _PREDICT else _follow_move(name)
+        if present is None:
             return None
-        return ModuleSpec(name, self)  # type: ignore[arg-type]  # importlib.abc is slow to import
+        found = importlib.util.find_spec(present)
+        if found is None:
+            return None
+        # The loader's base class in importlib.abc is slow to import.
+        return ModuleSpec(name, self, origin=found.origin)  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> None:
         return None

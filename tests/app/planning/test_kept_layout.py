@@ -140,3 +140,32 @@ def test_an_unknown_option_in_the_record_is_ignored(tmp_path):
     begin(tmp_path, "")
     RunInfo.update(tmp_path, given=Given({"pipeline.tomorrow": 1}))
     assert resume(tmp_path, "").num_stages == 2
+
+
+def test_an_earlier_option_gives_way_to_the_edges_of_the_plan(tmp_path):
+    begin(tmp_path, "--nproc 2 --plan.edges 0:off")
+    config = resume(tmp_path, "--parallel.data 2")
+    assert (config.processes, config.num_stages) == (4, 2)
+
+
+def test_an_earlier_option_gives_way_to_the_recorded_number_of_blocks(tmp_path):
+    begin(tmp_path, "--pipeline.stages-per-rank 2")
+    RunInfo.update(tmp_path, machines={"ranks": [{"blocks": 2}, {"blocks": 2}]})
+    notes = []
+    assert resume(tmp_path, "--nproc 3", log=notes.append).num_stages == 3
+    assert notes[0].endswith("--pipeline.stages-per-rank 2")
+
+
+@pytest.mark.parametrize(
+    ("earlier", "typed", "bound"),
+    [
+        ({"plan.forward": "int4"}, {}, 0.01),  # as after an edit, or a resume that was refused
+        ({"plan.max_kl": 0.01}, {"plan.forward": "int8"}, 0.01),
+        ({}, {"plan.forward": "int8"}, None),
+    ],
+)
+def test_only_a_typed_codec_lifts_a_bound_and_never_a_given_one(earlier, typed, bound, tmp_path):
+    stored = {"model.kind": "causal-lm", "model.path": "a/model", "plan.max_kl": 0.01}
+    out_folder.write_config(tmp_path, by_name.build(stored))
+    RunInfo.create(tmp_path, given=Given(earlier))
+    assert load_to_resume(tmp_path, typed).plan.max_kl == bound

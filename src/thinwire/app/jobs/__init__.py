@@ -1,1 +1,1 @@
-"""Dispatches the job of a rank, and has the work of the commands that need no package."""
+"""Dispatches the job of a rank, and does the work of the smaller commands."""

@@ -162,6 +162,15 @@ class StoredRun:
         """Return the folder into which this machine's ranks write their checkpoints."""
         return Path(config.checkpoint.dir or self.folder)
 
+    def count_blocks(self, config: Config) -> int:
+        """Return the number of blocks of the run's model, or 0 if the run has not recorded it."""
+        try:
+            blocks = [int(rank["blocks"]) for rank in self.info.machines["ranks"]]
+        except (LookupError, TypeError, ValueError):
+            return 0
+        # Each pipeline has all blocks. In elastic training, some may have been absent.
+        return sum(blocks) * config.ranks // max(1, len(blocks))
+
     def has_learned_answers(self, config: Config) -> bool:
         """Return whether the run was trained on the answers in chats."""
         return config.data.loss == "assistant" or self.info.chats

@@ -24,6 +24,7 @@ from thinwire.app.config.config import (
     parse_counts,
     shorten,
 )
+from thinwire.app.config.plans import read_edges
 from thinwire.app.config.quantities import get_latency, get_min_bytes, get_rate, parse_size
 from thinwire.app.planning.resolve import device, replication
 from thinwire.app.planning.resolve.replication import V_SHAPED
@@ -58,6 +59,7 @@ def complete_config(config: Config, world_size: int | None = None) -> Config:
     config = _fill_in_schedule(_fill_in_stages(config, world_size, task), requested_pipeline, task)
     replication.check_replicas(config)
     _check_pipeline(config, task)
+    _check_edges(config)
     _check_push(config)
     get_rate(config.link)
     get_latency(config.link)
@@ -74,10 +76,10 @@ def complete_config(config: Config, world_size: int | None = None) -> Config:
     return config
 
 
-def check_layout(config: Config, world_size: int | None = None) -> None:
-    """Raise ConfigError if ``complete_config`` would refuse the processes, stages or schedule.
+def complete_layout(config: Config, world_size: int | None = None) -> Config:
+    """Do only that part of ``complete_config`` which concerns processes, stages and schedule.
 
-    Unlike that function, it reads no file and imports no torch, so it can be tried many times.
+    It reads no file and imports no torch, so it can be tried many times. Raises ConfigError.
     """
     check_bounds(config)
     task = task_of(config)
@@ -85,6 +87,8 @@ def check_layout(config: Config, world_size: int | None = None) -> None:
     config = _fill_in_schedule(_fill_in_stages(config, world_size, task), config.pipeline, task)
     replication.check_shares(config)
     _check_pipeline(config, task)
+    _check_edges(config)
+    return config
 
 
 def _expand_inprocess(config: Config) -> Config:
@@ -338,6 +342,16 @@ def _check_pipeline(config: Config, task: Task) -> None:
             f"{replica_text}; raise --train.batch or set --pipeline.microbatches {max(1, rows)}"
         )
     _check_microbatches(name, rows, count, stages, nproc)
+
+
+def _check_edges(config: Config) -> None:
+    last = max(read_edges(config.plan.edges or ""), default=-1)
+    count = config.num_stages - 1
+    if last >= count:
+        raise ConfigError(
+            f"--plan.edges names edge {last}; a pipeline of {counted(count + 1, 'stage')} has "
+            f"{counted(count, 'edge')}, from 0 on"
+        )
 
 
 def _check_microbatches(schedule: str, rows: int, count: int, stages: int, nproc: int) -> None:

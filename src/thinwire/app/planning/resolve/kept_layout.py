@@ -42,6 +42,7 @@ def keep_layout(
     recipe: Recipe,
     values: Mapping[str, Any],
     world_size: int | None,
+    max_stages: float,
 ) -> tuple[Arrangement, list[str]]:
     """Return the arrangement of a resumed run, and the earlier options that it withdraws.
 
@@ -51,6 +52,7 @@ def keep_layout(
         recipe: The recipe with which it is resumed.
         values: The stored settings by name, with the typed ones in their place.
         world_size: The number of processes that torchrun has started, if it has.
+        max_stages: The number of stages into which its model can be cut.
     """
     layout = read_layout(before)
     typed = given.select_typed()
@@ -72,7 +74,7 @@ def keep_layout(
     wishes = [{name: layout[name]} for name in options] + _list_choices(layout, changed)
     for granted in _iter_subsets(wishes):
         arrangement = Arrangement.from_settings(granted | fixed)
-        if _is_possible(compose(given, recipe, arrangement), world_size):
+        if _is_possible(compose(given, recipe, arrangement), world_size, max_stages):
             return arrangement, [name for name in options if name not in granted]
     return Arrangement.from_settings(fixed), []  # The typed options are wrong, as resolve will say.
 
@@ -110,9 +112,8 @@ def _iter_subsets(wishes: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
         yield {name: value for wish in granted for name, value in wish.items()}
 
 
-def _is_possible(config: Config, world_size: int | None) -> bool:
+def _is_possible(config: Config, world_size: int | None, max_stages: float) -> bool:
     try:
-        consistency.check_layout(config, world_size)
+        return consistency.complete_layout(config, world_size).num_stages <= max_stages
     except ConfigError:
         return False
-    return True

@@ -7,6 +7,7 @@ commands with the present one, the ``Recipe`` is stored, and ``kept_layout`` fin
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -60,9 +61,11 @@ def load_to_resume(
         given = given.drop({name} - {*typed})
     values |= typed
     recipe = Recipe(others=by_name.select(values, ~Role.ARRANGEMENT))
-    arrangement, withdrawn = keep_layout(before, given, recipe, values, world_size)
+    # Only a built model knows its blocks otherwise, and building it takes seconds.
+    max_stages = run.count_blocks(before) or math.inf
+    arrangement, withdrawn = keep_layout(before, given, recipe, values, world_size, max_stages)
     if withdrawn and log is not None:
-        options = [f"--{name} {words.typed(given[name])}" for name in withdrawn]
+        options = [f"--{name.replace('_', '-')} {words.typed(given[name])}" for name in withdrawn]
         log(f"note: the new layout has no place for the run's earlier {words.listed(options)}")
     return compose(given.drop(withdrawn), recipe, arrangement)
 
@@ -97,6 +100,8 @@ def _read_earlier_given(folder: Path, before: Config) -> Given:
     given, _ = read_given(folder, before)
     # The file may be damaged, or have been written by a later release.
     given = given.drop({*given} - {entry.name for entry in by_name.iter_settings()})
+    # Naming a codec lifts the bound on its harm. The stored settings have the result of that.
+    given = given.drop(["plan.forward", "plan.edges"])
     if before.machines and "link.rate" in given:
         # On a real network, only a rate that was typed is emulated. The run has settled that.
         given = replace(given, typed=["link.rate"])

@@ -22,7 +22,6 @@ from thinwire.app.config.traffic import split_merging
 from thinwire.app.planning.resolve import combinations, replication, traffic
 from thinwire.app.tasks.registry import task_of
 from thinwire.utils.console.errors import blame
-from thinwire.utils.console.words import counted
 from thinwire.utils.spec import nearest
 
 
@@ -94,12 +93,7 @@ def _check_link_schemes(config: Config) -> None:
                     )
         except tw.SpecError as error:
             raise replication.build_spec_error(direction, spec, error) from None
-    plan = build_plan(dataclasses.replace(config.plan, forward=forward))
-    if any(not 0 <= edge < config.num_stages - 1 for edge in plan.edges):
-        raise ConfigError(
-            f"--plan.edges names edge {max(plan.edges)}; {counted(config.num_stages, 'stage')} "
-            f"have {counted(config.num_stages - 1, 'edge')}, from 0 on"
-        )
+    build_plan(dataclasses.replace(config.plan, forward=forward))
     unknown = set(config.plan.auto.split()) - {"forward", "backward", "gradients", LAYERS}
     if unknown:
         raise ConfigError(f"--plan.auto: '{min(unknown)}' is none of forward, backward, gradients")
