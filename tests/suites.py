@@ -89,7 +89,7 @@ SUITES = {
         "kernels and whole runs on two simulated CUDA devices",
         f"{BOTH_CORES} -m gpu",
         environment=_path("tests/fake_gpu") | {"FAKE_GPU": "cuda", "FAKE_GPU_COUNT": "2"},
-        parts=4,
+        parts=8,
     ),
     "simulated-mps": Suite(
         "whole runs on a simulated Apple GPU",
@@ -117,7 +117,7 @@ SUITES = {
         "blocks of published widths on the CUDA build of a plain install, without a card",
         "tests/null_cuda/suite.py",
         needs="plain",
-        parts=2,
+        parts=4,
         is_light=True,
     ),
     "torch": Suite(
@@ -178,7 +178,7 @@ SUITES = {
         is_light=True,
     ),
     "nights": Suite(
-        "the coordinator in 500 simulated nights", f"{BOTH_CORES} tests/nights/suite.py", parts=4
+        "the coordinator in 500 simulated nights", f"{BOTH_CORES} tests/nights/suite.py", parts=8
     ),
     "faults": Suite(
         "that short tests catch 30 faults, each planted in a copy of the source",

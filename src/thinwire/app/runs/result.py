@@ -50,19 +50,19 @@ def find_shards(folder: Path, step: int | None = None) -> list[Shard]:
     Raises:
         ConfigError: That model is damaged, or not on this machine.
     """
+    run = StoredRun(folder)
     run_info = RunInfo.read(folder)
     models, damaged = _scan_checkpoints(folder)
-    target = step or RunInfo.read(folder).result_step
+    target = step or run_info.result_step
     is_elsewhere = run_info.result_on and step is None
-    is_final = StoredRun(folder).is_complete or run_info.compensated
+    is_final = run.is_complete or run_info.compensated
     if step is None and not (is_final or is_elsewhere or target in damaged) and models:
         if target not in models:
             target = max(models)
         note = f"note: {folder} is not complete; this is its model of step {target}"
-        print(
-            describe_step(folder, target) if StoredRun(folder).is_result_elsewhere else note,
-            file=sys.stderr,
-        )
+        if run.is_result_elsewhere:
+            note = describe_step(folder, target)
+        print(note, file=sys.stderr)
     if target in models and not is_elsewhere:
         return models[target]
     hint = ""
@@ -76,7 +76,7 @@ def find_shards(folder: Path, step: int | None = None) -> list[Shard]:
         raise ConfigError(f"step {target} of {folder} is damaged ({damaged[target]}){hint}")
     if step is not None and models:
         raise ConfigError(f"{folder} has no checkpoint of step {step} on this machine{hint}")
-    if StoredRun(folder).is_result_elsewhere:
+    if run.is_result_elsewhere:
         raise ConfigError(
             f"{folder} has only this machine's part of the model, and no backup; use the machine "
             "that has started the run, or copy the folders rank-… of the others here"

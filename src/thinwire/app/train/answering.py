@@ -80,12 +80,10 @@ class Answerer:
         self._run = run
         self._processor_for = None
         if isinstance(run.model, Pretrained):
-            with contextlib.suppress(
-                ConfigError
-            ):  # Damaged settings do not keep a run from training.
-                settings = GenerationSettings(
-                    run.model.base, StoredRun(folder).find_model_files(run.config)
-                )
+            source = StoredRun(folder).find_model_files(run.config)
+            # Damaged settings do not keep a run from training.
+            with contextlib.suppress(ConfigError):
+                settings = GenerationSettings(run.model.base, source)
                 self._processor_for = settings.find_processors()
         self._timeout = run.config.pipeline.first_deadline
         self._transport: tw.Transport

@@ -185,10 +185,9 @@ def prepare_run(config: Config, request: StartRequest, key: Key, fields: dict[st
     assert request.scratch is not None
     kept_data.store_kept_data(request.scratch, folder)
     if request.arrange_job:
-        # The folder's settings are only those with which machines are measured.
-        out_folder.write_config(
-            folder, config
-        )  # Its paths are absolute, for a resume from elsewhere.
+        # The folder's settings are only those with which machines are measured. Their paths are
+        # absolute, for a resume from elsewhere.
+        out_folder.write_config(folder, config)
         RunInfo.update(folder, arrange=as_json(request.arrange_job))
 
     def resume_command(nodes: int) -> str:

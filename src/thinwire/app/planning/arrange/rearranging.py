@@ -34,6 +34,7 @@ FOR_NEXT = Role.PLACEMENT | Role.MEMORY
 _PATHS = by_name.list_path_names(
     PathKind.DATA, PathKind.WEIGHTED_DATA, PathKind.INPUT, PathKind.FIRST_INPUT
 )
+#: Every run has had these filled in, so nothing shows whether an older one was given them.
 _FILLED_IN = (
     *("nproc", "nprocs", "pipeline.stages", "pipeline.stages_per_rank"),
     *("pipeline.schedule", "pipeline.first_ahead"),

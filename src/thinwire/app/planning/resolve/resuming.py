@@ -29,6 +29,7 @@ from thinwire.utils.spec import respell_spec
 #: All settings of these sections may change.
 _SECTIONS = ("pipeline", "link", "parallel", "plan", "checkpoint")
 _REFERENCES = ("ref.budget", "ref.disk")
+#: These settings of ``parallel`` need several replicas.
 _OF_REPLICAS = ("elastic", "sync_every", "sync_seconds", "keep_going")
 
 
