@@ -130,9 +130,8 @@ def examine(options: argparse.Namespace) -> int:
 
 def _on_device(name: str, quiet: bool) -> list[dict[str, object]]:
     """Run the checks of a device, and show each as it ends."""
-    from thinwire.app.tools.selftest.device_checks import (
-        findings,  # pipelines take seconds to import
-    )
+    # Pipelines take seconds to import.
+    from thinwire.app.tools.selftest.device_checks import findings
 
     checks = []
     for finding in findings(name):
