@@ -115,6 +115,7 @@ def outcome(codec, payload, x, lengths):
         return None
 
 
+@pytest.mark.long_except("entropy")
 @pytest.mark.parametrize("name", NAMES)
 @settings(max_examples=40, deadline=None, derandomize=True)
 @given(messages(), st.sampled_from([1, 2.5, 6]), st.integers(0, 2**20))

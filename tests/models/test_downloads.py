@@ -203,6 +203,7 @@ def test_a_damaged_header_on_the_hub_is_named(hub, content):
         Files(MODEL).weights()
 
 
+@pytest.mark.long_except("False")
 @pytest.mark.parametrize("has_ranges", [True, False])
 def test_untrained_tokens_are_found_in_a_sample_of_the_head(hub, monkeypatch, has_ranges):
     saved.save(hub.folder, vocab_size=40_000)

@@ -33,9 +33,7 @@ def check_migration(pool, folder, case, stored_losses):
     assert all(map(math.isfinite, losses))
 
 
-@pytest.mark.long_except(
-    "69e97e5-delta", "69e97e5-tied-predicted", "126108d-sparseloco", "2b6fd98b-finetune-mix"
-)
+@pytest.mark.long_except("69e97e5-delta", "2b6fd98b-finetune-mix")
 @pytest.mark.parametrize(
     ("release", "case"), [(release, case) for release in LOSSES for case in LOSSES[release]]
 )

@@ -119,6 +119,7 @@ def test_a_probe_finds_the_harm_of_what_a_step_has_sent(
     assert summary_of(tmp_path / "run")["link_divergence"]["kl"] == pytest.approx(found["kl"])
 
 
+@pytest.mark.long
 def test_a_run_adds_bits_says_that_they_fall_short_and_resumes_to_the_bit(words, tmp_path):
     words += ["--steps=24", TINY_BOUND]
     shown = one_process.train(tmp_path / "whole", words).shown

@@ -60,6 +60,7 @@ def test_each_chat_is_trained_held_out_or_named(model, tmp_path, pack):
     assert "a.jsonl line 501" in " ".join(data.notes)
 
 
+@pytest.mark.long
 def test_a_file_with_many_unusable_rows_is_refused(model, tmp_path):
     path = marked.write_chats(tmp_path / "a.jsonl", MARKS[:200], dict.fromkeys(range(11), "bad"))
     with pytest.raises(ConfigError, match=r"no bad questions.*11 of its 200 rows"):

@@ -81,6 +81,7 @@ def test_what_a_file_registers_is_checked_and_exit_code_0_if_all_holds(
     assert captured.out.count("codec sign") == 2  # what is given twice is checked once
 
 
+@pytest.mark.long
 def test_what_fails_is_a_row_with_input_and_expectation_and_exit_code_1(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

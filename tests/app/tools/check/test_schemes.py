@@ -288,6 +288,7 @@ def test_fewer_bytes_than_are_sent_fail_in_a_pipeline_too(last: ModuleType) -> N
     assert "payload bytes; by its row_nbytes at most" in (pipeline.found or "")
 
 
+@pytest.mark.long
 def test_a_scheme_that_lets_nan_pass_is_found(last: ModuleType) -> None:
     found = {result.requirement: result for result in examine("last(raw)").results}
     assert found["nonfinite"].found == "it was encoded"
