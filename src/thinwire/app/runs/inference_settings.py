@@ -129,12 +129,10 @@ def _place_one_stage_each(
 
 def _joined_cuts(folder: Path, ranks: int) -> str | None:
     """Return cuts that give each rank one stage, with as many blocks as it had in several."""
-    try:
-        recorded = RunInfo.read_if_any(folder).machines["ranks"]
-        blocks = [int(rank["blocks"]) for rank in recorded[: ranks - 1]]
-    except (LookupError, TypeError, ValueError):  # Earlier releases did not record them.
+    blocks = StoredRun(folder).list_rank_blocks()
+    if not blocks:
         return None
-    return ",".join(map(str, itertools.accumulate(blocks)))
+    return ",".join(map(str, itertools.accumulate(blocks[: ranks - 1])))
 
 
 def _chosen(folder: Path, values: Mapping[str, Any]) -> dict[str, Any]:

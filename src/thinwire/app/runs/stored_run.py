@@ -15,9 +15,9 @@ from thinwire.app.runs.stored_settings import KEPT, complete_old_settings, is_ea
 from thinwire.utils.console.words import shell_line
 from thinwire.utils.disk import write_json
 
-#: The run folder of a machine that has joined has this file.
+#: The run folder of a machine that has joined has this subfolder.
 CLAIM = ".joined"
-#: That of the machine that has started a run for others has this one.
+#: That of the machine that has started a run for others has this file.
 KEY_FILE = "key"
 
 
@@ -162,12 +162,16 @@ class StoredRun:
         """Return the folder into which this machine's ranks write their checkpoints."""
         return Path(config.checkpoint.dir or self.folder)
 
+    def list_rank_blocks(self) -> list[int]:
+        """Return the number of blocks that each rank has held, if the run has recorded that."""
+        try:
+            return [int(rank["blocks"]) for rank in self.info.machines["ranks"]]
+        except (LookupError, TypeError, ValueError):  # Earlier releases did not record them.
+            return []
+
     def count_blocks(self, config: Config) -> int:
         """Return the number of blocks of the run's model, or 0 if the run has not recorded it."""
-        try:
-            blocks = [int(rank["blocks"]) for rank in self.info.machines["ranks"]]
-        except (LookupError, TypeError, ValueError):
-            return 0
+        blocks = self.list_rank_blocks()
         # Each pipeline has all blocks. In elastic training, some may have been absent.
         return sum(blocks) * config.ranks // max(1, len(blocks))
 
