@@ -104,7 +104,7 @@ SUITES = {
         needs="build/oldest/installed",
         environment=_path("src"),
         python=str(ROOT / "build/oldest/bin/python"),
-        turns=(3, 7),
+        turns=(3,),
         is_light=True,
     ),
     "readme": Suite(
@@ -128,9 +128,7 @@ SUITES = {
         python=str(ROOT / WITH_TORCH / "bin/python"),
         is_light=True,
     ),
-    "zoo": Suite(
-        "the most used architectures", f"{BOTH_CORES} tests/zoo.py", turns=(3, 7), parts=2
-    ),
+    "zoo": Suite("the most used architectures", f"{BOTH_CORES} tests/zoo.py", turns=ODD, parts=4),
     "parity": Suite(
         "fine-tuning beside transformers, PEFT and TRL",
         f"{BOTH_CORES} tests/parity.py tests/parity_dpo.py",
@@ -143,13 +141,13 @@ SUITES = {
         needs="build/bitsandbytes/installed",
         environment=_path("src", "build/bitsandbytes") | {"HF_HUB_OFFLINE": "1"},
         is_light=True,
-        turns=(3, 7),
+        turns=(1,),
     ),
     "gguf": Suite(
         "GGUF exports in llama.cpp, whose programs must be on PATH",
         f"{BOTH_CORES} tests/llama_cpp.py",
-        turns=(0, 4),
-        parts=2,
+        turns=EVEN,
+        parts=4,
     ),
     "ollama": Suite(
         "the prompts of GGUF exports in Ollama, which must be on PATH; it needs root",
@@ -167,8 +165,8 @@ SUITES = {
     "combinations": Suite(
         "each allowed pair of distributed features",
         f"{BOTH_CORES} tests/combinations.py",
-        turns=(2, 6),
-        parts=2,
+        turns=EVEN,
+        parts=4,
     ),
     "networks": Suite(
         "start and join behind routers; it needs root and nftables",
@@ -183,6 +181,7 @@ SUITES = {
     "faults": Suite(
         "that short tests catch 30 faults, each planted in a copy of the source",
         f"{BOTH_CORES} tests/faults/suite.py",
+        parts=4,
     ),
     "stories": Suite(
         "seeded stories of fine-tuning, in which each record is accounted for",
@@ -202,25 +201,25 @@ SUITES = {
         needs="build/triton/installed",
         environment=_path("src", "build/triton"),
         is_light=True,
-        turns=(2, 6),
+        turns=(4,),
     ),
     "aarch64": Suite(
         "the kernels in an emulator; it needs CMake, g++-aarch64-linux-gnu and qemu-user-static",
         "tests/native/aarch64.py",
         is_light=True,
-        turns=(1, 5),
+        turns=(5,),
     ),
     "windows": Suite(
         "the kernels under Wine; it needs CMake, clang, lld, g++-mingw-w64-x86-64-posix and Wine",
         "tests/native/windows.py",
         is_light=True,
-        turns=(0, 4),
+        turns=(0,),
     ),
     "wheel": Suite(
         "the sdist, and wheels with and without a compiler",
         "tests/native/wheel.py",
         is_light=True,
-        turns=(3, 7),
+        turns=(7,),
     ),
     "docs": Suite(
         "the site, built strictly and opened in Chromium",
