@@ -8,6 +8,7 @@ from thinwire.app.config import by_name
 from thinwire.app.config.config import ConfigError
 from thinwire.app.planning.resolve import consistency
 from thinwire.app.tools.study.grid import Grid, read
+from thinwire.app.tools.study.runner import complete_settings
 from thinwire.app.tools.study.study_command import read_options
 
 
@@ -197,6 +198,31 @@ def test_the_studies_that_come_with_it_can_be_read(
     for plan in grid.plans:
         config = by_name.build({**grid.case(plan, 0, None).settings, "data.path": "there"})
         assert consistency.complete_config(config).pipeline.stages == 4
+
+
+def test_the_study_of_aq_sgd_pairs_three_seeds_of_its_main_plans() -> None:
+    grid = read_options(["aq-sgd"]).grid
+    seeds = {plan.name: len(grid.finals(plan, None)) for plan in grid.plans}
+    main = ("float32", "thinwire's default", "direct 2/4", "AQ-SGD 2/4")
+    others = ("direct 3/6", "AQ-SGD 3/6", "direct 4/8", "AQ-SGD 4/8")
+    assert seeds == dict.fromkeys(main, 3) | dict.fromkeys(others, 1)
+
+
+@pytest.mark.parametrize("name", ["aq-sgd", "rudakov"])
+def test_a_pretrained_model_gets_the_built_in_text_unless_it_has_data(name, tmp_path) -> None:
+    def complete(*words):
+        grid = read_options([name, *words]).grid
+        return complete_settings(grid.case(grid.plans[0], 0, None).settings, tmp_path)
+
+    for setting in ("data.path=mine.txt", "model.kind=classifier"):
+        assert complete("--set", setting).get("data.path") in (None, "mine.txt")
+    assert not list(tmp_path.iterdir())
+
+    file = Path(complete()["data.path"])
+    text = file.read_text(encoding="utf-8")
+    assert text.startswith('The "assert" statement')
+    file.write_text("The study was killed while it wrote this.")
+    assert Path(complete()["data.path"]).read_text(encoding="utf-8") == text
 
 
 @pytest.mark.parametrize(

@@ -205,3 +205,16 @@ def test_what_was_expected_is_a_column_where_something_was() -> None:
     assert any(line.endswith("| dB gained forward | dB gained backward |") for line in lines)
     assert any(line.endswith("| first 7.0, change 3.0 | – |") for line in lines)
     assert len({line.count("|") for line in lines if line.startswith("|")}) == 1
+
+
+@pytest.mark.long
+def test_the_plot_has_the_first_seeds_loss_by_step_and_by_bytes(tmp_path, monkeypatch) -> None:
+    plot = pytest.importorskip("thinwire.app.tools.study.plot")
+    figures = []
+    monkeypatch.setattr(plot.pyplot, "close", figures.append)
+    grid, results = study()
+    curves = {"fp32": tables.final_results(grid, grid.plans[0], results, {})}
+    plot.draw(tables.document(grid, results, {}), curves, tmp_path / "study.png")
+    by_step, by_bytes, _ = figures[0].axes
+    assert [line.get_xydata().tolist() for line in by_step.lines] == [[[100, 3], [200, 1]]]
+    assert [line.get_xydata().tolist() for line in by_bytes.lines] == [[[0.014, 3], [0.023, 1]]]

@@ -13,6 +13,7 @@ import pytest
 
 from tests.app.pooled_runs import text_in
 from tests.forks import Fork, thinwire
+from tests.models import saved
 from thinwire.app.config.config import ConfigError
 from thinwire.app.tools.study import runner, study_command
 from thinwire.app.tools.study.results import load
@@ -131,6 +132,32 @@ def test_a_study_that_is_stopped_saves_its_runs_and_goes_on(
         ConfigError, match=r"is damaged.*; remove .*/runs/\w+ to run it from scratch"
     ):
         study_command.run([str(grid), "--out", str(out)])
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("name", ["aq-sgd", "rudakov"])
+def test_a_study_of_a_paper_takes_another_model_and_needs_no_file(
+    name, tmp_path, capsys, monkeypatch
+):
+    pytest.importorskip("transformers")
+    model = saved.save(tmp_path / "model", num_hidden_layers=6)
+    width = json.loads(Path(model, "config.json").read_text())["hidden_size"]
+    # Without a change of the interval, steps 3 and 9 would not be logged, and lack their points.
+    settings = [f"model.path={model}", "train.samples=96", "train.batch=16", "train.eval_steps=3"]
+    words = [name, "--seeds", "1", "--jobs", "2", "--out", str(tmp_path / "out"), "--json"]
+    monkeypatch.setattr(runner.Runner, "_process", forked)
+    assert study_command.run([*words, *(f"--set={setting}" for setting in settings)]) == 0
+
+    findings = json.loads(capsys.readouterr().out)
+    assert [plan["runs"] for plan in findings["plans"]] == [1] * len(findings["plans"])
+    assert (tmp_path / "out/study.png").stat().st_size
+    for result in load(tmp_path / "out").values():
+        assert [point["step"] for point in result["curve"]] == [*range(3, 25, 3)]
+        # The bits of every visit count, the first ones too.
+        assert {link["values"] for link in result["links"]} == {4 * 96 * 64 * width}
+        if result["plan"] == "float32":
+            assert {link["payload_bytes"] for link in result["links"]} == {4 * 4 * 96 * 64 * width}
 
 
 def test_a_run_that_is_refused_ends_the_study_with_its_line(tmp_path: Path) -> None:

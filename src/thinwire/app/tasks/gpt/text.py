@@ -317,6 +317,18 @@ def _read_built_in_text() -> dict[str, bytes]:
     return {name: topics[name].encode() for name in sorted(topics)}
 
 
+def write_built_in_text(folder: Path) -> Path:
+    """Write the built-in text into ``folder``, for a pretrained model, and return its file.
+
+    It is one text, so that its end is held out. Topics would overlap with those trained on.
+    """
+    file = folder / "python-reference.txt"
+    content = _SEPARATOR.join(_read_built_in_text().values())
+    if not file.is_file() or file.read_bytes() != content:  # Other runs may be reading it.
+        file.write_bytes(content)
+    return file
+
+
 def rejection_reason(content: bytes) -> str | None:
     """Return why a file can't be trained on, or None if it can."""
     if not content:

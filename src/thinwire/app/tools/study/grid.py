@@ -42,6 +42,8 @@ from thinwire.utils.units import parse_rate
 
 Settings = Mapping[str, Any]
 
+BUILT_IN_GRIDS = Path(__file__).parent / "grids"
+
 #: All stages in one process with a single thread, but with real schemes and frames, for many
 #: parallel runs.
 _SHARED: dict[str, Any] = {"link.transport": "memory", "link.rate": "none", "threads": 1}

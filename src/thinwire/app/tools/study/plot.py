@@ -1,4 +1,4 @@
-"""Plots of a study: scores over bytes sent, and the loss over time in bytes; needs matplotlib."""
+"""The plot of a study: the loss by step and by bytes, and the final scores; needs matplotlib."""
 
 from __future__ import annotations
 
@@ -19,29 +19,31 @@ _MARKERS = "osv^"
 
 
 def draw(findings: Mapping[str, Any], curves: Mapping[str, Sequence[Result]], file: Path) -> None:
-    """Draw each plan's score over the MB of a run, and its validation loss over the MB so far.
+    """Draw each plan's validation loss by step and by the MB so far, and its final scores.
 
-    A plan has the same colour in both panels.
+    A plan has the same colour in all panels.
     """
     names = [plan["name"] for plan in findings["plans"] if plan["runs"]]
     palette = pyplot.get_cmap("tab10" if len(names) <= 10 else "tab20")
     colours = {name: palette(number % 20) for number, name in enumerate(names)}
     height = 4.6 + 0.16 * max(0, len(names) - 4)
-    figure, (left, right) = pyplot.subplots(1, 2, figsize=(12, height), layout="constrained")
-    _scores(left, findings, colours)
-    _curves(right, curves, colours)
-    for axis in (left, right):
+    figure, axes = pyplot.subplots(1, 3, figsize=(13, height), layout="constrained")
+    by_step, by_bytes, final = axes
+    _draw_curves(by_step, by_bytes, curves, colours)
+    _draw_scores(final, findings, colours)
+    for axis in (by_bytes, final):
         axis.set_xscale("log")
         axis.xaxis.set_minor_formatter(ticker.NullFormatter())
+    for axis in axes:
         axis.grid(alpha=0.3)
     lines = [Line2D([], [], color=colour, marker=".", linewidth=1) for colour in colours.values()]
-    figure.legend(lines, colours, loc="outside lower center", ncols=3, fontsize=7)
+    figure.legend(lines, colours, loc="outside lower center", ncols=4, fontsize=9)
     figure.suptitle(findings["title"])
     figure.savefig(file, dpi=100)
     pyplot.close(figure)
 
 
-def _scores(axis: Any, findings: Mapping[str, Any], colours: Mapping[str, Any]) -> None:
+def _draw_scores(axis: Any, findings: Mapping[str, Any], colours: Mapping[str, Any]) -> None:
     plans = [plan for plan in findings["plans"] if plan["runs"]]
     codecs, metric = codecs_and_metric(findings)
     markers = dict(zip(codecs, _MARKERS, strict=False))
@@ -64,16 +66,22 @@ def _scores(axis: Any, findings: Mapping[str, Any], colours: Mapping[str, Any]) 
     axis.set_ylabel(f"{metric}, {findings['split']} split")
 
 
-def _curves(axis: Any, curves: Mapping[str, Sequence[Result]], colours: Mapping[str, Any]) -> None:
+def _draw_curves(
+    by_step: Any, by_bytes: Any, curves: Mapping[str, Sequence[Result]], colours: Mapping[str, Any]
+) -> None:
+    """Draw the validation losses of each plan's first seed, which all plans have."""
     for name, runs in curves.items():
         if runs:
             points = runs[0]["curve"]
+            steps = [point["step"] for point in points]
             sent = [sum(point["bytes"].values()) / 1e6 for point in points]
             losses = [point["val_loss_codec"] for point in points]
-            axis.plot(sent, losses, ".-", linewidth=1, color=colours[name])
-    axis.set_yscale("log")  # a plan that diverges would flatten all others
-    axis.yaxis.set_major_formatter(ticker.ScalarFormatter())
-    axis.yaxis.set_minor_formatter(ticker.ScalarFormatter())
-    axis.tick_params(axis="y", which="minor", labelsize=6)
-    axis.set_xlabel("MB so far, all links (first seed)")
-    axis.set_ylabel("validation loss, codec on")
+            by_step.plot(steps, losses, ".-", linewidth=1, color=colours[name])
+            by_bytes.plot(sent, losses, ".-", linewidth=1, color=colours[name])
+    for axis in (by_step, by_bytes):
+        axis.set_yscale("log")  # A plan that diverges would flatten all others.
+        axis.yaxis.set_major_formatter(ticker.ScalarFormatter())
+        axis.yaxis.set_minor_formatter(ticker.ScalarFormatter())
+        axis.set_ylabel("validation loss, codec on (first seed)")
+    by_step.set_xlabel("step")
+    by_bytes.set_xlabel("MB so far, all links")

@@ -21,8 +21,9 @@ from thinwire.app.config.spelling import to_toml
 from thinwire.app.runs.checkpoint import checkpoint_part
 from thinwire.app.runs.run_info import RUN_FILE
 from thinwire.app.runs.stored_run import StoredRun
+from thinwire.app.tasks.gpt.text import write_built_in_text
 from thinwire.app.tools.study import results
-from thinwire.app.tools.study.grid import StudyCase
+from thinwire.app.tools.study.grid import Settings, StudyCase
 from thinwire.app.tools.study.results import Result, from_failure, from_run, get_split, scores
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.errors import ConfigError
@@ -140,7 +141,8 @@ class Runner:
             shutil.rmtree(folder, ignore_errors=True)
             folder.parent.mkdir(parents=True, exist_ok=True)
             settings = folder.parent / f"{case.key}.toml"
-            settings.write_text(to_toml(by_name.build(case.settings)), encoding="utf-8")
+            config = by_name.build(complete_settings(case.settings, folder.parent))
+            settings.write_text(to_toml(config), encoding="utf-8")
             words = ["train", str(settings), "--out", str(folder)]
         return _Running(case, folder, *self._process([*words, "--json"]), resumed)
 
@@ -197,6 +199,21 @@ class Runner:
             raise ConfigError(f"{_name(run.case)}: {_last(process.stderr)}")
         scores = json.loads(process.stdout)["scores"]
         return [{**score, "codec": "off, recalibrated"} for score in scores]
+
+
+def complete_settings(settings: Settings, folder: Path) -> Settings:
+    """Return a case's settings with those that its run needs, but that are no part of its key.
+
+    A pretrained language model without data gets the built-in text, as a file in ``folder``.
+    """
+    added: dict[str, Any] = {}
+    has_data = settings.get("data.path") or settings.get("data.mix")
+    if settings.get("model.kind") == "causal-lm" and not has_data:
+        added["data.path"] = str(write_built_in_text(folder).absolute())
+    # A point of the curve needs the bytes so far, which only a logged step has.
+    if settings.get("train.eval_steps") and not settings.get("train.log_every"):
+        added["train.log_every"] = settings["train.eval_steps"]
+    return {**settings, **added}
 
 
 def _temporary() -> IO[str]:

@@ -7,7 +7,7 @@ ignored, since enough micro-batches hide it.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 
@@ -15,10 +15,18 @@ def seconds_to(result: Mapping[str, Any], rate: float, target: float) -> float |
     """Return the seconds until the validation loss, codec on, falls to ``target`` at ``rate``
     bit/s.
 
-    None if it never does. Linear interpolation between epochs.
+    None if it never does. Linear interpolation between validations.
+    """
+    return interpolate_seconds(_epochs(result, rate), target)
+
+
+def interpolate_seconds(intervals: Iterable[tuple[float, float]], target: float) -> float | None:
+    """Return the seconds until a loss first falls to ``target``, or None if it never does.
+
+    ``intervals`` has the seconds before each validation, since the one before, and its loss.
     """
     spent, before = 0.0, None
-    for seconds, loss in _epochs(result, rate):
+    for seconds, loss in intervals:
         if loss <= target:
             fraction = (
                 1.0 if before is None or before <= loss else (before - target) / (before - loss)

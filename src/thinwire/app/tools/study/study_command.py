@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from thinwire.app.config import plugins
 from thinwire.app.config.config import PLUGIN_HELP
 from thinwire.app.tools.study import tables
-from thinwire.app.tools.study.grid import Grid, StudyPlan, read
+from thinwire.app.tools.study.grid import BUILT_IN_GRIDS, Grid, StudyPlan, read
 from thinwire.app.tools.study.results import RESULTS, Result, load
 from thinwire.utils.console.errors import ConfigError, blame
 from thinwire.utils.console.parser import Parser
@@ -22,11 +22,10 @@ from thinwire.utils.console.screen import console, waiting
 if TYPE_CHECKING:
     from thinwire.app.tools.study.runner import Runner
 
-_SHIPPED = Path(__file__).parent / "grids"
 _EPILOG = """examples:
-  thinwire study quantization                    a study that comes with thinwire
+  thinwire study aq-sgd --jobs 2                 a study that comes with thinwire
+  thinwire study aq-sgd --set data.path=my.txt   a setting of all runs, instead of the file's
   thinwire study mine.toml --plugin sign.py --add sign --seeds 1
-  thinwire study images --set data.path=mnist    a setting of all runs, instead of the file's
   thinwire study mine.toml --report              the table of the results so far
 
 Runs that are finished are not run again: stop and start a study at will.
@@ -147,7 +146,7 @@ def write(
     try:
         from thinwire.app.tools.study.plot import draw
     except ImportError:
-        print("no plot: matplotlib is not installed", file=sys.stderr)
+        print("no plot: pip install matplotlib, and add --report", file=sys.stderr)
         return
     curves = {plan.name: tables.final_results(grid, plan, results, best) for plan in grid.plans}
     if any(curves.values()):
@@ -159,9 +158,9 @@ def read_options(arguments: Sequence[str]) -> Options:
     options = _parser().read(arguments)
     path = Path(options.grid)
     if not path.is_file() and path.suffix != ".toml":  # a folder may have a study's name
-        path = _SHIPPED / f"{options.grid}.toml"
+        path = BUILT_IN_GRIDS / f"{options.grid}.toml"
     if not path.is_file():
-        shipped = ", ".join(sorted(file.stem for file in _SHIPPED.glob("*.toml")))
+        shipped = ", ".join(sorted(file.stem for file in BUILT_IN_GRIDS.glob("*.toml")))
         raise ConfigError(f"there is no study {options.grid}; built-in ones: {shipped}")
     grid = read(
         path,
