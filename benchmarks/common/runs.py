@@ -13,13 +13,15 @@ import sys
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 from thinwire.app.tools.bench.hosts import limit
 from thinwire.app.tools.bench.pipeline.shaped import Port, python, shaped_hosts
 from thinwire.utils import devices
 
 PORT = 29641
+#: For what benchmarks leave. Those that run as root would lock a user out of runs/ or studies/.
+OUT = Path("benchmarks/out")
 
 
 def train(words: list[str]) -> tuple[dict[str, Any], list[dict[str, Any]]]:
@@ -32,23 +34,48 @@ def train(words: list[str]) -> tuple[dict[str, Any], list[dict[str, Any]]]:
 
 
 def train_shaped(
-    words: list[str], count: int, mbit: float, latency: float = 0.0, every: bool = False
+    words: list[str],
+    count: int,
+    mbit: float,
+    latency: float = 0.0,
+    every: bool = False,
+    own_cores: bool = False,
+    screen: IO[str] | int = subprocess.DEVNULL,
 ) -> tuple[dict[str, Any], list[dict[str, Any]]]:
-    """Like ``train``, with a rank on each of ``count`` hosts of a shaped network. Needs root."""
+    """Like ``train``, with a rank on each of ``count`` hosts of a shaped network. Needs root.
+
+    With ``own_cores``, each host has one core. ``screen`` gets the run's output.
+    """
     with contextlib.ExitStack() as stack:
         hosts = stack.enter_context(shaped_hosts(count, mbit * 1e6, "5kb", latency))
         limit(hosts, mbit * 1e6)
         out = Path(stack.enter_context(tempfile.TemporaryDirectory())) / "run"
         command = ["-m", "thinwire", "train", *words, "--out", str(out)]
         processes = [
-            stack.enter_context(
-                python(command, host, env=place(rank, hosts), stdout=subprocess.DEVNULL)
-            )
+            stack.enter_context(python(command, host, env=place(rank, hosts), stdout=screen))
             for rank, host in enumerate(hosts)
         ]
+        if own_cores:
+            give_own_cores(processes)
         if any(process.wait() for process in processes):
             raise SystemExit(1)
         return read_run(out, every)
+
+
+def give_own_cores(processes: Sequence[subprocess.Popen[str]]) -> None:
+    """Bind processes that have just started to one core each, with all that they will start."""
+    for process, core in zip(processes, sorted(os.sched_getaffinity(0)), strict=False):
+        os.sched_setaffinity(process.pid, {core})
+
+
+def download_model(model: str) -> str:
+    """Return the folder of a model, which is downloaded if it is an id. Hosts reach no hub."""
+    import huggingface_hub
+
+    if Path(model).is_dir():
+        return str(Path(model).absolute())
+    files = ["*.json", "*.txt", "*.jinja", "*.model", "*.safetensors"]
+    return huggingface_hub.snapshot_download(model, allow_patterns=files, ignore_patterns="*/*")
 
 
 def place(rank: int, hosts: Sequence[Port]) -> dict[str, str]:
@@ -60,6 +87,7 @@ def place(rank: int, hosts: Sequence[Port]) -> dict[str, str]:
         "LOCAL_WORLD_SIZE": "1",
         "MASTER_ADDR": hosts[0].address,
         "MASTER_PORT": str(PORT),
+        "TORCH_CPP_LOG_LEVEL": "ERROR",  # torch would warn that the hosts have no names.
     }
 
 

@@ -9,18 +9,14 @@ python -m benchmarks.finetune.exported_facts FACTS RUN...
 from __future__ import annotations
 
 import argparse
-import contextlib
 import json
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
-import httpx
-
+from benchmarks.common.llama import ask_llama
 from thinwire.app.export.export import open_weights
 from thinwire.app.export.pretrained import export_gguf
 from thinwire.app.runs.inference_settings import load_to_evaluate
@@ -28,7 +24,6 @@ from thinwire.app.runs.result import find_shards
 
 #: The first is the export that ``finetune`` suggests.
 MERGES = [("held", "q8_0"), ("held", "q4_0"), ("original", "q4_0")]
-MAX_TOKENS = 32
 
 
 def ask_run(run: Path, facts: Path) -> list[bool]:
@@ -47,33 +42,6 @@ def export(run: Path, out: Path, form: str, dtype: str, base: str = "original") 
     out.mkdir()
     export_gguf(load_to_evaluate(run, {}), weights, form, run, out, dtype, base == "held")
     return next(out.glob("*.gguf"))
-
-
-def ask_llama(chats: list[Any], port: int, *options: str | Path) -> list[bool]:
-    """Return which facts llama-server knows with these options."""
-    command = ["llama-server", "--host", "127.0.0.1", "--port", str(port), "-t", "1", "-c", "512"]
-    client = httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=120, trust_env=False)
-    with client, subprocess.Popen([*command, *options], stderr=subprocess.DEVNULL) as server:
-        try:
-            while not is_ready(client):
-                if server.poll() is not None:
-                    raise RuntimeError(f"llama-server has ended with {server.returncode}")
-                time.sleep(0.2)
-            return [answer(client, chat[:-1]) == chat[-1]["content"] for chat in chats]
-        finally:
-            server.terminate()
-
-
-def is_ready(client: httpx.Client) -> bool:
-    with contextlib.suppress(httpx.ConnectError):
-        return client.get("/health").is_success
-    return False
-
-
-def answer(client: httpx.Client, messages: list[Any]) -> str:
-    request = {"messages": messages, "temperature": 0, "max_tokens": MAX_TOKENS}
-    reply = client.post("/v1/chat/completions", json=request).raise_for_status().json()
-    return str(reply["choices"][0]["message"]["content"]).strip()
 
 
 def iter_exports(run: Path, scratch: Path) -> Iterator[tuple[str, list[str | Path]]]:
@@ -99,7 +67,8 @@ def main() -> None:
         kept = {}  # of the facts that the run knows
         with tempfile.TemporaryDirectory() as scratch:
             for name, words in iter_exports(run, Path(scratch)):
-                answers = ask_llama(chats, options.port, *words)
+                texts = ask_llama([chat[:-1] for chat in chats], options.port, *words)
+                answers = [a == chat[-1]["content"] for a, chat in zip(texts, chats, strict=True)]
                 exact[name] = sum(answers)
                 kept[name] = sum(a and b for a, b in zip(answers, known, strict=True))
         seed = load_to_evaluate(run, {}).train.seed
