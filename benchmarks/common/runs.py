@@ -18,6 +18,8 @@ from typing import IO, Any
 from thinwire.app.tools.bench.hosts import limit
 from thinwire.app.tools.bench.pipeline.shaped import Port, python, shaped_hosts
 from thinwire.utils import devices
+from thinwire.utils.console.errors import ConfigError
+from thinwire.utils.console.words import one_line
 
 PORT = 29641
 #: For what benchmarks leave. Those that run as root would lock a user out of runs/ or studies/.
@@ -57,8 +59,9 @@ def train_shaped(
         ]
         if own_cores:
             give_own_cores(processes)
-        if any(process.wait() for process in processes):
-            raise SystemExit(1)
+        for process in processes:
+            if code := process.wait():
+                raise SystemExit(code)
         return read_run(out, every)
 
 
@@ -75,7 +78,10 @@ def download_model(model: str) -> str:
     if Path(model).is_dir():
         return str(Path(model).absolute())
     files = ["*.json", "*.txt", "*.jinja", "*.model", "*.safetensors"]
-    return huggingface_hub.snapshot_download(model, allow_patterns=files, ignore_patterns="*/*")
+    try:
+        return huggingface_hub.snapshot_download(model, allow_patterns=files, ignore_patterns="*/*")
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"{model} is no folder, and the hub says: {one_line(error)}") from None
 
 
 def place(rank: int, hosts: Sequence[Port]) -> dict[str, str]:
@@ -106,6 +112,16 @@ def where_and_when(words: list[str], summary: dict[str, Any]) -> dict[str, Any]:
         "machine": f"{platform.machine()}, {os.cpu_count()} cores",
         "versions": summary["versions"],
     }
+
+
+def read_document(file: Path) -> dict[str, Any]:
+    """Return the ``document`` that an earlier start has stored, or one without rows."""
+    if not file.exists():
+        return {"rows": []}
+    try:
+        return json.loads(file.read_text())
+    except ValueError:
+        raise ConfigError(f"{file} is damaged; remove it to start from scratch") from None
 
 
 def document(script: str, rows: list[dict[str, Any]]) -> dict[str, Any]:

@@ -11,6 +11,8 @@ as on an unlimited link, as in the paper's setting. A plan's time is that of its
 until its validation loss, codec on, is within 0.01 of float32's last one. The start and the
 validations are not counted.
 
+Seven runs take about an hour: one on an unlimited link, a trial of the bandwidth, our default,
+float32 in two schedules, bf16 casts and the paper's method. `--set train.steps=8` is a shorter try.
 `--out` gets the results and their plot. A second start skips the runs that are there.
 """
 
@@ -26,14 +28,17 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from benchmarks.common.runs import OUT, document, download_model, train_shaped
+from benchmarks.common.runs import OUT, document, download_model, read_document, train_shaped
 from thinwire.app.config import by_name
 from thinwire.app.config.spelling import to_toml
+from thinwire.app.data import files
 from thinwire.app.tools.bench.pipeline import shaped
 from thinwire.app.tools.study import grid
 from thinwire.app.tools.study.runner import complete_settings
 from thinwire.app.tools.study.slow_link import interpolate_seconds
-from thinwire.utils.console.errors import ConfigError
+from thinwire.utils.console.errors import ConfigError, blame
+from thinwire.utils.disk import write_atomically
+from thinwire.utils.errors import DataError
 
 #: The step of float32 in `thinwire bench pipeline --paper`, at 100 Mbit/s over an unlimited link.
 SLOWDOWN = 6.3
@@ -54,6 +59,7 @@ PLANS = {
     "bf16 casts": f"--forward bf16 --backward bf16 {GPIPE}",
     "the paper's method": f"--forward delta(int4) --backward int8 --plan.dense_epochs 1 {GPIPE}",
 }
+NUM_RUNS = len([UNLIMITED, TRIAL, *PLANS])
 
 Row = dict[str, Any]
 
@@ -86,7 +92,7 @@ def summarize_run(summary: Mapping[str, Any], records: list[dict[str, Any]]) -> 
         "seconds": [round(sum(seconds[:step]), 2) for step in losses],
         "val_loss_codec": list(losses.values()),
         "val_loss": summary["val_loss"],
-        "step_s": statistics.median(seconds[1:]),  # The first step also allocates.
+        "step_s": statistics.median(seconds[1:] or seconds),  # The first step also allocates.
         "probes_s": sum(probes_s),
         "mbit_a_step": 8 * sent / 1e6 / len(steps),
         "bits_per_value": summary["bits_per_value"],
@@ -100,31 +106,36 @@ class Runs:
         self._folder = folder
         self._file = folder / "clock.json"
         self._settings = settings
-        self.rows: dict[str, Row] = {}
-        if self._file.exists():
-            stored = json.loads(self._file.read_text())
-            if stored["settings"] != json.loads(json.dumps(settings)):
-                raise ConfigError(f"{folder} has runs with other settings; give another --out")
-            self.rows = {row["name"]: row for row in stored["rows"]}
+        stored = read_document(self._file)
+        if stored["rows"] and stored["settings"] != json.loads(json.dumps(settings)):
+            raise ConfigError(f"{folder} has runs with other settings; give another --out")
+        self.rows: dict[str, Row] = {row["name"]: row for row in stored["rows"]}
 
     def measure(self, name: str, options: str, mbit: float) -> Row:
         """Return the row of a run, which is made unless it is stored."""
         if name in self.rows:
             return self.rows[name]
-        print(f"\n{name}, at {mbit:,.2f} Mbit/s", file=sys.stderr, flush=True)
         words = [str(self._write_settings()), *options.split()]
+        number = len(self.rows) + 1
+        log = self._folder / f"{number}.log"
+        progress = f"run {number} of {NUM_RUNS}: {name}; {log} shows its steps"
+        print(progress, file=sys.stderr, flush=True)
         began = time.monotonic()
-        run = train_shaped(words, 2, mbit, every=True, own_cores=True, screen=sys.stderr)
+        with log.open("w") as screen:
+            run = train_shaped(words, 2, mbit, every=True, own_cores=True, screen=screen)
         row = {"name": name, "options": options, "mbit": mbit, **summarize_run(*run)}
         row["command_s"] = time.monotonic() - began
         self.rows[name] = row
         results = document("papers.aq_sgd_clock", list(self.rows.values()))
-        self._file.write_text(json.dumps({"settings": self._settings, **results}, indent=1) + "\n")
+        text = json.dumps({"settings": self._settings, **results}, indent=1)
+        write_atomically(self._file, text + "\n")
         return row
 
     def _write_settings(self) -> Path:
         self._folder.mkdir(parents=True, exist_ok=True)
         settings = dict(complete_settings(self._settings, self._folder))
+        with blame("data.path", DataError):
+            files.check(settings.get("data.path", ""))
         settings["model.path"] = download_model(settings["model.path"])
         file = self._folder / "clock.toml"
         file.write_text(to_toml(by_name.build(settings)), encoding="utf-8")
@@ -219,7 +230,9 @@ def main() -> None:
     parser.add_argument(
         "--set", action="append", default=[], metavar="NAME=VALUE", help="a setting of all runs"
     )
-    parser.add_argument("--out", type=Path, default=OUT / "aq-sgd-clock", metavar="DIR")
+    parser.add_argument(
+        "--out", type=Path, default=OUT / "aq-sgd-clock", metavar="DIR", help="default: %(default)s"
+    )
     options = parser.parse_args()
     shaped.heed_signals()
     try:

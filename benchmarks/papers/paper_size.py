@@ -4,8 +4,8 @@
 
 `finetune` trains LoRA adapters of SmolLM2-1.7B-Instruct on examples/chats.jsonl, once with its
 default links and once with `raw` ones. A host is one core in a network namespace, and the link has
-20 Mbit/s. Each run is exported to GGUF, and llama-server is asked about devices that no chat
-names. It has to be on PATH.
+20 Mbit/s. Each run is exported to GGUF, and answers in llama.cpp, whose llama-server has to be on
+PATH. The questions are those of the chats, but about three devices that the file does not have.
 
 `--out` gets the results and each host's output. A second start skips the runs that are there.
 """
@@ -24,9 +24,18 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common.llama import ask_llama
-from benchmarks.common.runs import OUT, document, download_model, give_own_cores, read_run
+from benchmarks.common.runs import (
+    OUT,
+    document,
+    download_model,
+    give_own_cores,
+    read_document,
+    read_run,
+)
 from thinwire.app.tools.bench.pipeline import shaped
 from thinwire.network.tls.key import Key
+from thinwire.utils.console.errors import ConfigError
+from thinwire.utils.disk import write_atomically
 
 MODEL = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
 CHATS = Path(__file__).parents[2] / "examples/chats.jsonl"
@@ -131,30 +140,40 @@ def describe(row: dict[str, Any]) -> str:
     )
 
 
+def compare(model: str, folder: Path, port: int) -> None:
+    """Make the missing runs, and print a line for each plan."""
+    folder.mkdir(parents=True, exist_ok=True)
+    file = folder / "paper_size.json"
+    rows = {(row["model"], row["plan"]): row for row in read_document(file)["rows"]}
+    for plan in PLANS:
+        if (model, plan) not in rows:
+            rows[model, plan] = measure(model, plan, folder, port)
+            results = document("papers.paper_size", list(rows.values()))
+            write_atomically(file, json.dumps(results, indent=1) + "\n")
+        print(describe(rows[model, plan]), flush=True)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--model", default=MODEL, help="another model, of more than 12 blocks")
-    parser.add_argument("--out", type=Path, default=OUT / "paper-size", metavar="DIR")
+    parser.add_argument("--model", default=MODEL, help="another model; it is cut after 12 blocks")
+    parser.add_argument(
+        "--out", type=Path, default=OUT / "paper-size", metavar="DIR", help="default: %(default)s"
+    )
     parser.add_argument("--port", type=int, default=8080, help="the port of llama-server")
     options = parser.parse_args()
-    if reason := shaped.why_not():
-        parser.exit(2, f"error: {reason}\n")
-    if shutil.which("llama-server") is None:
-        parser.exit(2, "error: llama-server is not on PATH; install llama.cpp\n")
     shaped.heed_signals()
-
-    options.out.mkdir(parents=True, exist_ok=True)
-    file = options.out / "paper_size.json"
-    rows = json.loads(file.read_text())["rows"] if file.exists() else []
-    for plan in PLANS:
-        stored = [row for row in rows if (row["model"], row["plan"]) == (options.model, plan)]
-        row = stored[0] if stored else measure(options.model, plan, options.out, options.port)
-        if not stored:
-            rows.append(row)
-            file.write_text(json.dumps(document("papers.paper_size", rows), indent=1) + "\n")
-        print(describe(row), flush=True)
+    try:
+        if reason := shaped.why_not():
+            raise ConfigError(reason)
+        if shutil.which("llama-server") is None:
+            raise ConfigError("llama.cpp's llama-server is not on PATH, which sudo may have reset")
+        compare(options.model, options.out, options.port)
+    except ConfigError as error:
+        parser.exit(2, f"error: {error}\n")
+    except KeyboardInterrupt:
+        parser.exit(130, "stopped; the same command goes on after the last finished run\n")
 
 
 if __name__ == "__main__":

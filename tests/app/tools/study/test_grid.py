@@ -218,6 +218,10 @@ def test_a_pretrained_model_gets_the_built_in_text_unless_it_has_data(name, tmp_
         assert complete("--set", setting).get("data.path") in (None, "mine.txt")
     assert not list(tmp_path.iterdir())
 
+    assert complete("--set", "data.path=a", "--set", "model.path=~/m")["model.path"] == str(
+        Path.home() / "m"
+    )
+
     file = Path(complete()["data.path"])
     text = file.read_text(encoding="utf-8")
     assert text.startswith('The "assert" statement')

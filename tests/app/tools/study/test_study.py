@@ -16,7 +16,7 @@ from tests.forks import Fork, thinwire
 from tests.models import saved
 from thinwire.app.config.config import ConfigError
 from thinwire.app.tools.study import runner, study_command
-from thinwire.app.tools.study.results import load
+from thinwire.app.tools.study.results import append, load
 from thinwire.app.tools.study.study_command import read_options
 from thinwire.utils.lock import FolderLock, is_held
 
@@ -141,10 +141,10 @@ def test_a_study_of_a_paper_takes_another_model_and_needs_no_file(
     name, tmp_path, capsys, monkeypatch
 ):
     pytest.importorskip("transformers")
-    model = saved.save(tmp_path / "model", num_hidden_layers=6)
+    model = saved.save(tmp_path / "model", num_hidden_layers=6, max_position_embeddings=64)
     width = json.loads(Path(model, "config.json").read_text())["hidden_size"]
     # Without a change of the interval, steps 3 and 9 would not be logged, and lack their points.
-    settings = [f"model.path={model}", "train.samples=96", "train.batch=16", "train.eval_steps=3"]
+    settings = [f"model.path={model}", "train.batch=16", "train.eval_steps=3"]
     words = [name, "--seeds", "1", "--jobs", "2", "--out", str(tmp_path / "out"), "--json"]
     monkeypatch.setattr(runner.Runner, "_process", forked)
     assert study_command.run([*words, *(f"--set={setting}" for setting in settings)]) == 0
@@ -165,6 +165,32 @@ def test_a_run_that_is_refused_ends_the_study_with_its_line(tmp_path: Path) -> N
     grid.write_text(GRID.format(tmp_path / "nowhere"))
     with pytest.raises(ConfigError, match=r"fp32, seed 0, lr 0\.001: --data\.path: there is no"):
         study_command.run([str(grid), "--out", str(tmp_path / "out")])
+
+
+def test_a_run_that_has_taken_no_step_starts_afresh(tmp_path, monkeypatch):
+    grid = tmp_path / "tiny.toml"
+    grid.write_text(GRID.format("text"))
+    study = read_options([str(grid)]).grid
+    case = study.case(study.plans[0], 0, None)
+    run = tmp_path / "runs" / case.key
+    run.mkdir(parents=True)
+    (run / "run.json").write_text("{}")
+    monkeypatch.setattr(runner.Runner, "_process", lambda self, words: (None, None, None))
+
+    (run / "metrics.jsonl").write_text('{"step": 1, "loss": 5.0}\n')
+    assert runner.Runner(tmp_path, 1, print)._start(case).resumed
+    (run / "metrics.jsonl").unlink()
+    assert not runner.Runner(tmp_path, 1, print)._start(case).resumed
+    assert not run.exists()
+
+
+def test_a_report_says_if_the_results_have_other_settings(tmp_path, capsys):
+    append(tmp_path, {"key": "other", "seed": 0, "failed": "the loss is not finite"})
+    words = ["aq-sgd", "--report", "--out", str(tmp_path), "--set", "model.path = mine"]
+    assert study_command.run(words) == 0
+    output = capsys.readouterr()
+    assert "have other settings; give the same --set" in output.err
+    assert "model.path=mine, " in output.out
 
 
 def test_a_folder_that_cannot_be_a_studys_is_one_line(

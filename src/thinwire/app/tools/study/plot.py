@@ -33,6 +33,8 @@ def draw(findings: Mapping[str, Any], curves: Mapping[str, Sequence[Result]], fi
     _draw_scores(final, findings, colours)
     for axis in (by_bytes, final):
         axis.set_xscale("log")
+        axis.xaxis.set_major_locator(ticker.LogLocator(subs=(1, 3)))
+        axis.xaxis.set_major_formatter("{x:g}")
         axis.xaxis.set_minor_formatter(ticker.NullFormatter())
     for axis in axes:
         axis.grid(alpha=0.3)

@@ -19,6 +19,7 @@ from thinwire.app.config import by_name
 from thinwire.app.config.config import KINDS, VISION
 from thinwire.app.config.spelling import to_toml
 from thinwire.app.runs.checkpoint import checkpoint_part
+from thinwire.app.runs.metrics import has_taken_step
 from thinwire.app.runs.run_info import RUN_FILE
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.tasks.gpt.text import write_built_in_text
@@ -30,6 +31,7 @@ from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.signals import handle_signals
 
 _POLL_S = 0.2
+_REFUSED = 2  # an exit code
 
 
 class StudyStopped(Exception):
@@ -58,6 +60,11 @@ class _Running:
     @property
     def ended(self) -> bool:
         return self.process is None or self.process.poll() is not None
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether its settings or its data were refused."""
+        return self.process is not None and self.process.returncode == _REFUSED
 
     @property
     def done(self) -> bool:
@@ -136,7 +143,9 @@ class Runner:
         folder = self._folder / "runs" / case.key
         if StoredRun(folder).is_complete:
             return _Running(case, folder, None, _temporary(), _temporary())
-        words, resumed = ["train", "--resume", str(folder)], (folder / RUN_FILE).exists()
+        # A run that was refused before its first step would resume with its copy of the old data.
+        resumed = (folder / RUN_FILE).exists() and has_taken_step(folder)
+        words = ["train", "--resume", str(folder)]
         if not resumed:
             shutil.rmtree(folder, ignore_errors=True)
             folder.parent.mkdir(parents=True, exist_ok=True)
@@ -167,8 +176,11 @@ class Runner:
         if not run.done:
             if _is_not_finite(document):  # The plan itself causes that, so the study continues.
                 return from_failure(run.case, line)
-            advice = f"; remove {run.folder} to run it from scratch" if run.resumed else ""
-            raise ConfigError(f"{_name(run.case)}: {line}{advice}")
+            if run.resumed:
+                line += f"; remove {run.folder} to run it from scratch"
+            elif run.is_refused:
+                line += " (a study takes settings as --set NAME=VALUE)"
+            raise ConfigError(f"{_name(run.case)}: {line}")
         summary = StoredRun(run.folder).read_summary()
         if any(score["loss"] is None for score in scores(summary)):
             return from_failure(run.case, "the final loss is not finite")
@@ -202,7 +214,7 @@ class Runner:
 
 
 def complete_settings(settings: Settings, folder: Path) -> Settings:
-    """Return a case's settings with those that its run needs, but that are no part of its key.
+    """Return the settings with which a case runs; what is added here is no part of its key.
 
     A pretrained language model without data gets the built-in text, as a file in ``folder``.
     """
@@ -210,6 +222,8 @@ def complete_settings(settings: Settings, folder: Path) -> Settings:
     has_data = settings.get("data.path") or settings.get("data.mix")
     if settings.get("model.kind") == "causal-lm" and not has_data:
         added["data.path"] = str(write_built_in_text(folder).absolute())
+    if model := settings.get("model.path"):  # No shell expands the ~ in --set model.path=~/model.
+        added["model.path"] = os.path.expanduser(model)  # noqa: PTH111  Path would drop a "./".
     # A point of the curve needs the bytes so far, which only a logged step has.
     if settings.get("train.eval_steps") and not settings.get("train.log_every"):
         added["train.log_every"] = settings["train.eval_steps"]

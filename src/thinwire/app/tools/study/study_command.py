@@ -118,6 +118,9 @@ def _findings(options: Options, runner: Runner) -> dict[str, Any]:
     document = tables.document(options.grid, results, best)
     if any(plan["runs"] or plan["failed"] for plan in document["plans"]):
         write(options.folder, document, options.grid, results, best)
+    elif results:
+        note = f"the results in {options.folder} have other settings; give the same --set again"
+        print(f"note: {note}", file=sys.stderr)
     return document
 
 
@@ -160,8 +163,7 @@ def read_options(arguments: Sequence[str]) -> Options:
     if not path.is_file() and path.suffix != ".toml":  # a folder may have a study's name
         path = BUILT_IN_GRIDS / f"{options.grid}.toml"
     if not path.is_file():
-        shipped = ", ".join(sorted(file.stem for file in BUILT_IN_GRIDS.glob("*.toml")))
-        raise ConfigError(f"there is no study {options.grid}; built-in ones: {shipped}")
+        raise ConfigError(f"there is no study {options.grid}; built-in ones: {_list_built_in()}")
     grid = read(
         path,
         options.add or [],
@@ -180,6 +182,10 @@ def read_options(arguments: Sequence[str]) -> Options:
         options.report,
         options.keep,
     )
+
+
+def _list_built_in() -> str:
+    return ", ".join(sorted(file.stem for file in BUILT_IN_GRIDS.glob("*.toml")))
 
 
 def check_specs(grid: Grid) -> None:
@@ -211,7 +217,9 @@ def _parser() -> Parser:
         description="Compare plans over seeds: run the missing cases, and print one table.",
         epilog=_EPILOG,
     )
-    parser.add_argument("grid", metavar="GRID", help="a TOML file, or the name of a built-in study")
+    parser.add_argument(
+        "grid", metavar="GRID", help=f"a TOML file, or a built-in study: {_list_built_in()}"
+    )
     parser.add_argument(
         "--add", action="append", metavar="SPEC", help="a further plan: int4, or 'int4 / int8'"
     )

@@ -31,6 +31,7 @@ def document(grid: Grid, results: Mapping[str, Result], best: Best) -> dict[str,
         "title": grid.title,
         "baseline": grid.baseline,
         "seeds": grid.seeds,
+        "settings": dict(grid.settings),
         "split": next((s["split"] for runs in finals.values() for s in _scores(runs)), None),
         "target": target,
         "equal_bytes": equal_bytes,
@@ -225,13 +226,20 @@ def notes(findings: Mapping[str, Any]) -> list[str]:
     lines = []
     if findings["not_run"]:
         lines.append(f"Not run here: {findings['not_run']}.")
+    if settings := [f"{name}={value}" for name, value in findings["settings"].items()]:
+        lines.append(printable(f"Settings of all runs: {', '.join(settings)}."))
     if findings["split"]:
-        target = "" if findings["target"] is None else f"; the target is {findings['target']:.4f}"
+        loss = findings["target"]
+        target = "" if loss is None else f"; the target is a validation loss of {loss:.4f}"
         lines.append(
             f"Scores on the {findings['split']} split: means over the seeds with standard errors; "
             f"'less baseline' is paired by seed with {findings['baseline']}, codec off. Times are "
             "predicted: compute of the stages side by side, or the busiest link, whichever takes "
             f"longer{target}."
+        )
+        lines.append(
+            "With the codec off, the trained model is scored as it would be exported; as-trained, "
+            "through the compressed links. Bits are those of the whole run, first visits included."
         )
     if any(plan["runs"] and plan["bits"][EXCHANGE] for plan in findings["plans"]):
         lines.append("Bytes are those that one of the replicas has sent.")
