@@ -51,11 +51,13 @@ TRIAL = "trial of the bandwidth"
 BASELINE = "float32, GPipe order"
 FLOAT32 = "--forward raw --backward raw"
 GPIPE = "--pipeline.schedule GPipe"
+#: With a micro-batch for each sample, both directions of the link are busy nearly all the time.
+OVERLAPPED = "--pipeline.schedule Ahead1F1B --pipeline.microbatch-tokens 1"
 #: The default follows the unlimited run soonest, since the speed of a shared machine drifts.
 PLANS = {
     "thinwire's default": "",
     BASELINE: f"{FLOAT32} {GPIPE}",
-    "float32, Ahead1F1B": f"{FLOAT32} --pipeline.schedule Ahead1F1B",
+    "float32, best schedule": f"{FLOAT32} {OVERLAPPED}",
     "bf16 casts": f"--forward bf16 --backward bf16 {GPIPE}",
     "the paper's method": f"--forward delta(int4) --backward int8 --plan.dense_epochs 1 {GPIPE}",
 }

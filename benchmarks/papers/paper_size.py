@@ -119,7 +119,9 @@ def measure(model: str, plan: str, folder: Path, port: int) -> dict[str, Any]:
     return {
         "model": model,
         "plan": plan,
-        **{name: summary.get(name) for name in (*kept, "base_divergence", "link_divergence")},
+        **{name: summary[name] for name in kept},
+        "base_kl": summary["base_divergence"]["kl"],
+        "link_kl": (summary.get("link_divergence") or {}).get("kl"),  # Exact links are not probed.
         "steps_mb": sent / 1e6,
         "ram_peaks_gb": [rank["ram_peak"] / 1e9 for rank in summary["memory"]],
         **command,

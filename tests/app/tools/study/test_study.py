@@ -186,7 +186,7 @@ def test_a_run_that_has_taken_no_step_starts_afresh(tmp_path, monkeypatch):
 
 def test_a_report_says_if_the_results_have_other_settings(tmp_path, capsys):
     append(tmp_path, {"key": "other", "seed": 0, "failed": "the loss is not finite"})
-    words = ["aq-sgd", "--report", "--out", str(tmp_path), "--set", "model.path = mine"]
+    words = ["aq-sgd", "--report", "--out", str(tmp_path), "--set", "model.path=mine"]
     assert study_command.run(words) == 0
     output = capsys.readouterr()
     assert "have other settings; give the same --set" in output.err

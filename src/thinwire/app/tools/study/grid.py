@@ -216,7 +216,7 @@ def _parse_settings(texts: Sequence[str]) -> dict[str, Any]:
     setting_of = {entry.name: entry for entry in by_name.iter_settings()}
     values: dict[str, Any] = {}
     for text in texts:
-        name, equals, value = map(str.strip, text.partition("="))
+        name, equals, value = text.partition("=")
         if not equals:
             raise ConfigError(f"--set {text}: write a setting and its value, as data.path=images")
         if name not in setting_of:
