@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import datetime
 import json
@@ -11,12 +12,18 @@ import shlex
 import subprocess
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import IO, Any
 
 from thinwire.app.tools.bench.hosts import limit
-from thinwire.app.tools.bench.pipeline.shaped import Port, python, shaped_hosts
+from thinwire.app.tools.bench.pipeline.shaped import (
+    Port,
+    heed_signals,
+    python,
+    shaped_hosts,
+    why_not,
+)
 from thinwire.utils import devices
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.words import one_line
@@ -112,6 +119,20 @@ def where_and_when(words: list[str], summary: dict[str, Any]) -> dict[str, Any]:
         "machine": f"{platform.machine()}, {os.cpu_count()} cores",
         "versions": summary["versions"],
     }
+
+
+@contextlib.contextmanager
+def guard_shaped_runs(parser: argparse.ArgumentParser) -> Iterator[None]:
+    """Check that hosts can be made, and end with one line after bad input or Ctrl-C."""
+    heed_signals()
+    try:
+        if reason := why_not():
+            raise ConfigError(reason)
+        yield
+    except ConfigError as error:
+        parser.exit(2, f"error: {error}\n")
+    except KeyboardInterrupt:
+        parser.exit(130, "stopped; the same command goes on after the last finished run\n")
 
 
 def read_document(file: Path) -> dict[str, Any]:

@@ -11,7 +11,7 @@ as on an unlimited link, as in the paper's setting. A plan's time is that of its
 until its validation loss, codec on, is within 0.01 of float32's last one. The start and the
 validations are not counted.
 
-Seven runs take about an hour: one on an unlimited link, a trial of the bandwidth, our default,
+Seven runs take over an hour: one on an unlimited link, a trial of the bandwidth, our default,
 float32 in two schedules, bf16 casts and the paper's method. `--set train.steps=8` is a shorter try.
 `--out` gets the results and their plot. A second start skips the runs that are there.
 """
@@ -28,11 +28,17 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from benchmarks.common.runs import OUT, document, download_model, read_document, train_shaped
+from benchmarks.common.runs import (
+    OUT,
+    document,
+    download_model,
+    guard_shaped_runs,
+    read_document,
+    train_shaped,
+)
 from thinwire.app.config import by_name
 from thinwire.app.config.spelling import to_toml
 from thinwire.app.data import files
-from thinwire.app.tools.bench.pipeline import shaped
 from thinwire.app.tools.study import grid
 from thinwire.app.tools.study.runner import complete_settings
 from thinwire.app.tools.study.slow_link import interpolate_seconds
@@ -236,15 +242,8 @@ def main() -> None:
         "--out", type=Path, default=OUT / "aq-sgd-clock", metavar="DIR", help="default: %(default)s"
     )
     options = parser.parse_args()
-    shaped.heed_signals()
-    try:
-        if reason := shaped.why_not():
-            raise ConfigError(reason)
+    with guard_shaped_runs(parser):
         compare(options.out, options.set)
-    except ConfigError as error:
-        parser.exit(2, f"error: {error}\n")
-    except KeyboardInterrupt:
-        parser.exit(130, "stopped; the same command goes on after the last finished run\n")
 
 
 if __name__ == "__main__":

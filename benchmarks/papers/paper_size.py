@@ -29,6 +29,7 @@ from benchmarks.common.runs import (
     document,
     download_model,
     give_own_cores,
+    guard_shaped_runs,
     read_document,
     read_run,
 )
@@ -165,17 +166,10 @@ def main() -> None:
     )
     parser.add_argument("--port", type=int, default=8080, help="the port of llama-server")
     options = parser.parse_args()
-    shaped.heed_signals()
-    try:
-        if reason := shaped.why_not():
-            raise ConfigError(reason)
+    with guard_shaped_runs(parser):
         if shutil.which("llama-server") is None:
             raise ConfigError("llama.cpp's llama-server is not on PATH, which sudo may have reset")
         compare(options.model, options.out, options.port)
-    except ConfigError as error:
-        parser.exit(2, f"error: {error}\n")
-    except KeyboardInterrupt:
-        parser.exit(130, "stopped; the same command goes on after the last finished run\n")
 
 
 if __name__ == "__main__":
