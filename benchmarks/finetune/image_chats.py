@@ -29,7 +29,7 @@ from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from benchmarks.common.runs import document, read_run
+from benchmarks.common.runs import document, download_model, read_run
 
 MODEL = "HuggingFaceTB/SmolVLM-256M-Instruct"
 RANK = 16
@@ -183,10 +183,9 @@ def parse_options() -> argparse.Namespace:
 def main() -> None:
     options = parse_options()
     os.environ |= {"OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1", "TQDM_DISABLE": "1"}
-    import huggingface_hub
 
     # The first run's wall time must not include the download.
-    huggingface_hub.snapshot_download(MODEL, allow_patterns=["*.json", "*.txt", "*.safetensors"])
+    download_model(MODEL)
     rows = {}
     with (
         tempfile.TemporaryDirectory() as scratch,

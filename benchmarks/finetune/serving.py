@@ -17,10 +17,10 @@ import time
 from functools import partial
 from pathlib import Path
 
-import huggingface_hub
 import openai
 import psutil
 
+from benchmarks.common.runs import download_model
 from tests import forks
 from tests.network.nets import Net, Site
 
@@ -50,7 +50,7 @@ def chat() -> None:
 def make_hosts(net: Net) -> tuple[Site, Site]:
     """Return the host that serves, and one that reaches it at 20 Mbit/s."""
     # The hosts have no way to the hub.
-    huggingface_hub.snapshot_download(MODEL, allow_patterns=["*.json", "*.txt", "*.safetensors"])
+    download_model(MODEL)
     office = net.public("office")
     attic = net.home("attic")
     attic.shape("20mbit", "20mbit")

@@ -46,7 +46,7 @@ from thinwire.utils.console.errors import ConfigError, blame
 from thinwire.utils.disk import write_atomically
 from thinwire.utils.errors import DataError
 
-#: The step of float32 in `thinwire bench pipeline --paper`, at 100 Mbit/s over an unlimited link.
+#: How many times slower 100 Mbit/s make a step of float32 in `thinwire bench pipeline --paper`.
 SLOWDOWN = 6.3
 MARGIN = 0.01
 UNLIMITED_MBIT = 10_000.0

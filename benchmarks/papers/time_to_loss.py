@@ -15,7 +15,7 @@ import itertools
 import json
 from pathlib import Path
 
-from benchmarks.common.runs import document, train_shaped
+from benchmarks.common.runs import document, read_document, train_shaped
 from benchmarks.data_parallel.replicated_pipeline import seconds_to
 from thinwire.app.tools.bench.pipeline.shaped import heed_signals
 
@@ -72,7 +72,7 @@ def main() -> None:
     parser.add_argument("--json", type=Path, default=RESULTS)
     args = parser.parse_args()
     heed_signals()
-    rows = json.loads(args.json.read_text())["rows"] if args.json.exists() else []
+    rows = read_document(args.json)["rows"]
     for hosts, mbit, plans in map(COMPARISONS.get, args.comparisons):
         for options in plans.values():
             if not any(row["options"] == options for row in rows):

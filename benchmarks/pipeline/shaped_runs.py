@@ -13,7 +13,7 @@ import itertools
 import json
 from pathlib import Path
 
-from benchmarks.common.runs import document, train_shaped
+from benchmarks.common.runs import document, download_model, train_shaped
 from thinwire.app.tools.bench.pipeline.shaped import heed_signals
 
 ROOT = Path(__file__).parents[2]
@@ -33,10 +33,7 @@ MODELS = {
 def options_of(model: str) -> list[str]:
     if model == "gpt":
         return ["--quick"]
-    from huggingface_hub import snapshot_download  # the hosts reach no hub
-
-    files = ["config.json", "tokenizer*.json", "model.safetensors"]
-    folder = snapshot_download("distilbert/distilgpt2", allow_patterns=files)
+    folder = download_model("distilbert/distilgpt2")
     sizes = "--lora.rank 8 --model.context 32 --train.batch 8 --steps 8 --data.validation 0.02"
     return ["--model.path", folder, "--data.path", str(ROOT / "LICENSE"), *sizes.split()]
 
