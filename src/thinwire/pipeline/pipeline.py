@@ -59,6 +59,7 @@ from thinwire.pipeline.router_loss import RouterLoss
 from thinwire.pipeline.stage import PipelineStage
 from thinwire.pipeline.tied import TiedGradients
 from thinwire.pipeline.tied_rows import TiedRows, share_rows
+from thinwire.pipeline.torch_internals import replace_loss
 from thinwire.schemes import Scheme
 from thinwire.utils import devices
 from thinwire.utils.compatibility import Internal, internal
@@ -142,6 +143,8 @@ class Pipeline:
     _skips_bad_steps = False
     _stop_requested = False
     _losses: Sequence[float] = ()  # of the last training step's micro-batches
+    #: The part of the computing in the last ``take_timers`` that the loss took, with its head.
+    loss_s: Internal[float] = 0.0
 
     def __init__(
         self,
@@ -469,6 +472,8 @@ class Pipeline:
         for stage in self.stages:
             stage.timers.compute_s += stage.stopwatch.take()
             self.timers.add(stage.timers.take())
+        self.loss_s = self._loss_stopwatch.take()
+        self.timers.compute_s += self.loss_s
         return self.timers.take()
 
     def take_link_timers(self) -> dict[tuple[int, str], dict[str, float]]:
@@ -834,6 +839,8 @@ class Pipeline:
                 if (is_uneven or extras) and target is not None and self._loss is not None:
                     given = uneven.target_given(self.schedule, plan, target, extras)
                     target = stack.enter_context(given)
+                if self._loss is not None:
+                    stack.enter_context(self._time_loss(plan))
                 kwargs |= {"target": target, "losses": losses}
             run(*args, **kwargs)
         for end in self._ends:
@@ -863,6 +870,21 @@ class Pipeline:
             yield
         finally:
             loss.head, last.options = None, {}
+
+    def _time_loss(self, plan: StepPlan) -> contextlib.AbstractContextManager[None]:
+        """Return a context in which the loss is timed. A head is much of a stage's work."""
+        loss_fn = engine.get_loss_fn(self.schedule)
+        self._loss_stopwatch.begin_step(plan.train)
+
+        def timed_loss(*args: Any, **kwargs: Any) -> Any:
+            with self._loss_stopwatch.running():
+                return loss_fn(*args, **kwargs)
+
+        return replace_loss(self.schedule, timed_loss)
+
+    @functools.cached_property
+    def _loss_stopwatch(self) -> devices.Stopwatch:
+        return devices.Stopwatch((self._last_stage or self.stages[0]).device)
 
     @functools.cached_property
     def _cache_trimmer(self) -> devices.CacheTrimmer:

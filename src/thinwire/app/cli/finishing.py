@@ -91,8 +91,8 @@ def finish_export(
     return True
 
 
-def export_patiently(config: Config, folder: Path) -> None:
-    """Export a complete run. If the disk is full, retry for up to ``pipeline.pause_limit``."""
+def export_patiently(config: Config, folder: Path, exported_step: int = 0) -> None:
+    """Call ``export_local_copy``. If the disk is full, retry up to ``pipeline.pause_limit``."""
     from thinwire.app.export import export
 
     can_pause = (config.machines or 1) > 1  # A run on one machine fails at once.
@@ -101,7 +101,7 @@ def export_patiently(config: Config, folder: Path) -> None:
     paused_at: float | None = None
     while True:
         try:
-            export.export_local_copy(config, folder)
+            export.export_local_copy(config, folder, exported_step)
             return
         except (ConfigError, OSError) as error:
             remaining_s = limit_s

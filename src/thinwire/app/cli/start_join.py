@@ -334,9 +334,9 @@ def coordinate_run(
     activity = show_activity(config.json, "starting", config.verbose)
     with contextlib.nullcontext() if script else activity:
         check = functools.partial(_validate_run, resume)
-        code, complete = meeting.start_run(config, request, check)
+        code, complete, exported_step = meeting.start_run(config, request, check)
         if complete is not None:
-            _report_and_export(*complete, command)
+            _report_and_export(*complete, command, exported_step)
     return code
 
 
@@ -411,7 +411,7 @@ def _get_relay_token(options: Mapping[str, str], address: str | None, resume: Pa
 
 
 @lasting()
-def _report_and_export(config: Config, folder: Path, command: str) -> None:
+def _report_and_export(config: Config, folder: Path, command: str, exported_step: int) -> None:
     """Show the summary of a complete run, and export it from the copy on this machine."""
     from thinwire.app.train.report import overview
 
@@ -421,7 +421,7 @@ def _report_and_export(config: Config, folder: Path, command: str) -> None:
         overview.write_report(folder, screen)
         overview.print_results(screen, summary, folder)
         if config.export_to is not None and config.checkpoint.copy:
-            export_patiently(config, folder)
+            export_patiently(config, folder, exported_step)
     if config.json:
         outcome.print_result(summary)
 

@@ -16,7 +16,7 @@ import dataclasses
 import functools
 from typing import Any
 
-RULES = 8  # the rules of a new run
+RULES = 9  # the rules of a new run
 
 
 def _since(rules: int) -> Any:
@@ -200,6 +200,8 @@ class Switches:
     flattens_despite_routers: bool = _since(7)
     #: Experts that are published in MXFP4 keep their values, instead of being quantized again.
     keeps_mxfp4: bool = _since(8)
+    #: A pipeline splits the few micro-batches of a small step, so that its stages overlap.
+    splits_small_steps: bool = _since(9)
 
 
 @functools.cache  # Readers ask for each row.

@@ -49,7 +49,7 @@ from thinwire.app.train.report import loggers
 from thinwire.models.files import Files
 from thinwire.models.tensor_files import TensorFiles, check_space, to_layout, write_tensors
 from thinwire.utils.console.bar import Bar
-from thinwire.utils.console.errors import NoSpaceError
+from thinwire.utils.console.errors import NoSpaceError, blame
 from thinwire.utils.console.screen import console, say, say_detail, waiting
 from thinwire.utils.console.words import printable, shell_line
 from thinwire.utils.signals import clean_up_on_signal
@@ -214,14 +214,24 @@ def _estimate_export(local_files: Sequence[Path], remote_bytes: int) -> int:
     return weights + remote_bytes * weights // max(1, local_bytes)
 
 
-def export_local_copy(config: Config, folder: Path) -> None:
-    """Write the model of a complete run to ``export_to``, from the shards on this machine."""
+def export_local_copy(config: Config, folder: Path, exported_step: int = 0) -> None:
+    """Write the model of a complete run to ``export_to``, from the shards on this machine.
+
+    The adapter of ``exported_step`` has been written already, and a program may be reading it. If
+    that is the result, only its model card is renewed.
+    """
     shards = result.find_shards(folder)
-    _write_final_export(config, folder, lambda _: open_weights(shards), shards[0].manifest["step"])
+    step = shards[0].manifest["step"]
+    is_written = step == exported_step and is_export_current(config, folder)
+    _write_final_export(config, folder, lambda _: open_weights(shards), step, is_written)
 
 
 def _write_final_export(
-    config: Config, folder: Path, fetch: Callable[[Path], Mapping[str, Tensor]], step: int
+    config: Config,
+    folder: Path,
+    fetch: Callable[[Path], Mapping[str, Tensor]],
+    step: int,
+    is_written: bool = False,
 ) -> None:
     full_form = "safetensors" if KINDS[config.model.kind] == VISION else "hf"
     form = "adapter" if config.lora.rank else full_form
@@ -233,7 +243,12 @@ def _write_final_export(
     if os.path.lexists(out) and not _is_export_of_run(out, folder):  # It was made during the run.
         raise ConfigError(f"--export-to {out} is taken; move that folder away")
     try:
-        _write_export(local_config, folder, fetch, step, form, out)
+        if is_written:
+            with blame(f"--export-to {out}", OSError):
+                usage = _write_card(local_config, folder, form, step, out)
+            _announce_export(local_config, folder, fetch(out), usage, step, form, out)
+        else:
+            _write_export(local_config, folder, fetch, step, form, out)
     except NoSpaceError:
         command = shell_line("thinwire", "export", str(folder), "--to", form, "--out", "FOLDER")
         raise ConfigError(
@@ -279,8 +294,6 @@ def _write_export(
     as_held: bool = False,
 ) -> None:
     """Write and upload an export; ``fetch`` returns the weights, and gets a scratch folder."""
-    screen = console(config.json)
-    base = StoredRun(folder).base_identity
     held_type = config.model.dtype if as_held else None
     if form in ("hf", gguf.MERGED) or (form == "adapter" and _adapter_exports_base(config, folder)):
         base_model.check_base_unchanged(config, folder)
@@ -288,30 +301,53 @@ def _write_export(
     with (
         atomic_folder(out, replaces if _is_export_of_run(out, folder) else None) as temporary,
         clean_up_on_signal(lambda: shutil.rmtree(temporary, ignore_errors=True)),
-        waiting(screen, "writing the model …"),
+        waiting(console(config.json), "writing the model …"),
     ):
         scratch = temporary / ".received"
         scratch.mkdir()
         weights = fetch(scratch)
-        layout = to_layout(weights)
         _write_files(config, weights, folder, form, scratch, out, dtype, as_held)
         shutil.rmtree(scratch)
-        usage = model_usage.describe_usage(config, folder, form, temporary)
-        publish.write_model_card(
-            StoredRun(folder).read_config(),
-            form,
-            step,
-            temporary,
-            provenance.make_card_metadata(RunInfo.read(folder).run, step, base, held_type),
-            usage.markdown,
-            result.read_explanation(folder, step),
-            usage.setup.max_pixels,
-        )
-    values = sum(tensor.numel() for tensor in layout.values())
+        usage = _write_card(config, folder, form, step, temporary, held_type)
+    _announce_export(config, folder, weights, usage, step, form, out, held_type)
+
+
+def _write_card(
+    config: Config, folder: Path, form: str, step: int, out: Path, held_type: str | None = None
+) -> model_usage.Usage:
+    """Write the model card of the export in ``out``, and return how that export is used."""
+    run = StoredRun(folder)
+    usage = model_usage.describe_usage(config, folder, form, out)
+    publish.write_model_card(
+        run.read_config(),
+        form,
+        step,
+        out,
+        provenance.make_card_metadata(run.info.run, step, run.base_identity, held_type),
+        usage.markdown,
+        result.read_explanation(folder, step),
+        usage.setup.max_pixels,
+    )
+    return usage
+
+
+def _announce_export(
+    config: Config,
+    folder: Path,
+    weights: Mapping[str, Tensor],
+    usage: model_usage.Usage,
+    step: int,
+    form: str,
+    out: Path,
+    held_type: str | None = None,
+) -> None:
+    """Say what has been written to ``out``, and upload it if that is asked for."""
+    screen = console(config.json)
+    values = sum(tensor.numel() for tensor in to_layout(weights).values())
     merged = ", merged into their base" if form in ("hf", gguf.MERGED) and config.lora.rank else ""
     content = f"{values:,} values in {len(weights)} tensors{merged}"
     kind = "adapter" if form in ("adapter", gguf.ADAPTER) else "model"
-    held = f", with the base as held in {held_type}" if as_held else ""
+    held = f", with the base as held in {held_type}" if held_type else ""
     short = f"{kind} of step {step}{held}: {out}"
     say_detail(screen, f"step {step} of {folder}: {content}{held}, in {out}", short)
     _warn_of_lossy_links(config)

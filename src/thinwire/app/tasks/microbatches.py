@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
-from collections.abc import Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, TypeVar
 
 import torch
 from torch import Tensor
 
 from thinwire.app.config.config import Config
+from thinwire.app.data.rules import switches
 from thinwire.app.tasks import shared_prefixes
 from thinwire.app.tasks.base import IGNORED, Model
 from thinwire.app.tasks.batches import Batch, SampleLengths, Samples, epoch_order, spaced_indices
@@ -21,6 +22,7 @@ from thinwire.app.tasks.shared_prefixes import Prefix
 from thinwire.models.packing import MAX_PADDING
 from thinwire.pipeline.request import SharedShape, row_lengths
 
+T = TypeVar("T")
 #: The tokens of a sample in each input of the model. An encoder-decoder has two.
 Size = tuple[int, ...]
 #: The rows of a micro-batch, and then its width in each input.
@@ -31,6 +33,10 @@ _NUM_STEPS = 4  # that are simulated in place of all
 _NUM_LONGEST = 64  # A stage hardly holds more micro-batches at once.
 _FIRST_SHARE = 4  # The micro-batches that fill a pipeline may have this fraction of the tokens.
 _MIN_SAVING = 0.1  # of the positions of a step, from which prefixes are shared
+#: A pass costs as much as this fraction of ``pipeline.microbatch_tokens``, besides its own tokens.
+#: That is about right for the default on a CPU, and an arranged run finds the size that suits it.
+_PASS_SHARE = 16
+_ENOUGH = 3  # With so many micro-batches for each stage, more of them gain nothing.
 
 
 class PrefixSharing(NamedTuple):
@@ -58,6 +64,7 @@ class Microbatching(NamedTuple):
         has_own_widths: Whether each micro-batch is only as wide as its longest text.
         declared_rows: The rows of a micro-batch with which the stages are declared.
         padded_rows: The size to which each batch is padded, if some edges are left to torch.
+        splits: Whether the micro-batches of a small step are split, so that stages overlap.
     """
 
     share: int
@@ -71,6 +78,7 @@ class Microbatching(NamedTuple):
     declared_rows: int = 1
     padded_rows: int | None = None
     sharing: PrefixSharing = PrefixSharing()
+    splits: bool = False
 
     @classmethod
     def from_config(
@@ -109,6 +117,7 @@ class Microbatching(NamedTuple):
             declared_rows=1 if pipeline.microbatch_tokens else config.microbatch_rows,
             padded_rows=padded_rows,
             sharing=sharing,
+            splits=switches(config.data.rules).splits_small_steps,
         )
 
     @property
@@ -179,6 +188,8 @@ class Microbatching(NamedTuple):
             for prefix, same_prefix in itertools.groupby(ascending, prefixes.__getitem__):
                 suffixes = [(size[0] - len(prefix), *size[1:]) for size in sizes]
                 groups += self._group_by_tokens([*same_prefix], suffixes, self.tokens, len(prefix))
+            if self.splits:
+                groups = self._split_for_overlap(groups, sizes, prefixes, self.tokens)
         else:
             # Rows of like lengths save padding. Where there is none, mixed ones even the work out.
             rows = torch.tensor(range(len(sizes)) if self.packs else ascending)
@@ -187,7 +198,39 @@ class Microbatching(NamedTuple):
                 for chunk in rows.tensor_split(min(self.num_microbatches, len(sizes)))
             ]
         groups.sort(key=lambda rows: _num_positions(rows, sizes, prefixes))
-        return groups[::2] + groups[1::2][::-1]
+        return _put_small_at_ends(groups)
+
+    def _split_for_overlap(
+        self,
+        groups: list[list[int]],
+        sizes: Sequence[Size],
+        prefixes: Sequence[Prefix],
+        budget: int,
+    ) -> list[list[int]]:
+        """Halve the largest micro-batches as often as makes the step shortest.
+
+        Each further one costs a pass, and another copy of its prefix.
+        """
+        # Stages in one process stand for as many processes, and must give the same result.
+        depth = self.ranks if self.ranks > 1 else self.stages
+
+        def count_positions(rows: Sequence[int]) -> int:
+            return _num_positions(rows, sizes, prefixes)
+
+        def estimate_time(division: Sequence[Sequence[int]]) -> float:
+            costs = sorted(budget / _PASS_SHARE + count_positions(rows) for rows in division)
+            return _estimate_step_time(_put_small_at_ends(costs), depth)
+
+        divisions = [groups]
+        while depth > 1 and len(groups) < min(_ENOUGH * depth, len(sizes)):
+            largest = max(count_positions(rows) for rows in groups if len(rows) > 1)
+            halved = []
+            for rows in groups:
+                is_large = len(rows) > 1 and 2 * count_positions(rows) > largest
+                halved += _halve(rows, count_positions) if is_large else [rows]
+            groups = halved
+            divisions.append(groups)
+        return min(divisions, key=estimate_time) if len(divisions) > 1 else groups
 
     def _group_by_tokens(
         self, ascending: Sequence[int], sizes: Sequence[Size], budget: int, prefix_len: int
@@ -310,6 +353,38 @@ class Microbatching(NamedTuple):
         # At most all other samples come before a group of two.
         before = sum(_list_longest(extent, max(samples - 2, 0)))
         return self._limit_group(self.tokens, before, extent.longest_prefix)
+
+
+def _put_small_at_ends(ascending: list[T]) -> list[T]:
+    return ascending[::2] + ascending[1::2][::-1]
+
+
+def _halve(rows: list[int], count: Callable[[Sequence[int]], int]) -> list[list[int]]:
+    """Cut ascending rows where the larger part is smallest, so that like lengths stay together."""
+    cut = min(range(1, len(rows)), key=lambda k: max(count(rows[:k]), count(rows[k:])))
+    return [rows[:cut], rows[cut:]]
+
+
+def _estimate_step_time(costs: Sequence[float], stages: int) -> float:
+    """Return when equal stages are done with micro-batches that have these ``costs`` in each.
+
+    A forward and a backward pass count alike, links take no time, and stages run ahead freely.
+    """
+    free_at = [0.0] * stages
+    turned_at = []  # when the last stage has sent each gradient
+    for cost in costs:
+        now = 0.0
+        for stage in range(stages):
+            passes = 2 if stage == stages - 1 else 1
+            now = max(now, free_at[stage]) + passes * cost
+            free_at[stage] = now
+        turned_at.append(now)
+    for cost, start in zip(costs, turned_at, strict=True):
+        now = start
+        for stage in reversed(range(stages - 1)):
+            now = max(now, free_at[stage]) + cost
+            free_at[stage] = now
+    return free_at[0]
 
 
 def _list_longest(extent: SampleLengths, count: int) -> list[int]:

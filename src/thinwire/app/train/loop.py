@@ -30,6 +30,7 @@ from thinwire.app.train.auto.automatic import (
     is_early_in_epoch,
     update_plan,
 )
+from thinwire.app.train.auto.cuts import CutCheck
 from thinwire.app.train.auto.depth import PipelineDepthTuner
 from thinwire.app.train.bad_steps import BadSteps
 from thinwire.app.train.base_probe import probe_base
@@ -159,6 +160,7 @@ def _build_and_train(
     if planner is not None:
         planner.begin(run, journal)
     link_probes = LinkProbes(run, journal, screen)
+    cut_check = CutCheck(run, journal, run_folder.folder, screen)
     checkpoints = Checkpoints(run, run_folder, journal, progress.step)
     examples = BeforeAfterAnswers(run, run_folder, screen)
     bad_steps = BadSteps(run, journal, run_folder, screen)
@@ -172,7 +174,16 @@ def _build_and_train(
                 epoch = math.ceil(progress.step / run.steps_per_epoch)
                 _run_validation(run, journal, checkpoints, progress.step, epoch)
             try:
-                fit(run, journal, checkpoints, bad_steps, link_probes, progress.step, planner)
+                fit(
+                    run,
+                    journal,
+                    checkpoints,
+                    bad_steps,
+                    link_probes,
+                    cut_check,
+                    progress.step,
+                    planner,
+                )
             except Replan as replan:
                 checkpoints.save(replan.step, references=True)
                 run.close()
@@ -189,6 +200,7 @@ def fit(
     checkpoints: Checkpoints,
     bad_steps: BadSteps,
     link_probes: LinkProbes,
+    cut_check: CutCheck,
     steps_done: int,
     planner: AutoPlanner | None = None,
 ) -> None:
@@ -212,9 +224,7 @@ def fit(
         epoch = batch.epoch + 1
         ends_epoch = is_last or next_batch.epoch != batch.epoch
 
-        # Set the learning rate.
-        lr = compute_lr(step, run.steps, run.config.train)
-        _set_learning_rate(run.optimizer, lr)
+        lr = _set_learning_rate(run, step)
 
         # Run the forward and backward pass and the optimizer. A step that is not finite is skipped.
         measure = _should_measure_error(run, step, planner)
@@ -230,11 +240,12 @@ def fit(
         result = run.replicas.end_step(step, result, batch.targets, is_last)
         _align_tensor_shards(run)
 
-        # Log the step, and choose from its times how many micro-batches the stages run ahead.
+        # Log the step. Its times show how far the stages should run ahead, and any bad cut.
         should_log = ends_epoch or journal.should_read_counters(step)
         journal.end_step(step, epoch, lr, result, should_log, measure, batch.targets)
         if not is_last:
             depth_tuner.end_step(step)
+            cut_check.end_step()
 
         # Give the links more bits or fewer, by the harm that they have done in this step.
         link_probes.end_step(step, batch, probe)
@@ -259,9 +270,12 @@ def fit(
         batch = next_batch
 
 
-def _set_learning_rate(optimizer: torch.optim.Optimizer, lr: float) -> None:
-    for group in optimizer.param_groups:
+def _set_learning_rate(run: Run, step: int) -> float:
+    """Give the optimizer the learning rate of a step, and return it."""
+    lr = compute_lr(step, run.steps, run.config.train)
+    for group in run.optimizer.param_groups:
         group["lr"] = lr
+    return lr
 
 
 def _align_tensor_shards(run: Run) -> None:

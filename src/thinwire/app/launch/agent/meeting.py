@@ -72,10 +72,16 @@ _RELAY_S = 9.0  # for a relay to come up, or to forget this run's earlier coordi
 
 
 class Result(NamedTuple):
-    """How a run has ended: the exit code, and the settings and folder of a run that is complete."""
+    """How a run has ended.
+
+    Attributes:
+        complete: The settings and the folder of a run that is complete.
+        exported_step: The step whose adapter has been exported already, or 0.
+    """
 
     code: int
     complete: tuple[Config, Path] | None = None
+    exported_step: int = 0
 
 
 @lasting()
@@ -295,7 +301,7 @@ def _report_traffic_and_result(
     run_data.tidy_run_folder(setup.folder, code != 0, request.resume is None)
     if code or not coordinator.has_result:
         return Result(code)
-    return Result(code, (config, setup.folder))
+    return Result(code, (config, setup.folder), coordinator.exported_step)
 
 
 def _resolve_config(config: Config, request: StartRequest) -> Config:

@@ -2,6 +2,9 @@
 
 The best model up to a checkpoint is always fetched before that checkpoint. So whichever machine is
 lost, the run returns to a step from which it can still deliver its best model.
+
+After the last step, an adapter goes before everything else: it is fetched and exported while the
+ranks still validate, and the backup and any optimizer state follow it.
 """
 
 from __future__ import annotations
@@ -13,10 +16,12 @@ from typing import Any
 
 from thinwire.app.launch.coordinator.backups import BackupSender
 from thinwire.app.launch.coordinator.coordinator import Coordinator
+from thinwire.app.launch.coordinator.early_export import export_adapter
 from thinwire.app.launch.coordinator.log import LOG
 from thinwire.app.launch.coordinator.records import Machine
-from thinwire.app.launch.protocol.conversation import SILENT_S, TICK_S
+from thinwire.app.launch.protocol.conversation import SILENT_S, TICK_S, read_clock
 from thinwire.app.launch.transfer.copies import CheckpointCopy
+from thinwire.app.runs import metrics
 from thinwire.app.runs.checkpoint import checkpoint_part
 from thinwire.app.runs.checkpoint.checkpoint_part import DamagedError
 from thinwire.app.runs.run_info import RunInfo
@@ -43,6 +48,9 @@ class CheckpointCollector:
         # An elastic replica on one machine has all its shards there.
         is_spread = run.roster.group_size > 1 or not config.parallel.elastic
         self._makes_copies = config.checkpoint.copy and is_spread
+        self._delivering: asyncio.Task[None] | None = None  # the adapter, after the last step
+        self._began: float | None = None  # when the training did
+        self._first_delays: dict[int, float] = {}  # of the first copy, by its step
 
     def format_resume_hint(self, command: str) -> str:
         """Return the end of an error message that says how to resume, if a step is saved."""
@@ -74,15 +82,35 @@ class CheckpointCollector:
         if not self._makes_copies:
             return
         self._backups.announce_adapter()
+        if self._began is None and self._run.agent.phase_name:
+            self._began = read_clock()
         # The last checkpoint is left to the end of the run, which needs less of it.
-        if info.committed >= info.steps or (self._copying and not self._copying.done()):
+        if info.committed >= info.steps or self._is_closing:
+            if self._run.agent.phase_name:  # Until then, the steps may be an earlier command's.
+                self._start_delivery(machines)
             return
-        is_due = self._copies.pace.is_due and self._copies.step < info.committed
+        if self._copying and not self._copying.done():
+            return
+        is_new = self._copies.step < info.committed
+        is_due = is_new and self._copies.pace.is_due and not self._is_too_early(info)
         is_urgent = bool(self._roster.config.lora.rank) and not self.has_best(info)
         if is_due or (is_urgent and self._sought != (info.best, info.committed)):
             self._sought = info.best, info.committed
             step = info.committed if is_due else 0
             self._copying = sockets.spawn(self._copy_and_back_up(machines, step, info))
+
+    def _is_too_early(self, info: RunInfo) -> bool:
+        """Return whether the first copy would cost more than the little training that it protects.
+
+        Only a checkpoint that the settings have not asked for has to wait.
+        """
+        if self._copies.step or self._began is None:
+            return False
+        if info.committed not in self._first_delays:
+            nbytes = self._copies.estimate_optional_bytes(info.committed)
+            delay = self._copies.pace.compute_first_delay(nbytes, info.bandwidth)
+            self._first_delays = {info.committed: delay}
+        return read_clock() < self._began + self._first_delays[info.committed]
 
     async def _copy_and_back_up(
         self, machines: Sequence[Machine], step: int, info: RunInfo
@@ -92,10 +120,11 @@ class CheckpointCollector:
             await self._backups.send(step, self._copies.copy_dir)
 
     def cancel_copy(self) -> None:
-        """Cancel the copy that is in progress."""
+        """Cancel the copy that is in progress, and the delivery of the adapter."""
         self._sought = 0, 0
-        if self._copying is not None:
-            self._copying.cancel()
+        for task in filter(None, (self._copying, self._delivering)):
+            task.cancel()
+        self._delivering = None
 
     async def _copy_checkpoint(
         self, machines: Sequence[Machine], step: int, info: RunInfo, foreground: bool = False
@@ -109,7 +138,7 @@ class CheckpointCollector:
             LOG.info("step %d is not copied: %s", step or best, error)
             self._copies.pace.postpone()
             # After its last step, a run deletes the references that a copy may be fetching.
-            if foreground or self._run.agent.phase_name not in ("closing", "complete"):
+            if foreground or not self._is_closing:
                 self._run.agent.on_say(f"note: can't copy the others' checkpoint here: {error}")
 
     def send_copy(self, machines: Sequence[Machine], after_step: int = 0) -> bool:
@@ -129,6 +158,49 @@ class CheckpointCollector:
                 if (self._copies.step, self._copies.attempt) not in saved[slot]:
                     machine.send_copy(self._copies.list_files(config.get_ranks(slot)))
         return not all(machine.is_ready for machine in machines)
+
+    # After the last step.
+
+    @property
+    def _is_closing(self) -> bool:
+        """Whether the ranks have saved their last step, and know which step is the result."""
+        return self._run.agent.phase_name in ("closing", "complete")
+
+    def _start_delivery(self, machines: Sequence[Machine]) -> None:
+        config = self._roster.config
+        has_adapter = config.lora.rank and config.export_to and not config.parallel.elastic
+        if has_adapter and self._delivering is None and not self._run.exported_step:
+            self.cancel_copy()
+            self._delivering = sockets.spawn(self._deliver(machines, Path(str(config.export_to))))
+
+    async def _deliver(self, machines: Sequence[Machine], out: Path) -> None:
+        """Fetch and export the adapter. If that fails, the end of the run does it."""
+        try:
+            # The last validation seldom changes the result, so the fetch does not wait for it.
+            await self._fetch_likely_result(machines)
+            await self._wait_for_phase("closing", "complete")
+            step = await self._fetch_likely_result(machines)
+        except (OSError, DamagedError) as error:
+            LOG.info("the adapter is not fetched yet: %s", error)
+            return
+        records = (x for x in metrics.read_metrics(self._folder) if x["step"] == step)
+        if not any(isinstance(x.get("val_loss_codec"), float) for x in records):
+            await self._wait_for_phase("complete")  # An infinite loss may yet fail the run.
+        if self._copies.has_model(step) and await export_adapter(self._folder, step, out):
+            self._run.exported_step = step
+            LOG.info("the adapter of step %d is exported", step)
+            self._run.agent.on_say(f"the adapter of step {step} is ready in {out}")
+
+    async def _fetch_likely_result(self, machines: Sequence[Machine]) -> int:
+        """Fetch the weights that are the result so far, and return their step."""
+        step = RunInfo.read(self._folder).result_step
+        async with self._transferring:
+            await self._copies.fetch_model(step, machines)
+        return step
+
+    async def _wait_for_phase(self, *names: str) -> None:
+        while self._run.agent.phase_name not in names:
+            await asyncio.sleep(TICK_S)
 
     # When the ranks have ended.
 
@@ -185,8 +257,10 @@ class CheckpointCollector:
 
     async def fetch_result(self) -> None:
         """Fetch the result, as soon as its machines are there. Raises OSError."""
-        self.cancel_copy()
         config = self._roster.config
+        if self._makes_copies:
+            await self._finish_delivery()
+        self.cancel_copy()
         if not self._makes_copies:
             if config.ranks > len(config.get_ranks(0)):
                 self._run.agent.on_say(_NO_COPY)
@@ -202,6 +276,17 @@ class CheckpointCollector:
             for folder in checkpoint_part.rank_folders(self._copies.shard_root).values():
                 checkpoint_part.delete_references(folder)
         await self._send_last_backup(step, self._copies.shard_root)
+
+    async def _finish_delivery(self) -> None:
+        """Deliver the adapter now if that is still to do, but wait for no machine that is lost."""
+        machines = self._roster.list_members(self._roster.get_group(0))
+        if len(machines) < self._roster.group_size or self._run.agent.phase_name != "complete":
+            return
+        self._start_delivery(machines)
+        task = self._delivering
+        with status_line.doing("fetching and exporting the adapter"):
+            while task and not task.done() and all(map(_is_responsive, machines)):
+                await asyncio.wait([task], timeout=TICK_S)
 
     async def _try_fetch(self, info: RunInfo) -> bool:
         """Fetch the result unless a machine is lost meanwhile, and return whether it is here."""

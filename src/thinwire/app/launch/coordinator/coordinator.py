@@ -146,6 +146,7 @@ class Coordinator:
 
     Attributes:
         attempts: How often the policy has started a process group.
+        exported_step: The step whose adapter has been exported since the last such start, or 0.
         revoked: The badges of the machines whose pairs have been revoked.
     """
 
@@ -157,6 +158,7 @@ class Coordinator:
         self.roster = Roster(config, agent.link.name)
         self.phase: Phase = Gathering()
         self.attempts = 0
+        self.exported_step = 0
         self.revoked: Collection[str] = ()
         self._attempt_numbers = itertools.count(1)
         self._links: dict[bytes, Link] = {}
@@ -302,6 +304,7 @@ class Coordinator:
     def start_group(self, config: Config, group: Mapping[int, Machine], **orders: Any) -> None:
         """Let the machines of one process group start the ranks that ``config`` gives them."""
         self.attempts += 1
+        self.exported_step = 0  # The ranks may repeat that step with another result.
         number = next(self._attempt_numbers)
         size = sum(len(config.get_ranks(slot)) for slot in group)
         for slot, machine in group.items():

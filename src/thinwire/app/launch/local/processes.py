@@ -245,6 +245,28 @@ def run_in_fork(function: Callable[[], Any]) -> Any:
     return outcome["value"]
 
 
+@contextlib.contextmanager
+def run_beside(function: Callable[..., int], *arguments: str) -> Iterator[Process]:
+    """Run a function in a silent process until the block ends; a thread would prevent forks.
+
+    Where this one can't fork, the function's module is run with the arguments, and has to call it.
+    """
+    process: Process
+    if can_fork():
+        process = ForkedProcess(functools.partial(function, *arguments), Path(os.devnull))
+    else:
+        argv = [sys.executable, "-m", function.__module__, *arguments]
+        silent = subprocess.DEVNULL
+        process = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=silent, stderr=silent)
+    try:
+        yield process
+    finally:
+        process.kill()
+        process.wait()
+        assert process.stdin is not None
+        process.stdin.close()
+
+
 def start_worker(
     argv: Sequence[str],
     target: Callable[[], int] | None,

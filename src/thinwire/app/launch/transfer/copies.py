@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import enum
 import re
 import shutil
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -23,7 +24,7 @@ from thinwire.app.launch.transfer.receiving import check_disk_space
 from thinwire.app.runs.checkpoint import checkpoint_part, copied
 from thinwire.app.runs.checkpoint.checkpoint_part import CopyLevel
 from thinwire.app.runs.checkpoint.latest import shards_per_replica
-from thinwire.app.runs.checkpoint.weights import MODEL_FILE
+from thinwire.app.runs.checkpoint.weights import MODEL_FILE, OPTIMIZER_FILE
 from thinwire.store.flush import flush
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console
@@ -31,14 +32,26 @@ from thinwire.utils.console.screen import console
 _REFERENCES_S = 60.0  # the longest that references may take under ``auto``
 _DISK_FACTOR = 4  # the free space that they need then, in multiples of their size
 _GRACE_S = 5.0  # for a transfer to get under way, before its pace is judged
+#: Under ``auto``, more references than this would wear out the disk, even if none has to be sent.
+_MAX_TWIN_BYTES = 1 << 30
+_OTHER_ENDS = {"-sender": "-receiver", "-receiver": "-sender"}
 
 Sizes = dict[RpcEndpoint, dict[str, int]]  # of files, by machine and name; this machine is first
+
+
+class _Priority(enum.Enum):
+    """How a transfer shares the link and the screen."""
+
+    BACKGROUND = enum.auto()  # It yields to the training's packets.
+    URGENT = enum.auto()  # It takes the whole link.
+    FOREGROUND = enum.auto()  # It also shows a bar.
 
 
 class _Offer(NamedTuple):
     """The files that the machines hold of one checkpoint, whose ``replica`` they have whole."""
 
     sizes: Sizes
+    own_ranks: Sequence[int]
     ranks: Sequence[int]
     replica: range
     is_complete: bool
@@ -64,6 +77,7 @@ class CheckpointCopy:
         self._staging = folder / ".copy"  # It replaces the last copy only once it is complete.
         self.best = copied.BestCopies(folder)
         self.pace = TransferPace(config.checkpoint.minutes)
+        self._every = config.checkpoint.every
         self._read_copy()
 
     def _read_copy(self) -> None:
@@ -79,6 +93,20 @@ class CheckpointCopy:
     def has_model(self, step: int) -> bool:
         """Return whether the weights of ``step`` have been copied."""
         return step == self.step or step in self.best.folders
+
+    def estimate_optional_bytes(self, step: int) -> int:
+        """Return the bytes of the others' shards if only a validation has caused a checkpoint."""
+        own = copied.find_first_shard(self.shard_root, step)
+        is_scheduled = self._every is not None and step % self._every == 0
+        if own is None or is_scheduled or "unvalidated" not in own.manifest["journal"]:
+            return 0
+        return own.nbytes * (int(own.manifest["world_size"]) - 1)
+
+    async def fetch_model(self, step: int, machines: Sequence[RpcEndpoint]) -> None:
+        """Fetch only the weights of ``step``, at full speed. Raises the errors of ``refresh``."""
+        if not self.has_model(step):
+            with self._clean_up_afterwards(machines):
+                await self._add_best(step, await self._hold(step, machines), _Priority.URGENT)
 
     async def refresh(
         self,
@@ -105,21 +133,27 @@ class CheckpointCopy:
         bests = {best, copied.get_best_step(copied.find_first_shard(self.shard_root, step))}
         lacking = sorted(bests - {0, *self.best.folders}) if self._keeps_best else []
         pacing = self.pace.measure(lambda: sum(m.link.received_bytes for m in machines[1:]))
-        try:
+        priority = _Priority.FOREGROUND if foreground else _Priority.BACKGROUND
+        with self._clean_up_afterwards(machines):
             with pacing if step else contextlib.nullcontext():
                 # All are held first, since training deletes them in the course of a transfer.
                 offer = await self._hold(step, machines)
                 offers = {x: await self._hold(x, machines) for x in lacking if not is_result}
-                added = [await self._add_best(x, offers[x], foreground) for x in offers]
+                added = [await self._add_best(x, offers[x], priority) for x in offers]
                 # The next checkpoint has replaced that best model, and is copied instead.
                 saved = checkpoint_part.step_folders(self.shard_root / "rank-0")
                 is_outdated = not all(added) and step < max(saved, default=0)
                 if offer is None or is_outdated or not (is_result or offer.is_complete):
                     return False
-                await self._stage(offer, foreground, is_result, is_best=False)
+                await self._stage(offer, priority, is_result, is_best=False)
             copied.replace_copy(self.copy_dir, self._staging)
             self._read_copy()
             return True
+
+    @contextlib.contextmanager
+    def _clean_up_afterwards(self, machines: Sequence[RpcEndpoint]) -> Iterator[None]:
+        try:
+            yield
         finally:
             for machine in machines:
                 machine.send("release")
@@ -143,23 +177,27 @@ class CheckpointCopy:
             new = [rank for rank in ranks if rank not in held and _select_rank(files, rank)]
             sizes[machine] = {n: x for rank in new for n, x in _select_rank(files, rank).items()}
             held += new
+        own_ranks = [rank for rank in held if _select_rank(sizes[machines[0]], rank)]
         size = shards_per_replica(own)
         for first in ranks[::size]:
             if {*ranks[first : first + size]} <= {*held}:
-                return _Offer(sizes, held, ranks[first : first + size], len(held) == len(ranks))
+                replica = ranks[first : first + size]
+                return _Offer(sizes, own_ranks, held, replica, len(held) == len(ranks))
         return None
 
-    async def _add_best(self, step: int, offer: _Offer | None, foreground: bool) -> bool:
+    async def _add_best(self, step: int, offer: _Offer | None, priority: _Priority) -> bool:
         """Keep the weights of a best model, and return whether they were still to be had."""
         if step == self.step:
             shutil.rmtree(self._staging, ignore_errors=True)
             self.best.add_from_copy(step, self.copy_dir, self._staging)
         elif offer is not None:
-            await self._stage(offer, foreground, is_result=False, is_best=True)
+            await self._stage(offer, priority, is_result=False, is_best=True)
             self.best.add(step, self._staging)
         return step in self.best.folders
 
-    async def _stage(self, offer: _Offer, foreground: bool, is_result: bool, is_best: bool) -> None:
+    async def _stage(
+        self, offer: _Offer, priority: _Priority, is_result: bool, is_best: bool
+    ) -> None:
         """Gather the next copy, and flush it to the disk."""
         shutil.rmtree(self._staging, ignore_errors=True)
         self._link_local_files(next(iter(offer.sizes.values())))
@@ -169,8 +207,8 @@ class CheckpointCopy:
         elif is_result:
             contents = dict.fromkeys(offer.ranks, CopyLevel.COUNTERS) | contents
         elif not is_best:
-            contents = dict.fromkeys(offer.ranks, await self._try_references(offer, foreground))
-        await self._fetch_missing(_select_files(offer.sizes, contents), foreground)
+            contents = dict.fromkeys(offer.ranks, await self._try_references(offer, priority))
+        await self._fetch_missing(offer, _select_files(offer.sizes, contents), priority)
         copied.trim_shards(self._staging, contents)
         for path in [*self._staging.rglob("*"), self._staging]:
             flush(path)
@@ -191,7 +229,7 @@ class CheckpointCopy:
                 path.hardlink_to(self.shard_root / name)
                 del sizes[name]
 
-    async def _try_references(self, offer: _Offer, foreground: bool) -> CopyLevel:
+    async def _try_references(self, offer: _Offer, priority: _Priority) -> CopyLevel:
         """Return how much of each shard is copied during training.
 
         Under ``auto`` this fetches the other machines' references, since their transfer is the
@@ -203,15 +241,17 @@ class CheckpointCopy:
         has_space = _DISK_FACTOR * nbytes <= shutil.disk_usage(self.shard_root).free
         remote = dict([*references.items()][1:])
         is_auto = self._references == "auto" and has_space
-        fetched = is_auto and await self._fetch_missing(remote, foreground, timed=True)
+        fetched = is_auto and await self._fetch_missing(offer, remote, priority, timed=True)
         return CopyLevel.WHOLE if fetched else CopyLevel.TRAINING
 
-    async def _fetch_missing(self, sizes: Sizes, foreground: bool, timed: bool = False) -> bool:
+    async def _fetch_missing(
+        self, offer: _Offer, sizes: Sizes, priority: _Priority, timed: bool = False
+    ) -> bool:
         """Fetch those files that are not here yet, and return whether all have come.
 
         A ``timed`` transfer is given up as soon as it falls behind a pace that ends in a minute.
         """
-        missing = {machine: self._missing_files(files) for machine, files in sizes.items()}
+        missing = {machine: self._missing_files(offer, files) for machine, files in sizes.items()}
         total = sum(file.size for files in missing.values() for file in files.values())
         check_disk_space(self.shard_root, total)
         began = read_clock()
@@ -222,9 +262,11 @@ class CheckpointCopy:
             done += count
             bar.advance(count)
 
-        with Bar("fetching the others' checkpoint", total, console(True, not foreground)) as bar:
+        yields = priority is _Priority.BACKGROUND
+        screen = console(True, quiet=priority is not _Priority.FOREGROUND)
+        with Bar("fetching the others' checkpoint", total, screen) as bar:
             fetches = [
-                asyncio.create_task(machine.fetch(files, count_bytes, yields=not foreground))
+                asyncio.create_task(machine.fetch(files, count_bytes, yields=yields))
                 for machine, files in missing.items()
             ]
             try:
@@ -241,18 +283,22 @@ class CheckpointCopy:
                     fetch.cancel()
                 await asyncio.gather(*fetches, return_exceptions=True)
 
-    def _missing_files(self, sizes: Mapping[str, int]) -> dict[str, FileRequest]:
+    def _missing_files(self, offer: _Offer, sizes: Mapping[str, int]) -> dict[str, FileRequest]:
         """Return those of a machine's files that the next copy does not have yet."""
+        references = sum(_reference_file_sizes(sizes).values())
+        has_twins = self._references == "always" or references <= _MAX_TWIN_BYTES
         missing = {}
         for name, size in sizes.items():
             path = safe_join(self._staging, name)
             if not path.exists():
-                missing[name] = FileRequest(path, size, self._previous_path(name))
+                twins = _name_twins(name, offer) if has_twins else []
+                missing[name] = FileRequest(path, size, self._previous_path(name, twins))
         return missing
 
-    def _previous_path(self, name: str) -> Path:
+    def _previous_path(self, name: str, twins: Sequence[str]) -> Path:
         """Return the file here that most likely has the blocks of one of the next copy."""
-        same = (safe_join(folder, name) for folder in self.best.folders.values())
+        same = [safe_join(folder, name) for folder in self.best.folders.values()]
+        same += [safe_join(self.shard_root, twin) for twin in twins]
         last = safe_join(self.copy_dir, re.sub(r"/step-\d+/", f"/step-{self.step:08d}/", name))
         return next(filter(Path.exists, same), last)
 
@@ -271,6 +317,26 @@ class CheckpointCopy:
         self.step = step
         self.best.keep_only([])
         copied.delete_copy(self.copy_dir)
+
+
+def _name_twins(name: str, offer: _Offer) -> list[str]:
+    """Return the files of this machine's ranks that may have the content of another rank's.
+
+    Replicas have the same weights and optimizer state. Both ends of a link have the same references
+    and predictors.
+    """
+    folder, _, file = name.partition("/")
+    rank = int(folder.removeprefix("rank-"))
+    size = len(offer.replica)
+    if rank in offer.own_ranks:
+        return []
+    if file.endswith((MODEL_FILE, OPTIMIZER_FILE)):
+        alike = [own for own in offer.own_ranks if own % size == rank % size]
+        # The file itself is here if an earlier command has fetched it.
+        return [name, *(f"rank-{own}/{file}" for own in alike)]
+    other_end = re.sub("|".join(_OTHER_ENDS), lambda end: _OTHER_ENDS[end[0]], file)
+    neighbours = [own for own in offer.own_ranks if own // size == rank // size]
+    return [f"rank-{own}/{other_end}" for own in neighbours if other_end != file]
 
 
 def _validate_sizes(sizes: Any) -> dict[str, int]:

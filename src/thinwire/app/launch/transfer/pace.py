@@ -71,6 +71,11 @@ class TransferPace:
             rested_at = ended + min(ended - began, _REST_S)
             self._due_at = max(began + compute_period(seconds, self._interval_s), rested_at)
 
+    def compute_first_delay(self, nbytes: int, bandwidth: float | None) -> float:
+        """Return the seconds of training after which a first transfer has its usual share."""
+        rate = bandwidth / 8 if bandwidth else _MIN_RATE
+        return _compute_usual_period(nbytes / rate, self._interval_s)
+
     def postpone(self) -> None:
         """Keep a transfer that has failed from being repeated at once."""
         self._due_at = max(self._due_at, read_clock() + _RETRY_S)
@@ -83,5 +88,8 @@ def compute_period(seconds: float, interval_s: float) -> float:
         seconds: The time that the transfer takes on an idle link.
         interval_s: The longest time between two checkpoints.
     """
-    fresh = min(seconds / _USUAL_SHARE, _MARGIN * interval_s)
-    return max(fresh, seconds / _MAX_SHARE, _MIN_PERIOD_S)
+    return max(_compute_usual_period(seconds, interval_s), seconds / _MAX_SHARE, _MIN_PERIOD_S)
+
+
+def _compute_usual_period(seconds: float, interval_s: float) -> float:
+    return min(seconds / _USUAL_SHARE, _MARGIN * interval_s)

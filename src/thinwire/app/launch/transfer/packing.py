@@ -180,8 +180,9 @@ def read_tensors_by_file(
             yield file, {part: torch.stack([e[part] for e in experts]) for part in experts[0]}
 
 
-def write_stage_files(spool: Path) -> int:
-    """Write the files of the job in ``spool``, while a ``StageSender`` takes them away."""
+def write_stage_files(folder: str) -> int:
+    """Write the files of the job in ``folder``, while a ``StageSender`` takes them away."""
+    spool = Path(folder)
 
     def exit_with_parent() -> None:
         os.read(pipe, 1)  # Nothing is written to the pipe, so this returns when it closes.
@@ -217,4 +218,4 @@ def write_stage_files(spool: Path) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(write_stage_files(Path(sys.argv[1])))
+    sys.exit(write_stage_files(*sys.argv[1:]))

@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import functools
 import json
-import subprocess
-import sys
 import tempfile
-from collections.abc import AsyncGenerator, Collection, Iterator, Mapping
+from collections.abc import AsyncGenerator, Collection, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -37,7 +33,7 @@ class StageSender:
         Raises:
             OSError: One of them does not belong to the slot, or can't be written.
         """
-        from thinwire.app.launch.transfer.packing import ERROR, JOB
+        from thinwire.app.launch.transfer.packing import ERROR, JOB, write_stage_files
 
         files = dict.fromkeys(name.removesuffix(DIGEST) for name in names)
         if unknown := files.keys() - self._items.keys():
@@ -46,7 +42,7 @@ class StageSender:
             spool = Path(folder)
             items = {file: self._items[file] for file in files}
             (spool / JOB).write_text(json.dumps(self._job | {"items": items}), encoding="utf-8")
-            with _spawn_packer(spool) as process:
+            with processes.run_beside(write_stage_files, str(spool)) as process:
                 for name in names:
                     # A digest is complete once its tensor's file exists, which is written last.
                     tensor_file = spool / name.removesuffix(DIGEST)
@@ -58,24 +54,3 @@ class StageSender:
                         raise OSError(f"the process that reads the model ended with code {code}")
                     yield spool / name
                     (spool / name).unlink()
-
-
-@contextlib.contextmanager
-def _spawn_packer(spool: Path) -> Iterator[processes.Process]:
-    """Run ``packing.write_stage_files`` in a process; with a thread, this one could not fork."""
-    from thinwire.app.launch.transfer import packing
-
-    process: processes.Process
-    if processes.can_fork():
-        target = functools.partial(packing.write_stage_files, spool)
-        process = processes.ForkedProcess(target, spool / "stderr")
-    else:
-        argv = [sys.executable, "-m", packing.__name__, str(spool)]
-        process = subprocess.Popen(argv, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL)
-    try:
-        yield process
-    finally:
-        process.kill()
-        process.wait()
-        assert process.stdin is not None
-        process.stdin.close()

@@ -313,7 +313,10 @@ class Balancer:
     ) -> Microbatching:
         """Return the micro-batching of a replica, with one stage on each rank."""
         ranks = layout.ranks
-        return Microbatching(share, self.work.batch, count, tokens, ranks, ranks, self.work.packs)
+        work = self.work
+        return Microbatching(
+            share, work.batch, count, tokens, ranks, ranks, work.packs, splits=work.splits
+        )
 
     def _microbatch_tokens(self, microbatching: Microbatching) -> tuple[int, ...]:
         extent = self.work.extent

@@ -14,6 +14,7 @@ from torch import Tensor
 
 import thinwire as tw
 from thinwire.app.config.config import KINDS, SEQ2SEQ, Config, ParallelConfig
+from thinwire.app.data.rules import switches
 from thinwire.app.planning.estimate import memory
 from thinwire.app.planning.measure.coding import CodingCost, measure_coding
 from thinwire.app.planning.resolve import budgets
@@ -120,6 +121,7 @@ class ModelWorkload:
         sample_noun: See ``Task``.
         has_images: Whether the samples have images, which only the first machine can read.
         first_blocks: The least number of blocks in the first stage.
+        splits: See ``Microbatching``.
     """
 
     blocks: Sequence[BlockWork]
@@ -143,6 +145,7 @@ class ModelWorkload:
     sample_noun: str = "sample"
     has_images: bool = False
     first_blocks: int = 1
+    splits: bool = False
 
     @property
     def parameters(self) -> int:
@@ -201,6 +204,7 @@ def estimate_work(config: Config, data: Data) -> tuple[ModelWorkload, Model]:
         sample_noun=task.sample_noun,
         has_images=data.images is not None,
         first_blocks=data.images.table.interface.first_blocks if data.images else 1,
+        splits=switches(config.data.rules).splits_small_steps,
     )
     return work, model
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import time
 from collections.abc import Callable, Sequence
@@ -27,6 +28,7 @@ def time_stage(
     warm_ups: int = _WARM_UPS,
     runs: int = _RUNS,
     window: float = 0.0,
+    clock: Callable[[], float] = time.perf_counter,
 ) -> tuple[float, float]:
     """Measure the seconds of a stage's forward and backward pass on one micro-batch.
 
@@ -41,13 +43,15 @@ def time_stage(
         runs: The least number of passes that are counted.
         window: The least seconds for which passes are counted. With a window, the number of passes
             and of their random draws differs from rank to rank.
+        clock: Reads the seconds with which a pass is timed.
 
     Returns:
         The mean seconds of the forward pass and of the backward pass.
     """
+    time_pass = functools.partial(time_one_pass, stage, inputs, trained, clock)
     for _ in range(warm_ups):
-        time_one_pass(stage, inputs, trained)
-    forward, backward = average_timings(lambda: time_one_pass(stage, inputs, trained), runs, window)
+        time_pass()
+    forward, backward = average_timings(time_pass, runs, window)
     return forward, backward
 
 
@@ -62,7 +66,10 @@ def average_timings(run: Callable[[], tuple[float, ...]], runs: int, window: flo
 
 
 def time_one_pass(
-    stage: nn.Module, inputs: Sequence[Tensor], trained: float = 1.0
+    stage: nn.Module,
+    inputs: Sequence[Tensor],
+    trained: float = 1.0,
+    clock: Callable[[], float] = time.perf_counter,
 ) -> tuple[float, float]:
     """Return the seconds of one forward and one backward pass, as a pipeline would run them.
 
@@ -72,7 +79,7 @@ def time_one_pass(
     device = inputs[0].device
     head = getattr(stage, "chunked_head", None)
     devices.synchronize(device)
-    start = time.perf_counter()
+    start = clock()
     if head is None:
         outputs = to_tuple(stage(*inputs))
     else:
@@ -81,12 +88,12 @@ def time_one_pass(
         target[:, : math.ceil(trained * target.shape[1])] = 0
         outputs = (_compute_head(head, hidden, target.to(device)),)
     devices.synchronize(device)
-    half = time.perf_counter()
+    half = clock()
     learning = [y for y in outputs if y.requires_grad]
     if learning:
         torch.autograd.backward(learning, [torch.ones_like(y) for y in learning])
         devices.synchronize(device)
-    return half - start, time.perf_counter() - half
+    return half - start, clock() - half
 
 
 def _compute_head(head: ChunkedHead, hidden: Tensor, target: Tensor) -> Tensor:

@@ -1,6 +1,8 @@
 """Times the blocks of a model on a device, in a few seconds and without its weights.
 
-One block stands for all that are alike.
+One block stands for all that are alike. The kinds of blocks are timed one after the other, some in
+a single pass, so other work on a CPU would slow each by another factor. They are therefore compared
+by their CPU time, and then all get the factor by which the whole measuring was slowed.
 """
 
 from __future__ import annotations
@@ -36,6 +38,29 @@ _SHORT_TOKENS = 16  # A pass of so many tokens shows the seconds that any pass t
 _UNFIT = BlockTiming((1e3, 1e3), (1e3, 1e3))
 
 
+class _Clock:
+    """Reads the CPU time of this thread on a CPU, and the real time on an accelerator."""
+
+    def __init__(self, device: torch.device) -> None:
+        self.read = time.thread_time if device.type == "cpu" else time.perf_counter
+        self._read_s = 0.0
+        self._real_s = 0.0
+
+    @contextlib.contextmanager
+    def compare(self) -> Iterator[None]:
+        """Let the work in this block count for ``slowdown``."""
+        self._read_s -= self.read()
+        self._real_s -= time.perf_counter()
+        yield
+        self._read_s += self.read()
+        self._real_s += time.perf_counter()
+
+    @property
+    def slowdown(self) -> float:
+        """The real seconds that a second of this clock takes."""
+        return self._real_s / self._read_s if self._read_s else 1.0
+
+
 def time_blocks(
     config: Config, model: Model, work: ModelWorkload, device: torch.device, free: float
 ) -> list[BlockTiming]:
@@ -55,13 +80,14 @@ def time_blocks(
     if sizes[smallest] > free:
         return [_UNFIT] * len(blocks)
     times: dict[int, BlockTiming] = {}
+    clock = _Clock(device)
     with upcast_if_slow(config) if device.type == "cpu" else contextlib.nullcontext():
         # The smallest block comes first, since the times of large ones are scaled from it.
         for first, *others in sorted(kinds.values(), key=lambda alike: smallest not in alike):
             if first == smallest or sizes[first] <= limit:
                 window = _WINDOW_S * max(0.25, (1 + len(others)) / len(blocks))
                 spare = free - sizes[first]
-                timing = _time_block(config, model, work, first, device, spare, window)
+                timing = _time_block(config, model, work, first, device, spare, window, clock)
                 if device.type != "cpu":  # A stage refers to itself, and would stay on the device.
                     devices.release_memory(device)
             elif first == last:
@@ -73,7 +99,7 @@ def time_blocks(
             else:
                 timing = times[smallest].scale(sizes[first] / sizes[smallest])
             times |= dict.fromkeys((first, *others), timing)
-    return [times[index] for index in range(len(blocks))]
+    return [times[index].scale(clock.slowdown) for index in range(len(blocks))]
 
 
 def _block_bits_ratio(config: Config) -> float:
@@ -90,6 +116,7 @@ def _time_block(
     device: torch.device,
     free: float,
     window: float,
+    clock: _Clock,
 ) -> BlockTiming:
     """Time a block on a small and a large micro-batch, and fit a line through both times."""
     stage = model.build_dummy_stage(index, device)
@@ -100,11 +127,14 @@ def _time_block(
     block = work.blocks[index]
     usual = work.extent.usual
     trained = work.extent.trained
-    time_once = functools.partial(time_stage, stage, trained=trained, warm_ups=0, runs=1)
+    time_once = functools.partial(
+        time_stage, stage, trained=trained, warm_ups=0, runs=1, clock=clock.read
+    )
     # These trials also warm the block up. Each is a number of samples, and the inputs for them.
     tried: list[tuple[float, list[torch.Tensor]]] = []
     is_large = block.weights > _LARGE_BYTES / 8 and device.type == "cpu"
     has_any_width = model.copy_for_length(_SHORT_TOKENS) is not model
+    shortest = math.inf
     for rows, width in _iter_trial_shapes(work, has_any_width, is_large):
         load = memory.describe_microbatch(config, model, rows, width, device)
         if tried and sum(block.activations(load)) > free:
@@ -112,19 +142,23 @@ def _time_block(
         narrow = model.copy_for_length(width)
         inputs = example_inputs(narrow, index, config.num_stages, rows, device)
         tried.append((rows * width / usual if usual else rows, inputs))
-        if sum(time_once(inputs)) > _MAX_PASS_S and len(tried) > 1:
+        seconds = sum(time_once(inputs))
+        # A head takes long even for a few tokens, and what each adds would be lost in the noise.
+        if seconds > max(_MAX_PASS_S, 2 * shortest):
             break
+        shortest = min(shortest, seconds)
     few, small_inputs = tried[0]
     many, large_inputs = tried[-1]
-    small = time_once(small_inputs, window=window)
-    large = time_once(large_inputs, window=window)
+    with clock.compare():
+        small = time_once(small_inputs, window=window)
+        large = time_once(large_inputs, window=window)
     forward_fixed, forward_sample = _fit_linear_cost(few, small[0], many, large[0])
     backward_fixed, backward_sample = _fit_linear_cost(few, small[1], many, large[1])
     learned = [p for p in stage.parameters() if p.grad is not None]
     return BlockTiming(
         (forward_fixed, backward_fixed),
         (forward_sample, backward_sample),
-        _time_optimizer_step(learned, device, window / 4),
+        _time_optimizer_step(learned, device, window / 4, clock),
     )
 
 
@@ -160,7 +194,7 @@ def _iter_trial_shapes(
 
 
 def _time_optimizer_step(
-    parameters: Sequence[torch.Tensor], device: torch.device, window: float
+    parameters: Sequence[torch.Tensor], device: torch.device, window: float, clock: _Clock
 ) -> float:
     """Return the mean seconds of AdamW's step, which is repeated for ``window`` seconds."""
     if not parameters:
@@ -168,10 +202,10 @@ def _time_optimizer_step(
     optimizer = torch.optim.AdamW(parameters, 0.0)
 
     def step() -> tuple[float]:
-        start = time.perf_counter()
+        start = clock.read()
         optimizer.step()
         devices.synchronize(device)
-        return (time.perf_counter() - start,)
+        return (clock.read() - start,)
 
     step()  # The first step allocates the state.
     return average_timings(step, 1, window)[0]
