@@ -78,6 +78,13 @@ def give_own_cores(processes: Sequence[subprocess.Popen[str]]) -> None:
         os.sched_setaffinity(process.pid, {core})
 
 
+def count_sent_bytes(host: Port) -> int:
+    """Return the bytes that a host's network device has sent."""
+    command = ["ip", "-n", host.namespace, "-json", "-stats", "link", "show", host.device]
+    (device,) = json.loads(subprocess.run(command, check=True, capture_output=True).stdout)
+    return int(device["stats64"]["tx"]["bytes"])
+
+
 def download_model(model: str) -> str:
     """Return the folder of a model, which is downloaded if it is an id. Hosts reach no hub."""
     import huggingface_hub

@@ -31,7 +31,6 @@ import statistics
 import subprocess
 import sys
 import tempfile
-import time
 import warnings
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -42,12 +41,18 @@ import torch
 from benchmarks.common.runs import document, read_run
 from benchmarks.finetune import families
 from benchmarks.finetune.step_account import Account, account_for_steps, combine_accounts
+from benchmarks.finetune.trl_runs import (
+    BATCH,
+    TrlResult,
+    TrlSetting,
+    fastest_trl,
+    load_config,
+    with_trl,
+)
 from thinwire.app.tools.bench.pipeline import shaped
 from thinwire.network.tls.key import Key
 from thinwire.utils import devices
-from thinwire.utils.console.words import one_line
 
-BATCH = 16
 FAMILY = "qwen3"  # by default
 WIDTH = families.SIZES[FAMILY]["hidden_size"]
 WARM_UP = 2  # These first steps are not timed.
@@ -67,8 +72,6 @@ RUNS = {
     "two-arranged": (2, "--parallel.data 1"),
 }
 DEFAULT_RUNS = ["one", "apart", "two-arranged", "two-bf16"]
-#: The dtype of TRL's frozen weights in each precision. Its adapters stay in float32.
-DTYPES = {"fp32": "float32", "bf16": "bfloat16", "fp16": "float16"}
 
 #: A plugin that writes down the positions that pass a block in training, and how long the thread
 #: was ready without a core. Each step of the optimizer writes a line to the machine's file, and
@@ -117,15 +120,6 @@ class Result(NamedTuple):
     account: Account | None = None
 
 
-class TrlSetting(NamedTuple):
-    """How TRL divides a batch, and how it computes."""
-
-    rows: int  # of a pass
-    is_padding_free: bool
-    precision: str = "fp32"
-    use_kernels: bool = False  # those that transformers downloads from the hub
-
-
 def write_inputs(
     folder: Path,
     chats: int,
@@ -159,128 +153,15 @@ def write_inputs(
     (folder / "counter.py").write_text(f"WIDTH = {width}\n{COUNTER}")
 
 
-def load_config(folder: Path) -> Any:
-    import transformers
-
-    return transformers.AutoConfig.from_pretrained(folder / "model")
-
-
-def load_model(folder: Path) -> Any:
-    """Load the model in its published class, as TRL does."""
-    import transformers
-
-    architecture = getattr(transformers, load_config(folder).architectures[0])
-    return architecture.from_pretrained(folder / "model", dtype=torch.float32)
-
-
-def find_lora_targets(folder: Path) -> str | list[str]:
-    """Return the layers that ``finetune`` adapts by default, as PEFT takes them."""
-    from thinwire.app.config import by_name
-    from thinwire.app.tasks.pretrained.adapters import choose_default_targets
-
-    config = by_name.build({"model.kind": "causal-lm", "lora.rank": 16, "lora.alpha": 32.0})
-    accepted = choose_default_targets(load_model(folder), config)
-    targets = accepted.targets if accepted else "all-linear"
-    return targets if targets == "all-linear" else targets.split(",")
-
-
-def is_padding_free_correct(folder: Path) -> bool:
-    """Return whether a chat has the same logits behind another in TRL's row as it has alone."""
-    from trl.trainer.sft_trainer import DataCollatorForLanguageModeling
-
-    model = load_model(folder)
-    collate = DataCollatorForLanguageModeling(pad_token_id=0, padding_free=True)
-    chats = [{"input_ids": list(range(first, first + 8))} for first in (100, 200)]
-    with torch.no_grad():
-        alone = model(torch.tensor([chats[1]["input_ids"]]), use_cache=False).logits
-        try:
-            joined = model(**collate(chats), use_cache=False).logits
-        except ValueError:  # Recurrent layers refuse such a row without their GPU kernels.
-            return False
-    return torch.allclose(joined[:, 8:], alone, atol=1e-4)
-
-
-def with_trl(
-    folder: Path,
-    device: torch.device,
-    setting: TrlSetting,
-    warm_up: int,
-    steps: int = -1,
-    batch: int = BATCH,
-) -> Result:
-    """Train with TRL in this process, for one epoch or so many ``steps``."""
-    import datasets
-    import peft
-    import transformers
-    import trl
-
-    seconds: list[float] = []
-    positions: list[int] = []
-
-    class Clock(transformers.TrainerCallback):
-        def on_step_begin(self, *args: Any, **kwargs: Any) -> None:
-            devices.synchronize(device)
-            self.began = time.perf_counter()
-
-        def on_step_end(self, *args: Any, **kwargs: Any) -> None:
-            devices.synchronize(device)
-            seconds.append(time.perf_counter() - self.began)
-
-    class OneDevice(trl.SFTConfig):
-        @property
-        def n_gpu(self) -> int:  # Trainer would give each card a batch of its own.
-            return min(super().n_gpu, 1)
-
-    settings = OneDevice(
-        str(folder / "trl"),
-        num_train_epochs=1,
-        max_steps=steps,
-        per_device_train_batch_size=setting.rows,
-        gradient_accumulation_steps=batch // setting.rows,
-        padding_free=setting.is_padding_free,
-        max_length=None,
-        assistant_only_loss=True,
-        gradient_checkpointing=False,
-        model_init_kwargs={
-            "dtype": DTYPES[setting.precision],
-            "device_map": {"": str(device)},
-            "use_kernels": setting.use_kernels,
-        },
-        bf16=setting.precision == "bf16",
-        fp16=setting.precision == "fp16",
-        use_cpu=device.type == "cpu",
-        logging_steps=1,
-        save_strategy="no",
-        report_to=[],
-        disable_tqdm=True,
-    )
-    trainer = trl.SFTTrainer(
-        str(folder / "model"),
-        settings,
-        train_dataset=datasets.Dataset.from_json(str(folder / "chats.jsonl"), cache_dir=folder),
-        processing_class=transformers.AutoTokenizer.from_pretrained(folder / "model"),
-        peft_config=peft.LoraConfig(r=16, lora_alpha=32, target_modules=find_lora_targets(folder)),
-        callbacks=[Clock()],
-    )
-    trainer.remove_callback(transformers.PrinterCallback)
-    trainer.model.get_input_embeddings().register_forward_pre_hook(
-        lambda module, inputs: positions.append(inputs[0].numel())
-    )
-    trainer.train()
-    tokens = [0, *(log["num_tokens"] for log in trainer.state.log_history if "loss" in log)]
-    rate = (tokens[-1] - tokens[warm_up]) / sum(seconds[warm_up:])
-    return Result(rate, 1 - tokens[-1] / sum(positions))
-
-
 @contextlib.contextmanager
 def connect_hosts(bits_a_second: float) -> Iterator[Sequence[Any]]:
     """Yield two hosts on a shaped link.
 
     A real link takes no machine's time. The thread that delays the packets therefore gets a third
-    core, or else that of the first stage, which does not wait while the pipeline fills and drains.
+    core, or else that of the second stage, which waits anyway while the pipeline fills and drains.
     """
     cores = os.sched_getaffinity(0)
-    os.sched_setaffinity(0, cores - {0, 1} or {0})  # The thread inherits this.
+    os.sched_setaffinity(0, cores - {0, 1} or {1})  # The thread inherits this.
     with shaped.shaped_hosts(2, bits_a_second, "5kb", ROUND_TRIP_S / 2) as hosts:
         os.sched_setaffinity(0, cores)
         yield hosts
@@ -390,61 +271,6 @@ def read_result(out: Path, bits_a_second: float, warm_up: int) -> Result:
     return result
 
 
-def list_precisions(device: torch.device) -> list[str]:
-    """Return the precisions in which TRL may be fastest on a device."""
-    if device.type == "cpu":
-        return ["fp32"]
-    if torch.cuda.get_device_capability(device) >= (8, 0) and not torch.version.hip:
-        return ["bf16"]
-    return ["fp16", "fp32"]  # A card without tensor cores can be slower in float16.
-
-
-def warm_up_trl(folder: Path, device: torch.device, setting: TrlSetting) -> TrlSetting:
-    """Run a first step, which is slow. Return the setting, with the hub's kernels if they work."""
-    if device.type != "cpu":
-        with_kernels = setting._replace(use_kernels=True)
-        try:
-            with_trl(folder, device, with_kernels, 0, steps=1, batch=setting.rows)
-            return with_kernels
-        except Exception as error:  # noqa: BLE001  Their download, import or compiler may fail.
-            print(f"TRL runs without the hub's kernels: {one_line(error)}", file=sys.stderr)
-    with_trl(folder, device, setting, 0, steps=1, batch=setting.rows)
-    return setting
-
-
-def fastest_trl(
-    folder: Path, device: torch.device, is_quick: bool, fixed_rows: int | None
-) -> tuple[TrlSetting, float]:
-    """Return the correct setting with which TRL is fastest, and its rate."""
-
-    def measure(setting: TrlSetting) -> float:
-        devices.release_memory(device)
-        try:
-            if is_quick:
-                return with_trl(folder, device, setting, 0, 1, batch=max(setting.rows, 4)).rate
-            return with_trl(folder, device, setting, WARM_UP, steps=WARM_UP + 2).rate
-        except torch.OutOfMemoryError:
-            return 0.0
-
-    layouts = []  # the values of padding_free with which more rows are tried
-    if not fixed_rows:
-        layouts = [True, False] if is_padding_free_correct(folder) else [False]
-    rates = {}
-    for precision in list_precisions(device):
-        first = warm_up_trl(folder, device, TrlSetting(fixed_rows or 1, False, precision))
-        rates[first] = measure(first)
-        for is_padding_free in layouts:
-            before = rates[first]
-            for rows in (2, 4, 8, 16):
-                setting = first._replace(rows=rows, is_padding_free=is_padding_free)
-                rates[setting] = measure(setting)
-                if rates[setting] < 0.95 * before:  # More rows add padding, or masked attention.
-                    break
-                before = rates[setting]
-    print({tuple(setting): round(rate) for setting, rate in rates.items()}, file=sys.stderr)
-    return max(rates.items(), key=lambda item: item[1])
-
-
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--device", choices=("cpu", "cuda"), default="cpu")
@@ -485,14 +311,20 @@ def measure_family(family: str, options: argparse.Namespace) -> list[dict[str, A
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         write_inputs(folder, options.chats, *options.lengths, options.prompt, family, options.like)
-        setting, rate = fastest_trl(folder, device, options.quick, options.trl_rows)
+
+        def try_setting(setting: TrlSetting) -> TrlResult:
+            if options.quick:
+                return with_trl(folder, device, setting, 0, 1, batch=max(setting.rows, 4))
+            return with_trl(folder, device, setting, WARM_UP, steps=WARM_UP + 2)
+
+        setting, rate = fastest_trl(folder, device, try_setting, options.trl_rows)
         link = 1.7 * rate * 4 * load_config(folder).get_text_config().hidden_size / BUSY
         hosts: Sequence[Any] = []
         if any(name.startswith("two") for name in options.runs):
             hosts = stack.enter_context(connect_hosts(link))
         for turn in range(options.turns):
             devices.release_memory(device)
-            results["TRL"].append(with_trl(folder, device, setting, warm_up))
+            results["TRL"].append(Result(*with_trl(folder, device, setting, warm_up)))
             for name in options.runs:
                 if not turn or name != "two-bf16":  # The link alone sets its rate.
                     results[name].append(with_thinwire(folder, device, name, hosts, link, warm_up))

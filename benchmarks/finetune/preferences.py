@@ -28,7 +28,8 @@ import torch
 
 from benchmarks.common.runs import document, read_run
 from benchmarks.finetune import families
-from benchmarks.finetune.against_trl import FAMILY, find_lora_targets, load_model
+from benchmarks.finetune.against_trl import FAMILY
+from benchmarks.finetune.trl_runs import find_lora_targets, load_model
 
 STEPS = 4  # of which the first is not timed
 

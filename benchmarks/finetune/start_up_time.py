@@ -18,7 +18,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-from benchmarks.finetune.against_trl import BATCH, write_inputs
+from benchmarks.finetune.against_trl import write_inputs
+from benchmarks.finetune.trl_runs import BATCH
 
 #: One chat a pass is TRL's fastest configuration for chats of uneven lengths on a CPU.
 SCRIPT = f"""

@@ -26,6 +26,7 @@ from typing import Any
 from benchmarks.common.llama import ask_llama
 from benchmarks.common.runs import (
     OUT,
+    count_sent_bytes,
     document,
     download_model,
     give_own_cores,
@@ -57,13 +58,6 @@ def make_new_chats() -> list[list[dict[str, str]]]:
         for device in NEW_DEVICES
         for line in lines
     ]
-
-
-def count_sent_bytes(host: shaped.Port) -> int:
-    """Return the bytes that a host's network device has sent."""
-    command = ["ip", "-n", host.namespace, "-json", "-stats", "link", "show", host.device]
-    (device,) = json.loads(subprocess.run(command, check=True, capture_output=True).stdout)
-    return int(device["stats64"]["tx"]["bytes"])
 
 
 def finetune(model: str, options: str, scratch: Path, logs: list[Path]) -> dict[str, Any]:
