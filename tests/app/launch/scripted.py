@@ -292,7 +292,7 @@ def codes_of_leaving(joiner):
     return [farewell["code"] for farewell in joiner.link.heard("leaving")]
 
 
-def write_shards(folder, step, run="id", ranks=(0, 1)):
+def write_shards(folder, step, run="id", ranks=(0, 1), journal=None):
     """Write shards of a checkpoint of two ranks, whose weights have the step as their value."""
 
     def write_files(rank, temporary):
@@ -310,7 +310,8 @@ def write_shards(folder, step, run="id", ranks=(0, 1)):
             "versions": software_versions(),
             "pipeline": fresh(step),
             "weights": {"names": [f"w{rank}"], "numbers": {}},
-            "journal": {"tokens": 0, "loss": None, "clock": dict.fromkeys(_CLOCK, 0)},
+            "journal": {"tokens": 0, "loss": None, "clock": dict.fromkeys(_CLOCK, 0)}
+            | (journal or {}),
         }
 
     for rank in ranks:

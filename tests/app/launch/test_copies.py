@@ -1,6 +1,7 @@
 """What the starting machine copies of the others' checkpoints, and what it can do with a copy."""
 
 import asyncio
+import collections
 import os
 import shutil
 import signal
@@ -12,7 +13,7 @@ from tests.app.pooled_runs import TINY, Ending, run, text_in
 from tests.chaos import SOON_REPLACED, Cluster
 from thinwire.app.config import by_name
 from thinwire.app.launch.protocol.conversation import RpcEndpoint
-from thinwire.app.launch.transfer import copies
+from thinwire.app.launch.transfer import blocks, copies
 from thinwire.app.runs import run_folder
 from thinwire.app.runs.checkpoint import checkpoint_part
 from thinwire.app.runs.checkpoint.checkpoint_part import CopyLevel
@@ -112,6 +113,34 @@ def test_references_are_copied_if_they_come_in_time(
     is_whole = content is CopyLevel.WHOLE
     assert (part.content, (part.folder.parent / "references").exists()) == (content, is_whole)
     assert sent > ROWS if is_whole else sent < ROWS / 4
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("options", "twins"),
+    [
+        (["--parallel.data=2"], ("model", "optimizer")),
+        (["--forward=delta(int4,by=token)", "--checkpoint.every=3"], ("learned-", ".rows")),
+    ],
+    ids=["replicas", "link"],
+)
+def test_what_the_first_machine_has_in_its_own_shard_is_not_sent(
+    pool, tmp_path, monkeypatch, options, twins
+):
+    words = [*TINY, f"--data.path={text_in(tmp_path)}", *options]
+    pool.run(run, words, str(tmp_path / "run"), False, Ending(stop_at=3), world_size=2)
+    monkeypatch.setattr(blocks, "BLOCK", 256)  # The files of so small a model are one block each.
+    sizes = collections.defaultdict(list)
+
+    def note(self, name, nbytes, sent, is_received):
+        if not is_received and name.startswith("rank-1/"):
+            sizes[name].append(sent)
+
+    monkeypatch.setattr(Machine, "count_transferred_bytes", note)
+    copied(tmp_path / "run", "always", 1e9)
+    for kind in twins:
+        sent = [size for name in sizes if kind in name for size in sizes[name]]
+        assert sent.count(len(blocks.SAME)) > 0.8 * len(sent), (kind, sizes)
 
 
 @pytest.mark.long
