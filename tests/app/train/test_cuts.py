@@ -41,7 +41,7 @@ def test_the_named_line_resumes_the_run_with_better_cuts(tmp_path):
         cluster.until(lambda: "press Ctrl-C" in first.out.read_text(), 100)
         first.send_signal(signal.SIGINT)
         assert (first.wait(60), second.wait(60)) == (130, 130), cluster.shown()
-        line = re.search(r"and type: thinwire (.* --pipeline.cuts (\d+))", first.out.read_text())
+        line = re.search(r"this line: thinwire (.* --pipeline.cuts (\d+))", first.out.read_text())
         assert 3 <= int(line[2]) <= 9
         cluster.completes(cluster.typed("first", *shlex.split(line[1])), cluster.typed(*join))
         assert len(cluster.losses()) == 9

@@ -246,7 +246,7 @@ def _write_final_export(
         if is_written:
             with blame(f"--export-to {out}", OSError):
                 usage = _write_card(local_config, folder, form, step, out)
-            _announce_export(local_config, folder, fetch(out), usage, step, form, out)
+            _announce_export(local_config, folder, to_layout(fetch(out)), usage, step, form, out)
         else:
             _write_export(local_config, folder, fetch, step, form, out)
     except NoSpaceError:
@@ -306,10 +306,11 @@ def _write_export(
         scratch = temporary / ".received"
         scratch.mkdir()
         weights = fetch(scratch)
+        layout = to_layout(weights)
         _write_files(config, weights, folder, form, scratch, out, dtype, as_held)
         shutil.rmtree(scratch)
         usage = _write_card(config, folder, form, step, temporary, held_type)
-    _announce_export(config, folder, weights, usage, step, form, out, held_type)
+    _announce_export(config, folder, layout, usage, step, form, out, held_type)
 
 
 def _write_card(
@@ -334,7 +335,7 @@ def _write_card(
 def _announce_export(
     config: Config,
     folder: Path,
-    weights: Mapping[str, Tensor],
+    layout: Mapping[str, Tensor],
     usage: model_usage.Usage,
     step: int,
     form: str,
@@ -343,9 +344,9 @@ def _announce_export(
 ) -> None:
     """Say what has been written to ``out``, and upload it if that is asked for."""
     screen = console(config.json)
-    values = sum(tensor.numel() for tensor in to_layout(weights).values())
+    values = sum(tensor.numel() for tensor in layout.values())
     merged = ", merged into their base" if form in ("hf", gguf.MERGED) and config.lora.rank else ""
-    content = f"{values:,} values in {len(weights)} tensors{merged}"
+    content = f"{values:,} values in {len(layout)} tensors{merged}"
     kind = "adapter" if form in ("adapter", gguf.ADAPTER) else "model"
     held = f", with the base as held in {held_type}" if held_type else ""
     short = f"{kind} of step {step}{held}: {out}"

@@ -119,7 +119,7 @@ class CutCheck:
         say(
             self._screen,
             f"note: the stages compute for {listed(busy)} of a step. With "
-            f"{listed([*map(str, better)])} blocks, a step would take about "
+            f"{listed([*map(str, better)])} blocks, a step would take at least "
             f"{100 * min(shares):.0f} % less time; press Ctrl-C, and {self._format_remedy(better)}",
         )
 
@@ -151,7 +151,7 @@ class CutCheck:
             option = ["--nodes", str(self._run.config.machines), *option]
         elif place.local_world_size < place.world_size:
             return f"resume with {shell_line(*option)} on every machine"
-        return f"type: {run.resume_command} {shell_line(*option)}"
+        return f"resume with this line: {run.resume_command} {shell_line(*option)}"
 
 
 def _simulate_blocks(job: StepSpec, times: Sequence[StageTime], blocks: Sequence[int]) -> float:
