@@ -8,6 +8,7 @@ import pytest
 from tests.app.launch import scripted
 from tests.app.launch.test_finetune import FINETUNE, assert_peft_reads_the_trained_model, prepare
 from tests.chaos import Cluster
+from tests.forks import with_device
 from thinwire.app.runs.run_info import RunInfo
 
 clock = scripted.clock
@@ -45,13 +46,14 @@ def test_only_a_checkpoint_that_nobody_has_asked_for_waits_for_its_copy(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("references", ["auto", "always"])
-def test_the_adapter_is_ready_before_the_checkpoint_and_the_backup(tmp_path, references):
+@pytest.mark.parametrize(("references", "has_gpu"), [("auto", True), ("always", False)])
+def test_the_adapter_is_ready_before_the_checkpoint_and_the_backup(tmp_path, references, has_gpu):
+    device = with_device("cuda", 1e9) if has_gpu else {}  # With one, no process can fork.
     words = [*FINETUNE, "--pipeline.cuts=2", f"--checkpoint.copy-references={references}"]
     with Cluster(tmp_path) as cluster:
         prepare(cluster, longest=60, hidden_size=256, intermediate_size=512)
-        first = cluster.typed("first", *words, "--address=127.0.0.1")
-        second = cluster.typed("second", "join", f"127.0.0.1:{cluster.port}")
+        first = cluster.typed("first", *words, "--address=127.0.0.1", **device)
+        second = cluster.typed("second", "join", f"127.0.0.1:{cluster.port}", **device)
         cluster.until(lambda: "is ready in run/adapter" in first.err.read_text(), 100)
         weights = (cluster.run / "adapter/adapter_model.safetensors").stat()
         cluster.completes(first, second)

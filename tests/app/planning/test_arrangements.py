@@ -185,3 +185,13 @@ def test_a_pipeline_may_have_micro_batches_twice_as_large_as_keep_a_device_busy(
     work = text_work(batch=64, extent=SampleLengths(100, 100, lengths=(100,)))
     candidates = Balancer(work, network(site, site), Constraints()).iter_candidates(Layout(order))
     assert max(candidate.tokens for candidate in candidates) == largest
+
+
+def test_two_micro_batches_win_if_a_long_first_stage_makes_them_faster_than_one():
+    # A pass costs 1.4 samples, so one micro-batch takes 3.4. Two take 3.6 with equal stages, and
+    # 3.2 if the first stage has two thirds of the blocks.
+    site = replace(SLOW, times=[BlockTiming(fixed=(14, 14), sample=(10, 10))] * 12)
+    work = replace(WORK, blocks=[BLOCK] * 12, batch=2)
+    fixed = Constraints(replicas=1, uses_all=True)
+    best, *_ = Search(work, network(site, site), [OFF], fixed=fixed).find_candidates()
+    assert (best.microbatches, best.cuts) == (2, (8,))

@@ -160,6 +160,11 @@ class Candidate:
         return self.stops[:-1]
 
     @property
+    def is_serial(self) -> bool:
+        """Whether it has stages that take turns, since a step is one micro-batch."""
+        return bool(self.cuts) and (len(self.sizes) or self.microbatches) == 1
+
+    @property
     def kind(self) -> str:
         """The kind of parallelism, as reports name it."""
         if len(self.layout.order) == 1:

@@ -107,8 +107,12 @@ class Search:
             candidates = [x for x in fitting if not self._is_serial_by_chance(x)] or fitting
             candidates.sort(key=self._estimate_step_time)
             # Small micro-batches need a greater depth than large ones to show their speed.
-            best = min(candidates[:_SIMULATED], key=lambda x: self._tune_depth(x).seconds)
-            ways += self._iter_codec_variants(self._tune_cuts(best))
+            best = min(candidates[:_SIMULATED], key=self._simulate_best_depth)
+            tuned = self._tune_cuts(best)
+            rival = next((x for x in candidates if not x.is_serial), None)
+            if best.is_serial and rival:  # Two micro-batches overlap best with a long first stage.
+                tuned = min(tuned, self._tune_cuts(rival), key=self._simulate_best_depth)
+            ways += self._iter_codec_variants(tuned)
         return sorted(ways, key=lambda candidate: candidate.seconds)
 
     def choose_simplest(self, candidates: Sequence[Candidate]) -> Candidate:
@@ -135,8 +139,10 @@ class Search:
 
     def _is_serial_by_chance(self, candidate: Candidate) -> bool:
         """Return whether the stages of a candidate take turns, on timings that are in doubt."""
-        microbatches = len(candidate.sizes) or candidate.microbatches
-        return bool(candidate.cuts) and microbatches == 1 and self.balancer.has_busy_site(candidate)
+        return candidate.is_serial and self.balancer.has_busy_site(candidate)
+
+    def _simulate_best_depth(self, candidate: Candidate) -> float:
+        return self._tune_depth(candidate).seconds
 
     def _allowed_plans(self, candidate: Candidate) -> Sequence[tuple[str, str]]:
         """Return the plans whose bits suit a candidate's links and disks; one is the user's."""
