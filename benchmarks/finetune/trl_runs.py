@@ -73,7 +73,7 @@ def is_padding_free_correct(folder: Path) -> bool:
 
     model = load_model(folder)
     collate = DataCollatorForLanguageModeling(pad_token_id=0, padding_free=True)
-    chats = [{"input_ids": list(range(first, first + 8))} for first in (100, 200)]
+    chats = [{"input_ids": list(range(first, first + 8))} for first in (10, 20)]
     with torch.no_grad():
         alone = model(torch.tensor([chats[1]["input_ids"]]), use_cache=False).logits
         try:
