@@ -35,7 +35,7 @@ def settle(*rounds, products="aa"):
         ("ab", [(1, 8)], (1, 8)),
         ("aa", [(1, 8), (4, 1)], (1, 1)),
         ("aa", [(8, 1), (4, 2), (1, 3)], (1, 1)),
-        ("aa", [(1, 1.5)] * 3, (1, 1.5)),
+        ("aa", [(1, 2)] * 3, (1, 2)),
         ("aaab", [(1, 1.25, 30, 0.875)] * 3, (1.125, 1.125, 2.25, 0.875)),
     ],
 )
@@ -44,7 +44,13 @@ def test_like_devices_are_timed_again_while_they_disagree(products, rounds, expe
     assert [site.times[0] for site in sites] == [TIMING.scale(factor) for factor in expected]
 
 
-@pytest.mark.parametrize(("slowdowns", "cut"), [((30, 1), 10), ((1, 30), 20), ((1.5, 1), 12)])
+def test_a_little_more_than_noise_moves_the_plan_only_a_little():
+    for measured, planned in [(1.31, 1.014), (1.44, 1.2), (1.93, 1.9)]:
+        fast, slow = settle(*[(1, measured)] * 3)
+        assert slow.times[0].update / fast.times[0].update == pytest.approx(planned, abs=1e-3)
+
+
+@pytest.mark.parametrize(("slowdowns", "cut"), [((30, 1), 10), ((1, 30), 20), ((1.65, 1), 12)])
 def test_a_machine_that_stays_busy_gets_fewer_layers_and_the_stages_overlap(slowdowns, cut):
     sites = network(*settle(*[slowdowns] * 3))
     work = replace(WORK, blocks=[BLOCK] * LAYERS)

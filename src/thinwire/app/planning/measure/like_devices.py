@@ -32,7 +32,7 @@ def settle_timings(
 ) -> list[Site]:
     """Return the sites with their times. ``time_all`` is repeated while like devices disagree.
 
-    Those that agree get their mean. One that stays slower is planned as slower, within a limit.
+    Those that agree get their mean. One that stays slower is planned as somewhat slower.
     It is marked as busy, so that its pipeline gets several micro-batches if the batch allows it.
     """
     timings = time_all()
@@ -48,10 +48,16 @@ def settle_timings(
         by_block = zip(*(other.times for other in alike), strict=True)
         usual = timing._replace(times=[BlockTiming.average(block) for block in by_block])
         is_busy = _is_outlier(timing, timings)
-        slowdown = min(timing.seconds / usual.seconds, _MAX_SLOWDOWN) if is_busy else 1.0
+        slowdown = _discount_slowdown(timing.seconds / usual.seconds) if is_busy else 1.0
         times = [block.scale(slowdown) for block in usual.times]
         settled.append(dataclasses.replace(site, times=times, is_busy=is_busy))
     return settled
+
+
+def _discount_slowdown(measured: float) -> float:
+    """Return the factor to plan with. One that is just beyond the noise is mostly noise."""
+    share = (measured - _NOISE) / (_MAX_SLOWDOWN - _NOISE)
+    return 1 + min(max(share, 0), 1) * (_MAX_SLOWDOWN - 1)
 
 
 def _is_outlier(timing: DeviceTiming, timings: Sequence[DeviceTiming]) -> bool:
