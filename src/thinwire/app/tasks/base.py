@@ -106,6 +106,11 @@ class Data(ABC):
     #: The folder with the files of samples that the data are mapped from, if there is one.
     folder: Path | None = None
 
+    @property
+    def first_blocks(self) -> int:
+        """The least number of blocks in the first stage, which alone has the ``images``."""
+        return self.images.table.interface.first_blocks if self.images else 1
+
     def list_images(self, is_trained: bool) -> list[int]:
         """Return the numbers of the ``images`` that training needs, or else an evaluation."""
         return []

@@ -27,8 +27,13 @@ from thinwire.app.planning.threads import count_idle_threads
 from thinwire.app.planning.waiting import wait_for_all_ranks
 from thinwire.app.runs.checkpoint import checkpoint_part, weights
 from thinwire.app.tasks.base import Data, Model, Task, list_stages
-from thinwire.app.tasks.batches import Batch, BatchSampler, Samples, Splits
-from thinwire.app.tasks.microbatches import Microbatching, Shape, divide_among_replicas
+from thinwire.app.tasks.batches import Batch, BatchSampler, SampleLengths, Samples, Splits
+from thinwire.app.tasks.microbatches import (
+    Microbatching,
+    Shape,
+    divide_among_replicas,
+    estimate_run_lengths,
+)
 from thinwire.app.tasks.registry import task_of
 from thinwire.app.tasks.stage import BuiltInStage
 from thinwire.app.train import fast_edges, out_of_memory
@@ -130,6 +135,11 @@ class Run:
     def sampler(self) -> BatchSampler:
         """The order in which samples are trained on."""
         return build_sampler(self.config, self.task, self.samples.training)
+
+    @functools.cached_property
+    def lengths(self) -> SampleLengths:
+        """The lengths of the training samples, from which steps are estimated."""
+        return estimate_run_lengths(self.config, self.samples.training, self.model)
 
     def iter_batches(self, done: int = 0) -> Iterator[ReplicaBatch]:
         """Yield this replica's batches after the first ``done`` steps, without end."""

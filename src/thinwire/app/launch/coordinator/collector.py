@@ -10,6 +10,7 @@ ranks still validate, and the backup and any optimizer state follow it.
 from __future__ import annotations
 
 import asyncio
+import functools
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from pathlib import Path
 from typing import Any
@@ -50,7 +51,8 @@ class CheckpointCollector:
         self._makes_copies = config.checkpoint.copy and is_spread
         self._delivering: asyncio.Task[None] | None = None  # the adapter, after the last step
         self._began: float | None = None  # when the training did
-        self._first_delays: dict[int, float] = {}  # of the first copy, by its step
+        # This reads a manifest, and is asked at each tick.
+        self._estimate_optional_bytes = functools.cache(self._copies.estimate_optional_bytes)
 
     def format_resume_hint(self, command: str) -> str:
         """Return the end of an error message that says how to resume, if a step is saved."""
@@ -106,11 +108,9 @@ class CheckpointCollector:
         """
         if self._copies.step or self._began is None:
             return False
-        if info.committed not in self._first_delays:
-            nbytes = self._copies.estimate_optional_bytes(info.committed)
-            delay = self._copies.pace.compute_first_delay(nbytes, info.bandwidth)
-            self._first_delays = {info.committed: delay}
-        return read_clock() < self._began + self._first_delays[info.committed]
+        nbytes = self._estimate_optional_bytes(info.committed)
+        delay = self._copies.pace.compute_first_delay(nbytes, info.bandwidth)
+        return read_clock() < self._began + delay
 
     async def _copy_and_back_up(
         self, machines: Sequence[Machine], step: int, info: RunInfo

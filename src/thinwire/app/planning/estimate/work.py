@@ -203,7 +203,7 @@ def estimate_work(config: Config, data: Data) -> tuple[ModelWorkload, Model]:
         constant_bytes=model.constant_bytes,
         sample_noun=task.sample_noun,
         has_images=data.images is not None,
-        first_blocks=data.images.table.interface.first_blocks if data.images else 1,
+        first_blocks=data.first_blocks,
         splits=switches(config.data.rules).splits_small_steps,
     )
     return work, model

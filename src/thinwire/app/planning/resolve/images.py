@@ -69,10 +69,10 @@ def _check_frozen_tower(config: Config, targets: str) -> None:
 def suit_images(config: Config, data: Data) -> Config:
     """Check the settings, and return them with a first stage that is long enough for images."""
     check_image_settings(config, data)
-    if data.images is None or data.images.table.interface.first_blocks == 1:
+    needed = data.first_blocks
+    if data.images is None or needed == 1:
         return config
     task = task_of(config)
-    needed = data.images.table.interface.first_blocks
     blocks = task.count_blocks(config)
     first = len(task.build_model(config, data).block_range(0))
     if first < needed and not config.pipeline.cuts and needed + config.num_stages - 1 <= blocks:

@@ -29,7 +29,6 @@ from thinwire.app.planning.simulation.costs import (
 )
 from thinwire.app.planning.simulation.run import simulate
 from thinwire.app.runs.stored_run import StoredRun
-from thinwire.app.tasks.microbatches import estimate_run_lengths
 from thinwire.app.train.build import Run
 from thinwire.app.train.report.journal import Journal
 from thinwire.utils.console.screen import say
@@ -99,10 +98,9 @@ class CutCheck:
 
     def _suggest_cuts(self, steps: Sequence[Sequence[StageTime]]) -> None:
         """Name other cuts if they would have shortened each of these last steps."""
-        run = self._run
         typical = [sorted(times)[len(steps) // 2] for times in zip(*steps, strict=True)]
-        first = run.data.images.table.interface.first_blocks if run.data.images else 1
-        better = balance_blocks(typical, sum(self._blocks), self._list_limits(), first)
+        limits = self._list_limits()
+        better = balance_blocks(typical, sum(self._blocks), limits, self._run.data.first_blocks)
         if better == self._blocks:
             return
         job = self._build_job()
@@ -137,9 +135,8 @@ class CutCheck:
         """Return the run's steps over links that take no time, without the stages' times."""
         run = self._run
         stages = len(self._blocks)
-        extent = estimate_run_lengths(run.config, run.samples.training, run.model)
         edges = [EdgeCost(MessageCost(0), MessageCost(0))] * (stages - 1)
-        steps = run.microbatching.sample_steps(extent)
+        steps = run.microbatching.sample_steps(run.lengths)
         job = build_step_spec(run.config, [], edges, Network([Host()] * stages), steps)
         return dataclasses.replace(job, ahead=self._journal.depth)
 

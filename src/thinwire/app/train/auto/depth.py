@@ -18,7 +18,7 @@ from thinwire.app.planning.estimate.step_time import build_step_spec
 from thinwire.app.planning.measure.link import probe_link
 from thinwire.app.planning.simulation.costs import EdgeCost, MessageCost, Network, Route, StageTimes
 from thinwire.app.planning.simulation.depth import choose_depth
-from thinwire.app.tasks.microbatches import Microbatching, estimate_run_lengths
+from thinwire.app.tasks.microbatches import Microbatching
 from thinwire.app.train.build import Run
 from thinwire.app.train.report.journal import Journal
 from thinwire.pipeline.ahead_schedule import AHEAD, count_held
@@ -86,8 +86,7 @@ class PipelineDepthTuner:
         routes = [(k, k + 1, Route(*stage["route"])) for k, stage in enumerate(stages[:-1])]
         steps: Sequence[Sequence[int]] = ()
         if run.microbatching.has_own_widths:
-            extent = estimate_run_lengths(run.config, run.samples.training, run.model)
-            steps = Microbatching.from_config(run.config, run.model).sample_steps(extent)
+            steps = Microbatching.from_config(run.config, run.model).sample_steps(run.lengths)
         job = build_step_spec(run.config, [], [], Network.from_links(len(stages), routes), steps)
         count = job.microbatches
         compute = [StageTimes(1 / 3, 2 / 3).scale(stage["seconds"] / count) for stage in stages]

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from thinwire import ranks
 from thinwire.app.runs.checkpoint.manifest import software_versions
 from thinwire.app.runs.metrics import MetricsWriter
-from thinwire.app.tasks.microbatches import Microbatching, estimate_run_lengths
+from thinwire.app.tasks.microbatches import Microbatching
 from thinwire.app.train.report.step_costs import estimate_link_wait
 
 if TYPE_CHECKING:
@@ -26,8 +26,7 @@ def estimate_microbatch_sizes(run: Run) -> Sequence[int]:
     config = run.config
     if config.ranks == 1 or config.pipeline.microbatch_tokens is None:
         return ()
-    extent = estimate_run_lengths(config, run.samples.training, run.model)
-    return Microbatching.from_config(config, run.model).estimate_step_tokens(extent)
+    return Microbatching.from_config(config, run.model).estimate_step_tokens(run.lengths)
 
 
 class StepTimeLog:
