@@ -191,7 +191,6 @@ def measure_trl(setting: Sequence[Any], batch: int, folder: Path, log: Path) -> 
 
 def find_trl_setting(folder: Path, batch: int, fixed_rows: int | None) -> Sequence[Any]:
     """Return the setting with which TRL is fastest in the second step."""
-
     if fixed_rows:
         return trl_runs.TrlSetting(fixed_rows, is_padding_free=False)
     torch.set_num_threads(1)
@@ -253,11 +252,15 @@ def print_results(rows: Sequence[Row]) -> None:
         rates[name] = rate
         print(line)
     for row in (row for row in rows if row["part"] == "command"):
-        line = f"command, {row['run']}: {row['rate']:,.0f} tokens a second in its steps, "
-        line += (
-            f"the adapter after {row['adapter_s']:.0f} s, the end after {row['command_s']:.0f} s"
-        )
-        print(f"{line}, {row['command_mb']:.1f} MB sent" if row.get("command_mb") else line)
+        facts = [
+            f"{row['rate']:,.0f} tokens a second in its steps",
+            f"the adapter after {row['adapter_s']:,.0f} s",
+            f"the end after {row['command_s']:,.0f} s",
+        ]
+        if row.get("command_mb"):
+            kinds = ", ".join(f"{kind} {mb:.1f}" for kind, mb in row["sent_mb"].items())
+            facts.append(f"{row['command_mb']:.1f} MB sent ({kinds}, and the packets' headers)")
+        print(f"command, {row['run']}: {', '.join(facts)}")
 
 
 def parse_options() -> tuple[argparse.ArgumentParser, argparse.Namespace]:

@@ -83,6 +83,44 @@ def is_padding_free_correct(folder: Path) -> bool:
     return torch.allclose(joined[:, 8:], alone, atol=1e-4)
 
 
+def make_arguments(
+    folder: Path, device: torch.device, setting: TrlSetting, steps: int, batch: int
+) -> Any:
+    """Return TRL's ``SFTConfig`` for the data in ``folder``."""
+    import trl
+
+    class OneDevice(trl.SFTConfig):
+        @property
+        def n_gpu(self) -> int:  # Trainer would give each card a batch of its own.
+            return min(super().n_gpu, 1)
+
+    has_tokens = (folder / SAMPLES).exists()
+    return OneDevice(
+        str(folder / "trl"),
+        num_train_epochs=1,
+        max_steps=steps,
+        per_device_train_batch_size=setting.rows,
+        gradient_accumulation_steps=batch // setting.rows,
+        padding_free=setting.is_padding_free,
+        max_length=None,
+        assistant_only_loss=not has_tokens,  # Tokens come with their labels.
+        train_sampling_strategy="sequential" if has_tokens else "random",
+        gradient_checkpointing=False,
+        model_init_kwargs={
+            "dtype": DTYPES[setting.precision],
+            "device_map": {"": str(device)},
+            "use_kernels": setting.use_kernels,
+        },
+        bf16=setting.precision == "bf16",
+        fp16=setting.precision == "fp16",
+        use_cpu=device.type == "cpu",
+        logging_steps=1,
+        save_strategy="no",
+        report_to=[],
+        disable_tqdm=True,
+    )
+
+
 def with_trl(
     folder: Path,
     device: torch.device,
@@ -110,40 +148,10 @@ def with_trl(
             devices.synchronize(device)
             seconds.append(time.perf_counter() - self.began)
 
-    class OneDevice(trl.SFTConfig):
-        @property
-        def n_gpu(self) -> int:  # Trainer would give each card a batch of its own.
-            return min(super().n_gpu, 1)
-
-    has_tokens = (folder / SAMPLES).exists()
-    data = folder / (SAMPLES if has_tokens else "chats.jsonl")
-    settings = OneDevice(
-        str(folder / "trl"),
-        num_train_epochs=1,
-        max_steps=steps,
-        per_device_train_batch_size=setting.rows,
-        gradient_accumulation_steps=batch // setting.rows,
-        padding_free=setting.is_padding_free,
-        max_length=None,
-        assistant_only_loss=not has_tokens,  # Tokens come with their labels.
-        train_sampling_strategy="sequential" if has_tokens else "random",
-        gradient_checkpointing=False,
-        model_init_kwargs={
-            "dtype": DTYPES[setting.precision],
-            "device_map": {"": str(device)},
-            "use_kernels": setting.use_kernels,
-        },
-        bf16=setting.precision == "bf16",
-        fp16=setting.precision == "fp16",
-        use_cpu=device.type == "cpu",
-        logging_steps=1,
-        save_strategy="no",
-        report_to=[],
-        disable_tqdm=True,
-    )
+    data = folder / (SAMPLES if (folder / SAMPLES).exists() else "chats.jsonl")
     trainer = trl.SFTTrainer(
         str(folder / "model"),
-        settings,
+        make_arguments(folder, device, setting, steps, batch),
         train_dataset=datasets.Dataset.from_json(str(data), cache_dir=folder),
         processing_class=transformers.AutoTokenizer.from_pretrained(folder / "model"),
         peft_config=peft.LoraConfig(r=16, lora_alpha=32, target_modules=find_lora_targets(folder)),
@@ -219,7 +227,8 @@ def fastest_trl(
 
 
 def main() -> None:
-    folder, options = Path(sys.argv[1]), json.loads(sys.argv[2])
+    folder = Path(sys.argv[1])
+    options = json.loads(sys.argv[2])
     setting = TrlSetting(*options.pop("setting"))
     result = with_trl(folder, devices.CPU, setting, **options, saves=True)
     print(json.dumps(result._asdict()))
