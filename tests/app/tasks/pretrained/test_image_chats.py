@@ -29,12 +29,13 @@ from thinwire.models.images import tower
 from thinwire.models.images.table import FIRST_ID
 from thinwire.models.images.trial import ImageTrial
 
+TOGETHER = "--pipeline.microbatch_tokens=4096"  # The stages would get two chats one by one.
 WAYS = {
     "prefix": (MIXED, "--train.recompute=true"),
     "packed": (MIXED, "--data.pack=true", "--train.examples=4"),
     "alone": (MIXED, "--pipeline.microbatches=4", "--pipeline.share_prefix=false"),
-    "alike": (ALIKE,),
-    "same": (SAME,),
+    "alike": (ALIKE, TOGETHER),
+    "same": (SAME, TOGETHER),
 }
 
 
