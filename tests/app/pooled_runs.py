@@ -7,9 +7,11 @@ import dataclasses
 import hashlib
 import io
 import json
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import torch
 from rich.console import Console
@@ -153,7 +155,11 @@ def _run(
 
 def _given(options: list[str], folder: Path, world_size: int, resumed: bool) -> tuple[Config, Data]:
     words = [*options, "--resume" if resumed else "--out", str(folder)]
-    config = resolve(parse_train_args(words)[0], Launcher(world_size, world_size))
+    # The pool stands for torchrun, whose number of ranks outweighs that of a stored run.
+    torchrun = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": str(world_size)}
+    with mock.patch.dict(os.environ, torchrun):
+        requested, _ = parse_train_args(words)
+    config = resolve(requested, Launcher(world_size, world_size))
     data = task_of(config).load_data(config)
     return choose_defaults(config, data), data
 
