@@ -9,6 +9,7 @@ import time
 from functools import partial
 
 import pytest
+import torch.distributed as dist
 
 from tests import forks
 from tests.app.launch.hosts import hosts
@@ -16,6 +17,7 @@ from tests.app.launch.test_finetune import SHORT, assert_peft_reads_the_trained_
 from tests.models import saved
 from tests.released.pairing import find_free_port
 from thinwire.app.cli import main
+from thinwire.app.runs.kept_samples import KEPT_SAMPLES, SAMPLES
 from thinwire.app.runs.metrics import read_metrics
 
 FINETUNE = ["finetune", "base", "chats.jsonl", "--data.validation=held.jsonl", *SHORT]
@@ -82,10 +84,13 @@ def test_two_hosts_resume_and_leave_the_adapter_on_the_first(tmp_path):
         second.wait(100)
         assert "-m thinwire finetune --resume run" in office.shown
         assert not (run / "adapter").exists()
+        samples = [host.folder / "run" / KEPT_SAMPLES / SAMPLES for host in machines]
+        assert all(path.exists() for path in samples)
         first, second = type_torchrun(machines, "finetune", "--resume=run")
         assert (first.wait(200), second.wait(200)) == (0, 0), office.shown + cloud.shown
         shown = first.out.read_text()
     assert "the run resumes after step" in shown
+    assert not any(path.exists() for path in samples)
     assert_peft_reads_the_trained_model(run)
     assert not (cloud.folder / "run" / "adapter").exists()
     assert [folder.name for folder in run.glob("rank-*")] == ["rank-0"]
@@ -97,26 +102,53 @@ def test_two_hosts_resume_and_leave_the_adapter_on_the_first(tmp_path):
         forks.done(*(word.replace("gguf", "hf") for word in words), cwd=office.folder)
 
 
+def start_rank(rank, folder, port, *options, local_size=1):
+    """Start one of two ranks with torchrun's variables, but without torchrun's own output."""
+    place = {"RANK": rank, "WORLD_SIZE": 2, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
+    place |= {"LOCAL_RANK": rank % local_size, "LOCAL_WORLD_SIZE": local_size}
+    run = partial(forks.command, [*FINETUNE, "--out=run", *options])
+    return forks.Fork(run, folder, {name: str(value) for name, value in place.items()})
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("mistake", ["the first has bad data", "the second has none"])
-def test_a_mistake_ends_all_ranks_in_one_line_and_leaves_the_folder_free(mistake, tmp_path):
-    office, cloud = tmp_path / "office", tmp_path / "cloud"
+@pytest.mark.parametrize(
+    ("mistake", "local_size"),
+    [("the first has bad data", 2), ("the first has bad data", 1), ("the second has none", 1)],
+)
+def test_a_mistake_ends_all_ranks_in_one_line_and_leaves_the_folder_free(
+    mistake, local_size, tmp_path
+):
+    office = tmp_path / "office"
     prepare(office)
-    shutil.copytree(office, cloud)
+    other = office if local_size == 2 else shutil.copytree(office, tmp_path / "cloud")
     if mistake == "the first has bad data":
         (office / "chats.jsonl").write_text("{\n")
     else:
-        (cloud / "chats.jsonl").unlink()
-    place = {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "1", "LOCAL_RANK": "0"}
-    place |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(find_free_port())}
-    run = partial(forks.command, [*FINETUNE, "--out=run"])
+        (other / "chats.jsonl").unlink()
+    port = find_free_port()
     with (
-        forks.Fork(run, office, place | {"RANK": "0"}) as first,
-        forks.Fork(run, cloud, place | {"RANK": "1"}) as second,
+        start_rank(0, office, port, local_size=local_size) as first,
+        start_rank(1, other, port, local_size=local_size) as second,
     ):
         for rank in (first, second):
-            shown = rank.communicate(100)[1]
-            assert (rank.returncode, shown.count("\n"), "chats.jsonl" in shown) == (2, 1, True), (
-                shown
-            )
+            (line,) = rank.communicate(100)[1].splitlines()
+            assert (rank.returncode, "chats.jsonl" in line) == (2, True), line
     assert not [*office.glob("run/*")]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("signum", [None, signal.SIGTERM, signal.SIGINT])
+def test_a_run_that_ends_while_it_waits_for_a_machine_leaves_the_folder_free(signum, tmp_path):
+    prepare(tmp_path)
+    port = find_free_port()
+    timeout = f"--pipeline.first-deadline={60 if signum else 6}"
+    with start_rank(0, tmp_path, port, timeout) as first:
+        _absent_rank = dist.TCPStore("127.0.0.1", port, 2)
+        while "waiting for rank 1" not in first.err.read_text():
+            assert first.poll() is None, first.err.read_text()
+            time.sleep(0.05)
+        if signum:
+            assert (tmp_path / "run" / "config.toml").exists()
+            first.send_signal(signum)
+        assert first.wait(30) != 0
+    assert not [*(tmp_path / "run").iterdir()]

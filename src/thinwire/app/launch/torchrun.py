@@ -15,7 +15,7 @@ import json
 import os
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -37,7 +37,6 @@ from thinwire.app.planning.resolve.images import suit_images
 from thinwire.app.planning.resolve.machine import check_machine
 from thinwire.app.planning.resolve.resolve import Launcher, resolve
 from thinwire.app.runs import out_folder, run_folder
-from thinwire.app.runs.kept_samples import delete_training_data
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.tasks.registry import task_of
@@ -48,10 +47,12 @@ from thinwire.app.train.report import overview
 from thinwire.network import interfaces
 from thinwire.utils.awake import WakeLock
 from thinwire.utils.console import outcome
+from thinwire.utils.console.errors import RunCompleteError
 from thinwire.utils.console.screen import notify
 from thinwire.utils.console.words import printable
 from thinwire.utils.errors import LinkError
 from thinwire.utils.json_records import parse_record
+from thinwire.utils.signals import clean_up_on_signal
 
 _PREFIX = "thinwire"
 _FAULT = "fault"
@@ -105,11 +106,6 @@ def run_rank(
     )
     stop.install_handlers()
 
-    def delete_data_if_complete() -> None:
-        # A resume that is refused since the run is complete has stored its samples again.
-        if stop.folder is not None and StoredRun(stop.folder).is_complete:
-            delete_training_data(stop.folder)
-
     def run_job() -> None:
         nonlocal peers
         if local_size < size or choose_recipe:
@@ -117,7 +113,6 @@ def run_rank(
         with contextlib.ExitStack() as stack:
             if local_rank == 0 and request is None:
                 stack.enter_context(WakeLock())
-                stack.callback(delete_data_if_complete)
             scratch = stack.enter_context(scratch_folder())
             chosen = config
             if choose_recipe is not None:
@@ -172,12 +167,34 @@ def _prepare_and_run(
             RunInfo.record_launch(folder, command=command)
     elif folder is not None and context.rank == 0 and request is None:
         record_resume(folder, config)
-    try:
+    owns_folder = context.local_rank == 0 and request is None
+    with _tidy_at_end(folder, is_new, context.stop) if owns_folder else contextlib.nullcontext():
         worker.run_request(config, folder, resume_dir is not None, context, request, scratch)
-    except ConfigError:  # It may be that of another machine, which then has no folder to resume.
-        if is_new and folder is not None:
-            run_folder.clear_if_unstarted(folder)
+
+
+@contextlib.contextmanager
+def _tidy_at_end(folder: Path | None, is_new: bool, stop: Stop) -> Iterator[None]:
+    """Tidy this machine's run folder, however the run in this context ends."""
+    has_failed = True
+
+    def tidy() -> None:
+        local_folder = folder or stop.folder  # Other machines learn a new run's from rank 0.
+        if local_folder is not None:
+            run_data.tidy_run_folder(local_folder, has_failed, is_new)
+
+    def tidy_before_training() -> None:
+        if stop.phase is None:  # Later, a signal lets the run go on until it has saved its step.
+            tidy()
+
+    try:
+        with clean_up_on_signal(tidy_before_training):
+            yield
+        has_failed = False
+    except RunCompleteError:  # The refused resume has stored the samples again.
+        has_failed = False
         raise
+    finally:
+        tidy()
 
 
 class Rendezvous:
