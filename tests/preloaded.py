@@ -3,7 +3,6 @@
 None of them may start a thread, since a command forks its workers only if it has no other thread.
 """
 
-import gc
 import sys
 
 from thinwire.app.launch.local.processes import preload_modules
@@ -28,7 +27,6 @@ MODULES = (
 
 # The environment with another release of torch has no transformers.
 preload_modules(MODULES)
-gc.freeze()
 if conversions := sys.modules.get("transformers.conversion_mapping"):
     # The first call compiles the patterns of all architectures. Each process of a tiny run of
     # finetune would repeat that, for a fifth of the run's time.

@@ -530,6 +530,11 @@ def _copy_to_meta(stages: list[ModelStage]) -> list[ModelStage]:
             copies[id(p)] = nn.Parameter(p.detach().to("meta"), p.requires_grad)
         for buffer in stage.buffers():
             copies[id(buffer)] = buffer.detach().to("meta")
+        # Each module has a dozen empty tables of hooks, which would take most of deepcopy's time.
+        for module in stage.modules():
+            for value in vars(module).values():
+                if type(value) in (collections.OrderedDict, set) and not value:
+                    copies[id(value)] = type(value)()
     twins = copy.deepcopy(stages, copies)
     for module in (module for twin in twins for module in twin.modules()):
         own = vars(module)

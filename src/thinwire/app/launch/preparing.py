@@ -19,7 +19,6 @@ from thinwire.app.config.requests import (
     Request,
     is_training,
 )
-from thinwire.app.launch.local import processes
 from thinwire.app.planning.resolve import device, spec_checks
 from thinwire.app.planning.resolve.machine import check_machine
 from thinwire.app.planning.resolve.resolve import Launcher, resolve
@@ -27,7 +26,7 @@ from thinwire.app.runs import out_folder
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.tasks.base import Data, Undivided, share_models
 from thinwire.utils import broken_packages
-from thinwire.utils.console.screen import console, notify, show_torch_loading, waiting
+from thinwire.utils.console.screen import console, notify, waiting
 from thinwire.utils.errors import is_caused_by
 
 if TYPE_CHECKING:
@@ -72,13 +71,11 @@ def check_setup(config: Config, request: Request) -> None:
     """Raise ConfigError if this machine can't run its part of the job."""
     if request is None:
         out_folder.check_out_folder(config.out)
-    to_stderr = config.json or not is_training(request)
-    with show_torch_loading(to_stderr), processes.limit_import_overhead():
-        if isinstance(request, GenerateRequest):
-            device.select_device(config.device)
-            spec_checks.check_codecs([] if request.codec is None else [request.codec], config)
-        else:
-            check_machine(config)
+    if isinstance(request, GenerateRequest):
+        device.select_device(config.device)
+        spec_checks.check_codecs([] if request.codec is None else [request.codec], config)
+    else:
+        check_machine(config)
     if isinstance(request, EvalRequest):
         spec_checks.check_codecs((c for c in request.codecs if c not in (OFF, AS_TRAINED)), config)
 

@@ -192,7 +192,7 @@ def test_the_second_prompt_is_that_of_the_template(family, tmp_path, monkeypatch
     tokenizer.save_pretrained(todays.save(family, tmp_path))
     settings = {"model.path": str(tmp_path), "model.kind": "causal-lm", "pipeline.stages": 1}
     config = by_name.build(settings | {"data.path": todays.write_chats(tmp_path / "chats.jsonl")})
-    generation = PretrainedGeneration(config, tmp_path / "run", 4096)
+    generation = PretrainedGeneration(config, tmp_path / "run")
 
     def render(*messages, is_prompt=True):
         return tokenizer.apply_chat_template(

@@ -165,7 +165,7 @@ def _resolve_and_check(config: Config, request: Request) -> ResolvedConfig:
     with show_torch_loading(to_stderr), processes.limit_import_overhead():
         resolved = resolve(config, log=notify)
         preparing.check_installation(resolved.device)
-    preparing.check_setup(resolved, request)
+        preparing.check_setup(resolved, request)
     return resolved
 
 

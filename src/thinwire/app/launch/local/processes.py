@@ -55,7 +55,11 @@ def preload_modules(modules: Iterable[str]) -> None:
     """Import ``modules``. An ImportError is ignored here, and raised where the module is used."""
     with limit_import_overhead(), contextlib.suppress(ImportError):
         for module in modules:
-            importlib.import_module(module)
+            if module not in sys.modules:
+                importlib.import_module(module)
+                gc.freeze()  # Each search for garbage would otherwise visit all its objects.
+                # Triton's bindings report what is never collected as leaked.
+                atexit.register(gc.unfreeze)
 
 
 @functools.cache
@@ -83,8 +87,6 @@ def preload_and_wait(modules: Iterable[str], clean_up: Callable[[], None] = lamb
     reader = threading.Thread(target=wait_for_start, daemon=True)
     reader.start()
     preload_modules(modules)
-    gc.freeze()  # Each search for garbage would otherwise visit all modules again.
-    atexit.register(gc.unfreeze)  # Triton's bindings report what is never collected as leaked.
     reader.join()
 
 

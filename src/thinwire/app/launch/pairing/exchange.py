@@ -21,7 +21,7 @@ from thinwire.utils.console.words import printable
 from thinwire.utils.json_records import parse_record
 
 T = TypeVar("T")
-POLL_S = 1.0  # between two questions
+POLL_S = 0.5  # between two questions; each takes an idle machine a millisecond or two
 _MAX_CHARS = 300  # of a title or a reason
 
 

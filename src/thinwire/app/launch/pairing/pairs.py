@@ -243,7 +243,7 @@ def _locate_run_note(pair: Pair, run_id: str) -> Path:
 
 
 def _write_note(path: Path) -> None:
-    if not os.path.exists(path):  # noqa: PTH110  An idle machine asks every second.
+    if not os.path.exists(path):  # noqa: PTH110  An idle machine asks twice a second.
         _write_private(path, "")
 
 

@@ -28,7 +28,7 @@ from thinwire.utils.console.words import shell_line
 
 _RELAY_S = 2.0  # between two attempts to take a pair's place at the relay
 _WATCH_S = 1.0  # between two looks for revoked pairs
-_OVERDUE_S = 10.0  # A staying machine asks every second.
+_OVERDUE_S = 10.0  # A staying machine asks twice a second.
 
 
 @dataclasses.dataclass(frozen=True)

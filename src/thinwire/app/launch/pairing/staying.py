@@ -46,6 +46,7 @@ _LAST_RETRY_S = 300.0
 _VERSION_S = 5.0  # between two looks at the installation, while a command waits for an update
 _UNREACHED_S = 6.0  # A dial may take four seconds more.
 _BEGINNING_S = 300.0  # for a command that has woken this machine to read its data
+_EAGER_S = 5.0  # after such a command's last answer, in which this machine asks more often
 _JOB_LOCK = "job"  # in the folder of the pairs, and so one for all of this user's jobs
 _JOB_TITLE = "title"
 _PAIR_AGAIN = "to pair again, type the line that it shows, with --stay"
@@ -135,7 +136,7 @@ def _find_other_job() -> str:
 
 
 class _Staying:
-    """Asks the other machine for a job every second, and does each in a child process."""
+    """Asks the other machine for a job twice a second, and does each in a child process."""
 
     def __init__(self, request: StayRequest) -> None:
         self._request = request
@@ -215,7 +216,8 @@ class _Staying:
             if answer and (answer.job != last_job or may_retry) and self._can_join(pair, answer):
                 ending = await self._run_job(pair, answer)
             if answer is None or ending is None:
-                await asyncio.sleep(exchange.POLL_S)
+                is_job_near = time.monotonic() < self._woken_at + _EAGER_S
+                await asyncio.sleep(exchange.POLL_S / 5 if is_job_near else exchange.POLL_S)
                 continue
             tidied_at = -math.inf
             if answer.job != last_job or retries is None or time.monotonic() > now + _LAST_RETRY_S:

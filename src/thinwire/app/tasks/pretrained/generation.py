@@ -22,6 +22,7 @@ from thinwire.app.tasks.pretrained.chats import chat_setup
 from thinwire.app.tasks.pretrained.chats.asking import Asker
 from thinwire.app.tasks.pretrained.image_chats.catalog import show_images
 from thinwire.app.tasks.pretrained.image_chats.image_set import ImageSet
+from thinwire.app.tasks.pretrained.meta_model import load_hf_config, read_max_positions
 from thinwire.app.tasks.pretrained.model import Pretrained
 from thinwire.app.tasks.pretrained.tokens import Tokenizer
 from thinwire.models.files import Files
@@ -89,7 +90,8 @@ class GenerationSettings:
 class PretrainedGeneration(GenerationSetup):
     """A causal language model with its tokenizer and its generation_config.json."""
 
-    def __init__(self, config: Config, folder: Path, limit: int) -> None:
+    def __init__(self, config: Config, folder: Path) -> None:
+        self.max_length = read_max_positions(load_hf_config(config))
         source = StoredRun(folder).find_model_files(config)
         self._config = config
         self._folder = folder
@@ -97,7 +99,6 @@ class PretrainedGeneration(GenerationSetup):
         with blame(str(folder), OSError):
             model = Pretrained(config, 1, (), source)
         self.model = model
-        self.max_length = limit
         self.sampling = read_sampling(source)
         settings = GenerationSettings(model.base, source)
         self.notes = settings.notes

@@ -46,4 +46,4 @@ class Seq2Seq(CausalTask):
     def build_generation(self, config: Config, folder: Path) -> GenerationSetup:
         from thinwire.app.tasks.pretrained.seq2seq_model import Seq2SeqGeneration
 
-        return Seq2SeqGeneration(config, folder, self.load_facts(config).positions)
+        return Seq2SeqGeneration(config, folder)

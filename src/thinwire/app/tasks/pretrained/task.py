@@ -288,7 +288,7 @@ class CausalTask(Task):
     def build_generation(self, config: Config, folder: Path) -> GenerationSetup:
         from thinwire.app.tasks.pretrained.generation import PretrainedGeneration
 
-        return PretrainedGeneration(config, folder, self.load_facts(config).positions)
+        return PretrainedGeneration(config, folder)
 
     def save_base_files(self, config: Config, data: Data, folder: Path) -> None:
         from thinwire.app.tasks.pretrained.base_model.kept_files import save_base_files
