@@ -8,7 +8,7 @@ import pytest
 from rich.cells import cell_len
 
 from thinwire.app.cli import main
-from thinwire.app.runs.stored_scores import SCORES, Score, append_scores
+from thinwire.app.runs.stored_scores import HELD_OUT, SCORES, Score, append_scores
 
 SCORE = Score("data/other.jsonl", "abc", 6, 60, "", 9, 1.0, value=0.9, base=0.88, digest="tokens")
 MATCHES = {"file": "test.jsonl", "sha256": "test", "variant": "exact match of 12", "base": 0.0}
@@ -52,6 +52,26 @@ def test_used_values_and_parents_are_shown_in_order_of_time(tmp_path, report):
         ("two", "", {"train.lr": "0.5", "train.batch": "4"}),
         ("three", "two", {"train.lr": "0.1", "train.batch": "8"}),
     ]
+
+
+@pytest.mark.parametrize(
+    ("compressed_loss", "scores", "base", "has_note"),
+    [
+        (1.0, [], "3.0000", False),
+        (1.1, [], "3.0000", True),
+        (1.1, [{"variant": HELD_OUT, "base": 2.9}], "2.9000", False),
+    ],
+)
+def test_a_base_that_was_validated_over_compressed_links_has_a_note(
+    tmp_path, report, compressed_loss, scores, base, has_note
+):
+    make_run(tmp_path / "one", 1, scores=scores)
+    path = tmp_path / "one" / "summary.json"
+    losses = {"val_loss_before": 3.0, "val_loss_codec": compressed_loss}
+    path.write_text(json.dumps(json.loads(path.read_text()) | losses))
+    out = report().out
+    assert read_row(out, "validation loss") == [base, "1.0000"]
+    assert ("over compressed links" in out) == has_note
 
 
 @pytest.mark.parametrize("count", [3, 9])

@@ -27,6 +27,9 @@ _LEADING = (
     *("train.lr", "train.batch", "train.epochs", "train.steps", "lora.rank"),
 )
 _MAX_CHARACTERS, _SHOWN_CHARACTERS = 300, 24  # of a setting's value
+_COMPRESSED_BASE = (
+    "A run has validated the base over compressed links; thinwire eval RUN --base is exact."
+)
 
 
 def compare_runs(runs: Sequence[dict[str, Any]]) -> ScoreTable:
@@ -45,7 +48,24 @@ def compare_runs(runs: Sequence[dict[str, Any]]) -> ScoreTable:
     table = build_table(columns)
     for run in runs:
         run["verdict"] = table.verdict if run["name"] == table.subject else ""
+    if any(map(_has_compressed_base, runs)):
+        table = dataclasses.replace(table, notes=[*table.notes, _COMPRESSED_BASE])
     return table
+
+
+def _read_base_scores(run: Mapping[str, Any]) -> dict[str, float]:
+    """Return the base's validation scores, as a run has measured them before its first step."""
+    loss_name, *_ = identify_loss(run["settings"])
+    # A run that continues another does not begin with the base, and another loss has none.
+    return {} if run["continues"] or loss_name else read_scores(run["summary"], "val", "_before")
+
+
+def _has_compressed_base(run: Mapping[str, Any]) -> bool:
+    """Return whether the base's validation loss is known only over links that change it."""
+    is_scored = any(x["variant"] == HELD_OUT and x["base"] is not None for x in run["scores"])
+    if is_scored or not _read_base_scores(run):
+        return False
+    return read_scores(run["summary"], "val", "_codec") != read_scores(run["summary"], "val")
 
 
 def _iter_differences(runs: Sequence[Mapping[str, Any]]) -> Iterator[tuple[str, list[str]]]:
@@ -103,8 +123,7 @@ def _list_scores(run: Mapping[str, Any], runs: Sequence[Mapping[str, Any]]) -> l
     parts = [loss_name + NAMED_LOSS] if loss_name else []
     if not is_complete:
         parts.append(UNFINISHED)
-    # A run that continues another does not begin with the base, and another loss has none.
-    before = {} if run["continues"] or loss_name else read_scores(summary, "val", "_before")
+    before = _read_base_scores(run)
     validation = Score(
         VALIDATION,
         sha256=VALIDATION,
