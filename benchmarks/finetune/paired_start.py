@@ -24,10 +24,11 @@ from pathlib import Path
 
 CHATS = Path(__file__).parents[2] / "examples" / "chats.jsonl"
 MACHINES = ("office", "attic")
-#: Each command, and the pattern of its first result on stdout: a loss, or a letter of the answer.
+#: Each command, the pattern of its first result, and the streams that may show it. ``eval`` has its
+#: first losses in its line of progress.
 COMMANDS = {
-    "eval runs/one runs/two other.jsonl --base --nodes 2": r"\d\.\d{4}",
-    "chat runs/one --nodes 2 --tokens 8": r"\w",
+    "eval runs/one runs/two other.jsonl --base --nodes 2": (r"\d\.\d{4}", ".out", ".err"),
+    "chat runs/one --nodes 2 --tokens 8": (r"\w", ".out"),
 }
 _REST_S = 5  # for the staying machine to end its last job
 
@@ -52,15 +53,16 @@ def start_command(python: str, home: Path, words: str) -> Iterator[subprocess.Po
             process.terminate()
 
 
-def wait_for_text(process: subprocess.Popen[bytes], output: Path, pattern: str) -> str:
+def wait_for_text(process: subprocess.Popen[bytes], home: Path, pattern: str, *streams: str) -> str:
     """Return the first match in the output of a command, as soon as it is there."""
     while True:
         has_ended = process.poll() is not None
-        match = re.search(pattern, output.read_text(errors="replace"))
+        texts = [home.with_suffix(stream).read_text(errors="replace") for stream in streams]
+        match = re.search(pattern, "".join(texts))
         if match:
             return match[0]
         if has_ended:
-            raise SystemExit(output.with_suffix(".err").read_text())
+            raise SystemExit(home.with_suffix(".err").read_text())
         time.sleep(0.05)
 
 
@@ -79,7 +81,7 @@ def pair_machines(python: str, model: str, port: int) -> Iterator[Path]:
         words = f"finetune {model} chats.jsonl --nodes 2 --out runs/one --steps 2 --arrange none"
         words += f" --train.examples 0 --address 127.0.0.1:{port} --listen 127.0.0.1:{port}"
         with start_command(python, office, words) as training:
-            join = wait_for_text(training, office.with_suffix(".err"), r"join \S+ --key \S+")
+            join = wait_for_text(training, office, r"join \S+ --key \S+", ".err")
             stack.enter_context(start_command(python, attic, f"{join} --stay"))
             if training.wait():
                 raise SystemExit(office.with_suffix(".err").read_text())
@@ -92,7 +94,7 @@ def time_first_result(python: str, office: Path, words: str) -> float:
     time.sleep(_REST_S)
     began = time.monotonic()
     with start_command(python, office, words) as process:
-        wait_for_text(process, office.with_suffix(".out"), COMMANDS[words])
+        wait_for_text(process, office, *COMMANDS[words])
         seconds = time.monotonic() - began
         if process.wait():
             raise SystemExit(office.with_suffix(".err").read_text())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from typing import Any
 
@@ -56,7 +57,9 @@ def _probe(stage: Any, layer: nn.Module) -> tuple[Tensor, Tensor] | None:
         given.append((_LOUD * values).to(inputs[0]))
         return given[-1]
 
-    entering, _ = stage.arguments(torch.empty(1, _POSITIONS, dtype=torch.int64))
+    boundaries = stage.trace_boundaries([torch.empty(1, _POSITIONS, dtype=torch.int64)])
+    # Tracing is slow, so it stops before this stage.
+    entering = next(itertools.islice(boundaries, stage.stage_index, None))
     with use_eval_mode(stage), torch.no_grad(), layer.register_forward_pre_hook(replace):
         # A call of the stage itself would make torch.compile trace it for this shape.
         logits = stage.forward(*(torch.zeros_like(x, device=device) for x in entering))

@@ -51,7 +51,7 @@ def generation_of(folder: Path, model: Any, kind: str = "causal-lm") -> Any:
     settings = {"model.path": str(folder), "model.kind": kind, "pipeline.stages": 1}
     config = by_name.build(settings | {"data.path": str(folder / "gone.jsonl")})
     return (PretrainedGeneration if kind == "causal-lm" else Seq2SeqGeneration)(
-        config, folder / "run", 64
+        config, folder / "run"
     )
 
 
