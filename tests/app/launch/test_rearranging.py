@@ -495,7 +495,9 @@ def test_the_best_model_outlasts_the_machine_that_has_saved_a_half_of_it(tmp_pat
     (tmp_path / "text").write_text("abcd" * 1350 + "".join(random.Random(0).choices("abcd", k=600)))
     words = [*TINY, f"--data.path={tmp_path / 'text'}", "--data.validation=0.1", "--out=run"]
     words += ["--steps=60", "--train.lr=0.02", "--train.eval-steps=4", "--forward=raw"]
-    words += ["--checkpoint.every=4", "--link.latency=40ms", "--pipeline.deadline=8"]
+    words += ["--checkpoint.every=4", "--pipeline.deadline=8"]
+    # Copies are seconds apart, so the run has to be slow enough for a second one.
+    words += ["--link.rate=1gbit", "--link.latency=80ms"]
     with Cluster(tmp_path) as cluster:
         first = cluster.start(*words, "--train.load-best-model-at-end=true")
         second = cluster.join()
