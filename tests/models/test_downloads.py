@@ -316,5 +316,5 @@ def test_a_model_without_weights_is_offered_for_the_arrangement(hub, tmp_path, m
     (hub.folder / WHOLE).unlink()
     config = settings(tmp_path, model)
     (folder,) = inputs.list_sources(config, None, ["model"], console(True))[0].roots
-    assert not packing.has_untied_head(config)
+    assert not packing.has_untied_head(config, has_data=True)
     assert packing.plan_stage_files(config, folder, False, tmp_path)["slots"] == [{}, {}]

@@ -44,7 +44,8 @@ def configured(source, *words):
 def sent(config):
     """Write the files of the second machine to the folder ``received``, and return it."""
     source, folder = Path(config.model.path), Path("received")
-    plan = packing.plan_stage_files(config, str(source), packing.has_untied_head(config), Path())
+    is_untied = packing.has_untied_head(config, has_data=True)
+    plan = packing.plan_stage_files(config, str(source), is_untied, Path())
     folder.mkdir()
     for file in source.glob("*.json"):
         if file.name != INDEX:
@@ -156,10 +157,22 @@ def test_a_file_that_is_no_tensors_is_refused():
         asyncio.run(fetching)
 
 
+@pytest.mark.parametrize("case", ["tied", "own head", "replica"])
+def test_a_job_without_data_unties_the_head_as_transformers_does(case, tmp_path):
+    write, *_ = CASES[case]
+    write(source := tmp_path / "base")
+    is_declared = json.loads((source / "config.json").read_text())["tie_word_embeddings"]
+    model = AutoModelForCausalLM.from_pretrained(source)
+    is_tied = model.lm_head.weight is model.get_input_embeddings().weight
+    is_untied = packing.has_untied_head(configured(source), has_data=False)
+    assert is_untied == (is_declared and not is_tied) == (case == "own head")
+
+
 def test_a_rank_downloads_only_the_shards_of_its_stage(tmp_path, monkeypatch):
     with_own_head(source := tmp_path / "base")
     config = configured(source)
-    monkeypatch.setitem(HAS_OWN_HEAD, "somebody/model", packing.has_untied_head(config))
+    is_untied = packing.has_untied_head(config, has_data=True)
+    monkeypatch.setitem(HAS_OWN_HEAD, "somebody/model", is_untied)
     with serving(type("Own", (Hub,), {"folder": source}), tmp_path / "cache", monkeypatch):
         names = {name.removeprefix("0.") for name in held(config, "somebody/model")}
     shards = json.loads((source / INDEX).read_text())["weight_map"]

@@ -453,7 +453,7 @@ def _collect_inputs(
         from thinwire.app.launch.transfer import packing
 
         index = [source.setting for source in sources].index("model.path")
-        has_own_head = packing.has_untied_head(config)
+        has_own_head = packing.has_untied_head(config, has_data)
         if sources[index].is_sent:
             sources[index] = dataclasses.replace(sources[index], by_stage=True)
             root = next(iter(sources[index].roots))

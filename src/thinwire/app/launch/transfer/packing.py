@@ -60,10 +60,12 @@ class TensorEntry(NamedTuple):
     is_transposed: bool = False
 
 
-def has_untied_head(config: Config) -> bool:
+def has_untied_head(config: Config, has_data: bool) -> bool:
     """Return whether a run unties the head of its model, which only all shards together tell."""
-    may_untie = switches(config.data.rules).unties_stored_head
-    if not may_untie or is_kept(config.model.source) or not load_facts(config).has_ties:
+    if not switches(config.data.rules).unties_stored_head or is_kept(config.model.source):
+        return False
+    # A job with data has the model's facts already. Finding them takes longer than the test below.
+    if has_data and not load_facts(config).has_ties:
         return False
     try:
         return untie_as_stored(build_meta_model(config), Files(config.model.source))
