@@ -165,3 +165,22 @@ def test_a_photograph_is_turned_upright(tmp_path):
     (image,) = load(tmp_path, [TAGGED | {"image": "photo.png"}]).train[0].images
     assert (image.width, image.height) == (4, 8)
     assert chat_files.decode_image(image).tobytes() == upright.tobytes()
+
+
+@pytest.mark.parametrize(
+    ("name", "transparency", "expected"),
+    [
+        ("opaque.png", None, [0, 60, 0]),
+        ("one colour.png", 0, [255, 60, 0]),
+        ("one colour.gif", 0, [255, 60, 0]),
+        ("alpha values.png", bytes([0, 255, 51]), [255, 60, 255 - 51]),
+    ],
+)
+def test_transparent_colours_of_a_palette_become_white(tmp_path, name, transparency, expected):
+    drawing = Image.frombytes("P", (3, 1), bytes([0, 1, 2]))
+    drawing.putpalette([0, 0, 0, 60, 60, 60, 0, 0, 0])
+    options = {} if transparency is None else {"transparency": transparency}
+    drawing.save(tmp_path / name, optimize=False, **options)
+    (image,) = load(tmp_path, [TAGGED | {"image": name}]).train[0].images
+    assert list(chat_files.decode_image(image).getchannel("R").tobytes()) == expected
+    assert image.is_converted == (transparency is not None)

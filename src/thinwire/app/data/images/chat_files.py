@@ -27,7 +27,7 @@ from thinwire.app.data.broken_rows import CellError
 from thinwire.app.data.images.image_files import (
     composite_on_white,
     get_upright_size,
-    has_transparency,
+    may_be_transparent,
     open_image,
 )
 from thinwire.app.data.record import ImageFile
@@ -178,7 +178,7 @@ def _is_converted(image: Any) -> bool:
     if image.mode.startswith("I"):
         return bool(image.convert("I").getextrema()[1] > 255)
     # Most screenshots have an alpha channel that is opaque everywhere.
-    return has_transparency(image) and image.convert("RGBA").getextrema()[3][0] < 255
+    return may_be_transparent(image) and image.convert("RGBA").getextrema()[3][0] < 255
 
 
 def decode_image(file: ImageFile) -> Any:

@@ -23,7 +23,9 @@ _FOREIGN = ("BUFR", "EPS", "GRIB", "HDF5", "MPEG", "WMF")
 _HEIF = re.compile(rb".{4}ftyp(hei|hev|mif|msf)", re.DOTALL)  # as iPhones save images
 #: Endings that not every system knows as those of images.
 _ENDINGS = re.compile(r"\.(hei[cf]|avif|webp|jfif|jp2|tga|dds|ico|pcx|p[bgnp]m)")
-_TRANSPARENT = ("LA", "La", "PA", "RGBA", "RGBa")
+#: Modes that can hold alpha values. Pillow puts those of a palette into it or into ``info``,
+#: depending on the format and on its own version, so every palette counts.
+_ALPHA_MODES = ("LA", "La", "P", "PA", "RGBA", "RGBa")
 _ORIENTATION = 0x112  # of EXIF
 _SIDEWAYS = (5, 6, 7, 8)
 
@@ -135,14 +137,14 @@ def get_upright_size(image: Any) -> tuple[int, int]:
     return (height, width) if image.getexif().get(_ORIENTATION) in _SIDEWAYS else (width, height)
 
 
-def has_transparency(image: Any) -> bool:
-    """Return whether an image has an alpha channel or a transparent colour."""
-    return image.mode in _TRANSPARENT or "transparency" in image.info
+def may_be_transparent(image: Any) -> bool:
+    """Return whether an image has an alpha channel, a palette or a transparent colour."""
+    return image.mode in _ALPHA_MODES or "transparency" in image.info
 
 
 def composite_on_white(image: Any) -> Any:
     """Remove an image's transparency by pasting it on a white background."""
-    if not has_transparency(image):
+    if not may_be_transparent(image):
         return image
     rgba = image.convert("RGBA")
     canvas = importlib.import_module("PIL.Image").new("RGB", rgba.size, "white")
