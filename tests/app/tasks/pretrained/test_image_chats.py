@@ -7,6 +7,7 @@ import shutil
 
 import pytest
 import torch
+from PIL import Image
 
 from tests.app.tasks.pretrained import image_runs
 from tests.app.tasks.pretrained.image_runs import (
@@ -210,6 +211,18 @@ def test_encoding_resumes_with_the_images_that_are_missing(tmp_path, new_cache, 
     with image_runs.open_run(tmp_path, config) as (run, _):
         assert run.encoding.encoded == len(calls) == 2
     assert torn.read_bytes() == whole
+
+
+@pytest.mark.long
+def test_an_image_that_was_encoded_as_opaque_is_encoded_again(tmp_path, new_cache):
+    config = prepare(tmp_path, "gemma3", [[ask(x, "What?"), answer("That.")] for x in range(2)])
+    Image.new("RGBA", (24, 24)).save(tmp_path / "0.png")
+    images = load_data(config).images
+    opaque = [dataclasses.replace(file, is_converted=False) for file in images.files]
+    RowStore(config, dataclasses.replace(images, files=opaque)).encode([0, 1], torch.device("cpu"))
+    store = RowStore(config, images)
+    is_cached = {file.name: store.has_rows(number) for number, file in enumerate(images.files)}
+    assert is_cached == {"0.png": False, "1.png": True}
 
 
 @pytest.mark.long

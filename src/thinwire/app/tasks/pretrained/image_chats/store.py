@@ -75,7 +75,10 @@ class RowStore:
             raise ConfigError(chat_files.describe_cache_error(error)) from None
 
     def _locate(self, image: int) -> Path:
-        return self.folder / f"{self._images.files[image].digest}.safetensors"
+        file = self._images.files[image]
+        # The same file gives other pixels if its transparency is overlooked.
+        suffix = "-converted" if file.is_converted else ""
+        return self.folder / f"{file.digest}{suffix}.safetensors"
 
     def has_rows(self, image: int) -> bool:
         """Return whether an image has been encoded, and its file is whole."""
