@@ -90,5 +90,6 @@ def check_first_stage(config: Config, images: ImageSet, blocks: int) -> None:
     if blocks < needed and config.num_stages > 1:
         raise ConfigError(
             f"{config.model.path} adds images between its first {needed} blocks, but the first "
-            f"stage has only {blocks}; take fewer stages, or a later cut in --pipeline.cuts"
+            f"stage has only {blocks}; take a later cut in --pipeline.cuts, or fewer stages by "
+            "--nproc, --nodes or --pipeline.schedule"
         )
