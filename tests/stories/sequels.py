@@ -40,6 +40,8 @@ class Run:
         self.tolerance = 0.06 if self.is_half else 3e-4
         if self.is_quantized and self.story.sees:  # The rows of images are stored in bfloat16.
             self.tolerance = max(self.tolerance, 0.01)
+        # Replicas can train this model, but all its blocks share keys, so it can't be cut.
+        self.inference_nodes = [] if self.story.model == "gemma4-e4b" else inputs.nodes
         output = self.train("run")
         self.summary = output.document
         self.log = output.log
@@ -134,7 +136,7 @@ def train_in_one_process(run):
 
 def evaluate_run(run):
     if "val_loss" in run.summary:
-        document = run.terminal.type("eval", "run", "--json", *run.inputs.nodes).document
+        document = run.terminal.type("eval", "run", "--json", *run.inference_nodes).document
         losses = document["scores"][0]["loss"], run.summary["val_loss"]
         expect(abs(losses[0] - losses[1]) < run.tolerance, "eval has the run's loss", losses)
 
@@ -153,7 +155,7 @@ def evaluate_another_file(run):
 
 def generate_answer(run):
     words = ["apple bread", "--system=moon", "--tokens=6", "--codec=raw", "--json"]
-    answer = run.terminal.type("generate", "run", *words, *run.inputs.nodes).document
+    answer = run.terminal.type("generate", "run", *words, *run.inference_nodes).document
     if run.is_half:  # Rounding may choose another token.
         return
     chat = [{"role": "system", "content": "moon"}, {"role": "user", "content": "apple bread"}]
