@@ -193,7 +193,8 @@ def test_the_names_of_tensors_come_from_the_header(hub, tmp_path, has_ranges):
     hub.has_ranges = has_ranges
     assert Files(MODEL).weights() == dict.fromkeys(load_file(hub.folder / WHOLE), WHOLE)
     assert None not in ranges(hub)
-    assert not [*tmp_path.glob("cache/*/blobs/*")]
+    (blob,) = tmp_path.glob("cache/*/blobs/*")  # The configuration may name the file of weights.
+    assert blob.read_bytes() == (hub.folder / "config.json").read_bytes()
 
 
 @pytest.mark.parametrize("content", [b"\xff" * 100, b"\x02" + bytes(7) + b"[]", b"\x09"])

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import errno
 import hashlib
+import json
+import shutil
 import time
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 
 import pytest
+import torch
+import transformers
 from huggingface_hub import constants
 
 import thinwire as tw
@@ -167,3 +171,20 @@ def test_a_tokenizer_that_was_saved_is_one_whatever_files_its_class_names(tmp_pa
     (tmp_path / "tokenizer.json").unlink()
     with pytest.raises(ConfigError, match=r"has no tokenizer: there is no tokenizer.json or vocab"):
         Tokenizer(str(tmp_path))
+
+
+@pytest.mark.parametrize("source", ["hub", "somebody/model"])
+@pytest.mark.parametrize("named", [None, INDEX])
+def test_the_weights_are_those_that_transformers_loads(
+    hub: Path, source: str, named: str | None
+) -> None:
+    earlier = transformers.AutoModelForCausalLM.from_pretrained(hub)
+    earlier.model.norm.weight.data += 1
+    earlier.save_pretrained("shards", max_shard_size="20KB")
+    shutil.copytree("shards", hub, dirs_exist_ok=True)
+    if named:
+        config = json.loads((hub / "config.json").read_text())
+        (hub / "config.json").write_text(json.dumps(config | {"transformers_weights": named}))
+    expected = transformers.AutoModelForCausalLM.from_pretrained(hub).model.norm.weight
+    assert torch.equal(expected, earlier.model.norm.weight) == bool(named)
+    assert torch.equal(tw.load(source, 0, 1).named_tensors()["model.norm.weight"], expected)

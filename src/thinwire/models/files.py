@@ -7,6 +7,7 @@ import collections
 import contextlib
 import functools
 import json
+import re
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -23,6 +24,8 @@ WHOLE, INDEX = "model.safetensors", "model.safetensors.index.json"
 SHRUNK = "shrunk.safetensors"  # which transformers must not find: it would make up other layers
 _OTHERS = ("pytorch_model.bin", "pytorch_model.bin.index.json", "tf_model.h5", "flax_model.msgpack")
 PARTIAL = "thinwire-partial.json"
+NAMED_WEIGHTS = "transformers_weights"  # in config.json: the file to take instead of the usual ones
+_WEIGHTS_NAME = r"[^/\\]+\.safetensors(\.index\.json)?"
 
 
 class NoWeights(ValueError):
@@ -138,7 +141,8 @@ class Files:
     def weights(self) -> dict[str, str]:
         """Return the file of each tensor, by the tensor's name. No weights are downloaded for it.
 
-        Raises ValueError where there are no safetensors, or they are damaged.
+        As in transformers, a file that ``config.json`` names goes first, then a whole model, and
+        then an index. Raises ValueError where there are no safetensors, or they are damaged.
         """
         if self._is_folder and self._has("adapter_config.json"):  # a classifier's holds its base
             raise ValueError(
@@ -147,20 +151,48 @@ class Files:
             )
         if self.partial:
             return {name: tensor_file(name) for name in self.partial.names}
-        try:
-            index = self.find(INDEX)
-        except HubError:
-            weights = self._index_single(WHOLE)  # Without the hub, one in the cache will do.
+        if self._named_weights is not None:
+            weights = self._list_tensors(self._named_weights)
             if weights is None:
-                raise
+                raise ValueError(f"{self.source} lacks {self._named_weights}, its {NAMED_WEIGHTS}")
             return weights
-        if index is not None:
-            return self._read_index(index)
-        for name in (WHOLE, SHRUNK):
-            weights = self._index_single(name)
+        for name in (WHOLE, INDEX, SHRUNK):
+            try:
+                weights = self._list_tensors(name)
+            except HubError:
+                # Without the hub, an index in the cache will do.
+                if name == WHOLE and hub_cache.is_cached(self.source, INDEX, self.commit):
+                    continue
+                raise
             if weights is not None:
                 return weights
         raise self._explain_no_weights()
+
+    def find_hidden_weights(self) -> str | None:
+        """Return an index, or else a whole model, that has other weights than ``weights`` takes.
+
+        An earlier save may have left it. It counts only if the files that it names are there.
+        """
+        name = INDEX if self._has(INDEX) else WHOLE
+        with contextlib.suppress(ValueError):  # Nothing can have been read from a damaged file.
+            weights = self._list_tensors(name)
+            if weights and weights != self.weights() and all(map(self._has, {*weights.values()})):
+                return name
+        return None
+
+    @functools.cached_property
+    def _named_weights(self) -> str | None:
+        """The file of weights, or their index, that ``config.json`` names, if it does."""
+        try:
+            name = json.loads(self.need("config.json").read_bytes()).get(NAMED_WEIGHTS)
+        except (OSError, ValueError, AttributeError, RecursionError):  # Loading it reports that.
+            return None
+        if name is not None and not re.fullmatch(_WEIGHTS_NAME, str(name)):
+            raise ValueError(
+                f"{self.source}: {NAMED_WEIGHTS} in config.json is {name!r}, but must name a "
+                "safetensors file or its index in the same folder"
+            )
+        return None if name is None else str(name)
 
     def has_vision_config(self) -> bool:
         """Return whether the model's configuration has a vision tower, without transformers."""
@@ -211,8 +243,11 @@ class Files:
             groups.setdefault(file_of[name], set()).add(name)
         return {shard: x if len(x) < counts[shard] else None for shard, x in groups.items()}
 
-    def _index_single(self, name: str) -> dict[str, str] | None:
-        """Return the result of ``weights`` for a model in one file; None if there is none."""
+    def _list_tensors(self, name: str) -> dict[str, str] | None:
+        """Return the result of ``weights`` for an index or a whole model; None if it is missing."""
+        if name.endswith(".json"):
+            index = self.find(name)
+            return None if index is None else self._read_index(index)
         remote = self.open_remote(name)
         if remote is not None:
             return dict.fromkeys(remote.keys(), name)
@@ -227,10 +262,12 @@ class Files:
             file_of = json.loads(index.read_text(encoding="utf-8"))["weight_map"]
             weights = {str(name): str(file) for name, file in file_of.items()}
         except (ValueError, KeyError, AttributeError, TypeError, RecursionError):
-            raise ValueError(f"{self.source}: {INDEX} is damaged") from None
+            raise ValueError(f"{self.source}: {index.name} is damaged") from None
         for file in weights.values():
             if Path(file).name != file:
-                raise ValueError(f"{self.source}: {INDEX} names {file}, which is outside the model")
+                raise ValueError(
+                    f"{self.source}: {index.name} names {file}, which is outside the model"
+                )
         return weights
 
     def _explain_no_weights(self) -> ValueError:
