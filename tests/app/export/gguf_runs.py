@@ -13,6 +13,7 @@ import transformers
 from safetensors.torch import load_file, save_file
 from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers, processors, trainers
 
+from tests.app.tasks.pretrained.test_adapters import as_stored
 from tests.models import todays
 from thinwire.app.cli.train import read_arguments
 from thinwire.app.export import pretrained
@@ -175,6 +176,7 @@ class Run:
         for tensor in self.weights.values():
             tensor.add_(torch.randn_like(tensor), alpha=0.03)
         kept_files.save_base_files(self.config, (), self.folder)
+        self.config = as_stored(self.config, self.folder)
         (self.folder / "run.json").write_text('{"system": ""}')
 
     def export(self, form: str = "gguf", dtype: str = "f32", as_held: bool = False) -> Path:

@@ -261,6 +261,15 @@ def test_a_changed_base_is_refused_on_resume_and_below_an_adapter(run, tmp_path)
     assert "the base model has changed" in shown
 
 
+@pytest.mark.long
+def test_a_resume_that_the_ranks_refuse_records_none_of_its_options(run):
+    resume(run, "--steps=5")  # The copy has its own place afterwards.
+    before = {name: (run / name).read_text() for name in ("run.json", "config.toml")}
+    shown = resume(run, "--steps=2", "--nproc=2", "--pipeline.cuts=1", code=2).stderr
+    assert "can only train longer" in shown
+    assert {name: (run / name).read_text() for name in before} == before
+
+
 def test_the_same_weights_in_other_files_are_the_same_base(run, tmp_path):
     prepare(tmp_path).save_pretrained(tmp_path / "shards", max_shard_size="100KB")
     export([str(run), f"--model.path={tmp_path / 'shards'}"])

@@ -3,27 +3,20 @@
 The tests write the messages of the other ends and set the clock, as ``scripted`` describes.
 """
 
-import datetime
 import json
 import signal
-from types import SimpleNamespace
 
 import pytest
-import torch.distributed as dist
 
 from tests.app.launch import scripted
 from tests.app.launch.scripted import ARRANGE, HERE, NO_PAUSE, TIMEOUT, codes_of_leaving, slots_of
 from thinwire.app.config import by_name
-from thinwire.app.config.config import ConfigError
-from thinwire.app.launch import torchrun
 from thinwire.app.launch.agent import by_address, keys, meeting
 from thinwire.app.launch.coordinator import log, phases
 from thinwire.app.launch.job import RunOffer
 from thinwire.app.runs.run_info import RunInfo
-from thinwire.network import interfaces
 from thinwire.network.tls.dialling import WrongKey
 from thinwire.utils.disk import write_json
-from thinwire.utils.errors import LinkError
 
 clock = scripted.clock
 run = scripted.run
@@ -555,33 +548,6 @@ def test_the_verbose_line_that_resumes_a_run_repeats_how_the_machines_meet(monke
     assert meeting._format_resume_command("run", request) == (
         "thinwire start --resume run --nodes 3 --address desk --listen 29600 --send data,model"
     )
-
-
-# Ranks that torchrun has started on several machines.
-
-
-@pytest.fixture
-def ranks(clock, monkeypatch):
-    """Two ranks that share a store."""
-    store = dist.HashStore()
-    monkeypatch.setattr(torchrun, "time", SimpleNamespace(monotonic=clock.time, sleep=clock.wait))
-    monkeypatch.setattr(torchrun, "rendezvous", lambda _, rank, size: iter([(store, rank, size)]))
-    monkeypatch.setattr(interfaces, "address_towards", lambda host: HERE)
-    monkeypatch.setenv("MASTER_ADDR", HERE)
-    return [torchrun.Rendezvous(rank, 2, verbose=True) for rank in range(2)]
-
-
-def test_a_rank_of_torchrun_names_the_rank_that_does_not_come(ranks, capsys):
-    with pytest.raises(LinkError, match="rank 1 has not come within 8 s"):
-        ranks[0].join(datetime.timedelta(seconds=8))
-    assert capsys.readouterr().err == "thinwire: waiting for rank 1\n"
-
-
-@pytest.mark.parametrize(("code", "error"), [(2, ConfigError), (1, LinkError)])
-def test_a_rank_of_torchrun_ends_for_the_reason_of_another(ranks, code, error):
-    ranks[1].publish_failure("the disk is full", code)
-    with pytest.raises(error, match="the disk is full"):
-        ranks[0].join(datetime.timedelta(seconds=8))
 
 
 # Too little memory.

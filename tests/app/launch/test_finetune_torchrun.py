@@ -9,7 +9,6 @@ import time
 from functools import partial
 
 import pytest
-import torch.distributed as dist
 
 from tests import forks
 from tests.app.launch.hosts import hosts
@@ -17,8 +16,11 @@ from tests.app.launch.test_finetune import SHORT, assert_peft_reads_the_trained_
 from tests.models import saved
 from tests.released.pairing import find_free_port
 from thinwire.app.cli import main
+from thinwire.app.launch.rendezvous import Rendezvous
+from thinwire.app.runs import run_folder
 from thinwire.app.runs.kept_samples import KEPT_SAMPLES, SAMPLES
 from thinwire.app.runs.metrics import read_metrics
+from thinwire.app.runs.run_info import RunInfo
 
 FINETUNE = ["finetune", "base", "chats.jsonl", "--data.validation=held.jsonl", *SHORT]
 
@@ -102,11 +104,11 @@ def test_two_hosts_resume_and_leave_the_adapter_on_the_first(tmp_path):
         forks.done(*(word.replace("gguf", "hf") for word in words), cwd=office.folder)
 
 
-def start_rank(rank, folder, port, *options, local_size=1):
+def start_rank(rank, folder, port, *options, local_size=1, line=(*FINETUNE, "--out=run")):
     """Start one of two ranks with torchrun's variables, but without torchrun's own output."""
     place = {"RANK": rank, "WORLD_SIZE": 2, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
     place |= {"LOCAL_RANK": rank % local_size, "LOCAL_WORLD_SIZE": local_size}
-    run = partial(forks.command, [*FINETUNE, "--out=run", *options])
+    run = partial(forks.command, [*line, *options])
     return forks.Fork(run, folder, {name: str(value) for name, value in place.items()})
 
 
@@ -138,12 +140,17 @@ def test_a_mistake_ends_all_ranks_in_one_line_and_leaves_the_folder_free(
 
 @pytest.mark.long
 @pytest.mark.parametrize("signum", [None, signal.SIGTERM, signal.SIGINT])
-def test_a_run_that_ends_while_it_waits_for_a_machine_leaves_the_folder_free(signum, tmp_path):
+def test_a_run_that_ends_while_it_waits_for_a_machine_leaves_the_folder_free(
+    signum, tmp_path, monkeypatch
+):
     prepare(tmp_path)
     port = find_free_port()
     timeout = f"--pipeline.first-deadline={60 if signum else 6}"
+    monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
+    monkeypatch.setenv("MASTER_PORT", str(port))
     with start_rank(0, tmp_path, port, timeout) as first:
-        _absent_rank = dist.TCPStore("127.0.0.1", port, 2)
+        slow_rank = Rendezvous(1, 2, verbose=False)  # It never gets as far as gloo.
+        slow_rank.meet(60)
         while "waiting for rank 1" not in first.err.read_text():
             assert first.poll() is None, first.err.read_text()
             time.sleep(0.05)
@@ -152,3 +159,59 @@ def test_a_run_that_ends_while_it_waits_for_a_machine_leaves_the_folder_free(sig
             first.send_signal(signum)
         assert first.wait(30) != 0
     assert not [*(tmp_path / "run").iterdir()]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+def test_restarted_ranks_resume_the_run_that_their_line_has_begun(tmp_path):
+    prepare(tmp_path)
+    line = [*FINETUNE, "--steps=30", "--checkpoint.every=2", "--threads=1"]
+    options = ["--nproc-per-node=2", "--max-restarts=1", f"--master-port={find_free_port()}"]
+    command = [sys.executable, "-m", "torch.distributed.run", *options, "-m", "thinwire", *line]
+    with forks.Fork(partial(os.execv, sys.executable, command), tmp_path) as agent:
+        while not any(RunInfo.read_if_any(run).committed for run in tmp_path.glob("runs/*")):
+            assert agent.poll() is None, agent.err.read_text()
+            time.sleep(0.02)
+        ranks = [pid for pid, text in forks.descendants(agent.pid).items() if "-u -m" in text]
+        os.kill(max(ranks), signal.SIGKILL)
+        shown, errors = agent.communicate(300)
+    assert agent.returncode == 0, errors
+    assert "the run resumes after step" in shown
+    (run,) = (tmp_path / "runs").iterdir()
+    forks.done(*line, "--nproc=2", "--out=whole", cwd=tmp_path)
+    assert read_losses(run) == read_losses(tmp_path / "whole")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("line", [(*FINETUNE, "--out=run"), ("finetune", "--resume=run")])
+def test_a_job_that_was_killed_during_its_start_can_be_submitted_again(line, tmp_path):
+    office = tmp_path / "office"
+    prepare(office)
+    cloud = shutil.copytree(office, tmp_path / "cloud")
+    port = find_free_port()
+    with start_rank(0, office, port) as first, start_rank(1, cloud, port):
+        while not (office / "run/run.json").exists():
+            assert first.poll() is None, first.err.read_text()
+            time.sleep(0.005)
+        first.kill()
+    # The second machine has what a still earlier start has left.
+    shutil.rmtree(cloud / "run", ignore_errors=True)
+    (cloud / "run/rank-1").mkdir(parents=True)
+    RunInfo.create(cloud / "run")
+    port = find_free_port()
+    with (
+        start_rank(0, office, port, line=line) as first,
+        start_rank(1, cloud, port, line=line) as second,
+    ):
+        assert (first.wait(100), second.wait(100)) == (0, 0), first.err.read_text()
+    assert_peft_reads_the_trained_model(office / "run")
+
+
+@pytest.mark.parametrize("other", ["notes.txt", "model/a", "rank-0/step-00000002/a", ".data/a"])
+def test_a_folder_with_anything_of_value_is_not_taken_for_an_abandoned_start(other, tmp_path):
+    RunInfo.create(tmp_path)
+    (tmp_path / other).parent.mkdir(parents=True, exist_ok=True)
+    (tmp_path / other).touch()
+    before = {*tmp_path.rglob("*")}
+    run_folder.clear_abandoned_start(tmp_path)
+    assert {*tmp_path.rglob("*")} == before

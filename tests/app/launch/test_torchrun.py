@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 
 from tests.app.launch.hosts import hosts
-from thinwire.app.launch.torchrun import Rendezvous
+from thinwire.app.launch.rendezvous import Rendezvous
 
 
 def join() -> None:

@@ -21,7 +21,7 @@ from thinwire.app.cli.run_options import (
     parse_count,
 )
 from thinwire.app.cli.stand_in import open_as_run
-from thinwire.app.config import by_name, spelling
+from thinwire.app.config import by_name
 from thinwire.app.config.config import KINDS, PRETRAINED, WHOLE, Config, ConfigError, DataConfig
 from thinwire.app.config.requests import AS_TRAINED, BASES, OFF, ORIGINAL, EvalRequest, OtherRun
 from thinwire.app.data import files as data_files
@@ -359,7 +359,10 @@ def _find_base(config: Config, folder: Path) -> str:
     if not stored_settings.is_kept(path):
         return path
     # A run that has trained all weights does without its base, unless that is to be scored.
-    path = str(spelling.read_toml(folder / spelling.CONFIG_FILE)["model.path"])
+    path = stored_settings.name_base(path)
+    # A run that a release up to 3d215059 has resumed without its base has forgotten its place.
+    if stored_settings.is_kept(path):
+        raise ConfigError(f"--base: {folder} does not know its base; name it with --model.path")
     if Path(path).is_absolute() and not Path(path).exists():
         raise ConfigError(f"--base: the base {path} is gone; name its new place with --model.path")
     return path

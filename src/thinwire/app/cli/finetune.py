@@ -13,6 +13,7 @@ from thinwire.app.cli.finetune_line import add_model_and_data, make_recipe, spli
 from thinwire.app.cli.finishing import finish_export
 from thinwire.app.cli.next_commands import print_next_commands
 from thinwire.app.cli.opening import open_command
+from thinwire.app.cli.resuming import prepare_resume
 from thinwire.app.cli.settings_help import FINETUNE_HELP
 from thinwire.app.config import by_name, spelling
 from thinwire.app.config.choices import RANK, Arrangement, Recipe, compose
@@ -86,12 +87,15 @@ def _parse_and_run(arguments: Sequence[str]) -> int:
     )
     if launcher.is_torchrun():
         _check_torchrun_options(options, values)
+    if "resume" in options and (positional or path):
+        source = (*positional, path)[0]
+        raise ConfigError(f"--resume has the run's own settings; leave {source} out")
+    folder = prepare_resume(options.get("resume"), values)
     if "resume" in options:
-        if positional or path:
-            source = (*positional, path)[0]
-            raise ConfigError(f"--resume has the run's own settings; leave {source} out")
         given = start_join.add_arrange_option(Given().add(values), options.get("arrange", "none"))
         return _resume_run(Path(options["resume"]), given, options)
+    if folder is not None:  # torchrun has restarted the ranks, whose settings the run has stored.
+        return _resume_run(folder, Given(), options)
     settings = read_settings_file(path)
     outcome.expect(bool((settings | values).get("json")))  # A file of settings may ask for it too.
     given = add_model_and_data(settings, values, positional)

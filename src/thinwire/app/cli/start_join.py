@@ -14,6 +14,7 @@ from thinwire.app.cli import relay
 from thinwire.app.cli.arguments import load_settings, parse_settings, split_operands
 from thinwire.app.cli.finishing import export_patiently, finish_export, hint_resume_on_abort
 from thinwire.app.cli.opening import open_command
+from thinwire.app.cli.resuming import prepare_resume
 from thinwire.app.cli.settings_help import START_HELP
 from thinwire.app.config import by_name, spelling
 from thinwire.app.config.address import MeetingPoint, parse, parse_listen
@@ -106,6 +107,7 @@ def start(arguments: Sequence[str]) -> int:
     if mode != "none" and (script or is_doctor):
         raise ConfigError(f"--arrange {mode} is for training, not for a script or the doctor")
     if "resume" in options:
+        prepare_resume(options["resume"], given)
         values, options = restore_network_options(Path(options["resume"]), given, options)
         given = given.add(values)
     return coordinate_run(given, options, "start", script=script, is_doctor=is_doctor)

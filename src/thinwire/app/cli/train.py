@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 from thinwire.app.cli.arguments import load_settings, parse_settings
 from thinwire.app.cli.finishing import finish_export
+from thinwire.app.cli.resuming import prepare_resume
 from thinwire.app.config.choices import compose
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.data import files
@@ -39,7 +41,11 @@ def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire train`` with these arguments, and return its exit code."""
     words = ["train", *arguments]
     with share_config_errors(words):
-        config, resumed = parse_train_args(arguments)
+        path, values, resume = _parse_line(arguments)
+        resumed = prepare_resume(resume, values)
+        if resumed is not None and resume is None:
+            values = {}  # torchrun has restarted the ranks, whose settings the run has stored.
+        config = _load_config(path, values, resumed)
         outcome.expect(config.json)  # A file of settings may ask for it too.
         is_alone = config.address is None and not launcher.is_torchrun()
         # Missing data is reported before the slow import of torch, unless another machine has it.
@@ -59,6 +65,13 @@ def read_arguments(arguments: Sequence[str]) -> Config:
 
 def parse_train_args(arguments: Sequence[str]) -> tuple[Config, Path | None]:
     """Parse the arguments of ``thinwire train``: the configuration, and the run to resume."""
+    path, values, resume = _parse_line(arguments)
+    folder = None if resume is None else Path(resume)
+    return _load_config(path, values, folder), folder
+
+
+def _parse_line(arguments: Sequence[str]) -> tuple[str | None, dict[str, Any], str | None]:
+    """Return the file of settings, the settings on the line, and the value of ``--resume``."""
     summary = (
         "Train a model in pipeline stages whose links are compressed. For a pretrained model, "
         "thinwire finetune has more suitable defaults."
@@ -67,7 +80,14 @@ def parse_train_args(arguments: Sequence[str]) -> tuple[Config, Path | None]:
         arguments, "train", summary, _EXAMPLES, {"resume": _RESUME}
     )
     resume = options.get("resume")
-    if resume is None:
+    if resume is not None and path is not None:
+        raise ConfigError(f"--resume {resume} has its own settings; leave {path} out")
+    return path, values, resume
+
+
+def _load_config(path: str | None, values: dict[str, Any], folder: Path | None) -> Config:
+    """Return the settings of a new run, or of the one in ``folder``."""
+    if folder is None:
         config = compose(load_settings(path, values))
         if config.plan.auto and config.plan.edges:
             raise ConfigError(
@@ -79,8 +99,6 @@ def parse_train_args(arguments: Sequence[str]) -> tuple[Config, Path | None]:
                 f"--model.path {source} holds only a run's model files, without weights; "
                 f"write them with thinwire export {Path(source).parent}, and name that folder"
             )
-        return config, None
-    if path is not None:
-        raise ConfigError(f"--resume {resume} has its own settings; leave {path} out")
+        return config
     log = notify if launcher.is_first_rank() else None
-    return resuming.load_to_resume(Path(resume), values, launcher.count_ranks(), log), Path(resume)
+    return resuming.load_to_resume(folder, values, launcher.count_ranks(), log)

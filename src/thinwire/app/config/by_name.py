@@ -35,6 +35,8 @@ _POLICIES = ("lgreco", "gravac", "accordion")
 _ADAPTED = "int4:symmetric,round=stochastic"
 #: The settings that have a meaning only with ``train.dpo``.
 DPO_SETTINGS = ("train.beta", "train.loss_type", "plan.difference")
+#: The name under which ``ModelConfig.kept`` is passed on with the settings.
+KEPT_FILES = "model.kept"
 ALIASES = {
     "steps": "train.steps",
     "quick": "train.quick",
@@ -123,12 +125,18 @@ def list_path_names(*kinds: PathKind) -> list[str]:
 
 def select(values: Mapping[str, Any], role: Role) -> dict[str, Any]:
     """Return those of the settings by name that have ``role``."""
-    return {name: values[name] for name in list_names(role) if name in values}
+    names = list_names(role)
+    if Role.PLAIN in role:
+        names.append(KEPT_FILES)
+    return {name: values[name] for name in names if name in values}
 
 
 def to_values(config: Config) -> dict[str, Any]:
     """All settings by their dotted names, as ``build`` takes them."""
-    return {entry.name: entry.get_value(config) for entry in list_stored_settings(config)}
+    values = {entry.name: entry.get_value(config) for entry in list_stored_settings(config)}
+    if config.model.kept is not None:
+        values[KEPT_FILES] = config.model.kept
+    return values
 
 
 def list_stored_settings(config: Config) -> list[Setting]:

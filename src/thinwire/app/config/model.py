@@ -77,10 +77,18 @@ class ModelConfig:
         resumable=True,
         per_machine=True,
     )
+    #: The folder in which a stored run keeps the model's files except its weights. It is no
+    #: setting, since it follows from where the run is now.
+    kept: str | None = None
+
+    @property
+    def files(self) -> str:
+        """The folder or id with the model's configuration, tokenizer and chat template."""
+        return self.kept or self.source
 
     @property
     def source(self) -> str:
-        """The folder or id of the model, as ``Files`` takes it: ``OWNER/NAME@REVISION``."""
+        """The folder or id of the weights, as ``Files`` takes it: ``OWNER/NAME@REVISION``."""
         assert self.path is not None
         model, _, suffix = self.path.partition("@")
         revision = self.commit or self.revision

@@ -28,6 +28,7 @@ from thinwire.app.config.config import (
     RefConfig,
     ResolvedConfig,
 )
+from thinwire.app.config.model_kind import read_model_json
 from thinwire.app.config.plans import forward_text, read_edges, write_edges
 from thinwire.app.config.requests import AS_TRAINED, OFF, EvalRequest
 from thinwire.app.config.traffic import split_merging
@@ -318,7 +319,9 @@ class _Scorer:
         if request.base and is_first:  # Until the checkpoint is loaded, the model is the base.
             train = config.train
             inputs = data.sha256, len(samples), request.thinking
-            key = inputs, config.model.dtype, train.precision, train.seed
+            # Runs on the same weights may have begun before and after an edit of config.json.
+            settings = repr(read_model_json(config.model.files))
+            key = inputs, settings, config.model.dtype, train.precision, train.seed
             bases = self.earlier.bases
             if key not in bases:
                 generated = self._generate(run, samples)

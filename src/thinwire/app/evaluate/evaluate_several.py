@@ -57,6 +57,10 @@ def evaluate_runs(
             if not is_joined or first.get_machine(place.rank) == 0:
                 folder = Path(other.folder)
                 stored = dataclasses.replace(stored, folder=folder, shard_root=folder)
+            else:
+                model = dataclasses.replace(config.model, kept=first.model.kept)
+                config = ResolvedConfig.freeze(config, model=model)
+            base_model.check_machines_agree(config, stored.folder, place)
             if place.rank == 0:
                 base_model.check_base_unchanged(config, stored.folder)
             with waiting(screen, "reading the data …"):

@@ -378,7 +378,7 @@ def _announce_export(
         say(screen, f"ask it with the system prompt of its training: {_shorten(system)}")
     if form in gguf.FORMS:
         _print_gguf_commands(screen, form, folder, out, usage.setup.max_pixels is not None)
-        if pretrained.needs_projector(config, folder):
+        if pretrained.needs_projector(config):
             say(console(True), f"note: {projector.describe_projector(out)}")
             say(screen, f"for images, run: {model_usage.format_image_command(form, out, out)}")
 
@@ -410,12 +410,12 @@ def _write_files(
         write_tensors(to_layout(weights), weights.items(), temporary / MODEL_FILE)
     elif form in gguf.FORMS:
         assert dtype is not None
-        if pretrained.needs_hf_converter(config, folder):
+        if pretrained.needs_hf_converter(config):
             _merge_and_convert(config, weights, folder, scratch, out, dtype, as_held)
         else:
             pretrained.export_gguf(config, weights, form, folder, temporary, dtype, as_held)
-        if pretrained.needs_projector(config, folder):
-            _add_projector(config, folder, form, scratch)
+        if pretrained.needs_projector(config):
+            _add_projector(config, form, scratch)
     else:
         stored_as = getattr(torch, gguf.DTYPES.get(dtype, dtype)) if dtype else None
         write_for_transformers(config, weights, form, folder, temporary, stored_as, as_held)
@@ -451,14 +451,13 @@ def write_for_transformers(
         pretrained.export_run(config, weights, form, folder, out, dtype, as_held)
 
 
-def _add_projector(config: Config, folder: Path, form: str, scratch: Path) -> None:
+def _add_projector(config: Config, form: str, scratch: Path) -> None:
     """Try to add the projector to the export above ``scratch``, and mention it in the Modelfile."""
     export = scratch.parent
     if form == gguf.MERGED:  # An adapter is exported without downloading its base.
         merged = scratch / _MERGED
         weights = str(merged) if merged.exists() else config.model.source
-        processor = StoredRun(folder).find_model_files(config)
-        for note in projector.write_projector(weights, processor, scratch, export):
+        for note in projector.write_projector(weights, config.model.files, scratch, export):
             say(console(True), f"note: {note}")
     projector.add_modelfile_comment(export, model_usage.format_image_command(form, export, Path()))
 

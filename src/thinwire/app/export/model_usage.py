@@ -67,7 +67,7 @@ def describe_usage(config: Config, folder: Path, form: str, export: Path) -> Usa
         if form == gguf.MERGED:
             commands.append(f"ollama create tuned -f {gguf.MODELFILE}")
         paragraphs.append(_fence("\n".join(commands), "sh"))
-        if needs_projector(config, folder):
+        if needs_projector(config):
             paragraphs.append(f"That is for text only: {projector.describe_projector(export)}")
             paragraphs.append(_fence(format_image_command(form, export, Path()), "sh"))
         if setup.max_pixels:
@@ -114,7 +114,7 @@ def _write_code(config: Config, folder: Path, form: str, setup: ChatSetup) -> li
             f'print(classify("{sample}"))',
         ]
     # On another class, the layers of an adapter have other names, and PEFT leaves them out.
-    hf_config = load_hf_config(config, source=StoredRun(folder).find_model_files(config))
+    hf_config = load_hf_config(config)
     load = f"transformers.{choose_auto_class(config, hf_config).__name__}.from_pretrained"
     has_images = setup.max_pixels is not None
     lines = ["import transformers", "", place]

@@ -15,7 +15,15 @@ import torch
 from safetensors.torch import load, save, save_file
 from torch import Tensor
 
-from thinwire.app.config.config import CAUSAL, KINDS, SEQ2SEQ, Config, ConfigError, LoraConfig
+from thinwire.app.config.config import (
+    CAUSAL,
+    KINDS,
+    SEQ2SEQ,
+    TEXTS,
+    Config,
+    ConfigError,
+    LoraConfig,
+)
 from thinwire.app.config.requests import Reason
 from thinwire.app.config.spelling import BACKUP, BASE_ROWS
 from thinwire.app.data.rules import switches
@@ -27,7 +35,6 @@ from thinwire.app.export.gguf.modelfile import write_modelfile
 from thinwire.app.export.gguf.server_defaults import pin_templates
 from thinwire.app.export.gguf.tensors import MergedTensors
 from thinwire.app.export.trained import SAVED_INFIX, TrainedModel
-from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.tasks.pretrained.adapters import (
     ADAPTER_FILE,
     PEFT_PREFIX,
@@ -37,6 +44,7 @@ from thinwire.app.tasks.pretrained.adapters import (
 )
 from thinwire.app.tasks.pretrained.base_model import base_files
 from thinwire.app.tasks.pretrained.chats.chat_setup import load_chat_setup
+from thinwire.app.tasks.pretrained.hf_tokenizer import load_hf_tokenizer
 from thinwire.app.tasks.pretrained.meta_model import (
     build_meta_model,
     dropout_rates,
@@ -98,7 +106,7 @@ def check_gguf_exportable(
             f"--to {form} takes pretrained causal language models, but {folder} has trained a "
             f"{config.model.kind}"
         )
-    hf_config = load_hf_config(config, source=StoredRun(folder).find_model_files(config))
+    hf_config = load_hf_config(config)
     if getattr(hf_config, LAYOUT, None):
         raise ConfigError(f"llama.cpp can't run the shrunk model of {folder}; use --to hf")
     if not gguf.can_export(hf_config.model_type):
@@ -106,7 +114,7 @@ def check_gguf_exportable(
             raise ConfigError(
                 f"--to {form} does not support {hf_config.model_type} models; use --to gguf"
             )
-        model = build_meta_model(config, source=StoredRun(folder).find_model_files(config))
+        model = build_meta_model(config)
         hf_converter.check_converter(type(model).__name__, folder, dtype or "f16")
         return
     if form == gguf.ADAPTER and config.lora.rank is None:
@@ -128,20 +136,19 @@ def check_gguf_exportable(
         llama_quantize.find_llama_quantize(dtype)
 
 
-def needs_hf_converter(config: Config, folder: Path) -> bool:
+def needs_hf_converter(config: Config) -> bool:
     """Return whether only llama.cpp's converter writes the family of a run as GGUF."""
-    hf_config = load_hf_config(config, source=StoredRun(folder).find_model_files(config))
-    return not gguf.can_export(hf_config.model_type)
+    return not gguf.can_export(load_hf_config(config).model_type)
 
 
-def needs_projector(config: Config, folder: Path) -> bool:
+def needs_projector(config: Config) -> bool:
     """Return whether the base of a run has a vision tower, which its GGUF file leaves out."""
-    return Files(StoredRun(folder).find_model_files(config)).has_vision_config()
+    return Files(config.model.files).has_vision_config()
 
 
 def check_own_gguf(config: Config, folder: Path) -> None:
     """Raise ConfigError unless thinwire itself lays a run's GGUF file out, and knows its types."""
-    if needs_hf_converter(config, folder):
+    if needs_hf_converter(config):
         raise ConfigError(f"thinwire does not write the family of {folder} as GGUF itself")
     check_gguf_exportable(config, gguf.MERGED, folder)
 
@@ -203,7 +210,7 @@ def export_gguf(
     """
     from thinwire.app.export.gguf.folder import write_gguf_folder
 
-    source = _export_config_source(config, folder)
+    source = _export_config_source(config)
     if config.lora.rank is not None:  # A run that goes on may delete its checkpoint during a merge.
         weights = dict(weights)
     trained = open_trained_model(config, weights, folder, as_held)
@@ -248,7 +255,7 @@ def _write_model(
     as_held: bool,
     converted_bits: float,
 ) -> None:
-    source = _export_config_source(config, folder)
+    source = _export_config_source(config)
     trained = open_trained_model(config, weights, folder, as_held)
     model, original = trained.skeleton, load_hf_config(config, source=source)
     is_whole = model.config.model_type == original.model_type
@@ -309,12 +316,12 @@ def _write_settings(
 
 
 def _write_adapter(config: Config, weights: Mapping[str, Tensor], folder: Path, out: Path) -> None:
-    source, base = _export_config_source(config, folder), Files(config.model.source)
+    source, base = _export_config_source(config), Files(config.model.source)
     name = str(Path(base.source).absolute()) if Path(base.source).is_dir() else base.source
     revision = base.revision
     model: Any = None
     if KINDS[config.model.kind] not in (CAUSAL, SEQ2SEQ):  # Only a classifier changes its base.
-        model = build_meta_model(config, source=StoredRun(folder).find_model_files(config))
+        model = build_meta_model(config)
     is_readable = classifies(model) and is_base_readable(base)
     copies_base = is_readable and _needs_own_base(
         model.config, load_hf_config(config, source=config.model.source)
@@ -367,7 +374,7 @@ def _check_adapter_space(
     source = config.model.source
     needs = DiskNeeds(out)
     needs.written += sum(tensor.nbytes for tensor in weights.values())
-    needs.written += base_files.count_processor_bytes(StoredRun(folder).find_model_files(config))
+    needs.written += base_files.count_processor_bytes(config.model.files)
     if copies_base:
         needs.add_download(source)
         with wrap_model_errors(source):
@@ -470,24 +477,33 @@ def _rebuild_for_export(config: Config, weights: Mapping[str, Tensor], folder: P
     saved = ",".join([config.lora.modules_to_save or "", *_modules_to_save_names(weights)])
     lora = dataclasses.replace(config.lora, modules_to_save=saved)
     with blame(str(folder), OSError):
-        return build_unsplit_model(config, lora, source=StoredRun(folder).find_model_files(config))
+        return build_unsplit_model(config, lora, trains=False)
 
 
 def _print_note(message: str) -> None:
     print(f"note: {message}", file=sys.stderr)
 
 
-def _export_config_source(config: Config, folder: Path) -> str:
+def _export_config_source(config: Config) -> str:
     """Return where an export takes its configuration and tokenizer files from.
 
     Runs of earlier rules have kept them in transformers' own layout, so their base is preferred as
-    long as it is there and has the same configuration.
+    long as it is there and has the same configuration, tokens and template.
     """
-    saved = StoredRun(folder).find_model_files(config)
+    saved = config.model.files
     if not switches(config.data.rules).keeps_base_layout:
         with contextlib.suppress(ConfigError):
             base, stored = (load_hf_config(config, source=s) for s in (config.model.source, saved))
             base.id2label, base.label2id = stored.id2label, stored.label2id
-            if base.to_diff_dict() == stored.to_diff_dict():
+            if base.to_diff_dict() == stored.to_diff_dict() and _has_base_tokenizer(config):
                 return config.model.source
     return saved
+
+
+def _has_base_tokenizer(config: Config) -> bool:
+    """Return whether the base still has the tokens and the template that the run has kept."""
+    if KINDS[config.model.kind] not in TEXTS:
+        return True
+    base = load_hf_tokenizer(config.model.source)
+    kept = load_hf_tokenizer(config.model.files)
+    return bool(base.chat_template == kept.chat_template and base.get_vocab() == kept.get_vocab())

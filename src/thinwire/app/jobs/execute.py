@@ -44,6 +44,9 @@ def execute_job(
     """Do the job (collective); returns its result as JSON values on the rank that shows output."""
     mirrors = process.echoes_progress and request is None and not config.compare
     screen = console(to_stderr=config.json, quiet=process.rank != 0 and not mirrors)
+    if not isinstance(request, DoctorRequest):
+        with waiting(screen, "checking the base model …"):
+            base_model.check_machines_agree(config, folder if resumed else None, place)
     if request is None:
         stored = _open_run_folder(config, data, folder, resumed, process, screen)
         stored.usual_settings = process.usual_settings

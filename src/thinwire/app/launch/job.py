@@ -67,6 +67,7 @@ class RunOffer:
         request: The result of ``requests.as_json``, which is None for training.
         script: A file and its arguments, to run instead of a job of thinwire.
         run: The run's id, or None if the job has no run folder.
+        branch: The ``RunInfo.branch`` that tells a copy of a run from its original.
         folder: The name of the run folder.
         resumed: Whether the run has begun under an earlier command.
         again: The command that resumes the run.
@@ -79,6 +80,7 @@ class RunOffer:
     request: Mapping[str, Any] | None = None
     script: Sequence[str] = ()
     run: str | None = None
+    branch: str = ""
     folder: str = ""
     resumed: bool = False
     again: str = "the same line"

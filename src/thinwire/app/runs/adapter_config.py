@@ -180,8 +180,8 @@ def _derive_inputs(source: str, stored: Mapping[str, Any], base: str) -> dict[st
     own = _read_added_tokens(source) - known - {str(pad)}  # No text has a token that only pads.
     if known and own:
         raise ConfigError(f"{source} has a token that its base lacks, '{min(own)}'; {MERGE}")
-    template = _read_template(source)
-    if template is not None and template != _read_template(base):
+    template = read_template(source)
+    if template is not None and template != read_template(base):
         values["data.chat_template"] = template
     return values
 
@@ -194,7 +194,8 @@ def _read_added_tokens(source: str) -> set[str]:
     return {str(token.get("content")) for token in tokens if isinstance(token, dict)}
 
 
-def _read_template(source: str) -> str | None:
+def read_template(source: str) -> str | None:
+    """Return the chat template of a model or an adapter, without loading its tokenizer."""
     template = read_model_file(source, "chat_template.jinja")
     template = template or read_model_json(source, "tokenizer_config.json").get("chat_template")
     return template if isinstance(template, str) else None

@@ -7,12 +7,13 @@ import dataclasses
 import itertools
 import json
 import secrets
+import shutil
 from pathlib import Path
 
 import xxhash
 
 from thinwire.app.config.config import ConfigError
-from thinwire.app.runs.run_info import STAND_IN, RunInfo
+from thinwire.app.runs.run_info import RUN_FILE, STAND_IN, RunInfo
 from thinwire.app.runs.stored_run import CLAIM
 from thinwire.utils import confinement
 from thinwire.utils.console.words import is_disk_full
@@ -47,23 +48,31 @@ class JoinedFolders:
     Args:
         cache: The folder in which their places are noted.
         host: The machine's name, since several machines may share a home folder.
+        run_id: The id of the run, which its copies have too.
+        branch: The ``RunInfo.branch`` of the run. Each copy gets a folder of its own.
     """
 
-    def __init__(self, cache: Path, host: str, run_id: str) -> None:
+    def __init__(self, cache: Path, host: str, run_id: str, branch: str = "") -> None:
         self._run_id = run_id
+        self._branch = branch
         self._notes = cache / "joined" / xxhash.xxh3_64_hexdigest(repr((host, run_id)).encode())
 
     def find_earlier(self) -> Place | None:
-        """Return a folder that no command uses: one of this working folder, or the newest."""
+        """Return a folder that no command uses: one of this working folder, or the newest.
+
+        For a copy of a run that has no folder yet, that of its original is returned.
+        """
         places = {}
         for note in self._notes.glob("*"):
             with contextlib.suppress(OSError, ValueError, TypeError, RecursionError):
                 place = parse_record(Place, json.loads(note.read_bytes()))
                 folder = Path(place.working_folder).resolve(strict=True) / place.folder
-                if RunInfo.read(folder).run == self._run_id and not is_held(folder / CLAIM):
+                info = RunInfo.read(folder)
+                is_related = info.run == self._run_id and self._branch.startswith(info.branch)
+                if is_related and not is_held(folder / CLAIM):
                     is_here = place.working_folder == str(Path.cwd())
                     if is_here or _is_worth_returning_to(folder):
-                        places[place] = is_here, note.stat().st_mtime
+                        places[place] = len(info.branch), is_here, note.stat().st_mtime
         return max(places, key=places.__getitem__, default=None)
 
     def claim(
@@ -73,7 +82,7 @@ class JoinedFolders:
 
         Args:
             default: The folder for a new one, to whose name a number is added if it is taken.
-            preferred: A folder to try first.
+            preferred: A folder to try first. A new one begins as a copy of the original's.
             out: The folder that the user has named, if any.
 
         Raises:
@@ -85,24 +94,44 @@ class JoinedFolders:
             if not RunInfo.read_if_any(self._notes).run:
                 RunInfo.create(self._notes, STAND_IN)
             return self._notes, None
+        original = preferred if preferred and not self._is_own(preferred) else None
         numbered = (Path(f"{default}{-k or ''}") for k in itertools.count())
         for folder in [Path(out)] if out else itertools.chain(filter(None, [preferred]), numbered):
             with contextlib.suppress(ConfigError, FolderInUseError):
                 is_new = not folder.exists() or {p.name for p in folder.iterdir()} <= {CLAIM}
-                if is_new or RunInfo.read(folder).run == self._run_id:
+                if is_new or self._is_own(folder):
                     (folder / CLAIM).mkdir(parents=True, exist_ok=True)
                     with contextlib.ExitStack() as unless_noted:
                         lock = FolderLock(folder / CLAIM)
                         unless_noted.callback(lock.release)
-                        self._identify(folder, is_new)
+                        if is_new and original is not None:
+                            self._copy_original(original, folder)
+                        self._identify(folder)
                         unless_noted.pop_all()
                     return folder, lock
         raise ConfigError(f"--out {folder} has other files, or is in use; name a new folder")
 
-    def _identify(self, folder: Path, is_new: bool) -> None:
+    def _is_own(self, folder: Path) -> bool:
+        info = RunInfo.read(folder)
+        return (info.run, info.branch) == (self._run_id, self._branch)
+
+    def _copy_original(self, original: Path, folder: Path) -> None:
+        """Give the folder of a run's copy the shards that only this machine may have."""
+        ignore = shutil.ignore_patterns(CLAIM, RUN_FILE)
+        try:
+            shutil.copytree(original, folder, ignore=ignore, dirs_exist_ok=True)
+        except shutil.Error as error:
+            shutil.rmtree(folder, ignore_errors=True)
+            *_, reason = error.args[0][0]
+            raise OSError(f"can't copy {original} for the copy of its run: {reason}") from None
+        # The folder belongs to the run only when it is complete.
+        info = RunInfo.read(original)
+        RunInfo.create(folder, **vars(info) | {"branch": self._branch})
+
+    def _identify(self, folder: Path) -> None:
         """Give a folder the id by which the coordinator knows its machine, and note its place."""
-        if is_new:
-            RunInfo.create(folder, self._run_id)
+        if not (folder / RUN_FILE).exists():
+            RunInfo.create(folder, self._run_id, branch=self._branch)
         if not RunInfo.read(folder).folder_id:
             RunInfo.update(folder, folder_id=secrets.token_hex(8))
         place = Place(str(Path.cwd()), str(folder))

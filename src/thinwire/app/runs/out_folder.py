@@ -12,6 +12,7 @@ from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.config.spelling import CONFIG_FILE, to_toml
 from thinwire.app.data import files
 from thinwire.app.runs.stored_run import StoredRun
+from thinwire.app.runs.stored_settings import name_base
 from thinwire.utils import running
 from thinwire.utils.disk import write_atomically
 from thinwire.utils.lock import is_held
@@ -56,32 +57,32 @@ def create_run_folder(config: Config, label: str = "") -> Path:
     plan. Raises ConfigError where another run has claimed it.
     """
     if config.out is not None:
-        return claim_folder(Path(config.out), config)
+        return claim_folder(Path(config.out), to_toml(config))
     chosen = "auto" if config.plan.auto else f"{config.plan.forward} {config.plan.backward}"
     plan = re.sub(r"[^a-z0-9]+", "-", label.lower() or chosen).strip("-")
     now = datetime.datetime.now().strftime("%Y%m%d-%H%M%S")
     name = f"{now}-{plan[:40]}"
     folder = Path("runs") / name
     attempt = 1
-    while folder.exists() or not _try_claim_folder(folder, config):
+    while folder.exists() or not _try_claim_folder(folder, to_toml(config)):
         attempt += 1
         folder = Path("runs") / f"{name}-{attempt}"
     return folder
 
 
-def claim_folder(folder: Path, config: Config) -> Path:
+def claim_folder(folder: Path, settings: str) -> Path:
     """Claim ``folder`` for this run and return it. Raises ConfigError if another run was first."""
-    if not _try_claim_folder(folder, config):
+    if not _try_claim_folder(folder, settings):
         raise ConfigError(f"--out {folder} is in use by another run; name a new folder")
     return folder
 
 
-def _try_claim_folder(folder: Path, config: Config) -> bool:
+def _try_claim_folder(folder: Path, settings: str) -> bool:
     """Claim the folder by creating its settings file; returns False if another run was first."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
         with (folder / CONFIG_FILE).open("x", encoding="utf-8") as file:
-            file.write(to_toml(config))
+            file.write(settings)
         return True
     except FileExistsError:
         return False
@@ -97,7 +98,7 @@ def write_config(folder: Path, config: Config) -> None:
     data = config.data
     overrides: dict[str, Any] = {
         "data.path": data.path and files.to_absolute(data.path, data.rules),
-        "model.path": _absolute_if_exists(config.model.path),
+        "model.path": _absolute_if_exists(config.model.path and name_base(config.model.path)),
         "lora.adapter": _absolute_if_exists(config.lora.adapter),
         "verbose": False,
     }

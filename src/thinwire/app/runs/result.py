@@ -107,7 +107,10 @@ def _scan_checkpoints(folder: Path) -> tuple[dict[int, list[Shard]], dict[int, s
     copies += [x for parent in parents for x in checkpoint_part.list_best_copies(parent).values()]
     states, intact = verify_local_shards([folder / BACKUP, *copies, *parents], run_info.run)
     by_key: dict[Key, dict[int, Shard]] = {}
+    last_step = StoredRun(folder).last_own_step
     for shard in intact:
+        if shard.manifest["step"] > last_step:
+            continue
         has_weights = shard.content >= checkpoint_part.CopyLevel.WEIGHTS
         if has_weights and checkpoint_name(checkpoint_key(shard)) not in run_info.diverged:
             by_key.setdefault(checkpoint_key(shard), {})[shard.manifest["rank"]] = shard

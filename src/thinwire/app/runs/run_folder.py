@@ -11,14 +11,14 @@ import dataclasses
 import secrets
 import shutil
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 from thinwire import ranks
 from thinwire.app.config import by_name
 from thinwire.app.config.config import Config, ConfigError, PlanConfig
-from thinwire.app.config.spelling import BASE_ROWS, CONFIG_FILE
+from thinwire.app.config.spelling import BASE_ROWS, CONFIG_FILE, to_toml
 from thinwire.app.runs import out_folder
 from thinwire.app.runs.checkpoint import checkpoint_part
 from thinwire.app.runs.held_out import HELD_OUT
@@ -28,7 +28,7 @@ from thinwire.app.runs.run_info import RUN_FILE, STAND_IN, RunInfo
 from thinwire.app.runs.stored_run import KEY_FILE, TOKEN_FILE, StoredRun
 from thinwire.app.runs.stored_settings import KEPT
 from thinwire.utils.console.details import DETAILS_FILE
-from thinwire.utils.lock import FolderInUseError, FolderLock
+from thinwire.utils.lock import LOCK_FILE, FolderInUseError, FolderLock, is_held
 
 LOG_FILE = "coordinator.log"
 
@@ -75,7 +75,8 @@ class RunFolder:
         out_folder.write_config(self.folder, config)
         elsewhere = [str(path) for path in self.all_shard_roots() if path != self.folder]
         out = _relative_if_inside(config.export_to, self.folder)
-        self.update_info(steps=steps, parts=elsewhere, plan=plan, result_on=None, export_to=out)
+        places = {"path": str(self.folder.resolve()), "parts": elsewhere, "export_to": out}
+        self.update_info(steps=steps, plan=plan, result_on=None, borrowed=[], **places)
         summary = StoredRun(self.folder).summary_path
         if summary.exists():
             summary.replace(self.folder / f"summary-before-{steps}-steps.json")
@@ -100,6 +101,9 @@ class RunFolder:
                 try:
                     for folder in folders:
                         locks.callback(FolderLock(folder).release)
+                    # Until now, another job could take this start for an abandoned one.
+                    if RunInfo.read(self.folder).run != self.run_id:
+                        raise FolderInUseError(f"{self.folder} is in use")
                 except FolderInUseError as error:
                     raise ConfigError(
                         f"{error} by a run in progress; wait until it ends, or stop it"
@@ -129,7 +133,7 @@ def create_new_run_folder(config: Config) -> Path:
     """Create the folder of a new run, on the machine of rank 0. Raises ConfigError."""
     folder = out_folder.create_run_folder(config)
     try:
-        RunInfo.create(folder, given=config.given, started=time.time())
+        RunInfo.create(folder, path=str(folder.resolve()), given=config.given, started=time.time())
     except OSError as error:
         clear_if_unstarted(folder)
         raise ConfigError(f"can't make the run folder {folder}: {error.strerror}") from None
@@ -143,11 +147,50 @@ def clear_if_unstarted(folder: Path) -> None:
     prepared = {RUN_FILE, LOG_FILE, DETAILS_FILE, CONFIG_FILE, KEPT, KEY_FILE, TOKEN_FILE}
     prepared |= {KEPT_DATA, KEPT_SAMPLES, HELD_OUT, BASE_ROWS}
     if {path.name for path in paths} <= prepared:
-        for path in paths:
-            if path.is_dir():
-                shutil.rmtree(path)
-            else:
-                path.unlink()
+        _delete_paths(paths)
+
+
+def clear_abandoned_start(folder: Path) -> None:
+    """Empty the folder of a job that was killed before it had set its run up.
+
+    A job of torchrun has no command that could tidy up after it, and is simply submitted again.
+    """
+    info = RunInfo.read_if_any(folder)
+    if not info.run or info.steps or is_held(folder):
+        return
+    rank_folders = checkpoint_part.rank_folders(folder).values()
+    for rank_folder in rank_folders:
+        names = {path.name for path in rank_folder.iterdir()}
+        if names - {LOCK_FILE, checkpoint_part.REFERENCES} or is_held(rank_folder):
+            return
+    paths = [*folder.iterdir()]
+    # The last ones are files that were being written, with the id of their process.
+    prepared = [RUN_FILE, CONFIG_FILE, DETAILS_FILE, KEPT_SAMPLES, LOCK_FILE, f"*{BASE_ROWS}"]
+    prepared += [f".{RUN_FILE}.*", f".{CONFIG_FILE}.*"]
+    if all(path in rank_folders or any(map(path.match, prepared)) for path in paths):
+        # Without its id, a folder that is half empty would not be recognized again.
+        _delete_paths(sorted(paths, key=lambda path: path.name == RUN_FILE))
+
+
+def _delete_paths(paths: Iterable[Path]) -> None:
+    for path in paths:
+        if path.is_dir():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
+
+
+def add_local_folder(folder: Path, run_id: str, settings: str) -> None:
+    """Make the folder of a run on this machine, unless it is there. Raises ConfigError.
+
+    ``settings`` is the text of its ``config.toml``.
+    """
+    if RunInfo.read_if_any(folder).run == run_id:
+        return
+    clear_abandoned_start(folder)
+    out_folder.check_out_folder(folder)
+    out_folder.claim_folder(folder, settings)
+    RunInfo.create(folder, run_id, path=str(folder.resolve()))
 
 
 def create_subfolder(run_folder: RunFolder, name: str, config: Config, rank: int) -> RunFolder:
@@ -221,16 +264,8 @@ def _build_run_folder(
 
 def _create_local_folder(config: Config, run_folder: RunFolder) -> None:
     """Make the run's folder on this machine, unless rank 0 has made it here."""
-    if run_folder.local_rank != 0:
-        return
-    try:
-        if RunInfo.read(run_folder.folder).run == run_folder.run_id:
-            return
-    except ConfigError:
-        pass
-    out_folder.check_out_folder(run_folder.folder)
-    out_folder.claim_folder(run_folder.folder, config)
-    RunInfo.create(run_folder.folder, run_folder.run_id)
+    if run_folder.local_rank == 0:
+        add_local_folder(run_folder.folder, run_folder.run_id, to_toml(config))
 
 
 def _prepare_rank_folder(run_folder: RunFolder, rank: int) -> None:

@@ -77,6 +77,12 @@ class RunInfo(_RunState):
     also have it if they are damaged.
     """
 
+    #: The place of the folder when the run was last trained; earlier releases have not recorded it.
+    path: str = ""
+    #: This tells a copy from its original, whose branch it begins with.
+    branch: str = ""
+    #: The folders with the shards of a copy's original, until the copy has been restored from them.
+    borrowed: Sequence[str] = ()
     command: str | None = None
     given: Given | None = None
     home: Arrangement | None = None

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import math
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from thinwire.app.config import by_name, spelling
-from thinwire.app.config.config import Config, ConfigError
+from thinwire.app.config.config import KINDS, PRETRAINED, Config, ConfigError
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_settings import KEPT, complete_old_settings, is_early_export
 from thinwire.utils.console.words import shell_line
@@ -84,6 +85,30 @@ class StoredRun:
         """The command line that resumes the run as it was last started."""
         return shell_line("thinwire", self.command, "--resume", str(self.folder))
 
+    # Whether it is a copy
+
+    @property
+    def original(self) -> Path | None:
+        """The run of which this folder is a copy, until ``copies.py`` has separated the two.
+
+        A run that has moved has none, nor has one that has not recorded its place.
+        """
+        info = self.info
+        recorded = Path(info.path)
+        if not info.path or RunInfo.read_if_any(recorded).run != info.run:
+            return None
+        return None if recorded.samefile(self.folder) else recorded
+
+    @property
+    def last_own_step(self) -> float:
+        """The newest step whose shards are this run's. The original of a copy may have gone on."""
+        info = self.info
+        is_shared = bool(info.borrowed) or self.original is not None
+        # A run that has diverged has forgotten its step.
+        if not is_shared or (info.diverged and not info.committed):
+            return math.inf
+        return info.committed
+
     # Its summary
 
     @property
@@ -123,6 +148,8 @@ class StoredRun:
             )
         if self._replaces_base(values):
             values["model.path"] = str(self.folder / KEPT)
+        if KINDS[values.get("model.kind", "gpt")] in PRETRAINED and self.kept_files:
+            values[by_name.KEPT_FILES] = self.kept_files
         # Earlier releases have recorded the commit only in run.json.
         commit = self.base_identity.get("commit")
         if isinstance(commit, str):
@@ -143,9 +170,13 @@ class StoredRun:
         source = values.get("model.path")
         if source is None or values.get("lora.rank") is not None:
             return False
+        info = self.info
+        # Without a checkpoint, the run begins again with the weights of its base.
+        if not (info.committed or info.diverged or self.has_joined):
+            return False
         # A machine that has joined may have received only its stages.
         is_whole = Path(source).exists() and not Path(source, "thinwire-partial.json").exists()
-        return not is_whole and (self.folder / KEPT / "config.json").is_file()
+        return not is_whole and self.kept_files is not None
 
     # Its model
 
@@ -154,10 +185,11 @@ class StoredRun:
         """The recorded base. A machine that has only its stages knows it from its backup."""
         return self.info.base or RunInfo.read_if_any(self.folder / spelling.BACKUP).base
 
-    def find_model_files(self, config: Config) -> str:
-        """Return where the configuration and the tokenizer of the run's model are."""
-        kept = self.folder / KEPT
-        return str(kept) if kept.is_dir() else config.model.source
+    @property
+    def kept_files(self) -> str | None:
+        """The folder with the run's configuration and tokenizer, once it has begun to train."""
+        kept = self.folder.absolute() / KEPT
+        return str(kept) if (kept / "config.json").is_file() else None
 
     def find_shard_root(self, config: Config) -> Path:
         """Return the folder into which this machine's ranks write their checkpoints."""

@@ -40,6 +40,14 @@ def is_kept(source: str) -> bool:
     return folder.name == KEPT and (folder.parent / spelling.CONFIG_FILE).is_file()
 
 
+def name_base(source: str) -> str:
+    """Return the path or id of a model, and for a run's copy of its files that of the original."""
+    if not is_kept(source):
+        return source
+    stored = spelling.read_toml(Path(source).with_name(spelling.CONFIG_FILE))
+    return str(stored.get("model.path", source))
+
+
 def count_machines(config: Config) -> int:
     """Return the number of machines over which a stored run has spread one copy of its model."""
     if not config.machines:

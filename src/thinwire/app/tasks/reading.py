@@ -68,5 +68,5 @@ def _wants_images(config: Config) -> bool | None:
         from thinwire.models.files import Files
 
         with contextlib.suppress(OSError, ValueError, AttributeError):  # Loading it reports these.
-            return Files(config.model.source).has_vision_config()
+            return Files(config.model.files).has_vision_config()
     return True

@@ -80,7 +80,7 @@ class Answerer:
         self._run = run
         self._processor_for = None
         if isinstance(run.model, Pretrained):
-            source = StoredRun(folder).find_model_files(run.config)
+            source = StoredRun(folder).kept_files or run.config.model.files
             # Damaged settings do not keep a run from training.
             with contextlib.suppress(ConfigError):
                 settings = GenerationSettings(run.model.base, source)

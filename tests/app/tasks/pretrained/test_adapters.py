@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import shutil
 from pathlib import Path
@@ -17,6 +18,7 @@ from tests.models.families import tokens
 from thinwire.app.cli.train import read_arguments
 from thinwire.app.config.config import ConfigError
 from thinwire.app.export import pretrained
+from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.tasks.pretrained.adapters import add_adapters
 from thinwire.app.tasks.pretrained.base_model import kept_files
 from thinwire.app.tasks.pretrained.model import Pretrained
@@ -55,6 +57,12 @@ def configured(home: Path, *words: str) -> Any:
     return read_arguments([*usual, "--pipeline.stages=2", *words])
 
 
+def as_stored(config: Any, folder: Path) -> Any:
+    """Return the settings with the model's files in a run's folder, as commands read them."""
+    model = dataclasses.replace(config.model, kept=StoredRun(folder).kept_files)
+    return dataclasses.replace(config, model=model)
+
+
 class Run:
     """A run in two stages whose trained tensors have random values."""
 
@@ -71,6 +79,7 @@ class Run:
             between = between if isinstance(between, tuple) else (between,)
             self.logits = stages[1].float().eval()(*between)
         kept_files.save_base_files(self.config, classes, home / "run")
+        self.config = as_stored(self.config, home / "run")
 
     def export(self, form: str) -> str:
         (out := self.home / form).mkdir()

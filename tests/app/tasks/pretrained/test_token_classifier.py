@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from tests.app.tasks.pretrained.test_adapters import as_stored
 from tests.models import saved
 from tests.models.families import configured
 from thinwire.app.cli.train import read_arguments
@@ -83,6 +84,7 @@ def test_it_learns_tags_in_stages_and_is_exported_with_their_names(tmp_path: Pat
     weights = {name: tensor.detach() for name, tensor in whole.named_tensors(stages).items()}
     (tmp_path / "run").mkdir()
     task.save_base_files(config, found, tmp_path / "run")
+    config = as_stored(config, tmp_path / "run")
     pretrained.export_run(config, weights, "hf", tmp_path / "run", tmp_path / "out")
     tell = transformers.pipeline(
         "token-classification", str(tmp_path / "out"), aggregation_strategy="simple"

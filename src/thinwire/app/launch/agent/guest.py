@@ -28,6 +28,7 @@ from thinwire.app.planning.resolve import device
 from thinwire.app.runs import kept_data
 from thinwire.app.runs.joined_folder import JoinedFolders
 from thinwire.app.runs.stored_run import StoredRun
+from thinwire.app.runs.stored_settings import KEPT
 from thinwire.network.tls.key import Key
 from thinwire.network.tls.sockets import Address
 from thinwire.utils import foreign_code, hub_requests
@@ -45,7 +46,10 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 _MAX_NAMED = 3  # files of code
 #: The settings that a joining machine does not take over.
-_STARTER_ONLY = ("out", "checkpoint.dir", "link.interface", "link.ports", "json", "verbose")
+_STARTER_ONLY = (
+    *("out", "checkpoint.dir", "link.interface", "link.ports", "json", "verbose"),
+    by_name.KEPT_FILES,
+)
 
 
 class Guest(Agent):
@@ -99,6 +103,7 @@ class Guest(Agent):
             pair_id = pairs.make_pair_id(machine_id)
             self.send("badge", badge=pairs.make_badge(pair_id, self._run_key))
         offered = {*greeting["settings"], "pipeline.microbatches"}  # Their size may replace it.
+        offered.discard(by_name.KEPT_FILES)
         differing = offered ^ {entry.name for entry in by_name.iter_settings()}
         if differing:
             name = min(differing)
@@ -130,7 +135,7 @@ class Guest(Agent):
         contents = [(source.split, source.suffix, *source.roots.values()) for source in data]
         identity = repr((self.offer.run, self.offer.is_stored_job, contents))
         paths = kept_data.recall_joined_paths(scratch, identity)
-        self._set_up_device(await self.wait_out(lambda: self._localize_config(paths)))
+        self._set_up_device(await self.wait_out(lambda: self._localize_config(paths, preferred)))
         if self.offer.run and not (self.offer.is_stored_job or self.received.data_folders()):
             kept_data.keep_joined_data(self.config.data, scratch, identity)
         await self.wait_out(self._check_model)
@@ -183,7 +188,8 @@ class Guest(Agent):
         return Path(place.folder)
 
     def _list_folders(self, run_id: str) -> JoinedFolders:
-        return JoinedFolders(self.environment.cache, self.environment.host, run_id)
+        environment = self.environment
+        return JoinedFolders(environment.cache, environment.host, run_id, self.offer.branch)
 
     async def receive_stages(self, slot: int, sizes: dict[str, int], partial: list[Any]) -> None:
         """Fetch the weights of a slot, unless this machine has the whole model."""
@@ -260,13 +266,19 @@ class Guest(Agent):
             if any(shard.manifest["run"] == self.offer.run for shard in iter_shards(folder))
         ]
 
-    async def _localize_config(self, kept_paths: Mapping[str, Any]) -> Config:
-        """Find or fetch the run's files, and return the settings that name them here."""
+    async def _localize_config(self, kept_paths: Mapping[str, Any], earlier: Path | None) -> Config:
+        """Find or fetch the run's files, and return the settings that name them here.
+
+        ``earlier`` is the folder in which this machine has joined the run before, if it has.
+        """
         offer = self.offer
         values = {n: x for n, x in offer.settings.items() if n not in _STARTER_ONLY}
         values |= kept_paths
         unneeded = {*kept_paths, inputs.SAMPLES_SOURCE} if kept_paths else ()
         sources = [source for source in offer.sources if source.setting not in unneeded]
+        for index, source in enumerate(sources):
+            if source.setting == by_name.KEPT_FILES and earlier is not None:  # It has them too.
+                sources[index] = dataclasses.replace(source, relative=str(earlier / KEPT))
         paths = await inputs.localize_inputs(sources, self.overrides, self, console(True), values)
         values |= {**self.overrides, **paths}
         self.stages_dir = inputs.stage_folder(sources, values.get("model.path"))
@@ -328,21 +340,35 @@ class Guest(Agent):
             if not Path(str(model.path)).exists():
                 Files(model.source).check_access()
 
-        # The heartbeats go on while the hub is asked. The thread ends before any worker is forked.
-        checking = Background(check)
-        while not checking.ended(0):
-            await asyncio.sleep(TICK_S)
-        checking.result()
+        await _run_in_thread(check)
 
     async def _set_up_folder(self, preferred: Path | None) -> None:
         if self.offer.run is None:
             return
         default = safe_join(Path("runs"), f"{self.offer.folder}-joined")
         folders = self._list_folders(self.offer.run)
-        folder, self._claim = folders.claim(default, preferred, self.overrides.get("out"))
+
+        def claim() -> Path:
+            folder, self._claim = folders.claim(default, preferred, self.overrides.get("out"))
+            if self.offer.branch and not self.offer.is_stored_job:
+                from thinwire.app.runs.copies import separate_copy
+
+                separate_copy(folder, self.overrides)
+            return folder
+
+        # The copy of a run gets the files of its original, which may take minutes.
+        folder = await _run_in_thread(claim) if self.offer.branch else claim()
         self.folder = self.moved_to / folder
         line = f"ready on {device.select_device(self.config.device)}, with the folder {self.folder}"
         self.on_say(line, is_status=True)
+
+
+async def _run_in_thread(action: Callable[[], T]) -> T:
+    """Call ``action`` while the heartbeats go on. The thread ends before any worker is forked."""
+    thread = Background(action)
+    while not thread.ended(0):
+        await asyncio.sleep(TICK_S)
+    return thread.result()
 
 
 def _list_code(offer: RunOffer) -> list[str]:

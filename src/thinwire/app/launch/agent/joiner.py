@@ -385,6 +385,7 @@ class Joiner(ShardHolder):
     def on_arranged(self, settings: dict[str, Any], again: str, request: Any) -> None:
         """Take the settings of the next job, which is training unless there is a ``request``."""
         local = {s.name: s.get_value(self.config) for s in by_name.iter_settings() if s.per_machine}
+        local[by_name.KEPT_FILES] = self.config.model.kept
         self.config = self.accept_settings(settings | local)
         self.offer = dataclasses.replace(
             self.offer, settings=settings, request=request, again=again

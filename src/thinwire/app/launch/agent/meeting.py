@@ -53,6 +53,7 @@ from thinwire.app.planning.arrange.rearranging import Rearranging, add_resume, m
 from thinwire.app.planning.resolve import device
 from thinwire.app.planning.resolve.resolve import Launcher, resolve
 from thinwire.app.runs import kept_data, out_folder
+from thinwire.app.runs.earlier_options import EarlierOptions
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import KEY_FILE, TOKEN_FILE, StoredRun
 from thinwire.app.tasks.base import Data, share_models
@@ -126,6 +127,7 @@ def _coordinate(
         has_weights = opening.has_trained_machines
         fields = processes.run_in_fork(lambda: _collect_inputs(config, request, has_weights))
         download = fields.pop("download")
+        earlier = request.resume and EarlierOptions(request.resume)
         setup = prepare_run(config, request, key, fields)
         config = setup.offer.config
         if setup.folder is not None:  # A new run may have got its name only now.
@@ -143,6 +145,8 @@ def _coordinate(
         desk = Reception(invitation, opening.invited, lambda names: update_record(pairs=names))
         request.last.invited = desk.invited
         code, coordinator = _run_coordinator(setup, request, opening, key, desk, download)
+    if earlier and setup.folder and code == 2:
+        earlier.restore()
     return _report_traffic_and_result(code, coordinator, setup, request)
 
 
@@ -174,8 +178,7 @@ def prepare_run(config: Config, request: StartRequest, key: Key, fields: dict[st
 
     offer, stages = _build_offer(fields, request)
     if request.stored_job and request.resume:  # By these, the others find their run folders.
-        run = RunInfo.read(request.resume).run
-        offer = dataclasses.replace(offer, run=run, folder=request.resume.absolute().name)
+        offer = _name_run(offer, request.resume)
     if request.script or request.is_doctor or request.stored_job:
         return Setup(offer, request.nodes, None, TrafficTotals({}), lambda _: offer.again, stages)
     folder = request.resume or run_folder.create_new_run_folder(offer.config)
@@ -195,9 +198,7 @@ def prepare_run(config: Config, request: StartRequest, key: Key, fields: dict[st
     record = RunInfo.read(folder)
     sources = inputs.name_run(offer.sources, record.run)
     again = resume_command(request.nodes)
-    offer = dataclasses.replace(
-        offer, run=record.run, folder=folder.absolute().name, again=again, sources=sources
-    )
+    offer = dataclasses.replace(_name_run(offer, folder), again=again, sources=sources)
     totals = TrafficTotals(record.sockets)
     if request.arrange_job:
         given = request.arrange_job.given
@@ -218,6 +219,13 @@ def prepare_run(config: Config, request: StartRequest, key: Key, fields: dict[st
     typed = request.given if request.measures_again else None
     hint = format_address_hint(request)
     return dataclasses.replace(setup, placement=placement, typed=typed, address_hint=hint)
+
+
+def _name_run(offer: RunOffer, folder: Path) -> RunOffer:
+    info = RunInfo.read(folder)
+    return dataclasses.replace(
+        offer, run=info.run, branch=info.branch, folder=folder.absolute().name
+    )
 
 
 def _run_coordinator(

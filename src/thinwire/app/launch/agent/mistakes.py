@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import os
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from thinwire.app.config.config import ConfigError
 from thinwire.app.config.spelling import CONFIG_FILE, read_toml
+from thinwire.app.launch.local import launcher
 from thinwire.app.launch.messages import print_exit_reason
 
 
@@ -27,17 +27,14 @@ def share_config_errors(argv: Sequence[str]) -> Iterator[None]:
         yield
     except ConfigError as error:
         address = _find_address(argv)
-        rank = int(os.environ.get("RANK", "0"))
-        size = int(os.environ.get("WORLD_SIZE", "0"))
-        local_size = int(os.environ.get("LOCAL_WORLD_SIZE", "0"))
-        by_torchrun = 0 < local_size < size
+        by_torchrun = (launcher.count_ranks() or 1) > 1
         if address is None and not by_torchrun:
             raise
         print_exit_reason(f"error: {error}")
         if by_torchrun:
-            from thinwire.app.launch.torchrun import Rendezvous
+            from thinwire.app.launch.rendezvous import open_rendezvous
 
-            Rendezvous(rank, size, verbose=False).publish_failure(str(error), 2)
+            open_rendezvous().publish_failure(str(error), 2)
         else:
             from thinwire.app.launch.agent.by_address import send_setup_error
 

@@ -43,6 +43,7 @@ from thinwire.app.launch.messages import (
 from thinwire.app.planning.arrange.rearranging import record_resume
 from thinwire.app.planning.resolve.resolve import resolve
 from thinwire.app.runs import kept_data, stored_settings
+from thinwire.app.runs.earlier_options import EarlierOptions
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.utils import hub_requests
@@ -183,6 +184,7 @@ def _run_job(
     if request in (None, DoctorRequest()):
         config = preparing.resolve_plan(config, scratch, folder)
     is_new = folder is None and request is None
+    earlier = None if folder is None else EarlierOptions(folder)
     if is_new:
         folder = run_folder.create_new_run_folder(config)
     if request is None and folder is not None:
@@ -207,6 +209,8 @@ def _run_job(
         result = _advise_more_machines(result, folder)
     code = _report_result(workers, result)
     if request is None and folder is not None:
+        if earlier is not None and code == 2:
+            earlier.restore()
         run_data.tidy_run_folder(folder, code != 0, is_new)
     return code
 

@@ -38,6 +38,7 @@ from thinwire.app.runs.metrics import replace_non_finite
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.train import data_ranks, out_of_memory
 from thinwire.app.train.bad_steps import NotFinite
+from thinwire.app.train.checkpoint import base_model
 from thinwire.app.train.checkpoint.stop import Stopped
 from thinwire.app.train.device_errors import explain_device_error
 from thinwire.app.train.place import Coordinator, RankPlace
@@ -223,6 +224,8 @@ def _set_up_rank(
     )
     sys.stdout.reconfigure(errors="replace")  # type: ignore[union-attr]
     context.init_group()
+    if folder is not None:
+        config = base_model.use_kept_files(config, folder)
     data = None
     if not isinstance(request, GenerateRequest):
         is_scored = isinstance(request, EvalRequest)

@@ -70,7 +70,7 @@ class JobJoiner(Joiner):
         self._record_use()  # A transfer may fail halfway.
         root = self.overrides.get("checkpoint.dir")
         if root and self.offer.run:
-            own = _choose_shard_root(Path(root), self.offer.run)
+            own = _choose_shard_root(Path(root), self.offer.run + self.offer.branch)
             self.overrides = {**self.overrides, "checkpoint.dir": str(own)}
         await super().prepare_machine(scratch)
         self._record_use()
@@ -121,7 +121,8 @@ class JobJoiner(Joiner):
         """Add what this job has received or ``written`` to the record of its run."""
         offer = self.offer
         # Scripts and models without a run are told apart by their files.
-        path = folders.locate_record(offer.sources if offer.run in (None, STAND_IN) else offer.run)
+        has_run = offer.run not in (None, STAND_IN)
+        path = folders.locate_record(f"{offer.run}{offer.branch}" if has_run else offer.sources)
         record = folders.read_record(path) or folders.Record(step=0)
         sent = [source for source in offer.sources if source.is_sent]
         used = [*map(download_dir, sent), *({self.folder} - {Path()})]

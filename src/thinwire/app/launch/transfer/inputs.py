@@ -15,6 +15,7 @@ import xxhash
 from rich.console import Console
 
 from thinwire.app.config import by_name, plugins
+from thinwire.app.config.by_name import KEPT_FILES
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.data import cards, hub
 from thinwire.app.data.files import Entry, expand_glob, list_data_files, parse_path, split_list
@@ -26,6 +27,7 @@ from thinwire.app.launch.protocol.conversation import RpcEndpoint, safe_join
 from thinwire.app.launch.script import code, entry_point
 from thinwire.app.launch.transfer.receiving import ExpectedFile, receive_files
 from thinwire.app.runs import kept_data
+from thinwire.app.runs.stored_settings import is_kept
 from thinwire.app.tasks.base import Data
 from thinwire.utils import confinement
 from thinwire.utils.console.bar import Bar
@@ -100,6 +102,9 @@ def list_sources(
     if not script:  # A script reads its own model and data.
         named.append(("model.path", config.model.path, ""))
     sources += _list_named(config, named, sent, screen)
+    if config.model.kept and not is_kept(config.model.source):
+        # The base may have been edited since, so these small files are always offered.
+        sources += _list_named(config, [(KEPT_FILES, config.model.kept, "")], ["model"], screen)
     if has_data and not (script or config.data.own):
         sources += _list_data_sources(config, sent, screen, shared)
     return sources
@@ -221,7 +226,7 @@ def _list_entry_files(
     """Return the files of an entry by their roots, and the split that selects it in a copy."""
     roots = _expand_paths(entry.place)
     split = entry.suffix
-    if setting == "model.path":
+    if setting.startswith("model."):
         folders = roots or _fetch_hub_model(entry.place, is_sent)
         names = {folder: _list_model_files(folder) for folder in folders}
     elif not setting.startswith("data."):
@@ -366,7 +371,7 @@ def describe_sent_files(sources: Sequence[Source]) -> Iterator[str]:
     """Yield a line for each of code, data and model of which others may fetch something."""
     kinds: dict[str, dict[str, int]] = {"code": {}, "data": {}, "model": {}}
     for source in sources:
-        if not source.is_sent:
+        if not source.is_sent or source.setting == KEPT_FILES:
             continue
         # Scripts and plugins count as code.
         sizes = kinds.get(source.setting.partition(".")[0], kinds["code"])

@@ -165,7 +165,7 @@ def read_tensors_by_file(
             yield file, {name: x.bfloat16() if form else x}
             continue
         if stored is None:
-            model = build_meta_model(config, source=folder)
+            model = build_meta_model(config)
             stored = StoredWeights(model, files)
         if form == MXFP4 and is_transposed:
             parts = stored.read_mxfp4(name, model.get_parameter(name).mT.shape)

@@ -168,6 +168,7 @@ def read_first_request(
     stored = spelling.read_toml(folder / spelling.CONFIG_FILE)
     others = {**first.recipe.others, **{name: stored[name] for name in _PATHS if name in stored}}
     export_to = StoredRun(folder).find_export({**given, **others, **first.recipe.settings})
+    others |= {name: stored.get(name) for name in ("checkpoint.dir", "push")}  # A copy has none.
     others |= {"out": None, "export_to": export_to} | by_name.select(typed, ~Role.ARRANGEMENT)
     # The default learning rate follows the rank and the optimizer, which may be typed now.
     recipe = replace(first.recipe, others=others).defer_to(others).fill(given, lr=None)

@@ -18,6 +18,7 @@ from thinwire.app.runs.checkpoint import checkpoint_part
 from thinwire.app.runs.checkpoint.checkpoint_part import CopyLevel, Key, checkpoint_key
 from thinwire.app.runs.run_folder import RunFolder
 from thinwire.app.runs.run_info import RunInfo
+from thinwire.app.runs.stored_run import StoredRun
 
 Fits = Callable[[Mapping[str, Any]], bool]
 
@@ -233,13 +234,14 @@ def scan_shards(
         parents.append(run_folder.folder / BACKUP)
     if with_best:
         parents[:0] = checkpoint_part.list_best_copies(run_folder.shard_root).values()
+    last_step = StoredRun(run_folder.folder).last_own_step
     for folder in _iter_step_folders(parents):
         try:
             shard = checkpoint_part.read_shard(folder)
         except checkpoint_part.DamagedError as error:
             damaged.append(f"{folder.parent.name}/{folder.name}: {error}")
             continue
-        if shard.manifest["run"] == run_folder.run_id:
+        if shard.manifest["run"] == run_folder.run_id and shard.manifest["step"] <= last_step:
             by_writer = shards.setdefault(checkpoint_key(shard), {})
             writer = shard.manifest["rank"]
             if shard.content >= by_writer.get(writer, shard).content:

@@ -78,7 +78,7 @@ def load_facts(config: Config, scratch: Path | None = None, try_lora: bool = Fal
     Raises:
         ConfigError: The model can't be built.
     """
-    source = config.model.source
+    source = config.model.files
     with wrap_model_errors(source):
         stored = Files(source).need("config.json").read_bytes()
     inputs = source, stored, config.model.kind, config.data.rules, config.plugin

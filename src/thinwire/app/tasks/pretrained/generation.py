@@ -92,12 +92,12 @@ class PretrainedGeneration(GenerationSetup):
 
     def __init__(self, config: Config, folder: Path) -> None:
         self.max_length = read_max_positions(load_hf_config(config))
-        source = StoredRun(folder).find_model_files(config)
+        source = config.model.files
         self._config = config
         self._folder = folder
         self._tokenizer = Tokenizer.of_run(config, folder)
         with blame(str(folder), OSError):
-            model = Pretrained(config, 1, (), source)
+            model = Pretrained(config, 1, (), trains=False)
         self.model = model
         self.sampling = read_sampling(source)
         settings = GenerationSettings(model.base, source)

@@ -6,9 +6,11 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.app.config.config import ConfigError
+from thinwire.app.runs.stored_settings import name_base
 from thinwire.app.tasks.pretrained.base_model.base_files import PROCESSOR_FILES, fetch_matching
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
+from thinwire.models.loading import load_config
 from thinwire.utils.console.errors import blame
 from thinwire.utils.console.words import one_line
 
@@ -22,8 +24,14 @@ def load_hf_tokenizer(source: str) -> Any:
     with blame("--model.path", HubError):
         place = _fetch_tokenizer_files(origin)
     try:
+        options: dict[str, Any] = {"local_files_only": True, "trust_remote_code": False}
+        base = name_base(source)
+        if base != source and not Path(base).is_absolute():
+            # transformers corrects some tokenizers by an id, which a run's copy of them has lost.
+            options["config"] = load_config(source)
+            options["config"].name_or_path = base.partition("@")[0]
         tokenizer = transformers.AutoTokenizer.from_pretrained(
-            place, revision=origin.commit, local_files_only=True, trust_remote_code=False
+            place, revision=origin.commit, **options
         )
         names = tokenizer.vocab_files_names.values()
         files = list(dict.fromkeys([*files, *names])) if names else []

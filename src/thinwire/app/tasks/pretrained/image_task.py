@@ -37,9 +37,9 @@ class ImageClassifier(TextClassifier):
         facts = self.load_facts(config, cache_dir)
         facts.check_stages(config)
         example = make_example(facts.input_name, load_hf_config(config))
-        size = config.data.size or read_image_size(config.model.source, example.shape[-1])
+        size = config.data.size or read_image_size(config.model.files, example.shape[-1])
         dataset = images.load_images(dataclasses.replace(config.data, size=size))
-        return preprocess_images(dataset, config.model.source)
+        return preprocess_images(dataset, config.model.files)
 
     def check_sample_count(self, config: Config, data: Data, count: int, microbatches: int) -> None:
         VisionTask().check_sample_count(config, data, count, microbatches)

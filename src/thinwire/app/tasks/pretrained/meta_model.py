@@ -15,6 +15,7 @@ from thinwire.app.config.config import (
     Config,
     ConfigError,
 )
+from thinwire.app.config.model_kind import read_model_json
 from thinwire.app.data.rules import switches
 from thinwire.app.tasks.base import (
     NO_LIMIT,
@@ -44,11 +45,11 @@ _AUTO_CLASSES = {
 
 
 def load_hf_config(config: Config, classes: Sequence[str] = (), source: str | None = None) -> Any:
-    """Load the configuration in ``source`` or else ``model.path``, with ``classes`` as labels.
+    """Load the configuration in ``source`` or else the run's, with ``classes`` as labels.
 
     Raises ConfigError if there is none.
     """
-    source = source or config.model.source
+    source = source or config.model.files
     names = dict(enumerate(classes))
     changes: dict[str, Any] = {}
     if names:
@@ -85,19 +86,17 @@ def dropout_rates(hf_config: Any) -> dict[str, float]:
     }
 
 
-def build_meta_model(
-    config: Config, classes: Sequence[str] = (), source: str | None = None, example: Any = None
-) -> Any:
+def build_meta_model(config: Config, classes: Sequence[str] = (), example: Any = None) -> Any:
     """Build the model with the run's dropout, without memory for its weights.
 
     Raises ConfigError if the model can't be split into stages.
     """
-    hf_config = load_hf_config(config, classes, source)
+    hf_config = load_hf_config(config, classes)
     for section in (hf_config, hf_config.get_text_config()):
         for name in dropout_rates(section):
             setattr(section, name, config.model.dropout)
     auto_class = choose_auto_class(config, hf_config)
-    source = source or config.model.source
+    source = config.model.source
     with wrap_model_errors(source):
         _check_kind(config.model.kind, hf_config)
         dtype = torch.bfloat16 if config.model.dtype == "bfloat16" else torch.float32
@@ -105,7 +104,8 @@ def build_meta_model(
         guard_kernels(model)
         find_adapter(model, example)
         if switches(config.data.rules).keeps_mxfp4:
-            mark_mxfp4(model, Files(source))
+            # An adapter can be exported when its base is gone.
+            mark_mxfp4(model, Files(source if read_model_json(source) else config.model.files))
     prefer_fused_kernels()
     if switches(config.data.rules).fuses_attention_sinks:
         fuse_attention_with_sinks(model)

@@ -124,12 +124,12 @@ def _add_neftune_noise(alpha: float, embedding: nn.Module, tokens: Any, x: Tenso
 class Pretrained(Model):
     """The pretrained model of a run, split into stages.
 
-    The weights take no memory before ``build_stages`` is called. ``source`` is the location of the
-    model's configuration, if that is not with its weights.
+    The weights take no memory before ``build_stages`` is called. Unless the model ``trains``, it
+    is only exported or generates text.
     """
 
     def __init__(
-        self, config: Config, context: int, classes: Sequence[str], source: str | None = None
+        self, config: Config, context: int, classes: Sequence[str], trains: bool = True
     ) -> None:
         self.config, self.context, self.classes = config, context, classes
         shared = SHARED_MODELS.get({})
@@ -137,7 +137,7 @@ class Pretrained(Model):
         may_freeze = bool(config.train.frozen) or config.lora.targets != "all-linear"
         key = config.model, config.lora, may_freeze and _has_checkpointing(config)
         if key not in shared:
-            shared[key] = self._build_module(source)
+            shared[key] = self._build_module(trains)
         self.module, self.towers = shared[key]
         #: The model of transformers, which PEFT's ``module`` wraps.
         self.base: Any = get_base(self.module)
@@ -156,8 +156,7 @@ class Pretrained(Model):
         is_causal = KINDS[config.model.kind] == CAUSAL
         self.is_by_position = is_causal and all(layout.input == 0 for layout in layouts)
         self._flattening = Flattening()
-        # A model with another source is exported or generates, and neither flattens texts.
-        if self.is_by_position and source is None:
+        if self.is_by_position and trains:
             is_traced = isinstance(adapter, Watched)
             self._flattening = choose_flattening(self.stages[0], config, context, is_traced)
         for stage in self.stages:
@@ -179,10 +178,10 @@ class Pretrained(Model):
             if isinstance(t, nn.Parameter)
         }
 
-    def _build_module(self, source: str | None) -> tuple[Any, list[str]]:
+    def _build_module(self, trains: bool) -> tuple[Any, list[str]]:
         """Return the whole model with its adapters, and its towers, which no stage has."""
         config = self.config
-        model = build_meta_model(config, self.classes, source, self.example_input())
+        model = build_meta_model(config, self.classes, self.example_input())
         untie_head(model, config)
         _, towers = drop_towers(model)
         for name in towers:
@@ -194,7 +193,7 @@ class Pretrained(Model):
             reader = model.get_encoder() if model.config.is_encoder_decoder else model
             add_noise = functools.partial(_add_neftune_noise, alpha)
             reader.get_input_embeddings().register_forward_hook(add_noise)
-        return _prepare_lora(model, config, adds_new_layers=source is None), towers
+        return _prepare_lora(model, config, adds_new_layers=trains), towers
 
     def _check_ties(self) -> None:
         """Refuse local steps if a weight that is trained has copies on several ranks."""
@@ -389,7 +388,7 @@ class Pretrained(Model):
         may_narrow = (
             self.config.has_bf16_vocab and switches(self.config.data.rules).keeps_table_dtype
         )
-        return may_narrow and is_stored_in_bf16(load_config(self.config.model.source))
+        return may_narrow and is_stored_in_bf16(load_config(self.config.model.files))
 
     def estimate_activations(self, index: int, load: MicrobatchSpec) -> ActivationBytes:
         load = load._replace(positions=load.positions or self.context)
@@ -561,9 +560,9 @@ class Pretrained(Model):
 
 
 def build_unsplit_model(
-    config: Config, lora: LoraConfig, classes: Sequence[str] = (), source: str | None = None
+    config: Config, lora: LoraConfig, classes: Sequence[str] = (), trains: bool = True
 ) -> Pretrained:
     """Return the model of a run in one stage, with the adapters of ``lora`` and without weights."""
     pipeline = dataclasses.replace(config.pipeline, stages=1, cuts=None)
     unsplit = dataclasses.replace(config.draft(), pipeline=pipeline, lora=lora)
-    return Pretrained(unsplit, 1, classes, source)
+    return Pretrained(unsplit, 1, classes, trains)

@@ -26,8 +26,9 @@ from thinwire.app.data.message_parts import REASONING
 from thinwire.app.data.record import Record
 from thinwire.app.data.rows import Field
 from thinwire.app.data.rules import switches
+from thinwire.app.runs.adapter_config import read_template
 from thinwire.app.runs.chat_setup import read_stop_tokens
-from thinwire.app.runs.stored_settings import KEPT
+from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.tasks.pretrained.chats.control_tokens import ControlTokens
 from thinwire.app.tasks.pretrained.chats.encoding import ChatWriter
 from thinwire.app.tasks.pretrained.chats.image_tokens import ImageWriter
@@ -35,7 +36,11 @@ from thinwire.app.tasks.pretrained.chats.rendering import TemplateError
 from thinwire.app.tasks.pretrained.chats.rows import WHOLE, Row, WrittenChat
 from thinwire.app.tasks.pretrained.chats.spans import common_prefix_length
 from thinwire.app.tasks.pretrained.chats.template import ChatTemplate
-from thinwire.app.tasks.pretrained.chats.template_defaults import add_defaults, read_defaults
+from thinwire.app.tasks.pretrained.chats.template_defaults import (
+    add_defaults,
+    read_defaults,
+    remove_defaults,
+)
 from thinwire.app.tasks.pretrained.chats.thinking import OFF, ON, Thinking
 from thinwire.app.tasks.pretrained.facts import load_facts
 from thinwire.app.tasks.pretrained.hf_tokenizer import choose_pad_token, load_hf_tokenizer
@@ -138,7 +143,13 @@ class Tokenizer:
     @classmethod
     def from_config(cls, config: Config) -> Tokenizer:
         """Return the tokenizer that turns the data of a run into tokens."""
-        return cls._of_source(config.model.source, config, config.data.chat_template)
+        tokenizer = cls._of_source(config.model.files, config, config.data.chat_template)
+        template = tokenizer.hf.chat_template
+        if config.model.kept and config.data.chat_template is None and read_defaults(template):
+            # The run has added the arguments of most chats, which the others were written without.
+            defaults = read_defaults(read_template(config.model.source))
+            tokenizer.hf.chat_template = add_defaults(remove_defaults(template), defaults)
+        return tokenizer
 
     @classmethod
     def of_run(cls, config: Config, folder: Path) -> Tokenizer:
@@ -146,9 +157,9 @@ class Tokenizer:
 
         It needs the base model only if the run has not kept its files.
         """
-        is_kept = (folder / KEPT).is_dir()
-        source = str(folder / KEPT) if is_kept else config.model.source
-        if is_kept and switches(config.data.rules).follows_thinking:
+        kept = config.model.kept or StoredRun(folder).kept_files
+        source = kept or config.model.source
+        if kept and switches(config.data.rules).follows_thinking:
             # The kept template has the trained defaults, which ``data.chat_template`` lacks.
             tokenizer = cls._of_source(source, config, None)
             tokenizer.trained_arguments = read_defaults(tokenizer.hf.chat_template)

@@ -16,7 +16,6 @@ from thinwire.app.config.config import CAUSAL, KINDS, TEXTS, Config, ConfigError
 from thinwire.app.data.stored import hash_records
 from thinwire.app.runs import held_out, kept_data, kept_samples
 from thinwire.app.runs.run_info import RunInfo
-from thinwire.app.runs.stored_settings import KEPT
 from thinwire.app.tasks.base import Data
 from thinwire.app.tasks.registry import task_of
 from thinwire.app.train.checkpoint import run_data
@@ -117,18 +116,5 @@ def _are_inputs_unchanged(config: Config, data: Data, folder: Path) -> bool:
         are_files_same = recorded == held_out.hash_files(kept_data.stamp_files(config.data))
     if not are_files_same or run_data.describe_changed_image(data, folder):
         return False
-    return KINDS[config.model.kind] not in TEXTS or _is_same_tokenizer(config, folder)
-
-
-def _is_same_tokenizer(config: Config, folder: Path) -> bool:
-    """Return whether the base still has the tokens and the template that the run has kept."""
-    from thinwire.app.tasks.pretrained.tokens import Tokenizer
-
-    try:
-        kept = Tokenizer(str(folder / KEPT)).hf
-    except ConfigError:
-        return False
-    now = Tokenizer.from_config(config).hf
-    # The kept template may begin with lines that set the defaults of its arguments.
-    is_same_template = str(now.chat_template or "") in str(kept.chat_template or "")
-    return is_same_template and now.get_vocab() == kept.get_vocab()
+    # Without its own copy, a run may have been given another tokenizer or template.
+    return KINDS[config.model.kind] not in TEXTS or config.model.kept is not None

@@ -91,6 +91,11 @@ def resume_run(run: Run, run_folder: RunFolder, screen: Console) -> ResumedProgr
     for line in lines:
         _print_resume_line(screen, line)
     if checkpoint is None:
+        if stored_settings.is_kept(run.config.model.path or "") and not place.is_follower:
+            raise ConfigError(
+                f"--resume {run_folder.folder}: there is no checkpoint, so the run begins again; "
+                "name its base with --model.path"
+            )
         unless = "" if place.coordinator is None else ", unless another replica has one"
         line = f"there is no complete checkpoint yet: the run starts from scratch{unless}"
         say(screen, Status(f"resume: {line}"))

@@ -17,8 +17,9 @@ from typing import Any
 import torch
 from safetensors import SafetensorError
 
+from thinwire.app.runs.base_config import MUTABLE_KEYS
 from thinwire.models.dequantizing import KEY, Dequantized
-from thinwire.models.files import INDEX, WHOLE, Files, open_ranged, open_tensors
+from thinwire.models.files import INDEX, NAMED_WEIGHTS, WHOLE, Files, open_ranged, open_tensors
 from thinwire.models.hub import HubError
 from thinwire.models.loading import load_config
 from thinwire.models.ranged_file import RangedTensor
@@ -40,11 +41,6 @@ PROCESSOR_FILES = (
     *("dict.txt", "emoji.json", "byte_maps.json", "normalizer.json", "word_*.json"),
 )
 _LICENCES = ("LICENSE", "*licen[sc]e*", "notice*", "copying*", "*use_policy*")
-#: The entries of a configuration that a run can change; its dropout is no part of the model.
-_MUTABLE_KEYS = (
-    *("architectures", "id2label", "label2id", "problem_type"),
-    *("pad_token_id", "tie_word_embeddings"),
-)
 
 
 def matches_any(name: str, patterns: Iterable[str]) -> bool:
@@ -127,6 +123,7 @@ def copy_config(source: str, trained: Any, out: Path, dtype: torch.dtype | None 
         dtype: The type of the weights beside it, unless they are the base's own.
     """
     settings = json.loads(Files(source).need("config.json").read_bytes())
+    settings.pop(NAMED_WEIGHTS, None)  # The weights beside the copy have the usual names.
     _apply_config_diff(settings, load_config(source).to_dict(), trained.to_dict(), dtype)
     _write_json(out / "config.json", settings)
 
@@ -134,7 +131,7 @@ def copy_config(source: str, trained: Any, out: Path, dtype: torch.dtype | None 
 def _apply_config_diff(settings: Any, before: Any, after: Any, dtype: torch.dtype | None) -> None:
     """Change the stored ``settings`` where the parsed ones have changed, in nested ones too."""
     for key, value in after.items():
-        if key in _MUTABLE_KEYS and value != before.get(key):
+        if key in MUTABLE_KEYS and value != before.get(key):
             settings[key] = value
         elif all(isinstance(level.get(key), dict) for level in (settings, before, after)):
             _apply_config_diff(settings[key], before[key], value, dtype)

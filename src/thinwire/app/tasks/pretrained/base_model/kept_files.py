@@ -40,12 +40,12 @@ def save_base_files(
     """
     if (folder / KEPT).exists():
         return
-    source = config.model.source
+    source = config.model.files
     folder.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=folder, prefix=".") as temporary:
         (staging := Path(temporary, KEPT)).mkdir()
         base_files.copy_processor_files(source, staging)
-        trained = load_hf_config(config, classes, source)
+        trained = load_hf_config(config, classes)
         if images is not None:
             write_options(images.options, staging)
             PixelLimit.from_config(config).write(staging)
@@ -84,7 +84,7 @@ def _keep_inherited_limit(config: Config, kept: Path) -> None:
         limit = PixelLimit.from_config(config)
     limit.write(kept)
     try:
-        processor = Processor(config.model.source, Tokenizer.from_config(config).hf)
+        processor = Processor(config.model.files, Tokenizer.from_config(config).hf)
         write_options(processor.limit_pixels(limit)[0], kept)
     except ConfigError as error:  # Training on text needs no processor.
         to_stderr(f"thinwire: note: the exported processor will lack the pixel limit: {error}")

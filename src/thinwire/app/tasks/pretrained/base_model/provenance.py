@@ -98,6 +98,29 @@ def check_base(source: str, recorded: Mapping[str, Any], subject: str) -> None:
         )
 
 
+def check_hidden_weights(source: str, recorded: Mapping[str, Any], subject: str) -> None:
+    """Raise ConfigError if a run of a release up to 3d215059 has read other files of ``source``.
+
+    Those releases preferred an index to a whole model. A commit does not tell the two apart.
+    """
+    files = Files(source)
+    with blame("--model.path", OSError, ValueError):
+        hidden = files.find_hidden_weights()
+    if hidden is None:
+        return
+    # Both may have the same tensors, or the index may have come later.
+    if (
+        "digest" in recorded
+        and identify_model(source, recorded).get("digest") == recorded["digest"]
+    ):
+        return
+    raise ConfigError(
+        f"{subject} was trained on the weights of {hidden}, but {source} also has "
+        f"{min(files.weights().values())}, which is read now, as in transformers; copy the model "
+        "without that file, and name the copy with --model.path"
+    )
+
+
 def check_adapter(adapter: str, source: str) -> None:
     """Raise ConfigError if an exported adapter has recorded another base than ``source``."""
     record = read_card_metadata(adapter)

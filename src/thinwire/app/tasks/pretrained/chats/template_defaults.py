@@ -27,6 +27,13 @@ def add_defaults(template: Template, arguments: Mapping[str, Any]) -> Template:
     return _add_header(template, arguments)
 
 
+def remove_defaults(template: Template) -> Template:
+    """Return a template as it was before ``add_defaults``."""
+    if isinstance(template, dict):
+        return {name: _remove_header(text) for name, text in template.items()}
+    return _remove_header(template)
+
+
 def read_defaults(template: Template | None) -> dict[str, Any]:
     """Return the arguments that ``add_defaults`` has given to a template."""
     if isinstance(template, dict):
@@ -42,8 +49,6 @@ def _add_header(template: str, arguments: Mapping[str, Any]) -> str:
     defaults = read_defaults(template) | dict(arguments)
     if not defaults:
         return template
-    if header := _HEADER.match(template):
-        template = template[header.end() :]
     record = json.dumps(defaults).replace("#", r"\u0023")  # which could end the remark
     lines = [f"{{#- {_TITLE} {record} #}}"]
     for name, value in defaults.items():
@@ -52,7 +57,12 @@ def _add_header(template: str, arguments: Mapping[str, Any]) -> str:
             f"{{%- if {condition} %}}{{%- set {name} = {_to_jinja(value)} %}}{{%- endif %}}"
         )
     # Chat templates are rendered with trim_blocks, so these line breaks are not written.
-    return "\n".join([*lines, template])
+    return "\n".join([*lines, _remove_header(template)])
+
+
+def _remove_header(template: str) -> str:
+    header = _HEADER.match(template)
+    return template[header.end() :] if header else template
 
 
 def _to_jinja(value: Any) -> str:

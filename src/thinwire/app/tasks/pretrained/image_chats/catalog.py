@@ -75,7 +75,7 @@ def show_images(config: Config, tokenizer: Tokenizer, chats: Sequence[Record]) -
         raise ConfigError(f"{chats[0].where} {_describe_blindness(config)}")
     if not config.data.max_pixels:
         raise ConfigError("the run has left images out with --data.max-pixels 0, so it takes none")
-    processor = Processor(config.model.source, tokenizer.hf)
+    processor = Processor(config.model.files, tokenizer.hf)
     # The first chat that shows an image names it. Its ids do not depend on the order of the chats.
     by_digest = {file.digest: file for chat in reversed(chats) for file in chat.images}
     files = [by_digest[digest] for digest in sorted(by_digest)]
@@ -130,7 +130,7 @@ def lend_images(
     config: Config, tokenizer: Tokenizer, images: ImageSet, processor: Processor | None = None
 ) -> None:
     """Let a tokenizer write chats with ``images`` that have been listed already."""
-    processor = processor or Processor(config.model.source, tokenizer.hf)
+    processor = processor or Processor(config.model.files, tokenizer.hf)
     template = None if config.data.chat_template else processor.hf.chat_template
     tokenizer.use_images(images, processor.token, template)
 
@@ -144,7 +144,7 @@ def find_unusable_images(
         return {}
     if not has_vision_tower(load_hf_config(config)):
         return dict.fromkeys(files, f"it {_describe_blindness(config)}")
-    processor = Processor(config.model.source, tokenizer.hf)
+    processor = Processor(config.model.files, tokenizer.hf)
     try:
         processor.limit_pixels(PixelLimit.from_config(config))
         processor.process([make_blank_image(*_ORDINARY_SIZE)])
@@ -184,7 +184,7 @@ class _Examiner:
         import transformers
 
         key = (
-            read_settings(self._config.model.source),
+            read_settings(self._config.model.files, {}),
             self._processor.token,
             PixelLimit.from_config(self._config),
             len(self._chat.images) > 1,

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.app.config.config import ConfigError
+from thinwire.app.config.model_kind import read_model_json
 from thinwire.app.runs.chat_setup import PixelLimit
 from thinwire.models._transformers_internals import find_processor_class
 from thinwire.models.files import Files
@@ -248,17 +249,23 @@ def make_blank_image(width: int, height: int) -> Any:
     return importlib.import_module("PIL.Image").new("RGB", (width, height), "white")
 
 
-def read_settings(source: str) -> list[bytes]:
-    """Return the files of a model that decide what becomes of an image, apart from its weights."""
-    config = Files(source).need("config.json")
-    return [path.read_bytes() for path in (config, *map(config.with_name, _FILES)) if path.exists()]
+def read_settings(source: str, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the files that decide what becomes of an image, with the processor's ``options``.
+
+    A run's copy of these files, which has its options already, gives the same result.
+    """
+    settings = {name: read_model_json(source, name) for name in ("config.json", *_FILES)}
+    image_processor, processor = (settings[name] for name in _FILES)
+    if image_processor:
+        image_processor.update(options)
+    processor.get("image_processor", {}).update(options)
+    return settings
 
 
 def write_options(options: Mapping[str, Any], folder: Path) -> None:
     """Change the processor in a folder, so that it treats images as a run has done."""
-    for path in (folder / name for name in _FILES):
-        if options and path.is_file():
-            settings = json.loads(path.read_bytes())
-            section = settings if path.name == _FILES[0] else settings.get("image_processor", {})
-            section |= options
-            path.write_text(json.dumps(settings, indent=2) + "\n", encoding="utf-8")
+    settings = read_settings(str(folder), options)
+    for name in _FILES:
+        if options and settings[name]:
+            text = json.dumps(settings[name], indent=2)
+            (folder / name).write_text(f"{text}\n", encoding="utf-8")

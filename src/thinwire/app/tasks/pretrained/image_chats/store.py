@@ -63,8 +63,7 @@ class RowStore:
         base = identify_model(config.model.source)
         key = (
             base.get("commit") or base["digest"],
-            read_settings(config.model.source),
-            images.options,
+            read_settings(config.model.files, images.options),
             choose_row_dtype(config),
         )
         name = xxhash.xxh3_64_hexdigest(repr(key).encode())
@@ -118,7 +117,8 @@ class RowStore:
         model = build_meta_model(ResolvedConfig.freeze(config, model=unquantized))
         with wrap_model_errors(source):
             tower.load_tower(model, self._images.table.interface.weights, Files(source), device)
-        processor = Processor(source, Tokenizer.from_config(config).hf, self._images.options)
+        tokenizer = Tokenizer.from_config(config).hf
+        processor = Processor(config.model.files, tokenizer, self._images.options)
 
         def upload(x: Tensor) -> Tensor:
             return x.to(device, getattr(torch, dtype) if x.is_floating_point() else x.dtype)

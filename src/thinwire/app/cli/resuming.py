@@ -1,0 +1,50 @@
+"""Finds the run that a training command resumes, and prepares its folder."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from thinwire.app.config.config import PipelineConfig
+from thinwire.app.launch.local import launcher, processes
+from thinwire.app.runs.stored_run import StoredRun
+from thinwire.utils.console.screen import notify, show_torch_loading
+
+
+def prepare_resume(option: str | None, typed: Mapping[str, Any]) -> Path | None:
+    """Return the folder of the run to resume, or None for a new run. Raises ConfigError.
+
+    Args:
+        option: The value of ``--resume``. A command that torchrun has restarted needs none.
+        typed: The settings on the command line.
+    """
+    folder = None if option is None else Path(option)
+    separate = functools.partial(_separate_if_copy, typed=typed)
+    if not launcher.is_torchrun():
+        if folder is not None:
+            separate(folder)
+        return folder
+    is_first = launcher.is_first_rank()
+    with show_torch_loading(bool(typed.get("json"))) if is_first else contextlib.nullcontext():
+        from thinwire.app.launch import torchrun
+
+    timeout = typed.get("pipeline.first_deadline", PipelineConfig.first_deadline)
+    with torchrun.exit_if_unconnected():
+        return torchrun.agree_on_run(folder, timeout, separate)
+
+
+def _separate_if_copy(folder: Path, typed: Mapping[str, Any]) -> None:
+    run = StoredRun(folder)
+    if run.original is None and not run.info.branch:
+        return
+    with show_torch_loading(bool(typed.get("json"))):
+        # This loads numpy without its threads, so that this process can fork.
+        processes.preload_modules(["numpy", "thinwire.app.runs.copies"])
+    from thinwire.app.runs import copies
+
+    note = copies.separate_copy(folder, typed)
+    if note and launcher.is_first_rank():
+        notify(note)

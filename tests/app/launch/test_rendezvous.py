@@ -1,0 +1,68 @@
+"""The ranks of torchrun find each other in a store that has the keys of their earlier starts."""
+
+import datetime
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch.distributed as dist
+
+from thinwire.app.config.config import ConfigError
+from thinwire.app.launch import rendezvous
+from thinwire.app.launch.rendezvous import Rendezvous
+from thinwire.utils.errors import LinkError
+
+pytestmark = pytest.mark.timeout(30)
+TIMEOUT = datetime.timedelta(seconds=20)
+
+
+@pytest.fixture(autouse=True)
+def store(monkeypatch):
+    keys = dist.HashStore()
+    monkeypatch.setattr(rendezvous, "rendezvous", lambda _, rank, size: iter([(keys, rank, size)]))
+    for name in ("_POLL_S", "_QUIET_S", "_DELIVERY_S"):
+        monkeypatch.setattr(rendezvous, name, 0.001)
+    monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
+
+
+def start_ranks():
+    """Return two ranks that have met."""
+    ranks = [Rendezvous(rank, 2, verbose=False) for rank in range(2)]
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda rank: rank.meet(20), ranks))
+    return ranks
+
+
+@pytest.mark.parametrize("earlier_start", [False, True])
+def test_a_rank_names_the_rank_that_does_not_come(earlier_start, capsys):
+    if earlier_start:
+        start_ranks()
+    with pytest.raises(LinkError, match=r"rank 1 has not come within 0\.05 s"):
+        Rendezvous(0, 2, verbose=True).meet(0.05)
+    assert capsys.readouterr().err == "thinwire: waiting for rank 1\n"
+
+
+@pytest.mark.parametrize(("code", "error"), [(2, ConfigError), (1, LinkError)])
+def test_a_rank_ends_for_the_reason_of_another(code, error):
+    first, second = start_ranks()
+    second.publish_failure("the disk is full", code)
+    with pytest.raises(error, match="the disk is full"):
+        first.join(TIMEOUT)
+
+
+def test_a_start_sees_neither_the_decisions_nor_the_failures_of_the_last_one():
+    first, second = start_ranks()
+    first.share("recipe", lambda: "old")
+    second.publish_failure("the disk is full", 1)
+    Rendezvous(1, 2, verbose=False)  # This one dies before the other arrives.
+    first, second = start_ranks()
+    with ThreadPoolExecutor() as pool:
+        received = pool.submit(second.share, "recipe", None)
+        first.share("recipe", lambda: "new")
+    assert received.result() == "new"
+
+
+def test_a_rank_that_waits_ends_when_the_other_is_started_again():
+    _, second = start_ranks()
+    Rendezvous(0, 2, verbose=False)
+    with pytest.raises(LinkError, match="rank 0 has been started again"):
+        second.share("recipe", None)
