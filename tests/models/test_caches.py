@@ -116,6 +116,27 @@ def test_a_model_with_a_state_of_its_own_computes_the_text_again_and_says_so():
     assert_chat_is_that_of_transformers(model, stages)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("count", [1, 2])
+def test_a_text_of_one_token_does_not_continue_the_states_in_modules(count):
+    kind = transformers.RecurrentGemmaForCausalLM
+    torch.manual_seed(0)
+    model = kind(kind.config_class(**zoo.SIZES, num_key_value_heads=1)).eval()
+    stages = tw.split(model, count)
+    assert all(map(keeps_cache, stages))
+    texts = torch.randint(3, 60, (2, 5))
+    logits = model(texts, use_cache=False).logits  # Between the texts, it would reset the states.
+    for text, expected in zip(texts.split(1), logits.split(1), strict=True):
+        caches = [stage.new_cache() for stage in stages]
+        outputs = []
+        with torch.no_grad():
+            for x in text.split([1, 2, 1, 1], dim=1):
+                for stage, cache in zip(stages, caches, strict=True):
+                    x = stage(x, cache=cache)
+                outputs.append(x)
+        torch.testing.assert_close(torch.cat(outputs, 1), expected, atol=1e-5, rtol=0)
+
+
 def test_a_layer_that_forgets_its_state_for_several_positions_gives_no_wrong_answer(monkeypatch):
     model = build("Lfm2ForCausalLM")
     convolution = type(model.model.layers[0].conv)
