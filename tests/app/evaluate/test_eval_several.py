@@ -88,6 +88,27 @@ def test_the_data_of_a_continued_run_are_marked_as_trained(folder, run, chats):
 
 
 @pytest.mark.long
+def test_a_note_tells_that_a_continued_run_is_gone_or_replaced(folder, chats, tmp_path):
+    def train(model, name):
+        words = "--steps=1", "--train.examples=0", "--nproc=1", f"--out={name}"
+        done("finetune", str(model), str(chats), *words, cwd=tmp_path)
+
+    def list_noted():
+        shown = {name: evaluate(tmp_path / name, str(chats))[1] for name in ("b", "c")}
+        return [name for name in shown if "b continues a run that was moved" in shown[name]]
+
+    train(folder / "model", "a")
+    train("a", "b")
+    train("b", "c")
+    assert list_noted() == []
+    shutil.rmtree(tmp_path / "a")
+    assert list_noted() == ["b", "c"]
+    train(folder / "model", "a")
+    assert list_noted() == ["b", "c"]
+    assert "not recognized" not in evaluate(tmp_path / "a", str(chats))[1]
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("is_named", [False, True])
 def test_without_its_copy_a_run_calls_nothing_held_out(run, chats, tmp_path, is_named):
     kept = shutil.ignore_patterns(HELD_OUT, KEPT_SAMPLES, SCORES)

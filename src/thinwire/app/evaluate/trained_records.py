@@ -43,7 +43,8 @@ def find_overlap(config: Config, data: Data, folder: Path, split: str) -> Overla
     records = _read_scored_records(config, data, split) if runs else ()
     trained: set[int] = set()
     learners = []
-    notes = [] if earlier else _note_stray_export(config)
+    notes = [] if earlier else _note_stray_export(config, folder)
+    notes = notes or _note_lost_run([folder, *earlier][-1])
     for run in runs:
         try:
             numbers = _find_trained(records, run)
@@ -59,12 +60,21 @@ def find_overlap(config: Config, data: Data, folder: Path, split: str) -> Overla
     return Overlap(len(trained), notes)
 
 
-def _note_stray_export(config: Config) -> list[str]:
+def _note_stray_export(config: Config, folder: Path) -> list[str]:
     """Return a note if the model is an export that has left its run, which alone has the hashes."""
     source = config.lora.adapter or config.model.path or ""
-    if not (run_exports.is_loadable(Path(source)) and run_exports.read_card_metadata(source)):
+    card = run_exports.read_card_metadata(source) if run_exports.is_loadable(Path(source)) else {}
+    if not card or RunInfo.read_if_any(folder).continues not in ("", card.get("run")):
         return []
     return [f"note: {source} is not in its run's folder, so its training data are not recognized"]
+
+
+def _note_lost_run(oldest: Path) -> list[str]:
+    """Return a note if the ``oldest`` run that was found has itself continued a run."""
+    if not RunInfo.read_if_any(oldest).continues:
+        return []
+    cause = f"{oldest.name} continues a run that was moved, deleted or replaced"
+    return [f"note: {cause}, so that run's training data are not recognized"]
 
 
 def _read_scored_records(config: Config, data: Data, split: str) -> Sequence[Record]:

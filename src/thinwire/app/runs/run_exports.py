@@ -70,6 +70,9 @@ def list_continued_runs(run: Path) -> list[Path]:
             earlier = find_owner(Path(config.lora.adapter or config.model.path or ""))
             if earlier is None or earlier.resolve() in map(Path.resolve, runs):
                 break
+            recorded = RunInfo.read_if_any(runs[-1]).continues
+            if recorded not in ("", RunInfo.read_if_any(earlier).run):
+                break  # Another run has taken its folder.
             StoredRun(earlier).read_config()
             runs.append(earlier)
     return runs[1:]

@@ -107,6 +107,7 @@ class RunInfo(_RunState):
     started: float | None = None
     records: Mapping[str, int] = field(default_factory=dict)
     files_sha256: str = ""
+    continues: str = ""
 
     @property
     def result_step(self) -> int:

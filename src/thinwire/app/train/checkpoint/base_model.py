@@ -11,6 +11,7 @@ from thinwire import ranks
 from thinwire.app.config.config import KINDS, PRETRAINED, Config, ConfigError, ResolvedConfig
 from thinwire.app.config.model_kind import read_model_json
 from thinwire.app.planning.waiting import wait_for_all_ranks
+from thinwire.app.runs import run_exports
 from thinwire.app.runs.base_config import find_differing_entry
 from thinwire.app.runs.run_info import STAND_IN, RunInfo
 from thinwire.app.runs.stored_run import StoredRun
@@ -43,8 +44,19 @@ def record_or_check_base(config: Config, folder: Path) -> None:
     if run_info.base or run_info.committed:
         check_base_unchanged(config, folder)
     elif _has_full_base_model(config):
-        identity = provenance.identify_model(config.model.source)
-        RunInfo.update(folder, base=identity | {_AS_TRANSFORMERS: True})
+        base = provenance.identify_model(config.model.source) | {_AS_TRANSFORMERS: True}
+        RunInfo.update(folder, base=base, continues=_identify_continued_run(config))
+
+
+def _identify_continued_run(config: Config) -> str:
+    """Return the id of the run whose export a new run begins with, or "" if there is none."""
+    source = Path(config.lora.adapter or config.model.source)
+    if not run_exports.is_loadable(source):  # It is on the hub.
+        return ""
+    owner = run_exports.find_owner(source)  # The cards of early exports name no run.
+    if owner is not None:
+        return RunInfo.read_if_any(owner).run
+    return str(run_exports.read_card_metadata(source).get("run") or "")
 
 
 def check_base_unchanged(config: Config, folder: Path) -> None:
