@@ -232,6 +232,22 @@ def test_values_without_fitting_scales_are_refused(scales, tmp_path):
         tw.load(folder, 0, 2)
 
 
+@pytest.mark.parametrize(
+    "scales", ["weight_scale_inv", "weight_scale", "SCB", "scale", "scale_weight", None]
+)
+def test_without_a_method_only_weights_that_have_no_scales_are_read(scales, tmp_path):
+    layer = "model.layers.0.mlp.up_proj"
+    values = base(tmp_path).get_submodule(layer).weight.detach().to(torch.float8_e4m3fn)
+    tensors = {f"{layer}.weight": values} | ({f"{layer}.{scales}": torch.ones(1)} if scales else {})
+    rewrite(tmp_path / "base", lambda weights: weights.update(tensors))
+    if scales is None:
+        loaded = tw.load(tmp_path / "base", 0, 2).named_tensors()
+        assert torch.equal(loaded[f"{layer}.weight"], values.float())
+    else:
+        with pytest.raises(ValueError, match=f"{layer}.{scales} shows.*no quantization_config"):
+            tw.load(tmp_path / "base", 0, 2)
+
+
 def test_a_merged_export_is_unquantized(tmp_path):
     in_mxfp4(tmp_path)
     run = Run(tmp_path)

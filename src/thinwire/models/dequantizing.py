@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Collection, Mapping, Sequence
+import re
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from types import SimpleNamespace
 from typing import Any
 
@@ -24,6 +25,10 @@ from thinwire.utils.weight_formats import MXFP4
 KEY = "quantization_config"
 _STATES = (".quant_state.bitsandbytes__nf4", ".quant_state.bitsandbytes__fp4")
 _MAPS = ("absmax", "quant_map", "nested_absmax", "nested_quant_map")
+#: The ends of names that only quantized checkpoints have, also those whose method is not read.
+_QUANTIZED_NAME = re.compile(
+    r"(_scale_inv|\.weight_scale|_proj_scales?|\.SCB|\.qweight|\.bitsandbytes__\w+)$"
+)
 # With these scale bytes, ``encode`` keeps every value of MXFP4. It rounds values below 1e-30, and
 # refuses those that overflow.
 _LEAST_EXACT_SCALE = 25
@@ -71,6 +76,8 @@ class Dequantized:
         self._files, self._file_of = files, files.weights()
         self._settings = read_quantization(files)
         self.method = get_method(self._settings, files.source)
+        if self.method is None:
+            self._refuse_scales(filter(_QUANTIZED_NAME.search, self._file_of))
         self.parts = _find_parts(self.method, self._file_of) if self.method else {}
         used = {key for parts in self.parts.values() for key in parts.values()}
         self.names = (self._file_of.keys() - used) | self.parts.keys()
@@ -89,6 +96,10 @@ class Dequantized:
         if is_narrow and self._files.partial and self._files.find(tensor_file(name, "bfloat16")):
             file_of = {name: tensor_file(name, "bfloat16")}
         parts = read(self._files, names, file_of, lambda name, tensor: tensor)
+        if self.method is None and parts["weight"].element_size() == 1:
+            # Unquantized layers have names like ".scale" too, but no weights of one byte.
+            scale_name = re.compile(re.escape(name.rpartition(".")[0]) + r"\.\w*scale\w*")
+            self._refuse_scales(filter(scale_name.fullmatch, self._file_of))
         try:
             if name in self.parts:
                 return self._decode(parts).to(dtype)
@@ -127,6 +138,14 @@ class Dequantized:
             parts["codes"][expert] = codes
             parts["scales"][expert] = exponents
         return parts
+
+    def _refuse_scales(self, names: Iterable[str]) -> None:
+        """Raise ValueError if there are such tensors, which nothing says how to apply."""
+        if name := min(names, default=None):
+            raise ValueError(
+                f"{self._files.source} has quantized weights, as {name} shows, but its config.json "
+                f"has no {KEY}; restore that entry, or use the unquantized model"
+            )
 
     def _decode(self, parts: Mapping[str, Tensor]) -> Tensor:
         if self.method == "fp8":
