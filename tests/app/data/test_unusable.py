@@ -30,7 +30,17 @@ def list_places(found):
     return [(fault.places, fault.count) for fault in found.unusable]
 
 
+def nested_call(depth, is_text=False):
+    arguments = '{"a": ' * depth + "1" + "}" * depth
+    call = {"role": "assistant", "tool_calls": [{"name": "f", "arguments": "@"}]}
+    line = chat(0, messages=[said(0)[0], call])
+    return line.replace('"@"', json.dumps(arguments) if is_text else arguments)
+
+
 BAD_LINES = {
+    "deep arguments": nested_call(600),
+    "deep arguments in a text": nested_call(600, is_text=True),
+    "too deep to be parsed": nested_call(100_000),
     "cut in a text": chat(0)[:-8],
     "cut after a bracket": '{"messages": [',
     "without its beginning": '"content": "A"}]}',

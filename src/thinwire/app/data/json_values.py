@@ -133,7 +133,7 @@ class _Text:
             try:
                 value, end = self._decode(self._buffer, self.at)
             except RecursionError:
-                raise DataError(f"{self._name} line {self.line} is nested too deep") from None
+                raise _InvalidError(self._name, self.line, "it is nested too deep", False) from None
             except json.JSONDecodeError as error:
                 # The json module has one class for all errors, so only their texts tell them apart.
                 is_cut = error.msg.startswith("Unterminated")

@@ -6,6 +6,7 @@ from thinwire.utils.errors import DataError
 
 MOST_COLUMNS = 20_000
 LONGEST_ROW = 1 << 27  # characters of a line of a table, or of a JSON value
+MOST_LEVELS = 200  # of lists and objects in a message; near 500, Python's stack runs out
 MOST_IN_MEMORY = 10**9  # characters of records that are not stored on disk
 MOST_STORED = 500 * 10**9  # bytes of unpacked files
 MOST_IMAGE_PIXELS = 120_000_000  # of an image in a chat; a small file may claim any number

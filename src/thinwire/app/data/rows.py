@@ -366,6 +366,7 @@ class RowReader:
             raise
         except ValueError as error:
             raise self._make_error(place, name, error) from None
+        self._check_nesting(place, said)
         return [*chat[:start], *said] if said[0]["role"] == ASSISTANT else said
 
     def _read_content(
@@ -408,7 +409,19 @@ class RowReader:
             raise
         except ValueError as error:
             raise self._make_error(place, name, error) from None
+        self._check_nesting(place, content)
         return value if wanted.exact else content, is_exchange
+
+    def _check_nesting(self, place: str, content: Any) -> None:
+        """Raise UnusableRowError if a chat's calls, tools or other fields are nested too deep."""
+        level = [] if isinstance(content, str) else [m for m in content if len(m) > 2]
+        for _ in range(limits.MOST_LEVELS):
+            values = (x for one in level for x in (one.values() if isinstance(one, dict) else one))
+            level = [value for value in values if isinstance(value, dict | list)]
+            if not level:
+                return
+        reason = f"a message or a tool is nested more than {limits.MOST_LEVELS} levels deep"
+        raise UnusableRowError(self.table.path, place, reason)
 
     def _decode_cells(
         self, place: str, row: Mapping[str, Any], found: Columns
