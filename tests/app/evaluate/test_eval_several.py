@@ -16,6 +16,7 @@ from thinwire.app.cli import eval_runs
 from thinwire.app.config.config import ConfigError
 from thinwire.app.runs.held_out import HELD_OUT
 from thinwire.app.runs.kept_samples import KEPT_SAMPLES
+from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_scores import SCORES, read_scores
 from thinwire.models import loading
 from thinwire.models.stored_weights import StoredWeights
@@ -106,6 +107,9 @@ def test_a_note_tells_that_a_continued_run_is_gone_or_replaced(folder, chats, tm
     train(folder / "model", "a")
     assert list_noted() == ["b", "c"]
     assert "not recognized" not in evaluate(tmp_path / "a", str(chats))[1]
+    shutil.rmtree(tmp_path / "a")
+    RunInfo.update(tmp_path / "b", continues="")  # as in the runs of earlier releases
+    assert "a/adapter, which is gone" in evaluate(tmp_path / "b", str(chats))[1]
 
 
 @pytest.mark.long

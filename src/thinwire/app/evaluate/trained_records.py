@@ -71,10 +71,15 @@ def _note_stray_export(config: Config, folder: Path) -> list[str]:
 
 def _note_lost_run(oldest: Path) -> list[str]:
     """Return a note if the ``oldest`` run that was found has itself continued a run."""
-    if not RunInfo.read_if_any(oldest).continues:
-        return []
-    cause = f"{oldest.name} continues a run that was moved, deleted or replaced"
-    return [f"note: {cause}, so that run's training data are not recognized"]
+    if RunInfo.read_if_any(oldest).continues:
+        cause = f"{oldest.name} continues a run that was moved, deleted or replaced"
+        return [f"note: {cause}, so that run's training data are not recognized"]
+    # The releases up to 3d215059 have recorded only the path of the adapter.
+    adapter = Path(StoredRun(oldest).read_config().lora.adapter or "")
+    if adapter.is_absolute() and not adapter.exists():
+        cause = f"{oldest.name} continues {adapter}, which is gone"
+        return [f"note: {cause}, so that adapter's training data are not recognized"]
+    return []
 
 
 def _read_scored_records(config: Config, data: Data, split: str) -> Sequence[Record]:

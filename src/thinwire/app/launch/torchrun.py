@@ -187,6 +187,8 @@ def run_rank(
         nonlocal peers
         peers = open_rendezvous()
         peers.meet(config.pipeline.first_deadline)
+        if rank == 0 and folder is None and request is None and config.out is not None:
+            run_folder.clear_abandoned_start(Path(config.out))
         with contextlib.ExitStack() as stack:
             if local_rank == 0 and request is None:
                 stack.enter_context(WakeLock())
@@ -238,8 +240,6 @@ def _prepare_and_run(
     is_new = folder is None and context.rank == 0 and request is None
     earlier = None if resume_dir is None else EarlierOptions(resume_dir)
     if is_new:
-        if config.out is not None:
-            run_folder.clear_abandoned_start(Path(config.out))
         out_folder.check_out_folder(config.out)
         folder = run_folder.create_new_run_folder(config)
         open_rendezvous().job_store.set(_name_command(), json.dumps(str(folder)))

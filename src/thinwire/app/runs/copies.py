@@ -86,7 +86,7 @@ def _take_own_places(run: StoredRun, original: Path, typed: Mapping[str, Any]) -
     if stored.get("checkpoint.dir") and not typed.get("checkpoint.dir"):
         effects.append(f"keeps its checkpoints in {folder} instead of {stored['checkpoint.dir']}")
     export = run.find_export(stored)
-    if export is not None and not Path(export).resolve().is_relative_to(folder.resolve()):
+    if export is not None and _is_shared(Path(export), run, original):
         name = _choose_export_name(folder, "adapter" if stored.get("lora.rank") else "export")
         entries["export_to"] = name
         # The settings have a place only while the export is still to be done.
@@ -114,6 +114,14 @@ def _take_own_places(run: StoredRun, original: Path, typed: Mapping[str, Any]) -
     if not effects:
         return ""
     return f"note: {folder} is a copy of {original}, so it {listed(effects)}"
+
+
+def _is_shared(export: Path, run: StoredRun, original: Path) -> bool:
+    """Return whether a copy would export to the same place as its original, even by a link."""
+    recorded = run.info.export_to
+    if recorded:  # It is relative if it was inside the folder.
+        return export.resolve() == (original / recorded).resolve()
+    return not export.resolve().is_relative_to(run.folder.resolve())
 
 
 def _choose_export_name(folder: Path, name: str) -> str:

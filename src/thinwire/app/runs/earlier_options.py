@@ -25,7 +25,9 @@ class EarlierOptions:
         """Record them again, unless the run has accepted other settings since."""
         if self._stamp_settings() != self._stamp:
             return
-        entries = {name: getattr(self._info, name) for name in _ENTRIES}
+        now = vars(RunInfo.read_if_any(self._folder))
+        earlier = vars(self._info)
+        entries = {name: earlier[name] for name in _ENTRIES if now[name] != earlier[name]}
         with contextlib.suppress(ConfigError):  # The refusal is the error to show.
             RunInfo.record_launch(self._folder, **entries)
 
