@@ -1,7 +1,8 @@
 """Writes the stopped runs of a release, and the losses with which that release completes them.
 
-Run it from the release's own checkout: ``PYTHONPATH=src python path/to/store.py OUT.txz``. It uses
-that checkout's test helpers.
+Run it from the release's own checkout: ``PYTHONPATH=src python path/to/store.py OUT.txz [CASE…]``.
+It uses that checkout's test helpers. Each case costs seconds in every later run of the tests, so
+name only those whose files or behaviour have changed since the last release.
 """
 
 import functools
@@ -13,12 +14,15 @@ import random
 import re
 import shutil
 import signal
+import struct
 import sys
 import tarfile
 import tempfile
 import zipfile
 from pathlib import Path
 from unittest import mock
+
+import xxhash
 
 if __name__ == "__main__":
     sys.path.insert(0, "")
@@ -67,6 +71,8 @@ MIX = [*STAGES, "--data.pack=false"]
 FINETUNED = {
     "finetune": ["base", "chats.jsonl"],
     "finetune-pipeline": ["base", "chats.jsonl", *STAGES],
+    # It is stored without its data, and without the run's copy of them.
+    "finetune-without-data": ["base", "chats.jsonl", *STAGES],
     "finetune-replicas": ["base", "chats.jsonl", "--nodes=2", "--parallel.data=2"],
     "finetune-prefix": ["base", "prompted.jsonl", *STAGES],
     "finetune-dpo": ["base", "pairs.jsonl", "--dpo", *STAGES],
@@ -241,11 +247,14 @@ def finetune(cluster, case, *words):
     ]
 
 
-def resume(pool, folder, case):
-    """Complete a stored run in ``folder``, and return its losses and the text that it has shown."""
+def resume(pool, folder, case, run=runs.run, **arguments):
+    """Complete a stored run in ``folder``, and return its losses and the text that it has shown.
+
+    The ranks of a case of ``TRAINED`` call ``run``, with these further ``arguments``.
+    """
     restore_files(folder, case)
     if case not in FINETUNED:
-        outcome, _ = pool.run(runs.run, [], str(folder / case), True)
+        outcome, _ = pool.run(run, [], str(folder / case), True, **arguments)
         assert outcome.how == "complete", outcome.how
         return losses_of(folder / case), outcome.shown
     words = ["--resume=run"]
@@ -291,6 +300,9 @@ def begin(pool, folder, case):
         cluster.until(lambda: len(cluster.losses()) >= 4, 240)
         machines[0].send_signal(signal.SIGINT)
         assert {machine.wait(60) for machine in machines} == {130}, cluster.shown()
+    if case.endswith("-without-data"):
+        (cluster.folder / "first" / data).unlink()
+        shutil.rmtree(cluster.run / ".data")
 
 
 def make_paths_relative(folder, case):
@@ -305,6 +317,20 @@ def make_paths_relative(folder, case):
         scratch = Path(json.loads(file.read_text())["folder"]).parent
         file.write_text(file.read_text().replace(str(scratch), f"{FOLDER}/scratch"))
     replace_in_paths(folder / case, str(folder), FOLDER)
+    for file in (folder / case).rglob("held-out.thinwire"):  # It has the paths of the images.
+        remove_from_header(file, f"{folder / case / 'first'}/")
+
+
+def remove_from_header(file, text):
+    """Remove a text from the JSON header of a file of samples, and renew the file's checksum."""
+    content = file.read_bytes()
+    start = struct.Struct("<8sII")
+    _, _, size = start.unpack_from(content)
+    end = start.size + size
+    # With the same size, the arrays stay where they are.
+    header = content[start.size : end].replace(text.encode(), b"").ljust(size)
+    body = content[: start.size] + header + content[end:-16]
+    file.write_bytes(body + xxhash.xxh3_128_digest(body))
 
 
 def replace_in_paths(folder, old, new):
@@ -365,14 +391,14 @@ def store_case(pool, folder, case):
     return losses
 
 
-def main(out):
+def main(out, cases):
     with tempfile.TemporaryDirectory() as name, Pool() as pool:
         os.environ["THINWIRE_CACHE"] = name  # The machines' caches stay out of the archive.
         folder = Path(name, "stored")
         folder.mkdir()
         write_inputs(folder)
         losses = {}
-        for case in (*TRAINED, *FINETUNED):
+        for case in cases or (*TRAINED, *FINETUNED):
             losses[case] = store_case(pool, folder, case)
             print(f"{case} is stored", flush=True)
         replace_large_files(folder)
@@ -380,4 +406,4 @@ def main(out):
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]).absolute())
+    main(Path(sys.argv[1]).absolute(), sys.argv[2:])
