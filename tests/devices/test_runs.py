@@ -371,7 +371,7 @@ def test_memory_is_near_its_estimate_whatever_the_number_of_micro_batches(tmp_pa
         summary = document("train", *words, *sizes, f"--device={KIND}", cwd=tmp_path)
         peaks.append([rank["device_peak"] for rank in summary["memory"]])
         estimates = [sum(rank["estimate"].values()) for rank in summary["memory"]]
-        assert peaks[-1] == pytest.approx(estimates, rel=0.3)
+        assert peaks[-1] == pytest.approx(estimates, rel=0.2)
     # Among more micro-batches, the largest is a little larger. Keeping all would add a fifth.
     assert peaks[1] == pytest.approx(peaks[0], rel=0.05)
 
