@@ -18,7 +18,8 @@ from thinwire.app.tasks.base import IGNORED
 from thinwire.models.images.table import FIRST_ID
 
 #: The notes of runs in which an answer does not follow what the template writes before it.
-_OTHER_PROMPTS = re.compile("grouped|split|off in the others|no chat template|tools only before")
+_OTHER_PROMPTS = re.compile("grouped|split|off in the others|no chat template")
+_MOVED_TOOLS = "tools only before the last question"
 
 
 def check_prompts(inputs, summary, log):
@@ -26,18 +27,31 @@ def check_prompts(inputs, summary, log):
     story = inputs.story
     if story.sees or story.options.keys() & {"--data.turns", "--data.thinking"}:
         return
-    if _OTHER_PROMPTS.search(str(summary["data"]["notes"])):
+    notes = str(summary["data"]["notes"])
+    if _OTHER_PROMPTS.search(notes):
         return
+    # Where all tokens count, a chat is written once. Mistral Nemo's template then has the tools
+    # only before the last question, which the run has to say.
+    is_written_once = summary["config"]["data"]["loss"] != "assistant"
+    moves_tools = story.model == "mistral_nemo" and is_written_once and _MOVED_TOOLS in notes
     tokenizer = transformers.AutoTokenizer.from_pretrained(inputs.find_result("run"))
     for text in list_texts(log, "train"):
         for position, target in enumerate(text.targets):
             for mark in inputs.find_marks([target]):
                 if mark.role == "answer":
-                    _check_prompt(inputs, tokenizer, mark, [*text.ids[: position + 1]])
+                    ids = [*text.ids[: position + 1]]
+                    _check_prompt(inputs, tokenizer, mark, ids, moves_tools)
 
 
-def _check_prompt(inputs, tokenizer, answer, ids):
+def _precedes_last_question(answer):
+    later_messages = answer.record.row.get("messages", [])[len(answer.history) :]
+    return any(message["role"] == "user" for message in later_messages)
+
+
+def _check_prompt(inputs, tokenizer, answer, ids, moves_tools):
     tools = answer.record.row.get("tools")
+    if moves_tools and _precedes_last_question(answer):
+        tools = None
     prompt = render_chat(tokenizer, answer.history, tools, **inputs.prompt_options)
     is_first = all(message["role"] != "assistant" for message in answer.history)
     if is_first and "--data.system" not in inputs.story.options:
