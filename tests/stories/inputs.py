@@ -2,6 +2,7 @@
 
 import datetime
 import json
+import os
 import re
 
 from tests.stories import models
@@ -54,6 +55,25 @@ class Inputs:
     def find_marks(self, ids):
         """Return the marks among these tokens, in their order."""
         return [self.files.marks[self._tokens[x]] for x in ids if x in self._tokens]
+
+    def find_rewritten_marks(self, pair):
+        """Return the marks from where the template writes a pair in another way than its prompt.
+
+        Once an answer follows, gpt-oss drops the reasoning before a call, and Mistral Nemo drops
+        the system prompt before the last question.
+        """
+        row = pair.row
+        chat = row["prompt"]
+        system = self.story.options.get("--data.system")
+        if system and chat[0]["role"] != "system":
+            chat = [{"role": "system", "content": system}, *chat]
+        prompt = render_chat(self.tokenizer, chat, row.get("tools"), add_generation_prompt=True)
+        sides = [
+            render_chat(self.tokenizer, chat + row[side], row.get("tools"))
+            for side in ("chosen", "rejected")
+        ]
+        shared = os.path.commonprefix([prompt, *sides])
+        return [mark for ids in sides for mark in self.find_marks(ids[len(shared) :])]
 
     def may_exceed(self, record, context):
         """Return whether a record may have more tokens than the context.

@@ -78,8 +78,17 @@ class Ledger:
             is_given = mark.record.file in self._files
             expect(is_given and not self._is_held_out(mark), "what is held out is untrained", mark)
             may_be_learned = mark.is_learned or (learns_prompts and mark.record.kind != "pairs")
-            may_be_learned |= mark.record.kind == "pairs" and _PROMPT_COUNTS in self._notes
-            expect(may_be_learned, "a prompt is not learned", mark)
+            expect(may_be_learned or self._is_rewritten(mark), "a prompt is not learned", mark)
+
+    def _is_rewritten(self, mark):
+        """Return whether a mark is in a part of a pair's prompt that counts, as the run says.
+
+        A pair that is written whole counts from where it departs from its prompt, as in TRL.
+        """
+        is_whole_pair = mark.record.kind == "pairs" and self._settings["turns"] == "whole"
+        if not is_whole_pair or _PROMPT_COUNTS not in self._notes:
+            return False
+        return mark in self._inputs.find_rewritten_marks(mark.record)
 
     def _list_bad_rows(self):
         records = self._inputs.files.records
