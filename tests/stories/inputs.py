@@ -43,6 +43,12 @@ class Inputs:
         return [str(self.base), *self.files.arguments]
 
     @property
+    def has_experts(self):
+        config = json.loads((self.base / "config.json").read_text())
+        text_config = config.get("text_config", config)
+        return any(text_config.get(name) for name in ("num_experts_per_tok", "top_k_experts"))
+
+    @property
     def prompt_options(self):
         """The arguments with which ``render_chat`` writes a prompt on the story's day."""
         return {"add_generation_prompt": True, "date": self.story.options.get("--data.date")}

@@ -36,8 +36,10 @@ class Run:
         dtype = self.story.options.get("--model.dtype")
         self.is_quantized = dtype not in (None, "bfloat16")
         self.is_half = dtype == "bfloat16" or bool(self.story.card)
-        # Rounding to 16 bits may send one of the few held-out tokens to another expert.
-        self.tolerance = 0.06 if self.is_half else 3e-4
+        self.tolerance = 0.02 if self.is_half else 3e-4
+        if self.is_half and inputs.has_experts:
+            # Rounding to 16 bits may send one of the few held-out tokens to another expert.
+            self.tolerance = 0.06
         if self.is_quantized and self.story.sees:  # The rows of images are stored in bfloat16.
             self.tolerance = max(self.tolerance, 0.01)
         # Replicas can train this model, but all its blocks share keys, so it can't be cut.
