@@ -11,6 +11,6 @@ targets of the steps tell how often it was trained. A dry story has the data of 
 
 ``choices`` draws a story, ``models`` and ``files`` write its ``inputs``, and ``dry`` or
 ``commands`` run it, with the ``taps`` that fill its ``log``. ``ledger``, ``refusals`` and
-``references`` judge it, and ``sequels`` and ``asking`` have the later commands. ``play`` joins
-all these.
+``references`` judge it, and ``sequels``, ``asking`` and ``independence``, with its ``edits`` of
+the base, have the later commands. ``play`` joins all these.
 """

@@ -52,6 +52,10 @@ class Story:
         card: The name and the compute capability of each machine's simulated GPU.
         options: The settings of ``finetune``, apart from the layout and the codecs.
         sequels: The names of the later commands.
+        edits: The edits of the base's small files. This and the next three belong to one sequel.
+        uses: The commands beside ``eval`` that are typed before and after these edits.
+        outside: The options that name a place outside the folder of the run that is copied.
+        copies_stopped_run: Whether that run is copied before it is complete.
     """
 
     seed: int
@@ -79,6 +83,10 @@ class Story:
     codecs: str = ""
     options: dict[str, object] = dataclasses.field(default_factory=dict)
     sequels: tuple[str, ...] = ()
+    edits: tuple[str, ...] = ()
+    uses: tuple[str, ...] = ()
+    outside: tuple[str, ...] = ()
+    copies_stopped_run: bool = False
 
     @property
     def has_too_many_bad_rows(self):
@@ -189,8 +197,21 @@ _SEQUELS = {
     "gguf": 0.08,
     "plan": 0.15,
     "continue adapter": 0.12,
+    "edit and copy": 0.5,
     "train longer": 0.15,
 }
+#: The chances within the sequel "edit and copy". Edits cost no time, so most stories have several.
+_EDITS = {
+    "template": 0.5,
+    "tokenizer": 0.4,
+    "yarn": 0.4,
+    "epsilon": 0.5,
+    "generation": 0.4,
+    "processor": 0.7,
+}
+_USES = {"generate": 0.3, "export": 0.5}
+_OUTSIDE = {"--export-to": 0.6, "--checkpoint.dir": 0.6}
+_COPYING = {"copies_stopped_run": (0.5, [True])}
 #: The choices of a story that only asks its model. They decide the prompts.
 _ASKING_DATA = {
     "kind": (0.2, ["pairs"]),
@@ -218,9 +239,11 @@ def draw_story(seed, is_dry):
     needs_adapters = story.kind == "pairs" or story.sees or "--model.dtype" in options
     if needs_adapters and options.get("--lora.rank") == "none":
         del options["--lora.rank"]
-    sequels = [*_draw(seed, {name: (chance, [True]) for name, chance in _SEQUELS.items()})]
+    sequels = _draw_names(seed, _SEQUELS)
     if story.sees and "delete data" in sequels:  # A run keeps no copy of its images.
         sequels.remove("delete data")
+    if "edit and copy" in sequels:
+        story = _choose_edits_and_copy(story)
     machines = _draw(seed, _MACHINES)
     return dataclasses.replace(story, **machines, options=options, sequels=tuple(sequels))
 
@@ -244,6 +267,23 @@ def _draw(seed, choices):
         if dice.random() < chance:
             drawn[name] = dice.choice(values)
     return drawn
+
+
+def _draw_names(stream, chances):
+    """Return the names that come up, each with its own chance."""
+    return [*_draw(stream, {name: (chance, [True]) for name, chance in chances.items()})]
+
+
+def _choose_edits_and_copy(story):
+    stream = f"{story.seed}:edit and copy"  # A sequel is named "generate" too.
+    edits = [name for name in _draw_names(stream, _EDITS) if story.sees or name != "processor"]
+    return dataclasses.replace(
+        story,
+        edits=tuple(edits or ["template"]),
+        uses=tuple(_draw_names(stream, _USES)),
+        outside=tuple(_draw_names(stream, _OUTSIDE)),
+        **_draw(stream, _COPYING),
+    )
 
 
 def _choose_model(story):

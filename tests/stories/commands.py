@@ -29,11 +29,12 @@ _ERROR = "thinwire: error:"
 
 @dataclasses.dataclass(frozen=True)
 class Output:
-    """The JSON document of a command, if it printed one, and its rows and prompts."""
+    """The JSON document of a command, if it printed one, its rows and prompts, and its stderr."""
 
     document: dict | None
     log: list[Entry]
     prompts: list[list[int]] = dataclasses.field(default_factory=list)
+    err: str = ""
 
 
 class Terminal:
@@ -101,7 +102,7 @@ class Terminal:
         _check_ending(code, err, has_begun=bool(log), is_stopped=is_stopped)
         has_document = "--json" in words and not stop_signal
         prompts = [*map(json.loads, tap.prompts.read_text().splitlines())]
-        return Output(json.loads(out) if has_document else None, log, prompts)
+        return Output(json.loads(out) if has_document else None, log, prompts, err)
 
     @contextlib.contextmanager
     def _start(self, words, home, tap):

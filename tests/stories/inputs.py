@@ -4,6 +4,7 @@ import datetime
 import json
 import os
 import re
+import shutil
 
 from tests.stories import models
 from tests.stories.choices import RAW
@@ -28,15 +29,17 @@ class Inputs:
     def __init__(self, story, folder):
         self.story = story
         self.folder = folder
-        self.base = models.prepare_model(story)
-        self.tokenizer = models.load_tokenizer(self.base)
+        shared = models.prepare_model(story)
+        # Other stories read the shared folder, perhaps at the same time.
+        self.base = shutil.copytree(shared, folder / "base") if story.edits else shared
+        self.tokenizer = models.load_tokenizer(shared)
         self.files = Files(story, folder)
         self.options = [f"{name}={value}" for name, value in (_QUICK | story.options).items()]
         self.layout = f"{story.layout} {story.codecs}".split() if story.layout else []
         if "--parallel.data" in self.layout and story.codecs == RAW:
             self.layout += ["--gradients=raw", "--parallel.shards=shuffled"]
         self.nodes = ["--nodes", "2"] if "--nodes" in self.layout else []
-        self._tokens = models.map_ids_to_marks(self.base)
+        self._tokens = models.map_ids_to_marks(shared)
 
     @property
     def model_and_data(self):
@@ -78,7 +81,7 @@ class Inputs:
             render_chat(self.tokenizer, chat + row[side], row.get("tools"))
             for side in ("chosen", "rejected")
         ]
-        shared = os.path.commonprefix([prompt, *sides])
+        shared = os.path.commonprefix([prompt, *sides])  # noqa: RUF071  These are no paths.
         return [mark for ids in sides for mark in self.find_marks(ids[len(shared) :])]
 
     def may_exceed(self, record, context):

@@ -12,6 +12,7 @@ from tests.released.store import read_step_losses
 from tests.stories import references
 from tests.stories.asking import ask_alike
 from tests.stories.choices import RAW
+from tests.stories.independence import edit_base_and_copy_run
 from tests.stories.inputs import render_chat
 from tests.stories.ledger import Ledger
 from tests.stories.log import list_texts
@@ -48,10 +49,10 @@ class Run:
         self.summary = output.document
         self.log = output.log
 
-    def train(self, out, **stopping):
+    def train(self, out, *options, **stopping):
         inputs = self.inputs
         words = [*inputs.model_and_data, *inputs.options, *inputs.layout, "--json", f"--out={out}"]
-        return self.terminal.type("finetune", *words, **stopping)
+        return self.terminal.type("finetune", *words, *options, **stopping)
 
     def export(self, *options):
         # The adapter was trained beside the rounded weights, which transformers can't compute.
@@ -231,6 +232,7 @@ SEQUELS = {
     "gguf": export_gguf,
     "plan": plan_run,
     "continue adapter": continue_adapter,
+    "edit and copy": edit_base_and_copy_run,
     "train longer": train_longer,
     "ask alike": ask_alike,
 }
