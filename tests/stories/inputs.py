@@ -1,6 +1,7 @@
 """The model, the files and the words that a story gives to its commands."""
 
 import datetime
+import itertools
 import json
 import os
 import re
@@ -14,6 +15,10 @@ from tests.stories.files import Files
 _QUICK = {"--train.epochs": 2, "--train.lr": 0.005, "--train.examples": 0}
 _CLOCK = re.compile(r"""strftime_now\(["'](.*?)["']\)""")
 _ADDED_TOKENS = 24  # at most, by a system prompt or a mode of thinking that a setting asks for
+
+#: Their templates write an earlier answer without the empty thought that the model generates. A
+#: pair gets it back and its prompt does not, so the two depart at the first such answer.
+_WITHOUT_EMPTY_THOUGHTS = ("olmo3_think", "gemma4")
 
 
 class Inputs:
@@ -76,7 +81,10 @@ class Inputs:
         system = self.story.options.get("--data.system")
         if system and chat[0]["role"] != "system":
             chat = [{"role": "system", "content": system}, *chat]
-        prompt = render_chat(self.tokenizer, chat, row.get("tools"), add_generation_prompt=True)
+        asked = chat
+        if self.story.model in _WITHOUT_EMPTY_THOUGHTS:
+            asked = list(itertools.takewhile(lambda x: x["role"] != "assistant", chat))
+        prompt = render_chat(self.tokenizer, asked, row.get("tools"), add_generation_prompt=True)
         sides = [
             render_chat(self.tokenizer, chat + row[side], row.get("tools"))
             for side in ("chosen", "rejected")
