@@ -18,6 +18,7 @@ from safetensors.torch import load_file
 
 from tests import forks
 from tests.app.tasks.pretrained.finetuning import finetune, prepare, summary_of
+from tests.chaos import Cluster
 from thinwire.app.cli import finishing, main
 from thinwire.app.cli.export import run as export
 from thinwire.app.config import by_name, spelling
@@ -25,6 +26,7 @@ from thinwire.app.config.config import ConfigError
 from thinwire.app.export import publish
 from thinwire.app.export.export import export_local_copy
 from thinwire.app.planning.resolve import resuming
+from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.tasks.pretrained.base_model import provenance
 
 
@@ -268,6 +270,20 @@ def test_a_resume_that_the_ranks_refuse_records_none_of_its_options(run):
     shown = resume(run, "--steps=2", "--nproc=2", "--pipeline.cuts=1", code=2).stderr
     assert "can only train longer" in shown
     assert {name: (run / name).read_text() for name in before} == before
+
+
+@pytest.mark.long
+def test_a_refused_resume_on_other_machines_keeps_the_settings(trained, tmp_path):
+    run = shutil.copytree(trained / "run", tmp_path / "first/run")
+    resume(run, "--steps=5")
+    before = StoredRun(run).read_config(), StoredRun(run).info.given
+    with Cluster(tmp_path) as cluster:
+        words = ["--resume=run", "--nodes=2", "--address=127.0.0.1", "--arrange=all", "--steps=2"]
+        first = cluster.typed("first", "finetune", *words)
+        cluster.typed("second", "join", f"127.0.0.1:{cluster.port}")
+        assert first.wait(100) == 2, cluster.shown()
+        assert "can only train longer" in cluster.shown()
+    assert (StoredRun(run).read_config(), StoredRun(run).info.given) == before
 
 
 def test_the_same_weights_in_other_files_are_the_same_base(run, tmp_path):

@@ -1,4 +1,4 @@
-"""Takes back what a resume has recorded in ``run.json``, if its ranks refuse it."""
+"""Takes back what a resume has recorded in a run's folder, if its ranks refuse it."""
 
 from __future__ import annotations
 
@@ -9,10 +9,14 @@ from typing import Any
 
 from thinwire.app.config.spelling import CONFIG_FILE
 from thinwire.app.runs.run_info import RUN_FILE
-from thinwire.utils.disk import write_json
+from thinwire.utils.disk import write_atomically, write_json
 
 #: These follow from the options of a command, and are written before the ranks have checked them.
-_ENTRIES = ("given", "home", "command", "meeting", "machines", "capacities", "threads")
+_ENTRIES = (
+    *("given", "home", "placement", "command", "meeting"),
+    *("machines", "bandwidth", "capacities", "threads"),
+)
+_DAMAGE = (OSError, ValueError, TypeError, RecursionError)
 
 
 class EarlierOptions:
@@ -20,33 +24,31 @@ class EarlierOptions:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._entries = self._read_entries()
-        self._stamp = self._stamp_settings()
+        self._entries: dict[str, Any] = {}
+        self._settings = b""
+        with contextlib.suppress(*_DAMAGE):  # The ranks refuse a damaged folder.
+            self._settings = (folder / CONFIG_FILE).read_bytes()
+            self._entries = self._read_entries()
 
     def restore(self) -> None:
-        """Record them again, unless the run has accepted other settings since."""
-        if self._stamp_settings() != self._stamp:
-            return
-        now = self._read_entries()
-        restored = dict(now)
-        for name in _ENTRIES:
-            if name in self._entries:
-                restored[name] = self._entries[name]
-            else:
-                restored.pop(name, None)
-        if now and self._entries and restored != now:
-            with contextlib.suppress(OSError, ValueError):  # The refusal is the error to show.
+        """Record them again, unless the ranks have accepted others since."""
+        with contextlib.suppress(*_DAMAGE):  # The refusal is the error to show.
+            now = self._read_entries()
+            # A run that has not begun has nothing to return to.
+            if not self._entries.get("steps") or now.get("attempt") != self._entries.get("attempt"):
+                return
+            restored = dict(now)
+            for name in _ENTRIES:
+                if name in self._entries:
+                    restored[name] = self._entries[name]
+                else:
+                    restored.pop(name, None)
+            if restored != now:
                 write_json(self._folder / RUN_FILE, restored)
+            # Measuring the machines again stores the settings early.
+            if (self._folder / CONFIG_FILE).read_bytes() != self._settings:
+                write_atomically(self._folder / CONFIG_FILE, self._settings)
 
     def _read_entries(self) -> dict[str, Any]:
-        """Return the entries as they are stored, or none if the file is damaged."""
-        with contextlib.suppress(OSError, ValueError, TypeError, RecursionError):
-            return dict(json.loads((self._folder / RUN_FILE).read_bytes()))
-        return {}
-
-    def _stamp_settings(self) -> tuple[int, int] | None:
-        """Identify the file of settings, which the ranks replace before their first step."""
-        with contextlib.suppress(OSError):
-            status = (self._folder / CONFIG_FILE).stat()
-            return status.st_ino, status.st_mtime_ns
-        return None
+        """Return the entries of ``run.json`` as they are stored, without any defaults."""
+        return dict(json.loads((self._folder / RUN_FILE).read_bytes()))

@@ -75,8 +75,16 @@ class RunFolder:
         out_folder.write_config(self.folder, config)
         elsewhere = [str(path) for path in self.all_shard_roots() if path != self.folder]
         out = _relative_if_inside(config.export_to, self.folder)
-        places = {"path": str(self.folder.resolve()), "parts": elsewhere, "export_to": out}
-        self.update_info(steps=steps, plan=plan, result_on=None, borrowed=[], **places)
+        self.update_info(
+            attempt=self.attempt,
+            steps=steps,
+            plan=plan,
+            path=str(self.folder.resolve()),
+            parts=elsewhere,
+            borrowed=[],
+            result_on=None,
+            export_to=out,
+        )
         summary = StoredRun(self.folder).summary_path
         if summary.exists():
             summary.replace(self.folder / f"summary-before-{steps}-steps.json")

@@ -83,6 +83,8 @@ class RunInfo(_RunState):
     branch: str = ""
     #: The folders with the shards of a copy's original, until the copy has been restored from them.
     borrowed: Sequence[str] = ()
+    #: The last start whose settings the ranks have accepted.
+    attempt: str = ""
     command: str | None = None
     given: Given | None = None
     home: Arrangement | None = None

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from thinwire import ranks
+from thinwire.app.config.config import Config
 from thinwire.app.planning.estimate import memory
 from thinwire.app.runs.checkpoint.manifest import software_versions
 from thinwire.app.train.report import step_costs
@@ -98,7 +99,7 @@ def build_summary(run: Run, journal: Journal, scores: dict[str, float]) -> dict[
         "seed": config.train.seed,
         "threads": torch.get_num_threads(),
         "versions": software_versions(),
-        "config": {name: x for name, x in dataclasses.asdict(config).items() if name != "given"},
+        "config": _list_settings(config),
     }
 
 
@@ -150,3 +151,11 @@ def cpu_costs_per_step(per_rank: list[dict[str, float]], steps: int) -> list[dic
         }
         for rank in per_rank
     ]
+
+
+def _list_settings(config: Config) -> dict[str, Any]:
+    """Return the settings by section, without the fields that only say where they come from."""
+    sections = dataclasses.asdict(config)
+    del sections["given"]
+    del sections["model"]["kept"]
+    return sections

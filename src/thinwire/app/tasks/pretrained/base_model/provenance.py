@@ -109,10 +109,8 @@ def check_hidden_weights(source: str, recorded: Mapping[str, Any], subject: str)
     if hidden is None:
         return
     # Both may have the same tensors, or the index may have come later.
-    if (
-        "digest" in recorded
-        and identify_model(source, recorded).get("digest") == recorded["digest"]
-    ):
+    digest = recorded.get("digest")
+    if digest and identify_model(source, recorded).get("digest") == digest:
         return
     raise ConfigError(
         f"{subject} was trained on the weights of {hidden}, but {source} also has "
