@@ -1,6 +1,7 @@
 """The ranks of torchrun find each other in a store that has the keys of their earlier starts."""
 
 import datetime
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -46,7 +47,7 @@ def test_a_rank_ends_for_the_reason_of_another(code, error):
     first, second = start_ranks()
     second.publish_failure("the disk is full", code)
     with pytest.raises(error, match="the disk is full"):
-        first.join(TIMEOUT)
+        first.init_group(TIMEOUT)
 
 
 def test_a_start_sees_neither_the_decisions_nor_the_failures_of_the_last_one():
@@ -66,3 +67,20 @@ def test_a_rank_that_waits_ends_when_the_other_is_started_again():
     Rendezvous(0, 2, verbose=False)
     with pytest.raises(LinkError, match="rank 0 has been started again"):
         second.share("recipe", None)
+
+
+def test_gloo_does_not_wait_for_a_rank_that_has_been_started_again(monkeypatch):
+    first, second = start_ranks()
+    with pytest.raises(LinkError):  # The first rank stores its address, and dies.
+        first.wait_for_all("address", timeout=0)
+    is_over = threading.Event()
+
+    def connect(*_):
+        Rendezvous(0, 2, verbose=False)
+        is_over.wait(20)
+
+    monkeypatch.setattr(rendezvous, "init_process_group", connect)
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    with pytest.raises(LinkError, match="rank 0 has been started again"):
+        second.init_group(TIMEOUT)
+    is_over.set()

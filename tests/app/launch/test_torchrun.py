@@ -17,9 +17,7 @@ def join() -> None:
     """Be a rank that meets the other, and say over which interface."""
     rank = int(os.environ["RANK"])
     ranks = Rendezvous(rank, 2, verbose=True)
-    timeout = datetime.timedelta(seconds=60)
-    options = {"rank": rank, "world_size": 2, "timeout": timeout}
-    dist.init_process_group("gloo", **ranks.join(timeout), **options)
+    ranks.init_group(datetime.timedelta(seconds=60))
     total = torch.tensor([rank + 1])
     dist.all_reduce(total)
     print(os.environ["GLOO_SOCKET_IFNAME"], int(total), flush=True)

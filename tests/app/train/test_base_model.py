@@ -67,6 +67,8 @@ def test_edits_of_the_base_change_neither_scores_nor_further_training(tmp_path):
     assert score(tmp_path, "run", "other.jsonl", "--base") == before
     forks.done("finetune", "--resume=run", "--steps=4", cwd=tmp_path)
     assert len({(tmp_path / run / ADAPTER).read_bytes() for run in ("run", "unedited")}) == 1
+    shown = finetune(tmp_path, "--steps=1", model="run", out="further")
+    assert "was trained with another rms_norm_eps than config.json" in " ".join(shown.split())
 
 
 @pytest.mark.long

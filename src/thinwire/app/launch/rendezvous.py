@@ -22,11 +22,12 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from torch.distributed.distributed_c10d import PrefixStore
+from torch.distributed.distributed_c10d import PrefixStore, init_process_group
 from torch.distributed.rendezvous import rendezvous
 
 from thinwire.app.config.config import ConfigError
 from thinwire.network import interfaces
+from thinwire.utils.background import Background
 from thinwire.utils.console.screen import notify
 from thinwire.utils.console.words import printable
 from thinwire.utils.errors import LinkError
@@ -121,11 +122,8 @@ class Rendezvous:
         self._store.set(f"{name}/{self.rank}", value)
         self._wait(lambda: self._list_missing(self._store, name), timeout, self.verbose)
 
-    def join(self, timeout: datetime.timedelta) -> dict[str, Any]:
-        """Wait for all ranks, and have gloo listen where the other machines reach this one.
-
-        Returns:
-            The arguments for ``init_process_group``.
+    def init_group(self, timeout: datetime.timedelta) -> None:
+        """Wait for all ranks, and create torch's default process group with them.
 
         Raises:
             ConfigError: Another rank has ended because of a mistake in its settings.
@@ -141,10 +139,17 @@ class Rendezvous:
             if address is None:
                 address = self._local_address_for(rank)
         name = None if address is None else interfaces.find_interface(address)
-        if name is not None:
+        if name is not None:  # gloo has to listen where the other machines reach this one.
             os.environ.setdefault(interfaces.GLOO, name)
         self._joined = True
-        return {"store": PrefixStore("gloo", self._store)}
+        # gloo would wait out its timeout for a rank that has died by now, and it blocks its store.
+        store = PrefixStore("gloo", self._store.clone())
+        joining = Background(
+            lambda: init_process_group("gloo", None, timeout, self.world_size, self.rank, store)
+        )
+        while not joining.ended(_POLL_S):
+            self._check_peers()
+        joining.result()
 
     def _local_address_for(self, rank: int) -> str | None:
         """Return this machine's address on the route to a rank, if that rank has stored its own."""

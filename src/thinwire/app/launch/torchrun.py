@@ -155,9 +155,7 @@ def run_rank(
     peers: Rendezvous | None = None  # It stays None if the store can't be reached.
 
     def init_group() -> None:
-        timeout = datetime.timedelta(seconds=config.pipeline.first_deadline)
-        options = open_rendezvous().join(timeout)
-        dist.init_process_group("gloo", timeout=timeout, rank=rank, world_size=size, **options)
+        open_rendezvous().init_group(datetime.timedelta(seconds=config.pipeline.first_deadline))
 
     def report_failure(failure: Failure) -> None:
         print_exit_reason(f"error: {failure.reason}")

@@ -132,7 +132,10 @@ def check_ranks_agree(config: Config, data: Data | None) -> None:
                 if hosts[rank] != hosts[0]:
                     name = hosts[rank]
                     first = hosts[0]
-                raise ConfigError(f"{name} has other {subject} than {first}; give all the same")
+                advice = "give all the same"
+                if subject == task_of(config).noun and config.model.path:
+                    advice += " data, and the same model with its tokenizer and chat template"
+                raise ConfigError(f"{name} has other {subject} than {first}; {advice}")
 
 
 def _check_codecs_agree() -> None:

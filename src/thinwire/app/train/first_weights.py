@@ -32,6 +32,7 @@ def fetch_adapter(
     if rank:
         return {name: weights.deserialize_entry(ranks.receive_bytes(0)) for name in names[rank]}
     values = continued_adapter.load_adapter_weights(config, classes)
+    continued_adapter.note_edited_base(config)
     entries = {name: weights.Entry(value, {}) for name, value in values.items()}
     for other, other_names in enumerate(names[1:], 1):
         for name in other_names:

@@ -139,6 +139,8 @@ def find_checkpoint(
             f"{missing} from their run folders here"
         )
     if committed:
+        if run_info.borrowed or StoredRun(run_folder.folder).original:
+            lines.append("it is a copy of a run, whose original may have deleted that step since")
         raise ConfigError(
             f"{run_folder.folder}: no checkpoint is complete on the machines of this run, "
             f"though step {committed} was; {'; '.join(lines) or 'no shard is here'}"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -11,14 +12,19 @@ from torch import Tensor
 
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.config.model_kind import read_model_json
+from thinwire.app.data.rules import switches
+from thinwire.app.runs import run_exports
 from thinwire.app.runs.adapter_config import MERGE
+from thinwire.app.runs.base_config import find_differing_entry
+from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.tasks.pretrained.adapters import ADAPTER_FILE, PEFT_PREFIX, ROWS_SUFFIX
 from thinwire.app.tasks.pretrained.base_model import provenance
 from thinwire.app.tasks.pretrained.model import Pretrained, build_unsplit_model
 from thinwire.models import token_rows
 from thinwire.models.files import Files, open_tensors
 from thinwire.models.stored_weights import plain_name
-from thinwire.utils.console.words import one_line
+from thinwire.utils.console.screen import notify
+from thinwire.utils.console.words import one_line, printable
 
 
 def load_adapter_weights(config: Config, classes: Sequence[str]) -> dict[str, Tensor]:
@@ -39,6 +45,21 @@ def load_adapter_weights(config: Config, classes: Sequence[str]) -> dict[str, Te
         raise
     except (OSError, ValueError) as error:
         raise ConfigError(f"the adapter {source}: {one_line(error)}") from None
+
+
+def note_edited_base(config: Config) -> None:
+    """Say if ``lora.adapter`` comes from a run whose base had another ``config.json``."""
+    run = run_exports.find_owner(Path(str(config.lora.adapter)))
+    kept = run and StoredRun(run).kept_files
+    # The first releases have kept the file in another layout than their base's.
+    if not (run and kept and switches(StoredRun(run).read_config().data.rules).keeps_base_layout):
+        return
+    entry = find_differing_entry(read_model_json(kept), read_model_json(config.model.files), True)
+    if entry:
+        notify(
+            f"note: {config.lora.adapter} was trained with another {printable(entry)} than "
+            f"config.json of {config.model.path} has now; the earlier file is in {kept}"
+        )
 
 
 def _read_adapter_file(source: str) -> dict[str, Tensor]:
