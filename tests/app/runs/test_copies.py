@@ -66,9 +66,20 @@ def test_a_copy_does_not_take_the_steps_that_its_original_has_trained_since(tmp_
 
 
 @pytest.mark.long
+def test_an_original_does_not_take_the_checkpoints_of_its_copy(tmp_path):
+    train(tmp_path)
+    shutil.copytree(tmp_path / "run", tmp_path / "copy")
+    resume(tmp_path, "copy", "--checkpoint.dir=shards")
+    shown = resume(tmp_path, "run", "--checkpoint.dir=shards", code=2)
+    assert "holds checkpoints of another run" in shown
+
+
+@pytest.mark.long
 def test_a_moved_run_keeps_its_places(tmp_path):
     train(tmp_path, *PLACES)
     (tmp_path / "run").rename(tmp_path / "moved")
+    assert "is complete" in resume(tmp_path, "moved", "--steps=4", code=2)
+    assert StoredRun(shutil.copytree(tmp_path / "moved", tmp_path / "copy")).original
     assert "copy" not in resume(tmp_path, "moved")
     assert (tmp_path / "shards/rank-0/step-00000010").exists()
     assert "thinwire_step: 10" in (tmp_path / "tuned/README.md").read_text()
@@ -78,7 +89,7 @@ def test_a_moved_run_keeps_its_places(tmp_path):
 def copy(tmp_path, monkeypatch):
     """The copy of a run that has not begun, and whose places are taken."""
     monkeypatch.chdir(tmp_path)
-    for folder in ("run", "shards/rank-0", "tuned"):
+    for folder in ("run", "shards/rank-0/step-00000004", "tuned"):
         Path(folder).mkdir(parents=True)
     Path("run/config.toml").write_text('push = "me/tuned"\n[checkpoint]\ndir = "shards"\n')
     places = {"parts": ["shards"], "export_to": str(tmp_path / "tuned")}

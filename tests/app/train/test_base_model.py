@@ -18,14 +18,20 @@ from tests.released.pairing import find_free_port
 from thinwire.app.config import by_name
 from thinwire.app.config.config import ConfigError
 from thinwire.app.data.record import Record
+from thinwire.app.export import publish
+from thinwire.app.planning.resolve.consistency import complete_config
 from thinwire.app.runs import out_folder
 from thinwire.app.runs.base_config import find_differing_entry
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.tasks.pretrained.base_model.kept_files import save_base_files
+from thinwire.app.tasks.pretrained.base_model.provenance import check_adapter, make_card_metadata
+from thinwire.app.tasks.pretrained.chats.template_defaults import add_defaults
 from thinwire.app.tasks.pretrained.tokens import Tokenizer
 from thinwire.app.train.checkpoint import base_model
+from thinwire.models.files import INDEX
 
+COMMIT = "0" * 40
 ADAPTER = "adapter/adapter_model.safetensors"
 
 
@@ -89,7 +95,8 @@ def test_a_new_machine_gets_the_files_of_the_run_instead_of_the_edited_ones(tmp_
 
 def test_a_stored_run_writes_chats_without_the_defaults_that_it_has_added(tmp_path):
     base = Path(saved.save(tmp_path / "base"))
-    (base / "chat_template.jinja").write_text("{{ mood }} " + saved.TEMPLATE)
+    template = add_defaults("{{ style }} {{ mood }} " + saved.TEMPLATE, {"style": "three"})
+    (base / "chat_template.jinja").write_text(template)
     messages = [{"role": "user", "content": "one"}]
     original = transformers.AutoTokenizer.from_pretrained(base)
     expected = original.apply_chat_template(messages, add_generation_prompt=True)["input_ids"]
@@ -110,10 +117,13 @@ def test_a_stored_tokenizer_is_corrected_by_the_id_of_its_base(tmp_path, monkeyp
     assert Tokenizer.from_config(config).hf("one two")["input_ids"] == expected
 
 
-@pytest.mark.parametrize("recorded", [{}, {"commit": "0" * 40}, {"digest": "of the shards"}])
+@pytest.mark.parametrize(
+    "recorded",
+    [{}, {"digest": "of the shards"}, {"commit": COMMIT}, {"commit": COMMIT, "file": INDEX}],
+)
 def test_a_run_that_has_read_an_index_does_not_go_on_with_the_whole_file(recorded, tmp_path):
-    base = Path(saved.save(tmp_path / "base"))
-    config = begin_run(tmp_path / "run", base)
+    base = Path(saved.save(tmp_path / "models--me--base/snapshots" / COMMIT))
+    config = begin_run(tmp_path / "run", base, **{"data.path": saved.chats(tmp_path / "a.jsonl")})
     model = transformers.AutoModelForCausalLM.from_pretrained(base)
     with torch.no_grad():
         model.model.norm.weight += 1
@@ -124,6 +134,10 @@ def test_a_run_that_has_read_an_index_does_not_go_on_with_the_whole_file(recorde
     RunInfo.update(tmp_path / "run", base=recorded, committed=1)
     with pytest.raises(ConfigError, match=r"trained on the weights of model\.safetensors\.index"):
         base_model.check_base_unchanged(config, tmp_path / "run")
+    metadata = make_card_metadata("a", 1, recorded)
+    publish.write_model_card(complete_config(config), "adapter", 1, tmp_path, metadata)
+    with pytest.raises(ConfigError, match=r"the adapter .* was trained on the weights of"):
+        check_adapter(str(tmp_path), str(base))
 
 
 def test_a_run_of_all_weights_needs_its_base_until_it_has_a_checkpoint(tmp_path):
@@ -134,6 +148,7 @@ def test_a_run_of_all_weights_needs_its_base_until_it_has_a_checkpoint(tmp_path)
     saved.save(base, initializer_range=0.5)
     with pytest.raises(ConfigError, match="the base model has changed"):
         base_model.check_base_unchanged(config, folder)
+    assert "the base model has changed" in base_model.describe_changed_base(config, folder)
     shutil.rmtree(base)
     assert StoredRun(folder).read_values()["model.path"] == str(base)
     RunInfo.update(folder, committed=1)

@@ -8,8 +8,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from thinwire.app.config.config import PipelineConfig
+from thinwire.app.config.config import ConfigError, PipelineConfig
 from thinwire.app.launch.local import launcher, processes
+from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.utils.console.screen import notify, show_torch_loading
 
@@ -38,6 +39,10 @@ def prepare_resume(option: str | None, typed: Mapping[str, Any]) -> Path | None:
 
 def _separate_if_copy(folder: Path, typed: Mapping[str, Any]) -> None:
     run = StoredRun(folder)
+    if run.original is None and run.info.run:
+        # A later copy of a run that has moved is recognized only by this.
+        with contextlib.suppress(ConfigError):  # Resuming says what is wrong with the folder.
+            RunInfo.record_launch(folder, path=str(folder.resolve()))
     if run.original is None and not run.info.branch:
         return
     with show_torch_loading(bool(typed.get("json"))):

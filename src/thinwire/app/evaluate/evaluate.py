@@ -45,6 +45,7 @@ from thinwire.app.tasks.base import Data
 from thinwire.app.tasks.batches import Samples
 from thinwire.app.tasks.registry import task_of
 from thinwire.app.train.build import Run, build_run
+from thinwire.app.train.checkpoint import base_model
 from thinwire.app.train.checkpoint.earlier_samples import load_scored_data, replace_data
 from thinwire.app.train.checkpoint.resume import (
     first_replica_shards,
@@ -158,6 +159,9 @@ def score_run(
     is_first = place.rank == 0
     if is_first:
         scorer.find_trained_samples(config, data)
+    change = is_first and request.base and base_model.describe_changed_base(config, folder)
+    if change:
+        scorer.notes.append(f"note: {change}")
     if config.data.is_whole and config.model.kind == "image-classifier":
         scorer.notes += _warn_of_other_classes(data, folder)
 

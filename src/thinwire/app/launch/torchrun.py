@@ -90,6 +90,9 @@ def agree_on_run(
         LinkError: Another rank has ended for another reason, or does not come.
     """
     peers = open_rendezvous()
+    is_restart = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
+    if is_restart and peers.job_store.check([f"complete/{_name_command()}"]):
+        sys.exit(0)  # This rank has failed after the others had finished, and they will not come.
     peers.meet(timeout)
 
     def decide() -> _ResumedRun:
@@ -196,6 +199,8 @@ def run_rank(
                 recipe = _share_record(peers, Recipe, functools.partial(choose_recipe, scratch))
                 chosen = _add_recipe(config, recipe)
             _prepare_and_run(chosen, folder, context, request, scratch, command)
+        if rank == 0:
+            peers.job_store.set(f"complete/{_name_command()}", "")
 
     return worker.run_guarded(context, run_job)
 

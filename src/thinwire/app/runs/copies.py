@@ -61,7 +61,10 @@ def _check_places(run: StoredRun, typed: Mapping[str, Any], has_own_places: bool
             continue
         place = Path(typed[name]).resolve()
         is_own = place.is_relative_to(inside) or any(x and Path(x).resolve() == place for x in own)
-        is_taken = checkpoint_part.rank_folders(place) if name != "export_to" else place.exists()
+        is_taken = place.exists()
+        if name == "checkpoint.dir":
+            rank_folders = checkpoint_part.rank_folders(place).values()
+            is_taken = any(map(checkpoint_part.step_folders, rank_folders))
         if is_taken and not is_own:
             raise ConfigError(
                 f"--{name.replace('_', '-')} {typed[name]} is taken, and {run.folder} is a copy of "

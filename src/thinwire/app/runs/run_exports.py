@@ -21,7 +21,7 @@ from thinwire.utils.console.words import shell_line
 
 CARD = "README.md"
 #: The entries of a model card's metadata are these names behind ``thinwire_``.
-RECORDED = ("run", "step", "base_commit", "base_digest", "merged_into")
+RECORDED = ("run", "step", "base_commit", "base_digest", "base_file", "merged_into")
 
 
 def read_card_metadata(source: str | Path) -> dict[str, Any]:

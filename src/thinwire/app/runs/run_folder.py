@@ -58,6 +58,11 @@ class RunFolder:
         """Whether there is no run and no checkpoint, but only a model and perhaps an adapter."""
         return self.run_id == STAND_IN
 
+    @property
+    def branch(self) -> str:
+        """The suffix that tells a copy of a run from its original."""
+        return RunInfo.read_if_any(self.folder).branch
+
     def update_info(self, **values: Any) -> None:
         """Update ``run.json`` on this machine."""
         if self.local_rank == 0 or self.has_taken_over:
@@ -164,7 +169,9 @@ def clear_abandoned_start(folder: Path) -> None:
     A job of torchrun has no command that could tidy up after it, and is simply submitted again.
     """
     info = RunInfo.read_if_any(folder)
-    if not info.run or info.steps or is_held(folder):
+    # Without this file, or the first attempt to write it, the others may be the user's.
+    is_ours = info.run or (not (folder / RUN_FILE).exists() and any(folder.glob(f".{RUN_FILE}.*")))
+    if not is_ours or info.steps or is_held(folder):
         return
     rank_folders = checkpoint_part.rank_folders(folder).values()
     for rank_folder in rank_folders:
@@ -280,7 +287,7 @@ def _prepare_rank_folder(run_folder: RunFolder, rank: int) -> None:
     """Make this rank's folder, unless another run has it."""
     rank_folder = checkpoint_part.rank_folder(run_folder.shard_root, rank)
     # A rank deletes all shards in its folder but its newest ones, also after it has resumed.
-    has_other_run = checkpoint_part.has_other_run(rank_folder, run_folder.run_id)
+    has_other_run = checkpoint_part.has_other_run(rank_folder, run_folder.run_id, run_folder.branch)
     if has_other_run or (not run_folder.resumed and checkpoint_part.step_folders(rank_folder)):
         raise ConfigError(_describe_other_run(run_folder.shard_root, rank_folder))
     try:
@@ -297,11 +304,11 @@ def check_checkpoint_dir(config: Config, resume: Path | None) -> None:
     if not config.checkpoint.dir:
         return
     root = Path(config.checkpoint.dir)
-    run_id = None if resume is None else RunInfo.read(resume).run
+    info = RunInfo() if resume is None else RunInfo.read(resume)
     copies = [root / checkpoint_part.COPY, *checkpoint_part.list_best_copies(root).values()]
     for parent in (root, *copies):
         for folder in checkpoint_part.rank_folders(parent).values():
-            if checkpoint_part.has_other_run(folder, run_id):
+            if checkpoint_part.has_other_run(folder, info.run, info.branch):
                 raise ConfigError(_describe_other_run(root, folder))
 
 

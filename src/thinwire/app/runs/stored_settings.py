@@ -10,6 +10,7 @@ from thinwire.app.config import spelling
 from thinwire.app.config.config import Config, ConfigError
 
 KEPT = "model"  # in the folder of a pretrained model's run: its configuration and tokenizer
+BASE_DEFAULTS = "base_template_defaults.json"  # beside those: the defaults before the run's own
 IMAGES = ".images.json"  # A run keeps no copy of its images, but can name one that has changed.
 
 

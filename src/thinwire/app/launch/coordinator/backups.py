@@ -106,8 +106,8 @@ class BackupSender:
     def _collect_facts(self) -> dict[str, Any]:
         """Return the entries of ``run.json`` that a machine may lack, having seen only a part."""
         run_info = RunInfo.read(self._folder)
-        base = run_info.base
-        facts: dict[str, Any] = {"base": {k: base[k] for k in ("commit", "digest") if k in base}}
+        names = run_info.base.keys() & {"commit", "digest", "file"}
+        facts: dict[str, Any] = {"base": {name: run_info.base[name] for name in sorted(names)}}
         # The system prompt is a part of the data.
         if run_info.system is not None and not self._run.roster.config.data.own:
             facts["system"] = run_info.system

@@ -27,7 +27,7 @@ from thinwire.app.launch.protocol.conversation import RpcEndpoint, safe_join
 from thinwire.app.launch.script import code, entry_point
 from thinwire.app.launch.transfer.receiving import ExpectedFile, receive_files
 from thinwire.app.runs import kept_data
-from thinwire.app.runs.stored_settings import is_kept
+from thinwire.app.runs.stored_settings import BASE_DEFAULTS, is_kept
 from thinwire.app.tasks.base import Data
 from thinwire.utils import confinement
 from thinwire.utils.console.bar import Bar
@@ -308,7 +308,8 @@ def _list_model_files(folder: Path) -> list[str]:
     from thinwire.models.files import INDEX, Files
 
     names = (p.relative_to(folder).as_posix() for p in (*folder.glob("*"), *folder.glob("*/*")))
-    files = {"config.json", INDEX, *(name for name in names if matches_any(name, PROCESSOR_FILES))}
+    files = {name for name in names if matches_any(name, PROCESSOR_FILES)}
+    files |= {"config.json", INDEX, BASE_DEFAULTS}
     with contextlib.suppress(ValueError):  # Hugging Face's cache may not have the weights yet.
         files.update(Files(folder).weights().values())
     return sorted(name for name in files if not name.startswith("."))

@@ -255,9 +255,12 @@ def count_saved_bytes(parent: Path) -> int:
     return sum(sizes.values())
 
 
-def has_other_run(rank_path: Path, run_id: str | None) -> bool:
-    """Return whether a rank's folder has a shard of another run than ``run_id``."""
-    return any(shard.manifest["run"] != run_id for shard in iter_shards(rank_path))
+def has_other_run(rank_path: Path, run_id: str | None, branch: str = "") -> bool:
+    """Return whether a rank's folder has a shard of another run, or of a copy of this one."""
+    return any(
+        shard.manifest["run"] != run_id or not branch.startswith(shard.manifest.get("branch", ""))
+        for shard in iter_shards(rank_path)
+    )
 
 
 def delete_rank_folder(rank_path: Path) -> None:

@@ -51,6 +51,7 @@ _CLOCK = ("step_s", "cpu_s", "compute_s", "codec_s", "wait_s", "link_s")
 _MANIFEST: dict[str, Any] = {
     "step": whole,
     "run": text,
+    "branch": Sometimes(text),
     "attempt": text,
     "rank": whole,
     "world_size": _is_process_count,

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from thinwire.app.config import chat_template
 from thinwire.app.config.config import RULES, Config, ConfigError
+from thinwire.app.config.model_kind import read_model_json
 from thinwire.app.data.conversations import (
     ASSISTANT,
     TEMPLATE_ARGUMENTS,
@@ -29,6 +30,7 @@ from thinwire.app.data.rules import switches
 from thinwire.app.runs.adapter_config import read_template
 from thinwire.app.runs.chat_setup import read_stop_tokens
 from thinwire.app.runs.stored_run import StoredRun
+from thinwire.app.runs.stored_settings import BASE_DEFAULTS
 from thinwire.app.tasks.pretrained.chats.control_tokens import ControlTokens
 from thinwire.app.tasks.pretrained.chats.encoding import ChatWriter
 from thinwire.app.tasks.pretrained.chats.image_tokens import ImageWriter
@@ -147,7 +149,10 @@ class Tokenizer:
         template = tokenizer.hf.chat_template
         if config.model.kept and config.data.chat_template is None and read_defaults(template):
             # The run has added the arguments of most chats, which the others were written without.
-            defaults = read_defaults(read_template(config.model.source))
+            if Path(config.model.kept, BASE_DEFAULTS).exists():
+                defaults = read_model_json(config.model.kept, BASE_DEFAULTS)
+            else:  # The releases up to 3d215059 have not kept those of the base.
+                defaults = read_defaults(read_template(config.model.source))
             tokenizer.hf.chat_template = add_defaults(remove_defaults(template), defaults)
         return tokenizer
 

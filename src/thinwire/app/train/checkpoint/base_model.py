@@ -20,9 +20,6 @@ from thinwire.app.train.place import RankPlace
 from thinwire.utils.console.screen import notify
 from thinwire.utils.console.words import printable
 
-#: In ``RunInfo.base``, this says that the run has found its weights as transformers does.
-_AS_TRANSFORMERS = "found_as_in_transformers"
-
 
 def use_kept_files(config: ResolvedConfig, folder: Path) -> ResolvedConfig:
     """Return the settings with the model's files in ``folder``, if the run has kept them by now.
@@ -44,7 +41,7 @@ def record_or_check_base(config: Config, folder: Path) -> None:
     if run_info.base or run_info.committed:
         check_base_unchanged(config, folder)
     elif _has_full_base_model(config):
-        base = provenance.identify_model(config.model.source) | {_AS_TRANSFORMERS: True}
+        base = provenance.describe_base(config.model.source)
         RunInfo.update(folder, base=base, continues=_identify_continued_run(config))
 
 
@@ -61,15 +58,28 @@ def _identify_continued_run(config: Config) -> str:
 
 def check_base_unchanged(config: Config, folder: Path) -> None:
     """Raise ConfigError if the run in ``folder`` needs other weights than its base has now."""
+    if _needs_base_weights(config, StoredRun(folder).info):
+        _check_recorded_base(config, folder)
+
+
+def describe_changed_base(config: Config, folder: Path) -> str | None:
+    """Return how the base of a run of all weights has changed, which only its score depends on."""
+    if config.lora.rank is None and _has_full_base_model(config):
+        try:
+            _check_recorded_base(config, folder)
+        except ConfigError as error:
+            return str(error)
+    return None
+
+
+def _check_recorded_base(config: Config, folder: Path) -> None:
     from thinwire.app.tasks.pretrained.base_model import provenance
 
     run = StoredRun(folder)
-    if not _needs_base_weights(config, run.info):
-        return
     recorded = run.base_identity
     # A machine that has joined may have recorded nothing, but the starting one checks the run.
-    if not (recorded.get(_AS_TRANSFORMERS) or run.has_joined or run.info.run == STAND_IN):
-        provenance.check_hidden_weights(config.model.source, recorded, str(folder))
+    if recorded or not (run.has_joined or run.info.run == STAND_IN):
+        provenance.check_weights_file(config.model.source, recorded, str(folder))
     provenance.check_base(config.model.source, recorded, str(folder))
 
 
@@ -115,14 +125,17 @@ def _identify_weights(config: Config, folder: Path | None, place: RankPlace) -> 
     run_info = RunInfo() if folder is None else RunInfo.read_if_any(folder)
     if place.rank % place.local_world_size or not _needs_base_weights(config, run_info):
         return {}
-    return provenance.identify_model(config.model.source, run_info.base)
+    return provenance.describe_base(config.model.source, run_info.base)
 
 
 def _describe_difference(first: dict[str, Any], other: dict[str, Any]) -> str:
     """Return how the models in the reports of two ranks differ, or "" if they do not."""
-    if "commit" in first and first["commit"] != other.get("commit", first["commit"]):
+    shared = first.keys() & other.keys()
+    if "commit" in shared and first["commit"] != other["commit"]:
         return f"it is at commit {other['commit'][:8]} instead of {first['commit'][:8]}"
-    if "digest" in first and first["digest"] != other.get("digest", first["digest"]):
+    if "commit" in shared and first["file"] != other["file"]:
+        return f"it reads {other['file']} instead of {first['file']}"
+    if "digest" in shared and first["digest"] != other["digest"]:
         return "its weights differ"
     is_changed_by_run = first["is_kept"] or other["is_kept"]
     entry = find_differing_entry(first["config"], other["config"], is_changed_by_run)

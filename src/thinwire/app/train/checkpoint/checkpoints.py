@@ -309,6 +309,7 @@ class Checkpoints:
         save_file(progress, folder / PROGRESS_FILE)
         values = {
             "run": self._run_folder.run_id,
+            "branch": self._run_folder.branch,
             "attempt": self._run_folder.attempt,
             "rank": place.rank,
             "world_size": place.world_size,

@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 from thinwire.app.config.by_name import to_values
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.runs.run_folder import RunFolder
-from thinwire.app.runs.run_info import RunInfo
 from thinwire.utils.console.words import one_line
 from thinwire.utils.spec import nearest
 
@@ -44,7 +43,7 @@ def _open_wandb(run_folder: RunFolder, config: Config, done: int) -> Logger:
     wandb = importlib.import_module("wandb")
     settings = wandb.Settings(console="off", quiet=True)
     kwargs = _build_init_kwargs("WANDB", run_folder, config)
-    run_id = run_folder.run_id + RunInfo.read_if_any(run_folder.folder).branch
+    run_id = run_folder.run_id + run_folder.branch
     run = wandb.init(id=run_id, dir=run_folder.folder, settings=settings, **kwargs)
     return Logger(lambda values, step: run.log(values, step=step), run.finish)
 

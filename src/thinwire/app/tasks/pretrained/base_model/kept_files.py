@@ -10,9 +10,9 @@ from typing import Any
 from thinwire.app.config.config import CAUSAL, CLASSIFIER, KINDS, Config, ConfigError
 from thinwire.app.runs.chat_setup import PixelLimit
 from thinwire.app.runs.run_info import RunInfo
-from thinwire.app.runs.stored_settings import KEPT
+from thinwire.app.runs.stored_settings import BASE_DEFAULTS, KEPT
 from thinwire.app.tasks.pretrained.base_model import base_files
-from thinwire.app.tasks.pretrained.chats.template_defaults import add_defaults
+from thinwire.app.tasks.pretrained.chats.template_defaults import add_defaults, read_defaults
 from thinwire.app.tasks.pretrained.image_chats.image_set import ImageSet
 from thinwire.app.tasks.pretrained.image_chats.processor import Processor, write_options
 from thinwire.app.tasks.pretrained.meta_model import (
@@ -23,7 +23,7 @@ from thinwire.app.tasks.pretrained.meta_model import (
 )
 from thinwire.app.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils.console.wrapping import to_stderr
-from thinwire.utils.disk import patiently
+from thinwire.utils.disk import patiently, write_json
 
 
 def save_base_files(
@@ -64,6 +64,7 @@ def save_base_files(
         if config.data.chat_template is not None or arguments is not None:
             tokenizer = Tokenizer.from_config(config)
             if config.data.chat_template is not None or arguments:
+                write_json(staging / BASE_DEFAULTS, read_defaults(tokenizer.hf.chat_template))
                 template = add_defaults(tokenizer.hf.chat_template, arguments or {})
                 base_files.write_chat_template(template, staging)
             if tokenizer.end_of_turn is not None:  # A base model stops only at the end of a text.

@@ -98,31 +98,43 @@ def check_base(source: str, recorded: Mapping[str, Any], subject: str) -> None:
         )
 
 
-def check_hidden_weights(source: str, recorded: Mapping[str, Any], subject: str) -> None:
-    """Raise ConfigError if a run of a release up to 3d215059 has read other files of ``source``.
+def describe_base(source: str, previous: Mapping[str, Any] | None = None) -> dict[str, Any]:
+    """Return ``identify_model`` with the first ``file`` of the weights. Raises ConfigError.
 
-    Those releases preferred an index to a whole model. A commit does not tell the two apart.
+    A commit may have two sets of weights, and without the hub, the cache decides which are read.
     """
-    files = Files(source)
     with blame("--model.path", OSError, ValueError):
-        hidden = files.find_hidden_weights()
-    if hidden is None:
+        file = min(Files(source).weights().values(), default="")
+    return identify_model(source, previous) | {"file": file}
+
+
+def check_weights_file(source: str, recorded: Mapping[str, Any], subject: str) -> None:
+    """Raise ConfigError if ``source`` has two sets of weights, and a run has read the other."""
+    with blame("--model.path", OSError, ValueError):
+        # The releases up to 3d215059 have recorded no file, and preferred an index.
+        trained = recorded.get("file") or Files(source).find_hidden_weights()
+    if trained is None:
         return
-    # Both may have the same tensors, or the index may have come later.
-    digest = recorded.get("digest")
-    if digest and identify_model(source, recorded).get("digest") == digest:
-        return
-    raise ConfigError(
-        f"{subject} was trained on the weights of {hidden}, but {source} also has "
-        f"{min(files.weights().values())}, which is read now, as in transformers; copy the model "
-        "without that file, and name the copy with --model.path"
-    )
+    current = describe_base(source, recorded)
+    if "file" in recorded:
+        is_same_commit = "commit" in current and current["commit"] == recorded.get("commit")
+        is_other = is_same_commit and current["file"] != trained
+    else:  # Both sets may be equal, or the index may have come later.
+        is_other = "digest" not in current or current["digest"] != recorded.get("digest")
+    if is_other:
+        raise ConfigError(
+            f"{subject} was trained on the weights of {printable(str(trained))}, but {source} also "
+            f"has {current['file']}, which is read now, as in transformers; copy the model without "
+            "that file, and name the copy with --model.path"
+        )
 
 
 def check_adapter(adapter: str, source: str) -> None:
     """Raise ConfigError if an exported adapter has recorded another base than ``source``."""
     record = read_card_metadata(adapter)
     base = {name.removeprefix("base_"): record[name] for name in record if "base_" in name}
+    if record:  # Otherwise another program has written it.
+        check_weights_file(source, base, f"the adapter {adapter}")
     check_base(source, base, f"the adapter {adapter}")
 
 
@@ -133,5 +145,5 @@ def make_card_metadata(
 
     ``merged_into`` is the type of a quantized base, if the export has that instead of the original.
     """
-    values = run, step, base.get("commit"), base.get("digest"), merged_into
+    values = run, step, base.get("commit"), base.get("digest"), base.get("file"), merged_into
     return {f"thinwire_{name}": value for name, value in zip(RECORDED, values, strict=True)}
