@@ -143,7 +143,7 @@ class Rendezvous:
             os.environ.setdefault(interfaces.GLOO, name)
         self._joined = True
         # gloo would wait out its timeout for a rank that has died by now, and it blocks its store.
-        store = PrefixStore("gloo", self._store.clone())
+        store = PrefixStore("gloo", self._store.clone())  # type: ignore[attr-defined]
         joining = Background(
             lambda: init_process_group("gloo", None, timeout, self.world_size, self.rank, store)
         )
