@@ -54,7 +54,7 @@ _FASTEST = {8: "bfloat16", 7: "float16", 6: "float32"}
 _UPLOAD = 2e6  # bit/s
 _SAMPLE_S = 2e-3  # in a block
 #: These differ from day to day, or only say where files are.
-_UNRECORDED = ("data.date", "data.path", "model.path", "out")
+_UNRECORDED = ("data.date", "data.path", "model.path", "model.kept", "out")
 _RUN_TOML = """out = "run"
 model.path = "base"
 data.path = "chats.jsonl"

@@ -21,6 +21,9 @@ def check_refusal(inputs, message):
     is_best_kept = story.options.keys() & _NEED_VALIDATION
     if is_best_kept and "nothing is held out" in message:
         return
+    # With a layout of the user's, finetune does not leave out the layers that PEFT refuses.
+    if "--lora.layout" in story.options and message.startswith("--lora.targets: [PEFT"):
+        return
     expect(not _PLACE.search(message), "a few bad rows do not stop a run", message)
 
     typed = [*story.options, *inputs.layout, *inputs.files.arguments]

@@ -4,6 +4,7 @@ import math
 import re
 import shutil
 import signal
+import statistics
 
 import transformers
 
@@ -24,6 +25,7 @@ _NOISY = {"--lora.dropout", "--train.neftune-noise-alpha"}
 #: At these learning rates, a difference in rounding doubles with about every step.
 _FIRST_STEPS = 3
 _FEW_STEPS = 12
+_FEW_TOKENS = 256  # of validation
 _WORD = re.compile("|".join([*todays.WORDS, r"Z\w\w"]))
 
 
@@ -134,6 +136,10 @@ def train_in_one_process(run):
     elif "val_loss" in alone and story.kind != "pairs" and "--train.lr" not in story.options:
         # The loss of a few random pairs, or at a high learning rate, is mostly noise.
         losses = alone["val_loss"], run.summary["val_loss"]
+        if story.kind == "document" and alone["data"]["validation_tokens"] < _FEW_TOKENS:
+            # A step may move the loss of one or two pieces by 1, so the training losses count.
+            steps = (read_step_losses(inputs.folder / name) for name in ("alone", "run"))
+            losses = [statistics.mean(x[len(x) // 2 :]) for x in steps]
         expect(abs(losses[0] - losses[1]) < 0.3, "a lossy layout learns nearly the same", losses)
 
 

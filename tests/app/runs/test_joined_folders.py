@@ -27,6 +27,17 @@ def join_and_leave(folders, out=None):
     return folder
 
 
+@pytest.mark.parametrize("out", [None, "named"])
+def test_a_copy_of_a_run_gets_a_copy_of_its_originals_folder(folders, out, tmp_path):
+    original = join_and_leave(folders, out)
+    (original / "shard").write_text("state")
+    of_copy = JoinedFolders(tmp_path / "cache", "laptop", "ours", "-copy")
+    copy = join_and_leave(of_copy, out)
+    assert copy == original.with_name(f"{original.name}-1")
+    assert (copy / "shard").read_text() == "state"
+    assert (join_and_leave(of_copy, out), join_and_leave(folders, out)) == (copy, original)
+
+
 def test_a_folder_is_found_from_another_working_folder(folders, tmp_path, monkeypatch):
     join_and_leave(folders)
     monkeypatch.chdir(tmp_path)

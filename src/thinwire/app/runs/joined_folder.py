@@ -67,12 +67,12 @@ class JoinedFolders:
             with contextlib.suppress(OSError, ValueError, TypeError, RecursionError):
                 place = parse_record(Place, json.loads(note.read_bytes()))
                 folder = Path(place.working_folder).resolve(strict=True) / place.folder
-                info = RunInfo.read(folder)
-                is_related = info.run == self._run_id and self._branch.startswith(info.branch)
+                is_related = self._is_own(folder) or self._is_original(folder)
                 if is_related and not is_held(folder / CLAIM):
                     is_here = place.working_folder == str(Path.cwd())
                     if is_here or _is_worth_returning_to(folder):
-                        places[place] = len(info.branch), is_here, note.stat().st_mtime
+                        nearness = len(RunInfo.read(folder).branch)
+                        places[place] = nearness, is_here, note.stat().st_mtime
         return max(places, key=places.__getitem__, default=None)
 
     def claim(
@@ -82,7 +82,7 @@ class JoinedFolders:
 
         Args:
             default: The folder for a new one, to whose name a number is added if it is taken.
-            preferred: A folder to try first. A new one begins as a copy of the original's.
+            preferred: A folder to try first.
             out: The folder that the user has named, if any.
 
         Raises:
@@ -94,7 +94,12 @@ class JoinedFolders:
             if not RunInfo.read_if_any(self._notes).run:
                 RunInfo.create(self._notes, STAND_IN)
             return self._notes, None
-        original = preferred if preferred and not self._is_own(preferred) else None
+        # A copy of a run begins with the files that this machine has of its original.
+        known = (Path(out),) if out else (preferred, default)
+        original = next((x for x in known if x and self._is_original(x)), None)
+        if out and original is not None:  # The copy gets a folder beside the named one.
+            default = original
+            out = None
         numbered = (Path(f"{default}{-k or ''}") for k in itertools.count())
         for folder in [Path(out)] if out else itertools.chain(filter(None, [preferred]), numbered):
             with contextlib.suppress(ConfigError, FolderInUseError):
@@ -114,6 +119,11 @@ class JoinedFolders:
     def _is_own(self, folder: Path) -> bool:
         info = RunInfo.read(folder)
         return (info.run, info.branch) == (self._run_id, self._branch)
+
+    def _is_original(self, folder: Path) -> bool:
+        info = RunInfo.read_if_any(folder)
+        is_related = info.run == self._run_id and self._branch.startswith(info.branch)
+        return is_related and info.branch != self._branch
 
     def _copy_original(self, original: Path, folder: Path) -> None:
         """Give the folder of a run's copy the shards that only this machine may have."""
