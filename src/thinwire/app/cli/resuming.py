@@ -23,10 +23,10 @@ def prepare_resume(option: str | None, typed: Mapping[str, Any]) -> Path | None:
         typed: The settings on the command line.
     """
     folder = None if option is None else Path(option)
-    separate = functools.partial(_separate_if_copy, typed=typed)
+    prepare = functools.partial(_prepare_folder, typed=typed)
     if not launcher.is_torchrun():
         if folder is not None:
-            separate(folder)
+            prepare(folder)
         return folder
     is_first = launcher.is_first_rank()
     with show_torch_loading(bool(typed.get("json"))) if is_first else contextlib.nullcontext():
@@ -34,16 +34,19 @@ def prepare_resume(option: str | None, typed: Mapping[str, Any]) -> Path | None:
 
     timeout = typed.get("pipeline.first_deadline", PipelineConfig.first_deadline)
     with torchrun.exit_if_unconnected():
-        return torchrun.agree_on_run(folder, timeout, separate)
+        return torchrun.agree_on_run(folder, timeout, prepare)
 
 
-def _separate_if_copy(folder: Path, typed: Mapping[str, Any]) -> None:
+def _prepare_folder(folder: Path, typed: Mapping[str, Any]) -> None:
+    """Record where a run is now, or give it places of its own if it is a copy."""
     run = StoredRun(folder)
-    if run.original is None and run.info.run:
+    info = run.info
+    is_new_copy = run.original is not None
+    if info.run and not is_new_copy:
         # A later copy of a run that has moved is recognized only by this.
         with contextlib.suppress(ConfigError):  # Resuming says what is wrong with the folder.
             RunInfo.record_launch(folder, path=str(folder.resolve()))
-    if run.original is None and not run.info.branch:
+    if not (is_new_copy or info.branch):
         return
     with show_torch_loading(bool(typed.get("json"))):
         # This loads numpy without its threads, so that this process can fork.

@@ -135,7 +135,8 @@ def _choose_export_name(folder: Path, name: str) -> str:
 
 def _copy_shards(root: Path, run: StoredRun) -> None:
     """Give a copy those shards in ``root`` that its original had saved when it was copied."""
-    info = run.info
+    run_id = run.info.run
+    last_step = run.last_own_step
     parents = [root, root / checkpoint_part.COPY, *checkpoint_part.list_best_copies(root).values()]
     for parent in parents:
         for source in checkpoint_part.rank_folders(parent).values():
@@ -143,8 +144,8 @@ def _copy_shards(root: Path, run: StoredRun) -> None:
             lacking = [
                 shard.folder
                 for shard in checkpoint_part.iter_shards(source)
-                if shard.manifest["run"] == info.run
-                and shard.manifest["step"] <= run.last_own_step
+                if shard.manifest["run"] == run_id
+                and shard.manifest["step"] <= last_step
                 and not (target / shard.folder.name).exists()
             ]
             references = source / checkpoint_part.REFERENCES

@@ -110,6 +110,8 @@ def describe_base(source: str, previous: Mapping[str, Any] | None = None) -> dic
 
 def check_weights_file(source: str, recorded: Mapping[str, Any], subject: str) -> None:
     """Raise ConfigError if ``source`` has two sets of weights, and a run has read the other."""
+    if "file" in recorded and "commit" not in recorded:
+        return  # ``check_base`` compares the digest, which would be computed twice.
     with blame("--model.path", OSError, ValueError):
         # The releases up to 3d215059 have recorded no file, and preferred an index.
         trained = recorded.get("file") or Files(source).find_hidden_weights()
@@ -117,8 +119,7 @@ def check_weights_file(source: str, recorded: Mapping[str, Any], subject: str) -
         return
     current = describe_base(source, recorded)
     if "file" in recorded:
-        is_same_commit = "commit" in current and current["commit"] == recorded.get("commit")
-        is_other = is_same_commit and current["file"] != trained
+        is_other = current.get("commit") == recorded["commit"] and current["file"] != trained
     else:  # Both sets may be equal, or the index may have come later.
         is_other = "digest" not in current or current["digest"] != recorded.get("digest")
     if is_other:
