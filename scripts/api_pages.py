@@ -36,8 +36,9 @@ API_PAGES = (
     ApiPage(
         "pipelines.md",
         "Run a pipeline",
-        "These classes train and evaluate with pipeline parallelism over compressed links.",
+        "These names train and evaluate with pipeline parallelism over compressed links.",
         {
+            "Links for your own pipeline": "tw.compress_pipeline tw.Links tw.simulate_links",
             "Pipelines": "tw.Pipeline tw.StepResult tw.EvalResult",
             "Objectives": "tw.Objective tw.TokenLoss tw.ClassLoss",
             "Compression of the links": "tw.Plan tw.default_forward tw.Storage",

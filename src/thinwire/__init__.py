@@ -63,6 +63,7 @@ if TYPE_CHECKING:
     from thinwire.pipeline import SCHEDULES as SCHEDULES
     from thinwire.pipeline import ClassLoss as ClassLoss
     from thinwire.pipeline import EvalResult as EvalResult
+    from thinwire.pipeline import Links as Links
     from thinwire.pipeline import Objective as Objective
     from thinwire.pipeline import Pipeline as Pipeline
     from thinwire.pipeline import PipelineStage as PipelineStage
@@ -71,7 +72,9 @@ if TYPE_CHECKING:
     from thinwire.pipeline import Storage as Storage
     from thinwire.pipeline import TokenLoss as TokenLoss
     from thinwire.pipeline import build_schedule as build_schedule
+    from thinwire.pipeline import compress_pipeline as compress_pipeline
     from thinwire.pipeline import default_forward as default_forward
+    from thinwire.pipeline import simulate_links as simulate_links
     from thinwire.pipeline import stages_of_rank as stages_of_rank
     from thinwire.schemes import Receiver as Receiver
     from thinwire.schemes import Scheme as Scheme

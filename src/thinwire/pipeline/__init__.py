@@ -1,5 +1,8 @@
 """Pipelines: torch's schedules over stages that are connected by compressed links."""
 
+from thinwire.pipeline.drop_in.links import Links as Links
+from thinwire.pipeline.drop_in.schedule import compress_pipeline as compress_pipeline
+from thinwire.pipeline.drop_in.simulation import simulate_links as simulate_links
 from thinwire.pipeline.engine import SCHEDULES as SCHEDULES
 from thinwire.pipeline.engine import build_schedule as build_schedule
 from thinwire.pipeline.engine import stages_of_rank as stages_of_rank

@@ -163,6 +163,19 @@ def get_microbatches(schedule: Any) -> int:
     return typing.cast(int, schedule._n_microbatches)
 
 
+def list_stages(schedule: Any) -> list[Any]:
+    """Return this rank's stages of a schedule object, and none for any other object."""
+    if isinstance(schedule, schedules.PipelineScheduleSingle):
+        return [schedule._stage]
+    return list(schedule._stages) if isinstance(schedule, schedules.PipelineScheduleMulti) else []
+
+
+def list_sent_outputs(of: Any) -> list[int]:
+    """Return the index of the output that each of a stage's ``get_fwd_send_ops`` sends."""
+    receivers = sorted(of.act_send_info.items())
+    return [index for index, stages in receivers for one in stages if one is not None]
+
+
 def get_loss_fn(schedule: Any) -> Any:
     """Return the loss function of a schedule object."""
     return schedule._loss_fn

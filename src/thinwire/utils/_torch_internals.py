@@ -142,3 +142,20 @@ def has_fast_cpu_products(dtype: torch.dtype) -> bool:
     if dtype == torch.bfloat16:
         return bool(torch.ops.mkldnn._is_mkldnn_bf16_supported())
     return bool(torch.ops.mkldnn._is_mkldnn_fp16_supported())
+
+
+def is_in_backward() -> bool:
+    """Return whether this thread is inside a backward pass, as when activations are recomputed."""
+    return bool(torch._C._current_graph_task_id() != -1)
+
+
+def get_group_timeout(group: Any) -> float:
+    """Return the timeout in seconds of a process group (None: the default one), or else torch's."""
+    group = group or torch.distributed.group.WORLD
+    if hasattr(group, "default_timeout"):  # It is our encrypted backend.
+        return float(group.default_timeout)
+    try:
+        timeout = group._get_backend(group._device_types[0]).options._timeout
+    except (AttributeError, IndexError, RuntimeError):
+        timeout = torch.distributed.constants.default_pg_timeout
+    return float(timeout.total_seconds())

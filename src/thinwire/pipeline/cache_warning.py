@@ -1,0 +1,37 @@
+"""Warn of a cache of references that grows large although samples do not return."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection
+
+from thinwire.schemes import Scheme
+from thinwire.store.references import ReferenceStore
+
+_LOG = logging.getLogger(__name__)
+LARGE_BYTES = 256 << 20
+#: Even a loader that packs its rows anew in each epoch repeats a few by chance.
+_FEW = 0.01
+
+
+class CacheWarning:
+    """Looks at the cache of a link once, when it has become large."""
+
+    def __init__(self) -> None:
+        self._has_looked = False
+
+    def check(self, scheme: Scheme, stores: Collection[ReferenceStore]) -> None:
+        """Warn if the ``stores`` are large, and hardly any of their samples was visited twice."""
+        nbytes = sum(store.nbytes for store in stores)
+        if self._has_looked or nbytes < LARGE_BYTES:
+            return
+        self._has_looked = True
+        visits = [reference.version for store in stores for reference in store.references]
+        revisited = sum(count > 1 for count in visits)
+        if revisited < _FEW * len(visits):
+            _LOG.warning(
+                "%s has cached %d MB for %d rows, of which %d have returned. If rows don't return "
+                "in later epochs either, as with a loader that packs them anew, a scheme without a "
+                "cache such as predicted(entropy:4,by=mean) saves this memory",
+                *(scheme, nbytes // 10**6, len(visits), revisited),
+            )

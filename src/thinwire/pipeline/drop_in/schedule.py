@@ -1,0 +1,212 @@
+"""``compress_pipeline``: make the stages of a torch schedule send and receive through ``Links``.
+
+A stage gives its schedule the operations that send and receive its tensors. The hooks here run
+these operations on the links instead, and give the schedule none. The buffers stay torch's own.
+"""
+
+from __future__ import annotations
+
+import collections
+import functools
+from collections.abc import Callable
+from typing import Any
+
+from torch import Tensor
+
+from thinwire.frame import Direction
+from thinwire.network import Transport
+from thinwire.pipeline import engine, torch_internals
+from thinwire.pipeline.drop_in.coder import BACKWARD, FORWARD, RAM
+from thinwire.pipeline.drop_in.links import CHANNELS, Links, Receive
+from thinwire.pipeline.drop_in.samples import Samples, identify_samples
+from thinwire.pipeline.drop_in.stream import UNCOMPRESSED, Stream
+from thinwire.pipeline.drop_in.tensors import ActivationFinder, compute_on_host
+from thinwire.pipeline.stage import PipelineStage
+from thinwire.utils._torch_internals import list_tensors
+
+_HOOKS = (
+    *("get_fwd_recv_ops", "forward_one_chunk", "get_fwd_send_ops"),
+    *("get_bwd_recv_ops", "backward_one_chunk", "get_bwd_send_ops"),
+)
+
+
+def compress_pipeline(
+    schedule: Any,
+    forward: str = FORWARD,
+    backward: str = BACKWARD,
+    *,
+    ram: int = RAM,
+    seed: int = 0,
+    deadline: float | None = None,
+    transport: Transport | None = None,
+) -> Links:
+    """Compress what the stages of a ``torch.distributed.pipelining`` schedule send each other.
+
+    The script keeps its stages, and goes on calling ``schedule.step`` and ``schedule.eval``. A
+    sample is recognized by a hash of its row in the first stage's input. The outputs of a stage
+    that require a gradient are compressed, and others such as masks arrive unchanged.
+
+    This function is collective: all ranks of the pipeline must call it, with the same arguments.
+
+    Args:
+        schedule: Any of PyTorch's pipeline schedules, over manual or traced stages.
+        forward: The scheme of the activations. The default is AQ-SGD in 4.5 bits a value at a
+            sample's first visit, 4 at its second, and 3 afterwards.
+        backward: The codec of their gradients. The default takes 4 bits a value.
+        ram: The limit in bytes of the cache that each end of a link keeps for each activation.
+            Samples that find no room in it are sent as in a first visit.
+        seed: The seed for stochastic rounding, from 0 to 2^63 - 1.
+        deadline: The timeout in seconds for each message, and for the ranks to connect. Default:
+            the timeout of the stages' process group.
+        transport: A transport whose endpoints are the pipeline's ranks. If None, one is created.
+
+    Returns:
+        The ``Links``, with ``report`` for their bytes and revisits, and ``state_dict`` and
+        ``load_state_dict`` for checkpoints.
+
+    Raises:
+        ValueError: If ``schedule`` is no schedule or is compressed already, or if the ranks have
+            different arguments or schedules.
+        SpecError: If a scheme is invalid, or needs ``Pipeline``. The message names it.
+        LinkError: If a rank does not connect. A step raises it if a rank is lost or has failed, or
+            if a message is damaged.
+
+    Example::
+
+        schedule = Schedule1F1B(stage, n_microbatches=4, loss_fn=loss_fn)
+        links = tw.compress_pipeline(schedule)
+        schedule.step(tokens) if rank == 0 else schedule.step(target=targets)
+        print(links.report())
+    """
+    engine.check_hooks()
+    stages = torch_internals.list_stages(schedule)
+    _check_stages(schedule, stages)
+    links = Links(
+        stages[0].group,
+        forward,
+        backward,
+        ram=ram,
+        seed=seed,
+        deadline=deadline,
+        transport=transport,
+        settings={
+            "schedule": type(schedule).__name__,
+            "n_microbatches": engine.get_microbatches(schedule),
+            "num_stages": stages[0].num_stages,
+        },
+    )
+    samples: dict[int, Samples | None] = {}
+    for stage in stages:
+        hooks = _StageHooks(stage, links, samples)
+        for name in _HOOKS:
+            setattr(stage, name, functools.partial(getattr(hooks, name), getattr(stage, name)))
+    step = schedule.step
+
+    @functools.wraps(step)
+    def step_with_links(*args: Any, **kwargs: Any) -> Any:
+        with links.broadcast_errors():
+            result = step(*args, **kwargs)
+        links.flush()
+        return result
+
+    schedule.step = step_with_links  # ``schedule.eval`` calls it too.
+    return links
+
+
+def _check_stages(schedule: Any, stages: list[Any]) -> None:
+    if not stages:
+        raise ValueError(
+            "compress_pipeline takes a schedule of torch.distributed.pipelining, such as "
+            f"Schedule1F1B, not {type(schedule).__name__}; for a loop of your own, use tw.Links"
+        )
+    if any(isinstance(stage, PipelineStage) for stage in stages):
+        raise ValueError(
+            "a tw.PipelineStage runs in a tw.Pipeline; give compress_pipeline a schedule over "
+            "torch's own PipelineStage"
+        )
+    for stage in stages:
+        hook = getattr(stage.get_fwd_send_ops, "func", None)
+        if isinstance(getattr(hook, "__self__", None), _StageHooks):
+            raise ValueError(
+                f"stage {stage.stage_index} is compressed already, for all schedules that run it"
+            )
+
+
+class _StageHooks:
+    """Replaces the methods of a stage that have these names. Each is given the original first.
+
+    ``samples`` has the samples of each micro-batch. The stages of a rank share it, since
+    neighbours on one rank hand over their tensors directly.
+    """
+
+    def __init__(self, stage: Any, links: Links, samples: dict[int, Samples | None]) -> None:
+        self._stage = stage
+        self._links = links
+        self._samples = samples
+        self._finder = ActivationFinder()
+        # These are by micro-batch.
+        self._inputs: dict[int, list[Receive]] = collections.defaultdict(list)
+        self._gradients: dict[int, list[Receive]] = collections.defaultdict(list)
+        self._activations: dict[int, set[int]] = {}
+
+    def get_fwd_recv_ops(self, original: Callable[..., Any], fwd_chunk_id: int) -> list[Any]:
+        for op in original(fwd_chunk_id):
+            receive = self._links.start_receive(op.tensor, op.peer, CHANNELS[0])
+            self._inputs[fwd_chunk_id].append(receive)
+        return []
+
+    def forward_one_chunk(
+        self,
+        original: Callable[..., Any],
+        fwd_chunk_id: int,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any] | None = None,
+        *rest: Any,
+        **options: Any,
+    ) -> Any:
+        for receive in self._inputs.pop(fwd_chunk_id, ()):
+            if self._links.finish_receive(receive).direction == Direction.FORWARD:
+                self._samples[fwd_chunk_id] = receive.samples
+        if self._stage.is_first:
+            # Keyword arguments often change between the visits of a sample, such as its weight.
+            inputs = list_tensors(args) or kwargs
+            with compute_on_host():
+                self._samples[fwd_chunk_id] = identify_samples(inputs, self._links.forward_scheme)
+        output = original(fwd_chunk_id, args, kwargs, *rest, **options)
+        if not self._stage.is_last:
+            outputs = [output] if isinstance(output, Tensor) else output
+            self._activations[fwd_chunk_id] = self._finder.find_indices(outputs)
+        return output
+
+    def get_fwd_send_ops(self, original: Callable[..., Any], fwd_chunk_id: int) -> list[Any]:
+        stage = self._stage
+        activations = self._activations.pop(fwd_chunk_id, set())
+        samples = self._samples.get(fwd_chunk_id)
+        indices = torch_internals.list_sent_outputs(stage)
+        for index, op in zip(indices, original(fwd_chunk_id), strict=True):
+            stream = UNCOMPRESSED
+            if index in activations:
+                stream = Stream(Direction.FORWARD, stage.stage_index, index)
+            self._links.send_stream(
+                op.tensor, op.peer, CHANNELS[0], stream, samples, stage.has_backward
+            )
+        return []
+
+    def get_bwd_recv_ops(self, original: Callable[..., Any], bwd_chunk_id: int) -> list[Any]:
+        for op in original(bwd_chunk_id):
+            receive = self._links.start_receive(op.tensor, op.peer, CHANNELS[1])
+            self._gradients[bwd_chunk_id].append(receive)
+        return []
+
+    def backward_one_chunk(
+        self, original: Callable[..., Any], bwd_chunk_id: int, *args: Any, **kwargs: Any
+    ) -> Any:
+        for receive in self._gradients.pop(bwd_chunk_id, ()):
+            self._links.finish_receive(receive)
+        return original(bwd_chunk_id, *args, **kwargs)
+
+    def get_bwd_send_ops(self, original: Callable[..., Any], bwd_chunk_id: int) -> list[Any]:
+        for number, op in enumerate(original(bwd_chunk_id)):
+            stream = Stream(Direction.BACKWARD, self._stage.stage_index - 1, number)
+            self._links.send_stream(op.tensor, op.peer, CHANNELS[1], stream, None, is_training=True)
+        return []

@@ -1,0 +1,172 @@
+"""``simulate_links``: the values of compressed links, in one process and on any module."""
+
+from __future__ import annotations
+
+import collections
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from thinwire.frame import Direction
+from thinwire.pipeline.drop_in.coder import BACKWARD, FORWARD, RAM, LinkCoder
+from thinwire.pipeline.drop_in.samples import Samples, identify_samples
+from thinwire.pipeline.drop_in.stream import Stream
+from thinwire.pipeline.drop_in.tensors import ActivationFinder, compute_on_host
+from thinwire.utils._torch_internals import (
+    is_in_backward,
+    list_tensors,
+    tree_flatten,
+    tree_unflatten,
+)
+
+_Crossing = Callable[[Tensor], Tensor]
+
+
+def simulate_links(
+    model: nn.Module,
+    cuts: Sequence[nn.Module | str],
+    forward: str = FORWARD,
+    backward: str = BACKWARD,
+    *,
+    ram: int = RAM,
+    seed: int = 0,
+) -> SimulatedLinks:
+    """Pass the outputs of some modules, and their gradients, through compressed links.
+
+    No process group is needed. Each call of ``model`` is a micro-batch, and under
+    ``torch.no_grad()`` it is an evaluation, which changes no cache. With the same micro-batches,
+    the values are those of ``compress_pipeline`` with stages that end at the cuts.
+
+    Args:
+        model: Any module. The rows of its input are hashed to recognize samples.
+        cuts: The submodules after which a stage ends, or their names, in the order in which they
+            run. A tensor that passes by a cut is not compressed.
+        forward: The scheme of the activations, as in ``compress_pipeline``.
+        backward: The codec of their gradients.
+        ram: The limit in bytes of the cache that each end of a link keeps for each activation.
+        seed: The seed for stochastic rounding, from 0 to 2^63 - 1.
+
+    Returns:
+        An object with the methods ``report``, ``state_dict`` and ``load_state_dict`` of ``Links``,
+        for all links together. Its method ``close`` removes the links from the model.
+
+    Raises:
+        ValueError: If a cut is no submodule of ``model``, or is given twice.
+        SpecError: If a scheme is invalid, or needs ``Pipeline``. The message names it.
+
+    Example::
+
+        model = nn.Sequential(nn.Embedding(100, 64), nn.Linear(64, 64), nn.Linear(64, 100))
+        links = tw.simulate_links(model, [model[1]], "delta(int4)", "int8")
+        model(torch.randint(100, (8, 32))).square().mean().backward()
+        print(links.report())
+    """
+    return SimulatedLinks(model, _find_cuts(model, cuts), forward, backward, ram, seed)
+
+
+def _find_cuts(model: nn.Module, cuts: Sequence[nn.Module | str]) -> dict[str, nn.Module]:
+    """Return the modules of ``cuts`` by their names."""
+    if isinstance(cuts, str | nn.Module) and not isinstance(cuts, nn.ModuleList):
+        raise ValueError("cuts must be a list of submodules or of their names")
+    modules = dict(model.named_modules())
+    names = {module: name for name, module in modules.items()}
+    found = {}
+    for cut in cuts:
+        name = cut if isinstance(cut, str) else names.get(cut)
+        if name not in modules:
+            shown = repr(cut) if isinstance(cut, str) else f"of type {type(cut).__name__}"
+            raise ValueError(f"the cut {shown} is not among the model's named_modules()")
+        if name in found:
+            raise ValueError(f"the cut {name!r} is given twice")
+        found[name] = modules[name]
+    return found
+
+
+class SimulatedLinks(LinkCoder):
+    """Both ends of the links after the modules ``cuts``, which forward hooks lead through."""
+
+    def __init__(
+        self,
+        model: nn.Module,
+        cuts: dict[str, nn.Module],
+        forward: str,
+        backward: str,
+        ram: int,
+        seed: int,
+    ) -> None:
+        super().__init__(forward, backward, ram, seed)
+        self._names = list(cuts)
+        self._finders = [ActivationFinder() for _ in cuts]
+        self._samples: Samples | None = None
+        #: How often each cut has run in this call of the model.
+        self._calls: collections.Counter[int] = collections.Counter()
+        begin = torch.compiler.disable(self._begin_microbatch)
+        self._hooks = [model.register_forward_pre_hook(begin, with_kwargs=True)]
+        for index, cut in enumerate(cuts.values()):
+            cross = functools.partial(torch.compiler.disable(self._cross_cut), index)
+            self._hooks.append(cut.register_forward_hook(cross))
+        self._hooks.append(model.register_forward_hook(self._end_microbatch, always_call=True))
+
+    def close(self) -> None:
+        """Remove the links from the model."""
+        for hook in self._hooks:
+            hook.remove()
+
+    def _begin_microbatch(self, model: nn.Module, args: Any, kwargs: Any) -> None:
+        with compute_on_host():
+            self._samples = identify_samples(list_tensors(args) or kwargs, self.forward_scheme)
+        self._calls.clear()
+
+    def _end_microbatch(self, model: nn.Module, args: Any, output: Any) -> None:
+        self._samples = None
+
+    def _cross_cut(self, index: int, module: nn.Module, args: Any, output: Any) -> Any:
+        if is_in_backward():
+            raise RuntimeError(
+                f"activation checkpointing runs the cut {self._names[index]!r} again, which would "
+                "give other values; cut at the end of a checkpointed module, with "
+                "use_reentrant=False"
+            )
+        # A module that runs several times, as in a looped model, has a link for each time.
+        edge = index
+        if self._samples is not None:
+            edge += len(self._names) * self._calls[index]
+            self._calls[index] += 1
+        leaves, structure = tree_flatten(output)
+        places = [place for place, x in enumerate(leaves) if isinstance(x, Tensor)]
+        tensors = [leaves[place] for place in places]
+        trained = [number for number, x in enumerate(tensors) if x.requires_grad]
+        for number in sorted(self._finders[index].find_indices(tensors)):
+            activations = Stream(Direction.FORWARD, edge, number)
+            # A stage numbers only the gradients that it sends.
+            gradients = Stream(Direction.BACKWARD, edge, sum(other < number for other in trained))
+            leaves[places[number]] = _Link.apply(  # type: ignore[no-untyped-call]
+                tensors[number],
+                functools.partial(self._carry, activations, self._samples, torch.is_grad_enabled()),
+                functools.partial(self._carry, gradients, None, True),
+            )
+        return tree_unflatten(leaves, structure)
+
+    def _carry(
+        self, stream: Stream, samples: Samples | None, is_training: bool, x: Tensor
+    ) -> Tensor:
+        """Return ``x`` as the receiver of ``stream`` has it."""
+        received = torch.empty_like(x)
+        self.decode(self.encode(x, 0, stream, samples, is_training), 0, received)
+        return received
+
+
+class _Link(torch.autograd.Function):
+    """Applies one function to a tensor, and another to its gradient."""
+
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, send_forward: _Crossing, send_back: _Crossing) -> Tensor:
+        ctx.send_back = send_back
+        return send_forward(x)
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None, None]:
+        return ctx.send_back(gradient), None, None
