@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import logging
+import math
 import os
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -24,8 +26,10 @@ from thinwire.pipeline.link import EdgeEnd, LinkReceiver, LinkSender, Names
 from thinwire.pipeline.link.boundary import Boundary
 from thinwire.pipeline.plan import Plan
 from thinwire.pipeline.stage import PipelineStage
-from thinwire.schemes import Scheme
+from thinwire.schemes import Scheme, Value
+from thinwire.schemes.base import RAW
 
+_LOG = logging.getLogger(__name__)
 CHANNELS_A_LINK = MOST_MICROBATCHES
 
 
@@ -113,8 +117,8 @@ def compare(
     max_rows = first_input["shape"][0] if first_input["shape"] else 1
     max_len = _longest(first_input["shape"], first_input["dtype"])
     for stage in stages:
-        stage.inputs = [_mark(b, max_rows, max_len) for b in stage.inputs]
-        stage.outputs = [_mark(b, max_rows, max_len) for b in stage.outputs]
+        stage.inputs = _mark_all(stage.inputs, max_rows, max_len)
+        stage.outputs = _mark_all(stage.outputs, max_rows, max_len)
         stage.mean_loss = mean_loss
     by_number = [by_stage[index] for index in range(num_stages)]
     reasons = [reason for _, _, reason in by_number]
@@ -183,6 +187,33 @@ def _longest(shape: Sequence[int], dtype: str) -> int | None:
     return None if len(shape) < 2 or is_image else shape[1]
 
 
+def _mark_all(tensors: Sequence[Boundary], max_rows: int, max_len: int | None) -> list[Boundary]:
+    """Mark the inputs or the outputs of a stage, and find the rows of their activations."""
+    marked = [_mark(boundary, max_rows, max_len) for boundary in tensors]
+    # Beside a tensor with a gradient, a first one without may be a mask or a table.
+    for boundary in [b for b in marked if b.requires_grad] or marked[:1]:
+        if boundary.dtype.is_floating_point and not boundary.batched and boundary.layout is None:
+            rows_first = _find_rows(boundary, max_rows, max_len)
+            marked[boundary.index] = dataclasses.replace(boundary, rows_first=rows_first)
+    return marked
+
+
+def _find_rows(boundary: Boundary, max_rows: int, max_len: int | None) -> Boundary | None:
+    """Return an activation as it is with its rows first, or None if its shape shows no rows."""
+    shape = boundary.shape
+    view = dataclasses.replace(boundary, batched=True, declared=boundary)
+    if len(shape) >= 3 and shape[1] == max_rows:
+        swapped = (max_rows, shape[0], *shape[2:])
+        view = dataclasses.replace(view, shape=swapped, sequence=shape[0] == max_len)
+    elif len(shape) >= 2 and shape[:-2] in ((), (1,)) and shape[-2] > max_rows:
+        unfolded = (max_rows, math.ceil(shape[-2] / max_rows), shape[-1])
+        is_sequence = max_len is not None and shape[-2] == max_rows * max_len
+        view = dataclasses.replace(view, shape=unfolded, sequence=is_sequence, is_folded=True)
+    else:
+        return None
+    return view if view.sequence or view.requires_grad else None
+
+
 def _mark(boundary: Boundary, max_rows: int, max_len: int | None) -> Boundary:
     """Mark which dimensions of a boundary tensor vary with the number of rows and the sequence
     length.
@@ -208,6 +239,17 @@ def _ties(by_rank: list[dict[str, Any]], tied: Mapping[str, nn.Parameter]) -> li
         if len(owners) > 1 and name in tied and tied[name].requires_grad:
             ties.append(Tie(name, slot, owners, tied[name]))
     return ties
+
+
+def _warn_if_uncompressed(edge: int, boundaries: Sequence[Boundary]) -> None:
+    shapes = [str(list(b.shape)) for b in boundaries if b.requires_grad]
+    if shapes and not any(b.coded for b in boundaries):
+        _LOG.warning(
+            "edge %d compresses nothing, because no rows were found in the shape %s: hand over "
+            "[rows, ...], [positions, rows, ...] or [tokens, width]",
+            edge,
+            " or ".join(shapes),
+        )
 
 
 class Connector:
@@ -259,7 +301,9 @@ class Connector:
         edge = min(own_index, neighbour)
         downstream = neighbour > own_index
         names = Names(self._name(own_index), self._name(neighbour))
-        boundaries = stage.outputs if downstream else stage.inputs
+        boundaries = [b.rows_first or b for b in (stage.outputs if downstream else stage.inputs)]
+        if downstream and any(one != Value(RAW) for one in schemes):
+            _warn_if_uncompressed(edge, boundaries)
         transport = self.transport.endpoint(self.address(own_index))
         own_schemes = filter(None, (b.own_scheme(one) for b in boundaries for one in schemes))
         device = placement.coding_device(stage, [*schemes, *own_schemes], self.coding)

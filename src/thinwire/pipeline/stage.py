@@ -46,7 +46,8 @@ class PipelineStage(pipelining.PipelineStage):
     tensors. They describe the largest micro-batch, with the rows first and then, if sequences vary
     in length, the longest length. Float tensors through which gradients flow must have
     ``requires_grad=True``. Shorter sequences and smaller micro-batches are accepted, and larger
-    ones are rejected before anything is sent.
+    ones are rejected before anything is sent. Activations between stages may also have the shape
+    [positions, rows, width] or [tokens, width].
 
     If the module has a true attribute ``takes_lengths``, it is also called with ``lengths=``. This
     is the number of valid positions in each row, int64 [rows], or None if all positions are valid.

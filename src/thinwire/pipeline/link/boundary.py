@@ -36,6 +36,10 @@ class Boundary:
 
     ``batched``: its first dimension is the micro-batch's rows. ``sequence``: its second dimension
     varies with the length of the sequences.
+
+    If a stage's activation has its rows elsewhere, ``rows_first`` describes it as its links see it,
+    and ``declared`` leads back from there. It is [tokens, width] or [1, tokens, width] in the stage
+    if it ``is_folded``, and otherwise [positions, rows, …].
     """
 
     index: int
@@ -45,6 +49,9 @@ class Boundary:
     batched: bool = True
     sequence: bool = False
     layout: TensorLayout | None = None
+    rows_first: Boundary | None = None
+    declared: Boundary | None = None
+    is_folded: bool = False
 
     @property
     def coded(self) -> bool:
@@ -74,6 +81,30 @@ class Boundary:
         if self.sequence and seq_len is not None:
             shape[1] = seq_len
         return tuple(shape)
+
+    def put_rows_first(self, x: Tensor, max_shape: tuple[int, ...]) -> Tensor | None:
+        """Return a stage's tensor with its rows first, or None if it does not fit ``max_shape``."""
+        rows, positions, *features = max_shape
+        if self.is_folded:
+            # Fewer tokens were packed without padding, so equal parts of them are not samples.
+            fits = x.shape[-2:] == (rows * positions, *features) and x.numel() > 0
+            return x.reshape(max_shape) if fits else None
+        fits = x.shape[1:] == (rows, *features) and 0 < len(x) <= positions
+        return x.transpose(0, 1).contiguous() if fits else None
+
+    def is_unarranged(self, shape: tuple[int, ...]) -> bool:
+        """Return whether a message holds the stage's own tensor, behind two dimensions of 1."""
+        return self.declared is not None and len(shape) == len(self.declared.shape) + 2
+
+    def restore_layout(self, y: Tensor | None) -> Tensor | None:
+        """Return a decoded tensor as its stage takes it, and contiguous as torch delivers it."""
+        if y is None or self.declared is None:
+            return y
+        if self.is_unarranged(y.shape):
+            return y[0, 0]
+        if self.is_folded:
+            return y.reshape(*self.declared.shape[:-2], -1, y.shape[-1])
+        return y.transpose(0, 1).contiguous()
 
 
 @dataclasses.dataclass(frozen=True)

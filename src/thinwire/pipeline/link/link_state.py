@@ -23,6 +23,7 @@ from thinwire.pipeline.link.boundary import Boundary, StepPlan
 from thinwire.pipeline.link.probing import ProbePass, TensorPlace
 from thinwire.schemes import FastMessage, Receiver, Scheme, Sender, Value, Visit
 from thinwire.schemes.base import RAW, limit_cache
+from thinwire.schemes.delta import FIRST_VISIT
 from thinwire.schemes.prediction import FrozenExpectations
 from thinwire.store.references import DIGEST_BUCKETS, ReferenceStore
 from thinwire.utils.compatibility import link_names
@@ -164,9 +165,11 @@ class LinkEnd(ABC):
                 shapes = [plan.max_shape(boundary, k) for k in range(len(plan.microbatches))]
                 visits = [self.visit(boundary, k, shape) for k, shape in enumerate(shapes)]
                 state.begin_step(visits, plan.dense)
-                if len(self.boundaries) == 1:
+                # The rows of a folded tensor may mix samples, so they can't replace a stage.
+                if len(self.boundaries) == 1 and not boundary.is_folded:
                     self.skipped_microbatches = self._find_skipped(state)
-                    if self.device.type == "cpu" and self.scaled_by is None:
+                    is_plain = self.scaled_by is None and boundary.declared is None
+                    if self.device.type == "cpu" and is_plain:
                         self._prepare_fast_paths(state, visits, shapes, boundary.dtype)
 
     def _are_messages_large(self) -> bool:
@@ -241,7 +244,8 @@ class LinkEnd(ABC):
         rows."""
         for boundary in self.boundaries:
             state = self.states.get(boundary.index)
-            if state is not None and state.learned is not None:
+            # A rearranged tensor that does not fit the context is sent without predictions.
+            if state is not None and state.learned is not None and boundary.declared is None:
                 state.learned.check_context(context, boundary.shape_for(rows, seq_len))
 
     @property
@@ -269,7 +273,10 @@ class LinkEnd(ABC):
         mb = self.plan.microbatches[microbatch]
         width = math.prod(shape[1:])
         lengths, padded = (width,) * mb.rows, False
-        if mb.lengths and boundary.sequence and min(mb.lengths) < shape[1]:
+        # Zeros must not replace valid tokens. The order of folded ones is unknown, and a rearranged
+        # tensor may have the positions of another input than the one that has these lengths.
+        is_unsure = boundary.is_folded or (boundary.declared and self.plan.positions_of)
+        if mb.lengths and boundary.sequence and not is_unsure and min(mb.lengths) < shape[1]:
             lengths = tuple([min(n, shape[1]) * (width // shape[1]) for n in mb.lengths])
             padded = True
         seeds = _no_seeds(mb.rows)
@@ -323,6 +330,14 @@ class LinkEnd(ABC):
             return self.get_scheme(boundary.index)
         return self._evaluated if self._has_context else self.scheme.stateless()
 
+    def choose_fallback(self) -> Scheme:
+        """Return this step's stateless scheme for a tensor that can't be given its rows first."""
+        if self.plan.dense or not (self.plan.train or self.plan.compresses):
+            return Value(RAW)
+        if self.scheme.has_first or isinstance(self.scheme, Value):
+            return self.scheme.stateless()
+        return Value(FIRST_VISIT)  # The scheme's own codec is too coarse without its state.
+
     @functools.cached_property
     def _evaluated(self) -> Scheme:
         return self.scheme.evaluated()
@@ -371,7 +386,12 @@ class LinkEnd(ABC):
         rows = self.plan.microbatches[microbatch].rows
         total = self.head_bytes(rows) + frame.CHECKSUM_BYTES
         for boundary in filter(self.travels, self.boundaries):
-            total += self.payload_limit(boundary, self.plan.max_shape(boundary, microbatch))
+            limit = self.payload_limit(boundary, self.plan.max_shape(boundary, microbatch))
+            if boundary.declared is not None:  # It may also come unarranged, at its declared size.
+                shape = boundary.declared.shape
+                fallback = self.choose_fallback().row_nbytes(math.prod(shape), torch.float32)
+                limit = max(limit, fallback, self.payload_limit(boundary.declared, shape))
+            total += limit
         return max(total, _MIN_RECEIVE)
 
     def payload_limit(self, boundary: Boundary, shape: tuple[int, ...]) -> int:

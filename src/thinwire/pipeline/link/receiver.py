@@ -29,7 +29,7 @@ from thinwire.pipeline.link.boundary import Boundary, StepPlan
 from thinwire.pipeline.link.link_state import LinkEnd
 from thinwire.pipeline.link.probing import DIFFERENCE
 from thinwire.pipeline.link.returned import fault_of_tensor
-from thinwire.schemes import FastMessage, Receiver, Sender
+from thinwire.schemes import FastMessage, Receiver, Sender, Value, Visit
 from thinwire.schemes.base import RAW
 from thinwire.utils.errors import FrameError
 
@@ -100,7 +100,8 @@ class LinkReceiver(LinkEnd):
         if self.is_unused:
             return [None] * len(self.boundaries)
         if microbatch in self.skipped_microbatches:
-            return [self._recall(self.boundaries[0], microbatch) if wanted else None]
+            (boundary,) = self.boundaries
+            return [boundary.restore_layout(self._recall(boundary, microbatch)) if wanted else None]
         handle = self._handles.pop(microbatch)
         start = time.perf_counter()
         ahead = self._ahead.pop(microbatch, None)
@@ -134,12 +135,15 @@ class LinkReceiver(LinkEnd):
             with self.codec_lock:
                 tensors = self._fast_path(microbatch, data) or self._decode_all(microbatch, data)
                 for boundary, x in zip(self.boundaries, tensors, strict=True):
-                    if x is not None and boundary.index in self.listeners:
+                    if x is None or boundary.is_unarranged(x.shape):
+                        continue
+                    if boundary.index in self.listeners:
                         self.listeners[boundary.index].observe_gradient(microbatch, x)
-                    if x is not None and boundary.coded and self.probe is not None:
+                    if boundary.coded and self.probe is not None:
                         self.probe.keep_activation(self.locate_tensor(boundary), microbatch, x)
         except (FrameError, ValueError) as error:
             raise self.error(microbatch, "from", error) from error
+        tensors = [b.restore_layout(x) for b, x in zip(self.boundaries, tensors, strict=True)]
         self.timers.decode_s += time.thread_time() - start
         return tensors
 
@@ -213,12 +217,18 @@ class LinkReceiver(LinkEnd):
             return None
         shape = head.shape
         most = self.plan.max_shape(boundary, microbatch)
+        if boundary.declared is not None and boundary.is_unarranged(shape):
+            most = (1, 1, *boundary.declared.shape)
         if len(shape) != len(most) or any(d > m for d, m in zip(shape, most, strict=True)):
             raise FrameError(
                 f"boundary tensor {boundary.index} has shape {shape}; at most {most} was declared"
             )
         if head.kind == Kind.NONFINITE and self.place.direction == Direction.BACKWARD:
             return torch.full(shape, math.nan, dtype=boundary.dtype, device=self.device)
+        if boundary.is_unarranged(shape):
+            fallback = Value(RAW) if head.codec == str(RAW) else self.choose_fallback()
+            one_row = Visit(None, (math.prod(shape),), torch.zeros(1).long(), padded=False)
+            return fallback.receiver().decode(sections, 0, one_row).to(boundary.dtype)
         if not boundary.coded:
             if len(sections) != 1 or head.codec != "raw" or head.kind != Kind.VALUE:
                 raise FrameError(f"boundary tensor {boundary.index} should travel as it is")

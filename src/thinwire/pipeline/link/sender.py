@@ -7,6 +7,8 @@ stage on the CPU.
 
 from __future__ import annotations
 
+import contextlib
+import logging
 import math
 import operator
 import threading
@@ -27,11 +29,13 @@ from thinwire.pipeline.link.fidelity import Fidelity
 from thinwire.pipeline.link.link_state import LinkEnd
 from thinwire.pipeline.link.probing import DIFFERENCE
 from thinwire.pipeline.link.returned import fault_of_sections
-from thinwire.schemes import FastMessage, Sender, Value
+from thinwire.schemes import FastMessage, Scheme, Sender, Value, Visit
 from thinwire.schemes.base import RAW, check_finite
+from thinwire.schemes.mask import MaskEnd
 from thinwire.utils import devices
 from thinwire.utils.errors import NonFiniteError, get_reason
 
+_LOG = logging.getLogger(__name__)
 #: The scheme whose codec does not check that values are finite.
 _EXACT = Value(RAW)
 
@@ -106,6 +110,7 @@ class LinkSender(LinkEnd):
             value_bytes=_mean_value_bytes([b for b in self.boundaries if self.travels(b)]),
         )
         self._unsent: set[int] = set()
+        self._has_warned = False
         self._drafts: dict[int, _Draft] = {}
         self._pending: _DeferredMessage | None = None
         #: The exception that the sender thread has raised while encoding.
@@ -247,8 +252,10 @@ class LinkSender(LinkEnd):
     ) -> list[Section]:
         if x is None:
             return [Section(Kind.ABSENT, tensor=boundary.index)]
-        self._check_declared_shape(boundary, x, microbatch)
-        if not boundary.coded:
+        self._check_declared_shape(boundary.declared or boundary, x, microbatch)
+        if boundary.declared is not None:
+            sections = self._encode_rearranged(boundary, x.detach(), microbatch, out)
+        elif not boundary.coded:
             payload = RAW.encode(x, out=out)
             sections = [Section(Kind.VALUE, "raw", x.dtype, tuple(x.shape), payload)]
         else:
@@ -271,6 +278,48 @@ class LinkSender(LinkEnd):
                     raise NonFiniteError(where) from None
         for section in sections:
             section.tensor = boundary.index
+        return sections
+
+    def _encode_rearranged(
+        self, boundary: Boundary, x: Tensor, microbatch: int, out: Tensor | None
+    ) -> list[Section]:
+        """Encode a tensor with its rows first if it can be, and otherwise without any state."""
+        max_shape = self.plan.max_shape(boundary, microbatch)
+        arranged = boundary.put_rows_first(x, max_shape)
+        seed = self.visit(boundary, microbatch, max_shape).seeds[:1]
+        one_row = Visit(None, (x.numel(),), seed, padded=False)
+        # Its layout was only guessed. It may be a learned bias with -inf, which must stay exact.
+        with contextlib.suppress(NonFiniteError):
+            if arranged is not None and self._can_use_scheme(boundary, arranged, microbatch):
+                return self._compress_tensor(boundary, arranged, microbatch, out)
+            return self._encode_unarranged(self.choose_fallback(), x, one_row, out)
+        return self._encode_unarranged(_EXACT, x, one_row, out)
+
+    def _can_use_scheme(self, boundary: Boundary, x: Tensor, microbatch: int) -> bool:
+        """Return whether the scheme has the mask or the context that it needs for ``x``."""
+        state = self.states[boundary.index]
+        if isinstance(state, MaskEnd):
+            return microbatch in state.masks
+        context = self.plan.microbatches[microbatch].context
+        try:
+            if state.learned is not None and context:
+                state.learned.check_context(context, x.shape)
+        except ValueError:
+            return False
+        return True
+
+    def _encode_unarranged(
+        self, scheme: Scheme, x: Tensor, visit: Visit, out: Tensor | None
+    ) -> list[Section]:
+        sections = scheme.sender().encode(x[None, None], 0, visit, out)
+        is_unexpected = self.plan.train and not self.plan.dense and scheme != self.scheme
+        if is_unexpected and not self._has_warned:
+            self._has_warned = True
+            _LOG.warning(
+                "%s: %ss that are not finite, or whose shape does not fit the micro-batch, are not "
+                "sent as %s; the first one has the shape %s, and is sent as %s",
+                *(self.names.here, self.tensor_kind, self.scheme, list(x.shape), scheme),
+            )
         return sections
 
     def _check_declared_shape(self, boundary: Boundary, x: Tensor, microbatch: int) -> None:
@@ -337,7 +386,7 @@ class LinkSender(LinkEnd):
         """Return the number of tensor values in a section, without padding and residuals."""
         if section.kind in (Kind.RESIDUAL, Kind.ABSENT):
             return 0
-        if not boundary.coded:
+        if not boundary.coded or boundary.is_unarranged(section.shape):
             return math.prod(section.shape)
         visit = self.visit(boundary, microbatch, section.shape)
         rows = section.rows
