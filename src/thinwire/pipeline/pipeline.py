@@ -34,6 +34,7 @@ from thinwire.pipeline import engine, reports, state, uneven
 from thinwire.pipeline.agreement import Agreement, Limits, check_deadline, check_numbers
 from thinwire.pipeline.ahead_schedule import forwards_ahead
 from thinwire.pipeline.assembly import Connector, Setup, compare, group_ranks, rank_names
+from thinwire.pipeline.cache_warning import CacheWarning
 from thinwire.pipeline.control import Control
 from thinwire.pipeline.expectations import LearnedExpectations
 from thinwire.pipeline.expectations import lines as learned_lines
@@ -166,6 +167,7 @@ class Pipeline:
         slices: TensorShards | None = None,
         coding: str = HOST,
         tied_rows: Internal[str | None] = None,
+        samples_return: Internal[bool] = False,
     ) -> None:
         self.schedule, self.stages, self.plan = schedule, list(stages), plan or Plan()
         self.max_grad_norm, self.seed = max_grad_norm, seed
@@ -210,6 +212,7 @@ class Pipeline:
         for end in self._ends:
             end.incoming.deadline = first_deadline
         self._init_link_state(stage_ranks, references or Storage(), rows)
+        self._cache_warning = None if samples_return else CacheWarning()
 
     def _check_stages(self) -> str:
         """Return the schedule's name; raises ValueError if the stages do not fit it."""
@@ -933,10 +936,20 @@ class Pipeline:
         for end in self._ends:
             end.outgoing.end_step()
             end.incoming.end_step()
+        self._check_first_cache()
         self._expectations.reset_if_unequal(report.expectations for report in reports)
         self._gradients.clip(norm, self.max_grad_norm)
         totals = add_metric_totals(report.metrics for report in reports)
         return StepResult(loss, tokens, norm, stop, metrics=divide_metric_totals(totals))
+
+    def _check_first_cache(self) -> None:
+        """Warn of a large cache that is not used. The sender of the first one speaks for all."""
+        pairs = enumerate(self.link_schemes.pairs)
+        first = next((edge for edge, pair in pairs if pair and pair[0].needs_keys), None)
+        for link in (end.outgoing for end in self._ends):
+            is_first = (link.place.edge, link.place.direction) == (first, Direction.FORWARD)
+            if is_first and self._cache_warning is not None:
+                self._cache_warning.check(link.scheme, link.stores.values())
 
     def _gather_reports(
         self, plan: StepPlan, loss: float, tokens: int, stop: bool, metrics: MetricTotals

@@ -429,6 +429,7 @@ def build_run(
         slices=slices,
         coding=config.pipeline.coding,
         tied_rows=embedding.name,
+        samples_return=True,  # The run has chosen its schemes by its epochs.
     )
     if not optim.optimizer(config.train.optimizer).takes_closures:  # They can't skip a pass.
         pipeline.tolerate_nonfinite()

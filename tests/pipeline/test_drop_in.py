@@ -1,0 +1,346 @@
+"""``simulate_links`` and the coding beneath ``compress_pipeline``, in one process."""
+
+import copy
+import io
+import logging
+import random
+import re
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+import thinwire as tw
+from thinwire import frame
+from thinwire.frame import Direction
+from thinwire.pipeline import cache_warning
+from thinwire.pipeline.drop_in.coder import BACKWARD, FORWARD, LinkCoder
+from thinwire.pipeline.drop_in.samples import identify_samples
+from thinwire.pipeline.drop_in.stream import UNCOMPRESSED, Stream
+from thinwire.pipeline.single_process import process_group
+
+ACTIVATIONS = Stream(Direction.FORWARD)
+SCHEMES = [
+    FORWARD,
+    "delta(int4)",
+    "delta(int2,by=token+drift)",
+    "predicted(int4,by=token+previous)",
+    "ef21(topk:0.5)",
+    "ef(int4)",
+    "int4:round=stochastic",
+]
+
+
+class Apply(nn.Module):
+    def __init__(self, function):
+        super().__init__()
+        self.forward = function
+
+
+def build(arrange=lambda x: x, *specs, **options):
+    """Return an embedding that hands over its output in some layout, and the link after it."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Embedding(100, 64), Apply(arrange))
+    return model, tw.simulate_links(model, ["1"], *specs, **options)
+
+
+def draw_tokens(seed, rows=4, positions=8):
+    return torch.randint(100, (rows, positions), generator=torch.manual_seed(seed))
+
+
+def test_the_values_are_those_of_the_papers_recurrence():
+    model, _ = build(lambda x: x, "delta(int2,first=int8,ref=fp32)", "int4")
+    tokens = draw_tokens(0)
+
+    def quantize(x, spec):
+        return tw.unpack(tw.pack(x.detach().flatten(1), spec)).view(x.shape)
+
+    m = quantize(model[0](tokens), "int8")
+    assert torch.equal(model(tokens), m)
+    for seed in range(3):
+        order = torch.randperm(4, generator=torch.manual_seed(seed))
+        model[0].weight.data += 0.1 * torch.randn(100, 64)
+        m = m + quantize(model[0](tokens) - m, "int2")
+        assert torch.equal(model(tokens[order]), m[order])
+
+    gradient = torch.randn(4, 8, 64)
+    expected = torch.autograd.grad(model[0](tokens), model[0].weight, quantize(gradient, "int4"))
+    assert torch.equal(
+        torch.autograd.grad(model(tokens), model[0].weight, gradient)[0], expected[0]
+    )
+
+
+@pytest.mark.parametrize(
+    "arrange",
+    [lambda x: x.transpose(0, 1), lambda x: x.flatten(0, 1), lambda x: x.view(4, 2, 4, 64)],
+    ids=["positions first", "tokens", "image"],
+)
+def test_each_sample_meets_its_reference_in_any_layout(arrange):
+    plain, _ = build(lambda x: x, "delta(int4)")
+    arranged, links = build(arrange, "delta(int4)")
+    tokens = draw_tokens(0)
+    for order in ([0, 1, 2, 3], [2, 0, 3, 1]):
+        assert torch.equal(arranged(tokens[order]), arrange(plain(tokens[order])))
+    assert (links.report()["rows"], links.report()["revisits"]) == (8, 4)
+
+
+@pytest.mark.parametrize("spec", [FORWARD, "delta(int4,by=token)"])
+@pytest.mark.parametrize(
+    ("arrange", "fold"),
+    [
+        (lambda x: x, torch.flatten),
+        (lambda x: x.flatten(0, 1)[:29], torch.clone),
+        (lambda x: x.flatten(0, 1)[None], torch.clone),
+        (torch.flatten, torch.clone),
+    ],
+    ids=["folded input", "unpadded", "one packed row", "vector"],
+)
+def test_a_tensor_without_rows_is_one_sample(arrange, fold, spec):
+    model, links = build(arrange, spec)
+    tokens = fold(draw_tokens(0))
+    for _ in range(2):
+        assert torch.allclose(model(tokens), arrange(model[0](tokens)), atol=0.3)
+    report = links.report()
+    assert (report["rows"], report["revisits"]) == (2, 1)
+    assert report["sent_bytes"] < report["uncompressed_bytes"] / 4
+
+
+@pytest.mark.parametrize("needs_grad", [False, True])
+@pytest.mark.parametrize("blocked", [-1e4, torch.finfo().min, -torch.inf])
+def test_masks_tables_and_losses_arrive_unchanged(blocked, needs_grad):
+    mask = torch.full((4, 1, 64, 64), blocked).triu(1).requires_grad_(needs_grad)
+    table = torch.randn(8, 64)
+    model, links = build(lambda x: {"mask": mask, "table": table, "rest": (x, x.mean(), None)})
+    tokens = draw_tokens(0)
+    for is_training in (False, True, False):
+        with torch.set_grad_enabled(is_training):
+            output = model(tokens)
+        hidden, loss, nothing = output["rest"]
+        assert torch.equal(output["mask"], mask)
+        assert torch.equal(output["table"], table)
+        assert (loss, nothing) == (model[0](tokens).mean(), None)
+        assert 0 < (hidden - model[0](tokens)).abs().max() < 0.3
+    assert links.report()["rows"] == 4
+
+
+@pytest.mark.parametrize("spec", SCHEMES)
+def test_both_ends_stay_equal_whatever_comes(spec):
+    """The cache has room for few samples, and messages with infinities are no visits."""
+    draw = random.Random(spec)
+    sender, receiver = (LinkCoder(spec, BACKWARD, 6000, 0) for _ in range(2))
+    embedding = torch.randn(100, 64)
+    for number in range(60):
+        tokens = torch.cat([draw_tokens(draw.randrange(4) + number // 8, 1) for _ in range(3)])
+        x = (embedding[tokens] + 0.1 * torch.randn(3, 8, 64)).bfloat16()
+        is_finite = draw.random() < 0.8
+        if not is_finite:
+            x[1, 2, 3] = draw.choice([torch.inf, torch.nan])
+        samples = identify_samples(tokens, tw.scheme(spec))
+        y = torch.empty_like(x)
+        receiver.decode(sender.encode(x, 0, ACTIVATIONS, samples, draw.random() < 0.8), 0, y)
+        if is_finite:
+            assert (y - x).norm() < 0.6 * x.norm()
+        else:
+            assert torch.equal(y.view(torch.int16), x.view(torch.int16))
+        ends = [[end.state.digest() for end in one._ends.values()] for one in (sender, receiver)]
+        assert ends[0] == ends[1]
+        assert sender.report()["cache_bytes"] <= 6000
+
+
+@pytest.mark.parametrize(
+    "x",
+    [
+        torch.tensor(1.5),
+        torch.empty(0, 4),
+        torch.rand(9, 9) < 0.5,
+        torch.arange(300).view(3, 100).T,
+        torch.randn(100, dtype=torch.complex64),
+        torch.randn(100).to(torch.float8_e4m3fn),
+    ],
+    ids=lambda x: f"{x.dtype}{list(x.shape)}",
+)
+@pytest.mark.parametrize("stream", [ACTIVATIONS, UNCOMPRESSED])
+def test_any_other_tensor_arrives_unchanged(x, stream):
+    coder = LinkCoder(FORWARD, BACKWARD, 0, 0)
+    y = torch.empty(x.shape, dtype=x.dtype)
+    coder.decode(coder.encode(x, 0, stream, None, True), 0, y)
+    assert y.tolist() == x.tolist()
+
+
+@pytest.mark.parametrize("spec", [FORWARD, "delta(int2,by=token+drift)"])
+def test_a_forged_frame_is_refused_or_decoded(spec):
+    draw = random.Random(0)
+    samples = identify_samples(draw_tokens(0), tw.scheme(spec))
+    sender = LinkCoder(spec, BACKWARD, 10**6, 0)
+    intact = sender.encode(torch.randn(4, 8, 64), 0, ACTIVATIONS, samples, True)
+    refused = 0
+    for _ in range(300):
+        data = bytearray(intact[: -frame.CHECKSUM_BYTES])
+        data[draw.randrange(200)] = draw.choice([0, 1, 2, 3, 255, draw.randrange(256)])
+        try:
+            receiver = LinkCoder(spec, BACKWARD, 10**6, 0)
+            receiver.decode(data + frame.checksum(data), 0, torch.empty(4, 8, 64))
+        except ValueError:
+            refused += 1
+    assert refused > 100
+
+
+@pytest.mark.long_except(FORWARD)
+@pytest.mark.parametrize("spec", SCHEMES)
+def test_a_saved_state_resumes_to_the_bit(spec):
+    def take_step(model, seed):
+        model[0].weight.data += 0.1 * torch.randn(100, 64, generator=torch.manual_seed(seed))
+        y = model(draw_tokens(seed % 3))
+        return y.tolist(), torch.autograd.grad(y.square().sum(), model[0].weight)[0].tolist()
+
+    model, links = build(lambda x: x, spec)
+    for seed in range(4):
+        take_step(model, seed)
+    weights = copy.deepcopy(model.state_dict())
+    state = links.state_dict()
+    expected = [take_step(model, seed) for seed in range(4, 9)]  # These must not change the copy.
+
+    torch.save(state, file := io.BytesIO())
+    model, links = build(lambda x: x, spec)
+    model.load_state_dict(weights)
+    links.load_state_dict(torch.load(io.BytesIO(file.getvalue()), weights_only=True))
+    assert [take_step(model, seed) for seed in range(4, 9)] == expected
+
+
+def test_another_state_is_refused_or_dropped_with_a_warning(caplog):
+    model, links = build()
+    model(draw_tokens(0))
+    for wrong in ({}, {"rank0": 1}, {"rank1": links.state_dict()["rank0"]}, None):
+        with pytest.raises(ValueError, match="not a state of the links of rank0"):
+            links.load_state_dict(wrong)
+    assert links.report()["cache_bytes"] > 0
+    links.load_state_dict(build(lambda x: x, "delta(int2)")[1].state_dict())
+    assert "empty caches, since their state was saved with forward='delta(int2)'" in caplog.text
+    assert links.report()["cache_bytes"] == 0
+
+
+@pytest.mark.parametrize(
+    ("direction", "spec"),
+    [
+        ("forward", "delta(entropy:2,first=entropy:4,by=token,weighted)"),
+        ("forward", "predicted(int4)"),
+        ("forward", "predicted(int4,by=activation)"),
+        ("forward", "ef(topk:0.1,key=slot)"),
+        ("forward", "topk:0.1,mask=shared"),
+        ("backward", "topk:0.1,mask=shared"),
+        ("backward", "delta(int4)"),
+        ("backward", "predicted(int4,by=mean)"),
+    ],
+)
+def test_a_scheme_that_needs_the_whole_step_is_refused_by_name(direction, spec):
+    with pytest.raises(tw.SpecError, match=re.escape(f"{direction} {tw.scheme(spec)}")):
+        build(**{direction: spec})
+
+
+def test_predictions_from_tokens_refuse_images():
+    model = nn.Sequential(nn.Conv2d(3, 8, 1))
+    tw.simulate_links(model, [model[0]], "predicted(int4,by=token)")
+    with pytest.raises(ValueError, match=r"predicted\(int4,by=token\) predicts from tokens"):
+        model(torch.randn(2, 3, 8, 8))
+
+
+@pytest.mark.parametrize(
+    ("cuts", "words"),
+    [
+        ("0", "must be a list"),
+        (["2"], "'2' is not among"),
+        ([nn.ReLU()], "ReLU"),
+        (["0", "0"], "twice"),
+    ],
+)
+def test_a_wrong_cut_is_refused(cuts, words):
+    with pytest.raises(ValueError, match=words):
+        tw.simulate_links(nn.Sequential(nn.ReLU()), cuts)
+
+
+def test_closed_links_leave_the_model_as_it_was():
+    model, links = build()
+    links.close()
+    assert torch.equal(model(draw_tokens(0)), model[0](draw_tokens(0)))
+
+
+def test_the_callers_autocast_and_default_device_change_no_bit():
+    def visit(model):
+        return [model(draw_tokens(0)).tolist() for _ in range(3)]
+
+    spec = "delta(int4:hadamard,by=token+drift)"
+    expected = visit(build(lambda x: x, spec)[0])
+    model, _ = build(lambda x: x, spec)
+    tokens = draw_tokens(0)
+    with torch.autocast("cpu"), torch.device("meta"):
+        assert [model(tokens).tolist() for _ in range(3)] == expected
+
+
+def compute_gradient(run):
+    torch.manual_seed(0)
+    block = nn.Sequential(nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 64))
+    model = nn.Sequential(nn.Embedding(100, 64), Apply(lambda x: run(block, x)))
+    model[1].block = block
+    tw.simulate_links(model, [block])
+    model(draw_tokens(0)).square().sum().backward()
+    return model[0].weight.grad
+
+
+def test_activation_checkpointing_changes_nothing_or_is_refused():
+    kept = compute_gradient(lambda block, x: block(x))
+    recomputed = compute_gradient(lambda block, x: checkpoint(block, x, use_reentrant=False))
+    assert torch.equal(recomputed, kept)
+    with pytest.raises(RuntimeError, match=r"runs the cut '1\.block' again"):
+        compute_gradient(lambda block, x: checkpoint(block, x, use_reentrant=True))
+
+
+def test_a_module_that_runs_twice_has_two_links():
+    model = nn.Sequential(nn.Embedding(100, 64), *[nn.Linear(64, 64)] * 2)
+    links = tw.simulate_links(model, [model[1]])
+    model(draw_tokens(0))
+    assert (links.report()["rows"], links.report()["revisits"]) == (8, 0)
+
+
+@pytest.mark.long
+def test_a_model_of_transformers_trains_and_generates():
+    transformers = pytest.importorskip("transformers")
+    config = transformers.GPT2Config(vocab_size=100, n_embd=64, n_layer=2, n_head=2)
+    model = transformers.GPT2LMHeadModel(config)
+    model.gradient_checkpointing_enable({"use_reentrant": False})
+    links = tw.simulate_links(model, ["transformer.h.0"])
+    for _ in range(2):
+        model(input_ids=draw_tokens(0), labels=draw_tokens(0)).loss.backward()
+    model.eval().generate(draw_tokens(1), max_new_tokens=3, pad_token_id=0)
+    report = links.report()
+    assert (report["rows"], report["revisits"]) == (8, 4)
+    assert report["backward_bytes"] > 0
+
+
+def take_simulated_steps(seeds):
+    model, _ = build()
+    for seed in seeds:
+        model(draw_tokens(seed))
+
+
+def take_pipeline_steps(seeds):
+    model = nn.Sequential(nn.Embedding(100, 64), nn.Linear(64, 64), nn.Linear(64, 100))
+    with process_group():
+        stages = [stage.on_pipeline(draw_tokens(0)) for stage in tw.split(model, 3)]
+        schedule = tw.build_schedule("LoopedBFS", stages, 1, tw.TokenLoss())
+        pipeline = tw.Pipeline(schedule, stages, transport=tw.MemoryTransport())
+        for seed in seeds:
+            tokens = draw_tokens(seed)
+            pipeline.step(tokens, target=tokens, sample_ids=4 * seed + torch.arange(4))
+
+
+@pytest.mark.parametrize("take_steps", [take_simulated_steps, take_pipeline_steps])
+@pytest.mark.parametrize(("seeds", "warnings"), [(range(9), 1), (range(3), 0), ([0, *range(9)], 0)])
+def test_a_large_cache_without_revisits_gets_one_warning(
+    take_steps, seeds, warnings, caplog, monkeypatch
+):
+    monkeypatch.setattr(cache_warning, "LARGE_BYTES", 10_000)  # A step caches 2,144 bytes.
+    with caplog.at_level(logging.WARNING):
+        take_steps(seeds)
+    assert len(caplog.messages) == warnings
+    assert all("of which 0 have returned" in text for text in caplog.messages)
