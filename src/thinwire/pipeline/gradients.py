@@ -124,7 +124,8 @@ class Gradients:
     def square_norm(self) -> float:
         """Return the sum of squares of this rank's gradients.
 
-        A tied gradient counts at only one owner, and tensor-parallel shards are left out. If the
+        A tied gradient counts at only one owner, and ``tensor_shards`` are left out. A DTensor
+        counts as a whole, since the other ranks of its mesh are in other pipelines. If the
         gradients of replicas differ, the reducer supplies a common value, so that all clip equally.
         """
         shared: float | None = getattr(self._replicas, "square_norm", None)

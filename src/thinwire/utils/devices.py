@@ -17,9 +17,10 @@ import warnings
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from thinwire.utils import nvidia
@@ -247,15 +248,52 @@ def to_float64(x: Tensor) -> Tensor:
 def squared_norms(tensors: Sequence[Tensor]) -> list[float]:
     """Return the sum of the squares of each tensor, with a single wait for their device.
 
-    Sums are accumulated in float64 where the device has it, and in float32 elsewhere.
+    Sums are accumulated in float64 where the device has it, and in float32 elsewhere. The sum of a
+    DTensor covers all its shards, so all ranks of its mesh must pass it in the same place.
     """
     norms = [
         torch.linalg.vector_norm(
             x.detach(), dtype=torch.float64 if has_float64(x.device) else torch.float32
         )
-        for x in tensors
+        for x in map(_to_local_shard, tensors)
     ]
-    return [norm**2 for norm in numbers(norms)]
+    squares = [norm**2 for norm in numbers(norms)]
+    _sum_over_shards(squares, tensors)
+    return squares
+
+
+def _to_local_shard(x: Any) -> Tensor:
+    """Return this rank's shard of a DTensor's value, and any other tensor as it is."""
+    if hasattr(x, "device_mesh"):
+        # The import takes most of a second, and the owner of a DTensor has paid for it.
+        from torch.distributed.tensor import Replicate
+
+        # The norm of a sum does not follow from the norms of its terms.
+        placements = [Replicate() if p.is_partial() else p for p in x.placements]
+        x = x.detach().redistribute(placements=placements).to_local()
+    return cast(Tensor, x)
+
+
+def _sum_over_shards(values: list[float], tensors: Sequence[Any]) -> None:
+    """Add to the value of each DTensor those of its other shards, but not of its replicas.
+
+    This takes one all-reduce for each dimension of a mesh along which any tensor is sharded.
+    """
+    indices_by_group: dict[tuple[dist.ProcessGroup, str], list[int]] = {}
+    for index, x in enumerate(tensors):
+        for dim, placement in enumerate(getattr(x, "placements", ())):
+            mesh = x.device_mesh
+            if mesh.size(dim) > 1 and not (placement.is_replicate() or placement.is_partial()):
+                key = mesh.get_group(dim), mesh.device_type
+                indices_by_group.setdefault(key, []).append(index)
+    for (group, device_type), indices in indices_by_group.items():
+        # Offloaded gradients are on the host, where the group may have no backend.
+        device = torch.device(device_type)
+        dtype = torch.float64 if has_float64(device) else torch.float32
+        sums = torch.tensor([values[index] for index in indices], dtype=dtype, device=device)
+        dist.all_reduce(sums, group=group)
+        for index, total in zip(indices, sums.tolist(), strict=True):
+            values[index] = total
 
 
 def numbers(scalars: Sequence[Tensor]) -> list[float]:
