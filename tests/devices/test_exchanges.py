@@ -113,7 +113,8 @@ def wrapped(rank, size, device, wrapper):
         model = DistributedDataParallel(model)
         state = tw.compress_ddp(model, "ef(int4:symmetric)")
     else:
-        mesh = init_device_mesh(device, (size,))
+        shape = {"replicas": size, "shards": 1} if wrapper == "HSDP" else {"shards": size}
+        mesh = init_device_mesh(device, tuple(shape.values()), mesh_dim_names=tuple(shape))
         for module in (*model, model):
             fully_shard(module, mesh=mesh)
         state = tw.compress_fsdp(model, "ef(int4:symmetric)", params="bf16")
@@ -129,7 +130,7 @@ def wrapped(rank, size, device, wrapper):
 
 
 @on_cuda
-@pytest.mark.parametrize("wrapper", ["DDP", "FSDP2"])
+@pytest.mark.parametrize("wrapper", ["DDP", "FSDP2", "HSDP"])
 def test_torchs_wrappers_end_as_on_the_cpu(pool, wrapper):
     expected = pool.run(wrapped, "cpu", wrapper)
     torch.testing.assert_close(pool.run(wrapped, "cuda", wrapper), expected, atol=CLOSE, rtol=0)

@@ -1,16 +1,16 @@
-"""``compress_fsdp``: compressed reduce-scatter of gradients for FSDP2, and optionally a compressed
-all-gather of parameters.
+"""``compress_fsdp``: compressed reduction of gradients for FSDP2, among shards and among replicas,
+and optionally a compressed all-gather of parameters.
 
 Each rank holds a shard of every parameter, and residuals for the whole model would undo that
 saving: by default there are none, and stochastic rounding keeps the coding error free of bias.
-``ef(…)`` is for those who have the memory; it prints how much it takes. If the ranks of one machine
-hold the shards and machines are replicas (HSDP), give FSDP2 the mesh of one machine, and average
-over the machines with ``GradientReducer``, which takes shards as they are and keeps residuals for
-these only.
+``ef(…)`` is for those who have the memory; it prints how much it takes. To compress only the
+traffic between replicas, give FSDP2 the mesh of one machine, and average over the machines with
+``GradientReducer``, which takes shards as they are and keeps residuals for these only.
 """
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping, Sequence
 from typing import Any, cast
 
@@ -24,15 +24,17 @@ from thinwire.data_parallel.averager import make_seed, read_count
 from thinwire.data_parallel.exchanges import Exchange, Peers, Requantized, exchange
 from thinwire.data_parallel.exchanges.base import RESIDUALS
 from thinwire.data_parallel.exchanges.scatter import Pieces, Scatter, gather
+from thinwire.data_parallel.hybrid import ReplicaMean
 from thinwire.data_parallel.reducer import DEFAULT, check_seed, make_peers
 from thinwire.data_parallel.shards import Shards
 from thinwire.network import Transport
-from thinwire.utils.compatibility import renamed
+from thinwire.utils._torch_internals import replace_fsdp_all_reduce
+from thinwire.utils.compatibility import Internal, internal, renamed
 from thinwire.utils.errors import SpecError
 
 
 class CompressedFSDP:
-    """The state of the compressed reduce-scatters that :func:`compress_fsdp` sets on one model.
+    """The state of the compressed collectives that :func:`compress_fsdp` sets on one model.
 
     Do not create it directly; :func:`compress_fsdp` returns it.
 
@@ -47,8 +49,9 @@ class CompressedFSDP:
         self._modules = modules
         self.peers, self.coder, self._kept, self._seed = peers, coder, kept, seed
         self._scatters: dict[int, Scatter] = {}
+        self.replica_means: Internal[dict[int, ReplicaMean]] = {}
         self._calls = 0
-        self._done: set[int] = set()
+        self._done: set[tuple[str, int]] = set()
         self._finite = True
 
     @property
@@ -70,19 +73,44 @@ class CompressedFSDP:
             pieces: The places of the parameters in each row, which are compressed separately, or
                 None to compress whole rows.
         """
-        if not self._done or number in self._done:  # another backward pass
-            self.settle()
-            self._finite = True
+        self._begin_reduction("shards", number)
         with self.peers.shared():
             self.peers.begin_step()
-            self._calls += 1
             scatter = self._scatters.setdefault(
                 number, Scatter(self.peers, number, self.coder, self._kept)
             )
             total = scatter.sum(parts, self.seed(0), pieces)
-        self._done.add(number)
         self._finite = self._finite and total is not None
         return total
+
+    @internal
+    def all_reduce(self, number: int, shards: Shards, row: Tensor, op: Any) -> None:
+        """Reduce this rank's ``row`` of a module's gradients over the replicas, in place."""
+        replicas = self.replica_means[number]
+        is_sharded = shards.ranks > 1
+        pieces = shards.pieces(len(row), gradients=True)[self.peers.rank if is_sharded else 0]
+        gradients = [row[piece] for piece in pieces]
+        self._begin_reduction("replicas", number)
+        with self.peers.shared(), replicas.peers.shared():
+            means = replicas.average(gradients, row, self.seed(0))
+            is_finite = means is not None
+            if is_sharded:
+                # A sum may have overflowed in one shard only, and all must skip the same steps.
+                is_finite = all(self.peers.tell(is_finite)())
+        if means is None or not is_finite:
+            self._finite = False
+            row.fill_(torch.nan)
+            return
+        for gradient, mean in zip(gradients, means, strict=True):
+            gradient.copy_(mean if op == dist.ReduceOp.AVG else mean.mul_(replicas.peers.size))
+
+    def _begin_reduction(self, among: str, number: int) -> None:
+        """Count a reduction of module ``number``; a repeated one begins another backward pass."""
+        if not self._done or (among, number) in self._done:
+            self.settle()
+            self._finite = True
+        self._done.add((among, number))
+        self._calls += 1
 
     def settle(self) -> None:
         """End the backward pass, and commit its residuals or discard them if it was not finite.
@@ -91,28 +119,35 @@ class CompressedFSDP:
         module is reduced a second time. Call this method yourself if backward passes alternate
         between modules.
         """
-        for scatter in self._scatters.values():
-            if scatter.residual is None:
+        residuals = [scatter.residual for scatter in self._scatters.values()]
+        averagings = [replicas.averaging for replicas in self.replica_means.values()]
+        for feedback in (*residuals, *averagings):
+            if feedback is None:
                 continue
             if self._finite:
-                scatter.residual.commit()
+                feedback.commit()
             else:
-                scatter.residual.discard()
+                feedback.discard()
         self._done = set()
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return this rank's state, after ending the backward pass with :meth:`settle`.
 
         Returns:
-            The number of reduce-scatters so far under ``"calls"``, on which stochastic rounding
+            The number of reductions so far under ``"calls"``, on which stochastic rounding
             depends. With error feedback, ``"worker.N"`` holds the residual of FSDP2 module N, with
-            one row for each rank.
+            one row for each shard, and names that begin with ``"replicas.N."`` hold its residuals
+            between replicas.
         """
         self.settle()
         state = {"calls": torch.tensor(self._calls)}
         for number, scatter in self._scatters.items():
             if scatter.residual is not None:
                 state[f"worker.{number}"] = torch.stack(scatter.residual.buffers)
+        for number, replicas in self.replica_means.items():
+            if replicas.averaging is not None:
+                residuals = replicas.averaging.state()
+                state |= {f"replicas.{number}.{name}": x for name, x in residuals.items()}
         return state
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
@@ -127,6 +162,13 @@ class CompressedFSDP:
         """
         calls = read_count(state, "calls")
         rows = {name: x for name, x in state.items() if name != "calls"}
+        averagings = {}
+        for index, replicas in self.replica_means.items():
+            prefix = f"replicas.{index}."
+            names = [name for name in rows if name.startswith(prefix)]
+            if names:
+                residuals = {name.removeprefix(prefix): rows.pop(name) for name in names}
+                averagings[index] = replicas.restore(residuals)
         for name, x in rows.items():
             kind, _, number = name.partition(".")
             if kind != "worker" or not number.isdigit() or self._kept is None:
@@ -137,6 +179,8 @@ class CompressedFSDP:
             if not fits or not bool(torch.isfinite(x.to(self._kept)).all()):
                 raise ValueError(f"{name!r} is no residual for {self.peers.size} ranks")
         self._calls, self._scatters, self._done = calls, {}, set()
+        for index, replicas in self.replica_means.items():
+            replicas.averaging = averagings.get(index)
         for name, x in rows.items():
             module = int(name.partition(".")[2])
             scatter = Scatter(self.peers, module, self.coder, self._kept)
@@ -148,7 +192,9 @@ class CompressedFSDP:
         return self.peers.counters.report()
 
     def close(self) -> None:
-        """Release the transport. The model cannot be trained afterwards."""
+        """Release the transports. The model cannot be trained afterwards."""
+        for peers in dict.fromkeys(replicas.peers for replicas in self.replica_means.values()):
+            peers.close()
         self.peers.close()
 
 
@@ -175,14 +221,17 @@ class _ReduceScatter(_Allocates):
     ) -> dist.Work | None:
         peers = self._state.peers
         _check_group(peers, group)
-        if op not in (dist.ReduceOp.SUM, dist.ReduceOp.AVG):
-            raise ValueError(f"FSDP2 asks for {op}; leave set_gradient_divide_factor out")
+        has_factor = op == dist.ReduceOp.PREMUL_SUM  # It comes from set_gradient_divide_factor.
+        if not has_factor and op not in (dist.ReduceOp.SUM, dist.ReduceOp.AVG):
+            raise ValueError(f"FSDP2 asks for {op}, but compress_fsdp only sums and averages")
         parts = input_tensor.view(peers.size, -1)
         pieces = self._shards.pieces(parts.shape[1], gradients=True)
         total = self._state.sum(self._number, parts, pieces)
         if total is None:
             output_tensor.fill_(torch.nan)
             return None
+        if has_factor:
+            total.mul_(op.factor)
         output_tensor.copy_(total.div_(peers.size) if op == dist.ReduceOp.AVG else total)
         return None
 
@@ -213,8 +262,35 @@ def _check_group(peers: Peers, group: dist.ProcessGroup) -> None:
     if group.size() != peers.size or group.rank() != peers.rank:
         raise ValueError(
             f"FSDP2 shards over {group.size()} ranks, compress_fsdp was given a group of "
-            f"{peers.size}: give it the mesh's, as mesh.get_group()"
+            f"{peers.size}: leave group out, or give it that of the mesh's shards"
         )
+
+
+def _compress_replicas(
+    state: CompressedFSDP,
+    layouts: Mapping[Any, Shards],
+    chosen: Requantized,
+    deadline: float,
+) -> None:
+    """Replace the all-reduce of each module that has several replicas (collective)."""
+    peers_by_ranks: dict[tuple[int, ...], Peers] = {}
+    for number, (sharded, shards) in enumerate(layouts.items()):
+        if shards.replicas == 1:
+            continue
+        ranks = tuple(dist.get_process_group_ranks(shards.replica_group))
+        if ranks not in peers_by_ranks:
+            peers_by_ranks[ranks] = make_peers(shards.replica_group, None, deadline)
+            peers_by_ranks[ranks].counters = state.peers.counters
+        state.replica_means[number] = ReplicaMean(peers_by_ranks[ranks], number, chosen)
+        replace_fsdp_all_reduce(sharded, functools.partial(state.all_reduce, number, shards))
+
+
+def _count_residual_copies(shards: Shards) -> float:
+    """Return the number of residuals on a rank for each value of the unsharded model."""
+    copies = 1.0 if shards.ranks > 1 else 0.0
+    if shards.replicas > 1:  # A rank's own shards have one, and the part that it averages another.
+        copies += (1 + 1 / shards.replicas) / shards.ranks
+    return copies
 
 
 def compress_fsdp(
@@ -229,23 +305,26 @@ def compress_fsdp(
 ) -> CompressedFSDP:
     """Make every FSDP2 module within ``module`` reduce its gradients in compressed form.
 
-    This function is collective: all ranks of ``group`` must call it.
+    On a mesh of replicas and shards (HSDP), the all-reduce between the replicas is compressed too.
+    This function is collective: all ranks of the mesh must call it.
 
     Args:
         module: A model to which ``fully_shard`` has been applied, as a whole or to submodules.
         spec: The codec of the gradients, or ``ef(codec)`` for error feedback. Error feedback keeps
             a residual of 4 bytes (2 with ``residual=bf16``) for each value of the unsharded model
-            on every rank. Default: ``"int4:symmetric,round=stochastic"``.
-        group: The process group of the mesh over which the modules are sharded. If None, the
-            default process group is used.
+            on every rank, and between replicas also for the rank's own shards.
+            Default: ``"int4:symmetric,round=stochastic"``.
+        group: The process group over which the modules are sharded. If None, it is taken from their
+            mesh, as that of the replicas always is.
         params: The codec for the all-gather of parameters, such as ``"bf16"``. If None, PyTorch's
             own all-gather is used.
         seed: The seed for stochastic rounding, from 0 to 2^63 - 1.
         deadline: The timeout in seconds for each message, and for the ranks to connect.
-        transport: A transport whose endpoints are the ranks. If None, a gloo group is created.
+        transport: A transport whose endpoints are the ranks of ``group``. If None, a gloo group is
+            created. The replicas always get a transport of their own.
 
     Returns:
-        The state of the reduce-scatters.
+        The state of the collectives.
 
     Raises:
         ValueError: If ``module`` contains no FSDP2 module.
@@ -255,7 +334,7 @@ def compress_fsdp(
     Example::
 
         fully_shard(model, mesh=mesh)
-        state = tw.compress_fsdp(model, group=mesh.get_group(), params="bf16")
+        state = tw.compress_fsdp(model, params="bf16")
         model(inputs).sum().backward()
         if not state.skipped:
             optimizer.step()
@@ -272,19 +351,25 @@ def compress_fsdp(
     check_seed(seed)
     coder = None if params is None else codec(params)
     residual_dtype = (RESIDUALS[chosen.residual] or torch.float32) if chosen.residual else None
+    layouts = {sharded: Shards(sharded) for sharded in modules}
+    # Some modules may have no parameters, and others, such as experts, a single shard.
+    widest = max(layouts.values(), key=lambda s: (s.ranks, s.replicas, s.group is not None))
+    if group is None:
+        group = widest.group or widest.replica_group
+    if widest.replicas > 1:  # Rounding errors average out only if each replica draws its own.
+        seed = make_seed(seed, widest.replica_group.rank())
     state = CompressedFSDP(
         make_peers(group, transport, deadline), chosen.codec, residual_dtype, seed, len(modules)
     )
-    for number, sharded in enumerate(modules):
-        shards = Shards(sharded, state.peers.size)
+    _compress_replicas(state, layouts, chosen, deadline)
+    for number, (sharded, shards) in enumerate(layouts.items()):
         sharded.set_custom_reduce_scatter(cast(Any, _ReduceScatter(state, number, shards)))
         if coder is not None:
             sharded.set_custom_all_gather(cast(Any, _AllGather(state, number, shards, coder)))
     if residual_dtype is not None and state.peers.rank == 0:
-        values = sum(p.numel() for p in module.parameters())
+        nbytes = sum(p.numel() for p in module.parameters()) * residual_dtype.itemsize
         print(
-            f"thinwire: {chosen} keeps {values * residual_dtype.itemsize / 1e6:.0f} MB of "
-            "residuals on each rank, as much as the unsharded model; a codec with "
-            "round=stochastic keeps none"
+            f"thinwire: {chosen} keeps {nbytes * _count_residual_copies(widest) / 1e6:.0f} MB of "
+            "residuals on each rank; a codec with round=stochastic keeps none"
         )
     return state

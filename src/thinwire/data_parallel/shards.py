@@ -6,22 +6,24 @@ parameter. Codecs code each parameter separately, without the padding.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
+import torch
 from torch import nn
-from torch.distributed.fsdp import FSDPModule
-from torch.distributed.tensor import DTensor, Shard
 
 from thinwire.data_parallel.exchanges.scatter import Pieces
+from thinwire.utils._torch_internals import get_fsdp_groups, list_fsdp_parameters
 
 
 class Shards:
-    """The parameters that ``module`` shards over ``ranks`` ranks; they must be sharded already."""
+    """The parameters that an FSDP2 module shards over the ``ranks`` ranks of ``group``.
 
-    def __init__(self, module: nn.Module, ranks: int) -> None:
-        self._ranks = ranks
-        parameters = (p for m in _iter_managed(module) for p in m.parameters(recurse=False))
-        self._parameters = list(dict.fromkeys(parameters))
+    The ``replicas`` ranks of ``replica_group`` hold the same shards. A group may be None.
+    """
+
+    def __init__(self, module: nn.Module) -> None:
+        self.group, self.replica_group = get_fsdp_groups(module)
+        self.ranks: int = self.group.size() if self.group else 1
+        self.replicas: int = self.replica_group.size() if self.replica_group else 1
+        self._parameters = list_fsdp_parameters(module)
 
     def pieces(self, width: int, gradients: bool) -> Pieces:
         """Return the places of the shards in rows of ``width`` values.
@@ -29,37 +31,27 @@ class Shards:
         ``gradients``: leave out frozen parameters. If the widths do not match, as when some
         parameters were not used, the whole row is a single piece.
         """
-        pieces: list[list[slice]] = [[] for _ in range(self._ranks)]
+        pieces: list[list[slice]] = [[] for _ in range(self.ranks)]
         offset = 0
-        for parameter in self._parameters:
+        for parameter, shape, dim in self._parameters:
             if gradients and not parameter.requires_grad:
                 continue
-            sizes = _sizes(parameter, self._ranks)
+            sizes = _sizes(shape, dim, self.ranks)
             for row, size in zip(pieces, sizes, strict=True):
                 if size:
                     row.append(slice(offset, offset + size))
             offset += max(sizes)
-        return pieces if offset == width else [[slice(0, width)]] * self._ranks
+        return pieces if offset == width else [[slice(0, width)]] * self.ranks
 
 
-def _iter_managed(module: nn.Module) -> Iterator[nn.Module]:
-    """Yield the modules whose parameters FSDP2 groups with those of ``module``, in torch's
-    order."""
-    for child in module.children():
-        if not isinstance(child, FSDPModule):
-            yield from _iter_managed(child)
-    yield module
-
-
-def _sizes(parameter: nn.Parameter, ranks: int) -> list[int]:
-    """Return the number of values that each rank has of a parameter."""
-    if not isinstance(parameter, DTensor) or not parameter.numel():
+def _sizes(shape: torch.Size, dim: int, ranks: int) -> list[int]:
+    """Return the number of values that each rank has of a parameter that is cut along ``dim``."""
+    if not shape.numel():
         return [0] * ranks
-    dims = [placement.dim for placement in parameter.placements if isinstance(placement, Shard)]
-    if len(dims) != 1:  # tensor parallelism as well
-        return [0] * ranks
-    length = parameter.shape[dims[0]]
-    shard_length, row_size = -(-length // ranks), parameter.numel() // length
+    length = shape[dim]
+    shard_length, row_size = -(-length // ranks), shape.numel() // length
+    if dim:  # The padding then lies between the values, and is coded with them.
+        return [shard_length * row_size] * ranks
     return [
         max(min(length - rank * shard_length, shard_length), 0) * row_size for rank in range(ranks)
     ]
