@@ -17,7 +17,13 @@ from tests.app.launch import test_script_contract, test_scripts
 from tests.app.pooled_runs import TINY, text_in
 from tests.app.train.distributed import test_automatic
 from tests.blocks import ROOT
-from tests.distributed import test_data_parallel, test_frozen, test_losses
+from tests.distributed import (
+    test_data_parallel,
+    test_frozen,
+    test_losses,
+    test_own_pipelines,
+    test_sharded_meshes,
+)
 from tests.distributed.pool import Pool
 from tests.distributed.setup import Case, merged, run
 from tests.pipeline import test_engine
@@ -38,6 +44,13 @@ test_a_frozen_stage = test_frozen.test_what_torch_hands_to_a_frozen_stage_is_tak
 test_the_hook_of_ddp = test_data_parallel.test_without_loss_the_hook_is_torch_s_ddp
 test_fsdp2 = test_data_parallel.test_fsdp2_without_loss_is_fsdp2
 test_fsdp2_in_few_bits = test_data_parallel.test_fsdp2_takes_few_bits
+test_hsdp = test_sharded_meshes.test_replicas_get_the_same_gradients_in_few_bits
+test_hsdp_with_a_factor = test_sharded_meshes.test_hsdp_divides_by_the_given_factor
+test_sharded_clipping = test_sharded_meshes.test_sharded_stages_are_clipped_as_one_process
+test_the_one_line = test_own_pipelines.test_raw_links_change_nothing_under_a_schedule
+test_the_one_line_and_more = test_own_pipelines.test_raw_links_change_nothing_with_a_feature
+test_its_checkpoint = test_own_pipelines.test_a_distributed_checkpoint_resumes_to_the_bit
+test_its_start = test_own_pipelines.test_torch_starts_on_the_host_if_gloo_has_to_carry_its_messages
 test_auto = test_automatic.test_a_rank_of_two_stages_changes_its_plan_too
 test_doctor_and_plan = test_plan.test_what_doctor_has_measured_counts_for_the_model_too
 

@@ -246,8 +246,11 @@ def run(rank: int, world: int, code: str, before: str = "") -> dict[str, float]:
 
 
 @pytest.mark.timeout(300)
-def test_the_first_script_trains(pool: Pool) -> None:
-    script = blocks("pipeline.md")[0]
+def test_the_scripts_of_pipelines_train(pool: Pool) -> None:
+    one_line, simulation, script = blocks("pipeline.md")[:3]
+    report = "\nshare = links.report()['sent_bytes'] / links.report()['uncompressed_bytes']"
+    assert all(found["share"] < 0.22 for found in pool.run(run, one_line + report))
+    assert run(0, 1, simulation + report)["share"] < 0.22
     for found in pool.run(run, script + "\nlast = result.loss"):
         assert found["last"] < 4.4  # it begins at 4.6
 
@@ -268,11 +271,11 @@ def test_the_readme_is_short_and_opens_with_the_paper_and_the_status() -> None:
 
 
 STAGED = """
-from torch.distributed.pipelining import ScheduleGPipe
-x = y = torch.randn(2, 8, requires_grad=True)
-module, device, loss = nn.Linear(8, 8), torch.device("cpu"), nn.MSELoss()
-target, ids = torch.randn(16, 8), torch.arange(16)
-inputs = [] if rank else [target]
+from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
+module, loss, group = nn.Linear(64, 64), nn.MSELoss(), None
+stage = PipelineStage(module, rank, ranks, torch.device("cpu"))
+target, shape, gradient = torch.randn(16, 64), (2, 64), torch.empty(2, 64)
+inputs, microbatches = [] if rank else [target], target.split(2)
 """
 REPLICATED = """
 model, group = nn.Linear(8, 8), None
@@ -288,7 +291,8 @@ def changed(diff: str) -> str:
 
 @pytest.mark.long
 def test_short_pieces_run_where_they_belong(pool: Pool) -> None:
-    pool.run(run, changed(*blocks("pipeline.md", "diff")), STAGED)
+    for diff in blocks("pipeline.md", "diff")[:2]:
+        pool.run(run, changed(diff), STAGED)
     pool.run(run, blocks("data-parallel.md")[0], REPLICATED)
     pool.run(run, "\n".join(blocks("model-parallel.md")))
     run(0, 1, "\n".join(blocks("halp.md")))

@@ -64,8 +64,12 @@ def train(
     torch.manual_seed(seed)
     model = nn.Sequential(*[build_stage(config, index, stages, seed) for index in range(stages)])
     links = tw.simulate_links(model, list(model)[:-1] if plan else [], *(plan or ()))
-    optimizer = torch.optim.AdamW(model.parameters(), 2e-3)
-    decay = torch.optim.lr_scheduler.OneCycleLR(optimizer, 2e-3, STEPS, pct_start=0.1)
+    # This is about the recipe of ``thinwire train``. At twice the rate, bf16 alone moves the loss
+    # by 0.01, up or down.
+    optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.95))
+    decay = torch.optim.lr_scheduler.OneCycleLR(
+        optimizer, 1e-3, STEPS, pct_start=0.1, cycle_momentum=False
+    )
     reports = [links.report()]
     for _ in range(epochs):
         for batch in rows[torch.randperm(len(rows), generator=order)].split(BATCH):

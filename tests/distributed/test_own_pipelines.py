@@ -3,12 +3,15 @@
 import os
 import signal
 import time
+from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch import nn
+from torch.distributed import pipelining
 
 import thinwire as tw
 from tests.distributed import own_pipelines as own
@@ -17,6 +20,7 @@ from tests.distributed.worker import RankError
 
 pytestmark = pytest.mark.timeout(200)
 
+IO = Path("/proc/self/io")
 AQ_SGD = {"forward": "delta(int4)", "backward": "int8"}
 FEATURES = {
     "traced": (Script("GPipe", is_traced=True), 3),
@@ -83,6 +87,24 @@ def test_evaluation_changes_nothing_of_the_training(pool):
     assert [one["weights"] for (one,) in quiet] == [one["weights"] for (one,) in evaluated]
 
 
+def record_start(rank, world):
+    """Stages on the meta device stand for those on a GPU, whose tensors gloo can't send either."""
+    stage = pipelining.PipelineStage(
+        nn.Linear(8, 8, device="meta"), rank, world, torch.device("meta")
+    )
+    schedule = pipelining.ScheduleGPipe(stage, 2)
+    tw.compress_pipeline(schedule)
+    stage.get_fwd_recv_ops = mock.Mock(side_effect=InterruptedError)  # It ends the start.
+    with pytest.raises(InterruptedError):
+        schedule.step(*([] if rank else [torch.empty(4, 8, device="meta")]))
+    return stage.device.type
+
+
+@pytest.mark.long
+def test_torch_starts_on_the_host_if_gloo_has_to_carry_its_messages(pool):
+    assert pool.run(record_start) == ["meta", "meta"]
+
+
 def train_in_a_pipeline(rank, world):
     module = own.Part(rank, world, Script())
     tokens = torch.empty(2, own.POSITIONS, dtype=torch.int64)
@@ -110,8 +132,7 @@ def test_aq_sgd_has_the_values_of_the_whole_pipeline(pool):
 
 
 def count_written():
-    with open("/proc/self/io") as file:
-        return int(dict(line.split(": ") for line in file)["wchar"])
+    return int(dict(line.split(": ") for line in IO.read_text().splitlines())["wchar"])
 
 
 def compare_with_sockets(rank, world):
@@ -125,7 +146,7 @@ def compare_with_sockets(rank, world):
 
 
 @pytest.mark.long
-@pytest.mark.skipif(not os.path.exists("/proc/self/io"), reason="it asks Linux")
+@pytest.mark.skipif(not IO.exists(), reason="it asks Linux")
 def test_the_report_has_the_bytes_of_the_sockets(pool):
     reported, written = map(sum, zip(*pool.run(compare_with_sockets), strict=True))
     assert reported == pytest.approx(written, rel=0.02)
@@ -197,7 +218,8 @@ def fail(rank, world, how):
     """Let the middle rank fail. The others stay alive, so that no closed socket tells them."""
     transport = Damaging() if how == "damage" and rank == 1 else tw.GlooTransport()
     training = Training(Script(), {"transport": transport, "deadline": 3.0})
-    training.train_epoch(0) if how != "damage" else None
+    if how != "damage":
+        training.train_epoch(0)
 
     def strike(*_):
         if how == "death":

@@ -17,6 +17,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 import thinwire as tw
 from tests.distributed.pool import Pool
 from tests.distributed.replicas import same
+from thinwire.data_parallel.liec import LiecReducer
 from thinwire.utils import devices
 from thinwire.utils.errors import LinkError
 
@@ -333,6 +334,10 @@ def _clip(rank: int, world: int, sizes: dict[str, int], method: str) -> None:
         tw.compress_fsdp(module, "raw")
     if method == "reducer":
         reducer = tw.GradientReducer(module, mesh["replicas"].get_group(), "raw")
+    if method == "liec":  # It reports the norm itself.
+        optimizer = torch.optim.SGD(module.parameters(), 0.1)
+        replicas = mesh["replicas"].get_group()
+        reducer = LiecReducer(module, replicas, "liec(raw)", optimizer=optimizer)
     example = torch.empty(2, 6, requires_grad=True)
     group = mesh["stages"].get_group()
     stage = tw.PipelineStage(module, index, stages, "cpu", example, example, group=group)
@@ -351,6 +356,7 @@ MESHES = {
     "hybrid": {"stages": 1, "replicas": 2, "shards": 2},
     "compressed": {"stages": 2, "replicas": 2, "shards": 1},
     "reducer": {"stages": 1, "replicas": 2, "shards": 2},
+    "liec": {"stages": 1, "replicas": 2, "shards": 2},
     "tensors": {"stages": 1, "shards": 2, "tensors": 2},
 }
 

@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
 from thinwire.data_parallel.averager import Averaged
@@ -73,7 +74,10 @@ class LiecReducer(GradientReducer):
         return [scale / (rate or 1.0) for rate in self._rates()]
 
     def average_gradients(self, scale: float, message: Any) -> Averaged:
-        gradients = [flat(p.grad) for p in self.trained_parameters]
+        # A DTensor's norm covers all its shards, which must be clipped alike.
+        gradients = [
+            p.grad if isinstance(p.grad, DTensor) else flat(p.grad) for p in self.trained_parameters
+        ]
         squares = devices.squared_norms([g for g in gradients if g is not None])
         told = sum(squares) / scale**2, message
         # without a learning rate nothing moves, so the residual has to wait

@@ -211,8 +211,7 @@ class Pipeline:
         self._ends = connector.connect(self.stages)
         for end in self._ends:
             end.incoming.deadline = first_deadline
-        self._init_link_state(stage_ranks, references or Storage(), rows)
-        self._cache_warning = None if samples_return else CacheWarning()
+        self._init_link_state(stage_ranks, references or Storage(), rows, samples_return)
 
     def _check_stages(self) -> str:
         """Return the schedule's name; raises ValueError if the stages do not fit it."""
@@ -231,7 +230,9 @@ class Pipeline:
         tie = next((tie for tie in self._setup.ties if tie.name == name), None)
         return share_rows(tie, self.stages, self._control, self.plan.row_codecs, self.timers)
 
-    def _init_link_state(self, stage_ranks: Mapping[int, int], storage: Storage, rows: int) -> None:
+    def _init_link_state(
+        self, stage_ranks: Mapping[int, int], storage: Storage, rows: int, samples_return: bool
+    ) -> None:
         """Create the shared state of the links, and agree on its capacity."""
         self._failures = Failures(
             self.rank, self._control, self.transport, self._ends, self._gradients, self.tied_rows
@@ -240,6 +241,7 @@ class Pipeline:
         self._references = LinkReferences(
             self._ends, storage, rows, self.timers, self.link_schemes.needs_reference_sync
         )
+        self._cache_warning = None if samples_return else CacheWarning()
         self._expectations = LearnedExpectations(self._ends)
         self._gradients.tied.warn(self._ends, self.n_microbatches)
         if self.rank == 0:

@@ -68,6 +68,29 @@ def start_without_messages(schedule: Any) -> bool:
     return bool(names)
 
 
+def start_on_host(schedule: Any) -> None:
+    """Make a schedule send the messages before its first step from the CPU.
+
+    torch's ranks vote and exchange shapes in tensors on the stages' device, which gloo cannot send.
+    """
+    stages = list_stages(schedule)
+    devices = [one.device for one in stages]
+
+    def call_on_host(method: Any, *args: Any, **kwargs: Any) -> Any:
+        for one in stages:
+            one.device = torch.device("cpu")
+        try:
+            return method(*args, **kwargs)
+        finally:
+            for one, device in zip(stages, devices, strict=True):
+                one.device = device
+
+    for owner in (schedule, *stages):
+        for name in (*_STARTS, "_send_meta", "_recv_meta"):
+            if hasattr(owner, name):
+                setattr(owner, name, functools.partial(call_on_host, getattr(owner, name)))
+
+
 def skip_recv_buffers(of: Any) -> None:
     """Keep a stage from allocating buffers for the edges that bring their own tensors.
 

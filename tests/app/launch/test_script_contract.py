@@ -90,6 +90,32 @@ def launched(cluster, body, *words):
     return cluster.start("own.py", *words), cluster.join()
 
 
+PIPELINE = """
+import thinwire as tw
+from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
+dist.init_process_group("gloo")
+x = torch.randn(8, 16, 64)
+stage = PipelineStage(torch.nn.Linear(64, 64), rank, 2, torch.device("cpu"))
+schedule = ScheduleGPipe(stage, 2, torch.nn.MSELoss())
+links = tw.compress_pipeline(schedule)
+for _ in range(20):
+    schedule.step(*([] if rank else [x]), target=x)
+found = links.report() | {"transport": type(links._transport).__name__}
+Path(f"found-{rank}").write_text(json.dumps(found))
+"""
+
+
+@pytest.mark.long
+def test_the_links_of_a_scripts_own_pipeline_are_encrypted_and_counted(cluster, tmp_path):
+    first, second = launched(cluster, PIPELINE, "--json")
+    cluster.completes(first, second)
+    reports = [json.loads(path.read_text()) for path in tmp_path.glob("*/found-*")]
+    assert [report["transport"] for report in reports] == ["SealedTransport"] * 2
+    kinds = json.loads(first.out.read_text())["traffic"]["kinds"]
+    sent = {row["kind"]: row["sent_bytes"] for row in kinds}
+    assert sent["activations"] == sum(report["forward_bytes"] for report in reports)
+
+
 @pytest.mark.long
 def test_a_module_finds_what_it_finds_under_torchrun(cluster, tmp_path):
     files = {"own/__init__.py": "", "own/train.py": HEAD + CONTRACT}

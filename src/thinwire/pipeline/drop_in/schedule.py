@@ -11,6 +11,8 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
+import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from thinwire.frame import Direction
@@ -95,6 +97,8 @@ def compress_pipeline(
             "num_stages": stages[0].num_stages,
         },
     )
+    if _needs_host(stages[0]):
+        torch_internals.start_on_host(schedule)
     samples: dict[int, Samples | None] = {}
     for stage in stages:
         hooks = _StageHooks(stage, links, samples)
@@ -130,6 +134,13 @@ def _check_stages(schedule: Any, stages: list[Any]) -> None:
             raise ValueError(
                 f"stage {stage.stage_index} is compressed already, for all schedules that run it"
             )
+
+
+def _needs_host(stage: Any) -> bool:
+    """Return whether the stage is on an accelerator that has no backend but gloo."""
+    kind = torch.device(stage.device).type
+    backends = dict(pair.split(":") for pair in dist.get_backend_config(stage.group).split(","))
+    return kind != "cpu" and backends.get(kind, backends.get("cpu")) == "gloo"
 
 
 class _StageHooks:

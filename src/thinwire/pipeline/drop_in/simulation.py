@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import collections
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
@@ -27,7 +27,7 @@ _Crossing = Callable[[Tensor], Tensor]
 
 def simulate_links(
     model: nn.Module,
-    cuts: Sequence[nn.Module | str],
+    cuts: Iterable[nn.Module | str],
     forward: str = FORWARD,
     backward: str = BACKWARD,
     *,
@@ -67,16 +67,16 @@ def simulate_links(
     return SimulatedLinks(model, _find_cuts(model, cuts), forward, backward, ram, seed)
 
 
-def _find_cuts(model: nn.Module, cuts: Sequence[nn.Module | str]) -> dict[str, nn.Module]:
+def _find_cuts(model: nn.Module, cuts: object) -> dict[str, nn.Module]:
     """Return the modules of ``cuts`` by their names."""
-    if isinstance(cuts, str | nn.Module) and not isinstance(cuts, nn.ModuleList):
+    if isinstance(cuts, str) or not isinstance(cuts, Iterable):
         raise ValueError("cuts must be a list of submodules or of their names")
     modules = dict(model.named_modules())
     names = {module: name for name, module in modules.items()}
     found = {}
     for cut in cuts:
         name = cut if isinstance(cut, str) else names.get(cut)
-        if name not in modules:
+        if name is None or name not in modules:
             shown = repr(cut) if isinstance(cut, str) else f"of type {type(cut).__name__}"
             raise ValueError(f"the cut {shown} is not among the model's named_modules()")
         if name in found:

@@ -8,8 +8,6 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
-from thinwire.utils._torch_internals import is_wrapper_subclass
-
 _DTYPES = (torch.float32, torch.bfloat16, torch.float16, torch.float64)
 #: A smaller tensor, such as a loss, would lose precision and save nothing.
 _MIN_VALUES = 64
@@ -47,7 +45,9 @@ class ActivationFinder:
         If there are none, as in a frozen stage, the largest float tensor is the activation.
         """
         floats = [index for index, x in enumerate(outputs) if is_compressible(x)]
-        self._trained.update(index for index in floats if outputs[index].requires_grad)
+        for index in set(floats) - self._trained:
+            if outputs[index].requires_grad and not is_mask(outputs[index]):
+                self._trained.add(index)
         if self._trained:
             return self._trained.intersection(floats)
         if len(floats) > 1:
@@ -59,7 +59,7 @@ class ActivationFinder:
 def to_host(x: Tensor) -> Tensor:
     """Return the values of ``x`` as a plain tensor on the CPU, without a copy if possible."""
     x = x.detach()
-    if is_wrapper_subclass(x):  # Tensor parallelism returns one while its collective is running.
+    if type(x) is not Tensor:  # Tensor parallelism returns a wrapper while its collective runs.
         return torch.empty(x.shape, dtype=x.dtype, device="cpu").copy_(x)
     return x.cpu()
 
