@@ -102,6 +102,12 @@ build/bitsandbytes/installed: | $(VENV)/installed-dev
 	$(INSTALL) --no-deps --upgrade --target $(@D) 'bitsandbytes>=0.50'
 	touch $@
 
+# The newest DeepSpeed, with those of its dependencies that .venv lacks. Accelerate, transformers and
+# Lightning would import it from there.
+build/deepspeed/installed: | $(VENV)/installed-dev
+	$(INSTALL) --no-deps --upgrade --target $(@D) deepspeed einops hjson msgpack py-cpuinfo
+	touch $@
+
 build/triton/installed: requirements/triton.txt | $(VENV)/installed-dev
 	rm -rf $(@D)
 	$(INSTALL) --no-deps --target $(@D) --requirement $<

@@ -143,6 +143,14 @@ SUITES = {
         is_light=True,
         turns=(1,),
     ),
+    "deepspeed": Suite(
+        "the example's adapter in DeepSpeed's pipeline engine",
+        "tests/deepspeed_suite.py",
+        needs="build/deepspeed/installed",
+        environment=_path("src", "build/deepspeed") | {"DS_ACCELERATOR": "cpu"},
+        turns=(7,),
+        is_light=True,
+    ),
     "gguf": Suite(
         "GGUF exports in llama.cpp, whose programs must be on PATH",
         f"{BOTH_CORES} tests/llama_cpp.py",
