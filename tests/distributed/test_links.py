@@ -135,6 +135,25 @@ def test_interleaved_stages_have_caches_of_their_own(pool):
     assert revisits == 4
 
 
+def receive_ahead(rank, world):
+    """The middle rank receives all micro-batches before it passes the first one on."""
+    links = tw.Links(forward="delta(int2)")
+    values = torch.randn(4, 2, 4, 64, generator=torch.manual_seed(0))
+    for order in ([0, 1, 2, 3], [2, 0, 3, 1]):
+        hidden = [torch.empty(2, 4, 64) if rank else values[number] for number in order]
+        for x in hidden if rank else ():
+            links.recv(x, rank - 1)
+        for x in hidden if rank < 2 else ():
+            links.see(x)
+            links.send(x.clone(), rank + 1)
+    return (torch.stack(hidden) - values[order]).abs().max().item()
+
+
+@pytest.mark.long
+def test_a_stage_that_receives_ahead_can_name_its_micro_batch(pool):
+    assert max(pool.run(receive_ahead, world_size=3)) < 0.03  # Another sample's reference gives 1.
+
+
 def send_unseen(rank, world):
     links = tw.Links()
     x = torch.randn(2, 16, 64)

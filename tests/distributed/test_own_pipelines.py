@@ -3,6 +3,7 @@
 import os
 import signal
 import time
+import unittest
 from pathlib import Path
 from unittest import mock
 
@@ -181,6 +182,23 @@ def test_a_distributed_checkpoint_resumes_to_the_bit(pool, tmp_path):
 def test_a_state_that_only_one_rank_loads_ends_both(pool, tmp_path, rank):
     for error in pool.run(resume, tmp_path, [rank], raises=False):
         assert "load the state of the links on all ranks" in error.message
+
+
+def resume_with_more_stages(rank, world):
+    saved = Training(Script(), {})
+    saved.train_epoch(0)
+    training = Training(Script("Interleaved1F1B"), {})
+    with unittest.TestCase().assertLogs(level="WARNING") as logs:
+        training.links.load_state_dict(saved.links.state_dict())
+    training.train_epoch(1)
+    return logs.output, training.reports[0]["revisits"]
+
+
+@pytest.mark.long
+def test_a_state_of_other_stages_is_dropped_with_a_warning(pool):
+    for (warning,), revisits in pool.run(resume_with_more_stages):
+        assert warning.endswith("for 2 stages on the ranks [0, 1]")
+        assert revisits == 0
 
 
 def train_with_unlike(rank, world, name, value):

@@ -106,6 +106,16 @@ def test_a_tensor_without_rows_is_one_sample(arrange, fold, spec):
     assert report["sent_bytes"] < report["uncompressed_bytes"] / 4
 
 
+def test_all_inputs_but_masks_identify_a_sample():
+    def identify(*inputs):
+        return identify_samples(inputs, tw.scheme(FORWARD)).ids.tolist()
+
+    tokens = draw_tokens(0, rows=8)
+    mask = torch.ones(8, 8).triu()
+    assert identify(tokens.flip(0), mask) == identify(tokens, mask)[::-1]
+    assert not set(identify(tokens, tokens + 1)) & set(identify(tokens, tokens + 2))
+
+
 @pytest.mark.parametrize("needs_grad", [False, True])
 @pytest.mark.parametrize("blocked", [-1e4, torch.finfo().min, -torch.inf])
 def test_masks_tables_and_losses_arrive_unchanged(blocked, needs_grad):

@@ -44,9 +44,15 @@ class _EndName(NamedTuple):
 
 
 class LinkCoder:
-    """The ends of all streams of a rank. Each is created with its first message."""
+    """The ends of all streams of a rank. Each is created with its first message.
 
-    def __init__(self, forward: str, backward: str, ram: int, seed: int, overhead: int = 0) -> None:
+    ``layout`` describes where the model is cut, since a saved state suits no other cuts.
+    ``overhead`` is the number of bytes that the transport adds to a message.
+    """
+
+    def __init__(
+        self, forward: str, backward: str, ram: int, seed: int, layout: str = "", overhead: int = 0
+    ) -> None:
         self.forward_scheme: Internal[Scheme] = scheme(str(forward))
         backward_scheme = scheme(str(backward))
         _check_schemes(self.forward_scheme, backward_scheme)
@@ -60,6 +66,7 @@ class LinkCoder:
         }
         self._ram = ram
         self._seed = seed
+        self._layout = layout
         self._overhead = overhead
         self._ends: dict[_EndName, StreamEnd] = {}
         self._counters: dict[tuple[Direction, int, int], LinkCounters] = {}
@@ -199,13 +206,13 @@ class LinkCoder:
             )
         # A checkpoint treats a tuple as one value. Tensors would have to have their sizes already
         # before they are loaded.
-        return {_name_rank(): (str(self.forward_scheme), self._ram, ends)}
+        return {_name_rank(): (str(self.forward_scheme), self._ram, self._layout, ends)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore this rank's state. All ranks must load theirs, from the same checkpoint.
 
-        If the state has another forward scheme or a larger ``ram``, a warning says so, and all
-        samples begin with a first visit.
+        If the state was saved with another forward scheme, a larger ``ram``, or other stages or
+        ranks, a warning says so, and all samples begin with a first visit.
 
         Args:
             state: The result of ``state_dict`` on the same rank.
@@ -215,12 +222,12 @@ class LinkCoder:
         """
         ends = {}
         try:
-            forward, ram, saved_ends = state[_name_rank()]
-            if scheme(forward) != self.forward_scheme or ram > self._ram:
+            forward, ram, layout, saved_ends = state[_name_rank()]
+            if (scheme(forward), layout) != (self.forward_scheme, self._layout) or ram > self._ram:
                 _LOG.warning(
                     "the links begin with empty caches, since their state was saved with "
-                    "forward=%r and ram=%d",
-                    *(forward, ram),
+                    "forward=%r and ram=%d, for %s",
+                    *(forward, ram, layout),
                 )
                 saved_ends = ()
             for is_sender, peer, direction, edge, number, tensors in saved_ends:

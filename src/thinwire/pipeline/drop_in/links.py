@@ -12,6 +12,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.utils.weak import WeakIdKeyDictionary
 
 from thinwire import frame
 from thinwire.data_parallel.reducer import connect
@@ -141,13 +142,17 @@ class Links(LinkCoder):
         self._rank = self._ranks[self._transport.address]
         # They are compared before they are checked, so that no rank fails alone.
         specs = {"forward": _normalize_spec(forward), "backward": _normalize_spec(backward)}
-        self._compare_settings({**specs, "ram": ram, "seed": seed, **(settings or {})})
-        super().__init__(forward, backward, ram, seed, self._transport.bytes_a_message)
+        settings = {"num_stages": len(self._ranks), **(settings or {})}
+        self._compare_settings({**specs, "ram": ram, "seed": seed, **settings})
+        layout = f"{settings['num_stages']} stages on the ranks {list(self._ranks)}"
+        super().__init__(forward, backward, ram, seed, layout, self._transport.bytes_a_message)
         self._queues: dict[tuple[int, int], _Queue] = {}
         self._failure: str | None = None
         # The micro-batch to which the next activation belongs, and that activation's stream.
         self._samples: Samples | None = None
         self._next = Stream(Direction.FORWARD)
+        #: The same two for each tensor into which an activation was received.
+        self._origins = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
         #: The streams of activations and gradients, by their receiver and their form.
         self._known_streams: dict[tuple[Any, ...], Stream] = {}
 
@@ -171,16 +176,22 @@ class Links(LinkCoder):
     # The stand-ins, which find out what a tensor is.
 
     def see(self, inputs: Any) -> None:
-        """Name the micro-batch whose activations are sent next. Only the first stage calls this.
+        """Name the micro-batch whose activations are sent next.
+
+        The first stage calls this for each micro-batch. A later stage need only do so if it has
+        completed the receive of another micro-batch in between.
 
         Args:
-            inputs: The model's input, of shape [rows, ...], or a tuple, list or dictionary of such
-                tensors. The hash of a row is its sample's id, and reaches the later stages with the
-                activations.
+            inputs: On the first stage, the model's input, of shape [rows, ...], or a tuple, list or
+                dictionary of such tensors. The hash of a row is its sample's id, and reaches the
+                later stages with the activations. On these, the tensor that was given to ``recv``.
 
         Raises:
             ValueError: If the scheme predicts from tokens, and the input is a float tensor.
         """
+        if isinstance(inputs, Tensor) and inputs in self._origins:
+            self._samples, self._next = self._origins[inputs]
+            return
         with self.broadcast_errors(), compute_on_host():
             self._samples = identify_samples(inputs, self.forward_scheme)
         self._next = Stream(Direction.FORWARD)
@@ -237,6 +248,7 @@ class Links(LinkCoder):
             if stream.direction == Direction.FORWARD:
                 self._samples = receive.samples
                 self._next = Stream(Direction.FORWARD, stream.edge + 1)
+                self._origins[tensor] = self._samples, self._next
                 gradients = Stream(Direction.BACKWARD, stream.edge)
                 self._known_streams[_describe_form(tensor, src)] = gradients
 

@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 import torch
 import xxhash
 from torch import Tensor
-from torch.distributed.tensor import DTensor
 
+from thinwire.data_parallel.synchronize import local
 from thinwire.frame import Kind, Section
-from thinwire.pipeline.drop_in.tensors import to_host
+from thinwire.pipeline.drop_in.tensors import is_mask, to_host
 from thinwire.schemes import Scheme
 from thinwire.schemes.base import RAW, keys_digest
 from thinwire.utils._torch_internals import list_tensors
@@ -74,20 +74,23 @@ def identify_samples(inputs: Any, scheme: Scheme) -> Samples | None:
     Raises:
         ValueError: If the scheme predicts from tokens, and the first tensor has none.
     """
-    tensors = [x.to_local() if isinstance(x, DTensor) else x for x in list_tensors(inputs)]
+    tensors = [local(x) for x in list_tensors(inputs)]
     tensors = [torch.atleast_2d(x) for x in tensors if x.dim() and x.numel()]
     if not (tensors and needs_samples(scheme)):
         return None
-    tensors = [to_host(x).flatten(1) for x in tensors if len(x) == len(tensors[0])]
+    first, *others = tensors
+    # A mask is large, and its first dimension may equal the rows by chance.
+    others = [x for x in others if len(x) == len(first) and not is_mask(x)]
+    tensors = [to_host(x).flatten(1) for x in (first, *others)]
     # A copy has no stride of 0, which keeps an expanded tensor from being viewed as bytes.
     copies = [x.clone(memory_format=torch.contiguous_format).view(torch.uint8) for x in tensors]
     hashes = [xxhash.xxh3_64_intdigest(row) >> 1 for row in torch.cat(copies, 1).numpy()]
     ids = torch.tensor(hashes, dtype=torch.int64)
     if not scheme.required_context:
         return Samples(ids)
-    if tensors[0].is_floating_point():
+    if first.is_floating_point():
         raise ValueError(
-            f"{scheme} predicts from tokens, but the model's first input is {tensors[0].dtype}; "
+            f"{scheme} predicts from tokens, but the model's first input is {first.dtype}; "
             "use by=mean"
         )
     return Samples(ids, tensors[0].to(torch.int32))

@@ -97,7 +97,7 @@ class SimulatedLinks(LinkCoder):
         ram: int,
         seed: int,
     ) -> None:
-        super().__init__(forward, backward, ram, seed)
+        super().__init__(forward, backward, ram, seed, f"the cuts {list(cuts)}")
         self._names = list(cuts)
         self._finders = [ActivationFinder() for _ in cuts]
         self._samples: Samples | None = None

@@ -8,6 +8,8 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
+from thinwire.data_parallel.synchronize import local
+
 _DTYPES = (torch.float32, torch.bfloat16, torch.float16, torch.float64)
 #: A smaller tensor, such as a loss, would lose precision and save nothing.
 _MIN_VALUES = 64
@@ -27,7 +29,7 @@ def is_mask(x: Tensor) -> bool:
     Quantizing a mask of 0 and -1e9 would ruin the model. It can't be told by ``requires_grad``,
     which traced stages and DeepSpeed set on every float tensor that they receive.
     """
-    values = x.detach().flatten()
+    values = local(x.detach()).flatten()
     stride = len(values) // _SAMPLED | 1  # An even one would often stay in a single channel.
     sample = torch.cat([values[:_SAMPLED], values[::stride]])
     return len(to_host(sample).unique()) <= _MAX_MASK_VALUES
