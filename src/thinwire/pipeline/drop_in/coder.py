@@ -30,8 +30,10 @@ from thinwire.utils.compatibility import Internal, internal
 from thinwire.utils.errors import FrameError, SpecError
 
 _LOG = logging.getLogger(__name__)
-FORWARD = "delta(entropy:3,first=entropy:4.5,second=entropy:4,by=mean)"
-BACKWARD = "tokenwise:4"
+#: The defaults know nothing of the model, so they are cautious. With a bit less, the loss of the
+#: small GPT strays five times as far from that of float32.
+FORWARD = "delta(entropy:4,first=entropy:6,second=entropy:5,by=mean)"
+BACKWARD = "tokenwise:6"
 RAM = 1 << 30
 #: Far more than the tensors between a rank's stages and their neighbours.
 _MAX_STREAMS = 1024

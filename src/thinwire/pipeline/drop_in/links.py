@@ -90,9 +90,9 @@ class Links(LinkCoder):
 
     Args:
         group: The process group of the pipeline. Default: the default process group.
-        forward: The scheme of the activations. The default is AQ-SGD in 4.5 bits a value at a
-            sample's first visit, 4 at its second, and 3 afterwards.
-        backward: The codec of their gradients. The default takes 4 bits a value.
+        forward: The scheme of the activations. The default is AQ-SGD in 6 bits a value at a
+            sample's first visit, 5 at its second, and 4 afterwards.
+        backward: The codec of their gradients. The default takes 6 bits a value.
         ram: The limit in bytes of the cache that each end of a link keeps for each activation.
             Samples that find no room in it are sent as in a first visit.
         seed: The seed for stochastic rounding, from 0 to 2^63 - 1.
