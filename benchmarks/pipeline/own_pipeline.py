@@ -1,7 +1,7 @@
 """The loss, the bytes and the speed of ``compress_pipeline``, on the small GPT.
 
     python -m benchmarks.pipeline.own_pipeline loss                  # a quarter of an hour
-    sudo .venv/bin/python -m benchmarks.pipeline.own_pipeline speed  # five minutes
+    sudo .venv/bin/python -m benchmarks.pipeline.own_pipeline speed  # two minutes
 
 ``loss`` trains with and without ``simulate_links``, whose values are those of real links.
 ``speed`` times two hosts of one core each, on a link that the kernel shapes to 40 Mbit/s.
@@ -180,9 +180,9 @@ def measure_speed(out: Path) -> None:
         hosts = stack.enter_context(shaped_hosts(2, MBIT * 1e6, "5kb"))
         processes = []
         for rank, host in enumerate(hosts):
-            env = place(rank, hosts) | {"GLOO_SOCKET_IFNAME": host.device}
+            env = place(rank, hosts)
             command = ["-m", MODULE, "rank", "--json", str(out)]
-            processes.append(stack.enter_context(python(command, host, env=env)))
+            processes.append(stack.enter_context(python(command, host, env=env, stdout=None)))
         give_own_cores(processes)
         for process in processes:
             if code := process.wait():
