@@ -271,6 +271,7 @@ def test_the_readme_is_short_and_opens_with_the_paper_and_the_status() -> None:
 
 
 STAGED = """
+import torch.distributed.checkpoint
 from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
 module, loss, group = nn.Linear(64, 64), nn.MSELoss(), None
 stage = PipelineStage(module, rank, ranks, torch.device("cpu"))
@@ -290,9 +291,9 @@ def changed(diff: str) -> str:
 
 
 @pytest.mark.long
-def test_short_pieces_run_where_they_belong(pool: Pool) -> None:
-    for diff in blocks("pipeline.md", "diff")[:2]:
-        pool.run(run, changed(diff), STAGED)
+def test_short_pieces_run_where_they_belong(pool: Pool, tmp_path: Path) -> None:
+    one_line, checkpoint, _, loop = map(changed, blocks("pipeline.md", "diff"))
+    pool.run(run, one_line + checkpoint + loop, f"{STAGED}folder = {str(tmp_path)!r}")
     pool.run(run, blocks("data-parallel.md")[0], REPLICATED)
     pool.run(run, "\n".join(blocks("model-parallel.md")))
     run(0, 1, "\n".join(blocks("halp.md")))

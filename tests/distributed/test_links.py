@@ -135,7 +135,7 @@ def test_interleaved_stages_have_caches_of_their_own(pool):
     assert revisits == 4
 
 
-def receive_ahead(rank, world):
+def receive_ahead(rank, world, sees):
     """The middle rank receives all micro-batches before it passes the first one on."""
     links = tw.Links(forward="delta(int2)")
     values = torch.randn(4, 2, 4, 64, generator=torch.manual_seed(0))
@@ -144,14 +144,37 @@ def receive_ahead(rank, world):
         for x in hidden if rank else ():
             links.recv(x, rank - 1)
         for x in hidden if rank < 2 else ():
-            links.see(x)
+            if sees or rank == 0:
+                links.see(x.detach())
             links.send(x.clone(), rank + 1)
-    return (torch.stack(hidden) - values[order]).abs().max().item()
+    return (torch.stack(hidden) - values[order]).abs().max().item(), len(links._warnings)
 
 
 @pytest.mark.long
 def test_a_stage_that_receives_ahead_can_name_its_micro_batch(pool):
-    assert max(pool.run(receive_ahead, world_size=3)) < 0.03  # Another sample's reference gives 1.
+    errors, warnings = zip(*pool.run(receive_ahead, True, world_size=3), strict=True)
+    assert max(errors) < 0.03  # Another sample's reference gives 1.
+    assert warnings == (0, 0, 0)
+    assert [count for _, count in pool.run(receive_ahead, False, world_size=3)] == [0, 1, 0]
+
+
+def pass_on_a_table(rank, world):
+    links = tw.Links()
+    expected = torch.randn(16, 32, generator=torch.manual_seed(0))
+    hidden = torch.randn(2, 16, 64)
+    table = torch.empty(16, 32) if rank else expected
+    links.see(hidden)
+    for x in (hidden, table) if rank else ():
+        links.recv(x, rank - 1)
+        x.requires_grad_()  # A traced stage does so.
+    for x in (hidden, table) if rank < 2 else ():
+        links.send(x, rank + 1)
+    return torch.equal(table, expected)
+
+
+@pytest.mark.long
+def test_a_table_that_is_passed_on_stays_exact(pool):
+    assert all(pool.run(pass_on_a_table, world_size=3))
 
 
 def send_unseen(rank, world):

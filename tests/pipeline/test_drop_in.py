@@ -106,6 +106,35 @@ def test_a_tensor_without_rows_is_one_sample(arrange, fold, spec):
     assert report["sent_bytes"] < report["uncompressed_bytes"] / 4
 
 
+@pytest.mark.parametrize("needs_grad", [False, True])
+@pytest.mark.parametrize("blocked", [-1e4, -1e9, None])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_a_bias_with_one_padded_position_arrives_unchanged(dtype, blocked, needs_grad):
+    bias = (3 * torch.randn(4, 2, 64, 64)).to(dtype)
+    bias[2, :, :, 63] += blocked or torch.finfo(dtype).min
+    model, _ = build(lambda x: (bias.requires_grad_(needs_grad), x))
+    model.requires_grad_(needs_grad)
+    received, hidden = model(draw_tokens(0))
+    assert torch.equal(received, bias)
+    assert not torch.equal(hidden, model[0](draw_tokens(0)))
+
+
+def test_massive_activations_are_no_mask():
+    outliers = torch.zeros(8, 64)
+    outliers[0, 5] = -25_000
+    model, links = build(lambda x: x + outliers)
+    model(draw_tokens(0))
+    assert links.report()["rows"] == 4
+
+
+def test_an_activation_that_looks_like_a_mask_gets_one_warning(caplog):
+    model, _ = build(torch.sign)
+    for _ in range(2):
+        assert torch.equal(model(draw_tokens(0)), model[0](draw_tokens(0)).sign())
+    (warning,) = caplog.messages
+    assert warning.startswith("a tensor of shape [4, 8, 64] is sent uncompressed")
+
+
 def test_all_inputs_but_masks_identify_a_sample():
     def identify(*inputs):
         return identify_samples(inputs, tw.scheme(FORWARD)).ids.tolist()
@@ -120,8 +149,8 @@ def test_all_inputs_but_masks_identify_a_sample():
 @pytest.mark.parametrize("blocked", [-1e4, torch.finfo().min, -torch.inf])
 def test_masks_tables_and_losses_arrive_unchanged(blocked, needs_grad):
     mask = torch.full((4, 1, 64, 64), blocked).triu(1).requires_grad_(needs_grad)
-    table = torch.randn(8, 64)
-    model, links = build(lambda x: {"mask": mask, "table": table, "rest": (x, x.mean(), None)})
+    table = torch.randn(80, 64)
+    model, links = build(lambda x: {"mask": mask, "rest": (x, x.mean(), None), "table": table})
     tokens = draw_tokens(0)
     for is_training in (False, True, False):
         with torch.set_grad_enabled(is_training):
@@ -269,10 +298,33 @@ def test_a_wrong_cut_is_refused(cuts, words):
         tw.simulate_links(nn.Sequential(nn.ReLU()), cuts)
 
 
-def test_closed_links_leave_the_model_as_it_was():
+def test_a_copy_has_no_links_and_neither_has_a_model_after_close():
     model, links = build()
+    model(draw_tokens(0))
+    copied = copy.deepcopy(model)
+    with pytest.raises(ValueError, match="the cut '1' has a link already"):
+        tw.simulate_links(model, ["1"])
     links.close()
-    assert torch.equal(model(draw_tokens(0)), model[0](draw_tokens(0)))
+    for plain in (model, copied):
+        assert torch.equal(plain(draw_tokens(0)), model[0](draw_tokens(0)))
+        tw.simulate_links(plain, ["1"])
+
+
+def test_a_cut_that_does_not_run_gets_one_warning(caplog):
+    model = nn.Linear(8, 8)
+    model.layers = nn.ModuleList()
+    tw.simulate_links(model, ["layers"])
+    for _ in range(2):
+        model(torch.ones(2, 8))
+    (warning,) = caplog.messages
+    assert "has not run the cuts ['layers']" in warning
+
+
+def test_a_repeated_row_is_no_revisit():
+    model, links = build()
+    for _ in range(2):
+        model(torch.ones(4, 8, dtype=torch.int64))
+    assert (links.report()["rows"], links.report()["revisits"]) == (8, 1)
 
 
 def test_the_callers_autocast_and_default_device_change_no_bit():
@@ -349,7 +401,7 @@ def take_pipeline_steps(seeds):
 def test_a_large_cache_without_revisits_gets_one_warning(
     take_steps, seeds, warnings, caplog, monkeypatch
 ):
-    monkeypatch.setattr(cache_warning, "LARGE_BYTES", 10_000)  # A step caches 2,144 bytes.
+    monkeypatch.setattr(cache_warning, "LARGE_BYTES", 25_000)  # A step caches 5,216 bytes.
     with caplog.at_level(logging.WARNING):
         take_steps(seeds)
     assert len(caplog.messages) == warnings

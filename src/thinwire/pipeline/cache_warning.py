@@ -6,7 +6,7 @@ import logging
 from collections.abc import Collection
 
 from thinwire.schemes import Scheme
-from thinwire.store.references import ReferenceStore
+from thinwire.store.references import ROW_OVERHEAD, ReferenceStore
 
 _LOG = logging.getLogger(__name__)
 LARGE_BYTES = 256 << 20
@@ -22,7 +22,7 @@ class CacheWarning:
 
     def check(self, scheme: Scheme, stores: Collection[ReferenceStore]) -> None:
         """Warn if the ``stores`` are large, and hardly any of their samples was visited twice."""
-        nbytes = sum(store.nbytes for store in stores)
+        nbytes = sum(store.nbytes + ROW_OVERHEAD * len(store) for store in stores)
         if self._has_looked or nbytes < LARGE_BYTES:
             return
         self._has_looked = True

@@ -18,6 +18,8 @@ from thinwire.store.tier import Tier
 
 #: Digests are compared in this many parts; if one differs, only its keys are sent again.
 DIGEST_BUCKETS = 64
+#: The RAM that the objects of a reference take beside its values, in bytes, as measured.
+ROW_OVERHEAD = 768
 _MASK = (1 << 64) - 1
 
 
@@ -31,6 +33,8 @@ class ReferenceStore:
     def __init__(self, ref_format: ReferenceFormat = REFERENCE_FORMATS["fp32"]) -> None:
         self.ref_format = ref_format
         self.eviction: EvictionPolicy | None = None
+        #: The bytes that each reference counts beyond its slot. Set it while the store is empty.
+        self.row_overhead = 0
         self.tier: Tier | None = None
         self._held: dict[int, Reference] = {}
         self._lengths: dict[int, int] = {}
@@ -46,7 +50,7 @@ class ReferenceStore:
         self.eviction = EvictionPolicy(capacity, self._slot_nbytes)
 
     def _slot_nbytes(self, values: int) -> int:
-        return slot_size(self.ref_format.nbytes(values))
+        return slot_size(self.ref_format.nbytes(values)) + self.row_overhead
 
     # Access.
 

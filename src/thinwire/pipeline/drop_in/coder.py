@@ -26,6 +26,7 @@ from thinwire.pipeline.drop_in.stream import (
 )
 from thinwire.pipeline.drop_in.tensors import compute_on_host, is_compressible, is_mask, to_host
 from thinwire.schemes import Scheme, Value, scheme
+from thinwire.store.references import ROW_OVERHEAD
 from thinwire.utils.compatibility import Internal, internal
 from thinwire.utils.errors import FrameError, SpecError
 
@@ -37,6 +38,15 @@ BACKWARD = "tokenwise:6"
 RAM = 1 << 30
 #: Far more than the tensors between a rank's stages and their neighbours.
 _MAX_STREAMS = 1024
+_LACKS_SAMPLES = (
+    "%s sends activations as in a first visit and caches nothing, because it has not seen the "
+    "model's input; in a loop of your own, call links.see(inputs) on the first stage for each "
+    "micro-batch"
+)
+_LOOKS_LIKE_A_MASK = (
+    "a tensor of shape %s is sent uncompressed whenever it has the values of an attention mask: "
+    "very few different ones, or very negative ones"
+)
 
 
 class _EndName(NamedTuple):
@@ -74,7 +84,7 @@ class LinkCoder:
         self._counters: dict[tuple[Direction, int, int], LinkCounters] = {}
         self._visits: collections.Counter[str] = collections.Counter()
         self._cache_warning = CacheWarning()
-        self._lacks_samples = False
+        self._warnings: set[str] = set()
 
     @internal
     def encode(
@@ -83,13 +93,14 @@ class LinkCoder:
         """Return the frame of a tensor. One that does not suit ``stream`` is sent exactly."""
         with compute_on_host():
             x = to_host(x)
-            is_forward = stream.direction == Direction.FORWARD
-            if not is_compressible(x) or (is_forward and is_mask(x)):
+            if not is_compressible(x):
                 stream = UNCOMPRESSED
-            if stream.direction != Direction.FORWARD:
-                samples = None
-            elif is_training and samples is None and needs_samples(self.forward_scheme):
-                self._warn_of_missing_samples()
+            if stream.direction == Direction.FORWARD and is_mask(x):
+                self.warn_once(_LOOKS_LIKE_A_MASK, list(x.shape))
+                stream = UNCOMPRESSED
+            lacks_samples = samples is None and needs_samples(self.forward_scheme)
+            if stream.direction == Direction.FORWARD and is_training and lacks_samples:
+                self.warn_once(_LACKS_SAMPLES, self.forward_scheme)
                 is_training = False
             # Exact tensors leave no trace in the state, as they also cross in evaluation.
             flags = Flag.TRAINING if is_training and stream != UNCOMPRESSED else Flag(0)
@@ -133,18 +144,16 @@ class LinkCoder:
         chosen = self._schemes[name.stream.direction]
         state = chosen.sender() if name.is_sender else chosen.receiver()
         if state.store is not None:
+            state.store.row_overhead = ROW_OVERHEAD
             state.store.set_capacity(self._ram)
         return StreamEnd(name.stream, chosen, self._seed, state)
 
-    def _warn_of_missing_samples(self) -> None:
-        if not self._lacks_samples:
-            _LOG.warning(
-                "%s sends activations as in a first visit and caches nothing, because it has not "
-                "seen the model's input; in a loop of your own, call links.see(inputs) on the "
-                "first stage for each micro-batch",
-                self.forward_scheme,
-            )
-        self._lacks_samples = True
+    @internal
+    def warn_once(self, message: str, *args: object) -> None:
+        """Log a warning, unless these links have logged one with this ``message`` before."""
+        if message not in self._warnings:
+            self._warnings.add(message)
+            _LOG.warning(message, *args)
 
     def _count(self, end: StreamEnd, x: Tensor, nbytes: int, is_training: bool) -> None:
         direction, edge, _ = end.stream
@@ -163,10 +172,13 @@ class LinkCoder:
 
     def _count_visits(self, end: StreamEnd, samples: Samples | None, rows: int) -> None:
         assert samples is not None
-        versions = end.state.store.versions(samples.get_keys(rows))
+        # A sample that occurs twice in a message is sent as a value the second time.
+        versions = end.state.store.versions(list(set(samples.get_keys(rows))))
         self._visits["rows"] += rows
         self._visits["revisits"] += sum(version > 1 for version in versions)
-        if end.stream.edge == 0:  # One rank warns for all.
+        # If an earlier link's cache is as large, its sender warns for all ranks.
+        earlier = [e.state.store for e in self._ends.values() if e.stream.edge < end.stream.edge]
+        if not any(store and store.nbytes >= end.state.store.nbytes for store in earlier):
             self._cache_warning.check(end.scheme, [end.state.store])
 
     def report(self) -> dict[str, int]:

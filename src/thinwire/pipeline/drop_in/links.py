@@ -7,6 +7,7 @@ import contextlib
 import dataclasses
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from datetime import timedelta
 from typing import Any
 
 import torch
@@ -34,6 +35,11 @@ CHANNELS = (16, 17)
 _DRAIN_SECONDS = 1.0
 #: Room in a frame for the sample ids and the tokens, and for the maps of predictions.
 _SIDE_BYTES = 1 << 28
+_RECEIVED_AHEAD = (
+    "rank %d has received several micro-batches before it sends one on, so its activations may be "
+    "coded against those of other samples, and lose precision; call links.see(received) before "
+    "sending those of each"
+)
 
 
 @dataclasses.dataclass(eq=False)
@@ -80,13 +86,14 @@ class Links(LinkCoder):
 
     The links tell what a tensor is:
 
-    * An activation is a float tensor that requires a gradient, or else the first float tensor after
-      ``see`` or after an activation was received. It belongs to that micro-batch. Under
-      ``torch.no_grad()``, one that requires no gradient changes no cache.
+    * An activation is a float tensor that requires a gradient, that has the width of an earlier
+      activation, or that is the first after ``see`` or after an activation was received. It belongs
+      to that micro-batch. Under ``torch.no_grad()``, one without a gradient changes no cache.
     * A gradient is a float tensor that requires none, and goes to a rank from which an activation
       of its width has come.
     * Integers, attention masks, tensors of fewer than 64 values and all other tensors arrive
-      unchanged, and so does a tensor with an infinity or a NaN.
+      unchanged, and so does a tensor with an infinity or a NaN. Send a float table after the
+      activations, or with ``torch.distributed`` itself.
 
     Args:
         group: The process group of the pipeline. Default: the default process group.
@@ -129,13 +136,19 @@ class Links(LinkCoder):
         *,
         ram: int = RAM,
         seed: int = 0,
-        deadline: float | None = None,
+        deadline: float | timedelta | None = None,
         transport: Transport | None = None,
         settings: Internal[Mapping[str, Any] | None] = None,
     ) -> None:
+        if isinstance(deadline, timedelta):
+            deadline = deadline.total_seconds()
         self._deadline = get_group_timeout(group) if deadline is None else deadline
-        with compute_on_host():
-            self._transport = connect(group, transport, self._deadline)
+        try:
+            with compute_on_host():
+                self._transport = connect(group, transport, self._deadline)
+        except LinkError as error:
+            advice = "all ranks of a pipeline must call compress_pipeline, or create Links"
+            raise LinkError(f"{error}; {advice}") from error
         self._ranks: Sequence[int] = range(self._transport.size)
         if dist.is_initialized():
             self._ranks = dist.get_process_group_ranks(group or dist.group.WORLD)
@@ -151,7 +164,9 @@ class Links(LinkCoder):
         # The micro-batch to which the next activation belongs, and that activation's stream.
         self._samples: Samples | None = None
         self._next = Stream(Direction.FORWARD)
-        #: The same two for each tensor into which an activation was received.
+        #: Whether a micro-batch was received while the one before it had not been sent on.
+        self._has_received_ahead = False
+        #: By storage and offset, the stream and the samples that a tensor was last received with.
         self._origins = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
         #: The streams of activations and gradients, by their receiver and their form.
         self._known_streams: dict[tuple[Any, ...], Stream] = {}
@@ -189,8 +204,11 @@ class Links(LinkCoder):
         Raises:
             ValueError: If the scheme predicts from tokens, and the input is a float tensor.
         """
-        if isinstance(inputs, Tensor) and inputs in self._origins:
-            self._samples, self._next = self._origins[inputs]
+        self._has_received_ahead = False
+        stream, samples = self._find_origin(inputs)
+        if stream is not None and stream.direction == Direction.FORWARD:
+            self._samples = samples
+            self._next = Stream(Direction.FORWARD, stream.edge + 1)
             return
         with self.broadcast_errors(), compute_on_host():
             self._samples = identify_samples(inputs, self.forward_scheme)
@@ -209,7 +227,10 @@ class Links(LinkCoder):
         stream = self._choose_stream(tensor, dst)
         is_training = tensor.requires_grad or torch.is_grad_enabled()
         is_training = is_training or stream.direction == Direction.BACKWARD
-        self.send_stream(tensor, dst, CHANNELS[0], stream, self._samples, is_training)
+        samples = self._samples if stream.direction == Direction.FORWARD else None
+        if samples is not None and is_training and self._has_received_ahead:
+            self.warn_once(_RECEIVED_AHEAD, self._rank)
+        self.send_stream(tensor, dst, CHANNELS[0], stream, samples, is_training)
         return _Work(self.flush)
 
     def _choose_stream(self, x: Tensor, dst: int) -> Stream:
@@ -246,9 +267,11 @@ class Links(LinkCoder):
         def finish() -> None:
             stream = self.finish_receive(receive)
             if stream.direction == Direction.FORWARD:
+                following = Stream(Direction.FORWARD, stream.edge + 1)
+                if stream.number == 0:
+                    self._has_received_ahead = self._next == following
                 self._samples = receive.samples
-                self._next = Stream(Direction.FORWARD, stream.edge + 1)
-                self._origins[tensor] = self._samples, self._next
+                self._next = following
                 gradients = Stream(Direction.BACKWARD, stream.edge)
                 self._known_streams[_describe_form(tensor, src)] = gradients
 
@@ -276,7 +299,7 @@ class Links(LinkCoder):
         """Start several sends and receives, as ``torch.distributed.batch_isend_irecv`` does.
 
         Args:
-            p2p_op_list: The operations. They must have no tags.
+            p2p_op_list: The operations, made with ``dist.isend`` and ``dist.irecv``, without tags.
 
         Returns:
             An object with ``wait()`` for each operation.
@@ -307,6 +330,9 @@ class Links(LinkCoder):
         """Start to send a message of ``stream``."""
         with self.broadcast_errors(f"to rank {dst}"), compute_on_host():
             peer = self._find_peer(dst)
+            # A table that is only passed on stays exact, though it may require a gradient by now.
+            if stream.direction == Direction.FORWARD and self._find_origin(x)[0] == UNCOMPRESSED:
+                stream = UNCOMPRESSED
             data = self.encode(x, peer, stream, samples, is_training)
             for (source, _), queue in self._queues.items():
                 if source == peer:  # It is still running, since it has to receive this message.
@@ -344,7 +370,17 @@ class Links(LinkCoder):
                         first.stream, first.samples = self.decode(data, first.peer, first.into)
                     except ValueError as error:
                         raise TransportError(str(error)) from error
+                    by_offset = self._origins.setdefault(first.into.untyped_storage(), {})
+                    by_offset[first.into.storage_offset()] = first.stream, first.samples
         return receive.stream
+
+    def _find_origin(self, x: Any) -> tuple[Stream | None, Samples | None]:
+        """Return the stream and the samples of a tensor that was received, or of a view of it."""
+        if not isinstance(x, Tensor) or x.is_sparse:
+            return None, None
+        by_offset: dict[int, tuple[Stream | None, Samples | None]]
+        by_offset = self._origins.get(x.untyped_storage(), {})
+        return by_offset.get(int(x.storage_offset()), (None, None))
 
     def _find_peer(self, rank: int) -> int:
         """Return the transport's address of a global rank."""

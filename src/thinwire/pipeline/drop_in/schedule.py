@@ -9,6 +9,7 @@ from __future__ import annotations
 import collections
 import functools
 from collections.abc import Callable
+from datetime import timedelta
 from typing import Any
 
 import torch
@@ -39,7 +40,7 @@ def compress_pipeline(
     *,
     ram: int = RAM,
     seed: int = 0,
-    deadline: float | None = None,
+    deadline: float | timedelta | None = None,
     transport: Transport | None = None,
 ) -> Links:
     """Compress what the stages of a ``torch.distributed.pipelining`` schedule send each other.
@@ -176,14 +177,16 @@ class _StageHooks:
         **options: Any,
     ) -> Any:
         for receive in self._inputs.pop(fwd_chunk_id, ()):
-            if self._links.finish_receive(receive).direction == Direction.FORWARD:
+            self._links.finish_receive(receive)
+            if receive.samples is not None:
                 self._samples[fwd_chunk_id] = receive.samples
         if self._stage.is_first:
             # Keyword arguments often change between the visits of a sample, such as its weight.
             inputs = list_tensors(args) or kwargs
             with compute_on_host():
                 self._samples[fwd_chunk_id] = identify_samples(inputs, self._links.forward_scheme)
-        output = original(fwd_chunk_id, args, kwargs, *rest, **options)
+        with self._links.broadcast_errors():  # Another schedule may run this stage too.
+            output = original(fwd_chunk_id, args, kwargs, *rest, **options)
         if not self._stage.is_last:
             outputs = [output] if isinstance(output, Tensor) else output
             self._activations[fwd_chunk_id] = self._finder.find_indices(outputs)
@@ -192,12 +195,14 @@ class _StageHooks:
     def get_fwd_send_ops(self, original: Callable[..., Any], fwd_chunk_id: int) -> list[Any]:
         stage = self._stage
         activations = self._activations.pop(fwd_chunk_id, set())
-        samples = self._samples.get(fwd_chunk_id)
         indices = torch_internals.list_sent_outputs(stage)
         for index, op in zip(indices, original(fwd_chunk_id), strict=True):
             stream = UNCOMPRESSED
             if index in activations:
                 stream = Stream(Direction.FORWARD, stage.stage_index, index)
+            # Later edges need the samples, even if this one has nothing to compress.
+            has_samples = index in activations or not activations
+            samples = self._samples.get(fwd_chunk_id) if has_samples else None
             self._links.send_stream(
                 op.tensor, op.peer, CHANNELS[0], stream, samples, stage.has_backward
             )
@@ -214,7 +219,8 @@ class _StageHooks:
     ) -> Any:
         for receive in self._gradients.pop(bwd_chunk_id, ()):
             self._links.finish_receive(receive)
-        return original(bwd_chunk_id, *args, **kwargs)
+        with self._links.broadcast_errors():
+            return original(bwd_chunk_id, *args, **kwargs)
 
     def get_bwd_send_ops(self, original: Callable[..., Any], bwd_chunk_id: int) -> list[Any]:
         for number, op in enumerate(original(bwd_chunk_id)):

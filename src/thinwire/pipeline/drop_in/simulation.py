@@ -13,9 +13,10 @@ from torch import Tensor, nn
 from thinwire.frame import Direction
 from thinwire.pipeline.drop_in.coder import BACKWARD, FORWARD, RAM, LinkCoder
 from thinwire.pipeline.drop_in.samples import Samples, identify_samples
-from thinwire.pipeline.drop_in.stream import Stream
+from thinwire.pipeline.drop_in.stream import UNCOMPRESSED, Stream
 from thinwire.pipeline.drop_in.tensors import ActivationFinder, compute_on_host
 from thinwire.utils._torch_internals import (
+    forward_hooks,
     is_in_backward,
     list_tensors,
     tree_flatten,
@@ -38,10 +39,12 @@ def simulate_links(
 
     No process group is needed. Each call of ``model`` is a micro-batch, and under
     ``torch.no_grad()`` it is an evaluation, which changes no cache. With the same micro-batches,
-    the values are those of ``compress_pipeline`` with stages that end at the cuts.
+    the values are those of ``compress_pipeline`` with stages that end at the cuts. A copy of the
+    model has no links.
 
     Args:
-        model: Any module. The rows of its input are hashed to recognize samples.
+        model: Any module. The rows of its input, of shape [rows, ...], are hashed to recognize
+            samples.
         cuts: The submodules after which a stage ends, or their names, in the order in which they
             run. A tensor that passes by a cut is not compressed.
         forward: The scheme of the activations, as in ``compress_pipeline``.
@@ -54,7 +57,7 @@ def simulate_links(
         for all links together. Its method ``close`` removes the links from the model.
 
     Raises:
-        ValueError: If a cut is no submodule of ``model``, or is given twice.
+        ValueError: If a cut is no submodule of ``model``, is given twice, or has a link already.
         SpecError: If a scheme is invalid, or needs ``Pipeline``. The message names it.
 
     Example::
@@ -81,6 +84,8 @@ def _find_cuts(model: nn.Module, cuts: object) -> dict[str, nn.Module]:
             raise ValueError(f"the cut {shown} is not among the model's named_modules()")
         if name in found:
             raise ValueError(f"the cut {name!r} is given twice")
+        if any(isinstance(h, _Hook) and h.function for h in forward_hooks(modules[name])):
+            raise ValueError(f"the cut {name!r} has a link already; close() the earlier links")
         found[name] = modules[name]
     return found
 
@@ -103,12 +108,13 @@ class SimulatedLinks(LinkCoder):
         self._samples: Samples | None = None
         #: How often each cut has run in this call of the model.
         self._calls: collections.Counter[int] = collections.Counter()
-        begin = torch.compiler.disable(self._begin_microbatch)
+        self._unchecked = set(cuts)
+        begin = _Hook(self._begin_microbatch)
         self._hooks = [model.register_forward_pre_hook(begin, with_kwargs=True)]
         for index, cut in enumerate(cuts.values()):
-            cross = functools.partial(torch.compiler.disable(self._cross_cut), index)
+            cross = _Hook(functools.partial(self._cross_cut, index))
             self._hooks.append(cut.register_forward_hook(cross))
-        self._hooks.append(model.register_forward_hook(self._end_microbatch, always_call=True))
+        self._hooks.append(model.register_forward_hook(_Hook(self._end_microbatch)))
 
     def close(self) -> None:
         """Remove the links from the model."""
@@ -122,6 +128,12 @@ class SimulatedLinks(LinkCoder):
 
     def _end_microbatch(self, model: nn.Module, args: Any, output: Any) -> None:
         self._samples = None
+        if self._unchecked:
+            self.warn_once(
+                "the model's first call has not run the cuts %s, so nothing was compressed there",
+                sorted(self._unchecked),
+            )
+            self._unchecked.clear()
 
     def _cross_cut(self, index: int, module: nn.Module, args: Any, output: Any) -> Any:
         if is_in_backward():
@@ -130,6 +142,7 @@ class SimulatedLinks(LinkCoder):
                 "give other values; cut at the end of a checkpointed module, with "
                 "use_reentrant=False"
             )
+        self._unchecked.discard(self._names[index])
         # A module that runs several times, as in a looped model, has a link for each time.
         edge = index
         if self._samples is not None:
@@ -139,8 +152,11 @@ class SimulatedLinks(LinkCoder):
         places = [place for place, x in enumerate(leaves) if isinstance(x, Tensor)]
         tensors = [leaves[place] for place in places]
         trained = [number for number, x in enumerate(tensors) if x.requires_grad]
-        for number in sorted(self._finders[index].find_indices(tensors)):
-            activations = Stream(Direction.FORWARD, edge, number)
+        compressed = self._finders[index].find_indices(tensors)
+        for number in sorted(compressed.union(trained)):
+            activations = UNCOMPRESSED
+            if number in compressed:
+                activations = Stream(Direction.FORWARD, edge, number)
             # A stage numbers only the gradients that it sends.
             gradients = Stream(Direction.BACKWARD, edge, sum(other < number for other in trained))
             leaves[places[number]] = _Link.apply(  # type: ignore[no-untyped-call]
@@ -157,6 +173,19 @@ class SimulatedLinks(LinkCoder):
         received = torch.empty_like(x)
         self.decode(self.encode(x, 0, stream, samples, is_training), 0, received)
         return received
+
+
+class _Hook:
+    """A hook that ``torch.compile`` does not trace, and that does nothing in a model's copy."""
+
+    def __init__(self, function: Callable[..., Any] | None = None) -> None:
+        self.function = function and torch.compiler.disable(function)
+
+    def __call__(self, *args: Any) -> Any:
+        return self.function(*args) if self.function else None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _Hook, ()
 
 
 class _Link(torch.autograd.Function):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Iterator, Sequence
 
 import torch
@@ -16,6 +17,8 @@ _MIN_VALUES = 64
 #: A mask has two values, and a sum of masks a few more.
 _MAX_MASK_VALUES = 4
 _SAMPLED = 512
+#: The mildest value that models mask with is -10,000, to which a bias may be added.
+_MASKED = -9000.0
 
 
 def is_compressible(x: Tensor) -> bool:
@@ -24,15 +27,25 @@ def is_compressible(x: Tensor) -> bool:
 
 
 def is_mask(x: Tensor) -> bool:
-    """Return whether a sample of ``x`` has as few different values as an attention mask.
+    """Return whether ``x`` has the values of an attention mask, or of a bias that includes one.
 
     Quantizing a mask of 0 and -1e9 would ruin the model. It can't be told by ``requires_grad``,
-    which traced stages and DeepSpeed set on every float tensor that they receive.
+    which T5's bias has, and which traced stages and DeepSpeed set on all that they receive.
     """
-    values = local(x.detach()).flatten()
+    x = local(x.detach())
+    values = x.flatten()
     stride = len(values) // _SAMPLED | 1  # An even one would often stay in a single channel.
-    sample = torch.cat([values[:_SAMPLED], values[::stride]])
-    return len(to_host(sample).unique()) <= _MAX_MASK_VALUES
+    sample = to_host(torch.cat([values[:_SAMPLED], values[::stride]]))
+    if len(sample.unique()) <= _MAX_MASK_VALUES:
+        return True
+    if not is_compressible(values):
+        return False
+    # A sample could miss a few padded positions.
+    lowest, highest = to_host(torch.stack(values.aminmax())).tolist()
+    if not (lowest <= _MASKED and highest < -lowest / 8):
+        return False
+    # A mask hides at least one position of one row. The outliers of activations are fewer.
+    return int((values <= _MASKED).sum()) * x.shape[0] * x.shape[-1] >= len(values)
 
 
 class ActivationFinder:
@@ -44,18 +57,17 @@ class ActivationFinder:
     def find_indices(self, outputs: Sequence[Tensor]) -> set[int]:
         """Return the indices of the outputs that require a gradient, or did so in training.
 
-        If there are none, as in a frozen stage, the largest float tensor is the activation.
+        If there are none, as in a frozen stage, the first float tensor that is no mask is taken.
         """
         floats = [index for index, x in enumerate(outputs) if is_compressible(x)]
+        if len(floats) == 1:
+            return set(floats)
         for index in set(floats) - self._trained:
             if outputs[index].requires_grad and not is_mask(outputs[index]):
                 self._trained.add(index)
         if self._trained:
             return self._trained.intersection(floats)
-        if len(floats) > 1:
-            floats = [index for index in floats if not is_mask(outputs[index])]
-        floats.sort(key=lambda index: -outputs[index].numel())
-        return set(floats[:1])
+        return set(itertools.islice((i for i in floats if not is_mask(outputs[i])), 1))
 
 
 def to_host(x: Tensor) -> Tensor:
