@@ -176,11 +176,12 @@ def test_a_tensor_that_does_not_fit_the_context_is_not_refused(plan):
     assert run("heads", plan)[0] == pytest.approx(run("rows", "raw")[0], rel=0.01)
 
 
-@pytest.mark.long_except("delta")
+@pytest.mark.long_except("delta--10000.0")
+@pytest.mark.parametrize("blocked", [-math.inf, -1e4])
 @pytest.mark.parametrize("plan", ["delta", "mask"])
-def test_a_table_and_a_learned_bias_with_infinities_arrive_exactly(plan):
+def test_a_table_and_a_learned_bias_with_a_mask_arrive_exactly(plan, blocked):
     table = torch.randn(ROWS * LENGTH, WIDTH)
-    mask = torch.full((ROWS * LENGTH, WIDTH), -math.inf).triu(1)
+    mask = torch.full((ROWS * LENGTH, WIDTH), blocked).triu(1)
     received = []
 
     def send(embed, x):

@@ -24,7 +24,7 @@ from thinwire.pipeline.drop_in.stream import (
     StreamEnd,
     read_place,
 )
-from thinwire.pipeline.drop_in.tensors import compute_on_host, is_compressible, is_mask, to_host
+from thinwire.pipeline.tensors import compute_on_host, is_compressible, is_mask, to_host
 from thinwire.schemes import Scheme, Value, scheme
 from thinwire.store.references import ROW_OVERHEAD
 from thinwire.utils.compatibility import Internal, internal

@@ -24,7 +24,7 @@ from thinwire.pipeline.drop_in.coder import BACKWARD, FORWARD, RAM, LinkCoder
 from thinwire.pipeline.drop_in.inbox import Inbox, send_frame
 from thinwire.pipeline.drop_in.samples import Samples, identify_samples
 from thinwire.pipeline.drop_in.stream import UNCOMPRESSED, Stream
-from thinwire.pipeline.drop_in.tensors import compute_on_host, is_compressible, is_mask
+from thinwire.pipeline.tensors import compute_on_host, is_compressible, is_mask
 from thinwire.schemes import scheme
 from thinwire.utils._torch_internals import get_group_timeout
 from thinwire.utils.compatibility import Internal, internal
@@ -167,7 +167,7 @@ class Links(LinkCoder):
         #: Whether a micro-batch was received while the one before it had not been sent on.
         self._has_received_ahead = False
         #: By storage and offset, the stream and the samples that a tensor was last received with.
-        self._origins = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+        self._origins = WeakIdKeyDictionary()
         #: The streams of activations and gradients, by their receiver and their form.
         self._known_streams: dict[tuple[Any, ...], Stream] = {}
 

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from thinwire.data_parallel.synchronize import local
 from thinwire.frame import Kind, Section
-from thinwire.pipeline.drop_in.tensors import is_mask, to_host
+from thinwire.pipeline.tensors import is_mask, to_host
 from thinwire.schemes import Scheme
 from thinwire.schemes.base import RAW, keys_digest
 from thinwire.utils._torch_internals import list_tensors

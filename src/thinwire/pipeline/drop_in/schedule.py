@@ -23,8 +23,8 @@ from thinwire.pipeline.drop_in.coder import BACKWARD, FORWARD, RAM
 from thinwire.pipeline.drop_in.links import CHANNELS, Links, Receive
 from thinwire.pipeline.drop_in.samples import Samples, identify_samples
 from thinwire.pipeline.drop_in.stream import UNCOMPRESSED, Stream
-from thinwire.pipeline.drop_in.tensors import ActivationFinder, compute_on_host
 from thinwire.pipeline.stage import PipelineStage
+from thinwire.pipeline.tensors import ActivationFinder, compute_on_host
 from thinwire.utils._torch_internals import list_tensors
 
 _HOOKS = (

@@ -14,7 +14,7 @@ from thinwire.frame import Direction
 from thinwire.pipeline.drop_in.coder import BACKWARD, FORWARD, RAM, LinkCoder
 from thinwire.pipeline.drop_in.samples import Samples, identify_samples
 from thinwire.pipeline.drop_in.stream import UNCOMPRESSED, Stream
-from thinwire.pipeline.drop_in.tensors import ActivationFinder, compute_on_host
+from thinwire.pipeline.tensors import ActivationFinder, compute_on_host
 from thinwire.utils._torch_internals import (
     forward_hooks,
     is_in_backward,

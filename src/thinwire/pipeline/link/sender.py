@@ -29,6 +29,7 @@ from thinwire.pipeline.link.fidelity import Fidelity
 from thinwire.pipeline.link.link_state import LinkEnd
 from thinwire.pipeline.link.probing import DIFFERENCE
 from thinwire.pipeline.link.returned import fault_of_sections
+from thinwire.pipeline.tensors import is_mask
 from thinwire.schemes import FastMessage, Scheme, Sender, Value, Visit
 from thinwire.schemes.base import RAW, check_finite
 from thinwire.schemes.mask import MaskEnd
@@ -288,7 +289,9 @@ class LinkSender(LinkEnd):
         arranged = boundary.put_rows_first(x, max_shape)
         seed = self.visit(boundary, microbatch, max_shape).seeds[:1]
         one_row = Visit(None, (x.numel(),), seed, padded=False)
-        # Its layout was only guessed. It may be a learned bias with -inf, which must stay exact.
+        # Its layout was only guessed. It may be a learned bias with a mask, which must stay exact.
+        if self.place.direction == Direction.FORWARD and is_mask(x):
+            return self._encode_unarranged(_EXACT, x, one_row, out)
         with contextlib.suppress(NonFiniteError):
             if arranged is not None and self._can_use_scheme(boundary, arranged, microbatch):
                 return self._compress_tensor(boundary, arranged, microbatch, out)
@@ -316,8 +319,8 @@ class LinkSender(LinkEnd):
         if is_unexpected and not self._has_warned:
             self._has_warned = True
             _LOG.warning(
-                "%s: %ss that are not finite, or whose shape does not fit the micro-batch, are not "
-                "sent as %s; the first one has the shape %s, and is sent as %s",
+                "%s: %ss that look like masks, are not finite, or don't fit the micro-batch are "
+                "not sent as %s; the first one has the shape %s, and is sent as %s",
                 *(self.names.here, self.tensor_kind, self.scheme, list(x.shape), scheme),
             )
         return sections
