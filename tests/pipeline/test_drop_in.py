@@ -71,6 +71,19 @@ def test_the_values_are_those_of_the_papers_recurrence():
     )
 
 
+def test_the_default_takes_the_bits_that_the_manual_names():
+    model, links = build()
+    tokens = draw_tokens(0, rows=8, positions=64)
+    for forward_bits in (6, 5, 4, 4):
+        before = links.report()
+        model[0].weight.data += 0.1 * torch.randn(100, 64)
+        model(tokens).square().sum().backward()
+        after = links.report()
+        sent = [after[key] - before[key] for key in ("forward_bytes", "backward_bytes")]
+        bits = [8 * nbytes / (8 * 64 * 64) for nbytes in sent]
+        assert bits == pytest.approx([forward_bits, 6], abs=0.1)
+
+
 @pytest.mark.parametrize(
     "arrange",
     [lambda x: x.transpose(0, 1), lambda x: x.flatten(0, 1), lambda x: x.view(4, 2, 4, 64)],
