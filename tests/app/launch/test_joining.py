@@ -52,6 +52,7 @@ def test_three_machines_of_which_two_cannot_reach_each_other(tmp_path):
             "--nodes=3",
             "--forward=off",
             "--backward=off",
+            "--steps=400",  # Ranks report their paths every two seconds.
         ]
         first = office.start("start", *TINY, *words)
         office.shows("--key")
