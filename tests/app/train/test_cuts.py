@@ -34,7 +34,8 @@ def test_the_named_line_resumes_the_run_with_better_cuts(tmp_path):
     words = ["finetune", "base", "chats.jsonl", "--nodes=2", "--address=127.0.0.1", "--out=run"]
     words += ["--pipeline.cuts=1", "--steps=9", "--train.batch=16", "--train.examples=0"]
     with Cluster(tmp_path) as cluster:
-        prepare(cluster, longest=200, num_hidden_layers=12, hidden_size=128, intermediate_size=512)
+        # The blocks must be so slow that even a fast CPU saves enough seconds for the note.
+        prepare(cluster, longest=200, num_hidden_layers=12, hidden_size=256, intermediate_size=1024)
         join = "second", "join", f"127.0.0.1:{cluster.port}", "--threads=1"
         first = cluster.typed("first", *words, "--threads=1")
         second = cluster.typed(*join)
