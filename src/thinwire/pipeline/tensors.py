@@ -36,16 +36,19 @@ def is_mask(x: Tensor) -> bool:
     values = x.flatten()
     stride = len(values) // _SAMPLED | 1  # An even one would often stay in a single channel.
     sample = to_host(torch.cat([values[:_SAMPLED], values[::stride]]))
-    if len(sample.unique()) <= _MAX_MASK_VALUES:
-        return True
-    if not is_compressible(values):
+    return len(sample.unique()) <= _MAX_MASK_VALUES or has_masked_values(x)
+
+
+def has_masked_values(x: Tensor) -> bool:
+    """Return whether some positions of ``x`` are as negative as a mask makes them."""
+    if not is_compressible(x):
         return False
-    # A sample could miss a few padded positions.
-    lowest, highest = to_host(torch.stack(values.aminmax())).tolist()
+    # All values are read, since a sample could miss a few padded positions.
+    lowest, highest = to_host(torch.stack(x.detach().aminmax())).tolist()
     if not (lowest <= _MASKED and highest < -lowest / 8):
         return False
     # A mask hides at least one position of one row. The outliers of activations are fewer.
-    return int((values <= _MASKED).sum()) * x.shape[0] * x.shape[-1] >= len(values)
+    return int((x <= _MASKED).sum()) * x.shape[0] * x.shape[-1] >= x.numel()
 
 
 class ActivationFinder:

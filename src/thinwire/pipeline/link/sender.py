@@ -29,7 +29,7 @@ from thinwire.pipeline.link.fidelity import Fidelity
 from thinwire.pipeline.link.link_state import LinkEnd
 from thinwire.pipeline.link.probing import DIFFERENCE
 from thinwire.pipeline.link.returned import fault_of_sections
-from thinwire.pipeline.tensors import is_mask
+from thinwire.pipeline.tensors import has_masked_values, is_mask
 from thinwire.schemes import FastMessage, Scheme, Sender, Value, Visit
 from thinwire.schemes.base import RAW, check_finite
 from thinwire.schemes.mask import MaskEnd
@@ -112,6 +112,7 @@ class LinkSender(LinkEnd):
         )
         self._unsent: set[int] = set()
         self._has_warned = False
+        self._has_warned_of_mask = False
         self._drafts: dict[int, _Draft] = {}
         self._pending: _DeferredMessage | None = None
         #: The exception that the sender thread has raised while encoding.
@@ -260,6 +261,7 @@ class LinkSender(LinkEnd):
             payload = RAW.encode(x, out=out)
             sections = [Section(Kind.VALUE, "raw", x.dtype, tuple(x.shape), payload)]
         else:
+            self._warn_of_mask(boundary, x)
             try:
                 sections = self._compress_tensor(boundary, x.detach(), microbatch, out)
             except NonFiniteError as error:
@@ -280,6 +282,18 @@ class LinkSender(LinkEnd):
         for section in sections:
             section.tensor = boundary.index
         return sections
+
+    def _warn_of_mask(self, boundary: Boundary, x: Tensor) -> None:
+        """Warn once if a tensor that is compressed beside the activation has a mask in it."""
+        is_guessed = boundary.layout is None and len(self.boundaries) > 1
+        is_lossy = self.place.direction == Direction.FORWARD and self.scheme != _EXACT
+        if is_guessed and is_lossy and not self._has_warned_of_mask and has_masked_values(x):
+            self._has_warned_of_mask = True
+            _LOG.warning(
+                "%s: boundary tensor %d seems to hold an attention mask, which %s ruins; hand the "
+                "mask over by itself, after the activation and without a gradient",
+                *(self.names.here, boundary.index, self.scheme),
+            )
 
     def _encode_rearranged(
         self, boundary: Boundary, x: Tensor, microbatch: int, out: Tensor | None
