@@ -150,7 +150,7 @@ def build_step(how: str, name: str, plan: tuple[str, str]) -> Callable[[], None]
     return take_step
 
 
-def time_rank(out: Path) -> None:
+def time_rank() -> None:
     """Time all contenders in turns. The first two rounds have the first and second visits."""
     dist.init_process_group("gloo")
     rows = []
@@ -170,23 +170,24 @@ def time_rank(out: Path) -> None:
             row = {"schedule": name, "how": how, "codecs": codecs}
             rows.append(row | {"step_s": statistics.median(times[2:])})
     if dist.get_rank() == 0:
-        out.write_text(json.dumps(document("pipeline.own_pipeline", rows), indent=1) + "\n")
-        print(*map(json.dumps, rows), sep="\n")
+        print(json.dumps(rows))
     dist.barrier()
 
 
-def measure_speed(out: Path) -> None:
+def measure_speed() -> list[dict[str, Any]]:
     with contextlib.ExitStack() as stack:
         hosts = stack.enter_context(shaped_hosts(2, MBIT * 1e6, "5kb"))
         processes = []
         for rank, host in enumerate(hosts):
-            env = place(rank, hosts)
-            command = ["-m", MODULE, "rank", "--json", str(out)]
-            processes.append(stack.enter_context(python(command, host, env=env, stdout=None)))
+            process = python(["-m", MODULE, "rank"], host, env=place(rank, hosts))
+            processes.append(stack.enter_context(process))
         give_own_cores(processes)
         for process in processes:
             if code := process.wait():
                 raise SystemExit(code)
+        rows: list[dict[str, Any]] = json.loads(processes[0].communicate()[0])
+    print(*map(json.dumps, rows), sep="\n")
+    return rows
 
 
 def main() -> None:
@@ -196,14 +197,15 @@ def main() -> None:
     args = parser.parse_args()
     out = args.json or RESULTS / f"own_pipeline_{args.what}.json"
     torch.set_num_threads(1)
+    if args.what == "rank":
+        time_rank()
+        return
     if args.what == "loss":
-        result = document("pipeline.own_pipeline", measure_losses())
-        out.write_text(json.dumps(result, indent=1) + "\n")
-    elif args.what == "rank":
-        time_rank(out)
+        rows = measure_losses()
     else:
         with guard_shaped_runs(parser):
-            measure_speed(out)
+            rows = measure_speed()
+    out.write_text(json.dumps(document("pipeline.own_pipeline", rows), indent=1) + "\n")
 
 
 if __name__ == "__main__":
