@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-import torch
 from torch import Tensor
 
+from thinwire.data_parallel.averager import work_dtype
 from thinwire.data_parallel.exchanges import Peers, Requantized
 from thinwire.data_parallel.exchanges.base import Averaging, Call, Member
 
@@ -55,7 +55,7 @@ class ReplicaMean:
         """Return the averaging for shards of ``sizes``, and keep that of the most gradients."""
         previous = self.averaging or self._make_averaging([], like)
         previous_sizes = [member.numel for member in previous.members]
-        is_in_place = (previous.dtype, previous.device) == (_widen(like.dtype), like.device)
+        is_in_place = (previous.dtype, previous.device) == (work_dtype(like.dtype), like.device)
         if sizes == previous_sizes and is_in_place:
             return previous
         averaging = self._make_averaging(sizes, like)
@@ -68,9 +68,4 @@ class ReplicaMean:
 
     def _make_averaging(self, sizes: Sequence[int], like: Tensor) -> Averaging:
         members = [Member(str(index), index, (size,)) for index, size in enumerate(sizes)]
-        return self._exchange.averaging(members, _widen(like.dtype), like.device, self.peers)
-
-
-def _widen(dtype: torch.dtype) -> torch.dtype:
-    """Return the dtype in which values of ``dtype`` are summed."""
-    return torch.float64 if dtype == torch.float64 else torch.float32
+        return self._exchange.averaging(members, work_dtype(like.dtype), like.device, self.peers)

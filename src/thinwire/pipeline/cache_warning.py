@@ -10,7 +10,7 @@ from thinwire.store.references import ROW_OVERHEAD, ReferenceStore
 
 _LOG = logging.getLogger(__name__)
 LARGE_BYTES = 256 << 20
-#: Even a loader that packs its rows anew in each epoch repeats a few by chance.
+#: Even a loader that repacks its rows in each epoch repeats a few by chance.
 _FEW = 0.01
 
 
@@ -31,7 +31,7 @@ class CacheWarning:
         if revisited < _FEW * len(visits):
             _LOG.warning(
                 "%s has cached %d MB for %d rows, of which %d have returned. If rows don't return "
-                "in later epochs either, as with a loader that packs them anew, a scheme without a "
+                "in later epochs either, as with a loader that repacks them, a scheme without a "
                 "cache such as predicted(entropy:4,by=mean) saves this memory",
                 *(scheme, nbytes // 10**6, len(visits), revisited),
             )

@@ -41,6 +41,7 @@ from thinwire.pipeline.expectations import lines as learned_lines
 from thinwire.pipeline.failures import Failures, get_reason
 from thinwire.pipeline.frozen import Frozen
 from thinwire.pipeline.gradients import Gradients, Replicas, TensorShards
+from thinwire.pipeline.link import LinkSender
 from thinwire.pipeline.link.boundary import StepPlan
 from thinwire.pipeline.link.probing import ProbePass
 from thinwire.pipeline.loss import ClassLoss
@@ -241,13 +242,21 @@ class Pipeline:
         self._references = LinkReferences(
             self._ends, storage, rows, self.timers, self.link_schemes.needs_reference_sync
         )
-        self._cache_warning = None if samples_return else CacheWarning()
+        self._cache_warning = CacheWarning()
+        self._watched_link = None if samples_return else self._find_first_cache()
         self._expectations = LearnedExpectations(self._ends)
         self._gradients.tied.warn(self._ends, self.n_microbatches)
         if self.rank == 0:
             self.link_schemes.warn()
         if self.link_schemes.has_row_state:
             self._agree_on_capacity()
+
+    def _find_first_cache(self) -> LinkSender | None:
+        """Return the sender of the first link with a cache, if it is here. It warns for all."""
+        pairs = enumerate(self.link_schemes.pairs)
+        first = next((edge for edge, pair in pairs if pair and pair[0].needs_keys), None)
+        senders = [end.outgoing for end in self._ends if end.outgoing.place.edge == first]
+        return next((link for link in senders if link.place.direction == Direction.FORWARD), None)
 
     def _make_agreement(self, stage_ranks: Mapping[int, int]) -> Agreement:
         has_off_link = any(
@@ -938,20 +947,12 @@ class Pipeline:
         for end in self._ends:
             end.outgoing.end_step()
             end.incoming.end_step()
-        self._check_first_cache()
+        if self._watched_link is not None:
+            self._cache_warning.check(self._watched_link.scheme, self._watched_link.stores.values())
         self._expectations.reset_if_unequal(report.expectations for report in reports)
         self._gradients.clip(norm, self.max_grad_norm)
         totals = add_metric_totals(report.metrics for report in reports)
         return StepResult(loss, tokens, norm, stop, metrics=divide_metric_totals(totals))
-
-    def _check_first_cache(self) -> None:
-        """Warn of a large cache that is not used. The sender of the first one speaks for all."""
-        pairs = enumerate(self.link_schemes.pairs)
-        first = next((edge for edge, pair in pairs if pair and pair[0].needs_keys), None)
-        for link in (end.outgoing for end in self._ends):
-            is_first = (link.place.edge, link.place.direction) == (first, Direction.FORWARD)
-            if is_first and self._cache_warning is not None:
-                self._cache_warning.check(link.scheme, link.stores.values())
 
     def _gather_reports(
         self, plan: StepPlan, loss: float, tokens: int, stop: bool, metrics: MetricTotals

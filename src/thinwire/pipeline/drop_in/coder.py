@@ -32,7 +32,7 @@ from thinwire.utils.errors import FrameError, SpecError
 
 _LOG = logging.getLogger(__name__)
 #: The defaults know nothing of the model, so they are cautious. With a bit less, the loss of the
-#: small GPT strays five times as far from that of float32.
+#: small GPT strays four times as far from that of float32.
 FORWARD = "delta(entropy:4,first=entropy:6,second=entropy:5,by=mean)"
 BACKWARD = "tokenwise:6"
 RAM = 1 << 30

@@ -1,7 +1,7 @@
 """Carry frames of any size, without knowing the size in advance.
 
-gloo moves a message only after its receive was posted, with room for all of it. So frames travel in
-pieces of a fixed maximum size, for which receives are posted ahead.
+gloo moves a message only after its receive was posted, with space for all of it. So frames travel
+in pieces of a fixed maximum size, for which receives are posted ahead.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Inbox:
             while len(self._posted) < pieces:
                 self._posted.append(self._post_one())
 
-    def make_room(self, sizes: list[int]) -> None:
+    def reserve(self, sizes: list[int]) -> None:
         """Let tensors of these sizes in bytes arrive, even if nobody waits for them yet."""
         pieces = sum(1 + (size + size // 16) // _PIECE_BYTES for size in sizes)
         if pieces > len(self._posted):

@@ -19,6 +19,7 @@ from thinwire import frame
 from thinwire.data_parallel.reducer import connect
 from thinwire.frame import Direction, Place
 from thinwire.network import Transport, TransportError
+from thinwire.pipeline.assembly import group_ranks
 from thinwire.pipeline.control import Control
 from thinwire.pipeline.drop_in.coder import BACKWARD, FORWARD, RAM, LinkCoder
 from thinwire.pipeline.drop_in.inbox import Inbox, send_frame
@@ -33,7 +34,7 @@ from thinwire.utils.errors import LinkError, SpecError, get_reason
 #: ``Control`` has the first channels. The second of these is for the gradients of a schedule.
 CHANNELS = (16, 17)
 _DRAIN_SECONDS = 1.0
-#: Room in a frame for the sample ids and the tokens, and for the maps of predictions.
+#: Space in a frame for the sample ids and the tokens, and for the maps of predictions.
 _SIDE_BYTES = 1 << 28
 _RECEIVED_AHEAD = (
     "rank %d has received several micro-batches before it sends one on, so its activations may be "
@@ -101,7 +102,7 @@ class Links(LinkCoder):
             sample's first visit, 5 at its second, and 4 afterwards.
         backward: The codec of their gradients. The default takes 6 bits a value.
         ram: The limit in bytes of the cache that each end of a link keeps for each activation.
-            Samples that find no room in it are sent as in a first visit.
+            Samples that do not fit into it are sent as in a first visit.
         seed: The seed for stochastic rounding, from 0 to 2^63 - 1.
         deadline: The timeout in seconds for each message, and for the ranks to connect. Default:
             the timeout of ``group``.
@@ -151,7 +152,7 @@ class Links(LinkCoder):
             raise LinkError(f"{error}; {advice}") from error
         self._ranks: Sequence[int] = range(self._transport.size)
         if dist.is_initialized():
-            self._ranks = dist.get_process_group_ranks(group or dist.group.WORLD)
+            self._ranks = group_ranks(group)
         self._rank = self._ranks[self._transport.address]
         # They are compared before they are checked, so that no rank fails alone.
         specs = {"forward": _normalize_spec(forward), "backward": _normalize_spec(backward)}
@@ -262,7 +263,7 @@ class Links(LinkCoder):
         queue = self._queues[receive.peer, receive.channel]
         # As with torch's, the sender may wait for its send before this rank waits for the receive.
         with compute_on_host():
-            queue.inbox.make_room([other.into.nbytes for other in queue.receives])
+            queue.inbox.reserve([other.into.nbytes for other in queue.receives])
 
         def finish() -> None:
             stream = self.finish_receive(receive)

@@ -57,7 +57,7 @@ def compress_pipeline(
             sample's first visit, 5 at its second, and 4 afterwards.
         backward: The codec of their gradients. The default takes 6 bits a value.
         ram: The limit in bytes of the cache that each end of a link keeps for each activation.
-            Samples that find no room in it are sent as in a first visit.
+            Samples that do not fit into it are sent as in a first visit.
         seed: The seed for stochastic rounding, from 0 to 2^63 - 1.
         deadline: The timeout in seconds for each message, and for the ranks to connect. Default:
             the timeout of the stages' process group.
