@@ -20,7 +20,6 @@ import random
 import re
 import shlex
 import signal
-import socket
 import subprocess
 import tempfile
 import time
@@ -31,6 +30,7 @@ from tests import forks
 from tests.app.pooled_runs import TINY, digests, text_in
 from tests.models import saved
 from tests.network.proxy import Proxy
+from tests.ports import reserve_port
 from thinwire.app.runs.metrics import read_metrics
 
 KEY = "k7qzt2mwb5xhd3rfy6cnp4ja"
@@ -46,8 +46,7 @@ class Cluster(contextlib.ExitStack):
 
     def __init__(self, folder):
         super().__init__()
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            self.port = free.getsockname()[1]
+        self.port = reserve_port()
         self.folder, self.run, self.started = folder, folder / "first" / "run", []
         self.proxy = None
 
@@ -66,9 +65,8 @@ class Cluster(contextlib.ExitStack):
 
     def open_proxy(self):
         """Open the proxy, at the port that it has had if it was closed."""
-        self.proxy = Proxy(
-            ("127.0.0.1", self.port), port=self.proxy.address[1] if self.proxy else 0
-        )
+        port = self.proxy.address[1] if self.proxy else reserve_port()
+        self.proxy = Proxy(("127.0.0.1", self.port), port=port)
         self.callback(self.proxy.close)
 
     def train(self, *words, **environment):

@@ -11,7 +11,6 @@ import hashlib
 import os
 import runpy
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -24,6 +23,7 @@ from pathlib import Path
 from typing import Self
 from unittest import mock
 
+from tests.ports import reserve_port
 from thinwire.app.cli import main
 
 CONTEXT = get_context("forkserver")
@@ -222,8 +222,7 @@ def done(
 
 def as_ranks(run: Callable[[], int | None], count: int, folder: Path) -> str:
     """What the first of ``count`` processes writes to stdout that begin as torchrun starts them."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = reserve_port()
     every = {"WORLD_SIZE": str(count), "LOCAL_WORLD_SIZE": str(count), "OMP_NUM_THREADS": "1"}
     every |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
     with ExitStack() as stack:

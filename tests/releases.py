@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import os
 import re
-import socket
 import subprocess
 import sys
 
@@ -27,6 +26,7 @@ from tests.distributed import (
 from tests.distributed.pool import Pool
 from tests.distributed.setup import Case, merged, run
 from tests.pipeline import test_engine
+from tests.ports import reserve_port
 from thinwire.app.runs.metrics import read_metrics
 from thinwire.pipeline.engine import SCHEDULES, SINGLE, TESTED_TORCH
 
@@ -123,8 +123,7 @@ def test_a_machine_with_the_pinned_release_is_in_the_same_run(starts_here, tmp_p
     pinned = ROOT / ".venv" / "bin" / "python"
     if not pinned.exists():
         pytest.skip("make test sets up the environment with the pinned release")
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        address = f"127.0.0.1:{free.getsockname()[1]}"
+    address = f"127.0.0.1:{reserve_port()}"
     words = [*TINY, f"--data.path={text_in(tmp_path)}", "--train.epochs=1", "--out=run"]
     commands = ["start", *words, f"--address={address}", "--link.interface=lo"], ["join", address]
     environment = os.environ | {

@@ -4,7 +4,6 @@ import json
 import os
 import re
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -36,6 +35,7 @@ from tests.devices.common import (
 from tests.forks import with_device
 from tests.images import idx_in
 from tests.models import saved
+from tests.ports import reserve_port
 from thinwire.app.runs.metrics import read_metrics
 from thinwire.utils import devices
 
@@ -328,8 +328,7 @@ def test_doctor_and_auto_measure_on_the_device(tmp_path):
 def test_a_machine_with_another_device_joins(other, words, tmp_path):
     words = gpt(tmp_path, *words)
     thinwire("train", *words, "--nproc=2", "--device=cpu", "--out=cpu", cwd=tmp_path)
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        address = f"127.0.0.1:{free.getsockname()[1]}"
+    address = f"127.0.0.1:{reserve_port()}"
     key = {"THINWIRE_KEY": KEY}
     words += [f"--address={address}", "--link.interface=lo", f"--device={KIND}", "--out=there"]
     with (

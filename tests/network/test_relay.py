@@ -16,6 +16,7 @@ import thinwire
 from tests import forks
 from tests.app.pooled_runs import TINIEST, text_in
 from tests.chaos import KEY, Cluster
+from tests.ports import reserve_port
 from thinwire.network.tls import dialling, server, sockets, tickets
 from thinwire.network.tls.key import Key, is_weak
 from thinwire.network.tls.relay import Relay
@@ -23,11 +24,6 @@ from thinwire.network.tls.sockets import exactly
 from thinwire.network.tls.tickets import Reply, Ticket, Way
 
 TOKEN = "a-token-of-this-test"
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        return free.getsockname()[1]
 
 
 def opened(make):
@@ -93,7 +89,7 @@ def test_a_relay_keeps_its_limits():
 
 @pytest.mark.long
 def test_a_relay_needs_only_the_standard_library_and_serves_a_run(tmp_path):
-    address = f"127.0.0.1:{free_port()}"
+    address = f"127.0.0.1:{reserve_port()}"
     words = [sys.executable, "-S", "-m", "thinwire", "relay", f"--address={address}"]
     alone = {"PYTHONPATH": str(Path(thinwire.__file__).parents[1])}
     with Cluster(tmp_path) as cluster:

@@ -3,7 +3,6 @@
 import contextlib
 import json
 import os
-import socket
 import subprocess
 from typing import NamedTuple
 
@@ -14,6 +13,7 @@ import transformers
 from tests.models import todays
 from tests.null_cuda.build import with_card
 from tests.plain_install import PLAIN
+from tests.ports import reserve_port
 from thinwire.app.config import spelling
 from thinwire.models._transformers_internals import get_saved_layout, to_saved
 
@@ -78,8 +78,7 @@ def finetune(folder, cards, options=(), tokens=2000, timeout=900, chats=None, **
     if chats is None:
         chats = folder / "chats.jsonl"
         write_chats(chats, tokens)
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        address = f"127.0.0.1:{free.getsockname()[1]}"
+    address = f"127.0.0.1:{reserve_port()}"
     run = folder / "run"
     line = ["finetune", folder / "model", chats, "--steps=2", f"--out={run}"]
     if len(cards) > 1:

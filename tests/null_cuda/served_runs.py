@@ -7,7 +7,6 @@ import contextlib
 import functools
 import json
 import os
-import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -19,6 +18,7 @@ import torch
 import thinwire as tw
 from tests.null_cuda import counted_runs, served_jobs
 from tests.null_cuda.build import describe_card
+from tests.ports import reserve_port
 from thinwire.app.config import by_name, spelling
 from thinwire.app.config.requests import GenerateRequest
 from thinwire.app.generate import generate
@@ -64,8 +64,7 @@ def run_job(job, folder, dtype, cards, cuts=None):
     (folder / "run" / spelling.CONFIG_FILE).write_text(spelling.format_toml(settings))
     RunInfo.create(folder / "run", STAND_IN, system="", chats=True)
     (folder / "job.json").write_text(json.dumps([job.func.__name__, job.keywords]))
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = reserve_port()
     # These are torchrun's variables for one rank on each machine, so no card looks shared.
     group = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "WORLD_SIZE": str(len(cards))}
     group |= {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "GLOO_SOCKET_IFNAME": "lo"}

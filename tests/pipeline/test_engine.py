@@ -11,6 +11,7 @@ from torch.distributed import pipelining
 
 import thinwire as tw
 from tests.forks import Fork
+from tests.ports import reserve_port
 from thinwire.app.cli import main
 from thinwire.app.planning.simulation.trial import check_backend, check_engine
 from thinwire.pipeline import engine
@@ -63,7 +64,7 @@ def test_the_backend_passes_its_trial(tmp_path: Path) -> None:
 def start_with_other_groups() -> int:
     torch.__version__ = "3.1.0"
     torch.distributed.all_gather = lambda tensors, x, group: group.gather_in_a_new_way()
-    return main(["start", "--quick", "--address=127.0.0.1", "--listen=127.0.0.1:29587"])
+    return main(["start", "--quick", "--address=127.0.0.1", f"--listen=127.0.0.1:{reserve_port()}"])
 
 
 def test_a_later_release_that_breaks_the_backend_is_refused_in_one_line(tmp_path: Path) -> None:

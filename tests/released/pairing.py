@@ -28,11 +28,6 @@ FOLDER = "<folder>"
 PORT = "<port>"
 
 
-def find_free_port():
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return probe.getsockname()[1]
-
-
 def locate_pairs(folder, machine):
     return folder / machine / "config" / "thinwire" / "pairs"
 
@@ -102,7 +97,7 @@ def write_files(files, folder, port):
 
 def main(out):
     with tempfile.TemporaryDirectory() as name:
-        port = find_free_port()
+        port = 29588  # An earlier release's helpers reserve no ports.
         meeting = [f"--address=127.0.0.1:{port}", f"--listen=127.0.0.1:{port}"]
         finetune_together(Path(name), port, *meeting, key=KEY)
         stored = {"first_key": KEY, "files": read_files(Path(name), port)}

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.ports import reserve_port
 from tests.released import pairing
 from thinwire.app.launch.pairing import pairs
 from thinwire.network.tls.key import Key
@@ -55,7 +56,7 @@ def test_revoking_a_stored_pair_revokes_the_key_that_it_knows(release, enter):
 @pytest.mark.long
 @pytest.mark.timeout(300)
 def test_a_stored_pair_serves_a_run_without_a_key_or_an_address(release, tmp_path):
-    port = pairing.find_free_port()
+    port = reserve_port()
     pairing.write_files(STORED[release]["files"], tmp_path, port)
     shown = pairing.finetune_together(tmp_path, port)
     assert "staying for office" in shown

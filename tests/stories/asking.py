@@ -9,7 +9,7 @@ import shutil
 import transformers
 
 from tests.models import seeing
-from tests.stories.commands import find_free_port
+from tests.ports import reserve_port
 from tests.stories.inputs import render_chat
 from tests.stories.log import list_texts
 from tests.stories.verdicts import expect
@@ -149,7 +149,7 @@ def _chat(run, model):
 
 
 def _serve(run, model):
-    port = find_free_port()
+    port = reserve_port()
     client = functools.partial(_send_question, port)
     return run.terminal.type("serve", model, f"--port={port}", "--tokens=2", client=client)
 

@@ -8,13 +8,13 @@ import os
 import re
 import shlex
 import signal
-import socket
 import subprocess
 import sys
 import time
 from pathlib import Path
 
 from tests import forks
+from tests.ports import reserve_port
 from tests.stories import taps
 from tests.stories.log import Entry, read_log
 from tests.stories.verdicts import RefusedError, expect
@@ -73,7 +73,7 @@ class Terminal:
             tap = dataclasses.replace(tap, typed=str(log_file.with_suffix(".in")))
         address = None
         if "--nodes" in words:
-            port = find_free_port()
+            port = reserve_port()
             address = f"127.0.0.1:{port}"
             words += ["--address=127.0.0.1", f"--link.ports={port}"]
 
@@ -142,12 +142,3 @@ def _find_key(process):
     """Return the key in the line for ``join``, once the command has printed it."""
     match = re.search(r"--key (\S+)\s", process.err.read_text() + process.out.read_text())
     return match and match[1]
-
-
-def find_free_port():
-    """Return any free port, or one of the range in ``STORY_PORTS``, such as 31000-31099."""
-    first, _, last = os.environ.get("STORY_PORTS", "0-0").partition("-")
-    for port in range(int(first), int(last) + 1):
-        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)) as free:
-            return free.getsockname()[1]
-    raise OSError(f"no port from {first} to {last} is free")

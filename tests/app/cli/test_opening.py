@@ -10,7 +10,7 @@ import pytest
 
 from tests import forks
 from tests.app.tasks.pretrained import finetuning
-from tests.released.pairing import find_free_port
+from tests.ports import reserve_port
 from thinwire.app.cli import opening
 from thinwire.app.config.config import Config, LinkConfig
 from thinwire.app.launch.agent.opening import StartRequest, open_port
@@ -22,7 +22,7 @@ FINETUNE = ["finetune", "base", "chats.jsonl", "--steps=1", "--arrange=none", *f
 
 
 def test_the_port_is_taken_before_the_imports_and_is_then_handed_over(monkeypatch):
-    port = find_free_port()
+    port = reserve_port()
     request = StartRequest(2, listen=f"127.0.0.1:{port}", paired="none")
     dialled = []
 

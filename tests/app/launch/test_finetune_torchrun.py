@@ -14,7 +14,7 @@ from tests import forks
 from tests.app.launch.hosts import hosts
 from tests.app.launch.test_finetune import SHORT, assert_peft_reads_the_trained_model, write_chats
 from tests.models import saved
-from tests.released.pairing import find_free_port
+from tests.ports import reserve_port
 from thinwire.app.cli import main
 from thinwire.app.launch.rendezvous import Rendezvous
 from thinwire.app.runs import run_folder
@@ -127,7 +127,7 @@ def test_a_mistake_ends_all_ranks_in_one_line_and_leaves_the_folder_free(
         (office / "chats.jsonl").write_text("{\n")
     else:
         (other / "chats.jsonl").unlink()
-    port = find_free_port()
+    port = reserve_port()
     with (
         start_rank(0, office, port, local_size=local_size) as first,
         start_rank(1, other, port, local_size=local_size) as second,
@@ -144,7 +144,7 @@ def test_a_run_that_ends_while_it_waits_for_a_machine_leaves_the_folder_free(
     signum, tmp_path, monkeypatch
 ):
     prepare(tmp_path)
-    port = find_free_port()
+    port = reserve_port()
     timeout = f"--pipeline.first-deadline={60 if signum else 6}"
     monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
     monkeypatch.setenv("MASTER_PORT", str(port))
@@ -166,7 +166,7 @@ def test_a_run_that_ends_while_it_waits_for_a_machine_leaves_the_folder_free(
 def test_restarted_ranks_resume_the_run_that_their_line_has_begun(tmp_path):
     prepare(tmp_path)
     line = [*FINETUNE, "--steps=30", "--checkpoint.every=2", "--threads=1"]
-    options = ["--nproc-per-node=2", "--max-restarts=1", f"--master-port={find_free_port()}"]
+    options = ["--nproc-per-node=2", "--max-restarts=1", f"--master-port={reserve_port()}"]
     command = [sys.executable, "-m", "torch.distributed.run", *options, "-m", "thinwire", *line]
     with forks.Fork(partial(os.execv, sys.executable, command), tmp_path) as agent:
         while not any(RunInfo.read_if_any(run).committed for run in tmp_path.glob("runs/*")):
@@ -188,7 +188,7 @@ def test_a_job_that_was_killed_during_its_start_can_be_submitted_again(line, tmp
     office = tmp_path / "office"
     prepare(office)
     cloud = shutil.copytree(office, tmp_path / "cloud")
-    port = find_free_port()
+    port = reserve_port()
     with start_rank(0, office, port) as first, start_rank(1, cloud, port):
         while not (office / "run/run.json").exists():
             assert first.poll() is None, first.err.read_text()
@@ -198,7 +198,7 @@ def test_a_job_that_was_killed_during_its_start_can_be_submitted_again(line, tmp
     shutil.rmtree(cloud / "run", ignore_errors=True)
     (cloud / "run/rank-1").mkdir(parents=True)
     RunInfo.create(cloud / "run")
-    port = find_free_port()
+    port = reserve_port()
     with (
         start_rank(0, office, port, line=line) as first,
         start_rank(1, cloud, port, line=line) as second,

@@ -16,6 +16,7 @@ from tests import forks
 from tests.app.pooled_runs import TINY, text_in
 from tests.app.tasks.pretrained.finetuning import ALONE, prepare
 from tests.chaos import KEY, Cluster
+from tests.ports import reserve_port
 from thinwire.app.cli import main, start_join
 from thinwire.app.config.config import Config, ConfigError
 from thinwire.app.launch.agent import keys, meeting
@@ -111,8 +112,7 @@ def test_only_an_unfinished_run_in_the_way_is_offered_for_resuming(folder):
 def test_finetune_through_a_relay_is_stopped_by_a_joiner_and_resumed_as_printed(tmp_path):
     (tmp_path / "first").mkdir()
     prepare(tmp_path / "first")
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        via = f"127.0.0.1:{free.getsockname()[1]}"
+    via = f"127.0.0.1:{reserve_port()}"
     with Cluster(tmp_path) as cluster:
         relay = cluster.enter_context(forks.thinwire("relay", f"--address={via}", cwd=tmp_path))
         cluster.until(lambda: "--via" in relay.err.read_text())

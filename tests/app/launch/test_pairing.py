@@ -16,7 +16,7 @@ import pytest
 from tests import forks
 from tests.app.launch import scripted
 from tests.app.launch.test_pauses import train
-from tests.released.pairing import find_free_port
+from tests.ports import reserve_port
 from thinwire.app.cli import main
 from thinwire.app.config.address import MeetingPoint
 from thinwire.app.config.config import ConfigError, LinkConfig
@@ -274,7 +274,7 @@ def hold_port(port):
 
 def test_a_second_command_names_the_first_until_that_is_killed(tmp_path, capsys):
     pair()
-    port = find_free_port()
+    port = reserve_port()
     request = opening.StartRequest(2, listen=f"127.0.0.1:{port}")
     with forks.Fork(partial(hold_port, port), tmp_path) as first:
         while "ready" not in first.out.read_text():

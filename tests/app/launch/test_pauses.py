@@ -8,7 +8,6 @@ import json
 import os
 import re
 import signal
-import socket
 import time
 
 import pytest
@@ -18,6 +17,7 @@ from tests.app.launch import scripted
 from tests.app.launch.scripted import NO_PAUSE, TIMEOUT, codes_of_leaving, slots_of
 from tests.app.pooled_runs import TINY, text_in
 from tests.chaos import Cluster
+from tests.ports import reserve_port
 from thinwire.app.cli.join import join
 from thinwire.app.config import by_name
 from thinwire.app.config.config import ConfigError
@@ -446,8 +446,7 @@ def test_a_resume_on_a_full_disk_keeps_the_key(tmp_path, monkeypatch):
 @pytest.mark.long
 @pytest.mark.timeout(300)
 def test_a_join_that_was_typed_first_outlasts_a_restart_behind_a_relay(tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        via = f"127.0.0.1:{free.getsockname()[1]}"
+    via = f"127.0.0.1:{reserve_port()}"
     token = {"THINWIRE_RELAY_TOKEN": "a-token-of-this-test"}
     words = [*TINY, f"--data.path={text_in(tmp_path)}", "--out=run", "--steps=100000"]
     with Cluster(tmp_path) as cluster:

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from tests import forks
+from tests.ports import reserve_port
 from tests.released import pairing
-from tests.released.pairing import find_free_port
 from thinwire.app.cli import main
 from thinwire.app.launch.agent import versions
 from thinwire.app.launch.pairing import (
@@ -127,7 +127,7 @@ def command(port, process, title, key=None, until=None):
 
 
 def pair(attic, *words, **options):
-    port = find_free_port()
+    port = reserve_port()
     key = Key()
     process = attic.join(port, "--key", key.text, *words, **options)
     command(port, process, "one", key)
@@ -165,7 +165,7 @@ def test_options_outlast_a_restart_and_a_move_until_they_are_taken_back(attic):
     end(process)
     (attic.work / "diary.txt").touch()
 
-    moved = find_free_port()
+    moved = reserve_port()
     process = attic.join(moved)
     screen = command(moved, process, "two")
     assert attic.read_last_job() == first.replace(str(port), str(moved))
@@ -193,7 +193,7 @@ def test_another_machine_at_the_same_address_inherits_only_the_limits(attic):
 
 def test_another_version_is_named_and_an_update_needs_no_restart(attic, capsys):
     (attic.home / "version").write_text("0.0.9+11")
-    port = find_free_port()
+    port = reserve_port()
     key = Key()
     process = attic.join(port, "--key", key.text)
 
@@ -229,7 +229,7 @@ def test_the_installed_version_is_read_from_a_new_process():
 
 def test_two_starters_take_turns_and_one_is_revoked_alone(attic, tmp_path, monkeypatch):
     (attic.home / "hold").touch()
-    ports = find_free_port(), find_free_port()
+    ports = reserve_port(), reserve_port()
     keys = Key(), Key()
 
     async def serve():
@@ -257,7 +257,7 @@ def test_two_starters_take_turns_and_one_is_revoked_alone(attic, tmp_path, monke
 @pytest.mark.long
 @pytest.mark.timeout(400)
 def test_a_revoked_machine_hands_over_its_step_and_does_not_get_back_in(tmp_path):
-    address = f"127.0.0.1:{find_free_port()}"
+    address = f"127.0.0.1:{reserve_port()}"
     key = Key().text
     words = [
         "start",

@@ -14,7 +14,7 @@ from tests.app.launch.test_finetune_torchrun import start_rank
 from tests.app.tasks.pretrained.finetuning import finetune, prepare, summary_of
 from tests.chaos import Cluster
 from tests.models import saved
-from tests.released.pairing import find_free_port
+from tests.ports import reserve_port
 from thinwire.app.config import by_name
 from thinwire.app.config.config import ConfigError
 from thinwire.app.data.record import Record
@@ -183,7 +183,7 @@ def test_machines_with_different_models_are_refused(line, tmp_path):
         shutil.copy(tmp_path / "other/model.safetensors", cloud / "base")
     else:
         edit_json(cloud / "base/config.json", rms_norm_eps=0.5)
-    port = find_free_port()
+    port = reserve_port()
     with start_rank(0, office, port) as first, start_rank(1, cloud, port) as second:
         for rank in (first, second):
             shown = rank.communicate(100)[1]
