@@ -8,7 +8,7 @@ import torch
 
 from tests.codecs.common import normal, round_trip
 from thinwire.codecs import codec, tails
-from thinwire.codecs.sidco import Adaption, Sidco
+from thinwire.codecs.sidco import Sidco
 from thinwire.native import library
 from thinwire.utils.errors import SpecError
 
@@ -98,22 +98,6 @@ def test_without_the_kernels_the_bytes_are_the_same(dtype):
     expected = codec("sidco:0.01").encode(x)
     with library.forced("eager"):
         assert codec("sidco:0.01").encode(x).equal(expected)
-
-
-def test_too_many_values_take_stages_away_until_that_makes_it_worse():
-    def after(adaption: Adaption, ratio: float) -> Adaption:
-        for _ in range(5):
-            adaption = adaption.after(ratio, 10)
-        return adaption
-
-    assert after(Adaption(3), 1.1).stages == 3
-    assert after(Adaption(3), 0.5).stages == 4
-    fewer = after(Adaption(3), 1.5)
-    assert fewer.stages == 2
-    worse = after(fewer, 4.0)
-    assert worse.stages == 3
-    assert after(worse, 1.5).stages == 4
-    assert after(after(Adaption(1), 7.0), 7.0).stages == 2  # there is no stage less
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The thresholds of ``sidco`` are the quantiles of the fitted laws, and its stages adapt."""
+"""The thresholds of ``sidco`` are the quantiles of the fitted laws."""
 
 import math
 
@@ -7,7 +7,6 @@ import torch
 
 from tests.codecs.common import normal, round_trip
 from thinwire.codecs import codec, tails
-from thinwire.codecs.sidco import Adaption
 
 
 def with_zeros():
@@ -61,30 +60,3 @@ def test_a_short_row_keeps_exactly_its_largest_values():
 
 def test_at_most_three_tenths_more_than_the_share_are_kept():
     assert codec("sidco:0.03").most(1013) == 41  # 1.3 times 31, rounded up
-
-
-@pytest.mark.parametrize(("mean", "stages"), [(0.79, 5), (0.81, 4), (1.19, 4), (1.21, 3)])
-def test_stages_change_at_the_fifth_call_if_the_mean_is_a_fifth_off(mean, stages):
-    adaption = Adaption(4)
-    for offset in (0.5, 0.1, -0.3, 0.3):
-        adaption = adaption.after(mean + offset, most=9)
-        assert adaption.stages == 4
-    assert adaption.after(mean - 0.6, most=9).stages == stages
-
-
-@pytest.mark.parametrize(("before", "after"), [(5, 6), (6, 6)])
-def test_stages_grow_up_to_their_limit(before, after):
-    adaption = Adaption(before)
-    for _ in range(5):
-        adaption = adaption.after(0.3, most=6)
-    assert adaption.stages == after
-
-
-def test_each_row_records_how_many_values_passed_its_own_threshold():
-    x = normal(2, 16_411)
-    rows = [Adaption(3), Adaption(1)]
-    codec("sidco:0.03,fit=e").adapting(rows).encode(x)
-    magnitudes = x[1].abs().double()
-    passed = int((magnitudes > -magnitudes.mean() * math.log(0.03)).sum())
-    assert [row.calls for row in rows] == [1, 1]
-    assert rows[1].total == pytest.approx(passed / 493)  # 0.03 of 16,411, rounded up

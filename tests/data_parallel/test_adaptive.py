@@ -12,7 +12,7 @@ from thinwire.app.tools.check.ranks import together
 from thinwire.data_parallel.averager import Averager
 from thinwire.data_parallel.exchanges import Peers, exchange
 from thinwire.data_parallel.exchanges.accordion import Window
-from thinwire.data_parallel.exchanges.adaptive import Loss, Search
+from thinwire.data_parallel.exchanges.adaptive import Search
 from thinwire.data_parallel.reducer import GradientReducer
 from thinwire.network import Transport
 from thinwire.utils.errors import SpecError
@@ -66,11 +66,9 @@ GRAVAC = exchange("gravac(ef(topk:0.1),gain=0.7)")
 LEVEL = GRAVAC.options.index(exchange("ef(topk:0.1)"))
 
 
-def losses(*arriving: float) -> list[Loss]:
-    """Of two tensors, of whose energy so much arrives by option, from the usual one on."""
-    shares = [*[1.0] * LEVEL, *arriving]
-    shares += [0.0] * (len(GRAVAC.options) - len(shares))
-    return [Loss(4.0, [2 * (1 - share) ** 0.5 for share in shares])] * 2
+def gains(*from_uniform):
+    """Return the gains of all options, of which those from the uniform one on are given."""
+    return [*[1.0] * LEVEL, *from_uniform, *[0.0] * len(GRAVAC.options)]
 
 
 @pytest.mark.parametrize(
@@ -79,27 +77,52 @@ def losses(*arriving: float) -> list[Loss]:
         (Search(LEVEL), (0.9, 0.8), 0.5, (LEVEL + 1, False)),
         (Search(LEVEL), (0.9, 0.8), 0.0, (LEVEL + 1, False)),  # nothing to compare with yet
         (Search(LEVEL), (0.9, 0.6), 0.5, (LEVEL, False)),
-        (Search(LEVEL), (0.6, 0.5), 0.5, (LEVEL - 1, True)),
+        (Search(LEVEL), (0.6, 0.5), 0.5, (LEVEL - 1, False)),
         (Search(LEVEL, throughput=1.7), (0.9, 0.8), 0.5, (LEVEL + 1, False)),
         (Search(LEVEL, throughput=1.9), (0.9, 0.8), 0.5, (LEVEL - 1, True)),  # no shorter steps
         (Search(LEVEL, is_over=True), (0.9, 0.8), 0.5, (LEVEL, True)),
-        (Search(LEVEL, is_over=True), (0.6, 0.5), 0.5, (LEVEL - 1, True)),  # gradients have changed
+        (Search(LEVEL, is_over=True), (0.6, 0.5), 0.5, (LEVEL - 1, False)),  # other gradients
     ],
 )
 def test_more_is_compressed_while_enough_arrives_and_steps_become_shorter(
-    search: Search, arriving: tuple[float, ...], seconds: float, found: tuple[int, bool]
-) -> None:
-    moved = GRAVAC._step_gravac(search, losses(*arriving), seconds)
+    search, arriving, seconds, found
+):
+    moved = GRAVAC._step_gravac(search, gains(*arriving), seconds, has_residuals=False)
+    assert (moved.level, moved.is_over) == found
+
+
+@pytest.mark.parametrize(
+    ("search", "arriving", "found"),
+    [
+        (Search(LEVEL), (0.1, 0.1), (LEVEL, False)),
+        (Search(LEVEL + 1), (0.9, 0.6), (LEVEL, False)),
+        (Search(LEVEL + 1, throughput=1.9), (1.0, 0.8, 0.8), (LEVEL + 2, False)),
+        (Search(LEVEL + 1, throughput=2.1), (3.0, 2.0, 1.0), (LEVEL, True)),
+        (Search(LEVEL - 1, is_over=True), (0.9, 0.8), (LEVEL, False)),  # as releases have stored it
+    ],
+)
+def test_with_residuals_only_the_time_ends_the_search_and_the_uniform_exchange_is_the_finest(
+    search, arriving, found
+):
+    moved = GRAVAC._step_gravac(search, gains(*arriving), 0.5, has_residuals=True)
     assert (moved.level, moved.is_over) == found
 
 
 def test_each_step_of_the_search_compresses_more_than_the_last_one() -> None:
     search, sent = Search(LEVEL), []
     for _ in range(3):
-        search = GRAVAC._step_gravac(search, losses(0.9, 0.9, 0.9, 0.9), 0.0)
+        search = GRAVAC._step_gravac(search, gains(0.9, 0.9, 0.9, 0.9), 0.0, has_residuals=True)
         sent.append(str(GRAVAC.options[search.level]))
     assert sent == ["ef(topk:0.05)", "ef(topk:0.025)", "ef(topk:0.0125)"]
-    assert GRAVAC._step_gravac(search, [Loss(0.0, [0.0] * len(GRAVAC.options))], 0.0) == search
+
+
+@pytest.mark.parametrize("spec", ["gravac(ef(topk:0.1))", "accordion(ef(topk:0.1),every=5)"])
+def test_with_error_feedback_the_default_gain_compresses_noise_further(spec):
+    assert average(spec, 11)[1] < 0.6 * average("ef(topk:0.1)", 11)[1]
+
+
+def test_a_residual_that_is_still_small_is_no_reason_to_send_more():
+    assert average("gravac(ef(topk:0.001))", 11)[1] == average("ef(topk:0.001)", 11)[1]
 
 
 def test_what_an_option_loses_is_measured_of_its_own_message() -> None:

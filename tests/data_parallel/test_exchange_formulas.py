@@ -325,28 +325,25 @@ def test_three_replicas_of_sparseloco_select_again_from_the_mean():
 # Exchanges that adapt. GraVAC's first decision after a start or a resume uses no clock.
 
 
-def test_sidco_resumes_with_the_thresholds_that_it_has_adapted():
-    spec = "sidco:0.05,fit=e,stages=1"
-    inputs = normal((129, 131), steps=8, ranks=2)  # Smaller tensors have no threshold.
-    whole = run(spec, inputs, resume_at=None)
-    assert torch.equal(run(spec, inputs, resume_at=6).results, whole.results)
-
-
-@pytest.mark.parametrize(("margin", "chosen"), [(-0.002, "ef(topk:0.1)"), (0.002, "ef(topk:0.2)")])
-def test_gravac_halves_the_share_only_if_enough_of_gradient_and_residual_arrives(margin, chosen):
+@pytest.mark.parametrize(("margin", "chosen"), [(-0.002, "ef(topk:0.05)"), (0.002, "ef(topk:0.1)")])
+def test_the_gain_is_the_energy_that_would_be_sent_over_that_of_the_gradient_alone(margin, chosen):
     inputs = normal(MATRIX, steps=2)
     inputs[:, 1] *= 2  # No single rank then has the mean of all.
+    inputs[0, :, 0] *= 3  # The first decision halves the share at any gain.
     first, second = inputs
     corrected = second + first - largest(first, 0.2)
-    errors = (corrected - largest(corrected, 0.1)).flatten(1).norm(dim=1)
-    energies = corrected.square().sum((1, 2))
-    arriving = float(1 - errors.mean() ** 2 / energies.mean())
-    spec = f"gravac(ef(topk:0.2),gain={arriving + margin:.4f},every=2)"
-    assert run(spec, inputs).shares == {chosen: 1.0}
+    gain = float(largest(corrected, 0.05).square().sum() / second.square().sum())
+    spec = f"gravac(ef(topk:0.2),gain={gain + margin:.4f},every=1)"
+    assert run(spec, inputs, resume_at=1).shares == {chosen: 1.0}
 
 
-def test_a_search_of_gravac_that_has_ended_stays_ended_after_a_resume():
+def test_gravac_compresses_again_after_a_low_gain_and_a_resume():
     inputs = torch.ones(2, RANKS, *MATRIX)  # Only a fifth of the first step arrives.
-    inputs[1, :, 0, 0] = 1000  # Nearly all of the second would arrive at any share.
-    found = run("gravac(ef(topk:0.2),gain=0.7,every=1)", inputs, resume_at=1)
-    assert found.shares == {"ef(topk:0.4)": 1.0}
+    inputs[1, :, 0, 0] = 1000  # Nearly all of the second arrives at any share.
+    assert run("gravac(topk:0.2,every=1)", inputs[:1]).shares == {"topk:0.4": 1.0}
+    assert run("gravac(topk:0.2,every=1)", inputs, resume_at=1).shares == {"topk:0.2": 1.0}
+
+
+def test_gradients_of_zero_change_no_choice():
+    inputs = torch.zeros(2, RANKS, *MATRIX)
+    assert run("gravac(topk:0.2,every=1)", inputs).shares == {"topk:0.2": 1.0}

@@ -1,57 +1,56 @@
-"""The exchange of ``sidco``: what its ranks remember, tensor by tensor."""
+"""The exchange of ``sidco``: one threshold for all tensors, and the states of releases."""
 
-from __future__ import annotations
-
+import pytest
 import torch
-from thinwire.exchange import Averaging, Call, Member, Peers, exchange
-from torch import Tensor
+from thinwire.exchange import exchange
 
 import thinwire as tw
 from thinwire.app.tools.check.ranks import together
 
-MEMBERS = [
-    Member("still", 0, (200, 100)),
-    Member("moving", 1, (300, 100)),
-    Member("empty", 2, (0,)),
-]
+#: The shapes of the gradients, and their standard deviations.
+LAYERS = {"large": ((200, 100), 1.0), "small": ((300, 100), 0.05), "bias": ((90,), 4.0)}
 
 
-def _stepped(
-    rank: int, averaging: Averaging, peers: Peers, step: int, counts: bool = True
-) -> list[Tensor]:
-    """One step, in which only the second tensor has gradients other than zero."""
-    draw = torch.Generator().manual_seed(10 * step + rank)
-    gradients = [torch.zeros(20_000), torch.randn(30_000, generator=draw), torch.zeros(0)]
-    peers.begin_step()
-    average = averaging.average(gradients, Call(0, step, step))
-    while True:
-        try:
-            next(average)
-        except StopIteration as end:
-            means = end.value.means
-            break
-    averaging.commit() if counts else averaging.discard()
-    return means
+def make_reducer(spec, transport):
+    named = [(name, torch.nn.Parameter(torch.zeros(shape))) for name, (shape, _) in LAYERS.items()]
+    return tw.GradientReducer(named, None, spec, transport=transport, deadline=20), dict(named)
 
 
-def test_each_tensor_adapts_by_itself_and_only_in_steps_that_count() -> None:
-    def work(rank: int, transport: tw.Transport) -> tuple[dict[str, Tensor], list[Tensor]]:
-        peers = Peers(transport, deadline=20, run=1)
-        averaging = exchange("sidco:0.05,fit=e,stages=1").averaging(
-            MEMBERS, torch.float32, torch.device("cpu"), peers
-        )
-        for step in range(7):
-            means = _stepped(rank, averaging, peers, step)
-        before = {name: x.clone() for name, x in averaging.state().items()}
-        _stepped(rank, averaging, peers, 7, counts=False)
-        assert all(torch.equal(before[name], x) for name, x in averaging.state().items())
-        return before, means
+def take_step(reducer, parameters, seed):
+    """Return the gradient of a step and its mean, each as one vector."""
+    draw = torch.Generator().manual_seed(seed)
+    for name, (shape, deviation) in LAYERS.items():
+        parameters[name].grad = deviation * torch.randn(shape, generator=draw)
+    gradient = torch.cat([p.grad.flatten() for p in parameters.values()])
+    reducer.reduce()
+    return gradient, torch.cat([p.grad.flatten() for p in parameters.values()])
 
-    (state, means), (_, others) = together(work, 2)
-    assert all(torch.equal(a, b) for a, b in zip(means, others, strict=True))
-    assert state["adaption.still"][[0, 4]].tolist() == [1, 0]  # stages, calls
-    assert state["adaption.moving"][[0, 4]].tolist() == [2, 2]
-    assert bool(state["worker.moving"].any())
+
+def test_it_sends_the_largest_values_of_all_tensors():
+    def work(rank, transport):
+        return take_step(*make_reducer("sidco:0.01", transport), seed=0)
+
+    (gradient, mean), _ = together(work, 2)
+    count = int(mean.count_nonzero())
+    assert count == pytest.approx(0.01 * len(gradient), rel=0.11)
+    largest = gradient.abs().topk(count).indices
+    assert torch.equal(mean[largest], gradient[largest])
+
+
+@pytest.mark.parametrize("spec", ["sidco:0.05", "lgreco(sidco:0.05)"])
+def test_a_state_with_the_stages_that_releases_have_stored_is_loaded(spec):
+    def work(rank, transport):
+        reducer, parameters = make_reducer(spec, transport)
+        take_step(reducer, parameters, seed=rank)
+        stages = torch.tensor([3, 1, 1e9, 1.1, 1], dtype=torch.float64)
+        state = reducer.state_dict() | {f"adaption.{name}": stages for name in LAYERS}
+        _, expected = take_step(reducer, parameters, seed=2)
+        reducer.load_state_dict(state)
+        assert torch.equal(take_step(reducer, parameters, seed=2)[1], expected)
+        with pytest.raises(ValueError, match=r"adaption\.other"):
+            reducer.load_state_dict(state | {"adaption.other": stages})
+
+    together(work, 2)
 
 
 def test_it_always_keeps_what_is_left() -> None:

@@ -50,9 +50,8 @@ class Counted(Codec):
         """The most of ``n`` values that are kept."""
 
     @abstractmethod
-    def select_values(self, x: Tensor, row: int) -> Selection | None:
-        """Select the values to keep of ``x`` [1, n], which is row ``row``; None if a value is not
-        finite."""
+    def select_values(self, x: Tensor) -> Selection | None:
+        """Select the values to keep of ``x`` [1, n]; None if a value is not finite."""
 
     @property
     def sparse(self) -> bool:
@@ -85,7 +84,7 @@ class Counted(Codec):
             if not size:
                 continue
             x = x2[row : row + 1, :size].to(carrier(x2.dtype)).contiguous()
-            selection = self.select_values(x, row)
+            selection = self.select_values(x)
             if selection is None:
                 return None
             width = self._encode_row(x, selection, seeds[row : row + 1], out[at + _HEAD_BYTES :])

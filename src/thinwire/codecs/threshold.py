@@ -61,7 +61,7 @@ class Threshold(Counted):
         """The most of ``n`` values that can be so far off."""
         return max(min(n, math.floor(n / self._times**2)), min(n, 1))
 
-    def select_values(self, x: Tensor, row: int) -> Selection | None:
+    def select_values(self, x: Tensor) -> Selection | None:
         peak = float(x.abs().max())
         if not math.isfinite(peak):
             return None

@@ -369,6 +369,8 @@ class Averager:
             buckets[bucket] = self._new_bucket(numbers)
             buckets[bucket].load(state)
             expected |= set(buckets[bucket].state())
+        # Released versions stored a number of stages for each tensor, which sidco no longer has.
+        expected |= {f"adaption.{member.name}" for member in self._members}
         unknown = sorted(set(state) - expected)
         if unknown:
             raise ValueError(

@@ -14,6 +14,10 @@ L-GreCo does.
 
 Now and then each rank measures what every option would lose of each tensor, residual included, and
 tells the others beside the gradients of that step. After it all decide alike.
+
+An option's *gain* is the energy that it would send, divided by that of the step's own gradient, as
+in the code of GraVAC's authors. The residual is not in the denominator, since it is sent later.
+With error feedback, the gain of the option in use thus tends to 1 at any share.
 """
 
 from __future__ import annotations
@@ -45,11 +49,13 @@ _WORTH = 1.01
 _MOST_OPTIONS = 12
 #: Room for a report: its frame, and each number in it.
 _REPORT_BYTES, _NUMBER_BYTES = 200, 26
+#: In a state, the name of a tensor's residual begins with this.
+_RESIDUAL = "worker."
 
 
 class Search(NamedTuple):
     """Where GraVAC stands: the option that all tensors have on average, how much of the gradient
-    arrived a second with the one before, and whether going on is over."""
+    arrived a second with the one before, and whether steps have stopped becoming shorter."""
 
     level: int
     throughput: float = 0.0
@@ -95,6 +101,10 @@ class Adaptive(Exchange):
         return found
 
     @property
+    def _uniform_level(self) -> int:
+        return self.options.index(exchange(self.uniform))
+
+    @property
     def reason(self) -> str:
         tensors = "each tensor has the fewest bytes that lose no more in all"
         if self.gain == 1:
@@ -115,22 +125,27 @@ class Adaptive(Exchange):
         measured = [b for b in buckets if isinstance(b, AdaptiveAveraging) and b.reports]
         if not measured:
             return
+        has_residuals = any(bucket.has_residuals for bucket in measured)
         try:
-            losses = [loss for bucket in measured for loss in _mean_losses(bucket.reports)]
-            seconds = max(report["seconds"] for bucket in measured for report in bucket.reports)
+            reports = [report for bucket in measured for report in bucket.reports]
+            errors = [
+                of_tensor for bucket in measured for of_tensor in _mean_errors(bucket.reports)
+            ]
+            gains = self._compute_gains(reports, has_residuals)
+            seconds = max(report["seconds"] for report in reports)
             window = _window(measured) if self.rule == "accordion" else None
         except (LookupError, TypeError, ValueError) as error:
             raise LinkError(f"a rank has reported losses that do not fit: {error}") from error
         search = measured[0].search
         if window is not None:
-            search = self._step_accordion(window, measured, losses)
-        elif self.gain < 1:
-            search = self._step_gravac(search, losses, seconds)
-        choice = [search.level] * len(losses)
+            search = self._step_accordion(window, measured, gains)
+        elif self.gain < 1 and gains:
+            search = self._step_gravac(search, gains, seconds, has_residuals)
+        choice = [search.level] * len(errors)
         if self.layers:
             shapes = [member.shape for bucket in measured for member in bucket.members]
             sizes = [[option.nbytes(shape) for option in self.options] for shape in shapes]
-            choice = fewest_bytes(sizes, [loss.errors for loss in losses], choice)
+            choice = fewest_bytes(sizes, errors, choice)
         numbers = iter(choice)
         for bucket in measured:
             bucket.reports, bucket.search = [], search
@@ -147,36 +162,52 @@ class Adaptive(Exchange):
             for option, count in sorted(values.items())
         }
 
-    def _step_gravac(self, search: Search, losses: Sequence[Loss], seconds: float) -> Search:
+    def _compute_gains(
+        self, reports: Sequence[Mapping[str, Any]], has_residuals: bool
+    ) -> list[float]:
+        """Return each option's gain over all buckets and ranks; none if all gradients are zero."""
+        energy = sum(report["energy"] for report in reports)
+        if not energy:
+            return []
+        levels = range(len(self.options))
+        gains = [sum(report["sent"][level] for report in reports) / energy for level in levels]
+        first_coarser = self._uniform_level + 1
+        if has_residuals and first_coarser < len(gains):
+            # Half as many values hold about 0.6 of the energy until their own residual has grown,
+            # so this option would never be tried. The authors' code always tries it.
+            gains[first_coarser] *= 2
+        return gains
+
+    def _step_gravac(
+        self, search: Search, gains: Sequence[float], seconds: float, has_residuals: bool
+    ) -> Search:
         """One step of GraVAC's search."""
-        if not any(loss.energy for loss in losses):
-            return search
-        arriving, level = functools.partial(_arriving, losses), search.level
-        throughput = arriving(level) / seconds if seconds else math.inf
-        if arriving(level) < self.gain or throughput < search.throughput:
-            return Search(max(level - 1, 0), is_over=True)
-        if search.is_over or level + 1 == len(self.options) or arriving(level + 1) < self.gain:
+        level = search.level
+        # With error feedback a low gain only means a delay, which is no reason to send more than
+        # the user has asked for.
+        finest = self._uniform_level if has_residuals else 0
+        if gains[level] < self.gain or level < finest:
+            # The next measurement may be better, so the search goes on from there.
+            return Search(max(level - 1, finest))
+        arriving = 1.0 if has_residuals else gains[level]
+        throughput = arriving / seconds if seconds else math.inf
+        if throughput < search.throughput:
+            return Search(max(level - 1, finest), is_over=True)
+        if search.is_over or level + 1 == len(self.options) or gains[level + 1] < self.gain:
             return search._replace(throughput=0.0)
         return Search(level + 1, _WORTH * throughput if seconds else 0.0)
 
     def _step_accordion(
-        self, window: Window, buckets: Sequence[AdaptiveAveraging], losses: Sequence[Loss]
+        self, window: Window, buckets: Sequence[AdaptiveAveraging], gains: Sequence[float]
     ) -> Search:
         """By Accordion's rule: ``uniform``, or the last option by which enough arrives."""
-        last, finer = buckets[0].last_window, self.options.index(exchange(self.uniform))
+        last = buckets[0].last_window
         for bucket in buckets:
             bucket.last_window = window
-        if window.is_critical(last) or not any(loss.energy for loss in losses):
-            return Search(finer)
-        coarser = range(finer + 1, len(self.options))
-        return Search(max((k for k in coarser if _arriving(losses, k) >= self.gain), default=finer))
-
-
-class Loss(NamedTuple):
-    """Of one tensor: its energy, and the norm of what each option loses."""
-
-    energy: float
-    errors: list[float]
+        levels = [self._uniform_level]
+        if not window.is_critical(last):
+            levels += [level for level, gain in enumerate(gains) if gain >= self.gain]
+        return Search(max(levels))
 
 
 class AdaptiveAveraging(MixedAveraging):
@@ -198,6 +229,7 @@ class AdaptiveAveraging(MixedAveraging):
         self._every = exchange_.every
         self._first = self._every if is_accordion else _FIRST  # its windows are whole
         self._searches = exchange_.gain < 1 and not is_accordion
+        self.has_residuals = any(name.startswith(_RESIDUAL) for name in self.inner_state())
         self.last_window = Window()
         self._accumulated = Accumulated(members, dtype, device) if is_accordion else None
         self.reports: list[dict[str, Any]] = []
@@ -208,13 +240,12 @@ class AdaptiveAveraging(MixedAveraging):
         is_due = call.step == self._first or call.step % self._every == 0
         reports: Callable[[], list[Any]] = list
         if is_due:
-            state = self.inner_state()
-            losses = [self._loss(m, x, state) for m, x in zip(self.members, tensors, strict=True)]
-            report = {"seconds": self._step_seconds(call.step), "losses": losses}
+            report = self._measure_options(tensors)
+            report["seconds"] = self._step_seconds(call.step)
             if self._accumulated is not None:
                 report["window"] = [self._accumulated.energy(), self.learning_rate]
-            most = _REPORT_BYTES + _NUMBER_BYTES * (2 + len(losses) * (1 + len(self.options)))
-            reports = self.peers.tell(report, most)
+            numbers = 2 + (1 + len(self.members)) * (1 + len(self.options))
+            reports = self.peers.tell(report, _REPORT_BYTES + _NUMBER_BYTES * numbers)
         if self._accumulated is not None:
             self._accumulated.propose(tensors, anew=is_due)
         outcome = yield from super().average(tensors, call)
@@ -229,15 +260,28 @@ class AdaptiveAveraging(MixedAveraging):
             return 0.0
         return (self._last[1] - before[1]) / (step - before[0])
 
-    def _loss(self, member: Member, x: Tensor | None, state: Mapping[str, Tensor]) -> Loss:
-        """Nothing of a tensor that is absent here, or not finite: then the step does not count."""
-        if x is None or not bool(x.isfinite().all()):
-            return Loss(0.0, [0.0] * len(self.options))
-        x, residual = x.to(self.dtype), state.get(f"worker.{member.name}")
-        if residual is not None and residual.numel() == x.numel():
-            x = x + residual.to(x)
-        x = x.view(member.shape)
-        return Loss(float(x.square().sum()), [option.error(x) for option in self.options])
+    def _measure_options(self, tensors: Sequence[Tensor | None]) -> dict[str, Any]:
+        """Return the ``energy`` of the gradients, the energy that each option would have ``sent``,
+        and for each tensor the norms of the options' ``errors``."""
+        state = self.inner_state()
+        energy = 0.0
+        sent = [0.0] * len(self.options)
+        errors: list[list[float]] = []
+        for member, gradient in zip(self.members, tensors, strict=True):
+            if gradient is None or not bool(gradient.isfinite().all()):
+                # It is absent on this rank, or the step will not count.
+                errors.append([0.0] * len(self.options))
+                continue
+            x = gradient.to(self.dtype)
+            energy += float(x.norm()) ** 2
+            residual = state.get(_RESIDUAL + member.name)
+            if residual is not None and residual.numel() == x.numel():
+                x = x + residual.to(x)
+            errors.append([option.error(x.view(member.shape)) for option in self.options])
+            whole = float(x.norm()) ** 2
+            for level, error in enumerate(errors[-1]):
+                sent[level] += whole - error**2
+        return {"energy": energy, "sent": sent, "errors": errors}
 
     def commit(self) -> None:
         super().commit()
@@ -269,20 +313,10 @@ class AdaptiveAveraging(MixedAveraging):
         self.search = Search(int(level), throughput, bool(is_over))
 
 
-def _mean_losses(reports: Sequence[Mapping[str, Any]]) -> list[Loss]:
-    """By tensor, averaged over the ranks."""
-    count, losses = len(reports), []
-    for of_tensor in zip(*(report["losses"] for report in reports), strict=True):
-        energies, errors = zip(*of_tensor, strict=True)
-        means = [sum(each) / count for each in zip(*errors, strict=True)]
-        losses.append(Loss(sum(energies) / count, means))
-    return losses
-
-
-def _arriving(losses: Sequence[Loss], option: int) -> float:
-    """The share of the gradients' energy that arrives by an option."""
-    lost = sum(loss.errors[option] ** 2 for loss in losses)
-    return 1 - lost / sum(loss.energy for loss in losses)
+def _mean_errors(reports: Sequence[Mapping[str, Any]]) -> list[list[float]]:
+    """Return the errors of a bucket by tensor and option, averaged over the ranks."""
+    by_tensor = zip(*(report["errors"] for report in reports), strict=True)
+    return [[sum(each) / len(reports) for each in zip(*ranks, strict=True)] for ranks in by_tensor]
 
 
 def _window(buckets: Sequence[AdaptiveAveraging]) -> Window:

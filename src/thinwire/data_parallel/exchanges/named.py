@@ -6,7 +6,6 @@ from thinwire.codecs import Codec
 from thinwire.codecs.sidco import Sidco
 from thinwire.data_parallel.exchanges.base import RESIDUALS, Exchange
 from thinwire.data_parallel.exchanges.requantized import Requantized
-from thinwire.data_parallel.exchanges.sidco import AdaptiveSparse
 from thinwire.data_parallel.exchanges.sparse import Sparse
 from thinwire.schemes import Scheme
 from thinwire.utils.errors import SpecError
@@ -36,5 +35,5 @@ def exchange(spec: str | Named) -> Exchange:
     if residual and residual not in RESIDUALS:
         raise SpecError(f"{spec}: residuals of gradients are kept in fp32 or bf16")
     if isinstance(coder, Sidco):
-        return AdaptiveSparse(coder, residual or "fp32")
+        return Sparse(coder, residual or "fp32")
     return Sparse(coder, residual) if coder.sparse else Requantized(coder, residual)

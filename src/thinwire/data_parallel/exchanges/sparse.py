@@ -85,7 +85,7 @@ class SparseAveraging(Averaging):
             self._residual.add_to([values])
             for where in self.layout.of(absent, 0):
                 values[where] = 0
-        sections = self.sent = self.encode_values(coding, values, call.seed)
+        sections = self.sent = coding.encode(values, call.seed)
         for other in peers.others:
             sent_values = coding.values if sections else 0
             gathering.send(other, with_presence(sections, present), sent_values)
@@ -103,10 +103,6 @@ class SparseAveraging(Averaging):
         means = [torch.empty(m.numel, dtype=self.dtype, device=self.device) for m in self.members]
         self.layout.scatter([total], means)
         return Outcome(means, present_anywhere)
-
-    def encode_values(self, coding: BlockCoding, values: Tensor, seed: int) -> list[Section] | None:
-        """Encode ``values``; None if a value cannot be coded."""
-        return coding.encode(values, seed)
 
     def commit(self) -> None:
         if self._residual is not None:
