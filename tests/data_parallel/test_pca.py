@@ -1,5 +1,7 @@
 """``tw.pca`` beside ``torch.linalg.eigh``, alone and over ranks."""
 
+import weakref
+
 import numpy as np
 import pandas as pd
 import pytest
@@ -7,7 +9,7 @@ import torch
 import torch.distributed as dist
 
 import thinwire as tw
-from benchmarks.papers.pca_convergence import with_gap
+from benchmarks.papers.pca_convergence import measure_error, with_gap
 from thinwire.app.tools.check.ranks import together
 
 
@@ -100,3 +102,80 @@ def test_too_few_passes_are_reported():
 def test_impossible_requests_are_one_line(shape, k, says):
     with pytest.raises(ValueError, match=says):
         tw.pca(torch.ones(shape), k)
+
+
+def stream_samples(count=20_000):
+    x = torch.randn(count, 30, generator=torch.Generator().manual_seed(0))
+    return x * torch.tensor([8, 5, 3, *[1] * 27]) + 1000
+
+
+@pytest.mark.long_except("uneven", "loader")
+@pytest.mark.parametrize("form", ["uneven", "loader", "rows", "arrays", "frames", "same memory"])
+def test_a_stream_gives_the_components_of_all_its_samples(form):
+    x = stream_samples()
+    memory = torch.empty(10, 30)
+    streams = {
+        "uneven": iter([x[:0], *x[:-1].split(700), x[-1:]]),
+        "loader": torch.utils.data.DataLoader(x, batch_size=500),
+        "rows": iter(x.split(1)),
+        "arrays": (part.numpy() for part in x.split(500)),
+        "frames": (pd.DataFrame(part.numpy()) for part in x.split(500)),
+        "same memory": map(memory.copy_, x.split(10)),
+    }
+    found = tw.pca(streams[form], 3)
+    assert_is_eigh(found, x, tolerance=0.05)  # The variance of 9,000 samples is off by 1.5 %.
+    torch.testing.assert_close(found.mean, x.double().mean(0).float())
+    assert found.passes == 1
+
+
+@pytest.mark.long_except("0")
+@pytest.mark.parametrize("seed", range(5))
+def test_with_a_small_gap_and_large_batches_momentum_needs_fewer_updates(seed):
+    updates = 20
+    while measure_error(1_000_000, seed, None, updates) > 0.01:
+        updates *= 2
+        assert updates < 1000
+    assert measure_error(1_000_000, seed, 0, updates) > 0.01
+
+
+def test_a_stream_is_read_once_and_not_kept():
+    references = []
+
+    def read():
+        for part in stream_samples().split(500):
+            assert sum(reference() is not None for reference in references) <= 1
+            batch = part.clone()
+            references.append(weakref.ref(batch))
+            yield batch
+
+    tw.pca(read(), 3)
+    assert len(references) == 40
+
+
+def test_a_list_is_a_matrix():
+    x = samples(200)
+    assert_is_eigh(tw.pca(x.tolist(), 3), x)
+
+
+def test_a_stream_that_is_too_short_is_reported():
+    with pytest.warns(UserWarning, match="needs more batches"):
+        tw.pca(iter([stream_samples()]), 3)
+
+
+@pytest.mark.parametrize(
+    ("batches", "options", "says"),
+    [
+        ([], {}, "no samples"),
+        ([torch.ones(1, 3)], {}, "two samples"),
+        ([torch.ones(5)], {}, "batch 1 of the stream must be a dense real matrix"),
+        ([(torch.ones(5, 3), torch.ones(5))], {}, "batch 1 of the stream .* without their labels"),
+        ([{"x": torch.ones(5, 3)}], {}, "batch 1 of the stream .* without their labels"),
+        ([torch.ones(5, 3), torch.ones(5, 4)], {}, "batch 2 .* 4 features, but the first has 3"),
+        ([torch.ones(5, 3), torch.full((5, 3), torch.nan)], {}, "not finite"),
+        ([torch.ones(5, 3)], {"method": "variance-reduced"}, "takes no stream"),
+        ([torch.ones(5, 3)], {"transport": tw.MemoryTransport(1).endpoint(0)}, "not a stream"),
+    ],
+)
+def test_an_impossible_stream_is_one_line(batches, options, says):
+    with pytest.raises(ValueError, match=says):
+        tw.pca(iter(batches), 1, **options)
