@@ -58,7 +58,7 @@ def replicated(rank, size, where, spec):
     "spec",
     [
         *("raw", "int4:symmetric,round=stochastic", "ef(sign)", "ef(topk:0.1)", "powersgd:2"),
-        *("liec(sign,every=2)", "choco(int4)", "local(ef(int4:symmetric),every=2)"),
+        *("liec(sign,every=2)", "choco(int4)", "local(ef(int4:symmetric),every=2)", "tile"),
     ],
 )
 def test_a_replica_on_the_device_and_one_on_the_cpu_end_as_two_on_the_cpu(pool, spec):
@@ -91,6 +91,12 @@ def test_a_large_exchange_is_coded_on_a_device_with_the_golden_bytes(pool, spec,
     coded_on, found = pool.run(as_if_large, spec, digests)[0]
     assert coded_on == place
     torch.testing.assert_close(found, expected, atol=CLOSE, rtol=0)
+
+
+def test_tile_is_coded_on_the_host_however_large_the_exchange_is():
+    with mock.patch.object(triton_use, "why_not", return_value=""):
+        place = averager.coding_device(exchange("tile"), torch.device("cuda", 0), averager.LARGE)
+    assert place.type == "cpu"
 
 
 def waits_of_an_exchange(rank, size):

@@ -21,6 +21,7 @@ import xxhash
 from torch import Tensor
 
 from thinwire import reference_hashes
+from thinwire.codecs.tile import Tile
 from thinwire.data_parallel.exchanges import Averaging, Call, Exchange, Member, Peers, exchange
 from thinwire.data_parallel.exchanges.base import Outcome, Steps
 from thinwire.native import triton_use
@@ -44,7 +45,10 @@ def coding_device(chosen: Exchange, device: torch.device, values: int) -> torch.
     """
     if device.type != "cuda" or values < LARGE:
         return devices.CPU
-    spec = str(getattr(chosen, "codec", "int4:symmetric"))
+    coder = getattr(chosen, "codec", "int4:symmetric")
+    if isinstance(coder, Tile):  # It has kernels only for the host.
+        return devices.CPU
+    spec = str(coder)
     reason = triton_use.why_not(device) or reference_hashes.difference(spec, device)
     if reason:
         _log_once(f"{chosen} is coded on the host: {reason}")

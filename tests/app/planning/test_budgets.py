@@ -126,6 +126,21 @@ def test_each_arrangement_has_the_bits_and_bytes_of_its_own_links(deep):
     assert three / one == pytest.approx(4.0 / 3.2, rel=0.05)
 
 
+@pytest.mark.long_except("-tile", "--lora*")
+@pytest.mark.parametrize(
+    ("more", "spec"),
+    [
+        ("", "tile"),
+        ("--lora.rank=2", "int4:symmetric,round=stochastic"),
+        ("--gradients=auto --link.transport=gloo", "int4:symmetric,round=stochastic"),
+        ("--parallel.sync-every=2", "ef(int4:symmetric)"),
+    ],
+)
+def test_replicas_that_train_all_weights_average_them_in_tile(more, spec, words):
+    replicas = [word for word in words if "lora" not in word] + ["--parallel.data=2"]
+    assert choose_defaults(*loaded([*replicas, *more.split()])).plan.gradients == spec
+
+
 @pytest.mark.long_except("6-*")
 @pytest.mark.parametrize(("batch", "schedule"), [(6, "V1F1B"), (12, "Ahead1F1B")])
 def test_a_v_is_weighed_with_the_budgets_that_it_would_take(batch, schedule, tmp_path):

@@ -65,8 +65,9 @@ class PlanConfig:
         BY_REPLICAS,
         "The codec or exchange with which replicas average gradients, or their local steps; "
         "local(int4,every=20) also sets parallel.sync_every. The default is "
-        "int4:symmetric,round=stochastic, or ef(int4:symmetric) for local steps. auto, "
-        "auto:lgreco, auto:gravac and auto:accordion adapt the compression during training",
+        "int4:symmetric,round=stochastic, or tile for all weights of a pretrained text model, or "
+        "ef(int4:symmetric) for local steps. auto, auto:lgreco, auto:gravac and auto:accordion "
+        "adapt the compression during training",
         role=Role.EXCHANGE,
     )
     edges: str | None = setting(

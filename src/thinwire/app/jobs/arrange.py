@@ -23,7 +23,7 @@ from thinwire.app.planning.estimate.cache_room import CacheRoom
 from thinwire.app.planning.estimate.work import ModelWorkload
 from thinwire.app.planning.measure.surveyor import Surveyor
 from thinwire.app.planning.resolve.batch_size import choose_batch, count_steps, describe_growth
-from thinwire.app.planning.resolve.budgets import can_use_bit_budgets
+from thinwire.app.planning.resolve.budgets import ALL_WEIGHTS_EXCHANGE, can_use_bit_budgets
 from thinwire.app.planning.resolve.dtypes import choose_dtypes
 from thinwire.app.planning.resolve.replication import expand_local_steps
 from thinwire.app.runs.checkpoint.checkpoint_part import count_saved_bytes
@@ -322,7 +322,7 @@ def _fill_gaps(fixed: Arrangement, best: Candidate) -> Arrangement:
         chosen = replace(chosen, microbatches=best.microbatches)
     if fixed.ahead is None:  # Real steps may correct the simulated depth.
         chosen = replace(chosen, ahead=None, first_ahead=fixed.first_ahead or best.ahead)
-    if best.layout.replicas == 1 and chosen.gradients == DEFAULT:
+    if best.layout.replicas == 1 and chosen.gradients in (DEFAULT, ALL_WEIGHTS_EXCHANGE):
         # It is left from earlier replicas, and would be remarked on.
         chosen = replace(chosen, gradients=None)
     return chosen

@@ -27,7 +27,7 @@ from thinwire.app.planning.simulation.costs import RowCost, StepSpec
 from thinwire.app.planning.simulation.run import simulate
 from thinwire.app.tasks.cuts import stage_blocks
 from thinwire.data_parallel.exchanges import exchange
-from thinwire.data_parallel.reducer import DEFAULT, FEEDBACK
+from thinwire.data_parallel.reducer import FEEDBACK
 
 #: The schemes without a loss worth mentioning. torch's own operations need batches of one shape.
 EXACT = (OFF, ("raw", "raw"), ("bf16", "bf16"))
@@ -69,7 +69,7 @@ class Search:
         self.sites = sites
         self.plans = plans
         self.fixed = fixed
-        self._exchanges = ["raw", "bf16", DEFAULT] if gradients is None else [gradients]
+        self._exchanges = ["raw", "bf16", work.exchange] if gradients is None else [gradients]
         self._local_exchange = gradients or FEEDBACK
         self.balancer = Balancer(work, sites, fixed)
         self.costs = costs or PlanCosts(work)

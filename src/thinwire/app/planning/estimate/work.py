@@ -31,6 +31,7 @@ from thinwire.app.tasks.base import (
 from thinwire.app.tasks.batches import SampleLengths
 from thinwire.app.tasks.microbatches import estimate_run_lengths
 from thinwire.app.tasks.registry import task_of
+from thinwire.data_parallel.reducer import DEFAULT
 from thinwire.models.tracing.metering import measure
 from thinwire.schemes.base import STEADY_VISIT
 
@@ -122,6 +123,7 @@ class ModelWorkload:
         has_images: Whether the samples have images, which only the first machine can read.
         first_blocks: The least number of blocks in the first stage.
         splits: See ``Microbatching``.
+        exchange: The default exchange of the replicas' gradients.
     """
 
     blocks: Sequence[BlockWork]
@@ -146,6 +148,7 @@ class ModelWorkload:
     has_images: bool = False
     first_blocks: int = 1
     splits: bool = False
+    exchange: str = DEFAULT
 
     @property
     def parameters(self) -> int:
@@ -205,6 +208,7 @@ def estimate_work(config: Config, data: Data) -> tuple[ModelWorkload, Model]:
         has_images=data.images is not None,
         first_blocks=data.first_blocks,
         splits=switches(config.data.rules).splits_small_steps,
+        exchange=budgets.default_exchange(config),
     )
     return work, model
 

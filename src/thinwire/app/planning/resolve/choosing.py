@@ -28,7 +28,7 @@ from thinwire.app.planning.resolve.traffic import skip_small_link_codecs
 from thinwire.app.tasks.base import Data, Model, Task
 from thinwire.app.tasks.batches import BatchSampler, Rotation, Samples
 from thinwire.app.tasks.registry import task_of
-from thinwire.data_parallel.reducer import DEFAULT, FEEDBACK
+from thinwire.data_parallel.reducer import FEEDBACK
 from thinwire.utils.console.words import Detail, counted, listed
 from thinwire.utils.json_records import parse_value
 
@@ -56,7 +56,7 @@ def choose_defaults(
     if unused:
         log(f"without --parallel.sync-every nothing depends on {listed(unused)}")
     if config.plan.gradients == BY_REPLICAS and config.parallel.data > 1 and averages:
-        spec = DEFAULT if config.parallel.sync_every is None else FEEDBACK
+        spec = budgets.default_exchange(config) if config.parallel.sync_every is None else FEEDBACK
         config = dataclasses.replace(config, plan=dataclasses.replace(config.plan, gradients=spec))
     config = place_tied_stages(pin_chat_settings(config, data), data, log)
     if get_min_bytes(config):

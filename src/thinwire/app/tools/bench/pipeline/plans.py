@@ -65,7 +65,7 @@ def split_plan(plan: str) -> tuple[str, str]:
 
 def resolve_traffic(plan: str, workload: Workload) -> Traffic:
     """Return what a plan other than ``auto`` sends."""
-    from thinwire.app.planning.resolve.budgets import default_schemes
+    from thinwire.app.planning.resolve.budgets import ALL_WEIGHTS_EXCHANGE, default_schemes
     from thinwire.data_parallel import reducer
     from thinwire.pipeline.plan import exact_or
 
@@ -77,6 +77,7 @@ def resolve_traffic(plan: str, workload: Workload) -> Traffic:
     forward, backward = split_plan(plan)
     if plan == DEFAULT:
         forward, backward = default_schemes(workload.stages - 1, caches=True, trains_all=True)
+        return Traffic(forward, backward, ALL_WEIGHTS_EXCHANGE, is_tied)
     return Traffic(forward, backward, exact_or(backward, reducer.DEFAULT), is_tied)
 
 
