@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from benchmarks.papers import aq_sgd_clock as clock
-from benchmarks.papers import paper_size
+from benchmarks.papers import aq_sgd_clock, aq_sgd_guarantee, aq_sgd_replicas, paper_size
+from benchmarks.papers import clock_runs as clock
 from thinwire.app.cli.train import read_arguments
 from thinwire.app.config import by_name
 from thinwire.app.config.config import ConfigError
@@ -43,19 +43,22 @@ def test_the_bandwidth_slows_the_baseline_as_in_the_paper(tmp_path, monkeypatch)
     monkeypatch.setattr(clock, "train_shaped", train)
     monkeypatch.setattr(clock, "download_model", str)
     settings = clock.choose_settings([])
-    mbit = clock.choose_bandwidth(clock.Runs(tmp_path, settings))
+    mbit = clock.choose_bandwidth(clock.Runs("clock", tmp_path, settings), 6.3)
     assert time_step(mbit) == pytest.approx(6.3 * 2.0)
 
     monkeypatch.delattr(clock, "train_shaped")  # A second start repeats no run.
-    assert clock.choose_bandwidth(clock.Runs(tmp_path, settings)) == mbit
+    assert clock.choose_bandwidth(clock.Runs("clock", tmp_path, settings), 6.3) == mbit
     with pytest.raises(ConfigError, match="has runs with other settings"):
-        clock.Runs(tmp_path, clock.choose_settings(["train.epochs=2"]))
+        clock.Runs("clock", tmp_path, clock.choose_settings(["train.epochs=2"]))
 
 
 def test_the_plans_differ_only_in_their_links_and_their_schedule(tmp_path):
     file = tmp_path / "clock.toml"
     file.write_text(to_toml(by_name.build({**clock.choose_settings([]), "data.path": "text"})))
-    configs = [read_arguments([str(file), *plan.split()]) for plan in clock.PLANS.values()]
+    rivals = [f"{clock.BF16} {schedule}" for schedule in aq_sgd_clock.SCHEDULES]
+    plans = [*aq_sgd_clock.PLANS.values(), *aq_sgd_clock.OVERHEADS.values(), *rivals]
+    # Only thinwire's default probes its links.
+    configs = [read_arguments([str(file), *f"{plan} {clock.NO_PROBES}".split()]) for plan in plans]
     for config in configs:
         assert (config.model, config.data, config.train) == (
             configs[0].model,
@@ -64,6 +67,43 @@ def test_the_plans_differ_only_in_their_links_and_their_schedule(tmp_path):
         )
         assert config.pipeline.cuts == configs[0].pipeline.cuts
         assert config.train.frozen  # No plan pays for the tied embedding.
+
+
+def test_with_replicas_a_rival_has_its_unlimited_losses_and_its_best_step(
+    tmp_path, monkeypatch, capsys
+):
+    def train(words, count, mbit, **options):
+        assert count == 4
+        bits = 32 if "raw" in words else 16 if "bf16" in words else 4
+        step_s = 8 / mbit * bits / 32 + (2 if "GPipe" in words else 1)
+        summary, records = make_run(step_s)
+        if "--steps" in words:  # A short run has another schedule of learning rates.
+            summary["val_loss_codec"] = 9.0
+        return summary, records
+
+    monkeypatch.setattr(clock, "train_shaped", train)
+    monkeypatch.setattr(clock, "download_model", str)
+    aq_sgd_replicas.compare(tmp_path, [])
+    (line,) = (x for x in capsys.readouterr().out.splitlines() if clock.DEFAULT in x)
+    over_bf16, over_float32 = map(float, line.split("|")[5:7])
+    # Float32 computes for 2 s, and sends for 34.
+    assert over_bf16 == pytest.approx((1 + 34 / 2) / (1 + 34 / 8), abs=0.01)
+    assert over_float32 == pytest.approx((2 + 34) / (1 + 34 / 8), abs=0.01)
+
+
+@pytest.mark.long_except("100-*")
+@pytest.mark.parametrize(("short", "long"), [(100, 400), (400, 1600)])
+def test_the_gradient_of_aq_sgd_falls_as_in_float32_while_direct_quantization_stalls(short, long):
+    schemes = aq_sgd_guarantee.SCHEMES
+    exact = aq_sgd_guarantee.train(schemes["float32"], long)
+    direct = aq_sgd_guarantee.train(schemes["direct"], long)
+    earlier = aq_sgd_guarantee.train(schemes["AQ-SGD"], short)
+    later = aq_sgd_guarantee.train(schemes["AQ-SGD"], long)
+    assert later.squared_gradient < earlier.squared_gradient * (short / long) ** 0.5
+    assert later.squared_gradient == pytest.approx(exact.squared_gradient, rel=0.05)
+    assert direct.squared_gradient > 2 * exact.squared_gradient
+    assert later.errors[-1] < min(later.errors[1], earlier.errors[-1])
+    assert direct.errors[-1] > 0.9 * direct.errors[0]
 
 
 def test_the_export_is_asked_about_devices_that_no_chat_names():

@@ -16,6 +16,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import IO, Any
 
+from benchmarks.common.quota import quota
 from thinwire.app.tools.bench.hosts import limit
 from thinwire.app.tools.bench.pipeline.shaped import (
     Port,
@@ -48,23 +49,31 @@ def train_shaped(
     mbit: float,
     latency: float = 0.0,
     every: bool = False,
-    own_cores: bool = False,
+    equal_cpus: bool = False,
     screen: IO[str] | int = subprocess.DEVNULL,
 ) -> tuple[dict[str, Any], list[dict[str, Any]]]:
     """Like ``train``, with a rank on each of ``count`` hosts of a shaped network. Needs root.
 
-    With ``own_cores``, each host has one core. ``screen`` gets the run's output.
+    With ``equal_cpus``, each host has a core of its own, or an equal quota if there are too few
+    cores. ``screen`` gets the run's output.
     """
     with contextlib.ExitStack() as stack:
         hosts = stack.enter_context(shaped_hosts(count, mbit * 1e6, "5kb", latency))
         limit(hosts, mbit * 1e6)
         out = Path(stack.enter_context(tempfile.TemporaryDirectory())) / "run"
         command = ["-m", "thinwire", "train", *words, "--out", str(out)]
+        cores = len(os.sched_getaffinity(0))
+        quotas = []
+        if equal_cpus and cores < count:
+            share = 0.9 * cores / count  # The last tenth is for the network.
+            quotas = [stack.enter_context(quota(str(rank), share)) for rank in range(count)]
         processes = [
             stack.enter_context(python(command, host, env=place(rank, hosts), stdout=screen))
             for rank, host in enumerate(hosts)
         ]
-        if own_cores:
+        for members, process in zip(quotas, processes, strict=False):
+            members.write_text(str(process.pid))
+        if equal_cpus and not quotas:
             give_own_cores(processes)
         for process in processes:
             if code := process.wait():

@@ -1,4 +1,4 @@
-"""Replicas that hardly talk: loss and bytes of SparseLoCo and of gossip, and time over a slow link.
+"""Replicas that hardly talk: loss and bytes of SparseLoCo, and time over a slow link.
 
     # a GPT of 137,000 parameters; ten minutes
     python -m benchmarks.data_parallel.rare_exchanges loss
@@ -6,8 +6,6 @@
     python -m benchmarks.data_parallel.rare_exchanges bytes
     # ten rounds on three texts; three minutes
     python -m benchmarks.data_parallel.rare_exchanges few-rounds
-    # eight replicas on Fashion-MNIST; as long
-    python -m benchmarks.data_parallel.rare_exchanges gossip
     # 19 million, shaped; as long
     sudo .venv/bin/python -m benchmarks.data_parallel.rare_exchanges time
 
@@ -31,7 +29,6 @@ LOCAL = "--parallel.sync-every 30"
 SMALL = "--model.layers 2 --model.dim 64 --model.context 64 --train.batch 8 --train.lr 2e-3"
 LARGE = "--model.layers 6 --model.dim 512 --model.heads 8 --train.batch 2 --train.lr 2e-4"
 LARGE += " --model.context 64 --data.validation 0.02 --parallel.data 2"
-IMAGES = "--model.kind resnet8 --data.path /usr/share/datasets/fashion-mnist --train.samples 8192"
 FOUR_BITS = "ef(int4:symmetric)"
 SHORT = f"{SMALL} --parallel.data 2 --parallel.sync-every 20 --steps 200"
 SPARSE = f"{LARGE} {LOCAL} --gradients sparseloco"
@@ -51,21 +48,6 @@ RUNS = {
         (f"{SHORT} --data.path {text} --gradients {gradients}", 0)
         for text in ("docs", "src/thinwire/codecs", "/usr/share/common-licenses")
         for gradients in (FOUR_BITS, "sparseloco")
-    ],
-    "gossip": [
-        *(
-            (f"{IMAGES} --parallel.data 8 --train.seed {seed} --gradients {gradients}", 0)
-            for seed in range(3)
-            for gradients in ("raw", "powergossip:ring")
-        ),
-        *(
-            (f"{IMAGES} --parallel.data 8 --train.seed 0 --gradients {gradients}", 0)
-            for gradients in (
-                "choco(sign,gamma=0.45)",
-                "choco(topk:0.01,gamma=0.04)",
-                "liec(sign,every=32)",
-            )
-        ),
     ],
     "time": [
         (f"{LARGE} --steps 150", 100),
@@ -97,7 +79,7 @@ def main() -> None:
 def figures(summary: dict[str, Any], steps: list[dict[str, Any]]) -> dict[str, float]:
     """What a run reached and a replica sent, and the largest share of a step that waited for an
     exchange; the last step is left out, since nothing follows that could hide one."""
-    names = ("val_loss", "test_accuracy", "train_s", "step_ms_median", "parameters")
+    names = ("val_loss", "train_s", "step_ms_median", "parameters")
     exchanges = summary["exchanges"]
     waits = [step["timers_ms"]["exchange"] / step["step_ms"] for step in steps[:-1]]
     return {name: round(summary[name], 4) for name in names if name in summary} | {

@@ -2,8 +2,8 @@
 
     sudo .venv/bin/python -m benchmarks.papers.time_to_loss gravac sidco    # ten minutes
 
-Each row is one `thinwire train` with real computing, a rank on each host. The target is the
-lowest validation loss that all plans of a comparison reach, and a plan's time is that of its
+Each row is one `thinwire train` with real computing, on two hosts of one core each. The target is
+0.05 above the last validation loss of a comparison's first plan. A plan's time is that of its
 training steps until then, between two validations on a straight line. Rows that the results have
 are not run again.
 """
@@ -14,12 +14,14 @@ import argparse
 import itertools
 import json
 from pathlib import Path
+from typing import Any
 
 from benchmarks.common.runs import document, read_document, train_shaped
-from benchmarks.data_parallel.replicated_pipeline import seconds_to
 from thinwire.app.tools.bench.pipeline.shaped import heed_signals
+from thinwire.app.tools.study.slow_link import interpolate_seconds
 
 RESULTS = Path(__file__).parents[1] / "results" / "time_to_loss.json"
+MARGIN = 0.05
 COMMON = "--threads 1 --link.rate none --data.validation 0.02 --parallel.data 2"
 #: DGC has its own momentum, so all sparse plans use SGD: with momentum 0.9, or DGC with none. Its
 #: gradients then arrive ten times as large, and are clipped accordingly.
@@ -34,8 +36,8 @@ COMPARISONS = {
             "10 times": f"{SPARSE} ef(topk:0.1)",
             "100 times": f"{SPARSE} ef(topk:0.01)",
             "1000 times": f"{SPARSE} ef(topk:0.001)",
-            "GraVAC": f"{SPARSE} gravac(ef(topk:0.1),every=10)",
-            "GraVAC, gain 0.1": f"{SPARSE} gravac(ef(topk:0.1),gain=0.1,every=30)",
+            "GraVAC": f"{SPARSE} gravac(ef(topk:0.1))",
+            "Accordion": f"{SPARSE} accordion(ef(topk:0.1),every=20)",
         },
     ),
     "sidco": (
@@ -50,9 +52,10 @@ COMPARISONS = {
 }
 
 
-def curve(options: str, hosts: int, mbit: float) -> dict[str, list[float]]:
-    """The seconds of training at each validation, and its loss."""
-    summary, records = train_shaped([*COMMON.split(), *options.split()], hosts, mbit, every=True)
+def curve(options: str, hosts: int, mbit: float) -> dict[str, Any]:
+    """The seconds of training at each validation, its loss, and the bytes that a replica sends."""
+    words = [*COMMON.split(), *options.split()]
+    summary, records = train_shaped(words, hosts, mbit, every=True, equal_cpus=True)
     totals = itertools.accumulate(record.get("step_ms", 0) / 1e3 for record in records)
     points = [
         (s, r["val_loss_codec"])
@@ -63,6 +66,7 @@ def curve(options: str, hosts: int, mbit: float) -> dict[str, list[float]]:
     return {
         "epoch_s": [round(seconds, 2) for seconds, _ in points],
         "epoch_val_loss": [round(loss, 4) for _, loss in points],
+        "sent_bytes": summary["exchanges"][0]["sent_bytes"],
     }
 
 
@@ -81,13 +85,14 @@ def main() -> None:
                     json.dumps(document("papers.time_to_loss", rows), indent=1) + "\n"
                 )
         runs = {name: next(r for r in rows if r["options"] == o) for name, o in plans.items()}
-        target = max(min(run["epoch_val_loss"]) for run in runs.values())
+        target = next(iter(runs.values()))["epoch_val_loss"][-1] + MARGIN
         for name, run in runs.items():
-            print(
-                f"{name:24} {seconds_to(target, run):5.1f} s to {target:.3f}; "
-                f"{run['epoch_val_loss'][-1]:.3f} after {run['epoch_s'][-1]:.1f} s",
-                flush=True,
-            )
+            intervals = [end - start for start, end in itertools.pairwise([0, *run["epoch_s"]])]
+            losses = run["epoch_val_loss"]
+            seconds = interpolate_seconds(zip(intervals, losses, strict=True), target)
+            reached = "never" if seconds is None else f"after {seconds:.1f} s"
+            whole = f"{run['epoch_s'][-1]:.1f} s and {run['sent_bytes'] / 1e6:.1f} MB"
+            print(f"{name:12} {target:.3f} {reached}; {losses[-1]:.3f} after {whole}", flush=True)
 
 
 if __name__ == "__main__":
