@@ -7,6 +7,7 @@ import pandas as pd
 import pytest
 import torch
 import torch.distributed as dist
+from torch.utils.data import DataLoader, TensorDataset
 
 import thinwire as tw
 from benchmarks.papers.pca_convergence import measure_error, with_gap
@@ -116,7 +117,7 @@ def test_a_stream_gives_the_components_of_all_its_samples(form):
     memory = torch.empty(10, 30)
     streams = {
         "uneven": iter([x[:0], *x[:-1].split(700), x[-1:]]),
-        "loader": torch.utils.data.DataLoader(x, batch_size=500),
+        "loader": DataLoader(TensorDataset(x), batch_size=500),
         "rows": iter(x.split(1)),
         "arrays": (part.numpy() for part in x.split(500)),
         "frames": (pd.DataFrame(part.numpy()) for part in x.split(500)),
@@ -150,6 +151,24 @@ def test_a_stream_is_read_once_and_not_kept():
 
     tw.pca(read(), 3)
     assert len(references) == 40
+
+
+def test_a_stream_may_compute_gradients():
+    x = stream_samples()
+    weights = (part.clone().requires_grad_() for part in x.split(500))
+    gradients = (
+        torch.autograd.grad(w.square().sum() / 2, w, create_graph=True)[0] for w in weights
+    )
+    found = tw.pca(gradients, 3)
+    assert_is_eigh(found, x, tolerance=0.05)
+    assert not found.components.requires_grad
+
+
+def test_a_stream_on_a_device_gives_the_components_there(device):
+    x = stream_samples()
+    found = tw.pca((part.to(device) for part in x.split(500)), 3)
+    assert found.components.device.type == device.type
+    assert_is_eigh(found, x, tolerance=0.05)
 
 
 def test_a_list_is_a_matrix():

@@ -4,9 +4,6 @@ Stochastic Power Iteration", arXiv 1707.02670).
 The block W follows W' = A W - beta W_before, where A is the covariance. With beta a quarter of the
 square of the first unwanted eigenvalue, the passes grow with 1 / sqrt(gap) and not with 1 / gap.
 The block has spare columns, whose smallest Ritz value is a safe estimate of that eigenvalue.
-
-The online algorithm takes A from the next batch of a stream. Its iterates keep the noise of one
-batch however long the stream is, so the result is their average.
 """
 
 from __future__ import annotations
@@ -16,7 +13,7 @@ import itertools
 import math
 import operator
 import warnings
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 import numpy as np
@@ -27,21 +24,23 @@ from torch.utils.data import DataLoader
 
 from thinwire.data_parallel.averager import Averager
 from thinwire.data_parallel.exchanges import Peers
-from thinwire.data_parallel.exchanges.power_iteration import random_factor
 from thinwire.data_parallel.exchanges.requantized import EXACT
+from thinwire.data_parallel.pca_block import (
+    NOT_FINITE,
+    Block,
+    multiply_covariance,
+    solve_ritz,
+    sum_samples,
+    to_matrix,
+)
+from thinwire.data_parallel.pca_online import OnlineIteration, join_batches
 from thinwire.data_parallel.reducer import Group, check_seed, make_peers
 from thinwire.network import Transport
-from thinwire.utils import devices
 
 METHODS = ("full", "minibatch", "variance-reduced")
 _SPARE = 2  # columns beyond those that are asked for
-_CHUNK = 1 << 20  # values that are converted at a time
-_ILL = 1e8  # beyond this condition number, the block before cannot be scaled like the next one
-#: The first half of a stream has a weight of 1 / 2 ** this, since its iterates are still far off.
-_FORGETTING = 4
 #: Above this residual, the result of a stream is too rough to be returned without a warning.
 _ROUGH = 0.1
-_NOT_FINITE = "the data have values that are not finite, or too large to square"
 
 
 class PrincipalComponents(NamedTuple):
@@ -120,22 +119,22 @@ def pca(
         stream = (torch.randn(1000, 50) * torch.linspace(1, 3, 50) for _ in range(100))
         print(tw.pca(stream, 3).variances)
     """
+    if isinstance(data, Iterator | DataLoader):
+        _check_options(method, momentum, batch, tol, max_passes)
+        if group is not None or transport is not None:
+            raise ValueError("with a group or a transport, data must be a matrix, not a stream")
+        if method == "variance-reduced":
+            raise ValueError(f"method {method!r} reads the data often, so it takes no stream")
+        return _run_online(join_batches(data, k, batch), k, momentum, center, operator.index(seed))
     with contextlib.ExitStack() as stack, torch.no_grad():
         peers = None
         if group is not None or transport is not None:
             peers = stack.enter_context(contextlib.closing(make_peers(group, transport, deadline)))
             stack.enter_context(peers.shared())
+        x = to_matrix(data, k, "data")
         _check_options(method, momentum, batch, tol, max_passes)
-        batch, max_passes, seed = int(batch), int(max_passes), operator.index(seed)
+        k, batch, max_passes, seed = int(k), int(batch), int(max_passes), operator.index(seed)
         check_seed(seed)
-        if isinstance(data, Iterator | DataLoader):
-            if peers is not None:
-                raise ValueError("with a group or a transport, data must be a matrix, not a stream")
-            if method == "variance-reduced":
-                raise ValueError(f"method {method!r} reads the data often, so it takes no stream")
-            return _run_online(_join_batches(data, k, batch), k, momentum, center, seed)
-        x = _to_matrix(data, k, "data")
-        k = int(k)
         settings: list[object] = [x.shape[1], k, method, momentum, batch, tol, max_passes, center]
         covariance = _Covariance(x, min(k + _SPARE, x.shape[1]), center, seed, peers, settings)
         iteration = _Iteration(covariance, k, momentum, seed)
@@ -150,6 +149,32 @@ def pca(
     return PrincipalComponents(*found, round(covariance.passes), iteration.residual)
 
 
+def _run_online(
+    batches: Iterable[Tensor], k: int, momentum: float | None, center: bool, seed: int
+) -> PrincipalComponents:
+    """Return the principal components of a stream of checked ``batches``."""
+    check_seed(seed)
+    iteration: OnlineIteration | None = None
+    like = torch.empty(0)
+    for x in batches:
+        if iteration is None:
+            iteration = OnlineIteration(x.shape[1], int(k), momentum, center, seed)
+            like = x.new_empty(0)
+        iteration.update(x)
+    if iteration is None:
+        raise ValueError("the stream has no samples; an iterator can be read only once")
+    directions, variances, residuals = iteration.solve(_ROUGH)
+    residual = float(residuals.max())
+    if residual > _ROUGH:
+        warnings.warn(
+            f"the stream ended at a residual of {residual:.1e}; pca needs more batches or larger "
+            "ones, with the samples in random order",
+            stacklevel=3,
+        )
+    found = _convert_results(directions, variances, iteration.mean, like)
+    return PrincipalComponents(*found, passes=1, residual=residual)
+
+
 def _convert_results(
     directions: Tensor, variances: Tensor, mean: Tensor, like: Tensor
 ) -> tuple[Tensor, Tensor, Tensor]:
@@ -159,22 +184,6 @@ def _convert_results(
     dtype = torch.float64 if like.dtype == torch.float64 else torch.float32
     components, variances, mean = (tensor.to(dtype).to(like.device) for tensor in found)
     return components, variances, mean
-
-
-def _to_matrix(data: object, k: int, name: str) -> Tensor:
-    """Return ``data`` as a tensor; raises ValueError unless it is a matrix that fits ``k``."""
-    x = data
-    if not isinstance(x, Tensor):
-        array = np.asarray(data)
-        dtype = array.dtype.newbyteorder("=") if array.dtype.kind in "biufc" else np.float64
-        x = torch.from_numpy(np.require(array, dtype, ["C", "W"]))
-    if x.dim() != 2 or x.is_complex() or x.layout != torch.strided:
-        raise ValueError(
-            f"{name} must be a dense real matrix [samples, features], not {x.dtype} {list(x.shape)}"
-        )
-    if k not in range(1, x.shape[1] + 1):
-        raise ValueError(f"k={k!r} is not a whole number from 1 to the {x.shape[1]} features")
-    return x
 
 
 def _check_options(
@@ -187,65 +196,6 @@ def _check_options(
             raise ValueError(f"{name}={value!r} is not a number from {least} on")
     if momentum is not None and not 0 <= momentum < math.inf:
         raise ValueError(f"momentum={momentum!r} is neither None nor a number from 0 on")
-
-
-def _split_chunks(x: Tensor, rows: Tensor | None = None) -> Iterator[Tensor]:
-    """Return the samples of ``x``, or these ``rows`` of it, in small parts and in float64."""
-    size = max(1, _CHUNK // x.shape[1])
-    chunks = x.split(size) if rows is None else (x[part.to(x.device)] for part in rows.split(size))
-    return map(devices.to_float64, chunks)
-
-
-def _sum_samples(x: Tensor) -> Tensor:
-    """Return the sum of the samples, in float64 on the CPU."""
-    zero = torch.zeros(x.shape[1], dtype=torch.float64)
-    return sum((chunk.sum(0).cpu() for chunk in _split_chunks(x)), zero)
-
-
-def _multiply(x: Tensor, mean: Tensor, block: Tensor, rows: Tensor | None = None) -> Tensor:
-    """Return ``y' y block`` on the CPU, where ``y`` is ``x - mean``, or these ``rows`` of it."""
-    wide = devices.to_float64(x[:0])  # on the CPU, if the device has no float64
-    mean = mean.to(wide.device)
-    block = block.to(wide.device)
-    total = torch.zeros_like(block)
-    for chunk in _split_chunks(x, rows):
-        centred = chunk - mean
-        total.addmm_(centred.T, centred @ block)
-    return total.cpu()
-
-
-def _solve_ritz(columns: Tensor, product: Tensor, tol: float) -> tuple[Tensor, Tensor, Tensor]:
-    """Return the best directions in the span of ``columns``, with their variances and residuals.
-
-    This is the Rayleigh-Ritz method. ``product`` is that of the covariance with the columns.
-    """
-    variances, rotation = (x.flip(-1) for x in torch.linalg.eigh(columns.T @ product))
-    directions = columns @ rotation
-    # The rounding errors of float64 are in proportion to the first variance.
-    resolved = max(1e-300, float(variances[0]) * 1e-14 / max(tol, 1e-14))
-    errors = (product @ rotation - directions * variances) / variances.clamp(min=resolved)
-    return directions, variances, errors.norm(dim=0)
-
-
-class _Block:
-    """The recurrence with momentum: orthonormal ``columns``, and those of the step before."""
-
-    def __init__(self, shape: tuple[int, int], seed: int) -> None:
-        self.columns: Tensor = torch.linalg.qr(random_factor(shape, 0, seed).double())[0]
-        self._before: Tensor | None = None
-
-    def step(self, product: Tensor, beta: float) -> None:
-        """Take one step, from the ``product`` of the covariance with the columns."""
-        following = product if self._before is None else product - beta * self._before
-        columns, scale = torch.linalg.qr(following)
-        signs = torch.where(scale.diagonal() < 0, -1.0, 1.0)  # which makes the factors unique
-        scale = scale * signs[:, None]
-        self._before = None
-        if scale.diagonal().min() * _ILL > scale.diagonal().max():
-            self._before = torch.linalg.solve_triangular(
-                scale, self.columns, upper=True, left=False
-            )
-        self.columns = columns * signs
 
 
 class _Covariance:
@@ -272,7 +222,7 @@ class _Covariance:
         self._order = torch.Generator().manual_seed(seed)
         self.mean = torch.zeros(x.shape[1], dtype=torch.float64)
         if center:
-            total = _sum_samples(x)
+            total = sum_samples(x)
             self.mean = self._sum_ranks(total[:, None].expand(self.shape))[:, 0] / self._count
 
     def _sum_ranks(self, block: Tensor) -> Tensor:
@@ -281,7 +231,7 @@ class _Covariance:
             (total,) = self._averager.average(lambda _: block.reshape(-1)).means
             self._averager.settle(total is not None)
         if total is None or not total.isfinite().all():
-            raise ValueError(_NOT_FINITE)
+            raise ValueError(NOT_FINITE)
         return total.view(self.shape) * (self._peers.size if self._peers else 1)
 
     def batches(self, count: int) -> tuple[Tensor, ...]:
@@ -290,7 +240,7 @@ class _Covariance:
 
     def times(self, block: Tensor, rows: Tensor | None = None, batches: int = 1) -> Tensor:
         """Return the product with ``block``, or its estimate from one of so many ``batches``."""
-        total = _multiply(self._x, self.mean, block, rows)
+        total = multiply_covariance(self._x, self.mean, block, rows)
         self.passes += 1 / batches
         return self._sum_ranks(total) * (batches / (self._count - 1))
 
@@ -306,7 +256,7 @@ class _Iteration:
 
     def __init__(self, covariance: _Covariance, k: int, momentum: float | None, seed: int) -> None:
         self._covariance, self._k, self._momentum = covariance, k, momentum
-        self._block = _Block(covariance.shape, seed)
+        self._block = Block(covariance.shape, seed)
         self._beta = 0.0
         self.directions, self.variances = self._block.columns[:, :k], torch.zeros(k)
         self.residual = math.inf
@@ -336,7 +286,7 @@ class _Iteration:
 
     def _measure(self, exact: Tensor, tol: float) -> float:
         """Update the results and the momentum by the Rayleigh-Ritz method; returns the residual."""
-        directions, values, residuals = _solve_ritz(self._block.columns, exact, tol)
+        directions, values, residuals = solve_ritz(self._block.columns, exact, tol)
         shared = torch.stack([residuals[: self._k].max(), values[-1].clamp(min=0)])
         self._covariance.agreed(shared)
         residual, least = shared.tolist()
@@ -346,106 +296,3 @@ class _Iteration:
             self.variances = values[: self._k]
             self.residual = residual
         return float(residual)
-
-
-class _OnlineIteration:
-    """The block of a stream, and averages over its batches, in which the later ones count more.
-
-    Attributes:
-        mean: The mean of all samples so far, or zero without ``center``.
-        average: The average of the block's first ``k`` columns.
-        product: The average of their products with the batches' covariances.
-    """
-
-    def __init__(
-        self, features: int, k: int, momentum: float | None, center: bool, seed: int
-    ) -> None:
-        self._k = k
-        self._momentum = momentum
-        self._center = center
-        # The spare column gives the first unwanted eigenvalue.
-        self._block = _Block((features, min(k + 1, features)), seed)
-        self._unwanted = 0.0
-        self._count = 0
-        self.mean = torch.zeros(features, dtype=torch.float64)
-        self.average = self._block.columns[:, :k]
-        self.product = torch.zeros_like(self.average)
-
-    def update(self, x: Tensor) -> None:
-        """Take one step with the batch ``x``."""
-        weight = 1 - (self._count / (self._count + len(x))) ** _FORGETTING
-        self._count += len(x)
-        if self._count < 2:
-            raise ValueError(f"a variance needs two samples, but the data have {self._count}")
-        if self._center:
-            self.mean += (_sum_samples(x) - len(x) * self.mean) / self._count
-        columns = self._block.columns
-        # The mean is fitted to these samples too, which takes one degree of freedom from them all.
-        product = _multiply(x, self.mean, columns) / (len(x) * (1 - 1 / self._count))
-        if not product.isfinite().all():
-            raise ValueError(_NOT_FINITE)
-
-        # The columns may turn within their span, so they are turned towards the average first.
-        wanted = columns[:, : self._k]
-        left, _, right = torch.linalg.svd(wanted.T @ self.average)
-        rotation = left @ right
-        self.average = self.average.lerp(wanted @ rotation, weight)
-        self.product = self.product.lerp(product[:, : self._k] @ rotation, weight)
-
-        least = max(0.0, float(torch.linalg.eigvalsh(columns.T @ product)[0]))
-        self._unwanted += weight * (least - self._unwanted)
-        beta = self._unwanted**2 / 4 if self._momentum is None else self._momentum
-        self._block.step(product, beta)
-
-
-def _join_batches(stream: Iterable[object], k: int, batch: int) -> Iterator[Tensor]:
-    """Yield the batches of a ``stream`` as matrices, and join those that are too small."""
-    features: int | None = None
-    waiting: list[Tensor] = []
-    count = 0
-    for number, data in enumerate(stream, 1):
-        name = f"batch {number} of the stream"
-        # A DataLoader of a TensorDataset, or of a dataset with labels, yields these.
-        is_record = isinstance(data, list | tuple) and any(np.ndim(part) > 1 for part in data[:1])
-        if is_record or isinstance(data, Mapping):
-            raise ValueError(f"{name} is no single matrix; yield the samples without their labels")
-        x = _to_matrix(data, k, name)
-        if features is not None and x.shape[1] != features:
-            raise ValueError(f"{name} has {x.shape[1]} features, but the first has {features}")
-        features = x.shape[1]
-        count += len(x)
-        if count >= max(2, min(batch, features)):
-            yield torch.cat([*waiting, x]) if waiting else x
-            waiting = []
-            count = 0
-        elif len(x):
-            waiting.append(x.clone())  # The stream may fill the same memory with its next batch.
-    if waiting:
-        yield torch.cat(waiting)
-
-
-def _run_online(
-    batches: Iterable[Tensor], k: int, momentum: float | None, center: bool, seed: int
-) -> PrincipalComponents:
-    """Return the principal components of a stream of checked ``batches``."""
-    iteration: _OnlineIteration | None = None
-    like = torch.empty(0)
-    for x in batches:
-        if iteration is None:
-            iteration = _OnlineIteration(x.shape[1], int(k), momentum, center, seed)
-            like = x.new_empty(0)
-        iteration.update(x)
-    if iteration is None:
-        raise ValueError("the stream has no samples; an iterator can be read only once")
-    columns, scale = torch.linalg.qr(iteration.average)
-    product = torch.linalg.solve_triangular(scale, iteration.product, upper=True, left=False)
-    directions, variances, residuals = _solve_ritz(columns, product, _ROUGH)
-    residual = float(residuals.max())
-    if residual > _ROUGH:
-        warnings.warn(
-            f"the stream ended at a residual of {residual:.1e}; pca needs more batches or larger "
-            "ones, with the samples in random order",
-            stacklevel=3,
-        )
-    found = _convert_results(directions, variances, iteration.mean, like)
-    return PrincipalComponents(*found, passes=1, residual=residual)
