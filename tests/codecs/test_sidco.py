@@ -106,3 +106,12 @@ def test_without_the_kernels_the_bytes_are_the_same(dtype):
 def test_what_makes_no_sense_gets_one_line(spec):
     with pytest.raises(SpecError, match=r"^[^\n]*sidco[^\n]*$"):
         codec(spec)
+
+
+@pytest.mark.parametrize("ratio", [1e3, 1e4, 1e30])
+def test_a_small_layer_of_far_larger_values_is_kept_whole(ratio):
+    x = torch.randn(90_600, generator=torch.Generator().manual_seed(0))
+    x[-600:] *= ratio
+    y = round_trip("sidco:0.01", x)
+    assert 906 / 2 <= y.count_nonzero() <= 1.3 * 906 + 1
+    assert (x - y).abs().max() < 0.05 * ratio

@@ -121,6 +121,21 @@ def test_with_error_feedback_the_default_gain_compresses_noise_further(spec):
     assert average(spec, 11)[1] < 0.6 * average("ef(topk:0.1)", 11)[1]
 
 
+@pytest.mark.parametrize("name", ["gravac", "accordion"])
+def test_a_residual_that_has_grown_is_no_reason_to_compress_further(name):
+    def work(rank, transport):
+        weight = torch.nn.Parameter(torch.zeros(4000))
+        reducer = GradientReducer(
+            [weight], spec=f"{name}(ef(topk:0.1),every=4)", transport=transport
+        )
+        for _ in range(40):  # What is left out of a constant gradient adds up.
+            weight.grad = torch.linspace(1, 2, 4000)
+            reducer.reduce()
+        return reducer.shares
+
+    assert set(together(work, ranks=2)[0]) <= {"ef(topk:0.05)", "ef(topk:0.1)"}
+
+
 def test_a_residual_that_is_still_small_is_no_reason_to_send_more():
     assert average("gravac(ef(topk:0.001))", 11)[1] == average("ef(topk:0.001)", 11)[1]
 

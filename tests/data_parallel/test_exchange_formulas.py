@@ -332,7 +332,9 @@ def test_the_gain_is_the_energy_that_would_be_sent_over_that_of_the_gradient_alo
     inputs[0, :, 0] *= 3  # The first decision halves the share at any gain.
     first, second = inputs
     corrected = second + first - largest(first, 0.2)
-    gain = float(largest(corrected, 0.05).square().sum() / second.square().sum())
+    energies = [float(x.square().sum()) for x in (second, largest(corrected, 0.1))]
+    assert energies[0] > energies[1]  # Else the gains would be scaled down to 1.
+    gain = float(largest(corrected, 0.05).square().sum()) / energies[0]
     spec = f"gravac(ef(topk:0.2),gain={gain + margin:.4f},every=1)"
     assert run(spec, inputs, resume_at=1).shares == {chosen: 1.0}
 

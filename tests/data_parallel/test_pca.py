@@ -174,6 +174,19 @@ def test_a_stream_on_a_device_gives_the_components_there(device):
 def test_a_list_is_a_matrix():
     x = samples(200)
     assert_is_eigh(tw.pca(x.tolist(), 3), x)
+    with pytest.raises(ValueError, match=r"pass iter\(data\)"):
+        tw.pca(list(x.split(70)), 3)
+
+
+@pytest.mark.parametrize("fault", ["sorted", "early outlier"])
+def test_a_stream_whose_later_samples_differ_is_reported(fault):
+    x = stream_samples()
+    if fault == "sorted":
+        x = x[x[:, 0].argsort()]
+    else:
+        x[5, 10] = 5000
+    with pytest.warns(UserWarning, match="random order"):
+        tw.pca(iter(x.split(500)), 3)
 
 
 def test_a_stream_that_is_too_short_is_reported():
@@ -188,6 +201,7 @@ def test_a_stream_that_is_too_short_is_reported():
         ([torch.ones(1, 3)], {}, "two samples"),
         ([torch.ones(5)], {}, "batch 1 of the stream must be a dense real matrix"),
         ([(torch.ones(5, 3), torch.ones(5))], {}, "batch 1 of the stream .* without their labels"),
+        (DataLoader([[1.0, 2.0]] * 4, batch_size=4), {}, "batch 1 .* is no single matrix"),
         ([{"x": torch.ones(5, 3)}], {}, "batch 1 of the stream .* without their labels"),
         ([torch.ones(5, 3), torch.ones(5, 4)], {}, "batch 2 .* 4 features, but the first has 3"),
         ([torch.ones(5, 3), torch.full((5, 3), torch.nan)], {}, "not finite"),

@@ -33,6 +33,8 @@ _NEWTON_STEPS = 6
 #: The relative tolerance of a count, and the maximum number of corrections.
 _CLOSE = 0.1
 _CORRECTIONS = 4
+#: The logarithm of the largest factor by which a correction raises a threshold.
+_MOST_LOG_FACTOR = 20
 
 
 class Fitted(NamedTuple):
@@ -84,7 +86,9 @@ def correct(x: Tensor, fitted: Fitted, passed: int, wanted: int) -> tuple[Tensor
         if earlier > 0 and here != there:
             exponent = math.log(at / earlier) / (here - there)
         earlier, count = at, passed
-        at *= math.exp(exponent * (math.log(wanted) - here))
+        # In a gap between the scales of two layers, the count hardly depends on the threshold.
+        log_factor = min(exponent * (math.log(wanted) - here), _MOST_LOG_FACTOR)
+        at = min(at * math.exp(log_factor), torch.finfo(torch.float32).max)
         above = torch.full_like(fitted.above, at)
         passed = int(count_above(x, above))
         best = min(best, (above, passed), key=lambda found: abs(found[1] - wanted))

@@ -20,7 +20,7 @@ import numpy as np
 import torch
 from numpy.typing import ArrayLike
 from torch import Tensor
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 from thinwire.data_parallel.averager import Averager
 from thinwire.data_parallel.exchanges import Peers
@@ -53,7 +53,7 @@ class PrincipalComponents(NamedTuple):
         mean: The mean that was subtracted, ``[features]``.
         passes: How often the data were multiplied by the block of directions; 1 for a stream.
         residual: The largest norm of ``A v - variance v``, relative to that variance. For a stream
-            it is an estimate.
+            it is an estimate, and at least the relative drift of the total variance.
     """
 
     components: Tensor
@@ -119,7 +119,7 @@ def pca(
         stream = (torch.randn(1000, 50) * torch.linspace(1, 3, 50) for _ in range(100))
         print(tw.pca(stream, 3).variances)
     """
-    if isinstance(data, Iterator | DataLoader):
+    if isinstance(data, Iterator | DataLoader | IterableDataset):
         _check_options(method, momentum, batch, tol, max_passes)
         if group is not None or transport is not None:
             raise ValueError("with a group or a transport, data must be a matrix, not a stream")
@@ -164,7 +164,8 @@ def _run_online(
     if iteration is None:
         raise ValueError("the stream has no samples; an iterator can be read only once")
     directions, variances, residuals = iteration.solve(_ROUGH)
-    residual = float(residuals.max())
+    # The averages describe the later samples, so they are wrong if the earlier ones were different.
+    residual = max(float(residuals.max()), iteration.drift)
     if residual > _ROUGH:
         warnings.warn(
             f"the stream ended at a residual of {residual:.1e}; pca needs more batches or larger "

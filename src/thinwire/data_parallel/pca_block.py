@@ -18,6 +18,8 @@ _ILL = 1e8  # beyond this condition number, the block before cannot be scaled li
 
 def to_matrix(data: object, k: int, name: str) -> Tensor:
     """Return ``data`` as a tensor; raises ValueError unless it is a matrix that fits ``k``."""
+    if isinstance(data, list) and data and getattr(data[0], "ndim", 0) == 2:
+        raise ValueError("a list counts as one matrix; pass iter(data) for a stream of batches")
     x = data
     if not isinstance(x, Tensor):
         array = np.asarray(data)
@@ -43,6 +45,11 @@ def sum_samples(x: Tensor) -> Tensor:
     """Return the sum of the samples, in float64 on the CPU."""
     zero = torch.zeros(x.shape[1], dtype=torch.float64)
     return sum((chunk.sum(0).cpu() for chunk in _split_chunks(x)), zero)
+
+
+def sum_squares(x: Tensor, mean: Tensor) -> float:
+    """Return the sum of the squared distances of the samples from ``mean``."""
+    return sum(float((chunk - mean.to(chunk.device)).square().sum()) for chunk in _split_chunks(x))
 
 
 def multiply_covariance(

@@ -18,6 +18,7 @@ from thinwire.data_parallel.pca_block import (
     multiply_covariance,
     solve_ritz,
     sum_samples,
+    sum_squares,
     to_matrix,
 )
 
@@ -41,6 +42,8 @@ class OnlineIteration:
         self._block = Block((features, min(k + 1, features)), seed)
         self._unwanted = 0.0
         self._count = 0
+        self._squares = 0.0  # of all samples' distances from the mean
+        self._recent_variance = 0.0  # of all features together, weighted like the averages
         self.mean = torch.zeros(features, dtype=torch.float64)
         # These average the first k columns, and their products with the batches' covariances.
         self._average = self._block.columns[:, :k]
@@ -49,14 +52,21 @@ class OnlineIteration:
     def update(self, x: Tensor) -> None:
         """Take one step with the batch ``x``."""
         weight = 1 - (self._count / (self._count + len(x))) ** _FORGETTING
+        earlier = self._count
         self._count += len(x)
         if self._count < 2:
             raise ValueError(f"a variance needs two samples, but the data have {self._count}")
         if self._center:
-            self.mean += (sum_samples(x) - len(x) * self.mean) / self._count
-        columns = self._block.columns
+            shift = (sum_samples(x) - len(x) * self.mean) / self._count
+            self.mean += shift
+            self._squares += earlier * float(shift.square().sum())
         # The mean is fitted to these samples too, which takes one degree of freedom from them all.
-        product = multiply_covariance(x, self.mean, columns) / (len(x) * (1 - 1 / self._count))
+        freedom = len(x) * (1 - 1 / self._count)
+        squares = sum_squares(x, self.mean)
+        self._squares += squares
+        self._recent_variance += weight * (squares / freedom - self._recent_variance)
+        columns = self._block.columns
+        product = multiply_covariance(x, self.mean, columns) / freedom
         if not product.isfinite().all():
             raise ValueError(NOT_FINITE)
 
@@ -69,8 +79,15 @@ class OnlineIteration:
 
         least = max(0.0, float(torch.linalg.eigvalsh(columns.T @ product)[0]))
         self._unwanted += weight * (least - self._unwanted)
-        beta = self._unwanted**2 / 4 if self._momentum is None else self._momentum
+        beta = self._unwanted * self._unwanted / 4 if self._momentum is None else self._momentum
         self._block.step(product, beta)
+
+    @property
+    def drift(self) -> float:
+        """The relative difference between the total variances of the later samples and of all."""
+        if not self._squares:
+            return 0.0
+        return abs(self._recent_variance * (self._count - 1) / self._squares - 1)
 
     def solve(self, tol: float) -> tuple[Tensor, Tensor, Tensor]:
         """Return the directions, their variances and their residuals, as ``solve_ritz`` does."""
@@ -106,7 +123,7 @@ def _unwrap(data: object, name: str) -> object:
     match data:
         case [Tensor(ndim=2) as only]:
             return only
-        case [Tensor(ndim=2) | np.ndarray(ndim=2), _, *_] | Mapping():
+        case [Tensor() | np.ndarray(ndim=2), *_] | Mapping():
             raise ValueError(f"{name} is no single matrix; yield the samples without their labels")
         case _:
             return data

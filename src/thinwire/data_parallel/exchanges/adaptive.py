@@ -125,18 +125,18 @@ class Adaptive(Exchange):
         measured = [b for b in buckets if isinstance(b, AdaptiveAveraging) and b.reports]
         if not measured:
             return
+        search = measured[0].search
         has_residuals = any(bucket.has_residuals for bucket in measured)
         try:
             reports = [report for bucket in measured for report in bucket.reports]
             errors = [
                 of_tensor for bucket in measured for of_tensor in _mean_errors(bucket.reports)
             ]
-            gains = self._compute_gains(reports, has_residuals)
+            gains = self._compute_gains(reports, search.level, has_residuals)
             seconds = max(report["seconds"] for report in reports)
             window = _window(measured) if self.rule == "accordion" else None
         except (LookupError, TypeError, ValueError) as error:
             raise LinkError(f"a rank has reported losses that do not fit: {error}") from error
-        search = measured[0].search
         if window is not None:
             search = self._step_accordion(window, measured, gains)
         elif self.gain < 1 and gains:
@@ -163,14 +163,18 @@ class Adaptive(Exchange):
         }
 
     def _compute_gains(
-        self, reports: Sequence[Mapping[str, Any]], has_residuals: bool
+        self, reports: Sequence[Mapping[str, Any]], level: int, has_residuals: bool
     ) -> list[float]:
         """Return each option's gain over all buckets and ranks; none if all gradients are zero."""
         energy = sum(report["energy"] for report in reports)
         if not energy:
             return []
-        levels = range(len(self.options))
-        gains = [sum(report["sent"][level] for report in reports) / energy for level in levels]
+        sent = [sum(report["sent"][k] for report in reports) for k in range(len(self.options))]
+        # A residual that grows raises all gains, which must not invite more compression. So the
+        # option in use has a gain of 1 at most; for Accordion, which has no clock to stop it, the
+        # uniform one has.
+        usual = level if self.rule == "gravac" else self._uniform_level
+        gains = [each / max(energy, sent[usual]) for each in sent]
         first_coarser = self._uniform_level + 1
         if has_residuals and first_coarser < len(gains):
             # Half as many values hold about 0.6 of the energy until their own residual has grown,
