@@ -68,9 +68,9 @@ class Search(NamedTuple):
 @register("exchange", "lgreco", gain=1.0, rule="gravac")
 @dataclasses.dataclass(frozen=True)
 class Adaptive(Exchange):
-    """``uniform``: the exchange to begin with. ``gain``: the share of the gradient's energy that
-    has to arrive where more is compressed; 1: not more than by ``uniform``. ``layers``: tensors may
-    differ. ``every``: steps between two decisions. ``rule``: what decides on more compression."""
+    """``uniform``: the exchange to begin with. ``gain``: the least gain at which more is
+    compressed; 1: not more than by ``uniform``. ``layers``: tensors may differ. ``every``: steps
+    between two decisions. ``rule``: what decides on more compression."""
 
     uniform: Named
     gain: float = 0.7

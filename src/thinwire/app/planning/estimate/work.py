@@ -18,7 +18,7 @@ from thinwire.app.data.rules import switches
 from thinwire.app.planning.estimate import memory
 from thinwire.app.planning.measure.coding import CodingCost, measure_coding
 from thinwire.app.planning.resolve import budgets
-from thinwire.app.planning.resolve.choosing import build_sampler
+from thinwire.app.planning.resolve.choosing import build_sampler, choose_exchange
 from thinwire.app.planning.simulation.costs import EdgeCost, MessageCost
 from thinwire.app.tasks.base import (
     ActivationBytes,
@@ -208,7 +208,7 @@ def estimate_work(config: Config, data: Data) -> tuple[ModelWorkload, Model]:
         has_images=data.images is not None,
         first_blocks=data.first_blocks,
         splits=switches(config.data.rules).splits_small_steps,
-        exchange=budgets.default_exchange(config),
+        exchange=choose_exchange(config),
     )
     return work, model
 

@@ -17,7 +17,6 @@ from typing import NamedTuple
 from thinwire.app.config.config import CAUSAL, KINDS, SEQ2SEQ, TEXTS, Config, PlanConfig
 from thinwire.app.config.plans import read_edges, write_edges
 from thinwire.app.data.rules import switches
-from thinwire.data_parallel.reducer import DEFAULT
 
 Pair = tuple[str, str]
 #: The bits of first visits and of gradients in a pipeline with one link.
@@ -25,8 +24,8 @@ _FORWARD_BITS = 3.2
 _BACKWARD_BITS = 1.9
 #: All weights follow the noise of a gradient more than adapters do.
 _ALL_WEIGHTS_BITS = 3.5
-#: Between replicas, this has far less error than ``DEFAULT`` in as many bytes. AdamW takes smaller
-#: steps where there is more noise, which a short training of all weights does not make up for.
+#: Between replicas, this has far less error than stochastic rounding in as many bytes. More noise
+#: makes AdamW take smaller steps, which a short training of all weights does not make up for.
 ALL_WEIGHTS_EXCHANGE = "tile"
 #: Errors that are not weighted do as little harm with so many bits more.
 _UNWEIGHTED_BITS = 0.8
@@ -102,14 +101,6 @@ def can_use_bit_budgets(config: Config) -> bool:
     if switches(config.data.rules).budgets_all_texts:
         return task in TEXTS
     return task == CAUSAL and config.lora.rank is not None
-
-
-def default_exchange(config: Config) -> str:
-    """Return the exchange with which replicas average their gradients by default."""
-    is_automatic = "gradients" in config.plan.auto.split()  # It has its own list of exchanges.
-    if can_use_bit_budgets(config) and config.lora.rank is None and not is_automatic:
-        return ALL_WEIGHTS_EXCHANGE
-    return DEFAULT
 
 
 def list_budgets(config: Config, caches: bool, links: int | None = None) -> list[Pair]:

@@ -28,7 +28,7 @@ from thinwire.app.planning.resolve.traffic import skip_small_link_codecs
 from thinwire.app.tasks.base import Data, Model, Task
 from thinwire.app.tasks.batches import BatchSampler, Rotation, Samples
 from thinwire.app.tasks.registry import task_of
-from thinwire.data_parallel.reducer import FEEDBACK
+from thinwire.data_parallel.reducer import DEFAULT, FEEDBACK
 from thinwire.utils.console.words import Detail, counted, listed
 from thinwire.utils.json_records import parse_value
 
@@ -56,12 +56,20 @@ def choose_defaults(
     if unused:
         log(f"without --parallel.sync-every nothing depends on {listed(unused)}")
     if config.plan.gradients == BY_REPLICAS and config.parallel.data > 1 and averages:
-        spec = budgets.default_exchange(config) if config.parallel.sync_every is None else FEEDBACK
+        spec = choose_exchange(config) if config.parallel.sync_every is None else FEEDBACK
         config = dataclasses.replace(config, plan=dataclasses.replace(config.plan, gradients=spec))
     config = place_tied_stages(pin_chat_settings(config, data), data, log)
     if get_min_bytes(config):
         config = skip_small_link_codecs(config, task_of(config).build_model(config, data), log)
     return ResolvedConfig.freeze(choose_codecs(config, data, log))
+
+
+def choose_exchange(config: Config) -> str:
+    """Return the exchange with which replicas average their gradients by default."""
+    is_automatic = "gradients" in config.plan.auto.split()  # It has its own list of exchanges.
+    if budgets.can_use_bit_budgets(config) and config.lora.rank is None and not is_automatic:
+        return budgets.ALL_WEIGHTS_EXCHANGE
+    return DEFAULT
 
 
 def pin_chat_settings(config: Config, data: Data) -> Config:
