@@ -1,6 +1,6 @@
 """AQ-SGD's claim by the clock: the time to float32's loss on two hosts, with real computing.
 
-    sudo .venv/bin/python -m benchmarks.papers.aq_sgd_clock    # half an hour or more
+    sudo .venv/bin/python -m benchmarks.papers.aq_sgd_clock    # 45 minutes
 
 The model, the text and the training are those of `thinwire study aq-sgd`, and `--set` changes them
 in the same way. A host is one core in a network namespace. The first block is frozen with the
