@@ -19,6 +19,7 @@ from thinwire.data_parallel.group import ReplicaGroup
 from thinwire.network import Transport
 from thinwire.utils.errors import LinkError
 
+_GATHER_TAG = 1 << 20  # keeps a gather apart from other messages between its ranks
 #: Counts what this process sends by these functions; global, like torch's default process group.
 _counted = [Tally()]
 #: The group of all ranks and the number of ranks in a replica, while a run may lose replicas.
@@ -75,48 +76,54 @@ def gather_json(value: Any, group: dist.ProcessGroup | None = None) -> list[Any]
     Raises LinkError if a rank is gone."""
     if _survivors and dist.get_world_size(group) == dist.get_world_size():
         return _gather_survivors(_survivors[0][0], value)
-    text = json.dumps(value, separators=(",", ":")).encode()
-    payload = torch.frombuffer(bytearray(text), dtype=torch.uint8)
-    with _raising_link_errors():
-        size = torch.tensor([payload.numel()])
-        sizes = [torch.zeros_like(size) for _ in range(dist.get_world_size(group))]
-        dist.all_gather(sizes, size, group)
-        longest = max(int(n) for n in sizes)
-        padded = torch.zeros(longest, dtype=torch.uint8)
-        padded[: payload.numel()] = payload
-        received = [torch.empty_like(padded) for _ in sizes]
-        dist.all_gather(received, padded, group)
-    peers = len(sizes) - 1  # each value is sent this many times
-    nbytes = peers * (size.nbytes + longest)
-    _counted[0].add(nbytes, nbytes, 0, 2 * peers)
-    return [
-        json.loads(bytes(data[: int(n)].numpy())) for data, n in zip(received, sizes, strict=True)
-    ]
+    return _gather_through_first(value, group)
+
+
+def _gather_through_first(value: Any, group: dist.ProcessGroup | None) -> list[Any]:
+    """Gather over the links of the group's first rank, so that no other pair needs a link."""
+    first, *others = dist.get_process_group_ranks(group or dist.group.WORLD)
+    if dist.get_rank() != first:
+        send_bytes(_to_json(value), first, group, _GATHER_TAG)
+        return list(json.loads(receive_bytes(first, group, _GATHER_TAG)))
+    values = [json.loads(receive_bytes(rank, group, _GATHER_TAG)) for rank in others]
+    text = _to_json([value, *values])
+    for rank in others:
+        send_bytes(text, rank, group, _GATHER_TAG)
+    return list(json.loads(text))
+
+
+def _to_json(value: Any) -> bytes:
+    return json.dumps(value, separators=(",", ":")).encode()
 
 
 def barrier() -> None:
     """Wait for all ranks (collective). Raises LinkError if a rank is gone."""
+    if dist.get_world_size() > 2:
+        _gather_through_first(0, None)
+        return
     with _raising_link_errors():
         dist.barrier()
 
 
-def send_bytes(data: bytes, target: int) -> None:
+def send_bytes(
+    data: bytes, target: int, group: dist.ProcessGroup | None = None, tag: int = 0
+) -> None:
     """Send ``data`` to the rank ``target``, which calls ``receive_bytes``."""
     with _raising_link_errors():
         size = torch.tensor([len(data)])
-        dist.send(size, target)
-        dist.send(torch.frombuffer(bytearray(data), dtype=torch.uint8), target)
+        dist.send(size, target, group, tag)
+        dist.send(torch.frombuffer(bytearray(data), dtype=torch.uint8), target, group, tag)
     nbytes = size.nbytes + len(data)
     _counted[0].add(nbytes, nbytes, 0, 2)
 
 
-def receive_bytes(source: int) -> bytes:
+def receive_bytes(source: int, group: dist.ProcessGroup | None = None, tag: int = 0) -> bytes:
     """Receive what the rank ``source`` sends by ``send_bytes``."""
     with _raising_link_errors():
         size = torch.zeros(1, dtype=torch.int64)
-        dist.recv(size, source)
+        dist.recv(size, source, group, tag)
         data = torch.empty(int(size), dtype=torch.uint8)
-        dist.recv(data, source)
+        dist.recv(data, source, group, tag)
     return data.numpy().tobytes()
 
 

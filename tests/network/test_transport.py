@@ -191,6 +191,9 @@ def test_gloo_refuses_a_length_beyond_what_was_announced():
 def test_a_peer_that_is_gone_is_an_error_well_before_the_deadline(kind, posted):
     pair = KINDS[kind]()
     b = pair.pop()
+    first = b.post_receive(0, 2, 10)  # Only a link that has been used has a connection.
+    pair[0].send(1, 2, [b"x"])
+    b.wait(first, 10)
     handle = b.post_receive(0, 1, 10) if posted else None
     close(pair.pop())
     begun = time.monotonic()

@@ -89,7 +89,6 @@ class Agreement:
         self._first = next((s for s in stages if s.is_first), None)
         self._last = next((s for s in stages if s.is_last), None)
         self._rank: int = stages[0].group_rank
-        self._root: int = stages[0].stage_index_to_group_rank[0]
         self._control, self._failures, self._ends = control, failures, ends
         self._frozen, self._limits = frozen, limits
         #: The number of steps announced so far, including evaluations.
@@ -102,7 +101,7 @@ class Agreement:
         request = copy_context(request)
         announced = None if self._first is None else self._announcement(self._first, request)
         with self._failures.broadcast_errors():
-            announced = self._control.broadcast_header(announced, root=self._root)
+            announced = self._control.broadcast_header(announced)
         self.step += 1
         if announced["error"]:
             raise ValueError(announced["error"])

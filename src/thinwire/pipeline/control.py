@@ -13,7 +13,7 @@ from thinwire.frame import Direction, Kind, Place
 from thinwire.network import Handle, Transport, TransportError
 from thinwire.pipeline.request import MAX_PREFIX_ROWS
 from thinwire.store.references import DIGEST_BUCKETS
-from thinwire.utils.errors import FrameError, LinkError
+from thinwire.utils.errors import FrameError, LinkError, get_reason
 
 _INIT, _HEADER, _RESULT, _TOPICS = range(4)
 #: The topics have the remaining channels before those of the first link.
@@ -25,6 +25,9 @@ _DIGITS = 24  # of a digest, with its separator
 class Control:
     """Exchanges JSON values among all ranks, in frames that are counted and bounded like all
     others.
+
+    Among more than two ranks, the values of a gather pass through rank 0, which also sends the
+    headers. A step then needs no link between any other ranks but neighbours.
 
     ``addresses``: the ranks' transport addresses, in order; this one is ``addresses[rank]``.
     ``names``: the ranks' names in errors. Its channels are the first of the transport; links use
@@ -52,6 +55,16 @@ class Control:
         """All other ranks."""
         return [r for r in range(len(self.addresses)) if r != self.rank]
 
+    @property
+    def _partners(self) -> list[int]:
+        """The ranks with which this one exchanges the messages of a gather."""
+        return [0] if self.rank else self.others
+
+    @property
+    def _is_served(self) -> bool:
+        """Whether rank 0 sends this rank the values of all ranks."""
+        return self.rank > 0 and len(self.addresses) > 2
+
     def allow_rows(self, rows: int, tensors: int, positions: int = 0) -> None:
         """Raise the size limits so that messages can describe the ``rows`` of a step.
 
@@ -73,30 +86,30 @@ class Control:
     def gather_result(self, value: Any) -> list[Any]:
         """Return all ranks' JSON values at the end of a step, in rank order."""
         values = self._gather(_RESULT, value)
-        for other in self.others:
+        for other in self._partners:
             # after its last step a rank may exit at once; a later receive reports that
             with contextlib.suppress(LinkError):
                 self._post(_RESULT, other)
         return values
 
-    def broadcast_header(self, value: Any | None, root: int) -> Any:
-        """Return ``root``'s JSON value on every rank."""
-        if self.rank == root:
+    def broadcast_header(self, value: Any | None) -> Any:
+        """Return the JSON value of rank 0, which has the first stage, on every rank."""
+        if self.rank == 0:
             for other in self.others:
                 self._send(_HEADER, other, value)
         else:
-            value = self._receive(_HEADER, root)
+            value = self._receive(_HEADER, 0)
         self._sequence[_HEADER] += 1
-        if self.rank != root:
-            self._post(_HEADER, root)
+        if self.rank != 0:
+            self._post(_HEADER, 0)
         return value
 
     def abort(self, kind: str, why: str) -> None:
-        """Tell all ranks, wherever they wait for this one, that it aborts."""
+        """Tell the ranks that may wait for this one that it aborts; rank 0 tells all others."""
         section = frame.abort_section(kind, why)
         for sub in (_INIT, _HEADER, _RESULT):
             parts = frame.build(self._place(sub), [section])
-            for other in self.others:
+            for other in self._partners:
                 with contextlib.suppress(TransportError):  # a rank that is gone need not know
                     self.transport.send(self.addresses[other], sub, parts)
 
@@ -119,14 +132,32 @@ class Control:
     # Implementation.
 
     def _gather(self, sub: int, value: Any) -> list[Any]:
-        for other in self.others:
+        for other in self._partners:
             self._post(sub, other)
-        for other in self.others:
-            self._send(sub, other, value)
-        values = [
-            value if r == self.rank else self._receive(sub, r) for r in range(len(self.addresses))
-        ]
+        if self.rank == 0 and len(self.addresses) > 2:
+            values = self._serve_gather(sub, value)
+        elif self._is_served:
+            self._send(sub, 0, value)
+            values = self._receive(sub, 0)
+            if not isinstance(values, list) or len(values) != len(self.addresses):
+                raise LinkError("rank 0 has not sent a value for each rank")
+        else:  # Two ranks send at the same time.
+            values = [value] * len(self.addresses)
+            for other in self.others:
+                self._send(sub, other, value)
+                values[other] = self._receive(sub, other)
         self._sequence[sub] += 1
+        return values
+
+    def _serve_gather(self, sub: int, value: Any) -> list[Any]:
+        """Receive the values of all other ranks, and send each of them the whole list."""
+        try:
+            values = [value, *(self._receive(sub, other) for other in self.others)]
+        except LinkError as error:
+            self.abort(*get_reason(error, self.rank))  # The others would blame this rank.
+            raise
+        for other in self.others:
+            self._send(sub, other, values, count=len(values))
         return values
 
     def _place(self, sub: int) -> Place:
@@ -136,16 +167,19 @@ class Control:
     def _post(self, sub: int, source: int) -> None:
         if (sub, source) in self._posted:
             return
+        most = self._max[sub]
+        if self._is_served and sub in (_INIT, _RESULT):
+            most *= len(self.addresses)
         try:
-            handle = self.transport.post_receive(self.addresses[source], sub, self._max[sub])
+            handle = self.transport.post_receive(self.addresses[source], sub, most)
         except TransportError as error:
             raise self._error("from", source, error) from error
         self._posted[sub, source] = handle
 
-    def _send(self, sub: int, target: int, value: Any) -> None:
+    def _send(self, sub: int, target: int, value: Any, count: int = 1) -> None:
         section = frame.text_section(Kind.CONTROL, json.dumps(value, separators=(",", ":")))
         size = frame.nbytes([section])
-        if size > self._max.get(sub, size):
+        if size > count * self._max.get(sub, size):
             raise LinkError(f"a control message of {size} bytes; at most {self._max[sub]} are read")
         self.counters.count([section], size, [0], True)
         parts = frame.build(self._place(sub), [section])
@@ -161,8 +195,11 @@ class Control:
     def _receive(self, sub: int, source: int) -> Any:
         self._post(sub, source)
         place = self._place(sub)
+        timeout = self.deadline
+        if self._is_served and sub in (_INIT, _RESULT):
+            timeout *= 2  # Rank 0 has to time out first, since only it knows who is missing.
         try:
-            data = self.transport.wait(self._posted.pop((sub, source)), self.deadline)
+            data = self.transport.wait(self._posted.pop((sub, source)), timeout)
             actual, sections = frame.parse(data)
             frame.raise_abort(sections)
             if actual != place or len(sections) != 1:

@@ -240,12 +240,17 @@ def test_a_silent_machine_is_named_and_ends_the_run_after_the_timeout(run):
 
 
 @pytest.mark.parametrize(
-    ("is_connected", "why"), [(True, "which is busy"), (False, "to which it has no connection")]
+    ("is_connected", "paths", "why"),
+    [
+        (True, {"rank of desk": False}, "which is busy"),
+        (False, {}, "which is busy"),  # It has not come to dial yet.
+        (False, {"rank of desk": None}, "to which it has no connection"),
+    ],
 )
-def test_a_rank_that_waits_says_for_whom_and_why(run, is_connected, why):
+def test_a_rank_that_waits_says_for_whom_and_why(run, is_connected, paths, why):
     run.start()
     desk, laptop = run.machines("desk", "laptop")
-    run.rank(laptop)
+    run.rank(laptop).says("links", sent=0, resent=0, paths=paths)
     run.rank(desk).says("waiting", name="rank of laptop", is_connected=is_connected)
     run.wait()
     run.wait(1)

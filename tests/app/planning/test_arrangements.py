@@ -34,13 +34,19 @@ def balancer(work: ModelWorkload = WORK) -> Balancer:
     return Balancer(work, network(FAST, SLOW), Constraints())
 
 
+def busy_seconds(candidate):
+    made = balancer()
+    ranks = enumerate(made.list_spans(candidate))
+    return [made._count_busy_seconds(candidate, rank, spans) for rank, spans in ranks]
+
+
 def test_a_rank_computes_its_blocks_for_each_micro_batch_at_its_speed() -> None:
     # A block takes 3 + 2 * 30 seconds for a micro-batch of two samples.
-    assert balancer().busy_seconds(PIPELINE) == [4 * 3 * 63 / 2, 4 * 63]
+    assert busy_seconds(PIPELINE) == [4 * 3 * 63 / 2, 4 * 63]
 
 
 def test_activation_checkpointing_adds_a_forward_pass() -> None:
-    assert balancer().busy_seconds(replace(PIPELINE, recompute=True))[1] == 4 * (63 + 21)
+    assert busy_seconds(replace(PIPELINE, recompute=True))[1] == 4 * (63 + 21)
 
 
 def test_a_step_takes_the_slowest_stage_and_one_micro_batch_of_the_others() -> None:

@@ -152,13 +152,13 @@ def test_a_tied_matrix_counts_once_among_the_parameters() -> None:
 
 
 def test_a_host_has_the_bandwidth_of_its_fastest_connection_in_each_direction() -> None:
-    network = Network.from_links(3, [(0, 1, Route(0.1, 10, 70)), (1, 2, Route(0.2, 30, 50))])
+    network = Network.from_links(3, {(0, 1): Route(0.1, 10, 70), (1, 2): Route(0.2, 30, 50)})
     assert network.hosts == [Host(up=10, down=70), Host(up=70, down=50), Host(up=50, down=30)]
 
 
 def test_a_direction_counts_as_slowed_by_the_other_only_below_70_percent() -> None:
     route = Route(0.1, out=100, back=200, out_busy=71, back_busy=139)
-    assert Network.from_links(2, [(0, 1, route)]).busy == {(1, 0): 139}
+    assert Network.from_links(2, {(0, 1): route}).busy == {(1, 0): 139}
 
 
 @pytest.mark.parametrize(("share", "chosen"), [(0.01, "raw"), (0.035, "bf16")])

@@ -168,7 +168,7 @@ def test_a_full_uplink_holds_back_what_comes_down() -> None:
 
     def seconds(of: Route, nbytes: float) -> float:
         edge = EdgeCost(MessageCost(nbytes), MessageCost(1e6))
-        network, stages = Network.from_links(2, [(0, 1, of)]), [StageTimes(0.01, 0.02)] * 2
+        network, stages = Network.from_links(2, {(0, 1): of}), [StageTimes(0.01, 0.02)] * 2
         return simulate(StepSpec("Interleaved1F1B", 2, 8, stages, [edge], network)).seconds
 
     assert seconds(way, 50_000.0) > 1.1 * seconds(free, 50_000.0)

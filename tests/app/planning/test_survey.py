@@ -73,7 +73,7 @@ def test_a_line_is_full_once_two_streams_gain_nothing_from_more_connections(tria
 @pytest.mark.parametrize("answer", [b"[NaN]", b"[-1.0]", b"[]", b'["1"]', b"{}", b"\xff"])
 def test_invalid_numbers_from_the_other_end_are_refused(answer):
     own, other = endpoints.memory()
-    other.send(0, 0, [answer])
+    other.send(0, link._PROBE_CHANNEL, [answer])
     with pytest.raises(TransportError, match="1 has sent"):
         link._LinkEnd([own], 1).swap_numbers(1.0)
 

@@ -46,8 +46,8 @@ def test_the_bits_of_gradients_are_weighed_against_the_compute_between_exchanges
 ):
     # A rank sends 2 * 600 / 3 values at 100 bit/s, so 8 bits take 32 s, and 4 bits take 16 s. The
     # difference is 1 % of a round with 1,584 s of compute, which has 2 * 4 micro-batches of 198 s.
-    link = SimpleNamespace(rate_out=900, rate_in=800, rate_out_both=700, rate_in_both=100)
-    monkeypatch.setattr(measurements, "measure_link", lambda *_: link)
+    link = SimpleNamespace(rate_out=900, rate_in=800, duplex_rates=(700, 100))
+    monkeypatch.setattr(measurements, "NetworkSurvey", Mock(return_value=Mock(details={0: link})))
     monkeypatch.setattr(measurements, "build_transports", lambda *_: (None, Mock(address=0), None))
     monkeypatch.setattr(measurements, "time_stages", lambda *_: [(None, (58, seconds))])
     monkeypatch.setattr(measurements, "ranks", Mock(gather_json=lambda value: [value]))

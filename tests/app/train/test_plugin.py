@@ -8,7 +8,6 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-import torch
 
 from tests.app.config.test_plugins import SIGN, written
 from tests.app.launch.test_launch import run, summary_of
@@ -94,16 +93,13 @@ def test_ranks_whose_files_differ_refuse_to_train(
     config = by_name.build({"nproc": 2, "plugin": (file,)})
     text = data.Text(b"", b"", sha256="00" * 32, source="a text")
 
-    def gather(every: list[torch.Tensor], own: torch.Tensor) -> None:
-        every[0].copy_(own)
+    def gather(own: list[str] | str) -> list[list[str] | str]:
+        if isinstance(own, str):  # This is the name of the host.
+            return [own, own]
         Path(file).write_text(SIGN + "\n")
-        there = plugins.hash_plugins([file])
-        every[1].copy_(own)
-        every[1][-1] = torch.frombuffer(bytearray(there), dtype=torch.uint8)
+        return [own, [*own[:-1], plugins.hash_plugins([file]).hex()]]
 
-    monkeypatch.setattr("torch.distributed.get_world_size", lambda: 2)
-    monkeypatch.setattr("torch.distributed.all_gather", gather)
-    monkeypatch.setattr("thinwire.ranks.gather_json", lambda value: [value, value])
+    monkeypatch.setattr("thinwire.ranks.gather_json", gather)
     with pytest.raises(ConfigError, match="rank 1 has other plugins than rank 0"):
         data_ranks.check_ranks_agree(config, text)
 

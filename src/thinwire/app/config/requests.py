@@ -130,6 +130,7 @@ class Rearrangement:
         stages: The processes of a replica to keep instead, if the machines allow it.
         steps_left: If the last machine is on trial, the steps in which it has to save time.
         is_returning: Whether the machine on trial has trained in the run before.
+        routes: The links that are measured already: two machines, and the fields of a ``Route``.
     """
 
     uses_all: bool = True
@@ -137,6 +138,7 @@ class Rearrangement:
     stages: int | None = None
     steps_left: int = 0
     is_returning: bool = False
+    routes: Sequence[Sequence[Any]] = dataclasses.field(default_factory=list)
 
 
 @dataclasses.dataclass(frozen=True)

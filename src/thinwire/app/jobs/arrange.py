@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import copy
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from rich.console import Console
 
@@ -26,6 +27,7 @@ from thinwire.app.planning.resolve.batch_size import choose_batch, count_steps, 
 from thinwire.app.planning.resolve.budgets import ALL_WEIGHTS_EXCHANGE, can_use_bit_budgets
 from thinwire.app.planning.resolve.dtypes import choose_dtypes
 from thinwire.app.planning.resolve.replication import expand_local_steps
+from thinwire.app.planning.simulation.costs import Route, Uplink
 from thinwire.app.runs.checkpoint.checkpoint_part import count_saved_bytes
 from thinwire.app.tasks.base import Data
 from thinwire.app.tasks.pretrained.image_chats.store import count_row_bytes
@@ -46,12 +48,15 @@ class Decision(NamedTuple):
     """The choices with which a run trains, and the bit/s of the slowest link between its machines.
 
     The machines keep the numbers under which they were measured. The arrangement has none if a
-    machine on trial is not taken.
+    machine on trial is not taken. ``routes`` are as in ``Rearrangement``. If the first machine
+    relays links, the run takes ``slowdown`` times as long as it would otherwise.
     """
 
     recipe: Recipe
     arrangement: Arrangement
     bandwidth: float | None = None
+    routes: Sequence[Sequence[Any]] = ()
+    slowdown: float | None = None
 
 
 class Way(NamedTuple):
@@ -65,7 +70,8 @@ class Way(NamedTuple):
 class Choice(NamedTuple):
     """A decision, the run that it was made for, and the search in which ``best`` won.
 
-    Where five or six bits were chosen for the weights, ``in_nf4`` is the best way in NF4.
+    Where five or six bits were chosen for the weights, ``in_nf4`` is the best way in NF4. The
+    ``candidates`` of a new run include those that another machine would have to start.
     """
 
     decision: Decision
@@ -73,6 +79,7 @@ class Choice(NamedTuple):
     search: Search
     best: Candidate
     in_nf4: Way | None = None
+    candidates: Sequence[Candidate] = ()
 
 
 def choose_arrangement(
@@ -142,7 +149,9 @@ def search_arrangement(
         if not again.is_worth_taking(search, best, request):
             return Choice(Decision(recipe, Arrangement()), fit, search, best)
         in_nf4 = _find_way(build_search, nf4_fit, nf4_sites, request) if nf4_fit else None
-        notes = _list_faster_ways(Way(fit, search, best), in_nf4, request)
+        ways = [best] if request.again else search.add_other_starts(candidates)
+        notes = _list_faster_ways(Way(fit, search, best), ways, in_nf4)
+        decision = _decide(request, recipe.apply_accumulation(config), search, candidates, best)
     weights = _describe_dtype(config, preferred, fit)
     lines = report.explain_choices(search, candidates, best, weights)
     say_detail(screen, "\n".join(lines), _describe_idle_sites(sites, best))
@@ -152,10 +161,7 @@ def search_arrangement(
         stages = len(best.layout.order)
         line = describe_growth(request.given, usual, recipe, stages, fit.work.sample_noun)
         show_preset(screen, [line])
-    rates = [rate for pair, rate in sites.rates.items() if {*pair} <= {*best.layout.order}]
-    arrangement = _fill_gaps(request.arrangement, best).place_on(best.count_processes(sites))
-    decision = Decision(recipe.apply_accumulation(config), arrangement, min(rates, default=None))
-    return Choice(decision, fit, search, best, in_nf4)
+    return Choice(decision, fit, search, best, in_nf4, ways)
 
 
 def _list_constraints(config: Config, request: ArrangeRequest) -> tuple[Constraints, str | None]:
@@ -238,15 +244,28 @@ def _find_way(
     return Way(fit, search, best)
 
 
-def _list_faster_ways(chosen: Way, in_nf4: Way | None, request: ArrangeRequest) -> list[str]:
+def _list_faster_ways(chosen: Way, ways: Sequence[Candidate], in_nf4: Way | None) -> list[str]:
     """Return notes on the choices of the user that would make a new run much faster."""
     fit, search, best = chosen
-    notes = []
-    if len(search.sites.machines) > 1 and not request.again:
-        notes.append(report.faster_first_host_note(search.constrain(starter=False), best))
+    notes = [report.faster_first_host_note(search, ways, best)]
     if in_nf4:
         notes.append(report.faster_nf4_note(best, in_nf4.best, fit.config.model.dtype))
     return [note for note in notes if note]
+
+
+def _decide(
+    request: ArrangeRequest, recipe: Recipe, search: Search, ways: list[Candidate], best: Candidate
+) -> Decision:
+    sites = search.sites
+    rates = [rate for pair, rate in sites.rates.items() if {*pair} <= {*best.layout.order}]
+    arrangement = _fill_gaps(request.arrangement, best).place_on(best.count_processes(sites))
+    routes = [(*pair, *route) for pair, route in sites.measured.items()]
+    slowdown = None
+    if sites.uplink.users:
+        direct = copy.copy(search)
+        direct.sites = replace(sites, uplink=Uplink())
+        slowdown = best.seconds / direct.reconsider(ways).seconds
+    return Decision(recipe, arrangement, min(rates, default=None), routes, slowdown)
 
 
 def _describe_dtype(config: Config, preferred: Recipe, fit: fitting.SizedRun) -> str:
@@ -285,7 +304,8 @@ def _fit_to_machines(
     _warn_fewer_lora_targets(screen, config, fit, "would not fit")
     if len(sites.sites) > 1 and not request.again:
         say_detail(screen, f"the run fits into memory, with {fitting.describe_weights(fit.config)}")
-    sites = surveyor.add_links(sites, config)
+    known = request.again.routes if request.again else ()
+    sites = surveyor.add_links(sites, config, {(a, b): Route(*route) for a, b, *route in known})
     seconds = _estimate_copy_time(fit, sites)
     if fit.recipe.fewer_targets and seconds > _COPY_S:
         fit = fitting.fit_to_memory(config, data, sites, fixed, recipe.reduce_targets())

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import datetime
-import itertools
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -23,22 +22,17 @@ from thinwire.app.planning.measure.compute import measure_flops
 from thinwire.app.planning.measure.findings import list_problems
 from thinwire.app.planning.measure.link import measure_packet_loss
 from thinwire.app.planning.measure.machine import describe_machine
+from thinwire.app.planning.measure.network import NetworkSurvey
 from thinwire.app.planning.resolve.budgets import abbreviate_budget_spec
 from thinwire.app.tasks.base import Data, Model
 from thinwire.app.tasks.microbatches import estimate_run_lengths, make_timing_setup
 from thinwire.app.tasks.registry import task_of
 from thinwire.app.train.place import RankPlace
-from thinwire.app.train.timing import (
-    measure_edge_costs,
-    measure_links_in_turn,
-    measure_side_costs,
-    time_stages,
-)
+from thinwire.app.train.timing import measure_edge_costs, measure_side_costs, time_stages
 from thinwire.models.quantized import count_parameters
 from thinwire.network.tls.group import SealedGroup, make_transport
 from thinwire.pipeline.single_process import own_group
 
-_ALL_PAIRS = 6  # up to this many ranks, all pairs are measured, not only those that communicate
 _LANES = 4
 
 
@@ -53,12 +47,12 @@ def run_doctor(config: Config, data: Data, place: RankPlace, screen: Console) ->
         facts["tcp"]["congestion"] = next(filter(None, algorithms), None)
     ranks.barrier()
     facts |= {"time": time.time(), "thinwire": tw.__version__}
-    pairs = _select_rank_pairs(config, place.world_size)
+    links, pings = _measure_links(config, place)
+    pairs = [(link["from"], link["to"]) for link in links]
     transport = make_transport()
     peers = [sum(pair) - place.rank for pair in pairs if place.rank in pair]
     facts["tcp"]["loss"] = measure_packet_loss(transport, peers)
     transport.close()
-    links = _measure_links(config, place, screen)
     ranks.barrier()  # all compute at the same time, as in training
     task = task_of(config)
     model = task.build_model(config, data)
@@ -78,6 +72,7 @@ def run_doctor(config: Config, data: Data, place: RankPlace, screen: Console) ->
         "date": datetime.datetime.fromtimestamp(first, datetime.UTC).isoformat(timespec="seconds"),
         "ranks": facts_of_ranks,
         "links": links,
+        "pings": pings,
         "coding": coding,
         "findings": list_problems(facts_of_ranks, links),
     }
@@ -86,10 +81,7 @@ def run_doctor(config: Config, data: Data, place: RankPlace, screen: Console) ->
 
 
 def _select_rank_pairs(config: Config, world_size: int) -> Iterator[tuple[int, int]]:
-    """Yield the pairs of ranks whose links are measured."""
-    if world_size <= _ALL_PAIRS:
-        yield from itertools.combinations(range(world_size), 2)
-        return
+    """Yield the pairs of ranks that are neighbours in a pipeline or among the replicas."""
     size = world_size // config.parallel.data
     for rank in range(world_size):
         if rank % size + 1 < size:
@@ -98,8 +90,8 @@ def _select_rank_pairs(config: Config, world_size: int) -> Iterator[tuple[int, i
             yield rank, rank + size
 
 
-def _measure_links(config: Config, place: RankPlace, screen: Console) -> list[dict[str, Any]]:
-    """Measure the links one after the other; each is reported by its first rank."""
+def _measure_links(config: Config, place: RankPlace) -> tuple[list[Any], list[Any]]:
+    """Return the timed links, each as its first rank reports it, and all that are pinged."""
     rate = get_rate(config.link)
     latency = get_latency(config.link)
     transports: list[tw.Transport] = [
@@ -107,21 +99,22 @@ def _measure_links(config: Config, place: RankPlace, screen: Console) -> list[di
     ]
     if rate is not None:
         transports = [tw.EmulatedTransport(transports[0], rate, latency)]
-    pairs = list(_select_rank_pairs(config, place.world_size))
-
-    def print_progress(number: int, first: int, second: int) -> None:
-        screen.print(f"link {number} of {len(pairs)}: ranks {first} and {second}", markup=False)
-
-    measured = measure_links_in_turn(transports, pairs, print_progress)
+    survey = NetworkSurvey(transports, config.pipeline.first_deadline, is_detailed=True)
+    routes = survey.measure_all([*_select_rank_pairs(config, place.world_size)])
+    pings = {
+        (a, b): {"from": a, "to": b, "latency": route.latency, "relayed": route.is_relayed}
+        for (a, b), route in sorted(routes.items())
+    }
     links_from_here = [
-        {"from": first, "to": second, "emulated": rate is not None}
+        pings[pair]
         | dataclasses.asdict(link)
-        | {"ways": link.effective_rates}
-        for (first, second), link in measured.items()
+        | {"emulated": rate is not None, "ways": link.effective_rates}
+        for pair, link in sorted(survey.details.items())
     ]
+    links = [link for links in ranks.gather_json(links_from_here) for link in links]
     for transport in transports:
         transport.close()
-    return [link for links in ranks.gather_json(links_from_here) for link in links]
+    return links, [*pings.values()]
 
 
 def _measure_stages(

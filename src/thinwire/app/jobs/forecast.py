@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -48,12 +49,11 @@ def forecast_run(request: ArrangeRequest, surveyor: Copies, scratch: Path) -> di
     check_image_settings(ResolvedConfig.freeze(config, machines=len(surveyor.machines.sites)), data)
     with process_group():
         choice = _arrange(config, data, surveyor, request)
-        fit = choice.fit
-        search, candidates, best = _choose_first_machine(choice.search, choice.best)
+        _, fit, search, _, _, candidates = choice
+        best = _choose_first_machine(search, candidates, choice.best)
         in_nf4 = choice.in_nf4 and _describe_nf4(choice.in_nf4, surveyor)
-        searched = choice.search if best is choice.best else search
-        more_disk = _describe_more_disk(searched, candidates, best, surveyor)
-        alone = _list_single_machines(choice, search, candidates, surveyor)
+        more_disk = _describe_more_disk(search, candidates, best, surveyor)
+        alone = _list_single_machines(choice, surveyor)
         if not alone:
             alone = _arrange_largest_alone(config, data, choice, surveyor, request)
     machines = len(search.sites.machines)
@@ -107,7 +107,7 @@ def _count_reference_bytes(search: Search, candidate: Candidate) -> int:
 
 
 def _describe_more_disk(
-    search: Search, candidates: list[Candidate], best: Candidate, surveyor: Copies
+    search: Search, candidates: Sequence[Candidate], best: Candidate, surveyor: Copies
 ) -> dict[str, Any] | None:
     """Return the disk space for all references, and the hours then; None if it gains nothing."""
     room = search.room
@@ -118,7 +118,7 @@ def _describe_more_disk(
         return None
     roomy = copy.copy(search)
     roomy.room = None
-    way = roomy.choose_simplest(roomy.find_candidates())
+    way = roomy.reconsider([x for x in candidates if x.layout.order[0] == best.layout.order[0]])
     if not is_caching_budget(way.plan[0]) or way.seconds >= best.seconds:
         return None
     ranks = roomy.list_holders(way), way.layout.replicas
@@ -139,14 +139,10 @@ def _arrange(config: Config, data: Data, surveyor: Copies, request: ArrangeReque
     return choice
 
 
-def _choose_first_machine(
-    search: Search, best: Candidate
-) -> tuple[Search, list[Candidate], Candidate]:
-    """Search again with any machine as the first, which the user is yet to choose."""
-    search = search.constrain(starter=False)
-    candidates = search.find_candidates()
-    other = search.choose_simplest(candidates)
-    return search, candidates, other if report.is_much_faster(other, best) else best
+def _choose_first_machine(search: Search, ways: Sequence[Candidate], best: Candidate) -> Candidate:
+    """Return the best way with any machine as the first, which the user is yet to choose."""
+    other = search.choose_simplest(ways)
+    return other if report.is_much_faster(other, best) else best
 
 
 def _describe_way(
@@ -170,8 +166,9 @@ def _describe_way(
 
 def _describe_nf4(way: Way, surveyor: Copies) -> dict[str, Any]:
     """Describe the run in NF4, with the option that chooses it."""
-    search, _, best = _choose_first_machine(way.search, way.best)
-    return _describe_way(way.fit, search, best, surveyor) | {"option": report.NF4_OPTION}
+    fit, search, best = way
+    best = _choose_first_machine(search, search.add_other_starts([best]), best)
+    return _describe_way(fit, search, best, surveyor) | {"option": report.NF4_OPTION}
 
 
 def _estimate_float32_hours(
@@ -195,17 +192,14 @@ def _estimate_float32_hours(
     return fallback.simulate_run(candidate).seconds / 3600
 
 
-def _list_single_machines(
-    choice: Choice, search: Search, candidates: list[Candidate], surveyor: Copies
-) -> list[dict[str, Any]]:
+def _list_single_machines(choice: Choice, surveyor: Copies) -> list[dict[str, Any]]:
     """Describe the run on each machine that holds it alone."""
-    ways = []
-    for number in range(len(search.sites.machines)):
-        for candidate in (choice.best, *candidates):
-            if [*candidate.count_processes(search.sites)] == [number] and candidate.every <= 1:
-                ways.append(_describe_way(choice.fit, search, candidate, surveyor))
-                break
-    return ways
+    ways: dict[int, Candidate] = {}
+    for candidate in (choice.best, *choice.candidates):
+        first, *others = candidate.count_processes(choice.search.sites)
+        if not others and candidate.every <= 1:
+            ways.setdefault(first, candidate)
+    return [_describe_way(choice.fit, choice.search, ways[k], surveyor) for k in sorted(ways)]
 
 
 def _arrange_largest_alone(

@@ -21,10 +21,11 @@ from thinwire.app.config.requests import (
 )
 from thinwire.app.planning.resolve import device, spec_checks
 from thinwire.app.planning.resolve.machine import check_machine
+from thinwire.app.planning.resolve.replication import check_replicas
 from thinwire.app.planning.resolve.resolve import Launcher, resolve
 from thinwire.app.runs import out_folder
 from thinwire.app.runs.run_info import RunInfo
-from thinwire.app.tasks.base import Data, Undivided, share_models
+from thinwire.app.tasks.base import Data, TooFewBlocks, Undivided, share_models
 from thinwire.utils import broken_packages
 from thinwire.utils.console.screen import console, notify, waiting
 from thinwire.utils.errors import is_caused_by
@@ -94,9 +95,13 @@ def check_inputs(config: Config, scratch: Path) -> Config:
     """
     from thinwire.app.planning.resolve.choosing import pin_chat_settings
     from thinwire.app.planning.resolve.images import check_image_settings
+    from thinwire.app.planning.resolve.placement import to_data_parallel
     from thinwire.app.tasks.registry import task_of
 
-    config, data = _load_data(config, scratch, None, lambda line: None)
+    try:
+        config, data = _load_data(config, scratch, None, lambda line: None)
+    except TooFewBlocks:  # Machines can also be measured as replicas, for any arrangement.
+        config, data = _load_data(to_data_parallel(config.draft()), scratch, None, lambda _: None)
     check_image_settings(config, data)
     task_of(config).check_model(config, data)
     # A machine in another time zone would write another date into the chats.
@@ -156,7 +161,7 @@ def finalize_arrangement(
     """
     from thinwire.app.launch.transfer import packing
 
-    recipe, arrangement, bandwidth = decision
+    recipe, arrangement, bandwidth, routes, slowdown = decision
     if not arrangement.order:
         return {"order": []}
     if request.arrangement.machines is None:  # No other machine can join.
@@ -174,6 +179,8 @@ def finalize_arrangement(
         "order": arrangement.order,
         "stages": stages,
         "bandwidth": bandwidth,
+        "routes": routes,
+        "slowdown": slowdown,
     }
 
 
@@ -190,7 +197,9 @@ def _load_data(
         if resume_dir is not None or config.parallel.elastic:  # whose replicas have been counted
             raise
         report(f"{error.cause}: each process has the whole model")
-        config, data = load_run_data(to_data_parallel(config.draft()), None, scratch)
+        config = to_data_parallel(config.draft())
+        check_replicas(config)
+        config, data = load_run_data(config, None, scratch)
     if data.unused_images and resume_dir is None:
         raise ConfigError(data.unused_images)
     return config, data

@@ -52,6 +52,10 @@ class Undivided(ConfigError):
         self.cause = printable(cause)
 
 
+class TooFewBlocks(ConfigError):
+    """Raised for a model that has fewer blocks than the run has stages."""
+
+
 class Data(ABC):
     """All data of a run, which are the same on every rank.
 

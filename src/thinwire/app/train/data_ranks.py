@@ -115,17 +115,14 @@ def check_ranks_agree(config: Config, data: Data | None) -> None:
         task_of(config).noun: bytes(32) if data is None else bytes.fromhex(data.sha256),
         "plugins": plugins.hash_plugins(config.plugin),
     }
-    joined = bytearray(b"".join(digests.values()))
-    digest_rows = torch.frombuffer(joined, dtype=torch.uint8).view(-1, 32)
-    all_digests = [torch.empty_like(digest_rows) for _ in range(dist.get_world_size())]
-    dist.all_gather(all_digests, digest_rows)
+    all_digests = ranks.gather_json([digest.hex() for digest in digests.values()])
     # The first row is the release of torch, which may differ. All other rows must be equal.
-    if any(not torch.equal(rows[0], digest_rows[0]) for rows in all_digests):
+    if any(rows[0] != all_digests[0][0] for rows in all_digests):
         _check_codecs_agree()
     for rank, rank_digests in enumerate(all_digests):
         for row, subject in [*enumerate(digests)][1:]:
             # all ranks compare the same digests, so all raise the same error
-            if not torch.equal(rank_digests[row], all_digests[0][row]):
+            if rank_digests[row] != all_digests[0][row]:
                 hosts = ranks.gather_json(socket.gethostname())
                 name = f"rank {rank}"
                 first = "rank 0"

@@ -1,46 +1,21 @@
-"""Measure the links, stages and codecs of a run on its ranks, for ``doctor`` and ``auto``."""
+"""Measure the stages and codecs of a run on its ranks, for ``doctor`` and ``auto``."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterator
 
 import torch
 import torch.distributed as dist
 
-import thinwire as tw
-from thinwire import ranks
 from thinwire.app.config.config import Config
 from thinwire.app.planning.measure.coding import CodingCost, measure_coding
 from thinwire.app.planning.measure.compute import time_stage
-from thinwire.app.planning.measure.link import MeasuredLink, measure_link
 from thinwire.app.planning.simulation.costs import MessageCost
 from thinwire.app.tasks.base import Model
 from thinwire.app.tasks.stage import BuiltInStage
 from thinwire.app.train.build import build_stages
 from thinwire.app.train.place import RankPlace
 from thinwire.utils.training_modes import keep_training_modes
-
-
-def measure_links_in_turn(
-    transports: Sequence[tw.Transport],
-    pairs: Iterable[tuple[int, int]],
-    announce: Callable[[int, int, int], None] = lambda number, first, second: None,
-) -> dict[tuple[int, int], MeasuredLink]:
-    """Measure the links between pairs of ranks one after the other (collective).
-
-    Return the measurements of the pairs whose first rank is this one.
-    """
-    rank = transports[0].address
-    measured = {}
-    for number, (first, second) in enumerate(pairs, 1):
-        announce(number, first, second)
-        ranks.barrier()
-        if rank in (first, second):
-            link = measure_link(transports, first + second - rank)
-            if rank == first:
-                measured[first, second] = link
-    ranks.barrier()
-    return measured
 
 
 def time_stages(

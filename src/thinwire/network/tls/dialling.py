@@ -117,6 +117,7 @@ async def dial(
                 plain.send(Ticket(way, name, wanted).sign(key.secret, (await _greet(plain))[1]))
                 await _expect(plain, Reply.YES)
         unless_accepted.pop_all()
+    plain.has_relay = is_relay
     return plain
 
 

@@ -54,6 +54,7 @@ class Link:
         ended: Why nothing will ever come again, or "".
         breaks: How many of the connections that this end has dialled have ended.
         is_relayed: Whether its newest connection goes, or went, through a third machine.
+        is_needed: Whether this end dials. The other end may connect to it in any case.
         most_bytes: The size of the largest message that it accepts.
         yielding: The window that limits it while it sends in the background, or None.
         sent_bytes: All bytes that it has written to sockets, those of TLS included.
@@ -65,6 +66,7 @@ class Link:
         self.name, self.deliver, self.most_bytes = name, deliver, MOST_BYTES
         self.connections: list[Connection] = []
         self.silent, self.ended, self.breaks, self.is_relayed = 0.0, "", 0, False
+        self.is_needed = True
         self.received = self.unconfirmed_bytes = 0
         self.sent_bytes = self.received_bytes = self.resent_bytes = 0
         self.lanes, self._their_width = Lanes(), 1
@@ -91,7 +93,7 @@ class Link:
     @property
     def wanted(self) -> int:
         """The number of connections that either end wants to send over."""
-        return max(self.lanes.width, self._their_width)
+        return max(self.lanes.width, self._their_width) if self.is_needed else 0
 
     @property
     def numbered(self) -> int:
@@ -106,9 +108,24 @@ class Link:
         change, self._change = self._change, asyncio.Event()
         change.set()
 
+    def open(self) -> None:
+        """Begin to dial, unless the link is needed already."""
+        if not self.is_needed:
+            self.is_needed = True
+            self.silent = 0.0
+            self._broke = time.monotonic()
+            self._tell_change()
+
+    def hang_up(self) -> None:
+        """Close the connections until the link is needed again."""
+        self.is_needed = False
+        for connection in self.connections:
+            connection.transport.close()
+
     def send(self, channel: int, data: bytes, last: int = LAST) -> None:
         """Send a message, now or over a later connection."""
         if not self.ended:
+            self.open()
             self._messages.append(_Record(last, channel, memoryview(data)))
             self.unconfirmed_bytes += HEAD.size + len(data)
             self.pump()
@@ -116,8 +133,9 @@ class Link:
     async def leave(self, patience: float) -> None:
         """End the link once the other end has everything, or has been silent for so long."""
         self.yielding = None
-        self.send(0, b"", BYE)
-        while self.unconfirmed_bytes and self.silent < patience:
+        if self.is_needed or self.connections:
+            self.send(0, b"", BYE)
+        while self.is_needed and self.unconfirmed_bytes and self.silent < patience:
             await asyncio.sleep(0.01 + min(self.silent / 20, _BEAT_S))
         self.end("this end has left")
 

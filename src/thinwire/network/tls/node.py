@@ -10,7 +10,7 @@ import hashlib
 import secrets
 import threading
 import time
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from thinwire.network.tls import dialling, sockets
@@ -44,7 +44,11 @@ class NodeInfo(NamedTuple):
 class Node:
     """Listens at ``host`` on one of ``ports``, and meets at ``relay`` whom it can't reach.
 
+    It dials a link when it first sends or expects a message on it. If the other node can't be
+    reached directly, the link is connected once that node has done so too.
+
     Attributes:
+        has_relay: Whether ``relay`` has turned out to be a relay, and not the first machine.
         on_waiting: Is called, in the waiting thread, with the name of a node from which no part of
             a message has come for 10 s.
     """
@@ -54,6 +58,7 @@ class Node:
     ) -> None:
         self._key, self._relay, self._source = key, relay, source
         self.links: dict[str, Link] = {}
+        self.has_relay = False
         self.on_waiting: Callable[[str], None] = lambda name: None
         self._met: set[str] = set()  # the nodes that were last found at the relay
         self.groups = collections.Counter[str]()
@@ -78,15 +83,35 @@ class Node:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
     def meet(self, nodes: Iterable[NodeInfo]) -> None:
-        """In the links' thread, begin to connect to the nodes that are new; they do the same."""
+        """In the links' thread, make links to the nodes that are new, but do not dial them yet."""
         for info in nodes:
             if info.name not in (*self.links, self.info.name):
                 both = "".join(sorted((info.name, self.info.name))).encode()
                 link = Link(
                     hashlib.sha256(both).digest()[:16], functools.partial(self._put, info.name)
                 )
+                link.is_needed = False
                 self.links[info.name] = link
                 spawn(dialling.keep(link, functools.partial(self._connect, info, link)))
+
+    def dial(self, name: str) -> None:
+        """Begin to connect to a node, unless that has begun; never waits."""
+        link = self.links.get(name)
+        if link is not None and not (link.is_needed or link.ended):
+            self.call(link.open)
+
+    @contextlib.contextmanager
+    def dial_briefly(self) -> Iterator[None]:
+        """Hang up the relayed links that are first needed in this context, when it ends.
+
+        They would hold connections of the relay, and their heartbeats a share of its upload. All
+        their messages must have arrived by then.
+        """
+        unused = [link for link in self.links.values() if not link.is_needed]
+        yield
+        for link in unused:
+            if link.is_relayed:
+                self.call(link.hang_up)
 
     async def _connect(self, info: NodeInfo, link: Link) -> None:
         """Dial a node, or else meet it at the relay, and carry their link. Raises OSError."""
@@ -108,6 +133,7 @@ class Node:
                 way = Way.CALLING if calls else Way.ANSWERING
                 plain = await dial(self._relay, way=way, source=self._source)
                 self._met.add(info.name)
+                self.has_relay = plain.has_relay
             except OSError:
                 self._met.discard(info.name)
                 raise
@@ -141,11 +167,13 @@ class Node:
 
     def expect(self, source: str, channel: int) -> Slot:
         """Return the slot of a channel's next message."""
+        self.dial(source)
         with self._changed:
             return self._slot(source, channel, is_message=False)
 
     def has_message(self, source: str, channel: int) -> bool:
         """Return whether a channel has a message that is not expected yet."""
+        self.dial(source)
         with self._changed:
             return bool((slots := self._slots.get((source, channel))) and slots[0])
 

@@ -39,6 +39,7 @@ class Port(ABC):
         self._strangers: dict[Socket, asyncio.Task[None]] = {}
         self._waiting = collections.defaultdict[Ticket, list[Socket]](list)
         self.counts = collections.Counter[bytes]()  # of such connections, by run
+        self._joined = collections.Counter[bytes]()  # pairs of them, by the name of their link
         spawn(self._listen(listener))
 
     @abstractmethod
@@ -78,7 +79,9 @@ class Port(ABC):
 
     async def join_callers(self, plain: Socket, ticket: Ticket) -> None:
         """Join a caller to the one that comes the opposite way, and copy their bytes."""
-        if self.counts.total() >= self._most:
+        # Busy links add connections, which must not keep a later link from getting its first one.
+        most = self._most // 2 if self._joined[ticket.name] else self._most
+        if self.counts.total() >= most:
             plain.send(Reply.FULL)
             return
         opposite = ticket._replace(way=Way.CALLING + Way.ANSWERING - ticket.way)
@@ -86,10 +89,12 @@ class Port(ABC):
         try:
             if other := next(filter(_is_open, reversed(self._waiting.get(opposite, ()))), None):
                 self.counts[ticket.wanted] += 1
+                self._joined[ticket.name] += 1
                 try:
                     await _relay([Socket.taking(plain), Socket.taking(other)], self._idle_s)
                 finally:
                     self.counts[ticket.wanted] -= 1
+                    self._joined -= collections.Counter([ticket.name])
             else:
                 await self._wait(plain, ticket)
         finally:

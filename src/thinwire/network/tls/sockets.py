@@ -37,9 +37,10 @@ class Socket(socket.socket):
     Attributes:
         is_relayed: Whether a third machine copies its bytes.
         has_met: Whether a third machine has introduced its ends to each other.
+        has_relay: Whether that machine is a relay, and not the first machine of the run.
     """
 
-    is_relayed = has_met = False
+    is_relayed = has_met = has_relay = False
 
     @classmethod
     def taking(cls, other: socket.socket) -> Socket:

@@ -39,6 +39,10 @@ class SealedTransport(Transport):
         connection = self.node.links[self.names[target]].connection
         return connection is not None and connection.may_need_lanes
 
+    def is_forwarded(self, target: int) -> bool:
+        """Return whether the link to ``target`` passes through the first machine's open port."""
+        return self.node.links[self.names[target]].is_relayed and not self.node.has_relay
+
     def lanes_on_trial(self, target: int) -> int | None:
         """Return how many connections the link to ``target`` sends over, if it is still trying
         which number is best, and otherwise None."""

@@ -11,6 +11,7 @@ from thinwire.app.cli.train import read_arguments
 from thinwire.app.config.config import ConfigError
 from thinwire.app.planning.resolve.consistency import complete_config
 from thinwire.app.planning.resolve.placement import to_data_parallel
+from thinwire.app.planning.resolve.replication import check_replicas
 from thinwire.app.tasks.base import Undivided, list_stages
 from thinwire.app.tasks.registry import task_of
 
@@ -34,4 +35,6 @@ def test_a_model_of_one_block_is_a_replica_in_each_process(tmp_path: Path) -> No
     on_a_v = complete_config(read_arguments([*words, "--nproc=2", "--pipeline.schedule=V1F1B"]))
     assert list_stages(to_data_parallel(on_a_v), 0) == [0]
     with pytest.raises(ConfigError, match="too small for 2 replicas"):
-        to_data_parallel(complete_config(read_arguments([*words[:2], "--train.batch=1"])))
+        check_replicas(
+            to_data_parallel(complete_config(read_arguments([*words[:2], "--train.batch=1"])))
+        )

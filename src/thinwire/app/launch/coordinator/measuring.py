@@ -7,6 +7,7 @@ found continues to the bit.
 from __future__ import annotations
 
 import dataclasses
+import itertools
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -16,6 +17,7 @@ from thinwire.app.launch.coordinator.phases import Measuring
 from thinwire.app.launch.coordinator.records import Machine
 from thinwire.app.launch.coordinator.start import Setup
 from thinwire.app.planning.arrange.rearranging import can_grow_to, make_home, make_request
+from thinwire.app.planning.simulation.costs import Route
 from thinwire.app.runs import out_folder
 from thinwire.app.runs.run_info import Owner, Placement, RunInfo
 
@@ -36,9 +38,13 @@ def plan_measuring(
     offer = setup.offer
     request = make_request(offer.config, setup.given, setup.home, len(machines), setup.typed or {})
     assert request.again is not None
+    routes = []
+    for a, b in itertools.combinations(range(len(machines)), 2):
+        if (machines[a], machines[b]) in setup.routes:
+            routes.append((a, b, *setup.routes[machines[a], machines[b]]))
     request = dataclasses.replace(
         request,
-        again=dataclasses.replace(request.again, **wishes),
+        again=dataclasses.replace(request.again, routes=routes, **wishes),
         sent_folder=(setup.stages or {}).get("folder"),
         has_own_head=offer.has_own_head,
     )
@@ -73,8 +79,14 @@ def make_setup(setup: Setup, measuring: Measuring, chosen: Mapping[str, Any], st
     if not can_grow_to(home, len(order)):  # The user has asked for more machines.
         home = make_home(offer.config)
     owners = list_owners([measuring.machines[number] for number in order])
+    routes = {}
+    for a, b, *fields in chosen.get("routes", ()):
+        route = Route(*fields)
+        routes[measuring.machines[a], measuring.machines[b]] = route
+        routes[measuring.machines[b], measuring.machines[a]] = route.reverse()
     return dataclasses.replace(
         setup,
+        routes=routes,
         offer=offer,
         nodes=len(order),
         stages=chosen["stages"],

@@ -37,40 +37,47 @@ def _iter_rank_waits(roster: Roster) -> Iterator[Wait]:
         for name in waiter.awaited.keys() & by_name.keys():
             other, target = by_name[name]
             is_connected = waiter.awaited[name]
-            if not is_connected and name in waiter.paths:
+            if not is_connected and waiter.paths.get(name) is not None:
                 waiter.awaited[name] = True
             if other.link.silent > SILENT_S or waiter.link.silent > SILENT_S:
                 continue  # Silence has a line of its own.
             awaited = f"process {other.rank} on {target.host}"
             line = f"process {waiter.rank} on {source.host} waits for {awaited}"
-            if is_connected:
+            if is_connected or waiter.card[0] not in other.paths:  # It has yet to need the link.
                 yield Wait(Status(f"{line}, which is busy"), -1, target)
             else:
                 yield Wait(f"{line}, to which it has no connection", -1)
 
 
-def announce_routes(run: Coordinator, announced: dict[tuple[int, int], bool]) -> None:
-    """Announce which pairs of machines are relayed, and with ``--via`` also which are not.
-
-    ``announced`` maps each pair of slots that has been announced to whether it is relayed.
-    """
+def announce_routes(run: Coordinator) -> None:
+    """Announce that machines are relayed, and with ``--via`` also that others are not."""
     ranks = {rank: slot for slot, m in run.roster.slots.items() for rank in m.live_ranks}
     slots = {rank.card[0]: slot for rank, slot in ranks.items()}
     paths: dict[tuple[int, int], bool] = {}
     for rank, slot in ranks.items():
         for name, is_relayed in rank.paths.items():
             pair = slot, slots.get(name, -1)
-            if pair[0] < pair[1]:
+            if pair[0] < pair[1] and is_relayed is not None:
                 paths[pair] = paths.get(pair, False) or is_relayed
-    for pair, is_relayed in paths.items() - announced.items():
-        announced[pair] = is_relayed
-        names = " and ".join(map(run.roster.format_name, pair))
+    for pair, is_relayed in sorted(paths.items()):
         if run.agent.relay is not None:
             route = f"through the relay {run.agent.relay[0]}" if is_relayed else "directly"
-            run.announce(Status(f"{names} are connected {route}"))
+            if run.is_news(run.roster.slots[0], route):  # The first pair stands for all.
+                names = " and ".join(map(run.roster.format_name, pair))
+                run.announce(Status(f"{names} are connected {route}"))
         elif is_relayed and pair[0]:
-            run.announce(
-                f"{names} can't reach each other: their bytes go in and out over the link of "
-                f"{run.environment.host}, with the latency of both ways; to avoid it, forward "
-                "--link.ports to one of them"
-            )
+            announce_relaying(run)
+
+
+def announce_relaying(run: Coordinator, slowdown: float | None = None) -> None:
+    """Announce once that this machine relays the links of others, and what that costs."""
+    if not run.is_news(run.roster.slots[0], "relaying"):
+        return
+    cost = "which may slow the run down"
+    if slowdown is not None:
+        cost = f"which makes the run about {max(slowdown, 1):.1f} times as slow"
+    run.announce(
+        f"some machines can't reach each other, so their bytes share the upload of "
+        f"{run.environment.host}, {cost}; to avoid that, start it with --via and a relay on a fast "
+        "line, or forward their --link.ports"
+    )

@@ -62,7 +62,7 @@ class Rank(Peer):
         card: Its name, and where it listens.
         store: The port of torch's store, at rank 0 of a run that uses gloo.
         sent_to_ranks: The bytes that it has sent to others, and those sent again.
-        paths: Whether its link to each other rank is relayed.
+        paths: Whether each of its links is relayed, or None while it dials that one.
         awaited: The ranks from which it has heard nothing for a while, each with whether their link
             has a connection.
         unreachable: The ranks that it does not reach, each with the system's reason.
@@ -81,7 +81,7 @@ class Rank(Peer):
         self.is_introduced = False
         self.has_finished = False
         self.sent_to_ranks = (0, 0)
-        self.paths: dict[str, bool] = {}
+        self.paths: dict[str, bool | None] = {}
         self.awaited: dict[str, bool] = {}
         self.unreachable: dict[str, str] = {}
         self.overdue: set[str] = set()
@@ -98,7 +98,7 @@ class Rank(Peer):
         self.store = int(store)
         self._register(self)
 
-    def on_links(self, sent: int, resent: int, paths: dict[str, bool]) -> None:
+    def on_links(self, sent: int, resent: int, paths: dict[str, bool | None]) -> None:
         self.sent_to_ranks = int(sent), int(resent)
         self.paths = dict(paths)
 

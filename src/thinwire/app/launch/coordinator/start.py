@@ -19,6 +19,7 @@ from thinwire.app.launch.coordinator.totals import TrafficTotals
 from thinwire.app.launch.job import RunOffer
 from thinwire.app.launch.protocol.conversation import SILENT_S, read_clock
 from thinwire.app.launch.transfer import inputs
+from thinwire.app.planning.simulation.costs import Route
 from thinwire.app.runs.kept_data import locate_copies
 from thinwire.app.runs.run_info import Placement
 from thinwire.utils.console.words import Status, counted
@@ -42,6 +43,7 @@ class Setup:
         home: The arrangement to which the run returns, as ``arrange.rearranging`` describes it.
         placement: The number of the arrangement, and the machines for which it was made.
         typed: What was given with a ``--resume`` that has yet to measure its machines.
+        routes: The links that have been measured, each from its first machine to its second.
         address_hint: What to check if the others can't reach this machine any more.
     """
 
@@ -55,6 +57,7 @@ class Setup:
     home: Arrangement = dataclasses.field(default_factory=Arrangement)
     placement: Placement = dataclasses.field(default_factory=Placement)
     typed: Given | None = None
+    routes: Mapping[tuple[Machine, Machine], Route] = dataclasses.field(default_factory=dict)
     address_hint: str = ""
 
 
@@ -72,7 +75,6 @@ class StartPolicy(Policy):
             for source in sources
             for name in inputs.offered_files([source])
         }
-        self._routes: dict[tuple[int, int], bool] = {}
 
     def make_greeting(self, machine: Machine) -> Mapping[str, Any]:
         machine.offered = self._files
@@ -85,7 +87,8 @@ class StartPolicy(Policy):
         self._dismiss_revoked_machines(phase)
         self._watch_machines()
         self._admit_machines()
-        notices.announce_routes(self.run, self._routes)
+        if isinstance(phase, Running):  # Measuring ends with what the relayed links cost.
+            notices.announce_routes(self.run)
         # The bytes of all links are recorded before those that have ended are dropped.
         self.setup.totals.update_counts(self.roster)
         self.roster.prune()

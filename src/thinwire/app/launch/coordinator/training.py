@@ -12,7 +12,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from thinwire.app.launch.coordinator import measuring
+from thinwire.app.launch.coordinator import measuring, notices
 from thinwire.app.launch.coordinator.admission import AdmissionPolicy
 from thinwire.app.launch.coordinator.coordinator import Coordinator
 from thinwire.app.launch.coordinator.elastic import ElasticTrainingPolicy
@@ -404,6 +404,8 @@ class TrainingPolicy(AdmissionPolicy):
         self.install(setup, dict(enumerate(machines)), {})
         for machine in {*phase.machines} - {*machines}:
             self.dismiss(machine, 0, self.format_left_out(len(machines)))
+        if chosen.get("slowdown"):
+            notices.announce_relaying(self.run, chosen["slowdown"])
         if step < saved:
             goal = f"returns to step {step}" if step else "begins again"
             line = f"a part of step {saved} is only on a missing machine, so the run {goal}"

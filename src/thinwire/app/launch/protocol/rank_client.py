@@ -234,11 +234,13 @@ class _CoordinatorLink(RpcEndpoint):
     def report_links(self) -> None:
         """Tell the coordinator how many bytes this rank has sent, and over which paths."""
         links = {name: link for name, link in self._node.links.items() if link is not self.link}
+        paths: dict[str, bool | None] = {name: None for name, x in links.items() if x.is_needed}
+        paths |= {name: link.is_relayed for name, link in links.items() if link.connections}
         self.send(
             "links",
             sent=sum(link.sent_bytes for link in links.values()),
             resent=sum(link.resent_bytes for link in links.values()),
-            paths={name: link.is_relayed for name, link in links.items() if link.connections},
+            paths=paths,
         )
 
     async def _report_periodically(self) -> None:

@@ -83,6 +83,9 @@ def _run_script(job: Job, rank: int, stop: ScriptStop) -> None:
     if config.json:  # The summary is all that stdout has.
         os.dup2(2, 1)
     world, roster = _join_world(config, rank, client)
+    # Only a connection tells a rank that another has ended, as those of a script may at any time.
+    for name in world.names:
+        client.node.dial(name)
     store = SharedStore(client.request)
     guard = ScriptGuard(config, entry_point.display_name(program), world, store, client)
     _override_group_backend(world, store, guard)

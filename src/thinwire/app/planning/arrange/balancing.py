@@ -6,12 +6,12 @@ import functools
 import heapq
 import itertools
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from typing import Any
 
 import thinwire as tw
 from thinwire.app.planning.arrange.candidates import Candidate, Constraints, Layout
+from thinwire.app.planning.arrange.cuts import Cutter, Spans
 from thinwire.app.planning.arrange.sites import Site, Sites
 from thinwire.app.planning.estimate import memory
 from thinwire.app.planning.estimate.work import BlockTiming, ModelWorkload
@@ -136,33 +136,42 @@ class Balancer:
         ranks = candidate.layout.ranks
         return _rank_stages(candidate.schedule, position, ranks, len(candidate.stops))
 
+    def list_spans(self, candidate: Candidate) -> list[Spans]:
+        """Return the blocks of each rank's stages."""
+        layout = candidate.layout
+        held = (self.stages_at(candidate, position) for position in range(layout.ranks))
+        spans = [tuple(stage_blocks(candidate.stops, stage) for stage in stages) for stages in held]
+        return spans * layout.replicas
+
     def rank_memory(self, candidate: Candidate) -> list[memory.MemoryNeed]:
         """Return the memory of each rank."""
+        ranks = enumerate(self.list_spans(candidate))
+        return [self._estimate_rank_memory(candidate, rank, spans) for rank, spans in ranks]
+
+    def _estimate_rank_memory(
+        self, candidate: Candidate, rank: int, spans: Spans
+    ) -> memory.MemoryNeed:
         layout = candidate.layout
-        needs = []
-        for rank, site in enumerate(self.sites[k] for k in layout.order):
-            replica, position = divmod(rank, layout.ranks)
-            share = candidate.shares[replica]
-            count = candidate.num_microbatches(replica)
-            microbatching = self._build_microbatching(layout, share, count, candidate.tokens)
-            process = memory.RankMemoryModel(
-                microbatching._replace(stages=len(candidate.stops)),
-                candidate.schedule,
-                candidate.ahead,
-                candidate.recompute_above(rank),
-                self.fixed.offload,
-                site.device.partition(":")[0],
-                site.arithmetic,
-                site.math_attention,
-                site.has_fixed_segments,
-            )
-            stages = tuple(self.stages_at(candidate, position))
-            spans = tuple(stage_blocks(candidate.stops, stage) for stage in stages)
-            in_ram = 0
-            if candidate.offloads_tables and devices.has_own_memory(site.device):
-                in_ram = self._count_table_bytes(spans)
-            needs.append(self._need(process, stages, spans, in_ram))
-        return needs
+        site = self.sites[layout.order[rank]]
+        replica, position = divmod(rank, layout.ranks)
+        share = candidate.shares[replica]
+        count = candidate.num_microbatches(replica)
+        microbatching = self._build_microbatching(layout, share, count, candidate.tokens)
+        process = memory.RankMemoryModel(
+            microbatching._replace(stages=len(candidate.stops)),
+            candidate.schedule,
+            candidate.ahead,
+            candidate.recompute_above(rank),
+            self.fixed.offload,
+            site.device.partition(":")[0],
+            site.arithmetic,
+            site.math_attention,
+            site.has_fixed_segments,
+        )
+        in_ram = 0
+        if candidate.offloads_tables and devices.has_own_memory(site.device):
+            in_ram = self._count_table_bytes(spans)
+        return self._need(process, tuple(self.stages_at(candidate, position)), spans, in_ram)
 
     def _estimate_need(
         self,
@@ -188,28 +197,22 @@ class Balancer:
         pairs = zip(self.rank_memory(candidate), candidate.layout.order, strict=True)
         return sum(max(0, need.total - self.sites[site].memory) for need, site in pairs)
 
-    def busy_seconds(self, candidate: Candidate) -> list[float]:
-        """Return the seconds that each rank computes in a step."""
-        layout = candidate.layout
-        seconds = []
-        for rank, site in enumerate(layout.order):
-            replica, position = divmod(rank, layout.ranks)
-            count = candidate.num_microbatches(replica)
-            stages = self.stages_at(candidate, position)
-            spans = (stage_blocks(candidate.stops, stage) for stage in stages)
-            rows = candidate.mean_rows(replica)
-            recomputed = candidate.recomputed_share(rank)
-            passes = (self.estimate_pass_times(site, rows, blocks, recomputed) for blocks in spans)
-            seconds.append(count * sum(cost.forward + cost.backward for cost in passes))
-        return seconds
+    def _count_busy_seconds(self, candidate: Candidate, rank: int, spans: Spans) -> float:
+        """Return the seconds that a rank computes in a step."""
+        replica = rank // candidate.layout.ranks
+        site = candidate.layout.order[rank]
+        rows = candidate.mean_rows(replica)
+        recomputed = candidate.recomputed_share(rank)
+        passes = (self.estimate_pass_times(site, rows, blocks, recomputed) for blocks in spans)
+        return candidate.num_microbatches(replica) * sum(x.forward + x.backward for x in passes)
 
     def estimate_step_time(self, candidate: Candidate) -> float:
         """Return the seconds of a step if links took no time."""
-        busy = self.busy_seconds(candidate)
         ranks = candidate.layout.ranks
-        count = candidate.microbatches
-        pipelines = (busy[first : first + ranks] for first in range(0, len(busy), ranks))
-        return max(max(times) + (sum(times) - max(times)) / count for times in pipelines)
+        spans = enumerate(self.list_spans(candidate))
+        busy = [self._count_busy_seconds(candidate, rank, blocks) for rank, blocks in spans]
+        pipelines = [busy[first : first + ranks] for first in range(0, len(busy), ranks)]
+        return _estimate_pipelines(pipelines, candidate.microbatches)
 
     def iter_candidates(self, layout: Layout) -> Iterator[Candidate]:
         """Yield the candidates of a layout for each size of micro-batch, also those that don't fit.
@@ -247,7 +250,7 @@ class Balancer:
                     saving=saving,
                     offloads_tables=self._may_offload_tables(layout),
                 )
-                best = self._balance_cuts(best, lambda candidate: 0.0)
+                best = self._balance_cuts(best, has_memory_limit=False)
                 for recompute, depth in itertools.product(recomputes, depths):
                     candidate = replace(best, recompute=recompute, ahead=depth)
                     if fixed.threshold and sizes:
@@ -255,7 +258,7 @@ class Balancer:
                         candidate = replace(candidate, thresholds=thresholds)
                     is_limited = self.missing_bytes(candidate) > 0
                     if is_limited:
-                        candidate = self._balance_cuts(candidate, self.missing_bytes)
+                        candidate = self._balance_cuts(candidate, has_memory_limit=True)
                     if recompute:
                         candidate = self.fit_recompute(candidate)
                     else:
@@ -431,55 +434,44 @@ class Balancer:
             else:
                 yield name, stages, count
 
-    def _balance_cuts(
-        self, candidate: Candidate, missing: Callable[[Candidate], float]
-    ) -> Candidate:
+    def _balance_cuts(self, candidate: Candidate, has_memory_limit: bool) -> Candidate:
         """Move blocks between stages to minimize the missing memory first, and then the time.
 
         The slowest ranks are relieved first, since several may hold up a step.
         """
-        costs: list[Callable[[Candidate], object]] = [
-            lambda option: (missing(option), sorted(self.busy_seconds(option), reverse=True)),
-            lambda option: (missing(option), self.estimate_step_time(option)),
-        ]
-        if self.has_busy_site(candidate):
-            # With few micro-batches, the shortest step would leave that site a single block.
-            costs.pop()
-        for cost in costs if candidate.cuts else ():
-            candidate = _minimize_cost(candidate, cost, self.work.first_blocks)
-        return candidate
+        if not candidate.cuts:
+            return candidate
+        layout = candidate.layout
+        ranks = range(len(layout.order))
+
+        @functools.cache
+        def list_seconds(position: int, spans: Spans) -> list[float]:
+            same = ranks[position :: layout.ranks]
+            return [self._count_busy_seconds(candidate, rank, spans) for rank in same]
+
+        @functools.cache
+        def count_missing(position: int, spans: Spans) -> float:
+            missing = 0.0
+            for rank in ranks[position :: layout.ranks] if has_memory_limit else ():
+                need = self._estimate_rank_memory(candidate, rank, spans)
+                missing += max(0, need.total - self.sites[layout.order[rank]].memory)
+            return missing
+
+        stages = [self.stages_at(candidate, position) for position in range(layout.ranks)]
+        cutter = Cutter(stages, self.work.first_blocks, list_seconds, count_missing)
+        stops = cutter.balance(candidate.stops)
+        stops = cutter.refine(stops, lambda busy: sorted(itertools.chain(*busy), reverse=True))
+        # With few micro-batches, the shortest step would leave a busy site a single block.
+        if not self.has_busy_site(candidate):
+            count = candidate.microbatches
+            stops = cutter.refine(stops, lambda busy: _estimate_pipelines(busy, count))
+        return replace(candidate, stops=stops)
 
     def has_busy_site(self, candidate: Candidate) -> bool:
         """Return whether the timings of a candidate's devices are in doubt."""
         return any(self.sites[site].is_busy for site in candidate.layout.order)
 
 
-def _move_block(stops: Sequence[int], source: int, target: int) -> tuple[int, ...]:
-    """Return the ends of the stages if ``source`` has one block less, and ``target`` one more."""
-    moved = list(stops)
-    for stage in range(source, target):
-        moved[stage] -= 1
-    for stage in range(target, source):
-        moved[stage] += 1
-    return tuple(moved)
-
-
-def _minimize_cost(
-    candidate: Candidate, cost: Callable[[Candidate], Any], first_blocks: int
-) -> Candidate:
-    """Move one block at a time from a stage to another, as long as that lowers ``cost``."""
-    best_cost = cost(candidate)
-    moves = [*itertools.permutations(range(len(candidate.stops)), 2)]
-    has_moved = True
-    while has_moved:
-        has_moved = False
-        for source, target in moves:
-            while len(stage_blocks(candidate.stops, source)) > (1 if source else first_blocks):
-                moved = replace(candidate, stops=_move_block(candidate.stops, source, target))
-                moved_cost = cost(moved)
-                if moved_cost >= best_cost:
-                    break
-                candidate = moved
-                best_cost = moved_cost
-                has_moved = True
-    return candidate
+def _estimate_pipelines(busy: Sequence[Sequence[float]], microbatches: int) -> float:
+    """Return the seconds of the slowest pipeline, from those for which its ranks are ``busy``."""
+    return max(max(times) + (sum(times) - max(times)) / microbatches for times in busy)

@@ -235,9 +235,11 @@ def faster_nf4_note(best: Candidate, in_nf4: Candidate, dtype: str) -> str | Non
     )
 
 
-def faster_first_host_note(search: Search, best: Candidate) -> str | None:
+def faster_first_host_note(
+    search: Search, candidates: Sequence[Candidate], best: Candidate
+) -> str | None:
     """Return a note if the run would be much faster with another machine as the first."""
-    other = search.choose_simplest(search.find_candidates())
+    other = search.choose_simplest(candidates)
     if not is_much_faster(other, best):
         return None
     name = search.sites.sites[other.layout.order[0]].name

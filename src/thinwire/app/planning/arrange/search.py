@@ -1,13 +1,14 @@
 """Searches for the fastest arrangement of a run on machines.
 
-Every layout is balanced and estimated. The most promising ones are simulated, and the best of each
-kind again with other schemes.
+Every layout is balanced and estimated, and the most promising one of each kind is simulated. The
+fastest kinds are then tuned: their micro-batches, their cuts, their depth and their schemes.
 """
 
 from __future__ import annotations
 
 import collections
 import copy
+import functools
 import itertools
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -17,6 +18,7 @@ from typing import Any
 import thinwire as tw
 from thinwire.app.planning.arrange.balancing import Balancer
 from thinwire.app.planning.arrange.candidates import OFF, Candidate, Constraints, Layout
+from thinwire.app.planning.arrange.nearness import order_by_nearness
 from thinwire.app.planning.arrange.sites import Site, Sites
 from thinwire.app.planning.estimate.cache_room import CacheRoom, Holder
 from thinwire.app.planning.estimate.step_time import build_row_cost
@@ -24,7 +26,7 @@ from thinwire.app.planning.estimate.work import ModelWorkload, PlanCosts
 from thinwire.app.planning.resolve import budgets
 from thinwire.app.planning.resolve.replication import V_SHAPED
 from thinwire.app.planning.simulation.costs import RowCost, StepSpec
-from thinwire.app.planning.simulation.run import simulate
+from thinwire.app.planning.simulation.run import SimulatedStep, simulate
 from thinwire.app.tasks.cuts import stage_blocks
 from thinwire.data_parallel.exchanges import exchange
 from thinwire.data_parallel.reducer import FEEDBACK
@@ -35,6 +37,12 @@ _LOCAL_STEPS = 20
 _ALL_ORDERS = 3  # up to this many machines, every order of every subset is tried
 _DEVICE_CHOICES = 9  # ways to use the devices of the machines that are tried for each order
 _SIMULATED = 8  # candidates for each number of ranks and replicas
+#: The passes of a micro-batch through a rank that a search simulates for tuning, times its devices.
+_EFFORT = 1_000_000
+_STEP_EFFORT = (
+    1024  # Fewer steps are simulated where they have more passes, which then average out.
+)
+_MESSAGE_BITS = 1e6  # A message of this size shows how near two machines are.
 _DEPTHS = (3, 4, 6, 8, 12, 16, 32)
 _MIN_SPEEDUP = 1.005  # Another depth or cut has to be so much faster.
 _TOLERANCE = 1.02  # arrangements whose times differ by less count as equally fast
@@ -74,6 +82,9 @@ class Search:
         self.balancer = Balancer(work, sites, fixed)
         self.costs = costs or PlanCosts(work)
         self.room = room
+        self._simulated: dict[str, SimulatedStep] = {}
+        # With many devices, balancing takes much of the time, and a few layouts stand out.
+        self._effort = self._full_effort = _EFFORT // max(len(sites.sites), 8)
 
     def constrain(self, **choices: Any) -> Search:
         """Return the same search with other ``Constraints``."""
@@ -85,7 +96,8 @@ class Search:
     def find_closest_fit(self) -> Candidate | None:
         """Return a candidate that fits into memory, or else the one that lacks least."""
         best = None
-        for layout in sorted(self._iter_layouts(), key=lambda x: (x.replicas, -len(x.order))):
+        layouts = self._iter_layouts(self.fixed.starter)
+        for layout in sorted(layouts, key=lambda x: (x.replicas, -len(x.order))):
             for candidate in self.balancer.iter_candidates(layout):
                 if not candidate.missing:
                     return candidate
@@ -95,25 +107,73 @@ class Search:
 
     def find_candidates(self) -> list[Candidate]:
         """Return the best candidates of each kind that fit into memory, the fastest first."""
+        self._effort = self._full_effort
+        return self._tune_fastest(self._list_kinds(self._iter_layouts(self.fixed.starter)))
+
+    def add_other_starts(self, ways: Sequence[Candidate]) -> list[Candidate]:
+        """Add the ways in which another machine trains alone, or an unlike one comes first."""
+        unnamed = [replace(site, name="") for site in self.sites.sites]
+        layouts = [
+            layout
+            for layout in self._iter_layouts(starter=False)
+            if layout.order[0]
+            and (self._count_machines(layout) == 1 or unnamed[layout.order[0]] != unnamed[0])
+        ]
+        others = self._tune_fastest(self._list_kinds(layouts))
+        return sorted([*ways, *others], key=lambda candidate: candidate.seconds)
+
+    def reconsider(self, candidates: Sequence[Candidate]) -> Candidate:
+        """Return the best way with the layouts that a search with other links or disks found."""
+        by_layout = {x.layout: x for x in reversed(self._list_allowed(candidates))}
+        kinds = ([replace(x, plan=self._allowed_plans(x)[-1])] for x in by_layout.values())
+        return self.choose_simplest(self._tune_fastest(kinds))
+
+    def _list_kinds(self, layouts: Iterable[Layout]) -> Iterator[list[Candidate]]:
+        """Yield the candidates that fit of each kind, in the order of their estimates."""
         promising = collections.defaultdict(list)
-        for layout in self._iter_layouts():
+        for layout in layouts:
             alone = layout.order[0] if len(layout.order) == 1 else None
             for candidate in self.balancer.iter_candidates(layout):
                 if not candidate.missing:
                     usual = replace(candidate, plan=self._allowed_plans(candidate)[-1])
                     promising[len(layout.order), layout.replicas, alone].append(usual)
-        ways: list[Candidate] = []
         for fitting in promising.values():
             candidates = [x for x in fitting if not self._is_serial_by_chance(x)] or fitting
-            candidates.sort(key=self._estimate_step_time)
-            # Small micro-batches need a greater depth than large ones to show their speed.
-            best = min(candidates[:_SIMULATED], key=self._simulate_best_depth)
-            tuned = self._tune_cuts(best)
-            rival = next((x for x in candidates if not x.is_serial), None)
-            if best.is_serial and rival:  # Two micro-batches overlap best with a long first stage.
-                tuned = min(tuned, self._tune_cuts(rival), key=self._simulate_best_depth)
-            ways += self._iter_codec_variants(tuned)
+            yield sorted(candidates, key=self._estimate_step_time)
+
+    def _tune_fastest(self, kinds: Iterable[Sequence[Candidate]]) -> list[Candidate]:
+        """Tune the most promising kinds while the effort lasts; return their ways by speed."""
+        tuned: list[Candidate] = []
+        reported = set()
+        for candidates in sorted(kinds, key=lambda kind: self._estimate_whole_step(kind[0])):
+            best = candidates[0]
+            # Reports name the fastest of each parallelism, also among those on all machines.
+            group = best.kind, self._count_machines(best.layout) == len(self.sites.machines)
+            if self._effort > 0 or not best.cuts or group not in reported:
+                tuned.append(self._tune_kind(candidates) if self._effort > 0 else best)
+            reported.add(group)
+        self._effort = max(self._effort, self._full_effort // 2)  # The fastest try all codecs.
+        ways: list[Candidate] = []
+        for best in sorted(tuned, key=lambda x: self.simulate_run(self._make_lean(x)).seconds):
+            vary = self._iter_codec_variants if self._effort > 0 else self._iter_exchanges
+            ways += vary(best)
         return sorted(ways, key=lambda candidate: candidate.seconds)
+
+    def _tune_kind(self, candidates: Sequence[Candidate]) -> Candidate:
+        # Small micro-batches need a greater depth than large ones to show their speed.
+        tried = itertools.takewhile(lambda _: self._effort > 0, candidates[:_SIMULATED])
+        best = min(tried, key=self._simulate_best_depth)
+        tuned = self._tune_cuts(best)
+        rival = next((x for x in candidates if not x.is_serial), None)
+        if best.is_serial and rival:  # Two micro-batches overlap best with a long first stage.
+            tuned = min(tuned, self._tune_cuts(rival), key=self._simulate_best_depth)
+        return tuned
+
+    def _count_machines(self, layout: Layout) -> int:
+        return sum(not self.sites.sites[site].index for site in layout.order)
+
+    def _list_allowed(self, candidates: Sequence[Candidate]) -> list[Candidate]:
+        return [option for option in candidates if option.every <= 1 or self.fixed.every]
 
     def choose_simplest(self, candidates: Sequence[Candidate]) -> Candidate:
         """Return the simplest of the candidates that are about as fast as the fastest.
@@ -121,7 +181,7 @@ class Search:
         Fewer machines are preferred, and then less lossy codecs. Local steps change the result, so
         they are chosen only on request.
         """
-        allowed = [option for option in candidates if option.every <= 1 or self.fixed.every]
+        allowed = self._list_allowed(candidates)
         fast = [option for option in allowed if option.seconds <= allowed[0].seconds * _TOLERANCE]
         fewest = min(len(option.layout.order) for option in fast)
         fast = [option for option in fast if len(option.layout.order) == fewest]
@@ -170,12 +230,12 @@ class Search:
                 holders.append(Holder(machines[site], ends, blocks / candidate.stops[-1]))
         return holders
 
-    def _iter_layouts(self) -> Iterator[Layout]:
+    def _iter_layouts(self, starter: bool) -> Iterator[Layout]:
         """Yield the layouts; each machine takes part with its first devices, or not at all."""
         fixed = self.fixed
         machines = self.sites.machines
         seen = set()
-        for order in self._iter_machine_orders():
+        for order in self._iter_machine_orders((0,) if starter else ()):
             # A machine uses all its devices, all but one, or one.
             counts = [
                 sorted({len(machines[k]), max(1, len(machines[k]) - 1), 1}, reverse=True)
@@ -194,11 +254,11 @@ class Search:
                         seen.add(key)
                         yield Layout(sites, replicas)
 
-    def _iter_machine_orders(self) -> Iterator[tuple[int, ...]]:
-        """Yield orders of machines. Of many, only the fastest, the best connected and the largest
-        are tried."""
-        sites = [self.sites.sites[machine[0]] for machine in self.sites.machines]
-        first = (0,) if self.fixed.starter else ()
+    def _iter_machine_orders(self, first: tuple[int, ...]) -> Iterator[tuple[int, ...]]:
+        """Yield orders of machines that begin with ``first``. Of many, only the fastest, the best
+        connected, the largest and the nearest are tried."""
+        machines = self.sites.machines
+        sites = [self.sites.sites[machine[0]] for machine in machines]
         others = [k for k in self.fixed.machines or range(len(sites)) if k not in first]
         fewest = len(others) if self.fixed.machines or self.fixed.uses_all else 1 - len(first)
         criteria: list[Callable[[Site], float]] = [
@@ -206,20 +266,43 @@ class Search:
             lambda site: -min(site.up, site.down),
             lambda site: -site.memory,
         ]
+        ranked = [sorted(others, key=lambda k: score(sites[k])) for score in criteria]
+
+        @functools.cache
+        def distance(one: int, other: int) -> float:
+            a, b = machines[one][0], machines[other][0]
+            rate = min(self._bandwidth(a, b), self._bandwidth(b, a))
+            return self.sites.latency[a][b] + _MESSAGE_BITS / rate
+
+        def chain(subset: Sequence[int]) -> list[int]:
+            return order_by_nearness([*first, *subset], distance)[len(first) :]
+
         for size in range(fewest, len(others) + 1):
             orders: Iterable[Sequence[int]] = itertools.permutations(others, size)
             if len(others) > _ALL_ORDERS and size > 1:
                 if size not in (2, 3, 4, 6, 8, len(others) // 2, len(others) - 1, len(others)):
                     continue
-                best = [sorted(others, key=lambda k: score(sites[k]))[:size] for score in criteria]
+                best = [order[:size] for order in ranked]
                 orders = [*best, *(sorted(subset, key=lambda k: sites[k].up) for subset in best)]
+                orders += [*map(chain, best), chain(ranked[0])[:size]]
             yield from dict.fromkeys((*first, *order) for order in orders)
+
+    def _make_lean(self, candidate: Candidate) -> Candidate:
+        """Return a candidate whose replicas exchange the fewest bytes."""
+        every = (self.fixed.every or 1) if candidate.layout.replicas > 1 else 0
+        return replace(candidate, gradients=self._exchanges[-1], every=every)
+
+    def _estimate_whole_step(self, candidate: Candidate) -> float:
+        exchange_s, _ = self._estimate_exchange(self._make_lean(candidate))
+        return self._estimate_step_time(candidate) + exchange_s
 
     def _estimate_step_time(self, candidate: Candidate) -> float:
         """Return the seconds of a step roughly, and faster than a simulation."""
         seconds = self.balancer.estimate_step_time(candidate)
         layout = candidate.layout
         sending = collections.defaultdict[int, float](float)
+        uplink = self.sites.uplink
+        relaying = 0.0
         rows = max(candidate.shares) * (1 - candidate.saving)
         ends = self._stage_sites(candidate, 0)
         for cut, (upper, lower) in zip(candidate.cuts, itertools.pairwise(ends), strict=True):
@@ -228,6 +311,8 @@ class Search:
                 if message and a != b:
                     link_s = 8 * message.nbytes / self._bandwidth(a, b)
                     sending[a] += link_s
+                    if (a, b) in uplink.users:
+                        relaying += layout.replicas * 8 * message.nbytes / uplink.rate
                     seconds += link_s / candidate.microbatches + self.sites.latency[a][b]
         first, last = layout.order[0], layout.order[layout.ranks - 1]
         tied_rate = self._bandwidth(first, last)
@@ -237,7 +322,7 @@ class Search:
             sending[first] += 8 * count * tied_rows.gradient_bytes / tied_rate
             sending[last] += 8 * count * tied_rows.row_bytes / self._bandwidth(last, first)
         tied_s = 8 * self._tied_bytes(candidate) / tied_rate
-        return max([seconds, *sending.values()]) + tied_s
+        return max([seconds, relaying, *sending.values()]) + tied_s
 
     def _stage_sites(self, candidate: Candidate, replica: int) -> list[int]:
         sites = enumerate(candidate.layout.replica_sites(replica))
@@ -253,16 +338,18 @@ class Search:
 
     def _iter_codec_variants(self, candidate: Candidate) -> Iterator[Candidate]:
         """Yield a candidate with each plan and each exchange, at its best depth."""
+        for plan in self._allowed_plans(candidate):
+            yield from self._iter_exchanges(self._tune_depth(replace(candidate, plan=plan)))
+
+    def _iter_exchanges(self, candidate: Candidate) -> Iterator[Candidate]:
         exchanges = [("", 0)]
         if candidate.layout.replicas > 1:
             exchanges = [] if self.fixed.every else [(spec, 1) for spec in self._exchanges]
             if not self._has_ties_across_ranks(candidate):
                 exchanges.append((self._local_exchange, self.fixed.every or _LOCAL_STEPS))
-        for plan in self._allowed_plans(candidate):
-            deep = self._tune_depth(replace(candidate, plan=plan))
-            for spec, every in exchanges:
-                variant = replace(deep, gradients=spec, every=every)
-                yield self._add_network_time_shares(self.simulate_run(variant))
+        for spec, every in exchanges:
+            variant = replace(candidate, gradients=spec, every=every)
+            yield self._add_network_time_shares(self.simulate_run(variant))
 
     def _tune_cuts(self, candidate: Candidate) -> Candidate:
         """Move the cuts block by block, as long as that saves time in a simulation.
@@ -273,7 +360,7 @@ class Search:
             return candidate
         best = self._tune_depth(candidate)
         for cut, direction in itertools.product(range(len(candidate.cuts)), (1, -1)):
-            while True:
+            while self._effort > 0:
                 stops = list(best.stops)
                 stops[cut] += direction
                 ends = [self.work.first_blocks - 1, *stops]
@@ -366,29 +453,54 @@ class Search:
                         )
                         for cut, ends in zip(candidate.cuts, itertools.pairwise(sites), strict=True)
                     ],
-                    self.sites.to_network(layout.replica_sites(replica), widening, no_latency),
+                    self.sites.to_network(
+                        layout.replica_sites(replica), widening, no_latency, layout.replicas
+                    ),
                     overhead=self.costs.step_overhead(candidate.plan, sites),
                     syncs_result=candidate.plan != OFF,
                     tied=self._tied_bytes(candidate),
                     ahead=candidate.ahead,
                     rows=self._tied_rows(candidate, rows),
                 )
-                step = simulate(job.resize_microbatches(candidate.steps))
+                step = self._simulate_job(job, candidate.steps)
                 seconds = step.seconds
                 sent += sum(step.sent)
             times.append(seconds + max(itertools.starmap(balancer.optimizer_time, stages)))
+        exchange_s, exchanged = self._estimate_exchange(candidate, widening, no_latency)
+        return max(times) + exchange_s, sent + exchanged
+
+    def _simulate_job(self, job: StepSpec, steps: Sequence[Sequence[int]]) -> SimulatedStep:
+        passes = job.ranks * job.microbatches
+        job = job.resize_microbatches(steps[: max(1, _STEP_EFFORT // passes)])
+        key = repr(job)  # Replicas and exchanges often have the same job.
+        if key not in self._simulated:
+            self._simulated[key] = simulate(job)
+            self._effort -= passes * max(1, len(job.sizes))
+        return self._simulated[key]
+
+    def _estimate_exchange(
+        self, candidate: Candidate, widening: float = 1.0, no_latency: bool = False
+    ) -> tuple[float, float]:
+        """Return the seconds and the bytes that the exchange of the replicas adds to a step."""
+        layout = candidate.layout
+        balancer = self.balancer
         waits = [0.0]
+        sent = 0.0
+        uplink = self.sites.uplink
+        relayed = 0.0  # bytes, of the exchanges of all stages so far
         for position in range(layout.ranks if candidate.every else 0):
             # Replicas exchange by a reduce-scatter and an all-gather.
-            held = [spans[stage] for stage in balancer.stages_at(candidate, position)]
+            held = balancer.list_spans(candidate)[position]
             count = balancer.count_trainable(held) - balancer.count_borrowed(held)
             nbytes = 2 * (1 - 1 / layout.replicas) * exchange(candidate.gradients).nbytes((count,))
             pairs = [*itertools.permutations(layout.order[position :: layout.ranks], 2)]
             rate = widening * min(itertools.starmap(self._bandwidth, pairs))
             latency = 0.0 if no_latency else max(self.sites.latency[a][b] for a, b in pairs)
-            waits.append((8 * nbytes / rate + 2 * latency) / candidate.every)
+            relayed += nbytes * len(uplink.users.intersection(pairs)) / (layout.replicas - 1)
+            seconds = max(8 * nbytes / rate, 8 * relayed / (widening * uplink.rate))
+            waits.append((seconds + 2 * latency) / candidate.every)
             sent += layout.replicas * nbytes / candidate.every
-        return max(times) + max(waits), sent
+        return max(waits), sent
 
     def _has_ties_across_ranks(self, candidate: Candidate) -> bool:
         return bool(self.work.ties and candidate.cuts) and candidate.schedule not in V_SHAPED

@@ -16,8 +16,9 @@ from thinwire.app.config.config import Config
 from thinwire.app.config.quantities import get_latency, get_rate, parse_size
 from thinwire.app.config.spelling import read_text
 from thinwire.app.planning.arithmetic import Arithmetic
+from thinwire.app.planning.arrange.nearness import estimate_untimed_routes
 from thinwire.app.planning.estimate.work import BlockTiming
-from thinwire.app.planning.simulation.costs import Host, Network, Route
+from thinwire.app.planning.simulation.costs import Host, Network, Route, Routes, Uplink
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.words import one_line
 from thinwire.utils.spec import nearest
@@ -72,12 +73,16 @@ class Sites:
     Attributes:
         latency: The one-way seconds between each pair of sites.
         rates: The bandwidths, in bit/s, of links that are slower than the machines at their ends.
+        uplink: The upload of the first machine, if that relays links between others.
+        measured: The routes between the machines, as far as a run has measured them.
     """
 
     sites: Sequence[Site]
     latency: Sequence[Sequence[float]]
     rates: Mapping[tuple[int, int], float] = field(default_factory=dict)
     busy: Mapping[tuple[int, int], float] = field(default_factory=dict)  # as ``Network`` has them
+    uplink: Uplink = Uplink()  # noqa: RUF009  a tuple
+    measured: Routes = field(default_factory=dict)
 
     @property
     def machines(self) -> list[range]:
@@ -90,26 +95,31 @@ class Sites:
         return replace(self, sites=[replace(site, **changes) for site in self.sites])
 
     def to_network(
-        self, order: Sequence[int], widening: float = 1.0, no_latency: bool = False
+        self,
+        order: Sequence[int],
+        widening: float = 1.0,
+        no_latency: bool = False,
+        replicas: int = 1,
     ) -> Network:
         """Return the simulator's network for the sites in ``order``.
 
-        ``widening`` is a factor on all bandwidths, and ``no_latency`` removes the latency.
+        ``widening`` is a factor on all bandwidths, and ``no_latency`` removes the latency. So
+        many ``replicas`` share the upload of a first machine that relays links.
         """
-        position = {site: k for k, site in enumerate(order)}
+        positions = itertools.permutations(range(len(order)), 2)
+        pairs = {(order[a], order[b]): (a, b) for a, b in positions}
 
         def reindex_rates(rates: Mapping[tuple[int, int], float]) -> dict[tuple[int, int], float]:
-            return {
-                (position[a], position[b]): rate * widening
-                for (a, b), rate in rates.items()
-                if {a, b} <= set(position) and widening < math.inf
-            }
+            limited = (pair for pair in pairs if pair in rates and widening < math.inf)
+            return {pairs[pair]: rates[pair] * widening for pair in limited}
 
+        users = frozenset(pairs[pair] for pair in pairs if pair in self.uplink.users)
         return Network(
             [Host(self.sites[s].up * widening, self.sites[s].down * widening) for s in order],
             0.0 if no_latency else [[self.latency[a][b] for b in order] for a in order],
             reindex_rates(self.rates),
             reindex_rates(self.busy),
+            uplink=Uplink(self.uplink.rate * widening / replicas, users),
         )
 
 
@@ -161,23 +171,32 @@ def from_measurements(document: Mapping[str, Any]) -> Sites:
     ranks = document["ranks"]
     links = document["links"]
     speeds = [_require_positive(rank["speed"], "speed") for rank in ranks]
-    measured = []
+    routes = {_read_pair(x, len(ranks)): _read_route(x, 0, 0) for x in document.get("pings", ())}
     for link in links:
-        a = link["from"]
-        b = link["to"]
-        if not {a, b} <= set(range(len(ranks))):
-            raise ValueError(f"a link from {a} to {b}, of {len(ranks)} ranks")
         rates = *link["ways"], link["rate_out_both"], link["rate_in_both"]
-        latency = _require_positive(link["latency"], "latency")
-        route = Route(latency, *(_require_positive(rate, "rate") for rate in rates))
-        measured.append((a, b, route))
-    network = Network.from_links(len(ranks), measured)
+        rates = tuple(_require_positive(rate, "rate") for rate in rates)
+        routes[_read_pair(link, len(ranks))] = _read_route(link, *rates)
+    # Earlier releases have pinged only some pairs of more than six ranks.
+    farthest = Route(max((route.latency for route in routes.values()), default=0.0), 0, 0)
+    routes = dict.fromkeys(itertools.combinations(range(len(ranks)), 2), farthest) | routes
+    network = Network.from_links(len(ranks), estimate_untimed_routes(routes))
     sites = [
         Site(f"{rank['host']} (rank {k})", host.up, host.down, speed / speeds[0])
         for k, (rank, host, speed) in enumerate(zip(ranks, network.hosts, speeds, strict=True))
     ]
     assert not isinstance(network.latency, float)
-    return Sites(sites, network.latency, network.rates, network.busy)
+    return Sites(sites, network.latency, network.rates, network.busy, network.uplink)
+
+
+def _read_pair(link: Mapping[str, Any], ranks: int) -> tuple[int, int]:
+    if not 0 <= link["from"] < link["to"] < ranks:
+        raise ValueError(f"a link from {link['from']} to {link['to']}, of {ranks} ranks")
+    return link["from"], link["to"]
+
+
+def _read_route(link: Mapping[str, Any], *rates: Any) -> Route:
+    route = Route(_require_positive(link["latency"], "latency"), *rates)
+    return route._replace(is_relayed=bool(link.get("relayed")))
 
 
 def _require_positive(value: Any, quantity: str) -> float:

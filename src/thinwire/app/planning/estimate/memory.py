@@ -7,6 +7,7 @@ import collections
 import dataclasses
 import functools
 import math
+import operator
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -167,9 +168,8 @@ def _fill_with_texts(
     """Return a micro-batch with the worst case of the texts that may have its tokens."""
     if not extent.lengths:  # All micro-batches are padded to the width of their batch.
         return load._replace(is_uneven=extent.valid < 1)
-    prefixes = extent.prefixes or [()] * len(extent.lengths)
-    pairs = zip(extent.lengths, prefixes, strict=True)
-    shortest = max(1, min(length - len(prefix) for length, prefix in pairs))
+    own_tokens = map(operator.sub, extent.lengths, map(len, extent.prefixes))
+    shortest = max(1, min(own_tokens, default=extent.lengths[0]))
     tokens = load.rows * extent.longest
     if microbatching.tokens is None:
         most_texts = math.ceil(microbatching.share / microbatching.num_microbatches)

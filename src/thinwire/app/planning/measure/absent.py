@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,7 @@ from thinwire.app.planning.measure import survey
 from thinwire.app.planning.measure.activations import correct_activations
 from thinwire.app.planning.measure.surveyor import Surveyor
 from thinwire.app.planning.measure.timing import time_blocks
+from thinwire.app.planning.simulation.costs import Routes
 from thinwire.utils import devices
 
 _FREE_RAM = 12e9  # bytes, which a machine with a card is taken to have
@@ -55,7 +57,7 @@ class Copies(Surveyor):
                 sites.append(changed)
         return Sites(sites, [[0.0] * len(sites)] * len(sites))
 
-    def add_links(self, sites: Sites, config: Config) -> Sites:
+    def add_links(self, sites: Sites, config: Config, known: Routes) -> Sites:
         network = self.machines.to_network(range(len(self.machines.sites)))
         return survey.connect_devices(sites, network)
 
@@ -104,10 +106,10 @@ class DataSheets(Copies):
     def add_times(self, sites: Sites, fit: SizedRun, fixed: Constraints) -> Sites:
         if not fit.work.extent.usual:
             raise ConfigError("--cards estimates only models of text; leave it out")
+        estimate = functools.cache(functools.partial(estimate_block_times, fit))
         timed = []
         for site, card in zip(set_arithmetic(sites, fit.config).sites, self.cards, strict=True):
-            times = estimate_block_times(fit, card, site.arithmetic.dtype)
-            timed.append(dataclasses.replace(site, times=times))
+            timed.append(dataclasses.replace(site, times=estimate(card, site.arithmetic.dtype)))
         return dataclasses.replace(sites, sites=timed)
 
 

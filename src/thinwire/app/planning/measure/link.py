@@ -12,9 +12,11 @@ round trips and the streams in one direction, until their rate settles. During t
 
 from __future__ import annotations
 
+import functools
 import json
 import math
 import statistics
+import threading
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -23,6 +25,7 @@ from thinwire.app.planning.measure.machine import read_tcp_counters
 from thinwire.counters import Tally
 from thinwire.network import Handle, Transport, TransportError
 from thinwire.network.tls.transport import SealedTransport
+from thinwire.utils.background import Background
 
 _SMALL = 64
 _PINGS = 20
@@ -54,6 +57,8 @@ _STEADY = 3  # streams from which a rate is taken
 _RISE = 1.15  # a rate that grows by more than this factor has not settled
 #: Where losses hold one connection back, several are faster by more than this factor.
 _LANES_GAIN = 1.5
+#: Several links are pinged at once, but threads may share a transport only to wait.
+_USING_TRANSPORT = threading.Lock()
 
 
 @dataclass(frozen=True)
@@ -156,7 +161,7 @@ def measure_sustained_link(transport: Transport, peer: int) -> list[float]:
     Raises:
         TransportError: The peer is silent for a minute, or sends invalid numbers.
     """
-    end = _LinkEnd([transport], peer, _PROBE_CHANNEL)
+    end = _LinkEnd([transport], peer)
     leads = transport.address < peer
     latency, _ = end.time_pings(leads, PROBES)
     first = end.measure_steady_rate(leads, latency)
@@ -209,16 +214,21 @@ def probe_link(
     Raises:
         TransportError: The peer is silent for a minute.
     """
-    end = _LinkEnd([transport], peer, _PROBE_CHANNEL, sent)
+    end = _LinkEnd([transport], peer, sent)
     if latency is None:
         latency, _ = end.time_pings(transport.address < peer, PROBES)
     return [latency, *end.measure_bursts(size, latency, PROBES)]
 
 
-def measure_latency(transport: Transport, peer: int) -> float:
-    """Return the one-way seconds of small messages to ``peer``, which has to call this too."""
-    latency, _ = _LinkEnd([transport], peer).time_pings(transport.address < peer, PROBES)
-    return latency
+def measure_latencies(transport: Transport, peers: Sequence[int]) -> dict[int, float]:
+    """Ping all ``peers`` at once, which have to do the same; return the one-way seconds to each."""
+
+    def ping(peer: int) -> float:
+        # The fastest ping has waited least for the others.
+        return min(_LinkEnd([transport], peer).ping(transport.address < peer, PROBES))
+
+    threads = {peer: Background(functools.partial(ping, peer)) for peer in peers}
+    return {peer: thread.result() for peer, thread in threads.items()}
 
 
 def is_measurement_list(numbers: object, count: int) -> bool:
@@ -244,38 +254,35 @@ def _is_saturated(trials: Sequence[tuple[int, float]]) -> bool:
 
 
 class _LinkEnd:
-    """One end of the measured link; uses the two channels from ``channel`` on."""
+    """One end of the measured link; uses the two channels from ``_PROBE_CHANNEL`` on."""
 
     def __init__(
-        self,
-        transports: Sequence[Transport],
-        peer: int,
-        channel: int = 0,
-        sent: Tally | None = None,
+        self, transports: Sequence[Transport], peer: int, sent: Tally | None = None
     ) -> None:
         self.sent = sent or Tally()
         self.transports = transports
         self.peer = peer
-        self.channel = channel
         self.sending = 0.0  # seconds per byte, of the last message of ``measure_burst``
         # The seconds from the start of the last ``time_stream`` until both ends had all of it.
         self.streamed_s = 0.0
 
     def _post_receive(self, size: int, channel: int = 0, lane: int = 0) -> Handle:
-        return self.transports[lane].post_receive(self.peer, self.channel + channel, size)
+        with _USING_TRANSPORT:
+            return self.transports[lane].post_receive(self.peer, _PROBE_CHANNEL + channel, size)
 
     def _receive(self, handle: Handle, lane: int = 0) -> bytes:
         data = bytes(self.transports[lane].wait(handle, _TIMEOUT_S)[:_SMALL])
-        self.transports[lane].release(handle)
+        with _USING_TRANSPORT:
+            self.transports[lane].release(handle)
         return data
 
     def _send(self, data: bytes, channel: int = 0, lane: int = 0) -> None:
-        self.transports[lane].send(self.peer, self.channel + channel, [data])
+        with _USING_TRANSPORT:
+            self.transports[lane].send(self.peer, _PROBE_CHANNEL + channel, [data])
         self.sent.add(len(data), len(data), 0)
 
-    def time_pings(self, leads: bool, count: int = _PINGS) -> tuple[float, float]:
-        """Return the median one-way seconds of small messages, and the 90th percentile above
-        it."""
+    def ping(self, leads: bool, count: int) -> list[float]:
+        """Return half the round trips of small messages, in seconds and in ascending order."""
         seconds = []
         for _ in range(count + _WARM_PINGS):
             handle = self._post_receive(_SMALL)
@@ -286,7 +293,12 @@ class _LinkEnd:
             if not leads:
                 self._send(bytes(_SMALL))
             seconds.append((time.perf_counter() - start) / 2)
-        seconds = sorted(seconds[_WARM_PINGS:])
+        return sorted(seconds[_WARM_PINGS:])
+
+    def time_pings(self, leads: bool, count: int = _PINGS) -> tuple[float, float]:
+        """Return the median one-way seconds of small messages, and the 90th percentile above
+        it."""
+        seconds = self.ping(leads, count)
         typical = statistics.median(seconds)
         numbers = typical, seconds[int(0.9 * len(seconds))] - typical
         other = self.swap_numbers(*numbers)

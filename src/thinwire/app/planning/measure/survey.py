@@ -17,21 +17,19 @@ from thinwire.app.config.config import KINDS, PRETRAINED, Config
 from thinwire.app.config.quantities import get_latency, get_rate
 from thinwire.app.planning.arrange.candidates import Constraints
 from thinwire.app.planning.arrange.fitting import SizedRun
+from thinwire.app.planning.arrange.nearness import estimate_untimed_routes
 from thinwire.app.planning.arrange.sites import Site, Sites
 from thinwire.app.planning.estimate.work import BlockTiming, CodingTimes, ModelWorkload, PlanCosts
 from thinwire.app.planning.measure.like_devices import DeviceTiming, settle_timings
-from thinwire.app.planning.measure.link import (
-    SETTLING_S,
-    is_measurement_list,
-    measure_sustained_link,
-)
+from thinwire.app.planning.measure.link import is_measurement_list
+from thinwire.app.planning.measure.network import NetworkSurvey
 from thinwire.app.planning.measure.timing import time_blocks
-from thinwire.app.planning.simulation.costs import Network, Route
+from thinwire.app.planning.simulation.costs import Network, Routes
 from thinwire.app.planning.waiting import wait_for_all_ranks
 from thinwire.network.tls.group import make_transport
 from thinwire.utils import devices
 from thinwire.utils.cgroups import count_usable_cores
-from thinwire.utils.console.bar import expected, tracked
+from thinwire.utils.console.bar import tracked
 from thinwire.utils.console.words import printable
 from thinwire.utils.errors import LinkError
 from thinwire.utils.json_records import parse_record
@@ -40,7 +38,6 @@ from thinwire.utils.ram import available_memory
 
 #: The share of the free memory that a run may plan with; estimates err, and memory fragments.
 USABLE_SHARE = 0.92
-_ALL_PAIRS = 6  # up to this many machines, all pairs are measured, and not only those of the first
 #: A pass takes as long as so many tokens do, which keeps a device 90 % busy with 512 tokens.
 _FIXED_TOKENS = 50
 _LOCAL_BANDWIDTH = 4e9  # bit/s between two processes of a machine
@@ -140,27 +137,17 @@ def _parse_timing(values: Sequence[Any]) -> BlockTiming:
     return BlockTiming((float(a), float(b)), (float(c), float(d)), float(update))
 
 
-def measure_links(sites: Sites, config: Config, rank: int) -> Sites:
-    """Measure the links between the machines, one after the other (collective)."""
-    machines = sites.machines
-    measured = []
-    pairs = [*itertools.combinations(range(len(machines)), 2)]
-    if len(machines) > _ALL_PAIRS:
-        pairs = pairs[: len(machines) - 1]
+def measure_links(sites: Sites, config: Config, known: Routes) -> Sites:
+    """Measure the links between the machines, apart from the ``known`` ones (collective)."""
     transport: tw.Transport = make_transport()
     if (rate := get_rate(config.link)) is not None:
         transport = tw.EmulatedTransport(transport, rate, get_latency(config.link))
-    with expected("measuring the links", len(pairs) * 2 * SETTLING_S):
-        for first, second in pairs:
-            ranks.barrier()
-            if rank in (first, second):
-                route = measure_sustained_link(transport, first + second - rank)
-                if rank == first:
-                    measured.append([first, second, route])
+    survey = NetworkSurvey([transport], config.pipeline.first_deadline)
+    survey.routes |= known
+    routes = survey.measure_all()
     transport.close()
-    replies = ranks.gather_json(measured)
-    links = [(a, b, Route(*route)) for reply in replies for a, b, route in reply]
-    return connect_devices(sites, Network.from_links(len(machines), links))
+    network = Network.from_links(len(sites.machines), estimate_untimed_routes(routes))
+    return dataclasses.replace(connect_devices(sites, network), measured=routes)
 
 
 def connect_devices(sites: Sites, network: Network) -> Sites:
@@ -172,15 +159,15 @@ def connect_devices(sites: Sites, network: Network) -> Sites:
         else network.rates.get((i, j), min(network.hosts[i].up, network.hosts[j].down))
         for (a, i), (b, j) in itertools.permutations(enumerate(owners), 2)
     }
-    updated = [
-        dataclasses.replace(
-            site,
-            up=max((rate for (a, _), rate in rates.items() if a == k), default=math.inf),
-            down=max((rate for (_, b), rate in rates.items() if b == k), default=math.inf),
-        )
-        for k, site in enumerate(sites.sites)
-    ]
-    return Sites(updated, [[network.get_latency(i, j) for j in owners] for i in owners], rates)
+    updated = []
+    for k, site in enumerate(sites.sites):
+        others = [other for other in range(len(owners)) if other != k]
+        up = max((rates[k, other] for other in others), default=math.inf)
+        down = max((rates[other, k] for other in others), default=math.inf)
+        updated.append(dataclasses.replace(site, up=up, down=down))
+    latency = [[network.get_latency(i, j) for j in owners] for i in owners]
+    users = frozenset((a, b) for a, b in rates if (owners[a], owners[b]) in network.uplink.users)
+    return Sites(updated, latency, rates, uplink=network.uplink._replace(users=users))
 
 
 def measure_codecs(

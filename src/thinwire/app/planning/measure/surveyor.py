@@ -15,6 +15,7 @@ from thinwire.app.planning.estimate.work import ModelWorkload, PlanCosts
 from thinwire.app.planning.measure import survey
 from thinwire.app.planning.measure.activations import correct_activations
 from thinwire.app.planning.measure.free_space import gather_spaces, measure_free_space
+from thinwire.app.planning.simulation.costs import Routes
 
 
 class Surveyor:
@@ -31,9 +32,9 @@ class Surveyor:
         sites, ram = survey.gather_devices(config)
         return sites.replace_all(ram=ram)
 
-    def add_links(self, sites: Sites, config: Config) -> Sites:
-        """Return the devices with the links between them."""
-        return survey.measure_links(sites, config, self.rank)
+    def add_links(self, sites: Sites, config: Config, known: Routes) -> Sites:
+        """Return the devices with their links, of which the ``known`` ones are not measured."""
+        return survey.measure_links(sites, config, known)
 
     def gather_spaces(self, fit: SizedRun, folder: Path, saved: int) -> list[FreeSpace]:
         """Return each machine's space for references; see ``measure_free_space``."""

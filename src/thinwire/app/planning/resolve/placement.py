@@ -17,7 +17,7 @@ from thinwire.app.config.config import BY_EPOCHS, BY_FORWARD, Config, ConfigErro
 from thinwire.app.config.plans import build_plan
 from thinwire.app.planning.estimate import step_time
 from thinwire.app.planning.resolve import budgets
-from thinwire.app.planning.resolve.replication import V_SHAPED, check_replicas
+from thinwire.app.planning.resolve.replication import V_SHAPED
 from thinwire.app.tasks.base import (
     Data,
     Model,
@@ -37,10 +37,7 @@ TILE_ON_A_V = "tile:bits=6"
 
 
 def to_data_parallel(config: Config) -> Config:
-    """Return the settings for data parallelism, with the whole model in each process.
-
-    Raises ConfigError if the processes can't share a batch.
-    """
+    """Return the settings for data parallelism, with the whole model in each process."""
     replicas = config.processes
     count = math.gcd(config.pipeline.microbatches, max(1, config.train.batch // replicas))
     pipeline = dataclasses.replace(
@@ -49,9 +46,7 @@ def to_data_parallel(config: Config) -> Config:
     if pipeline.schedule in V_SHAPED:  # These need two stages.
         pipeline = dataclasses.replace(pipeline, schedule=LOOPED)
     parallel = dataclasses.replace(config.parallel, data=replicas)
-    config = dataclasses.replace(config, parallel=parallel, pipeline=pipeline)
-    check_replicas(config)
-    return config
+    return dataclasses.replace(config, parallel=parallel, pipeline=pipeline)
 
 
 def place_tied_stages(config: Config, data: Data, log: Callable[[str], None]) -> Config:

@@ -4,10 +4,11 @@ bytes and bit/s."""
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
+_NEAR_S = 0.003  # Hosts with less latency between them are taken to be in one local network.
 _SLOWED_SHARE = 0.7  # a rate counts as reduced below this share; above, it is noise
 #: Heaps' law, as fitted to a novel in GPT-2's tokens: 4,045 of 32,768 tokens are distinct.
 _HEAPS_FACTOR = 4.7
@@ -84,13 +85,37 @@ class Host:
 
 class Route(NamedTuple):
     """The connection of two hosts: one-way seconds, and bit/s in each direction, alone and while
-    the other direction is saturated."""
+    the other direction is saturated. A route that has only been pinged has no bit/s.
+
+    It ``is_relayed`` if its bytes pass through the open port of host 0.
+    """
 
     latency: float
     out: float
     back: float
     out_busy: float = math.inf
     back_busy: float = math.inf
+    is_relayed: bool = False
+
+    @property
+    def is_local(self) -> bool:
+        """Whether its hosts seem to be in one local network."""
+        return self.latency < _NEAR_S and not self.is_relayed
+
+    def reverse(self) -> Route:
+        """Return the route as its other host sees it."""
+        rates = self.back, self.out, self.back_busy, self.out_busy
+        return Route(self.latency, *rates, self.is_relayed)
+
+
+Routes = dict[tuple[int, int], Route]
+
+
+class Uplink(NamedTuple):
+    """The upload of a machine that relays links: its bit/s, and each (from, to) that shares it."""
+
+    rate: float = math.inf
+    users: frozenset[tuple[int, int]] = frozenset()
 
 
 @dataclass(frozen=True)
@@ -102,6 +127,7 @@ class Network:
         rates: The bit/s by (from, to), for connections that are slower than both hosts.
         busy: The same while the opposite direction is in use, if that makes a difference.
         sending: The seconds of a rank's time for each byte that it sends.
+        uplink: The upload of the first machine, if that relays links. It need not be a host.
     """
 
     hosts: Sequence[Host]
@@ -109,10 +135,11 @@ class Network:
     rates: dict[tuple[int, int], float] = field(default_factory=dict)
     busy: dict[tuple[int, int], float] = field(default_factory=dict)
     sending: float = 0.0
+    uplink: Uplink = Uplink()  # noqa: RUF009  a tuple
 
     @classmethod
-    def from_links(cls, count: int, links: Iterable[tuple[int, int, Route]]) -> Network:
-        """Create ``count`` hosts from links: two hosts, and their connection.
+    def from_links(cls, count: int, routes: Routes) -> Network:
+        """Create ``count`` hosts from the connections between them.
 
         A host's rate is that of its fastest connection.
         """
@@ -121,7 +148,7 @@ class Network:
         latency = [[0.0] * count for _ in range(count)]
         rates: dict[tuple[int, int], float] = {}
         busy: dict[tuple[int, int], float] = {}
-        for a, b, route in links:
+        for (a, b), route in routes.items():
             latency[a][b] = latency[b][a] = route.latency
             directions = (a, b, route.out, route.out_busy), (b, a, route.back, route.back_busy)
             for source, target, rate, busy_rate in directions:
@@ -133,7 +160,14 @@ class Network:
         hosts = [
             Host(out or math.inf, into or math.inf) for out, into in zip(up, down, strict=True)
         ]
-        return cls(hosts, latency, rates, busy)
+        relayed = {pair for pair, route in routes.items() if route.is_relayed and 0 not in pair}
+        if not relayed:
+            return cls(hosts, latency, rates, busy)
+        # The first machine receives no more slowly than it sends, so only its upload is a queue.
+        own = {pair for pair, route in routes.items() if pair[0] == 0 and not route.is_local}
+        rate = max((rates[pair] for pair in own), default=hosts[0].up)
+        users = frozenset(own | relayed | {(b, a) for a, b in relayed})
+        return cls(hosts, latency, rates, busy, uplink=Uplink(rate, users))
 
     def get_latency(self, source: int, target: int) -> float:
         """Return the one-way seconds from one host to another."""

@@ -5,7 +5,7 @@ notice of that receive travels in the opposite direction, behind everything alre
 send and a receive that are started together, in this order, therefore do not overlap. The transfer
 then passes three FIFO queues: the source's upstream, the connection between the two hosts, and the
 target's downstream. Its first byte arrives after the latency, its last when the slowest queue has
-passed it.
+passed it. If the first machine relays links, its upload is a further queue for all that leave it.
 """
 
 from __future__ import annotations
@@ -136,12 +136,11 @@ def _iter_operations(
     # By edge and direction, the number of receives that have been posted.
     posted: dict[tuple[int, int], int] = {}
 
-    def post_until(last: Transfer) -> Iterator[Operation]:
-        link = last.edge, last.direction
+    def post_until(link: tuple[int, int], stop: int) -> Iterator[Operation]:
         first = posted.get(link, job.window)
-        posted[link] = max(first, last.microbatch + 1)
-        for microbatch in range(first, last.microbatch + 1):
-            if (index := indices.get(last._replace(microbatch=microbatch))) is not None:
+        posted[link] = max(first, stop)
+        for microbatch in range(first, min(stop, job.microbatches)):
+            if (index := indices.get(Transfer(*link, microbatch))) is not None:
                 yield _POST, 0.0, index
 
     for action in actions:
@@ -155,9 +154,9 @@ def _iter_operations(
                 if message is not None and size:  # Nobody waits for an empty micro-batch.
                     # A schedule that goes backwards begins beyond the receives that are posted.
                     beyond = action.microbatch + job.window
-                    yield from post_until(arriving._replace(microbatch=beyond - 1))
+                    yield from post_until(arriving[:2], beyond)
                     yield _RECEIVE, message.decode * size, indices[arriving]
-                    yield from post_until(arriving._replace(microbatch=beyond))
+                    yield from post_until(arriving[:2], beyond + 1)
             run = _RUN, _compute_seconds(action, job.compute[action.stage].resize(size)), 0
             yield from (run,) if job.rows is None else rows.surround(action, run)
             continue
@@ -224,6 +223,7 @@ class _Simulator:
         hosts = job.network.hosts
         self.up_free = [0.0] * len(hosts)
         self.down_free = [0.0] * len(hosts)
+        self.uplink_free = 0.0
         self.route_free: dict[tuple[int, int], float] = {}
         # By direction, the time at which the last byte was sent.
         self.last_left: dict[tuple[int, int], float] = {}
@@ -372,6 +372,10 @@ class _Simulator:
             slowed = max(0.0, self.last_left.get((target, source), 0.0) - start)
             seconds = _send_seconds(bits, network.rates[route], network.busy.get(route), slowed)
             end = self.route_free[route] = max(end, start + seconds)
+        if route in network.uplink.users:
+            start = max(start, self.uplink_free)
+            self.uplink_free = start + bits / network.uplink.rate
+            end = max(end, self.uplink_free)
         self.last_left[route] = end
         # a send completes once the kernel has buffered the rest of it
         unbuffered = max(0.0, 1 - _BUFFERED_BYTES / max(nbytes, 1.0))
@@ -420,14 +424,16 @@ class _Simulator:
     def _share_loss_and_norm(self) -> None:
         """Exchange loss and norm among the ranks of each replica, and wait for them."""
         ranks = self.job.ranks
+        latency = self.job.network.get_latency
         for first in range(0, self.size, ranks):
-            group = range(first, first + ranks)
-            done = [self.now[rank] for rank in group]
-            for rank in group:
-                self.now[rank] = max(
-                    at + self.job.network.get_latency(other, rank)
-                    for other, at in zip(group, done, strict=True)
-                )
+            others = range(first + 1, first + ranks)
+            done = self.now[first]
+            for rank in others:
+                self.now[first] = max(self.now[first], self.now[rank] + latency(rank, first))
+            if ranks > 2:  # The first rank collects them, and then sends them to all.
+                done = self.now[first]
+            for rank in others:
+                self.now[rank] = max(self.now[rank], done + latency(first, rank))
 
 
 def _send_seconds(bits: float, rate: float, busy_rate: float | None, busy_s: float) -> float:

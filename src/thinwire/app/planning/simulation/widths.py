@@ -207,6 +207,8 @@ class CodecChooser:
             network.hosts[target].down,
             network.rates.get((source, target), math.inf),
         )
+        if (source, target) in network.uplink.users:
+            rate = min(rate, network.uplink.rate / len(network.uplink.users))
         return 8 * nbytes / rate
 
     def _finest_schemes_within(self, edges: Sequence[int], seconds: float) -> Pairs:

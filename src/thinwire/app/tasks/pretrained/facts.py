@@ -9,8 +9,8 @@ import pkgutil
 from pathlib import Path
 from typing import Any
 
-from thinwire.app.config.config import CAUSAL, KINDS, Config, ConfigError
-from thinwire.app.tasks.base import Undivided
+from thinwire.app.config.config import CAUSAL, KINDS, Config
+from thinwire.app.tasks.base import TooFewBlocks, Undivided
 from thinwire.app.tasks.pretrained import adapters
 from thinwire.app.tasks.pretrained.meta_model import (
     build_meta_model,
@@ -49,7 +49,7 @@ class ModelFacts:
     flattening: Flattening  # before a run restricts it
 
     def check_stages(self, config: Config) -> None:
-        """Raise ``Undivided`` if the model can't be cut, or ConfigError for too few blocks."""
+        """Raise ``Undivided`` if the model can't be cut, or else ``TooFewBlocks``."""
         if self.blocks == 1 < config.num_stages:
             raise Undivided(
                 f"{config.model.path} can't be cut{self.cut_obstacle}",
@@ -57,7 +57,7 @@ class ModelFacts:
                 f"--nproc {config.processes}",
             )
         if config.num_stages > self.blocks:
-            raise ConfigError(
+            raise TooFewBlocks(
                 f"{counted(config.num_stages, 'stage')} but {config.model.path} has {self.blocks} "
                 "blocks: a stage needs a block; lower --nproc or --pipeline.stages"
             )

@@ -29,6 +29,7 @@ from thinwire.app.planning.estimate.step_time import list_links
 from thinwire.app.planning.resolve import budgets, combinations
 from thinwire.app.planning.resolve.choosing import list_run_budgets
 from thinwire.app.planning.resolve.replication import check_replicas, expand_local_steps
+from thinwire.app.planning.simulation.costs import Routes
 from thinwire.app.planning.simulation.widths import (
     CHANGES,
     GRADIENTS,
@@ -43,7 +44,6 @@ from thinwire.app.tasks.base import Data
 from thinwire.app.tasks.microbatches import estimate_run_lengths, make_timing_setup
 from thinwire.app.tasks.registry import task_of
 from thinwire.app.train.auto import measurements
-from thinwire.app.train.auto.measurements import Routes
 from thinwire.app.train.build import Run
 from thinwire.app.train.place import RankPlace
 from thinwire.app.train.report.journal import Journal

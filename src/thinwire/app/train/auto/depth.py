@@ -26,6 +26,7 @@ from thinwire.utils import devices
 from thinwire.utils.ram import available_memory, resident_memory
 
 _PROBE_BYTES = 32 << 10
+_PROBE_S = 0.05
 _FIRST_CHECK = 2  # The very first step is slow for other reasons.
 _CHECK_EVERY = 50  # steps
 _SPARE = 0.5  # of the free memory may go to more micro-batches; later batches may be longer
@@ -83,7 +84,7 @@ class PipelineDepthTuner:
     def _choose_depth(self, stages: list[dict[str, Any]]) -> int:
         """Return the depth for a step that costs the stages as much as the last one."""
         run = self._run
-        routes = [(k, k + 1, Route(*stage["route"])) for k, stage in enumerate(stages[:-1])]
+        routes = {(k, k + 1): Route(*stage["route"]) for k, stage in enumerate(stages[:-1])}
         steps: Sequence[Sequence[int]] = ()
         if run.microbatching.has_own_widths:
             steps = Microbatching.from_config(run.config, run.model).sample_steps(run.lengths)
@@ -116,8 +117,10 @@ class PipelineDepthTuner:
         # Even ranks begin with the next stage and odd ones with the previous, so that both ends of
         # a link measure it at the same time.
         neighbours = (rank - 1, rank + 1) if rank % 2 else (rank + 1, rank - 1)
+        # On a slow line, which relayed links may share, the usual probes would take whole steps.
+        size = math.ceil(min(_PROBE_BYTES, _PROBE_S * (self._run.machines.bandwidth or 1e9) / 8))
         routes = {
-            other: probe_link(pipeline.transport, other, _PROBE_BYTES, control)
+            other: probe_link(pipeline.transport, other, size, control)
             for other in neighbours
             if 0 <= other < config.ranks
         }

@@ -17,18 +17,14 @@ from thinwire.app.planning.estimate.step_time import (
     build_step_spec,
     estimate_tied_traffic,
 )
-from thinwire.app.planning.measure.link import PROBES, measure_link, probe_link
-from thinwire.app.planning.simulation.costs import MessageCost, Network, Route, StageTimes
+from thinwire.app.planning.measure.link import PROBES, probe_link
+from thinwire.app.planning.measure.network import NetworkSurvey
+from thinwire.app.planning.simulation.costs import MessageCost, Network, Route, Routes, StageTimes
 from thinwire.app.planning.simulation.widths import CodecChooser, pairs_to_measure
 from thinwire.app.tasks.base import Model
 from thinwire.app.train.build import Run, build_transports
 from thinwire.app.train.place import RankPlace
-from thinwire.app.train.timing import (
-    measure_edge_costs,
-    measure_links_in_turn,
-    measure_side_costs,
-    time_stages,
-)
+from thinwire.app.train.timing import measure_edge_costs, measure_side_costs, time_stages
 from thinwire.pipeline.single_process import own_group
 
 _TOLERANCE = 1.01  # finer gradients are taken where a step takes at most this much longer
@@ -37,22 +33,20 @@ _PROBE_S = 0.05  # how long a probe message should occupy its link
 _PROBED_BYTES = 8 << 10, 512 << 10
 
 
-Routes = dict[tuple[int, int], Route]
-
-
-def merge_slowest_routes(measured: Iterable[tuple[int, int, Sequence[float]]]) -> Routes:
+def merge_slowest_routes(measured: Iterable[tuple[int, int, Sequence[Any]]]) -> Routes:
     """Merge the measurements of all replicas, keeping the worst, since a step waits for it."""
     routes: Routes = {}
-    for first, second, route in measured:
-        latency, *rates = routes.get((first, second), Route(*route))
-        slower = map(min, rates, route[1:])
-        routes[first, second] = Route(max(latency, route[0]), *slower)
+    for first, second, numbers in measured:
+        pairs = zip(routes.get((first, second), Route(*numbers)), Route(*numbers), strict=True)
+        latency, *rates, is_relayed = pairs
+        worst: list[Any] = [max(latency), *map(min, rates), any(is_relayed)]
+        routes[first, second] = Route(*worst)
     return routes
 
 
 def build_network(config: Config, routes: Routes) -> Network:
     """Build the network that joins the ranks of one replica."""
-    return Network.from_links(config.ranks, [(*pair, route) for pair, route in routes.items()])
+    return Network.from_links(config.ranks, routes)
 
 
 def measure_pipeline(
@@ -106,15 +100,14 @@ def _measure_links(
 ) -> list[tuple[int, int, Route]]:
     """Measure the links that begin at this rank: the two ranks and the route between them."""
     transport, replica_transport, _ = build_transports(config, place)
-    pairs = dict.fromkeys((min(k.upper, k.lower), max(k.upper, k.lower)) for k in links)
-    measured = measure_links_in_turn([transport], pairs)
+    pairs = [(min(k.upper, k.lower), max(k.upper, k.lower)) for k in links]
+    survey = NetworkSurvey([transport], config.pipeline.first_deadline, is_detailed=True)
+    routes = survey.measure(pairs)
+    ranks.barrier()
     for transport_to_close in (transport, replica_transport):
         if transport_to_close is not None:
             transport_to_close.close()
-    return [
-        (*pair, Route(link.latency, *link.effective_rates, *link.duplex_rates))
-        for pair, link in measured.items()
-    ]
+    return [(*pair, routes[pair]) for pair in survey.details]
 
 
 def _measure_coding_costs(
@@ -172,7 +165,7 @@ def probe_links(run: Run, last_routes: Routes) -> list[tuple[int, int, Route]]:
                 # A probe does not saturate both directions, so those rates are scaled.
                 there_busy = route.out_busy * rate_out / route.out
                 back_busy = route.back_busy * rate_in / route.back
-                probed = Route(latency, rate_out, rate_in, there_busy, back_busy)
+                probed = Route(latency, rate_out, rate_in, there_busy, back_busy, route.is_relayed)
                 routes.append((first, second, probed))
     return routes
 
@@ -198,10 +191,9 @@ def choose_exchange(
     """
     pipeline_transport, replica_transport, _ = build_transports(config, place)
     assert replica_transport is not None
-    rates = []
-    if replica_transport.address < 2:
-        link = measure_link([replica_transport], 1 - replica_transport.address)
-        rates = [min(link.rate_out, link.rate_in, link.rate_out_both, link.rate_in_both)]
+    survey = NetworkSurvey([replica_transport], config.pipeline.first_deadline, is_detailed=True)
+    survey.measure([(0, 1)])
+    rates = [min(x.rate_out, x.rate_in, *x.duplex_rates) for x in survey.details.values()]
     ranks.barrier()
     for transport in (pipeline_transport, replica_transport):
         if transport is not None:

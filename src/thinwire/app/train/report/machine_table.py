@@ -14,7 +14,7 @@ from thinwire import ranks
 from thinwire.app.config.config import Config
 from thinwire.app.planning.arithmetic import resolve_arithmetic
 from thinwire.app.planning.estimate import memory
-from thinwire.app.planning.measure.link import measure_latency
+from thinwire.app.planning.measure.link import measure_latencies
 from thinwire.app.runs.run_info import RunInfo
 from thinwire.app.tasks.base import Model, list_stages
 from thinwire.app.train.place import RankPlace
@@ -110,9 +110,9 @@ def _measure_latency(config: Config, place: RankPlace) -> dict[str, Any]:
         return {}
     with contextlib.closing(make_transport()) as transport:
         ranks.barrier()
-        if place.rank in peers:
-            measure_latency(transport, 0)
-        latencies = [measure_latency(transport, peer) for peer in peers if place.rank == 0]
+        if place.rank:
+            peers = [0] if place.rank in peers else []
+        latencies = measure_latencies(transport, peers).values()
         transport.flush(config.pipeline.first_deadline)
     links = [*world.transport.node.links.values()] if isinstance(world, SealedGroup) else []
     return {
