@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -17,6 +17,7 @@ from thinwire.app.planning.simulation.costs import EdgeCost, MessageCost
 from thinwire.network import MemoryTransport
 from thinwire.pipeline import Pipeline, PipelineStage, Plan, build_schedule
 from thinwire.pipeline.single_process import process_group
+from thinwire.utils import devices
 
 #: The visits of each sample before the timed steps, since first visits are coded differently.
 _WARMUP_VISITS = 2
@@ -75,31 +76,23 @@ def measure_coding(
     """
     rows = shape[0] * microbatches
     x = torch.randn(rows, *shape[1:], generator=torch.Generator().manual_seed(0))
-    has_group = group is not None or dist.is_initialized()
-    with contextlib.nullcontext(group) if has_group else process_group() as local_group:
-        stages = [_build_bias_stage(index, shape, local_group) for index in range(2)]
-        schedule = build_schedule("LoopedBFS", stages, microbatches, product_loss)
-        plan = Plan(forward, backward)
-        pipeline = Pipeline(schedule, stages, plan, transport=MemoryTransport(), skip_frozen=False)
-        try:
-            inputs = _build_step_kwargs(x, pipeline.required_context)
-            for _ in range(_WARMUP_VISITS):
-                pipeline.step(x, **inputs)
-            pipeline.take_timers()
-            before = _count_sent_bytes(pipeline)
-            start = time.thread_time()
-            # The seconds of encoding and of decoding, by direction.
-            coding_s = {"forward": [0.0, 0.0], "backward": [0.0, 0.0]}
-            for _ in range(_STEPS):
-                pipeline.step(x, **inputs)
-                for (_, direction), timer in pipeline.take_link_timers().items():
-                    coding_s[direction][0] += timer["encode_s"]
-                    coding_s[direction][1] += timer["decode_s"]
-            cpu_s = time.thread_time() - start
-            after = _count_sent_bytes(pipeline)
-            timers = pipeline.take_timers()
-        finally:
-            pipeline.close()
+    with open_bias_pipeline(shape, Plan(forward, backward), microbatches, group=group) as pipeline:
+        inputs = _build_step_kwargs(x, pipeline.required_context)
+        for _ in range(_WARMUP_VISITS):
+            pipeline.step(x, **inputs)
+        pipeline.take_timers()
+        before = _count_sent_bytes(pipeline)
+        start = time.thread_time()
+        # The seconds of encoding and of decoding, by direction.
+        coding_s = {"forward": [0.0, 0.0], "backward": [0.0, 0.0]}
+        for _ in range(_STEPS):
+            pipeline.step(x, **inputs)
+            for (_, direction), timer in pipeline.take_link_timers().items():
+                coding_s[direction][0] += timer["encode_s"]
+                coding_s[direction][1] += timer["decode_s"]
+        cpu_s = time.thread_time() - start
+        after = _count_sent_bytes(pipeline)
+        timers = pipeline.take_timers()
     timed_s = sum(timers[name] for name in ("compute_s", "encode_s", "decode_s"))
     messages = _STEPS * microbatches
 
@@ -113,14 +106,27 @@ def measure_coding(
     return CodingCost(EdgeCost(mean_message("forward"), mean_message("backward")), overhead)
 
 
-def _build_bias_stage(
-    index: int, shape: Sequence[int], group: dist.ProcessGroup | None
-) -> PipelineStage:
-    inputs = torch.empty(*shape, device="meta", requires_grad=index > 0)
-    outputs = torch.empty(*shape, device="meta", requires_grad=True)
-    return PipelineStage(
-        BiasStage(shape[-1]), index, 2, input_args=(inputs,), output_args=(outputs,), group=group
-    )
+@contextlib.contextmanager
+def open_bias_pipeline(
+    shape: Sequence[int],
+    plan: Plan,
+    microbatches: int = 1,
+    device: torch.device = devices.CPU,
+    group: dist.ProcessGroup | None = None,
+) -> Iterator[Pipeline]:
+    """Provide two ``BiasStage``s in this process, for micro-batches of this ``shape``."""
+    has_group = group is not None or dist.is_initialized()
+    with contextlib.nullcontext(group) if has_group else process_group() as local_group:
+        stages = []
+        for index in range(2):
+            module = BiasStage(shape[-1]).to(device)
+            inputs = torch.empty(*shape, device="meta", requires_grad=index > 0)
+            outputs = torch.empty(*shape, device="meta", requires_grad=True)
+            stages.append(PipelineStage(module, index, 2, device, inputs, outputs, local_group))
+        schedule = build_schedule("LoopedBFS", stages, microbatches, product_loss)
+        pipeline = Pipeline(schedule, stages, plan, transport=MemoryTransport(), skip_frozen=False)
+        with contextlib.closing(pipeline):
+            yield pipeline
 
 
 def _count_sent_bytes(pipeline: Pipeline) -> dict[str, int]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import importlib.util
 import json
 import platform
@@ -18,12 +17,11 @@ import torch
 
 import thinwire as tw
 from thinwire import reference_hashes
-from thinwire.app.planning.measure.coding import BiasStage, product_loss
+from thinwire.app.planning.measure.coding import open_bias_pipeline
 from thinwire.app.planning.resolve import budgets
 from thinwire.app.tools.selftest.finding import Finding, difference
 from thinwire.models import kernel_choice
 from thinwire.native import triton_use
-from thinwire.pipeline.single_process import process_group
 from thinwire.utils import devices
 from thinwire.utils.console.words import one_line
 from thinwire.utils.products import find_fastest_dtype
@@ -146,18 +144,10 @@ def _memory(device: torch.device) -> Iterator[Finding]:
         return
     rows, steps, used = 4, 16, []
     x = torch.ones(rows, 256, 1024)
-    example = torch.empty_like(x, device="meta", requires_grad=True)
-    with process_group():
-        stages = [
-            tw.PipelineStage(BiasStage(1024).to(device), k, 2, device, example, example)
-            for k in range(2)
-        ]
-        schedule = tw.build_schedule("LoopedBFS", stages, 1, product_loss)
-        pipeline = tw.Pipeline(schedule, stages, transport=tw.MemoryTransport())
+    with open_bias_pipeline(x.shape, tw.Plan(), device=device) as pipeline:
         for step in range(steps):
             pipeline.step(x, target=x, sample_ids=torch.arange(rows) + step * rows)
             used += [memory.used] if (memory := devices.memory(device)) else []
-        pipeline.close()
     text = f"{bytes_text(used[1])} are in use after {2 * rows} samples, "
     text += f"{bytes_text(used[-1])} after {steps * rows}"
     yield Finding("memory", used[-1] - used[1] < x.nbytes, text)
@@ -215,29 +205,22 @@ def _sent(pair: budgets.Pair, device: torch.device) -> tuple[list[torch.Tensor],
         seconds of the fastest step.
     """
     generator = torch.Generator().manual_seed(0)
-    example = torch.empty(_LINK_SHAPE, device="meta", requires_grad=True)
-    first, second = (BiasStage(_LINK_SHAPE[-1]).to(device) for _ in range(2))
     arrived = []
-    second.register_forward_pre_hook(lambda _, inputs: arrived.append(inputs[0].detach().clone()))
     seconds = []
-    with process_group():
-        stages = [
-            tw.PipelineStage(module, k, 2, device, example, example)
-            for k, module in enumerate((first, second))
-        ]
-        schedule = tw.build_schedule("LoopedBFS", stages, 1, product_loss)
-        pipeline = tw.Pipeline(schedule, stages, tw.Plan(*pair), transport=tw.MemoryTransport())
-        with contextlib.closing(pipeline):
-            for step in range(_LINK_STEPS):
-                x, target = torch.randn(2, *_LINK_SHAPE, generator=generator)
-                tokens = torch.randint(_LINK_SHAPE[1], _LINK_SHAPE[:2], generator=generator)
-                context = dict.fromkeys(pipeline.required_context, tokens)
-                began = time.perf_counter()
-                pipeline.step(x, target=target, sample_ids=torch.tensor([step]), context=context)
-                devices.synchronize(device)
-                seconds.append(time.perf_counter() - began)
-    assert first.bias.grad is not None
-    return [arrived[-1].cpu(), first.bias.grad.cpu()], min(seconds)
+    with open_bias_pipeline(_LINK_SHAPE, tw.Plan(*pair), device=device) as pipeline:
+        first, second = (stage.submod for stage in pipeline.stages)
+        second.register_forward_pre_hook(lambda _, args: arrived.append(args[0].detach().clone()))
+        for step in range(_LINK_STEPS):
+            x, target = torch.randn(2, *_LINK_SHAPE, generator=generator)
+            tokens = torch.randint(_LINK_SHAPE[1], _LINK_SHAPE[:2], generator=generator)
+            context = dict.fromkeys(pipeline.required_context, tokens)
+            began = time.perf_counter()
+            pipeline.step(x, target=target, sample_ids=torch.tensor([step]), context=context)
+            devices.synchronize(device)
+            seconds.append(time.perf_counter() - began)
+    gradient = first.get_parameter("bias").grad
+    assert gradient is not None
+    return [arrived[-1].cpu(), gradient.cpu()], min(seconds)
 
 
 def _block(device: torch.device) -> Iterator[Finding]:
