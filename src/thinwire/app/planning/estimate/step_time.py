@@ -36,7 +36,6 @@ from thinwire.utils.training_modes import keep_training_modes
 
 _REPEATS = 3  # of the forward that is timed; the fastest counts
 _TIMED_TOKENS = 128  # of a longer context, which might not fit into memory
-_EMPTY = MessageCost(0.0)
 
 
 class LinkRanks(NamedTuple):
@@ -83,8 +82,7 @@ def count_critical_latencies(config: Config, schedule: str, depth: int | None = 
     ``depth`` is that of Ahead1F1B, if it has been chosen.
     """
     idle = [StageTimes(0.0, 0.0)] * config.num_stages
-    edges = [EdgeCost(_EMPTY, _EMPTY)] * (config.num_stages - 1)
-    job = build_step_spec(config, idle, edges, _build_network(config, math.inf, 1.0))
+    job = build_step_without_traffic(config, idle, latency=1.0)
     job = dataclasses.replace(job, schedule=schedule, ahead=depth)
     if config.parallel.data > 1 and config.parallel.sync_every is None:
         job = dataclasses.replace(job, replicas=2, exchange=ExchangeCost(0.0))
@@ -99,9 +97,7 @@ def estimate_busy_share(config: Config, steps: Sequence[Sequence[int]]) -> float
     The ``steps`` are those of ``Microbatching.sample_steps``.
     """
     stages = config.num_stages
-    edges = [EdgeCost(_EMPTY, _EMPTY)] * (stages - 1)
-    network = _build_network(config, math.inf, 0.0)
-    job = build_step_spec(config, [StageTimes(0.5, 0.5)] * stages, edges, network, steps)
+    job = build_step_without_traffic(config, [StageTimes(0.5, 0.5)] * stages, steps)
     if job.ahead is None:
         job = choose_depth(job)
     return job.microbatches * stages / config.ranks / simulate(job).seconds
@@ -133,6 +129,17 @@ def build_step_spec(
         ahead=config.pipeline.depth,
     )
     return job.resize_microbatches(steps)
+
+
+def build_step_without_traffic(
+    config: Config,
+    compute: Sequence[StageTimes],
+    steps: Sequence[Sequence[int]] = (),
+    latency: float = 0.0,
+) -> StepSpec:
+    """Like ``build_step_spec``, but the messages take no time beside the ``latency``."""
+    edges = [EdgeCost(MessageCost(0.0), MessageCost(0.0))] * (config.num_stages - 1)
+    return build_step_spec(config, compute, edges, _build_network(config, math.inf, latency), steps)
 
 
 def build_row_cost(shape: Sequence[int], plan: tw.Plan, tokens: float) -> RowCost:

@@ -17,16 +17,9 @@ from rich.console import Console
 
 from thinwire import ranks
 from thinwire.app.planning.arrange.report import format_duration
-from thinwire.app.planning.estimate.step_time import build_step_spec
+from thinwire.app.planning.estimate.step_time import build_step_without_traffic
 from thinwire.app.planning.measure.survey import USABLE_SHARE
-from thinwire.app.planning.simulation.costs import (
-    EdgeCost,
-    Host,
-    MessageCost,
-    Network,
-    StageTimes,
-    StepSpec,
-)
+from thinwire.app.planning.simulation.costs import StageTimes, StepSpec
 from thinwire.app.planning.simulation.run import simulate
 from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.train.build import Run
@@ -134,10 +127,8 @@ class CutCheck:
     def _build_job(self) -> StepSpec:
         """Return the run's steps over links that take no time, without the stages' times."""
         run = self._run
-        stages = len(self._blocks)
-        edges = [EdgeCost(MessageCost(0), MessageCost(0))] * (stages - 1)
         steps = run.microbatching.sample_steps(run.lengths)
-        job = build_step_spec(run.config, [], edges, Network([Host()] * stages), steps)
+        job = build_step_without_traffic(run.config, [], steps)
         return dataclasses.replace(job, ahead=self._journal.depth)
 
     def _format_remedy(self, blocks: Sequence[int]) -> str:
