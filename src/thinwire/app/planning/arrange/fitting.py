@@ -140,8 +140,13 @@ def fit_in_nf4(
     if recipe.dtype is not None or fit.recipe.dtype not in ("int6", "int5"):
         return None
     other = size_run(config, data, dataclasses.replace(fit.recipe, dtype="nf4"))
-    closest = _find_closest_candidate(other, sites, fixed)
-    return None if closest is None or closest.missing else other
+    return other if can_fit(other, sites, fixed) else None
+
+
+def can_fit(fit: SizedRun, sites: Sites, fixed: Constraints) -> bool:
+    """Return whether any arrangement of a run fits into the memory of the sites."""
+    closest = _find_closest_candidate(fit, sites, fixed)
+    return closest is not None and not closest.missing
 
 
 def _count_least_bytes(config: Config, recipe: Recipe) -> float:
@@ -201,17 +206,12 @@ def _suggest_remedies(
     """Yield the changes with which a run fits, each of which has been checked."""
     config = fit.config
     work = fit.work
-
-    def can_fit(other: SizedRun = fit, limits: Constraints = fixed) -> bool:
-        best = _find_closest_candidate(other, sites, limits)
-        return best is not None and not best.missing
-
-    if fixed.uses_all and can_fit(limits=fixed._replace(uses_all=False, ranks=None)):
+    if fixed.uses_all and can_fit(fit, sites, fixed._replace(uses_all=False, ranks=None)):
         yield "without --arrange all"
     free = Constraints(offload=fixed.offload, starter=fixed.starter, uses_all=fixed.uses_all)
-    if fixed != free and can_fit(limits=free):
+    if fixed != free and can_fit(fit, sites, free):
         yield "without your settings of replicas, micro-batches, schedule and checkpointing"
-    if fixed.starter and can_fit(limits=fixed._replace(starter=False)):
+    if fixed.starter and can_fit(fit, sites, fixed._replace(starter=False)):
         yield "if a machine with more memory started it"
     if work.can_recompute and config.model.dtype != DTYPES[-1]:
         lora = dataclasses.replace(config.lora, rank=config.lora.rank or 8)
@@ -222,7 +222,7 @@ def _suggest_remedies(
             option = ""
             dtypes = dtypes[1:]
         for dtype in dtypes:
-            if can_fit(size_run(adapted, data, Recipe(dtype=dtype))):
+            if can_fit(size_run(adapted, data, Recipe(dtype=dtype)), sites, fixed):
                 yield f"with {option}--model.dtype {dtype}"
                 break
 
@@ -230,7 +230,7 @@ def _suggest_remedies(
 
     def fits_context(tokens: int) -> bool:
         shorter = dataclasses.replace(work, extent=work.extent._replace(longest=texts * tokens))
-        return can_fit(fit._replace(work=shorter))
+        return can_fit(fit._replace(work=shorter), sites, fixed)
 
     contexts = [(work.extent.longest // texts) >> halvings for halvings in range(1, 32)]
     contexts = [tokens for tokens in contexts if tokens >= _MIN_CONTEXT]

@@ -6,8 +6,7 @@ from typing import Any
 
 from thinwire import ranks
 from thinwire.app.planning.arrange.candidates import Constraints
-from thinwire.app.planning.arrange.fitting import SizedRun, set_arithmetic
-from thinwire.app.planning.arrange.search import Search
+from thinwire.app.planning.arrange.fitting import SizedRun, can_fit
 from thinwire.app.planning.arrange.sites import Sites
 from thinwire.app.planning.estimate.memory import measure_ratios
 from thinwire.app.planning.measure.link import is_measurement_list
@@ -41,12 +40,10 @@ def correct_activations(fit: SizedRun, sites: Sites, fixed: Constraints) -> None
         saved, transient = zip(*(ratios.get(name, (1, 1)) for ratios in measured), strict=True)
         largest[name] = max(saved), max(transient)
     model.correct_activations(largest)
-    if max(map(max, largest.values()), default=1) > 1:
-        search = Search(work, set_arithmetic(sites, config), (), fixed=fixed)
-        closest = search.find_closest_fit()
-        # By the count the run fits, if only just. Its trial before the first step decides.
-        if closest is None or closest.missing:
-            model.correct_activations({})
+    has_grown = max(map(max, largest.values()), default=1) > 1
+    # By the count the run fits, if only just. Its trial before the first step decides.
+    if has_grown and not can_fit(fit, sites, fixed):
+        model.correct_activations({})
 
 
 def _are_ratios(value: Any) -> bool:
