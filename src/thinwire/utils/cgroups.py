@@ -63,3 +63,8 @@ def get_allowed_cores() -> set[int]:
     if hasattr(os, "sched_getaffinity"):
         return os.sched_getaffinity(0)
     return set(range(os.cpu_count() or 1))
+
+
+def read_load_average() -> float:
+    """Return the load average of the last minute; 0 if the system has none."""
+    return os.getloadavg()[0] if hasattr(os, "getloadavg") else 0.0

@@ -32,6 +32,7 @@ from thinwire.app.config.field import Role
 from thinwire.app.launch.agent.mistakes import share_config_errors
 from thinwire.app.planning.resolve.machine import check_machine
 from thinwire.app.planning.resolve.resolve import resolve
+from thinwire.utils.cgroups import read_load_average
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.screen import console, say, show_torch_loading, waiting
 from thinwire.utils.console.words import listed, shell_line
@@ -135,19 +136,15 @@ def _plan_train(arguments: Sequence[str]) -> int:
     return _search_and_print_plan(config, links, measured, arguments)
 
 
-def _read_load() -> float:
-    return os.getloadavg()[0] if hasattr(os, "getloadavg") else 0.0
-
-
 def _is_busy() -> bool:
-    return _read_load() > (os.cpu_count() or 1) / 2
+    return read_load_average() > (os.cpu_count() or 1) / 2
 
 
 def _busy_machine_warning(config: Config) -> str | None:
     """Return a warning if this machine is too busy to time a model on it."""
     if not _is_busy():
         return None
-    load = _read_load()
+    load = read_load_average()
     cores = os.cpu_count() or 1
     ending = "." if config.threads else ", or with --threads 1."
     return (

@@ -15,6 +15,7 @@ import torch
 
 from thinwire.native import library
 from thinwire.network import interfaces
+from thinwire.utils.cgroups import read_load_average
 
 _DISK_BYTES = 32 << 20
 _TCP = {
@@ -40,7 +41,7 @@ def describe_machine(folder: Path) -> dict[str, Any]:
         "tcp": {name: _read_system_file(f"/proc/sys/{path}") for name, path in _TCP.items()},
         "cores": len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else None,
         "threads": torch.get_num_threads(),
-        "load": os.getloadavg()[0] if hasattr(os, "getloadavg") else 0.0,
+        "load": read_load_average(),
         "python": platform.python_version(),
         "torch": torch.__version__,
         "kernels": library.level(),

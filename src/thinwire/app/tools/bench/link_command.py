@@ -16,6 +16,7 @@ from rich.table import Table
 from thinwire.app.tools.bench.hosts import Say
 from thinwire.app.tools.bench.option_values import number, parse_lists, writable
 from thinwire.app.tools.bench.pipeline import shaped
+from thinwire.utils.cgroups import read_load_average
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.parser import Parser
 from thinwire.utils.console.screen import LiveLine, console
@@ -100,7 +101,7 @@ class LinkCommand:
             "title": title,
         }
         document["workload"] = workload | {"busy": self.busy}
-        document["machine"] = machine.describe() | {"load_average": machine.load()}
+        document["machine"] = machine.describe() | {"load_average": read_load_average()}
         if lacking:
             print(f"thinwire: no link can be shaped here: {lacking}", file=sys.stderr)
         with LiveLine(console(to_stderr=True)) as line:

@@ -29,11 +29,6 @@ def describe() -> dict[str, Any]:
     }
 
 
-def load() -> float:
-    """Return the load average of the last minute; 0 if the system has none."""
-    return os.getloadavg()[0] if hasattr(os, "getloadavg") else 0.0
-
-
 def page_faults() -> int:
     """Return the number of minor page faults of this process; 0 if the system doesn't count
     them."""

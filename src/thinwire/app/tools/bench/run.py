@@ -15,6 +15,7 @@ from thinwire.app.tools.bench.codecs import BenchCase, Data
 from thinwire.app.tools.bench.timing import TimedOperation, Timing
 from thinwire.codecs import Codec
 from thinwire.native import library
+from thinwire.utils.cgroups import read_load_average
 from thinwire.utils.console.errors import ConfigError, blame
 from thinwire.utils.errors import SpecError
 from thinwire.utils.ram import give_back_heap, physical_memory
@@ -73,7 +74,7 @@ def document(
             rows += _rows(numel, timings, payloads)
             peer_types = [key[1] for key in timings if isinstance(key, tuple)]
             remarks |= {peer.name: peer.remark for peer in peer_types if peer is not None}
-    described["load_average_at_end"] = machine.load()
+    described["load_average_at_end"] = read_load_average()
     peak = machine.peak_memory()
     described["peak_memory_gb"] = None if peak is None else peak / 1e9
     return {"machine": described, "rows": rows, "peers": remarks}
@@ -186,7 +187,7 @@ def _machine_document(threads: int, rounds: int, heap_kept: bool) -> dict[str, A
         "clock": measured,
         "heap_kept": heap_kept,
         "row": ROW,
-        "load_average_at_start": machine.load(),
+        "load_average_at_start": read_load_average(),
     }
 
 
