@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from thinwire.app.config.config import AUTO, BY_REPLICAS, Config, ConfigError, ParallelConfig
 from thinwire.utils.console.errors import blame
 from thinwire.utils.console.words import counted, one_line
+from thinwire.utils.errors import SpecError
 from thinwire.utils.spec import Named, find_closest
 
 if TYPE_CHECKING:
@@ -40,7 +41,6 @@ def check_shares(config: Config) -> None:
 def check_replicas(config: Config) -> None:
     """Raise ConfigError for settings that don't work with this number of replicas."""
     from thinwire.data_parallel.exchanges.local import check_rounds
-    from thinwire.utils.errors import SpecError
 
     replicas = config.parallel.data
     sync_every = config.parallel.sync_every
@@ -97,7 +97,6 @@ def build_spec_error(setting: str, spec: str, error: Exception) -> ConfigError:
 def expand_local_steps(config: Config) -> Config:
     """Rewrite ``local(…)`` as ``parallel.sync_every`` with an exchange in ``plan.gradients``."""
     from thinwire.data_parallel.exchanges import Local, exchange
-    from thinwire.utils.errors import SpecError
 
     gradients = config.plan.gradients
     parallel = config.parallel
@@ -138,7 +137,6 @@ def check_optimizer(config: Config) -> None:
     from thinwire.data_parallel.exchanges import exchange
     from thinwire.network import MemoryTransport
     from thinwire.optim import optimizer
-    from thinwire.utils.errors import SpecError
 
     name = config.train.optimizer
     gradients = config.plan.gradients

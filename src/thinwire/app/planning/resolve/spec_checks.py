@@ -8,6 +8,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterable
 
+import thinwire as tw
 from thinwire.app.config.config import (
     BY_EPOCHS,
     BY_FORWARD,
@@ -27,8 +28,6 @@ from thinwire.utils.spec import nearest
 
 def check_codecs(specs: Iterable[str], config: Config, option: str = "--codec") -> None:
     """Check codecs and schemes that were given with ``option``; imports torch."""
-    import thinwire as tw
-
     for spec in specs:
         merged, codec = split_merging(spec)
         if merged is not None and KINDS[config.model.kind] != IMAGE_CLASSIFIER:
@@ -60,8 +59,6 @@ def check_plan(config: Config) -> None:
 
 def _check_difference(spec: str | None) -> None:
     """Raise ConfigError unless ``plan.difference`` needs nothing but the tensor that it sends."""
-    import thinwire as tw
-
     if spec is None:
         return
     with blame("--plan.difference", tw.SpecError):
@@ -75,8 +72,6 @@ def _check_difference(spec: str | None) -> None:
 
 def _check_link_schemes(config: Config) -> None:
     """Raise ConfigError for invalid schemes, missing inputs of predictors, and unknown edges."""
-    import thinwire as tw
-
     forward = config.plan.forward
     backward = config.plan.backward
     if forward == BY_EPOCHS:  # by the text, which is not read yet; either default is well-formed
