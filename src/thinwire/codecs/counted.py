@@ -13,10 +13,9 @@ from typing import ClassVar, NamedTuple
 import torch
 from torch import Tensor
 
-from thinwire.codecs import sparsity
 from thinwire.codecs.base import Codec, saturated
-from thinwire.codecs.topk import carrier
-from thinwire.native import topk, topk_kernels
+from thinwire.codecs.topk import carrier, decode_kept, encode_kept
+from thinwire.native import topk
 
 _HEAD_BYTES = 8
 
@@ -87,30 +86,14 @@ class Counted(Codec):
             selection = self.select_values(x)
             if selection is None:
                 return None
-            width = self._encode_row(x, selection, seeds[row : row + 1], out[at + _HEAD_BYTES :])
+            rows = self._row(size, selection.kept, x.dtype, selection.above)
+            width = encode_kept(self.values, x, rows, seeds[row : row + 1], out[at + _HEAD_BYTES :])
             if width is None:
                 return None
             head = torch.tensor([selection.kept, width], dtype=torch.int32)
             out[at : at + _HEAD_BYTES] = head.view(torch.uint8).to(out.device)
             at += _HEAD_BYTES + width
         return at
-
-    def _encode_row(self, x: Tensor, selection: Selection, seed: Tensor, out: Tensor) -> int | None:
-        """Encode the kept values of ``x`` [1, n] into ``out``, and return the number of bytes, or
-        None if a value cannot be encoded."""
-        k = selection.kept
-        rows = self._row(x.shape[1], k, x.dtype, selection.above)
-        values = None if self.values == sparsity.RAW else x.new_zeros((1, k))
-        starts = topk_kernels.encode(x, rows, out, values)
-        if starts is None:
-            return None
-        if values is not None:
-            coded = out.new_empty(int(rows.widths.sum()))
-            written = self.values._encode_all(values, None, seed, coded)
-            if written is None or written < 0:
-                return None
-            topk_kernels.put_values(rows, coded, starts, out)
-        return int(starts[-1])
 
     def _row(self, n: int, k: int, dtype: torch.dtype, above: Tensor | None = None) -> topk.Rows:
         numbers = (n, k, self.values.row_nbytes(k, dtype))
@@ -133,18 +116,10 @@ class Counted(Codec):
             if not 1 <= k <= self.most(size) or not 0 <= width <= payload.numel() - at:
                 return False
             y = y2.new_zeros((1, size), dtype=carrier(y2.dtype))
-            if not self._decode_row(payload[at : at + width], k, y):
+            if not decode_kept(
+                self.values, payload[at : at + width], self._row(size, k, y.dtype), y
+            ):
                 return False
             at += width
             y2[row, :size] = saturated(y[0], y2.dtype)
         return at == payload.numel()
-
-    def _decode_row(self, payload: Tensor, k: int, y: Tensor) -> bool:
-        """One row of ``k`` kept values into ``y`` [1, n]; False where its bytes are invalid."""
-        rows, values = self._row(y.shape[1], k, y.dtype), None
-        if self.values != sparsity.RAW:
-            coded = topk_kernels.take_values(rows, payload)
-            values = y.new_zeros((1, k))
-            if coded is None or not self.values._decode_all(coded, values, None):
-                return False
-        return topk_kernels.decode(rows, payload, values, y)

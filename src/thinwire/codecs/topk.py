@@ -109,34 +109,12 @@ class TopK(Codec):
         x = x2.to(carrier(x2.dtype))
         # row-major even where a dimension of size 1 hides a stride from contiguous()
         x = x if x.stride(1) == 1 else x.reshape(-1).contiguous().view(x.shape)
-        rows = self._rows(x, sizes)
-        if self.values == sparsity.RAW:
-            starts = topk_kernels.encode(x, rows, out, None)
-            return None if starts is None else int(starts[-1])
-        values, kept = self._allocate(rows, x)
-        starts = topk_kernels.encode(x, rows, out, values)
-        if starts is None:
-            return None
-        coded = out.new_empty(int(rows.widths.sum()))
-        written = self.values._encode_all(values, kept, seeds, coded)
-        if written is None or written < 0:
-            return None
-        topk_kernels.put_values(rows, coded, starts, out)
-        return int(starts[-1])
+        return encode_kept(self.values, x, self._rows(x, sizes), seeds, out)
 
     def _decode_all(self, payload: Tensor, y2: Tensor, sizes: list[int] | None) -> bool:
         payload = payload.contiguous()
         y = y2 if y2.dtype in topk.DTYPES else y2.new_empty(y2.shape, dtype=torch.float32)
-        rows = self._rows(y, sizes)
-        values = None
-        if self.values != sparsity.RAW:
-            coded = topk_kernels.take_values(rows, payload)
-            if coded is None:
-                return False
-            values, kept = self._allocate(rows, y)
-            if not self.values._decode_all(coded, values, kept):
-                return False
-        if not topk_kernels.decode(rows, payload, values, y):
+        if not decode_kept(self.values, payload, self._rows(y, sizes), y):
             return False
         if y is not y2:
             y2.copy_(saturated(y, y2.dtype))
@@ -185,12 +163,44 @@ class TopK(Codec):
         lengths = per_row({size: size for size in kept})
         return topk.Rows(lengths, per_row(kept), per_row(width), topk.modulus(self.fraction))
 
-    def _allocate(self, rows: topk.Rows, x: Tensor) -> tuple[Tensor, list[int] | None]:
-        """Allocate the kept values, [rows, most kept], and return how many each row has."""
-        count = len(rows.kept)
-        most = int(rows.kept.max()) if count else 0
-        values = x.new_zeros((count, most))
-        return values, None if bool((rows.kept == most).all()) else rows.kept.tolist()
+
+def encode_kept(coder: Codec, x: Tensor, rows: topk.Rows, seeds: Tensor, out: Tensor) -> int | None:
+    """Encode the kept values of ``x`` [rows, n] by ``coder`` into ``out``, and return the number of
+    bytes, or None if a value cannot be encoded."""
+    if coder == sparsity.RAW:
+        starts = topk_kernels.encode(x, rows, out, None)
+        return None if starts is None else int(starts[-1])
+    values, kept = _allocate(rows, x)
+    starts = topk_kernels.encode(x, rows, out, values)
+    if starts is None:
+        return None
+    coded = out.new_empty(int(rows.widths.sum()))
+    written = coder._encode_all(values, kept, seeds, coded)
+    if written is None or written < 0:
+        return None
+    topk_kernels.put_values(rows, coded, starts, out)
+    return int(starts[-1])
+
+
+def decode_kept(coder: Codec, payload: Tensor, rows: topk.Rows, y: Tensor) -> bool:
+    """Decode the kept values into ``y`` [rows, n]; False where their bytes are invalid."""
+    values = None
+    if coder != sparsity.RAW:
+        coded = topk_kernels.take_values(rows, payload)
+        if coded is None:
+            return False
+        values, kept = _allocate(rows, y)
+        if not coder._decode_all(coded, values, kept):
+            return False
+    return topk_kernels.decode(rows, payload, values, y)
+
+
+def _allocate(rows: topk.Rows, x: Tensor) -> tuple[Tensor, list[int] | None]:
+    """Allocate the kept values, [rows, most kept], and return how many each row has."""
+    count = len(rows.kept)
+    most = int(rows.kept.max()) if count else 0
+    values = x.new_zeros((count, most))
+    return values, None if bool((rows.kept == most).all()) else rows.kept.tolist()
 
 
 def carrier(dtype: torch.dtype) -> torch.dtype:
