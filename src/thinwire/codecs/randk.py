@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from thinwire.codecs import sparsity
-from thinwire.codecs.base import Codec, saturated
+from thinwire.codecs.base import saturated
 from thinwire.native import noise
 from thinwire.utils.spec import register
 
@@ -22,32 +22,18 @@ _SEED_BYTES = 8
 
 @register("codec", "randk")
 @dataclasses.dataclass(frozen=True)
-class RandK(Codec):
+class RandK(sparsity.ShareCodec):
     """``share`` is a decimal above 0 and up to 1, with an optional codec for the values:
     ``0.1/int8``."""
 
     share: str = dataclasses.field(metadata={"positional": "0.1"})
     unbiased: bool = False
 
-    def __post_init__(self) -> None:
-        object.__setattr__(self, "share", sparsity.canonical("randk", self.share))
-
-    @property
-    def values(self) -> Codec:
-        """The codec of the kept values."""
-        return sparsity.get_value_codec("randk", self.share)
-
-    @property
-    def sparse(self) -> bool:
-        return sparsity.fraction(self.share) < 1
+    family = "randk"
 
     @property
     def stochastic(self) -> bool:
         return True
-
-    def kept(self, n: int) -> int:
-        """Return how many of ``n`` values are kept."""
-        return sparsity.kept(sparsity.fraction(self.share), n)
 
     def row_nbytes(self, n: int, dtype: torch.dtype) -> int:
         return _SEED_BYTES + self.values.row_nbytes(self.kept(n), dtype) if n else 0

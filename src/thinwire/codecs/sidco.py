@@ -35,7 +35,7 @@ _MOST_STAGES = 30
 
 @register("codec", "sidco")
 @dataclasses.dataclass(frozen=True)
-class Sidco(Counted):
+class Sidco(sparsity.ShareCodec, Counted):
     """``share`` as ``topk`` takes it; ``fit``: exponential, generalized Pareto, or gamma and then
     that; ``stages``: of the fit."""
 
@@ -43,8 +43,10 @@ class Sidco(Counted):
     fit: Fit = "p"
     stages: int = 3
 
+    family = "sidco"
+
     def __post_init__(self) -> None:
-        object.__setattr__(self, "share", sparsity.canonical("sidco", self.share))
+        super().__post_init__()
         if not 1 <= self.stages <= _MOST_STAGES:
             raise SpecError(f"sidco: stages={self.stages} is not within 1 … {_MOST_STAGES}")
 
@@ -54,25 +56,8 @@ class Sidco(Counted):
         ]
 
     @property
-    def fraction(self) -> Fraction:
-        """The share of values to keep, exactly."""
-        return sparsity.fraction(self.share)
-
-    @property
-    def values(self) -> Codec:
-        return sparsity.get_value_codec("sidco", self.share)
-
-    @property
-    def sparse(self) -> bool:
-        return self.fraction < 1
-
-    @property
     def modulus(self) -> int:
         return topk.modulus(self.fraction)
-
-    def kept(self, n: int) -> int:
-        """How many of ``n`` values are asked for."""
-        return sparsity.kept(self.fraction, n)
 
     def most(self, n: int) -> int:
         return min(n, math.ceil(_MOST_TIMES * self.kept(n)))

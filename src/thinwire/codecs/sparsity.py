@@ -7,6 +7,7 @@ import functools
 import re
 from decimal import Decimal
 from fractions import Fraction
+from typing import ClassVar
 
 from thinwire.codecs.base import Codec
 from thinwire.codecs.raw import Raw
@@ -18,6 +19,34 @@ _SHARE = re.compile(r"[0-9]*\.?[0-9]+|[0-9]+\.")
 _MOST_DECIMALS = 9
 #: Codecs that select values themselves.
 _SELECTING = {"topk", "randk", "threshold", "sidco", "raw"}
+
+
+class ShareCodec(Codec):
+    """The base of codecs with the field ``share``. Errors call them by their ``family``."""
+
+    family: ClassVar[str]
+    share: str
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "share", canonical(self.family, self.share))
+
+    @property
+    def fraction(self) -> Fraction:
+        """The share of kept values, as an exact fraction."""
+        return fraction(self.share)
+
+    @property
+    def sparse(self) -> bool:
+        return self.fraction < 1
+
+    @property
+    def values(self) -> Codec:
+        """The codec of the kept values."""
+        return get_value_codec(self.family, self.share)
+
+    def kept(self, n: int) -> int:
+        """Return how many of ``n`` values are kept, or asked for if the data decide that."""
+        return kept(self.fraction, n)
 
 
 @functools.cache

@@ -13,7 +13,6 @@ import dataclasses
 import math
 from collections.abc import Mapping, Sequence
 from decimal import Decimal
-from fractions import Fraction
 from typing import ClassVar, Literal
 
 import torch
@@ -29,7 +28,7 @@ _MOST_VALUES = 1 << 31
 
 @register("codec", "topk")
 @dataclasses.dataclass(frozen=True)
-class TopK(Codec):
+class TopK(sparsity.ShareCodec):
     """``share`` is a decimal above 0 and up to 1, with an optional codec for the values:
     ``0.1/int8``.
 
@@ -41,19 +40,8 @@ class TopK(Codec):
     share: str = dataclasses.field(metadata={"positional": "0.1"})
     mask: Literal["own", "shared"] = "own"
 
+    family = "topk"
     invalid_reason: ClassVar[str] = "positions or values that do not fit"
-
-    def __post_init__(self) -> None:
-        object.__setattr__(self, "share", sparsity.canonical("topk", self.share))
-
-    @property
-    def fraction(self) -> Fraction:
-        """The share of kept values, as an exact fraction."""
-        return sparsity.fraction(self.share)
-
-    @property
-    def sparse(self) -> bool:
-        return self.fraction < 1
 
     @property
     def alone(self) -> bool:
@@ -71,21 +59,12 @@ class TopK(Codec):
         ]
 
     @property
-    def values(self) -> Codec:
-        """The codec of the kept values."""
-        return sparsity.get_value_codec("topk", self.share)
-
-    @property
     def stochastic(self) -> bool:
         return self.values.stochastic
 
     @property
     def fixed_size(self) -> bool:
         return topk.modulus(self.fraction) == 0
-
-    def kept(self, n: int) -> int:
-        """Return how many of ``n`` values are kept."""
-        return sparsity.kept(self.fraction, n)
 
     def row_nbytes(self, n: int, dtype: torch.dtype) -> int:
         k = self.kept(n)
