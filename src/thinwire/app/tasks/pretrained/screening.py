@@ -174,11 +174,13 @@ def count_other_rows(dataset: Records) -> collections.Counter[str]:
     return counts
 
 
-def count_by_file(records: RecordList | StoredRecords) -> collections.Counter[str]:
-    """Return how many records each file has."""
+def count_by_file(
+    records: RecordList | StoredRecords, sizes: np.ndarray | None = None
+) -> collections.Counter[str]:
+    """Return how many records each file has, or the sum of their ``sizes``."""
     counts = collections.Counter[str]()
     if len(records):
         paths, numbers = records.files()
-        for path, count in zip(paths, np.bincount(numbers).tolist(), strict=False):
-            counts[path] += count
+        for path, count in zip(paths, np.bincount(numbers, sizes), strict=False):
+            counts[path] += int(count)
     return counts

@@ -5,10 +5,8 @@ from __future__ import annotations
 import collections
 from collections.abc import Mapping
 
-import numpy as np
 from torch.nn import functional
 
-from thinwire.app.data.stored import StoredRecords
 from thinwire.app.tasks.pretrained.parts import TextSplit
 from thinwire.app.tasks.pretrained.places import iter_locations
 
@@ -32,15 +30,6 @@ def count_targets_by_file(split: TextSplit) -> collections.Counter[str]:
     # The places include those of the texts that a held-out tail has taken.
     for (path, _), count in zip(iter_locations(split.places), targets.tolist(), strict=False):
         counts[path] += count
-    return counts
-
-
-def count_bytes_by_file(records: StoredRecords) -> collections.Counter[str]:
-    """Return the size of the texts from each file, for records whose tokens are not known."""
-    counts = collections.Counter[str]()
-    names, numbers = records.files()
-    for name, size in zip(names, np.bincount(numbers, records.sizes), strict=False):
-        counts[name] += int(size)
     return counts
 
 

@@ -19,12 +19,13 @@ from thinwire.app.tasks.pretrained.estimated_samples import StoredSplit, make_st
 from thinwire.app.tasks.pretrained.large_split import tokenize_stored
 from thinwire.app.tasks.pretrained.mix import Mix
 from thinwire.app.tasks.pretrained.parts import SplitBuilder, TextSplit, concat_splits
-from thinwire.app.tasks.pretrained.screening import check_faults, count_other_rows, keep_usable
-from thinwire.app.tasks.pretrained.shares import (
-    count_bytes_by_file,
-    count_targets_by_file,
-    describe_shares,
+from thinwire.app.tasks.pretrained.screening import (
+    check_faults,
+    count_by_file,
+    count_other_rows,
+    keep_usable,
 )
+from thinwire.app.tasks.pretrained.shares import count_targets_by_file, describe_shares
 
 
 @dataclasses.dataclass(frozen=True)
@@ -96,7 +97,7 @@ def _build_large(
     split = make_stored_split(keeping, records, builder.packed and not whole)
     if split is None:
         return None
-    notes = [*_describe_shares(builder, count_bytes_by_file(records), "text"), split.note]
+    notes = [*_describe_shares(builder, count_by_file(records, records.sizes), "text"), split.note]
     return Training(split, notes, digest=records.sha256.encode())
 
 
