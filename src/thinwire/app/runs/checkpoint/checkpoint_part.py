@@ -12,6 +12,7 @@ import copy
 import dataclasses
 import enum
 import functools
+import hashlib
 import itertools
 import json
 import logging
@@ -47,7 +48,6 @@ _OWN_NAME = re.compile(
     r"\..*|rank-\d+|manifest\.json"
     r"|(model|optimizer|progress|exchange|frozen|tied|link-.*|learned-.*)\.safetensors"
 )
-_CHUNK = 1 << 20  # bytes read at a time
 
 
 class DamagedError(ValueError):
@@ -386,11 +386,8 @@ def _is_regular_file(path: Path) -> bool:
 
 
 def _hash_file(path: Path) -> str:
-    digest = xxhash.xxh3_64()
     with path.open("rb") as file:
-        while chunk := file.read(_CHUNK):
-            digest.update(chunk)
-    return digest.hexdigest()
+        return hashlib.file_digest(file, xxhash.xxh3_64).hexdigest()
 
 
 def _hash_manifest(manifest: dict[str, Any]) -> str:
