@@ -82,18 +82,13 @@ def choose_batches(run: Run, samples: Samples) -> list[SplitBatch]:
     return batches
 
 
-def compare_ways(
-    run: Run,
-    batches: Sequence[SplitBatch],
-    lossy: Way = contextlib.nullcontext,
-    exact: Way = contextlib.nullcontext,
-) -> Divergence | None:
-    """Return the divergence of the ``lossy`` way from the ``exact`` one (collective in a replica).
+def compare_ways(run: Run, batches: Sequence[SplitBatch], lossy: Way) -> Divergence | None:
+    """Return the divergence of the ``lossy`` way from the exact one (collective in a replica).
 
     The errors of the links do not count. The result is None if a pass is not finite.
     """
     # Each probe is finished and freed before the next one is made.
-    return finish_probes((make_probe(run, *batch) for batch in batches), lossy, exact)
+    return finish_probes((make_probe(run, *batch) for batch in batches), lossy)
 
 
 def make_probe(run: Run, batch: Batch, shapes: list[Shape] | None) -> Probe:
