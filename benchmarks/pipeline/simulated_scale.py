@@ -1,5 +1,4 @@
-"""Steps at sizes that no machine here has, simulated: the papers' models over slow links, and a
-thousand ranks over the internet.
+"""Steps at sizes that no machine here has, simulated: the papers' models over slow links.
 
 python -m benchmarks.pipeline.simulated_scale --out benchmarks/results/scale.json \\
     --plot benchmarks/results/scale.png
@@ -14,8 +13,6 @@ from __future__ import annotations
 import argparse
 import json
 import math
-import random
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -25,7 +22,6 @@ import torch
 import thinwire as tw
 from thinwire.app.planning.simulation.costs import (
     EdgeCost,
-    ExchangeCost,
     Host,
     MessageCost,
     Network,
@@ -69,7 +65,6 @@ def main() -> None:
         "latency_ms": 1e3 * LATENCY,
         "models": {name: list(what) for name, what in MODELS.items()},
         "rows": rows,
-        "internet": internet(),
         "command": "python -m benchmarks.pipeline.simulated_scale",
     }
     options.out.write_text(json.dumps(document, indent=1) + "\n")
@@ -77,7 +72,6 @@ def main() -> None:
         draw(rows, options.plot)
     for row in rows:
         print(f"{row['model'][:10]:10} {row['mbit']:6.0f} {row['plan']:30} x{row['slower']:.2f}")
-    print(json.dumps(document["internet"], indent=1))
 
 
 def papers() -> Iterator[dict[str, Any]]:
@@ -130,48 +124,6 @@ def edge(plan: tuple[str, str] | None, values: int, is_first: bool) -> EdgeCost:
         seconds = 4 * values * next(s for kind, s in CODING.items() if spec.startswith(kind))
         ways.append(MessageCost(float(nbytes), seconds, seconds))
     return EdgeCost(*ways)
-
-
-def internet(replicas: int = 128) -> dict[str, Any]:
-    """A step of 1,024 ranks at 100 Mbit/s to 1 Gbit/s each, 5 to 80 ms apart, some of them slow."""
-    draw_ = random.Random(0)
-    ranks = replicas * STAGES
-    hosts = [Host(10 ** draw_.uniform(8, 9), 10 ** draw_.uniform(8.5, 9)) for _ in range(ranks)]
-    slowness = [draw_.choice([1, 1, 1, 1.3]) for _ in range(ranks)]
-    place = [draw_.uniform(0, 1) for _ in range(ranks)]
-    latency = [[0.005 + 0.075 * abs(a - b) for b in place] for a in place]
-    values, forward, backward, microbatches = next(iter(MODELS.values()))
-    parameters = 1.5e9 / STAGES
-    found: dict[str, Any] = {"ranks": ranks}
-    for name, plan, exchange in (
-        ("fp32, gradients in fp32", ("raw", "raw"), ExchangeCost(8 * parameters)),
-        ("4 bits, gradients in 4 bits", ("delta(int4)", "int4"), ExchangeCost(1.1 * parameters)),
-        (
-            "4 bits, averaged every 100 steps",
-            ("delta(int4)", "int4"),
-            ExchangeCost(1.1 * parameters, every=100),
-        ),
-    ):
-        start = time.perf_counter()
-        step = simulate(
-            StepSpec(
-                "Interleaved1F1B",
-                STAGES,
-                microbatches,
-                [StageTimes(forward, backward)] * STAGES,
-                [edge(plan, values, is_first=False)] * (STAGES - 1),
-                Network(hosts, latency),
-                replicas=replicas,
-                slowness=slowness,
-                exchange=exchange,
-            )
-        )
-        found[name] = {
-            "step_s": round(step.seconds, 2),
-            "exchange_s": round(step.exchange, 2),
-            "simulated_in_s": round(time.perf_counter() - start, 1),
-        }
-    return found
 
 
 def draw(rows: list[dict[str, Any]], path: Path) -> None:

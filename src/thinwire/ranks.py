@@ -76,11 +76,7 @@ def gather_json(value: Any, group: dist.ProcessGroup | None = None) -> list[Any]
     Raises LinkError if a rank is gone."""
     if _survivors and dist.get_world_size(group) == dist.get_world_size():
         return _gather_survivors(_survivors[0][0], value)
-    return _gather_through_first(value, group)
-
-
-def _gather_through_first(value: Any, group: dist.ProcessGroup | None) -> list[Any]:
-    """Gather over the links of the group's first rank, so that no other pair needs a link."""
+    # The values pass through the group's first rank, so that no other pair needs a link.
     first, *others = dist.get_process_group_ranks(group or dist.group.WORLD)
     if dist.get_rank() != first:
         send_bytes(_to_json(value), first, group, _GATHER_TAG)
@@ -98,11 +94,7 @@ def _to_json(value: Any) -> bytes:
 
 def barrier() -> None:
     """Wait for all ranks (collective). Raises LinkError if a rank is gone."""
-    if dist.get_world_size() > 2:
-        _gather_through_first(0, None)
-        return
-    with _raising_link_errors():
-        dist.barrier()
+    gather_json(None)
 
 
 def send_bytes(

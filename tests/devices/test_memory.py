@@ -240,11 +240,11 @@ def test_a_device_that_cannot_be_tried_counts_as_fused(llama):
 def test_a_machine_reports_its_kernel_and_its_allocator(llama, monkeypatch):
     config = settings(llama, f"--device={KIND}:0")
     with process_group():
-        (usual,) = survey.gather_devices(config)[0].sites
+        (usual,) = survey.Surveyor().gather_devices(config).sites
         attention_kernels._try_kernel.cache_clear()
         monkeypatch.setenv("PYTORCH_ALLOC_CONF", "expandable_segments:False")
         with sdpa_kernel(SDPBackend.MATH):
-            (other,) = survey.gather_devices(config)[0].sites
+            (other,) = survey.Surveyor().gather_devices(config).sites
     assert (usual.math_attention, usual.has_fixed_segments) == ((), False)
     assert set(other.math_attention) == {"float32", "bfloat16", "float16"}
     assert other.has_fixed_segments == (KIND == "cuda")

@@ -190,10 +190,8 @@ def test_gloo_refuses_a_length_beyond_what_was_announced():
 @pytest.mark.parametrize("posted", [True, False])
 def test_a_peer_that_is_gone_is_an_error_well_before_the_deadline(kind, posted):
     pair = KINDS[kind]()
+    connect(*pair)
     b = pair.pop()
-    first = b.post_receive(0, 2, 10)  # Only a link that has been used has a connection.
-    pair[0].send(1, 2, [b"x"])
-    b.wait(first, 10)
     handle = b.post_receive(0, 1, 10) if posted else None
     close(pair.pop())
     begun = time.monotonic()
@@ -207,12 +205,21 @@ def test_a_peer_that_is_gone_is_an_error_well_before_the_deadline(kind, posted):
 def test_sending_to_a_peer_that_is_gone_is_an_error(kind):
     pair = KINDS[kind]()
     a, b = pair
+    connect(a, b)
     handle = b.post_receive(0, 1, 10)
     close(a)
     with pytest.raises(TransportError):
         b.wait(handle, 5)
     with pytest.raises(TransportError, match="a message to 0 could not be sent"):
         b.send(0, 1, [b"x"])
+
+
+def connect(a: Any, b: Any) -> None:
+    """Let encrypted endpoints connect, which they do only for a first message."""
+    if hasattr(a, "node"):
+        handle = b.post_receive(0, 2, 10)
+        a.send(1, 2, [b"x"])
+        b.wait(handle, 10)
 
 
 def close(endpoint: Any) -> None:

@@ -230,8 +230,15 @@ class Group:
             layout = lay_out([cards[rank] for rank in order])
             arrangement = dataclasses.replace(arrangement, nprocs=None, **layout)
         settings = by_name.to_values(compose(request.given, request.recipe, arrangement))
+        # The rate of each direction is the number of the host that sends.
+        hosts = [self.night.hosts.index(workers.host) for workers in self.ranks]
+        pairs = itertools.combinations(range(self.size), 2)
+        routes = [[a, b, 0.1, hosts[a], hosts[b], hosts[a], hosts[b], False] for a, b in pairs]
+        if wishes and any([*route] not in routes for route in wishes.routes):
+            self.night.fail("a link is known only for the machines that have measured it")
         self.ranks[0].arrangement = {
             "order": order,
+            "routes": routes,
             "settings": settings,
             "stages": self.night.plan_stages(len(order)),
         }

@@ -1,11 +1,13 @@
 """500 simulated nights, and faults that they have to find: ``make test-all SUITES=nights``."""
 
 import functools
+import random
 from unittest import mock
 
 import pytest
 
 from tests.app.launch.test_nights import run_apart
+from tests.nights import night, ranks
 from tests.nights.__main__ import run_nights, simulate
 
 pytestmark = pytest.mark.timeout(900)
@@ -14,6 +16,21 @@ pytestmark = pytest.mark.timeout(900)
 @pytest.mark.parametrize("first", range(100, 600, 50))
 def test_simulated_nights_keep_every_invariant(first, tmp_path):
     run_apart(functools.partial(run_nights, range(first, first + 50)), tmp_path, 800)
+
+
+def run_large_nights(machines, seeds):
+    draw = random.Random(machines)
+    cards = [tuple(draw.choices((3, 4, 5), k=machines)) for _ in range(4)]
+    with (
+        mock.patch.multiple(night, CARDS=cards, LAYERS=3 * machines),
+        mock.patch.object(ranks, "LAYERS", 3 * machines),
+    ):
+        return run_nights(seeds)
+
+
+@pytest.mark.parametrize(("machines", "count"), [(8, 12), (16, 6), (32, 4)])
+def test_nights_with_many_machines_keep_every_invariant(machines, count, tmp_path):
+    run_apart(functools.partial(run_large_nights, machines, range(count)), tmp_path, 800)
 
 
 _ADMISSION = "coordinator.admission.AdmissionPolicy"

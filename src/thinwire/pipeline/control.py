@@ -49,21 +49,13 @@ class Control:
         self._sequence = dict.fromkeys((_INIT, _HEADER, _RESULT), 0)
         self._max = {_INIT: 1 << 20, _HEADER: _SMALL, _RESULT: _SMALL}
         self._posted: dict[tuple[int, int], Handle] = {}
+        self._partners = [0] if rank else self.others  # in a gather
+        self._is_served = rank > 0 and len(self.addresses) > 2  # with the values of all ranks
 
     @property
     def others(self) -> list[int]:
         """All other ranks."""
         return [r for r in range(len(self.addresses)) if r != self.rank]
-
-    @property
-    def _partners(self) -> list[int]:
-        """The ranks with which this one exchanges the messages of a gather."""
-        return [0] if self.rank else self.others
-
-    @property
-    def _is_served(self) -> bool:
-        """Whether rank 0 sends this rank the values of all ranks."""
-        return self.rank > 0 and len(self.addresses) > 2
 
     def allow_rows(self, rows: int, tensors: int, positions: int = 0) -> None:
         """Raise the size limits so that messages can describe the ``rows`` of a step.

@@ -12,6 +12,7 @@ from tests.app.pooled_runs import TINY, place_of
 from tests.distributed.pool import Pool
 from thinwire.app.cli.doctor import parse_doctor_args
 from thinwire.app.jobs.doctor import run_doctor
+from thinwire.app.planning.arrange import sites
 from thinwire.app.planning.measure.findings import list_problems
 from thinwire.app.planning.resolve import consistency
 from thinwire.app.planning.resolve.choosing import choose_defaults
@@ -47,6 +48,19 @@ def test_an_emulated_link_is_found_as_it_was_set(pool: Pool) -> None:
     assert {(one["edge"], one["direction"]) for one in first["coding"]} == {
         (0, "forward"),
         (0, "backward"),
+    }
+
+
+def test_a_plan_can_be_made_from_what_the_doctor_has_measured(pool: Pool) -> None:
+    first, second = pool.run(examined, ["--link.rate=none"], world_size=2)
+    assert first == second
+    (ping,) = first["pings"]
+    (link,) = first["links"]
+    assert ping.items() <= link.items()
+    assert (ping["from"], ping["to"], ping["relayed"]) == (0, 1, False)
+    assert sites.from_measurements(first).rates == {
+        (0, 1): link["ways"][0],
+        (1, 0): link["ways"][1],
     }
 
 

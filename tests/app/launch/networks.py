@@ -93,7 +93,7 @@ def test_three_homes_reach_each_other_directly(net):
         homes[0], *THREE, f"--via={public.outer}:4000", steps=60, THINWIRE_RELAY_TOKEN=TOKEN
     )
     net.completes(first, *(home.joins(homes[0]) for home in homes[1:]))
-    assert len(re.findall("are connected directly", homes[0].shown)) == 3, net.shown
+    assert re.findall("are connected (.*)", homes[0].shown) == ["directly"], net.shown
 
 
 def test_without_a_relay_two_homes_are_told_why(net):

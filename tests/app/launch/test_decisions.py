@@ -270,6 +270,34 @@ def test_a_run_with_a_relay_says_once_how_two_machines_are_connected(run, is_rel
     assert desk.lines[1:] == [f"desk (rank 0) and laptop (rank 1) are connected {way}"]
 
 
+def test_one_line_advises_a_relay_however_many_links_the_first_machine_relays(run):
+    run.start({"machines": 4}, nodes=4)
+    desk, *others = run.machines("desk", "laptop", "cloud", "attic")
+    names = [f"rank of {name}" for name in ("desk", "laptop", "cloud", "attic")]
+    for machine in (desk, *others):
+        run.rank(machine).says("links", sent=0, resent=0, paths=dict.fromkeys(names, True))
+    run.wait()
+    (line,) = [line for line in desk.lines if "reach each other" in line]
+    assert "share the upload of desk" in line
+    assert "--via" in line
+
+
+def test_a_run_says_how_much_its_relayed_links_slow_it_down(run):
+    run.start({"machines": 3}, nodes=3, offer={"request": ARRANGE})
+    machines = run.machines("desk", "laptop", "cloud")
+    settings = {"machines": 3, "nproc": 1, "checkpoint.copy": False}
+    run.own.arrangement = {
+        "settings": settings,
+        "order": [0, 1, 2],
+        "stages": None,
+        "slowdown": 2.5,
+    }
+    for machine in machines:
+        machine.says("ended", code=0)
+    run.wait()
+    assert sum("about 2.5 times as slow" in line for line in machines[0].lines) == 1
+
+
 def test_machines_train_in_the_order_that_arranging_has_chosen(run):
     run.start({"machines": 3}, nodes=3, offer={"request": ARRANGE})
     desk, laptop, cloud = machines = run.machines("desk", "laptop", "cloud")

@@ -7,7 +7,6 @@ import pytest
 from thinwire.app.planning.simulation import run
 from thinwire.app.planning.simulation.costs import (
     EdgeCost,
-    ExchangeCost,
     Host,
     MessageCost,
     Network,
@@ -135,30 +134,12 @@ def test_a_straggler_and_a_slow_host_hold_all_others_up() -> None:
     edge = EdgeCost(MessageCost(1000), MessageCost(1000))
     job = StepSpec("GPipe", 4, 8, [StageTimes(0.01, 0.02)] * 4, [edge] * 3, Network([Host()] * 4))
     usual = simulate(job).seconds
-    slow = simulate(StepSpec(**{**vars(job), "slowness": [1, 3, 1, 1]})).seconds
+    compute = [StageTimes(0.01, 0.02).scale(factor) for factor in (1, 3, 1, 1)]
+    slow = simulate(StepSpec(**{**vars(job), "compute": compute})).seconds
     assert slow == pytest.approx(usual + 8 * 2 * 0.03, rel=0.01)
     hosts = [Host(), Host(up=1e5), Host(), Host()]  # 80 ms for each message
     behind = simulate(StepSpec(**{**vars(job), "network": Network(hosts)})).seconds
     assert behind > 8 * 0.08 + 8 * 0.03
-
-
-def test_replicas_wait_for_the_slowest_and_exchange_seldom_where_they_are_told_to() -> None:
-    edge = EdgeCost(MessageCost(0), MessageCost(0))
-    hosts = [Host(1e6, 1e6)] * 4
-    job = StepSpec(
-        "GPipe",
-        2,
-        2,
-        [StageTimes(0.01, 0.02)] * 2,
-        [edge],
-        Network(hosts, 0.01),
-        replicas=2,
-        exchange=ExchangeCost(1e5, rounds=2),
-    )
-    each = simulate(job)
-    assert each.exchange == pytest.approx(0.8 + 0.02)
-    seldom = simulate(StepSpec(**{**vars(job), "exchange": ExchangeCost(1e5, rounds=2, every=10)}))
-    assert each.seconds - seldom.seconds == pytest.approx(0.9 * 0.82)
 
 
 def test_a_full_uplink_holds_back_what_comes_down() -> None:

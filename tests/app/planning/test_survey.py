@@ -84,9 +84,11 @@ def timed_codecs(rank, world_size):
     edge = EdgeCost(MessageCost(100, slower, 2 * slower), MessageCost(100, 3 * slower, 4 * slower))
     cost = CodingCost(edge, 5 * slower)
     with mock.patch("thinwire.app.planning.estimate.work.measure_coding", return_value=cost):
-        return survey.measure_codecs(
-            WORK, SITES, [] if rank else [OFF, DELTA], Constraints(), None
-        ).site_times
+        return (
+            survey.Surveyor()
+            .time_codecs(WORK, SITES, [] if rank else [OFF, DELTA], Constraints(), None)
+            .site_times
+        )
 
 
 def test_each_device_has_the_times_of_its_machine_for_the_plans_of_the_first_rank(pool):
@@ -96,9 +98,11 @@ def test_each_device_has_the_times_of_its_machine_for_the_plans_of_the_first_ran
 
 def really_timed_codecs(rank, world_size):
     with own_group() as group:
-        return survey.measure_codecs(
-            WORK, SITES, [] if rank else [DELTA], Constraints(), group
-        ).site_times
+        return (
+            survey.Surveyor()
+            .time_codecs(WORK, SITES, [] if rank else [DELTA], Constraints(), group)
+            .site_times
+        )
 
 
 @pytest.mark.long
@@ -111,7 +115,7 @@ def test_a_rank_other_than_the_first_can_time_real_codecs(pool):
 def test_a_single_machine_times_no_codec_in_advance():
     alone = Sites([Site("a"), Site("a", index=1)], [[0.0] * 2] * 2)
     with mock.patch("thinwire.app.planning.estimate.work.measure_coding") as coding:
-        survey.measure_codecs(WORK, alone, [DELTA], Constraints(), None)
+        survey.Surveyor().time_codecs(WORK, alone, [DELTA], Constraints(), None)
     coding.assert_not_called()
 
 
@@ -134,4 +138,4 @@ def test_invalid_plans_and_times_of_another_rank_are_refused(plans, times):
         mock.patch("thinwire.app.planning.estimate.work.measure_coding", return_value=cost),
         pytest.raises(LinkError, match="has sent invalid"),
     ):
-        survey.measure_codecs(WORK, SITES, [DELTA], Constraints(), None)
+        survey.Surveyor().time_codecs(WORK, SITES, [DELTA], Constraints(), None)

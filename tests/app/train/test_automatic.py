@@ -11,7 +11,7 @@ from thinwire.app.config.config import ConfigError
 from thinwire.app.config.plans import build_plan, read_edges, write_edges
 from thinwire.app.planning.resolve import consistency, spec_checks
 from thinwire.app.planning.resolve.resolve import resolve
-from thinwire.app.planning.simulation.costs import MessageCost, Route, StageTimes, StepSpec
+from thinwire.app.planning.simulation.costs import MessageCost, Network, Route, StageTimes, StepSpec
 from thinwire.app.planning.simulation.widths import OFF_PAIR, CodecChooser, nominal_bits
 from thinwire.app.train.auto.automatic import (
     _ADAPTIVE_BITS,
@@ -21,7 +21,6 @@ from thinwire.app.train.auto.automatic import (
     candidate_schemes,
 )
 from thinwire.app.train.auto.measurements import (
-    build_network,
     estimate_probe_time,
     pick_finest_fast_spec,
 )
@@ -37,7 +36,7 @@ def following(rate: float, pair: tuple[str, str], steps_s: float = 1.0) -> AutoP
     ways = {(0, 1): Route(0.0, rate, rate)}
     forward, backward = found = candidate_schemes(config)
     coded = {s: [MessageCost(100_000 * nominal_bits(s) / 8)] for s in (*forward, *backward)}
-    job = StepSpec("GPipe", 2, 8, [StageTimes(0.005, 0.01)] * 2, [], build_network(config, ways))
+    job = StepSpec("GPipe", 2, 8, [StageTimes(0.005, 0.01)] * 2, [], Network.from_links(2, ways))
     widths = CodecChooser(job, found, coded, [MessageCost(400_000.0)])
     automatic = AutoPlanner(config, widths, ways, {0: pair})
     automatic.should_probe(0.0, steps_s)

@@ -26,7 +26,7 @@ def test_a_probe_fills_the_slower_direction_for_50_ms_within_limits_of_size(rate
 
 
 def test_a_probe_scales_the_bandwidth_under_load_with_that_of_its_direction(monkeypatch):
-    monkeypatch.setattr(measurements, "probe_link", lambda *_, latency: [latency, 50, 600])
+    monkeypatch.setattr(measurements, "probe_link", lambda *args: [args[-1], 50, 600])
     run = SimpleNamespace(pipeline=SimpleNamespace(transport=SimpleNamespace(address=1)))
     known = {(0, 1): Route(0.1, 1, 1, 1, 1), (1, 2): Route(0.2, 100, 200, 80, 30)}
     assert measurements.probe_links(run, known) == [(1, 2, Route(0.2, 50, 600, 40, 90))]
@@ -48,7 +48,7 @@ def test_the_bits_of_gradients_are_weighed_against_the_compute_between_exchanges
     # difference is 1 % of a round with 1,584 s of compute, which has 2 * 4 micro-batches of 198 s.
     link = SimpleNamespace(rate_out=900, rate_in=800, duplex_rates=(700, 100))
     monkeypatch.setattr(measurements, "NetworkSurvey", Mock(return_value=Mock(details={0: link})))
-    monkeypatch.setattr(measurements, "build_transports", lambda *_: (None, Mock(address=0), None))
+    monkeypatch.setattr(measurements, "build_transports", lambda *_: (None, Mock(), None))
     monkeypatch.setattr(measurements, "time_stages", lambda *_: [(None, (58, seconds))])
     monkeypatch.setattr(measurements, "ranks", Mock(gather_json=lambda value: [value]))
     config = Mock(ranks=3, pipeline=Mock(microbatches=4), parallel=Mock(sync_every=2))

@@ -22,7 +22,7 @@ from thinwire.app.planning.arrange.search import Search
 from thinwire.app.planning.arrange.sites import Sites
 from thinwire.app.planning.estimate.cache_room import CacheRoom
 from thinwire.app.planning.estimate.work import ModelWorkload
-from thinwire.app.planning.measure.surveyor import Surveyor
+from thinwire.app.planning.measure.survey import Surveyor
 from thinwire.app.planning.resolve.batch_size import choose_batch, count_steps, describe_growth
 from thinwire.app.planning.resolve.budgets import ALL_WEIGHTS_EXCHANGE, can_use_bit_budgets
 from thinwire.app.planning.resolve.dtypes import choose_dtypes
@@ -145,10 +145,11 @@ def search_arrangement(
             costs=costs,
             room=room,
         )
-        search, candidates, best, recipe = _find_best(build_search, fit, request)
+        (_, search, best), candidates, recipe = _find_best(build_search, fit, request)
         if not again.is_worth_taking(search, best, request):
             return Choice(Decision(recipe, Arrangement()), fit, search, best)
-        in_nf4 = _find_way(build_search, nf4_fit, nf4_sites, request) if nf4_fit else None
+        build_search = functools.partial(build_search, sites=nf4_sites)
+        in_nf4 = _find_best(build_search, nf4_fit, request)[0] if nf4_fit else None
         ways = [best] if request.again else search.add_other_starts(candidates)
         notes = _list_faster_ways(Way(fit, search, best), ways, in_nf4)
         decision = _decide(request, recipe.apply_accumulation(config), search, candidates, best)
@@ -211,40 +212,30 @@ def _gather_room(
 
 def _find_best(
     build_search: Callable[[ModelWorkload], Search], fit: fitting.SizedRun, request: ArrangeRequest
-) -> tuple[Search, list[Candidate], Candidate, Recipe]:
-    """Return a search, its candidates, the best of them, and the recipe that suits that one."""
+) -> tuple[Way, list[Candidate], Recipe]:
+    """Return the best way, the candidates of its search, and the recipe that suits it."""
     search = build_search(fit.work)
     if request.again:
-        return *again.find_best(search, request.again), fit.recipe
+        search, candidates, best = again.find_best(search, request.again)
+        return Way(fit, search, best), candidates, fit.recipe
     candidates = search.find_candidates()
     best = search.choose_simplest(candidates)
     if not fit.recipe.samples:
-        return search, candidates, best, fit.recipe
+        return Way(fit, search, best), candidates, fit.recipe
     shape = best.layout.ranks, best.layout.replicas
     recipe = choose_batch(request.given, fit.recipe, *shape)
     if recipe.batch is None or recipe.batch == fit.work.batch:
-        return search, candidates, best, recipe
+        return Way(fit, search, best), candidates, recipe
     # The stages and replicas stay, but their micro-batches, cuts and shares depend on the batch.
     steps, epoch = count_steps(request.given, recipe)
     work = replace(fit.work, batch=recipe.batch, steps=steps, first_steps=epoch)
     search = build_search(work)
     candidates = search.find_candidates()
     alike = [x for x in candidates if (x.layout.ranks, x.layout.replicas) == shape]
-    return search, candidates, search.choose_simplest(alike or candidates), recipe
+    return Way(fit, search, search.choose_simplest(alike or candidates)), candidates, recipe
 
 
-def _find_way(
-    build_search: Callable[..., Search],
-    fit: fitting.SizedRun,
-    sites: Sites,
-    request: ArrangeRequest,
-) -> Way:
-    """Return the best way of a run with other weights, whose times are in ``sites``."""
-    search, _, best, _ = _find_best(functools.partial(build_search, sites=sites), fit, request)
-    return Way(fit, search, best)
-
-
-def _list_faster_ways(chosen: Way, ways: Sequence[Candidate], in_nf4: Way | None) -> list[str]:
+def _list_faster_ways(chosen: Way, ways: list[Candidate], in_nf4: Way | None) -> list[str]:
     """Return notes on the choices of the user that would make a new run much faster."""
     fit, search, best = chosen
     notes = [report.faster_first_host_note(search, ways, best)]

@@ -106,8 +106,8 @@ def _measure_links(config: Config, place: RankPlace) -> tuple[list[Any], list[An
         for (a, b), route in sorted(routes.items())
     }
     links_from_here = [
-        pings[pair]
-        | dataclasses.asdict(link)
+        dataclasses.asdict(link)
+        | pings[pair]
         | {"emulated": rate is not None, "ways": link.effective_rates}
         for pair, link in sorted(survey.details.items())
     ]

@@ -27,7 +27,6 @@ from thinwire.app.planning.resolve.images import check_image_settings
 from thinwire.app.planning.resolve.resolve import resolve
 from thinwire.app.planning.threads import count_idle_threads
 from thinwire.app.tasks.base import Data, share_models
-from thinwire.app.tasks.cuts import stage_blocks
 from thinwire.app.tasks.pretrained.estimated_samples import StoredSplit
 from thinwire.app.tasks.pretrained.texts import Texts
 from thinwire.app.tasks.registry import task_of
@@ -50,7 +49,8 @@ def forecast_run(request: ArrangeRequest, surveyor: Copies, scratch: Path) -> di
     with process_group():
         choice = _arrange(config, data, surveyor, request)
         _, fit, search, _, _, candidates = choice
-        best = _choose_first_machine(search, candidates, choice.best)
+        # The user is yet to choose the machine that starts the run.
+        best = report.choose_first_machine(search, candidates, choice.best)
         in_nf4 = choice.in_nf4 and _describe_nf4(choice.in_nf4, surveyor)
         more_disk = _describe_more_disk(search, candidates, best, surveyor)
         alone = _list_single_machines(choice, surveyor)
@@ -139,12 +139,6 @@ def _arrange(config: Config, data: Data, surveyor: Copies, request: ArrangeReque
     return choice
 
 
-def _choose_first_machine(search: Search, ways: Sequence[Candidate], best: Candidate) -> Candidate:
-    """Return the best way with any machine as the first, which the user is yet to choose."""
-    other = search.choose_simplest(ways)
-    return other if report.is_much_faster(other, best) else best
-
-
 def _describe_way(
     fit: fitting.SizedRun, search: Search, candidate: Candidate, surveyor: Copies
 ) -> dict[str, Any]:
@@ -167,7 +161,7 @@ def _describe_way(
 def _describe_nf4(way: Way, surveyor: Copies) -> dict[str, Any]:
     """Describe the run in NF4, with the option that chooses it."""
     fit, search, best = way
-    best = _choose_first_machine(search, search.add_other_starts([best]), best)
+    best = report.choose_first_machine(search, search.add_other_starts([best]), best)
     return _describe_way(fit, search, best, surveyor) | {"option": report.NF4_OPTION}
 
 
@@ -228,13 +222,10 @@ def _arrange_largest_alone(
 
 def _list_blocks_by_machine(search: Search, candidate: Candidate) -> list[list[int]]:
     """Return the blocks that the ranks of each machine hold."""
-    machines = []
-    first = 0
-    for processes in candidate.count_processes(search.sites).values():
-        blocks: list[int] = []
-        for rank in range(first, first + processes):
-            for stage in search.balancer.stages_at(candidate, rank % candidate.layout.ranks):
-                blocks += stage_blocks(candidate.stops, stage)
-        machines.append(blocks)
-        first += processes
+    machines: list[list[int]] = []
+    ranks = zip(candidate.layout.order, search.balancer.list_spans(candidate), strict=True)
+    for site, spans in ranks:
+        if not search.sites.sites[site].index:
+            machines.append([])
+        machines[-1] += [block for blocks in spans for block in blocks]
     return machines

@@ -69,7 +69,7 @@ def _exchange_progress(ended: threading.Event, reasons: list[str], timeout: floa
                 for rank, progress in busy.items()
             }
             lines.pop(dist.get_rank(), None)
-            status_line.STATE.others = "; ".join(lines.values())
+            status_line.STATE.others = "; ".join([*lines.values()][:3])  # Dozens would fill a page.
     finally:
         status_line.STATE.others = ""
 

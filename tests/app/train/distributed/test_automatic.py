@@ -92,7 +92,7 @@ def measured_as(rate: float) -> Iterator[None]:
         widths.job = dataclasses.replace(
             widths.job,
             compute=[StageTimes(0.002, 0.004)] * len(widths.job.compute),
-            network=automatic.measurements.build_network(config, routes),
+            network=automatic.Network.from_links(config.ranks, routes),
         )
         widths.coded = {
             spec: [MessageCost(message.nbytes) for message in messages]

@@ -38,10 +38,8 @@ def plan_measuring(
     offer = setup.offer
     request = make_request(offer.config, setup.given, setup.home, len(machines), setup.typed or {})
     assert request.again is not None
-    routes = []
-    for a, b in itertools.combinations(range(len(machines)), 2):
-        if (machines[a], machines[b]) in setup.routes:
-            routes.append((a, b, *setup.routes[machines[a], machines[b]]))
+    pairs = itertools.combinations(enumerate(machines), 2)
+    routes = [(a, b, *setup.routes[x, y]) for (a, x), (b, y) in pairs if (x, y) in setup.routes]
     request = dataclasses.replace(
         request,
         again=dataclasses.replace(request.again, routes=routes, **wishes),

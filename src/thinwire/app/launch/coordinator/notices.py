@@ -53,20 +53,17 @@ def announce_routes(run: Coordinator) -> None:
     """Announce that machines are relayed, and with ``--via`` also that others are not."""
     ranks = {rank: slot for slot, m in run.roster.slots.items() for rank in m.live_ranks}
     slots = {rank.card[0]: slot for rank, slot in ranks.items()}
-    paths: dict[tuple[int, int], bool] = {}
     for rank, slot in ranks.items():
         for name, is_relayed in rank.paths.items():
-            pair = slot, slots.get(name, -1)
-            if pair[0] < pair[1] and is_relayed is not None:
-                paths[pair] = paths.get(pair, False) or is_relayed
-    for pair, is_relayed in sorted(paths.items()):
-        if run.agent.relay is not None:
-            route = f"through the relay {run.agent.relay[0]}" if is_relayed else "directly"
-            if run.is_news(run.roster.slots[0], route):  # The first pair stands for all.
-                names = " and ".join(map(run.roster.format_name, pair))
-                run.announce(Status(f"{names} are connected {route}"))
-        elif is_relayed and pair[0]:
-            announce_relaying(run)
+            if is_relayed is None or slots.get(name, -1) <= slot:
+                continue
+            if run.agent.relay is not None:
+                route = f"through the relay {run.agent.relay[0]}" if is_relayed else "directly"
+                names = " and ".join(map(run.roster.format_name, (slot, slots[name])))
+                if run.is_news(run.roster.slots[0], route):  # The first pair stands for all.
+                    run.announce(Status(f"{names} are connected {route}"))
+            elif is_relayed and slot:
+                announce_relaying(run)
 
 
 def announce_relaying(run: Coordinator, slowdown: float | None = None) -> None:

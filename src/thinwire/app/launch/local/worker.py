@@ -58,7 +58,6 @@ from thinwire.app.launch.messages import (
 from thinwire.app.launch.protocol.rank_client import RankClient
 from thinwire.app.launch.script import rank as script
 from thinwire.app.planning import threads
-from thinwire.app.planning.measure import survey
 from thinwire.app.planning.resolve.device import select_device
 from thinwire.app.planning.waiting import wait_for_all_ranks
 from thinwire.app.planning.widening import upcast_if_slow
@@ -210,7 +209,7 @@ def should_stay_alive(job: Job) -> bool:
     if not isinstance(from_json(job.request), ArrangeRequest):
         return False
     # A process that has measured several GPUs holds memory on each of them until it ends.
-    return len(survey.local_devices(job.config)) == 1
+    return len(devices.choose_all(job.config.device)) == 1
 
 
 def _init_local_group(config: Config, job: Job, worker_dir: Path, rank: int) -> None:

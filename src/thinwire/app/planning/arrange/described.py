@@ -20,17 +20,11 @@ from thinwire.app.planning.arrange.sites import Sites
 from thinwire.app.planning.estimate.cache_room import CacheRoom
 from thinwire.app.planning.measure import timing
 from thinwire.app.planning.measure.free_space import measure_free_space
-from thinwire.app.planning.measure.survey import (
-    USABLE_SHARE,
-    unfused_attention_dtypes,
-    usable_memory,
-)
+from thinwire.app.planning.measure.survey import USABLE_SHARE, describe_device, usable_memory
 from thinwire.app.planning.resolve.budgets import is_caching_budget
 from thinwire.app.planning.resolve.device import select_device
 from thinwire.app.planning.threads import count_idle_threads
 from thinwire.app.tasks.registry import task_of
-from thinwire.utils import devices
-from thinwire.utils.products import find_fastest_dtype
 
 
 def prepare_search(
@@ -49,15 +43,10 @@ def prepare_search(
     torch.set_num_threads(threads)
     device = select_device(config.device)
     data = task_of(config).load_data(config.with_estimated_lengths())
+    facts = describe_device(config, device)
+    del facts["memory"]
     usable = [dataclasses.replace(site, memory=USABLE_SHARE * site.memory) for site in sites.sites]
-    sites = dataclasses.replace(sites, sites=usable)
-    sites = sites.replace_all(
-        device=str(device),
-        has_bf16=devices.has_bf16(device),
-        fastest=find_fastest_dtype(device),
-        math_attention=unfused_attention_dtypes(config, device),
-        has_fixed_segments=devices.has_fixed_segments(device),
-    )
+    sites = dataclasses.replace(sites, sites=usable).replace_all(**facts)
     # A plan keeps what the user has given to save memory, and may replace all else.
     kept = Arrangement.from_settings(config.given).select(Role.MEMORY)
     kept = dataclasses.replace(kept, microbatches=None, microbatch_tokens=None)

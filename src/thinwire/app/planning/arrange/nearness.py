@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import collections
+import functools
 import math
 from collections.abc import Callable, Sequence
 
@@ -31,34 +31,26 @@ def find_local_networks(routes: Routes) -> dict[int, int]:
 def estimate_untimed_routes(routes: Routes) -> Routes:
     """Return the routes with a bandwidth for each, which links of the same kind suggest.
 
-    The machines of a local network share its line, which is as fast as the best of its links to
+    The machines of a local network share its upload, which is as fast as the best of its links to
     other networks. Inside a network, nothing shows where a slow cable lies, so a link is taken to
-    be as slow as the worst one of either end.
+    be as slow as the worst one of its sender.
     """
     networks = find_local_networks(routes)
-
-    def find_line(machine: int, other: int) -> tuple[int, bool]:
-        is_local = networks[machine] == networks[other]
-        return machine if is_local else networks[machine], is_local
-
-    sent = collections.defaultdict(list)
-    carried = collections.defaultdict(list)  # No line receives more slowly than it sends.
     timed = {pair: route for pair, route in routes.items() if route.out}
-    for (a, b), route in timed.items():
-        for source, target, rate in (a, b, route.out), (b, a, route.back):
-            sent[find_line(source, target)].append(rate)
-            carried[find_line(source, target)].append(rate)
-            carried[find_line(target, source)].append(rate)
-    slowest = min((min(route.out, route.back) for route in timed.values()), default=math.inf)
+    rates = {pair: route.out for pair, route in timed.items()}
+    rates |= {(b, a): route.back for (a, b), route in timed.items()}
+    slowest = min(rates.values(), default=math.inf)
 
-    def estimate_rate(source: int, target: int) -> float:
-        choose = min if networks[source] == networks[target] else max
-        up = choose(sent[find_line(source, target)], default=slowest)
-        return min(up, choose(carried[find_line(target, source)], default=slowest))
+    @functools.cache
+    def estimate_rate(source: int, is_local: bool) -> float:
+        own = networks[source]
+        if is_local:
+            inner = (x for (a, b), x in rates.items() if a == source and networks[b] == own)
+            return min(inner, default=slowest)
+        outer = (x for (a, b), x in rates.items() if networks[a] == own != networks[b])
+        return max(outer, default=slowest)
 
-    estimated = {}
     for a, b in routes.keys() - timed:
-        out = estimate_rate(a, b)
-        back = estimate_rate(b, a)
-        estimated[a, b] = routes[a, b]._replace(out=out, back=back, out_busy=out, back_busy=back)
-    return timed | estimated
+        out, back = (estimate_rate(source, networks[a] == networks[b]) for source in (a, b))
+        timed[a, b] = routes[a, b]._replace(out=out, back=back, out_busy=out, back_busy=back)
+    return timed

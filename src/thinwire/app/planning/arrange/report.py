@@ -15,7 +15,6 @@ from thinwire.app.planning.arrange.sites import Sites
 from thinwire.app.planning.estimate.storage import has_references
 from thinwire.app.planning.estimate.work import ModelWorkload
 from thinwire.app.planning.resolve.budgets import abbreviate_budget_spec
-from thinwire.app.tasks.cuts import stage_blocks
 from thinwire.utils.console.screen import say
 from thinwire.utils.console.words import format_microbatches, listed, typed
 from thinwire.utils.units import bytes_text
@@ -171,8 +170,8 @@ def _describe_layout(search: Search, best: Candidate) -> str:
     shares = f"{listed([*map(str, best.shares)])} {search.work.sample_noun}s of a step"
     if not best.cuts:
         return f"replicas on {listed(names)}, with {shares}"
-    stages = (search.balancer.stages_at(best, position) for position in range(best.layout.ranks))
-    blocks = listed([str(sum(len(stage_blocks(best.stops, s)) for s in held)) for held in stages])
+    held = search.balancer.list_spans(best)[: best.layout.ranks]
+    blocks = listed([str(sum(map(len, spans))) for spans in held])
     replicas = best.layout.replicas
     if replicas == 1:
         return f"a pipeline over {listed(names)}, with {blocks} blocks"
@@ -211,9 +210,10 @@ def _is_searched(kind: str, fixed: Constraints) -> bool:
     return fixed.replicas in (None, 1)
 
 
-def is_much_faster(other: Candidate, best: Candidate) -> bool:
-    """Return whether it pays to start a run on the first machine of ``other`` instead."""
-    return bool(other.layout.order[0]) and other.seconds * _MUCH_FASTER <= best.seconds
+def choose_first_machine(search: Search, ways: Sequence[Candidate], best: Candidate) -> Candidate:
+    """Return ``best``, unless it pays to start the run on another machine, in one of ``ways``."""
+    other = search.choose_simplest(ways)
+    return other if other.layout.order[0] and other.seconds * _MUCH_FASTER <= best.seconds else best
 
 
 def compare_with_nf4(seconds: float, nf4_seconds: float) -> str:
@@ -235,12 +235,10 @@ def faster_nf4_note(best: Candidate, in_nf4: Candidate, dtype: str) -> str | Non
     )
 
 
-def faster_first_host_note(
-    search: Search, candidates: Sequence[Candidate], best: Candidate
-) -> str | None:
+def faster_first_host_note(search: Search, ways: list[Candidate], best: Candidate) -> str | None:
     """Return a note if the run would be much faster with another machine as the first."""
-    other = search.choose_simplest(candidates)
-    if not is_much_faster(other, best):
+    other = choose_first_machine(search, ways, best)
+    if other is best:
         return None
     name = search.sites.sites[other.layout.order[0]].name
     subject = f"{name} alone" if len(other.layout.order) == 1 else f"started on {name}, the run"

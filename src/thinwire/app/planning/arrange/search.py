@@ -1,7 +1,7 @@
 """Searches for the fastest arrangement of a run on machines.
 
-Every layout is balanced and estimated, and the most promising one of each kind is simulated. The
-fastest kinds are then tuned: their micro-batches, their cuts, their depth and their schemes.
+Every layout is balanced and estimated. The most promising ones are simulated, and the best of each
+kind again with other schemes. A limit on the simulated work keeps a search of many machines short.
 """
 
 from __future__ import annotations
@@ -39,9 +39,7 @@ _DEVICE_CHOICES = 9  # ways to use the devices of the machines that are tried fo
 _SIMULATED = 8  # candidates for each number of ranks and replicas
 #: The passes of a micro-batch through a rank that a search simulates for tuning, times its devices.
 _EFFORT = 1_000_000
-_STEP_EFFORT = (
-    1024  # Fewer steps are simulated where they have more passes, which then average out.
-)
+_STEP_EFFORT = 1024  # Steps with more passes vary little, so fewer of them are simulated.
 _MESSAGE_BITS = 1e6  # A message of this size shows how near two machines are.
 _DEPTHS = (3, 4, 6, 8, 12, 16, 32)
 _MIN_SPEEDUP = 1.005  # Another depth or cut has to be so much faster.
@@ -155,8 +153,9 @@ class Search:
         self._effort = max(self._effort, self._full_effort // 2)  # The fastest try all codecs.
         ways: list[Candidate] = []
         for best in sorted(tuned, key=lambda x: self.simulate_run(self._make_lean(x)).seconds):
-            vary = self._iter_codec_variants if self._effort > 0 else self._iter_exchanges
-            ways += vary(best)
+            plans = self._allowed_plans(best) if self._effort > 0 else ()
+            variants = [self._tune_depth(replace(best, plan=plan)) for plan in plans]
+            ways += itertools.chain(*map(self._iter_exchanges, variants or [best]))
         return sorted(ways, key=lambda candidate: candidate.seconds)
 
     def _tune_kind(self, candidates: Sequence[Candidate]) -> Candidate:
@@ -219,15 +218,13 @@ class Search:
     def list_holders(self, candidate: Candidate) -> list[Holder]:
         """Return the ranks of a candidate, with their ends of links."""
         machines = {site: k for k, machine in enumerate(self.sites.machines) for site in machine}
+        layout = candidate.layout
+        links = [*itertools.pairwise(self._stage_sites(candidate, 0))]
         holders = []
-        for replica in range(candidate.layout.replicas):
-            owners = self._stage_sites(candidate, replica)
-            links = [pair for pair in itertools.pairwise(owners) if pair[0] != pair[1]]
-            for site in candidate.layout.replica_sites(replica):
-                stages = (stage for stage, owner in enumerate(owners) if owner == site)
-                blocks = sum(len(stage_blocks(candidate.stops, stage)) for stage in stages)
-                ends = sum(link.count(site) for link in links)
-                holders.append(Holder(machines[site], ends, blocks / candidate.stops[-1]))
+        for rank, spans in enumerate(self.balancer.list_spans(candidate)):
+            ends = sum(link.count(layout.order[rank % layout.ranks]) == 1 for link in links)
+            share = sum(map(len, spans)) / candidate.stops[-1]
+            holders.append(Holder(machines[layout.order[rank]], ends, share))
         return holders
 
     def _iter_layouts(self, starter: bool) -> Iterator[Layout]:
@@ -270,7 +267,8 @@ class Search:
 
         @functools.cache
         def distance(one: int, other: int) -> float:
-            a, b = machines[one][0], machines[other][0]
+            a = machines[one][0]
+            b = machines[other][0]
             rate = min(self._bandwidth(a, b), self._bandwidth(b, a))
             return self.sites.latency[a][b] + _MESSAGE_BITS / rate
 
@@ -301,8 +299,7 @@ class Search:
         seconds = self.balancer.estimate_step_time(candidate)
         layout = candidate.layout
         sending = collections.defaultdict[int, float](float)
-        uplink = self.sites.uplink
-        relaying = 0.0
+        relayed = 0.0  # bits
         rows = max(candidate.shares) * (1 - candidate.saving)
         ends = self._stage_sites(candidate, 0)
         for cut, (upper, lower) in zip(candidate.cuts, itertools.pairwise(ends), strict=True):
@@ -311,8 +308,8 @@ class Search:
                 if message and a != b:
                     link_s = 8 * message.nbytes / self._bandwidth(a, b)
                     sending[a] += link_s
-                    if (a, b) in uplink.users:
-                        relaying += layout.replicas * 8 * message.nbytes / uplink.rate
+                    if (a, b) in self.sites.uplink.users:
+                        relayed += layout.replicas * 8 * message.nbytes
                     seconds += link_s / candidate.microbatches + self.sites.latency[a][b]
         first, last = layout.order[0], layout.order[layout.ranks - 1]
         tied_rate = self._bandwidth(first, last)
@@ -322,7 +319,7 @@ class Search:
             sending[first] += 8 * count * tied_rows.gradient_bytes / tied_rate
             sending[last] += 8 * count * tied_rows.row_bytes / self._bandwidth(last, first)
         tied_s = 8 * self._tied_bytes(candidate) / tied_rate
-        return max([seconds, relaying, *sending.values()]) + tied_s
+        return max([seconds, relayed / self.sites.uplink.rate, *sending.values()]) + tied_s
 
     def _stage_sites(self, candidate: Candidate, replica: int) -> list[int]:
         sites = enumerate(candidate.layout.replica_sites(replica))
@@ -336,12 +333,8 @@ class Search:
         link_rate = self.sites.rates.get((source, target), math.inf)
         return min(sites[source].up, sites[target].down, link_rate)
 
-    def _iter_codec_variants(self, candidate: Candidate) -> Iterator[Candidate]:
-        """Yield a candidate with each plan and each exchange, at its best depth."""
-        for plan in self._allowed_plans(candidate):
-            yield from self._iter_exchanges(self._tune_depth(replace(candidate, plan=plan)))
-
     def _iter_exchanges(self, candidate: Candidate) -> Iterator[Candidate]:
+        """Yield a candidate with each exchange, and with its times."""
         exchanges = [("", 0)]
         if candidate.layout.replicas > 1:
             exchanges = [] if self.fixed.every else [(spec, 1) for spec in self._exchanges]
@@ -488,9 +481,9 @@ class Search:
         sent = 0.0
         uplink = self.sites.uplink
         relayed = 0.0  # bytes, of the exchanges of all stages so far
-        for position in range(layout.ranks if candidate.every else 0):
+        ranks = layout.ranks if candidate.every else 0
+        for position, held in enumerate(balancer.list_spans(candidate)[:ranks]):
             # Replicas exchange by a reduce-scatter and an all-gather.
-            held = balancer.list_spans(candidate)[position]
             count = balancer.count_trainable(held) - balancer.count_borrowed(held)
             nbytes = 2 * (1 - 1 / layout.replicas) * exchange(candidate.gradients).nbytes((count,))
             pairs = [*itertools.permutations(layout.order[position :: layout.ranks], 2)]

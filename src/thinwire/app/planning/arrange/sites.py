@@ -171,11 +171,11 @@ def from_measurements(document: Mapping[str, Any]) -> Sites:
     ranks = document["ranks"]
     links = document["links"]
     speeds = [_require_positive(rank["speed"], "speed") for rank in ranks]
-    routes = {_read_pair(x, len(ranks)): _read_route(x, 0, 0) for x in document.get("pings", ())}
+    routes = dict(_read_link(ping, len(ranks), 0, 0) for ping in document.get("pings", ()))
     for link in links:
-        rates = *link["ways"], link["rate_out_both"], link["rate_in_both"]
-        rates = tuple(_require_positive(rate, "rate") for rate in rates)
-        routes[_read_pair(link, len(ranks))] = _read_route(link, *rates)
+        measured = *link["ways"], link["rate_out_both"], link["rate_in_both"]
+        rates = [_require_positive(rate, "rate") for rate in measured]
+        routes.update([_read_link(link, len(ranks), *rates)])
     # Earlier releases have pinged only some pairs of more than six ranks.
     farthest = Route(max((route.latency for route in routes.values()), default=0.0), 0, 0)
     routes = dict.fromkeys(itertools.combinations(range(len(ranks)), 2), farthest) | routes
@@ -188,15 +188,11 @@ def from_measurements(document: Mapping[str, Any]) -> Sites:
     return Sites(sites, network.latency, network.rates, network.busy, network.uplink)
 
 
-def _read_pair(link: Mapping[str, Any], ranks: int) -> tuple[int, int]:
+def _read_link(link: Mapping[str, Any], ranks: int, *rates: Any) -> tuple[tuple[int, int], Route]:
     if not 0 <= link["from"] < link["to"] < ranks:
         raise ValueError(f"a link from {link['from']} to {link['to']}, of {ranks} ranks")
-    return link["from"], link["to"]
-
-
-def _read_route(link: Mapping[str, Any], *rates: Any) -> Route:
     route = Route(_require_positive(link["latency"], "latency"), *rates)
-    return route._replace(is_relayed=bool(link.get("relayed")))
+    return (link["from"], link["to"]), route._replace(is_relayed=bool(link.get("relayed")))
 
 
 def _require_positive(value: Any, quantity: str) -> float:

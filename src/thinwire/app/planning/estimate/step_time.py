@@ -17,7 +17,6 @@ from thinwire.app.config.quantities import get_latency, get_rate
 from thinwire.app.planning.measure.compute import time_one_pass
 from thinwire.app.planning.simulation.costs import (
     EdgeCost,
-    ExchangeCost,
     Host,
     MessageCost,
     Network,
@@ -72,7 +71,8 @@ def min_step_seconds(
         _estimate_edge_cost(config, model, number, cached)
         for number in range(config.num_stages - 1)
     ]
-    network = _build_network(config, get_rate(config.link) or math.inf, get_latency(config.link))
+    rate = get_rate(config.link) or math.inf
+    network = Network([Host(rate, rate)] * config.num_stages, get_latency(config.link))
     return simulate(build_step_spec(config, compute, edges, network)).seconds
 
 
@@ -85,7 +85,7 @@ def count_critical_latencies(config: Config, schedule: str, depth: int | None = 
     job = build_step_without_traffic(config, idle, latency=1.0)
     job = dataclasses.replace(job, schedule=schedule, ahead=depth)
     if config.parallel.data > 1 and config.parallel.sync_every is None:
-        job = dataclasses.replace(job, replicas=2, exchange=ExchangeCost(0.0))
+        job = dataclasses.replace(job, exchange=2.0)  # It has two rounds.
     # a block sums twice in each pass, in one round between two ranks and in two between more
     sums = 4 * config.model.layers / config.ranks * config.pipeline.microbatches
     return simulate(job).seconds + sums * min(config.parallel.tensor - 1, 2)
@@ -139,7 +139,8 @@ def build_step_without_traffic(
 ) -> StepSpec:
     """Like ``build_step_spec``, but the messages take no time beside the ``latency``."""
     edges = [EdgeCost(MessageCost(0.0), MessageCost(0.0))] * (config.num_stages - 1)
-    return build_step_spec(config, compute, edges, _build_network(config, math.inf, latency), steps)
+    network = Network([Host()] * config.num_stages, latency)
+    return build_step_spec(config, compute, edges, network, steps)
 
 
 def build_row_cost(shape: Sequence[int], plan: tw.Plan, tokens: float) -> RowCost:
@@ -159,11 +160,6 @@ def estimate_tied_traffic(config: Config, model: Model) -> tuple[int, RowCost | 
         return nbytes, None
     tokens = model.meta_input(config.replica_batch).numel() / config.pipeline.microbatches
     return nbytes, build_row_cost(row_tie.shape, plan, tokens)
-
-
-def _build_network(config: Config, rate: float, latency: float) -> Network:
-    """Return a network with enough hosts for two replicas."""
-    return Network([Host(rate, rate)] * (2 * config.num_stages), latency)
 
 
 def _estimate_edge_cost(config: Config, model: Model, number: int, cached: float) -> EdgeCost:

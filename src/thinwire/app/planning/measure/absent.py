@@ -20,8 +20,6 @@ from thinwire.app.planning.estimate.card_times import estimate_block_times
 from thinwire.app.planning.estimate.storage import RAM_SHARE
 from thinwire.app.planning.estimate.work import ModelWorkload, PlanCosts
 from thinwire.app.planning.measure import survey
-from thinwire.app.planning.measure.activations import correct_activations
-from thinwire.app.planning.measure.surveyor import Surveyor
 from thinwire.app.planning.measure.timing import time_blocks
 from thinwire.app.planning.simulation.costs import Routes
 from thinwire.utils import devices
@@ -29,7 +27,7 @@ from thinwire.utils import devices
 _FREE_RAM = 12e9  # bytes, which a machine with a card is taken to have
 
 
-class Copies(Surveyor):
+class Copies(survey.Surveyor):
     """Measures this machine, and takes all ``machines`` to have its devices.
 
     ``machines`` has a site for each of them, with its links, and perhaps its speed and memory.
@@ -65,9 +63,9 @@ class Copies(Surveyor):
         return super().gather_spaces(fit, folder, saved) * len(self.machines.sites)
 
     def add_times(self, sites: Sites, fit: SizedRun, fixed: Constraints) -> Sites:
-        correct_activations(fit, sites, fixed)
+        self.correct_activations(fit, sites, fixed)
         times = []
-        for device in map(devices.activate, survey.local_devices(fit.config)):
+        for device in map(devices.activate, devices.choose_all(fit.config.device)):
             free = survey.usable_memory(device)
             times.append(time_blocks(fit.config, fit.model, fit.work, device, free))
         timed = [dataclasses.replace(site, times=times[site.index]) for site in sites.sites]

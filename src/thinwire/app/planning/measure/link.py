@@ -193,11 +193,7 @@ def measure_packet_loss(transport: Transport, peers: Sequence[int]) -> float | N
 
 
 def probe_link(
-    transport: Transport,
-    peer: int,
-    size: int,
-    sent: Tally | None = None,
-    latency: float | None = None,
+    transport: Transport, peer: int, size: int, sent: Tally | None = None, latency: float = 0.0
 ) -> list[float]:
     """Measure a link with a few messages; ``peer`` has to call this too, with the same numbers.
 
@@ -206,7 +202,7 @@ def probe_link(
         peer: The other end.
         size: The bytes of a message.
         sent: Counts the messages that this end sends.
-        latency: The one-way seconds, if they are known already.
+        latency: The one-way seconds, or 0 if they are not known yet.
 
     Returns:
         The latency, and the rates out and in, in bit/s.
@@ -215,7 +211,7 @@ def probe_link(
         TransportError: The peer is silent for a minute.
     """
     end = _LinkEnd([transport], peer, sent)
-    if latency is None:
+    if not latency:
         latency, _ = end.time_pings(transport.address < peer, PROBES)
     return [latency, *end.measure_bursts(size, latency, PROBES)]
 

@@ -40,16 +40,13 @@ class NetworkSurvey:
         details: The results of ``measure_link`` for the pairs that begin with this rank.
     """
 
-    def __init__(
-        self, transports: Sequence[Transport], timeout: float, is_detailed: bool = False
-    ) -> None:
+    def __init__(self, transports: Sequence[Transport], timeout: float, is_detailed: bool) -> None:
         self.routes: Routes = {}
         self.details: dict[Pair, link.MeasuredLink] = {}
         self._transports = transports
         self._is_detailed = is_detailed
         self._rank = transports[0].address
-        self._ranks = range(transports[0].size)
-        self._control = Control(transports[0], self._rank, self._ranks)
+        self._control = Control(transports[0], self._rank, range(transports[0].size))
         self._control.deadline = timeout
 
     def measure_all(self, needed: Collection[Pair] = ()) -> Routes:
@@ -58,9 +55,10 @@ class NetworkSurvey:
         Of the machines that have a timed link in ``routes`` already, nothing is measured again.
         """
         known = {rank for pair, route in self.routes.items() if route.out for rank in pair}
-        self._ping([*itertools.combinations(self._ranks, 2)])
-        order = order_by_nearness(self._ranks, lambda *ends: self.routes[_sort(*ends)].latency)
-        pairs = [_sort(a, b) for a, b in itertools.pairwise([*order, 0]) if a != b]
+        ranks = self._control.addresses
+        self._ping([*itertools.combinations(ranks, 2)])
+        order = order_by_nearness(ranks, lambda a, b: self.routes[min(a, b), max(a, b)].latency)
+        pairs = [(min(ends), max(ends)) for ends in itertools.pairwise([*order, 0]) if any(ends)]
         if len(order) <= _EVERY_ORDER:
             pairs += [pair for pair, route in self.routes.items() if not route.is_relayed]
         return self.measure([pair for pair in (*pairs, *needed) if not known.issuperset(pair)])
@@ -71,8 +69,7 @@ class NetworkSurvey:
         rounds = plan_rounds([*dict.fromkeys(pairs)], self.routes)
         with expected("measuring the links", len(rounds) * 2 * link.SETTLING_S):
             for together in rounds:
-                peers = self._list_peers(together)
-                self._share(together, {peer: self._time_link(peer) for peer in peers})
+                self._share(together, {k: self._time_link(k) for k in self._list_peers(together)})
         self._transports[0].flush(self._control.deadline)
         return self.routes
 
@@ -88,8 +85,7 @@ class NetworkSurvey:
             together = missing[start : start + _PINGED_AT_ONCE]
             with briefly():
                 latencies = link.measure_latencies(transport, self._list_peers(together))
-                pinged = {peer: Route(seconds, 0, 0, 0, 0) for peer, seconds in latencies.items()}
-                self._share(together, pinged)
+                self._share(together, {k: Route(x, 0, 0, 0, 0) for k, x in latencies.items()})
 
     def _time_link(self, peer: int) -> Route:
         if not self._is_detailed:
@@ -110,9 +106,7 @@ class NetworkSurvey:
         for peer in (peer for peer in by_peer if peer > self._rank):
             # An emulated link does not load the machine that relays it.
             is_relayed = isinstance(transport, SealedTransport) and transport.is_forwarded(peer)
-            reports[str(peer)] = [
-                float(f"{x:.4g}") for x in by_peer[peer]._replace(is_relayed=is_relayed)
-            ]
+            reports[str(peer)] = [float(f"{x:.4g}") for x in (*by_peer[peer][:-1], is_relayed)]
         by_rank = self._control.gather_setup(reports)
         for first, second in pairs:
             numbers = by_rank[first].get(str(second)) if isinstance(by_rank[first], dict) else None
@@ -124,23 +118,13 @@ class NetworkSurvey:
 def plan_rounds(pairs: Sequence[Pair], routes: Routes) -> list[list[Pair]]:
     """Divide pairs into rounds, in each of which no two of them share a machine or a line."""
     networks = find_local_networks(routes)
-    rounds: list[list[Pair]] = []
-
-    def list_used(pair: Pair) -> set[int]:
-        used = {*pair}
+    rounds: dict[int, list[Pair]] = {}
+    taken: set[tuple[int, int]] = set()  # each round with each machine that it uses
+    for pair in pairs:
+        used = {*pair, 0} if routes[pair].is_relayed else {*pair}
         if networks[pair[0]] != networks[pair[1]]:  # A network's first machine stands for its line.
             used |= {networks[rank] for rank in pair}
-        return used | {0} if routes[pair].is_relayed else used
-
-    for pair in pairs:
-        for together in rounds:
-            if all(list_used(pair).isdisjoint(list_used(other)) for other in together):
-                together.append(pair)
-                break
-        else:
-            rounds.append([pair])
-    return rounds
-
-
-def _sort(a: int, b: int) -> Pair:
-    return min(a, b), max(a, b)
+        number = next(k for k in itertools.count() if not any((k, x) in taken for x in used))
+        rounds.setdefault(number, []).append(pair)
+        taken |= {(number, machine) for machine in used}
+    return [*rounds.values()]

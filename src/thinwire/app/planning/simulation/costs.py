@@ -161,32 +161,22 @@ class Network:
             Host(out or math.inf, into or math.inf) for out, into in zip(up, down, strict=True)
         ]
         relayed = {pair for pair, route in routes.items() if route.is_relayed and 0 not in pair}
-        if not relayed:
-            return cls(hosts, latency, rates, busy)
         # The first machine receives no more slowly than it sends, so only its upload is a queue.
         own = {pair for pair, route in routes.items() if pair[0] == 0 and not route.is_local}
         rate = max((rates[pair] for pair in own), default=hosts[0].up)
         users = frozenset(own | relayed | {(b, a) for a, b in relayed})
-        return cls(hosts, latency, rates, busy, uplink=Uplink(rate, users))
+        return cls(hosts, latency, rates, busy, uplink=Uplink(rate, users) if relayed else Uplink())
+
+    def get_rate(self, source: int, target: int) -> float:
+        """Return the bit/s from one host to another, if nothing else is sent."""
+        link_rate = self.rates.get((source, target), math.inf)
+        return min(self.hosts[source].up, self.hosts[target].down, link_rate)
 
     def get_latency(self, source: int, target: int) -> float:
         """Return the one-way seconds from one host to another."""
         if isinstance(self.latency, (int, float)):
             return 0.0 if source == target else float(self.latency)
         return self.latency[source][target]
-
-
-@dataclass(frozen=True)
-class ExchangeCost:
-    """The exchange of replicas after a step.
-
-    ``nbytes``: sent and received by each in total, in ``rounds`` that wait for each other.
-    ``every``: the number of steps from one exchange to the next.
-    """
-
-    nbytes: float
-    rounds: int = 2
-    every: int = 1
 
 
 @dataclass(frozen=True)
@@ -213,14 +203,12 @@ class RowCost:
 
 @dataclass(frozen=True)
 class StepSpec:
-    """A step to simulate: ``replicas`` pipelines of ``ranks`` processes under one schedule.
-
-    Process k of replica r runs on host ``r * ranks + k``.
+    """A step to simulate: a pipeline of ``ranks`` processes, of which process k runs on host k.
 
     Attributes:
         compute: The compute times of each stage.
         edges: The messages of each edge, indexed by its upper stage.
-        slowness: The factor on the compute times of each process.
+        exchange: The seconds for which each rank then averages with its replicas.
         overhead: The additional seconds of each rank's step.
         window: The number of receives that are posted ahead.
         syncs_result: Whether ranks exchange the result of each step.
@@ -237,9 +225,7 @@ class StepSpec:
     compute: Sequence[StageTimes]
     edges: Sequence[EdgeCost]
     network: Network
-    replicas: int = 1
-    slowness: Sequence[float] | None = None
-    exchange: ExchangeCost | None = None
+    exchange: float = 0.0
     overhead: float = 0.0
     window: int = 8
     syncs_result: bool = True

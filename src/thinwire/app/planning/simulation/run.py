@@ -40,7 +40,6 @@ class SimulatedStep:
     seconds: float
     sent: list[float]
     in_flight: list[int]
-    exchange: float = 0.0
 
 
 def simulate(job: StepSpec) -> SimulatedStep:
@@ -65,7 +64,7 @@ def simulate(job: StepSpec) -> SimulatedStep:
     windows = {stage: peak for rank in actions for stage, peak in peak_in_flight(rank).items()}
     held = [windows[stage] for stage in range(len(job.compute))]
     sent = [nbytes / len(steps) for nbytes in simulator.sent]
-    return SimulatedStep((ended - began) / len(steps), sent, held, simulator.exchange_s)
+    return SimulatedStep((ended - began) / len(steps), sent, held)
 
 
 # A rank's operations as tuples, for speed: (kind, seconds, transfer).
@@ -192,9 +191,6 @@ class _Simulator:
 
     def __init__(self, job: StepSpec, actions: Sequence[Sequence[Action]]) -> None:
         self.job = job
-        self.size = job.ranks * job.replicas
-        self.slowness = list(job.slowness or [1.0] * self.size)
-        self.replica_hosts = len(job.compute) if job.in_memory else job.ranks
         number: dict[Transfer, int] = {}
         ends: list[tuple[int, int]] = []
         for rank, rank_actions in enumerate(actions):
@@ -213,13 +209,12 @@ class _Simulator:
         self.actions = actions
         self.numbers = number
         self.ends = ends
-        self.count = len(self.ends)
         self.preposted = [  # standing receives, posted in the step before
             at
             for transfer, at in number.items()
             if job.edges[transfer.edge].is_managed and transfer.microbatch < job.window
         ]
-        self.preposted += range(len(number), self.count)
+        self.preposted += range(len(number), len(ends))
         hosts = job.network.hosts
         self.up_free = [0.0] * len(hosts)
         self.down_free = [0.0] * len(hosts)
@@ -227,9 +222,8 @@ class _Simulator:
         self.route_free: dict[tuple[int, int], float] = {}
         # By direction, the time at which the last byte was sent.
         self.last_left: dict[tuple[int, int], float] = {}
-        self.now = [0.0] * self.size
+        self.now = [0.0] * job.ranks
         self.sent = [0.0] * len(hosts)
-        self.exchange_s = 0.0
 
     def load_step(self, sizes: Sequence[float]) -> None:
         """Let the next steps have micro-batches of these relative sizes."""
@@ -243,8 +237,8 @@ class _Simulator:
         ]
 
     def _begin_step(self) -> None:
-        """Start a step: all ranks hear of it from the first of their replica."""
-        total = self.count * self.job.replicas
+        """Start a step: all ranks hear of it from the first one."""
+        total = len(self.ends)
         self.sent_at = [math.nan] * total  # by transfer; NaN: not yet
         self.known_at = [math.nan] * total  # when the sender knows of the posted receive
         self.issued = [0] * total  # a sequence number
@@ -252,25 +246,22 @@ class _Simulator:
         self.left: list[float] = [math.nan] * total
         self.waiting: dict[int, int] = {}  # by transfer, the rank that waits for its arrival
         self.draining: dict[int, int] = {}  # … or to have left
-        self.cursor = [0] * self.size
+        self.cursor = [0] * self.job.ranks
         # Each event has a time, a sequence number, a transfer, and whether it is a notice.
         self.queue: list[tuple[float, int, int, bool]] = []
         self.events = 0
-        for replica in range(self.job.replicas):
-            root = replica * self.job.ranks
-            for rank in range(root, root + self.job.ranks):
-                if self.job.syncs_result:
-                    begins = self.now[root] + self.job.network.get_latency(root, rank)
-                    self.now[rank] = max(self.now[rank], begins)
-                self.now[rank] += self.job.overhead
-        for replica in range(self.job.replicas):
-            for at in self.preposted:
-                self.known_at[replica * self.count + at] = 0.0
+        for rank in range(self.job.ranks):
+            if self.job.syncs_result:
+                begins = self.now[0] + self.job.network.get_latency(0, rank)
+                self.now[rank] = max(self.now[rank], begins)
+            self.now[rank] += self.job.overhead
+        for at in self.preposted:
+            self.known_at[at] = 0.0
 
     def run_step(self) -> float:
         """Run the step on all ranks, and return the time at which the last one finishes."""
         self._begin_step()
-        for rank in range(self.size):
+        for rank in range(self.job.ranks):
             self._advance_rank(rank)
         while self.queue:
             time, _, transfer, is_notice = heapq.heappop(self.queue)
@@ -288,8 +279,7 @@ class _Simulator:
                 f"the simulation of {self.job.schedule} is stuck: rank {min(stuck)} waits for a "
                 "transfer that never begins"
             )
-        if self.job.exchange is not None:
-            self._simulate_replica_sync()
+        self.now = [at + self.job.exchange for at in self.now]
         if self.job.tied:
             self._simulate_tied_grad_sum()
         if self.job.syncs_result:
@@ -298,19 +288,15 @@ class _Simulator:
 
     def _advance_rank(self, rank: int) -> None:
         """Run a rank's operations up to a transfer for which it must wait."""
-        replica, position = divmod(rank, self.job.ranks)
-        program = self.programs[position]
-        first = replica * self.count
-        slowness = self.slowness[rank]
+        program = self.programs[rank]
         now = self.now[rank]
         cursor = self.cursor[rank]
         while cursor < len(program):
             kind, seconds, transfer = program[cursor]
-            transfer += first
             if kind == _RUN:
-                now += seconds * slowness
+                now += seconds
             elif kind == _SEND:
-                seconds += self.job.network.sending * self.nbytes[transfer - first]
+                seconds += self.job.network.sending * self.nbytes[transfer]
                 now += seconds
                 self.sent_at[transfer] = now
                 self.events += 1
@@ -337,7 +323,7 @@ class _Simulator:
 
     def _notify_sender(self, when: float, transfer: int) -> None:
         """Notify the sender of a posted receive, behind everything queued in that direction."""
-        sender, receiver = self._transfer_hosts(transfer)
+        sender, receiver = self.ends[transfer]
         left = max(when, self.last_left.get((receiver, sender), 0.0))
         self.known_at[transfer] = left + self.job.network.get_latency(receiver, sender)
         self._enqueue_if_ready(transfer)
@@ -351,20 +337,13 @@ class _Simulator:
             ready = max(sent, announced)
             heapq.heappush(self.queue, (ready, self.issued[transfer], transfer, False))
 
-    def _transfer_hosts(self, transfer: int) -> tuple[int, int]:
-        replica, index = divmod(transfer, self.count)
-        source, target = self.ends[index]
-        first = replica * self.replica_hosts
-        return first + source, first + target
-
     def _route_transfer(self, ready: float, transfer: int) -> None:
         """Pass a transfer through the queues on its route."""
-        source, target = self._transfer_hosts(transfer)
-        nbytes = self.nbytes[transfer % self.count]
+        source, target = route = self.ends[transfer]
+        nbytes = self.nbytes[transfer]
         network = self.job.network
         self.sent[source] += nbytes
         bits = 8 * nbytes
-        route = (source, target)
         start = max(ready, self.up_free[source])
         end = self.up_free[source] = start + bits / network.hosts[source].up
         if route in network.rates:
@@ -385,55 +364,28 @@ class _Simulator:
         end = max(end + latency, start + bits / network.hosts[target].down)
         self.arrived[transfer] = self.down_free[target] = end
 
-    def _simulate_replica_sync(self) -> None:
-        """Average over replicas: each round waits for the slowest of those with the same stages."""
-        job = self.job
-        assert job.exchange is not None
-        longest = 0.0
-        for position in range(job.ranks):
-            members = range(position, self.size, job.ranks)
-            hosts = [job.network.hosts[rank] for rank in members]
-            slowest = min(min(host.up, host.down) for host in hosts)
-            farthest = max(job.network.get_latency(position, rank) for rank in members)
-            seconds = 8 * job.exchange.nbytes / slowest + job.exchange.rounds * farthest
-            seconds /= job.exchange.every
-            ready = max(self.now[rank] for rank in members)
-            for rank in members:
-                self.now[rank] = ready + seconds
-                self.sent[rank] += job.exchange.nbytes / job.exchange.every
-            longest = max(longest, seconds)
-        self.exchange_s = longest
-
     def _simulate_tied_grad_sum(self) -> None:
-        """Sum the gradients of tied parameters at both ends of each replica, in two rounds."""
+        """Sum the gradients of tied parameters at both ends of the pipeline, in two rounds."""
         job = self.job
         network = self.job.network
-        for first in range(0, self.size, job.ranks):
-            ends = first, first + job.ranks - 1
-            directions = ends, ends[::-1]
-            rate = min(
-                min(network.hosts[a].up, network.hosts[b].down, network.rates.get((a, b), math.inf))
-                for a, b in directions
-            )
-            latency = sum(network.get_latency(*pair) for pair in directions)
-            ended = max(self.now[rank] for rank in ends) + 8 * job.tied / rate + latency
-            for rank in ends:
-                self.now[rank] = ended
-                self.sent[rank] += job.tied
+        ends = 0, job.ranks - 1
+        directions = ends, ends[::-1]
+        rate = min(itertools.starmap(network.get_rate, directions))
+        latency = sum(network.get_latency(*pair) for pair in directions)
+        ended = max(self.now[rank] for rank in ends) + 8 * job.tied / rate + latency
+        for rank in ends:
+            self.now[rank] = ended
+            self.sent[rank] += job.tied
 
     def _share_loss_and_norm(self) -> None:
-        """Exchange loss and norm among the ranks of each replica, and wait for them."""
-        ranks = self.job.ranks
+        """Exchange loss and norm among the ranks, and wait for them."""
         latency = self.job.network.get_latency
-        for first in range(0, self.size, ranks):
-            others = range(first + 1, first + ranks)
-            done = self.now[first]
-            for rank in others:
-                self.now[first] = max(self.now[first], self.now[rank] + latency(rank, first))
-            if ranks > 2:  # The first rank collects them, and then sends them to all.
-                done = self.now[first]
-            for rank in others:
-                self.now[rank] = max(self.now[rank], done + latency(first, rank))
+        done = self.now[0]
+        self.now[0] = max(at + latency(rank, 0) for rank, at in enumerate(self.now))
+        if self.job.ranks > 2:  # The first rank collects them, and then sends them to all.
+            done = self.now[0]
+        for rank in range(1, self.job.ranks):
+            self.now[rank] = max(self.now[rank], done + latency(0, rank))
 
 
 def _send_seconds(bits: float, rate: float, busy_rate: float | None, busy_s: float) -> float:

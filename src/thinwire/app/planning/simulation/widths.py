@@ -202,11 +202,7 @@ class CodecChooser:
         ranks = self.job.ranks
         source = (edge + direction) % ranks
         target = (edge + 1 - direction) % ranks
-        rate = min(
-            network.hosts[source].up,
-            network.hosts[target].down,
-            network.rates.get((source, target), math.inf),
-        )
+        rate = network.get_rate(source, target)
         if (source, target) in network.uplink.users:
             rate = min(rate, network.uplink.rate / len(network.uplink.users))
         return 8 * nbytes / rate

@@ -29,7 +29,7 @@ from thinwire.app.planning.estimate.step_time import list_links
 from thinwire.app.planning.resolve import budgets, combinations
 from thinwire.app.planning.resolve.choosing import list_run_budgets
 from thinwire.app.planning.resolve.replication import check_replicas, expand_local_steps
-from thinwire.app.planning.simulation.costs import Routes
+from thinwire.app.planning.simulation.costs import Network, Routes
 from thinwire.app.planning.simulation.widths import (
     CHANGES,
     GRADIENTS,
@@ -150,7 +150,7 @@ class AutoPlanner:
             ratios = [new / old for new, old in rates]
             if max(*ratios, *(1 / ratio for ratio in ratios)) > _LINK_CHANGE:
                 self.routes[pair] = route
-        network = measurements.build_network(self.config, self.routes)
+        network = Network.from_links(self.config.ranks, self.routes)
         self.chooser.job = dataclasses.replace(self.chooser.job, network=network)
 
     def propose_schemes(self, steps_left: int, is_first: bool = False) -> tuple[Pairs | None, bool]:

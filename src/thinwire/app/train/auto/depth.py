@@ -15,18 +15,17 @@ from typing import Any
 from thinwire import ranks
 from thinwire.app.config.quantities import get_latency, get_rate
 from thinwire.app.planning.estimate.step_time import build_step_spec
-from thinwire.app.planning.measure.link import probe_link
 from thinwire.app.planning.simulation.costs import EdgeCost, MessageCost, Network, Route, StageTimes
 from thinwire.app.planning.simulation.depth import choose_depth
 from thinwire.app.tasks.microbatches import Microbatching
+from thinwire.app.train.auto.measurements import probe_links
 from thinwire.app.train.build import Run
 from thinwire.app.train.report.journal import Journal
 from thinwire.pipeline.ahead_schedule import AHEAD, count_held
 from thinwire.utils import devices
 from thinwire.utils.ram import available_memory, resident_memory
 
-_PROBE_BYTES = 32 << 10
-_PROBE_S = 0.05
+_PROBED_RATE = 5e6  # Probes have the size for so many bit/s, unless a link is known to be slower.
 _FIRST_CHECK = 2  # The very first step is slow for other reasons.
 _CHECK_EVERY = 50  # steps
 _SPARE = 0.5  # of the free memory may go to more micro-batches; later batches may be longer
@@ -51,7 +50,7 @@ class PipelineDepthTuner:
         self._is_enabled = may_wait and is_open and 1 < config.ranks == config.num_stages
         self._steps = 0
         self._sent: dict[str, int] = {}
-        self._route: list[float] | None = None
+        self._route: Route | None = None
         self._resident, _, _ = self._read_memory_use()
         self._capacity: float | None = None
 
@@ -105,26 +104,16 @@ class PipelineDepthTuner:
         assert depth is not None
         return depth
 
-    def _measure_route(self) -> list[float] | None:
-        """Return the latency and both rates of the link to the next stage."""
-        config = self._run.config
-        pipeline = self._run.pipeline
-        rate = get_rate(config.link)
+    def _measure_route(self) -> Route | None:
+        """Return the route to the next stage."""
+        run = self._run
+        rate = get_rate(run.config.link)
         if rate is not None:
-            return [get_latency(config.link), rate, rate]
-        rank = pipeline.rank
-        control = pipeline.link_counters()[-1].training
-        # Even ranks begin with the next stage and odd ones with the previous, so that both ends of
-        # a link measure it at the same time.
-        neighbours = (rank - 1, rank + 1) if rank % 2 else (rank + 1, rank - 1)
-        # On a slow line, which relayed links may share, the usual probes would take whole steps.
-        size = math.ceil(min(_PROBE_BYTES, _PROBE_S * (self._run.machines.bandwidth or 1e9) / 8))
-        routes = {
-            other: probe_link(pipeline.transport, other, size, control)
-            for other in neighbours
-            if 0 <= other < config.ranks
-        }
-        return routes.get(rank + 1)
+            return Route(get_latency(run.config.link), rate, rate)
+        rate = min(_PROBED_RATE, run.machines.bandwidth or math.inf)
+        links = dict.fromkeys(itertools.pairwise(range(run.config.ranks)), Route(0.0, rate, rate))
+        probed = probe_links(run, links, run.pipeline.link_counters()[-1].training)
+        return probed[0][2] if probed else None
 
     def _max_microbatches(self) -> float:
         """Estimate how many micro-batches this stage has memory for.

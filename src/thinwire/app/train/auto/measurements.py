@@ -25,6 +25,7 @@ from thinwire.app.tasks.base import Model
 from thinwire.app.train.build import Run, build_transports
 from thinwire.app.train.place import RankPlace
 from thinwire.app.train.timing import measure_edge_costs, measure_side_costs, time_stages
+from thinwire.counters import Tally
 from thinwire.pipeline.single_process import own_group
 
 _TOLERANCE = 1.01  # finer gradients are taken where a step takes at most this much longer
@@ -44,11 +45,6 @@ def merge_slowest_routes(measured: Iterable[tuple[int, int, Sequence[Any]]]) -> 
     return routes
 
 
-def build_network(config: Config, routes: Routes) -> Network:
-    """Build the network that joins the ranks of one replica."""
-    return Network.from_links(config.ranks, routes)
-
-
 def measure_pipeline(
     config: Config,
     model: Model,
@@ -61,8 +57,9 @@ def measure_pipeline(
 
     ``target_share`` is the share of the positions that have a target.
     """
-    routes = _measure_links(config, place, links)
-    ranks.barrier()
+    pairs = [(min(k.upper, k.lower), max(k.upper, k.lower)) for k in links]
+    survey = _measure_links(config, place, pairs)
+    routes = [(*pair, survey.routes[pair]) for pair in survey.details]
     stage_times = time_stages(config, model, place, target_share)
     stages = {str(stage.stage_index): times for stage, times in stage_times}
     by_rank = ranks.gather_json([routes, stages])
@@ -81,7 +78,7 @@ def measure_pipeline(
     times = [compute[stage] for stage in range(config.num_stages)]
     tied, tied_rows = estimate_tied_traffic(config, model)
     job = dataclasses.replace(
-        build_step_spec(config, times, [], build_network(config, slowest_routes)),
+        build_step_spec(config, times, [], Network.from_links(config.ranks, slowest_routes)),
         tied=tied,
         rows=tied_rows,
     )
@@ -96,18 +93,18 @@ def measure_pipeline(
 
 
 def _measure_links(
-    config: Config, place: RankPlace, links: list[LinkRanks]
-) -> list[tuple[int, int, Route]]:
-    """Measure the links that begin at this rank: the two ranks and the route between them."""
-    transport, replica_transport, _ = build_transports(config, place)
-    pairs = [(min(k.upper, k.lower), max(k.upper, k.lower)) for k in links]
+    config: Config, place: RankPlace, pairs: Sequence[tuple[int, int]], of_replicas: bool = False
+) -> NetworkSurvey:
+    """Measure links in each pipeline, or else in each group of replicas (collective)."""
+    transports = build_transports(config, place)[:2]
+    transport = transports[of_replicas]
+    assert transport is not None
     survey = NetworkSurvey([transport], config.pipeline.first_deadline, is_detailed=True)
-    routes = survey.measure(pairs)
+    survey.measure(pairs)
     ranks.barrier()
-    for transport_to_close in (transport, replica_transport):
-        if transport_to_close is not None:
-            transport_to_close.close()
-    return [(*pair, routes[pair]) for pair in survey.details]
+    for transport_to_close in filter(None, transports):
+        transport_to_close.close()
+    return survey
 
 
 def _measure_coding_costs(
@@ -147,20 +144,22 @@ def estimate_probe_time(routes: Routes) -> float:
     )
 
 
-def probe_links(run: Run, last_routes: Routes) -> list[tuple[int, int, Route]]:
+def probe_links(
+    run: Run, last_routes: Routes, sent: Tally | None = None
+) -> list[tuple[int, int, Route]]:
     """Measure links with a few messages between two steps (collective). Returns those that begin at
-    this rank, as ``merge_slowest_routes`` takes them."""
+    this rank, as ``merge_slowest_routes`` takes them. Routes without a latency are pinged too."""
     transport = run.pipeline.transport
     rank = transport.address
     routes = []
-    # disjoint links are measured in parallel
+    # Even ranks begin with the next stage and odd ones with the previous, so that both ends of a
+    # link measure it at the same time, and disjoint links are measured in parallel.
     for first, second in sorted(last_routes, key=lambda pair: pair[0] % 2):
         if rank in (first, second):
             route = last_routes[first, second]
             peer = first + second - rank
-            latency, rate_out, rate_in = probe_link(
-                transport, peer, _probe_size(route), latency=route.latency
-            )
+            size = _probe_size(route)
+            latency, rate_out, rate_in = probe_link(transport, peer, size, sent, route.latency)
             if rank == first:
                 # A probe does not saturate both directions, so those rates are scaled.
                 there_busy = route.out_busy * rate_out / route.out
@@ -189,15 +188,8 @@ def choose_exchange(
     with which a step is about as fast as with the fastest. A resumed run keeps its ``saved_spec``,
     unless another one makes steps clearly faster.
     """
-    pipeline_transport, replica_transport, _ = build_transports(config, place)
-    assert replica_transport is not None
-    survey = NetworkSurvey([replica_transport], config.pipeline.first_deadline, is_detailed=True)
-    survey.measure([(0, 1)])
-    rates = [min(x.rate_out, x.rate_in, *x.duplex_rates) for x in survey.details.values()]
-    ranks.barrier()
-    for transport in (pipeline_transport, replica_transport):
-        if transport is not None:
-            transport.close()
+    links = _measure_links(config, place, [(0, 1)], of_replicas=True).details.values()
+    rates = [min(link.rate_out, link.rate_in, *link.duplex_rates) for link in links]
     rate: float = min(rate for by_rank in ranks.gather_json(rates) for rate in by_rank)
     step = sum(sum(times) for _, times in time_stages(config, model, place))
     step *= config.pipeline.microbatches * (config.parallel.sync_every or 1)

@@ -10,7 +10,6 @@ from typing import Any
 from thinwire.app.planning.estimate.step_time import build_row_cost
 from thinwire.app.planning.simulation.costs import (
     EdgeCost,
-    ExchangeCost,
     Host,
     MessageCost,
     Network,
@@ -70,7 +69,9 @@ class PartTimes:
             weights = work.stage_weights + (work.vocabulary * work.features if work.tied else 0)
             share = 2 * (work.replicas - 1) / work.replicas
             nbytes = share * exchange(traffic.gradients).nbytes((weights,))
-            job = dataclasses.replace(job, replicas=work.replicas, exchange=ExchangeCost(nbytes))
+            rate = min(self.network.get_rate(0, 1), self.network.get_rate(1, 0))
+            exchange_s = 8 * nbytes / rate + 2 * self.network.get_latency(0, 1)
+            job = dataclasses.replace(job, exchange=exchange_s)
         return choose_depth(job)
 
     def _estimate_rows(self, traffic: Traffic) -> RowCost:
