@@ -6,6 +6,8 @@ python -m benchmarks.network.many_machines sizes
 python -m benchmarks.network.many_machines forecasts
 # the time for measuring 2 and 8 hosts at 2 Mbit/s and 60 ms
 python -m benchmarks.network.many_machines surveys
+# plan for 2 to 128 cards, which needs no root
+python -m benchmarks.network.many_machines plans
 
 Each host is a network namespace. Its commands are forks of one process that has imported torch.
 """
@@ -23,7 +25,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import transformers
+
 from benchmarks.common import runs
+from tests import forks
 from tests.app.launch.test_finetune import write_chats
 from tests.chaos import KEY
 from tests.models import saved
@@ -176,17 +181,45 @@ def measure_survey(count: int) -> Row:
         return {"machines": count, "from_joining_s": ended - joined, "from_links_s": ended - fitted}
 
 
+def measure_plan(count: int) -> Row:
+    """Time the plan of a model with the shape of Llama 3 8B, and give its way on all cards."""
+    sizes = {"hidden_size": 4096, "intermediate_size": 14336, "vocab_size": 128256}
+    heads = {"num_attention_heads": 32, "num_key_value_heads": 8}
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        config = transformers.LlamaConfig(architectures=["LlamaForCausalLM"], **sizes, **heads)
+        config.save_pretrained(folder / "base")
+        saved.tokenizer().save_pretrained(folder / "base")
+        (folder / "base/chat_template.jinja").write_text(saved.TEMPLATE.replace("\n", " "))
+        write_chats(folder / "chats.jsonl", 3000, 1000)
+        words = ["plan", "base", "chats.jsonl", "--cards=RTX 3090", "--upload=20mbit"]
+        forks.done("--version")  # This starts the process that has imported torch.
+        began = time.monotonic()
+        done = forks.done(*words, f"--nodes={count}", "--train.batch=256", "--json", cwd=folder)
+        seconds = time.monotonic() - began
+    plan = json.loads(done.stdout)
+    way = next(way for way in plan["ways"] if way["hours"] == plan["all"]["hours"])
+    return {
+        "cards": count,
+        "plan_s": seconds,
+        "replicas": way["settings"].get("parallel.data", 1),
+        "megabytes_a_step": 1e3 * way["gigabytes"] / plan["steps"],
+        **{key: way[key] for key in ("step_ms", "bytes_share", "latency_share")},
+    }
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("mode", choices=("sizes", "forecasts", "surveys"))
+    parser.add_argument("mode", choices=("sizes", "forecasts", "surveys", "plans"))
     mode = parser.parse_args().mode
     measurements = {
         "sizes": (measure_size(*shape) for shape in SHAPES),
         "forecasts": measure_forecasts(),
         "surveys": map(measure_survey, (2, 8)),
+        "plans": map(measure_plan, (2, 8, 32, 128)),
     }
     rows = []
-    with runs.guard_shaped_runs(parser):
+    with contextlib.nullcontext() if mode == "plans" else runs.guard_shaped_runs(parser):
         for row in measurements[mode]:
             print(json.dumps(row), flush=True)
             rows.append(row)

@@ -524,7 +524,10 @@ class Pipeline:
 
     def link_reports(self) -> list[dict[str, Any]]:
         """Return all links' counters as plain numbers, the same on all ranks (collective)."""
-        return reports.list_links(self.gather_list([c.report() for c in self.link_counters()]))
+        own = [counters.report() for counters in self.link_counters()]
+        # The first rank sends all reports to all ranks, and their keys would be most of that.
+        rows = self.gather_list([[*report.values()] for report in own])
+        return reports.list_links([dict(zip(own[0], row, strict=True)) for row in rows])
 
     def fidelity_reports(self) -> list[dict[str, Any]]:
         """Return the compression error of every link in the last step (collective).

@@ -157,7 +157,7 @@ def test_an_arrangement_has_the_batch_of_the_stages_that_it_chooses(replicas, ba
     build_search = functools.partial(Search, sites=sites, plans=[("raw", "raw")], fixed=fixed)
     recipe = Recipe(batch=32, lr=2e-4, samples=1000)
     request = ArrangeRequest(Given(), recipe, Arrangement())
-    _, _, best, _ = _find_best(build_search, SizedRun(None, work, None, recipe), request)
+    best = _find_best(build_search, SizedRun(None, work, None, recipe), request)[0].best
     assert (len(best.layout.order), sum(best.shares)) == (4, batch)
 
 
