@@ -193,7 +193,7 @@ def measure_plan(count: int) -> Row:
         (folder / "base/chat_template.jinja").write_text(saved.TEMPLATE.replace("\n", " "))
         write_chats(folder / "chats.jsonl", 3000, 1000)
         words = ["plan", "base", "chats.jsonl", "--cards=RTX 3090", "--upload=20mbit"]
-        forks.done("--version")  # This starts the process that has imported torch.
+        forks.done("--version", cwd=folder)  # This starts the process that has imported torch.
         began = time.monotonic()
         done = forks.done(*words, f"--nodes={count}", "--train.batch=256", "--json", cwd=folder)
         seconds = time.monotonic() - began

@@ -149,7 +149,9 @@ def test_relayed_links_put_2n_minus_3_streams_through_the_first_upload(count):
         return simulate(StepSpec("GPipe", count, 64, [StageTimes(0, 0)] * count, edges, network))
 
     # A message takes a second, and in GPipe all go forward before any goes back.
-    assert simulate_step(True).seconds == pytest.approx(64 * (2 * count - 3), rel=0.02, abs=count)
+    # A tenth of the upload is taken by acknowledgements.
+    relayed_s = 64 * (2 * count - 3) / 0.9
+    assert simulate_step(True).seconds == pytest.approx(relayed_s, rel=0.02, abs=count)
     assert simulate_step(False).seconds == pytest.approx(2 * (64 + count - 2), rel=0.02)
 
 

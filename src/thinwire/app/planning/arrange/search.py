@@ -82,7 +82,7 @@ class Search:
         self.room = room
         self._simulated: dict[str, SimulatedStep] = {}
         # With many devices, balancing takes much of the time, and a few layouts stand out.
-        self._effort = self._full_effort = _EFFORT // max(len(sites.sites), 8)
+        self._effort = self._full_effort = _EFFORT // max(len(sites.sites), 12)
 
     def constrain(self, **choices: Any) -> Search:
         """Return the same search with other ``Constraints``."""

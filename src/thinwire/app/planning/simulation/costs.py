@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 _NEAR_S = 0.003  # Hosts with less latency between them are taken to be in one local network.
+_RELAYED_SHARE = 0.9  # of a relaying upload carries data; the rest acknowledges what comes in.
 _SLOWED_SHARE = 0.7  # a rate counts as reduced below this share; above, it is noise
 #: Heaps' law, as fitted to a novel in GPT-2's tokens: 4,045 of 32,768 tokens are distinct.
 _HEAPS_FACTOR = 4.7
@@ -163,7 +164,7 @@ class Network:
         relayed = {pair for pair, route in routes.items() if route.is_relayed and 0 not in pair}
         # The first machine receives no more slowly than it sends, so only its upload is a queue.
         own = {pair for pair, route in routes.items() if pair[0] == 0 and not route.is_local}
-        rate = max((rates[pair] for pair in own), default=hosts[0].up)
+        rate = _RELAYED_SHARE * max((rates[pair] for pair in own), default=hosts[0].up)
         users = frozenset(own | relayed | {(b, a) for a, b in relayed})
         return cls(hosts, latency, rates, busy, uplink=Uplink(rate, users) if relayed else Uplink())
 
