@@ -140,6 +140,18 @@ def test_a_doctor_s_report_without_pings_leaves_no_latency_at_zero():
     assert {found.latency[a][b] for a, b in pairs_of(7)} == {0.15}
 
 
+def test_a_doctor_s_report_without_links_is_refused():
+    with pytest.raises(ValueError, match="it has no links"):
+        from_measurements({"ranks": [{"host": "a", "speed": 1}] * 2, "links": []})
+
+
+def test_a_machine_that_relays_links_is_not_advised_to_give_up_its_place():
+    machines = [Site(name, 1e9, speed=k + 1, times=TIMES) for k, name in enumerate("abc")]
+    uplink = Uplink(1e6, frozenset({(1, 2), (2, 1)}))
+    search = Search(WORK, Sites(machines, [[FAR] * 3] * 3, uplink=uplink), PLANS)
+    assert {way.layout.order for way in search.add_other_starts([])} == {(1,), (2,)}
+
+
 @pytest.mark.parametrize("count", [3, 4, 8])
 def test_relayed_links_put_2n_minus_3_streams_through_the_first_upload(count):
     def simulate_step(is_relayed):

@@ -220,14 +220,17 @@ def _list_ways(plan: Document) -> Iterator[tuple[str, str]]:
         is_chosen = count > 1 and way["machines"] == chosen["machines"]
         return ", ".join(parts) + (" (best)" if is_chosen else "")
 
-    for way in plan["alone"]:
-        yield f"{way['machines'][0]} alone", describe_way(way)
+    for number, way in enumerate(plan["alone"]):
+        # Of more than two machines, one row stands for all that are equally fast.
+        if count <= 2 or all(way["hours"] != x["hours"] for x in plan["alone"][:number]):
+            yield f"{way['machines'][0]} alone", describe_way(way)
     if count == 1:
         return
     if not plan["alone"]:
         yield "one machine", "does not fit"
-    if 1 < len(chosen["machines"]) < count:
-        yield listed(chosen["machines"]), describe_way(chosen)
+    used = chosen["machines"]
+    if 1 < len(used) < count:
+        yield listed(used) if len(used) <= 4 else f"{len(used)} machines", describe_way(chosen)
     everywhere = "both machines" if count == 2 else f"all {count} machines"
     yield everywhere, describe_way(plan["all"]) if plan["all"] else "can't share the run"
 

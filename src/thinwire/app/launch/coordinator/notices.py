@@ -71,8 +71,8 @@ def announce_relaying(run: Coordinator, slowdown: float | None = None) -> None:
     if not run.is_news(run.roster.slots[0], "relaying"):
         return
     cost = "which may slow the run down"
-    if slowdown is not None:
-        cost = f"which makes the run about {max(slowdown, 1):.1f} times as slow"
+    if slowdown is not None and round(slowdown, 1) > 1:
+        cost = f"which makes the run about {slowdown:.1f} times as slow"
     run.announce(
         f"some machines can't reach each other, so their bytes share the upload of "
         f"{run.environment.host}, {cost}; to avoid that, start it with --via and a relay on a fast "

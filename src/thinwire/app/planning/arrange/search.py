@@ -111,18 +111,16 @@ class Search:
     def add_other_starts(self, ways: Sequence[Candidate]) -> list[Candidate]:
         """Add the ways in which another machine trains alone, or an unlike one comes first."""
         unnamed = [replace(site, name="") for site in self.sites.sites]
-        layouts = [
-            layout
-            for layout in self._iter_layouts(starter=False)
-            if layout.order[0]
-            and (self._count_machines(layout) == 1 or unnamed[layout.order[0]] != unnamed[0])
-        ]
+        # A machine that relays links has to stay the first, since others can reach only it.
+        firsts = [site != unnamed[0] and not self.sites.uplink.users for site in unnamed]
+        moved = (layout for layout in self._iter_layouts(starter=False) if layout.order[0])
+        layouts = [x for x in moved if firsts[x.order[0]] or self._count_machines(x) == 1]
         others = self._tune_fastest(self._list_kinds(layouts))
         return sorted([*ways, *others], key=lambda candidate: candidate.seconds)
 
     def reconsider(self, candidates: Sequence[Candidate]) -> Candidate:
         """Return the best way with the layouts that a search with other links or disks found."""
-        by_layout = {x.layout: x for x in reversed(self._list_allowed(candidates))}
+        by_layout = {x.layout: x for x in reversed(candidates)}
         kinds = ([replace(x, plan=self._allowed_plans(x)[-1])] for x in by_layout.values())
         return self.choose_simplest(self._tune_fastest(kinds))
 
@@ -171,16 +169,13 @@ class Search:
     def _count_machines(self, layout: Layout) -> int:
         return sum(not self.sites.sites[site].index for site in layout.order)
 
-    def _list_allowed(self, candidates: Sequence[Candidate]) -> list[Candidate]:
-        return [option for option in candidates if option.every <= 1 or self.fixed.every]
-
     def choose_simplest(self, candidates: Sequence[Candidate]) -> Candidate:
         """Return the simplest of the candidates that are about as fast as the fastest.
 
         Fewer machines are preferred, and then less lossy codecs. Local steps change the result, so
         they are chosen only on request.
         """
-        allowed = self._list_allowed(candidates)
+        allowed = [option for option in candidates if option.every <= 1 or self.fixed.every]
         fast = [option for option in allowed if option.seconds <= allowed[0].seconds * _TOLERANCE]
         fewest = min(len(option.layout.order) for option in fast)
         fast = [option for option in fast if len(option.layout.order) == fewest]
@@ -278,7 +273,8 @@ class Search:
         for size in range(fewest, len(others) + 1):
             orders: Iterable[Sequence[int]] = itertools.permutations(others, size)
             if len(others) > _ALL_ORDERS and size > 1:
-                if size not in (2, 3, 4, 6, 8, len(others) // 2, len(others) - 1, len(others)):
+                sizes = 2, 3, 4, 6, 8, len(others) // 2, len(others) - 1, len(others)
+                if size not in sizes and size + len(first) not in (12, 16, 32, 64):
                     continue
                 best = [order[:size] for order in ranked]
                 orders = [*best, *(sorted(subset, key=lambda k: sites[k].up) for subset in best)]
@@ -481,8 +477,8 @@ class Search:
         sent = 0.0
         uplink = self.sites.uplink
         relayed = 0.0  # bytes, of the exchanges of all stages so far
-        ranks = layout.ranks if candidate.every else 0
-        for position, held in enumerate(balancer.list_spans(candidate)[:ranks]):
+        by_position = balancer.list_spans(candidate)[: layout.ranks] if candidate.every else ()
+        for position, held in enumerate(by_position):
             # Replicas exchange by a reduce-scatter and an all-gather.
             count = balancer.count_trainable(held) - balancer.count_borrowed(held)
             nbytes = 2 * (1 - 1 / layout.replicas) * exchange(candidate.gradients).nbytes((count,))

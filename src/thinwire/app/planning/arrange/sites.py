@@ -169,10 +169,11 @@ def read_links_file(path: Path) -> tuple[Sites, dict[str, Any] | None]:
 def from_measurements(document: Mapping[str, Any]) -> Sites:
     """Return the machines that ``thinwire doctor`` measured, one per rank."""
     ranks = document["ranks"]
-    links = document["links"]
+    if len(ranks) > 1 and not document["links"]:
+        raise ValueError("it has no links")
     speeds = [_require_positive(rank["speed"], "speed") for rank in ranks]
     routes = dict(_read_link(ping, len(ranks), 0, 0) for ping in document.get("pings", ()))
-    for link in links:
+    for link in document["links"]:
         measured = *link["ways"], link["rate_out_both"], link["rate_in_both"]
         rates = [_require_positive(rate, "rate") for rate in measured]
         routes.update([_read_link(link, len(ranks), *rates)])
