@@ -221,9 +221,9 @@ def test_a_search_whose_effort_is_spent_still_names_each_kind_of_arrangement():
     sites = Sites([Site(f"{k}", 20e6, times=TIMES) for k in range(8)], [[0.005] * 8] * 8)
     with mock.patch.object(searching, "_EFFORT", 16):
         ways = Search(WORK, sites, PLANS, fixed=Constraints(starter=True)).find_candidates()
-    kinds = {way.kind for way in ways if len(way.layout.order) == 8 and way.every <= 1}
-    assert kinds == {"pipeline", "data parallel", "data parallel × pipeline"}
-    assert "one machine" in {way.kind for way in ways}
+    kinds = {way.kind for way in ways if way.every <= 1}
+    assert kinds == {"one machine", "pipeline", "data parallel", "data parallel × pipeline"}
+    assert max(len(way.layout.order) for way in ways) == 8
 
 
 def test_plan_starts_a_run_on_the_card_that_is_much_faster(tmp_path, monkeypatch, capfd):

@@ -37,9 +37,9 @@ _LOCAL_STEPS = 20
 _ALL_ORDERS = 3  # up to this many machines, every order of every subset is tried
 _DEVICE_CHOICES = 9  # ways to use the devices of the machines that are tried for each order
 _SIMULATED = 8  # candidates for each number of ranks and replicas
-#: The passes of a micro-batch through a rank that a search simulates for tuning, times its devices.
-_EFFORT = 1_000_000
-_STEP_EFFORT = 1024  # Steps with more passes vary little, so fewer of them are simulated.
+_FEW = 8  # With more devices, balancing takes much of the time, and a few layouts stand out.
+_EFFORT = 80_000  # passes of a micro-batch through a rank that tuning simulates for few devices
+_SIMULATIONS = 80  # Fewer steps are simulated where the effort would not last for so many.
 _MESSAGE_BITS = 1e6  # A message of this size shows how near two machines are.
 _DEPTHS = (3, 4, 6, 8, 12, 16, 32)
 _MIN_SPEEDUP = 1.005  # Another depth or cut has to be so much faster.
@@ -81,8 +81,7 @@ class Search:
         self.costs = costs or PlanCosts(work)
         self.room = room
         self._simulated: dict[str, SimulatedStep] = {}
-        # With many devices, balancing takes much of the time, and a few layouts stand out.
-        self._effort = self._full_effort = _EFFORT // max(len(sites.sites), 12)
+        self._effort = self._full_effort = round(_EFFORT * min(1, _FEW / len(sites.sites)) ** 2)
 
     def constrain(self, **choices: Any) -> Search:
         """Return the same search with other ``Constraints``."""
@@ -112,7 +111,8 @@ class Search:
         """Add the ways in which another machine trains alone, or an unlike one comes first."""
         unnamed = [replace(site, name="") for site in self.sites.sites]
         # A machine that relays links has to stay the first, since others can reach only it.
-        firsts = [site != unnamed[0] and not self.sites.uplink.users for site in unnamed]
+        may_move = len(self.sites.machines) <= _FEW and not self.sites.uplink.users
+        firsts = [may_move and site != unnamed[0] for site in unnamed]
         moved = (layout for layout in self._iter_layouts(starter=False) if layout.order[0])
         layouts = [x for x in moved if firsts[x.order[0]] or self._count_machines(x) == 1]
         others = self._tune_fastest(self._list_kinds(layouts))
@@ -140,14 +140,14 @@ class Search:
     def _tune_fastest(self, kinds: Iterable[Sequence[Candidate]]) -> list[Candidate]:
         """Tune the most promising kinds while the effort lasts; return their ways by speed."""
         tuned: list[Candidate] = []
-        reported = set()
+        reported: set[object] = set()
         for candidates in sorted(kinds, key=lambda kind: self._estimate_whole_step(kind[0])):
             best = candidates[0]
-            # Reports name the fastest of each parallelism, also among those on all machines.
-            group = best.kind, self._count_machines(best.layout) == len(self.sites.machines)
-            if self._effort > 0 or not best.cuts or group not in reported:
+            # Reports name the fastest of each parallelism, and the fastest on all machines.
+            groups = {best.kind, self._count_machines(best.layout) == len(self.sites.machines)}
+            if self._effort > 0 or not best.cuts or groups - reported:
                 tuned.append(self._tune_kind(candidates) if self._effort > 0 else best)
-            reported.add(group)
+            reported |= groups
         self._effort = max(self._effort, self._full_effort // 2)  # The fastest try all codecs.
         ways: list[Candidate] = []
         for best in sorted(tuned, key=lambda x: self.simulate_run(self._make_lean(x)).seconds):
@@ -460,7 +460,7 @@ class Search:
 
     def _simulate_job(self, job: StepSpec, steps: Sequence[Sequence[int]]) -> SimulatedStep:
         passes = job.ranks * job.microbatches
-        job = job.resize_microbatches(steps[: max(1, _STEP_EFFORT // passes)])
+        job = job.resize_microbatches(steps[: max(1, self._full_effort // _SIMULATIONS // passes)])
         key = repr(job)  # Replicas and exchanges often have the same job.
         if key not in self._simulated:
             self._simulated[key] = simulate(job)
