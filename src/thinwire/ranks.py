@@ -19,6 +19,7 @@ from thinwire.data_parallel.group import ReplicaGroup
 from thinwire.network import Transport
 from thinwire.utils.errors import LinkError
 
+_JSON = json.JSONEncoder(separators=(",", ":"))
 _GATHER_TAG = 1 << 20  # keeps a gather apart from other messages between its ranks
 #: Counts what this process sends by these functions; global, like torch's default process group.
 _counted = [Tally()]
@@ -79,17 +80,13 @@ def gather_json(value: Any, group: dist.ProcessGroup | None = None) -> list[Any]
     # The values pass through the group's first rank, so that no other pair needs a link.
     first, *others = dist.get_process_group_ranks(group or dist.group.WORLD)
     if dist.get_rank() != first:
-        send_bytes(_to_json(value), first, group, _GATHER_TAG)
+        send_bytes(_JSON.encode(value).encode(), first, group, _GATHER_TAG)
         return list(json.loads(receive_bytes(first, group, _GATHER_TAG)))
     values = [json.loads(receive_bytes(rank, group, _GATHER_TAG)) for rank in others]
-    text = _to_json([value, *values])
+    text = _JSON.encode([value, *values]).encode()
     for rank in others:
         send_bytes(text, rank, group, _GATHER_TAG)
     return list(json.loads(text))
-
-
-def _to_json(value: Any) -> bytes:
-    return json.dumps(value, separators=(",", ":")).encode()
 
 
 def barrier() -> None:

@@ -13,6 +13,7 @@ from thinwire.frame import Direction, Kind, Place
 from thinwire.network import Handle, Transport, TransportError
 from thinwire.pipeline.request import MAX_PREFIX_ROWS
 from thinwire.store.references import DIGEST_BUCKETS
+from thinwire.utils.background import Background
 from thinwire.utils.errors import FrameError, LinkError, get_reason
 
 _INIT, _HEADER, _RESULT, _TOPICS = range(4)
@@ -143,8 +144,13 @@ class Control:
 
     def _serve_gather(self, sub: int, value: Any) -> list[Any]:
         """Receive the values of all other ranks, and send each of them the whole list."""
+        values = [value]
+        # A wait that times out closes all connections of gloo, so this thread keeps the time.
+        receiving = Background(lambda: values.extend(self._receive(sub, k) for k in self.others))
         try:
-            values = [value, *(self._receive(sub, other) for other in self.others)]
+            if not receiving.ended(self.deadline):
+                raise self._error("from", len(values), f"none arrived within {self.deadline:g} s")
+            receiving.result()
         except LinkError as error:
             self.abort(*get_reason(error, self.rank))  # The others would blame this rank.
             raise
@@ -180,7 +186,7 @@ class Control:
         except TransportError as error:
             raise self._error("to", target, error) from error
 
-    def _error(self, direction: str, other: int, why: Exception) -> LinkError:
+    def _error(self, direction: str, other: int, why: Exception | str) -> LinkError:
         own_name, other_name = f"rank {self.rank}", self._names[other]
         return LinkError(f"{own_name}: no control message {direction} {other_name}: {why}")
 
@@ -188,8 +194,8 @@ class Control:
         self._post(sub, source)
         place = self._place(sub)
         timeout = self.deadline
-        if self._is_served and sub in (_INIT, _RESULT):
-            timeout *= 2  # Rank 0 has to time out first, since only it knows who is missing.
+        if len(self.addresses) > 2 and sub in (_INIT, _RESULT):
+            timeout *= 2  # ``_serve_gather`` has to give up first, as only it knows who is missing.
         try:
             data = self.transport.wait(self._posted.pop((sub, source)), timeout)
             actual, sections = frame.parse(data)

@@ -95,16 +95,12 @@ class Sites:
         return replace(self, sites=[replace(site, **changes) for site in self.sites])
 
     def to_network(
-        self,
-        order: Sequence[int],
-        widening: float = 1.0,
-        no_latency: bool = False,
-        replicas: int = 1,
+        self, order: Sequence[int], widening: float = 1.0, no_latency: bool = False, parts: int = 1
     ) -> Network:
         """Return the simulator's network for the sites in ``order``.
 
-        ``widening`` is a factor on all bandwidths, and ``no_latency`` removes the latency. So
-        many ``replicas`` share the upload of a first machine that relays links.
+        ``widening`` is a factor on all bandwidths, and ``no_latency`` removes the latency. An
+        upload that relays links is divided into ``parts``, one for each replica.
         """
         positions = itertools.permutations(range(len(order)), 2)
         pairs = {(order[a], order[b]): (a, b) for a, b in positions}
@@ -119,7 +115,7 @@ class Sites:
             0.0 if no_latency else [[self.latency[a][b] for b in order] for a in order],
             reindex_rates(self.rates),
             reindex_rates(self.busy),
-            uplink=Uplink(self.uplink.rate * widening / replicas, users),
+            uplink=Uplink(self.uplink.rate * widening / parts, users),
         )
 
 

@@ -367,11 +367,10 @@ class _Simulator:
     def _simulate_tied_grad_sum(self) -> None:
         """Sum the gradients of tied parameters at both ends of the pipeline, in two rounds."""
         job = self.job
-        network = self.job.network
         ends = 0, job.ranks - 1
         directions = ends, ends[::-1]
-        rate = min(itertools.starmap(network.get_rate, directions))
-        latency = sum(network.get_latency(*pair) for pair in directions)
+        rate = min(itertools.starmap(job.network.get_rate, directions))
+        latency = sum(job.network.get_latency(*pair) for pair in directions)
         ended = max(self.now[rank] for rank in ends) + 8 * job.tied / rate + latency
         for rank in ends:
             self.now[rank] = ended
