@@ -95,7 +95,7 @@ set(objects "")
 set_source_files_properties(${csrc}/linear.cpp PROPERTIES COMPILE_OPTIONS $<$<CONFIG:Release>:-O3>)
 foreach(level IN LISTS levels)
   add_library(kernels_${level} OBJECT ${csrc}/kernels.cpp ${csrc}/others.cpp ${csrc}/linear.cpp
-    ${csrc}/weights.cpp)
+    ${csrc}/weights.cpp ${csrc}/attention.cpp)
   target_compile_definitions(kernels_${level} PRIVATE TW_LEVEL=${level})
   target_compile_options(kernels_${level} PRIVATE ${flags_${level}})
   target_link_libraries(kernels_${level} PRIVATE flags Threads::Threads)

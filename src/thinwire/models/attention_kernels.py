@@ -19,6 +19,7 @@ from torch.nn import functional
 
 from thinwire.models._transformers_internals import get_sdpa, ungroup_heads
 from thinwire.models.activation_checkpointing import hide_from_checkpointing
+from thinwire.models.cpu_attention import route_to_cpu_kernel
 from thinwire.models.kernel_trial import Draw, find_fault
 
 _LOG = logging.getLogger(__name__)
@@ -175,7 +176,8 @@ def _attend(
     if _needs_repeats(query, key, value, attention_mask is not None):
         key, value = _repeat_heads(query, key, value)
         module = ungroup_heads(module)
-    return sdpa(module, query, key, value, attention_mask, *args, **kwargs)
+    with route_to_cpu_kernel(module, query):
+        return sdpa(module, query, key, value, attention_mask, *args, **kwargs)
 
 
 def _needs_repeats(query: Tensor, key: Tensor, value: Tensor, is_masked: bool) -> bool:

@@ -25,7 +25,7 @@ from thinwire.utils._torch_internals import has_forward_hooks, own_parameters
 class Linear(lora.Linear):
     """PEFT's layer with one plain adapter; in any other state it runs PEFT's own forward pass."""
 
-    #: Whether a GPU adds the base's product to the adapter's before it rounds them to 16 bits.
+    #: Whether the base's product is added to the adapter's before they are rounded to 16 bits.
     rounds_once = False
 
     def forward(self, x: Tensor, *args: Any, **kwargs: Any) -> Tensor:
@@ -100,8 +100,8 @@ def _is_wrapped(layer: nn.Module) -> bool:
 
 
 def _can_round_once(layer: nn.Module, x: Tensor) -> bool:
-    """Return whether a call of ``layer`` is only a product in 16 bits on CUDA."""
-    if not x.is_cuda or _is_wrapped(layer):
+    """Return whether a call of ``layer`` is only a product in 16 bits."""
+    if _is_wrapped(layer):
         return False
     if type(layer) is QuantizedLinear:
         return autocast_dtype(x).itemsize == 2

@@ -99,14 +99,13 @@ class QuantizedLinear(nn.Module):
     def forward(self, x: Tensor, addend: Tensor | None = None) -> Tensor:
         """Apply the layer.
 
-        An accelerator adds the product to ``addend`` [rows, outputs] before it rounds, and may
-        overwrite that.
+        The product is added to ``addend`` [rows, outputs] before it is rounded. That tensor may be
+        overwritten.
         """
         if addend is None and (bound := get_bound(self, x, bind_linear)):
             return bound(x)
         if x.is_cpu:
-            assert addend is None
-            return multiply_rows(x, self)
+            return multiply_rows(x, self, addend)
         x = autocast_input(x)
         parts = self._get_parts()
         if is_direct(x, find_form(parts)):
@@ -154,21 +153,30 @@ class _WholeProduct(torch.autograd.Function):
         return of_x, None, gradient if needs_addend else None
 
 
-def multiply_rows(x: Tensor, layer: Any) -> Tensor:
-    """Apply a frozen linear layer whose method ``rows`` yields its weight."""
-    y: Tensor = _Product.apply(x, layer)  # type: ignore[no-untyped-call]
+def multiply_rows(x: Tensor, layer: Any, addend: Tensor | None = None) -> Tensor:
+    """Apply a frozen linear layer whose method ``rows`` yields its weight, and add ``addend``."""
+    y: Tensor = _Product.apply(x, layer, addend)  # type: ignore[no-untyped-call]
     return y if layer.bias is None else y + layer.bias.to(y.dtype)
 
 
 class _Product(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, x: Tensor, layer: Any) -> Tensor:
+    def forward(ctx: Any, x: Tensor, layer: Any, addend: Tensor | None) -> Tensor:
         ctx.layer = layer
-        parts = [functional.linear(x, rows.to(x.dtype)) for rows in layer.rows()]
+        parts = []
+        first = 0
+        for rows in layer.rows():
+            bias = None if addend is None else addend[:, first : first + len(rows)]
+            parts.append(functional.linear(x, rows.to(x.dtype), bias))
+            first += len(rows)
         return parts[0] if len(parts) == 1 else torch.cat(parts, -1)
 
     @staticmethod
-    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None]:
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
+        needs_x, _, needs_addend = ctx.needs_input_grad
+        of_addend = gradient if needs_addend else None
+        if not needs_x:
+            return None, None, of_addend
         # Parts in half precision would each be rounded. One product rounds only their sum.
         summed = torch.promote_types(gradient.dtype, torch.float32)
         total = None
@@ -176,13 +184,13 @@ class _Product(torch.autograd.Function):
         for rows in ctx.layer.rows():
             weight = rows.to(gradient.dtype)
             if len(rows) == gradient.shape[-1]:
-                return gradient @ weight, None
+                return gradient @ weight, None, of_addend
             with torch.autocast("cpu", enabled=False):
                 part = gradient[..., first : first + len(rows)].to(summed) @ weight.to(summed)
             total = part if total is None else total.add_(part)
             first += len(rows)
         assert total is not None
-        return total.to(gradient.dtype), None
+        return total.to(gradient.dtype), None, of_addend
 
 
 def quantize(

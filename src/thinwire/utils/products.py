@@ -1,18 +1,23 @@
-"""Finds the dtype in which an accelerator multiplies matrices fastest."""
+"""Finds the dtype in which a device multiplies matrices fastest."""
 
 from __future__ import annotations
 
 import functools
+import time
 
 import torch
 
 from thinwire.utils import devices
+from thinwire.utils._torch_internals import has_fast_cpu_products
 
 _SIZE = 1024  # rows and columns; such a product takes a GPU much longer than its launch
 _PRODUCTS = 4  # in one timing
 _TIMINGS = 5  # of which the shortest counts, since the first loads kernels and raises the clock
 #: A dtype has to be this many times as fast to overrule the proposed one, which noise never does.
 _MARGIN = 2.5
+_CPU_SIZE = 512  # Such a product takes a core a few milliseconds.
+#: Instructions for bfloat16 at least double a CPU's peak, and their emulation lowers it.
+_CPU_MARGIN = 1.4
 
 
 def propose_dtype(device: torch.device) -> str:
@@ -31,10 +36,32 @@ def find_fastest_dtype(device: torch.device) -> str:
 
     A GTX 16 card, for example, has the capability of a T4 without its tensor cores.
     """
+    if device.type == "cpu":
+        return _time_cpu_dtypes()
     proposed = propose_dtype(device)
     if device.type != "cuda":
         return proposed
     return _time_dtypes(devices.indexed(device), devices.product_name(device), proposed)
+
+
+@functools.cache
+def _time_cpu_dtypes() -> str:
+    """Return bfloat16 if a core multiplies it clearly faster than float32."""
+    if not has_fast_cpu_products(torch.bfloat16):  # The trial would take seconds.
+        return "float32"
+    timings: dict[torch.dtype, list[float]] = {torch.float32: [], torch.bfloat16: []}
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)  # Several threads would wait for whichever core is busy.
+    try:
+        for dtype in [*timings] * 2 * _TIMINGS:  # In turns, other work slows both alike.
+            x = torch.ones(_CPU_SIZE, _CPU_SIZE, dtype=dtype, device=devices.CPU)
+            began = time.perf_counter()
+            torch.mm(x, x.T)
+            timings[dtype].append(time.perf_counter() - began)
+    finally:
+        torch.set_num_threads(threads)
+    is_faster = _CPU_MARGIN * min(timings[torch.bfloat16]) < min(timings[torch.float32])
+    return "bfloat16" if is_faster else "float32"
 
 
 @functools.cache  # A process has to come to the same answer each time.

@@ -59,7 +59,7 @@ class Recipe(_Choice):
 
     Attributes:
         others: Plain settings by name: a command's own defaults, or all of a run that has begun.
-        prefers_bf16: Whether an open dtype is bfloat16 if 16 bits are faster on a GPU.
+        prefers_bf16: Whether an open dtype is bfloat16 if 16 bits are faster on the devices.
         fewer_targets: The ``targets`` to take if adapters on a model's experts are too large.
         samples: The number of training samples, if a deep pipeline may still enlarge the batch.
         reasons: The lines that explain the choices.

@@ -245,6 +245,13 @@ class TrainConfig:
         tasks=(CAUSAL,),
         resumable=True,
     )
+    exact_validation: bool = setting(
+        True,
+        "At the end, validate both over the compressed links and without compression. If false, "
+        "one pass suffices where probes show that the model does not need its codecs",
+        tasks=(CAUSAL,),
+        resumable=True,
+    )
     dpo: bool = setting(
         False,
         "Train on pairs of a chosen and a rejected answer, by direct preference optimization",

@@ -16,7 +16,7 @@ import dataclasses
 import functools
 from typing import Any
 
-RULES = 9  # the rules of a new run
+RULES = 10  # the rules of a new run
 
 
 def _since(rules: int) -> Any:
@@ -192,7 +192,7 @@ class Switches:
     #: Beside quantized blocks, each accelerator multiplies in its fastest dtype. One that
     #: multiplies in float16 holds its weights so, instead of in bfloat16.
     suits_dtype_to_device: bool = _since(6)
-    #: On CUDA, the products of a layer in 16 bits and of its adapter are added before rounding.
+    #: The products of a layer in 16 bits and of its adapter are added before rounding.
     rounds_lora_once: bool = _since(6)
     #: Attention with sinks, as in gpt-oss, takes a fused kernel, which rounds differently.
     fuses_attention_sinks: bool = _since(7)
@@ -202,6 +202,10 @@ class Switches:
     keeps_mxfp4: bool = _since(8)
     #: A pipeline splits the few micro-batches of a small step, so that its stages overlap.
     splits_small_steps: bool = _since(9)
+    #: In bfloat16, a CPU may take thinwire's kernel for attention, which rounds differently.
+    has_cpu_attention: bool = _since(10)
+    #: A validation does not round the logits of a head in bfloat16.
+    validates_with_wide_logits: bool = _since(10)
 
 
 @functools.cache  # Readers ask for each row.

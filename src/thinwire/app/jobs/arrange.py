@@ -153,7 +153,7 @@ def search_arrangement(
         ways = [best] if request.again else search.add_other_starts(candidates)
         notes = _list_faster_ways(Way(fit, search, best), ways, in_nf4)
         decision = _decide(request, recipe.apply_accumulation(config), search, candidates, best)
-    weights = _describe_dtype(config, preferred, fit)
+    weights = _describe_dtype(config, preferred, fit, sites)
     lines = report.explain_choices(search, candidates, best, weights)
     say_detail(screen, "\n".join(lines), _describe_idle_sites(sites, best))
     for note in notes:
@@ -259,13 +259,17 @@ def _decide(
     return Decision(recipe, arrangement, min(rates, default=None), routes, slowdown)
 
 
-def _describe_dtype(config: Config, preferred: Recipe, fit: fitting.SizedRun) -> str:
+def _describe_dtype(config: Config, preferred: Recipe, fit: fitting.SizedRun, sites: Sites) -> str:
     """Name the dtype of the weights, with the reason unless it is that of ``config``."""
     weights = fitting.describe_weights(fit.config)
     if fit.recipe.dtype != preferred.dtype:
         return f"{weights} (nothing wider fits)"
+    are_cpus = all(site.device == "cpu" for site in sites.sites)
     if fit.recipe.dtype != config.model.dtype:
-        return f"{weights} (they are faster on a GPU)"
+        return f"{weights} (they are faster on {'each CPU' if are_cpus else 'a GPU'})"
+    slow = [site.name for site in sites.sites if site.fastest == "float32"]
+    if are_cpus and preferred.dtype == "float32" and 0 < len(slow) < len(sites.sites):
+        return f"{weights} (bfloat16 is no faster on {listed(slow)})"
     return weights
 
 

@@ -36,7 +36,7 @@ class Arithmetic(NamedTuple):
 
 def resolve_arithmetic(config: Config, device: torch.device, may_time: bool = True) -> Arithmetic:
     """Return how the stages of a run compute on a device, on which this ``may_time`` products."""
-    if config.uses_fastest_dtype:
+    if config.uses_fastest_dtype and device.type != "cpu":
         fastest = find_fastest_dtype(device) if may_time else propose_dtype(device)
         return choose_arithmetic(config, device.type, fastest)
     # Runs with earlier rules have begun in bfloat16 on every AMD card.
@@ -49,6 +49,8 @@ def choose_arithmetic(config: Config, device_type: str, fastest: str) -> Arithme
     precision = config.train.precision
     is_narrow = config.model.dtype == "bfloat16"
     stored = "bfloat16" if is_narrow else "float32"
+    if device_type == "cpu":  # It follows the settings, so that no timing changes a resumed run.
+        fastest = stored
     if config.uses_fastest_dtype and device_type != "cpu":
         dtype = fastest
         if dtype == "float16" and optim.optimizer(config.train.optimizer).takes_closures:

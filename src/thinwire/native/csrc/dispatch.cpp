@@ -171,7 +171,7 @@ void clear_rest(void* y, int64_t rows, int64_t n, int64_t stride, const int64_t*
 }  // namespace
 
 // Raised whenever a function's arguments or a struct's layout change.
-TW_EXPORT int tw_abi_version() { return 12; }
+TW_EXPORT int tw_abi_version() { return 13; }
 
 // The levels that this machine can run, best first.
 TW_EXPORT int tw_level_count() { return levels().count; }
@@ -343,6 +343,7 @@ TW_EXPORT void tw_widen_planes(const uint8_t* planes, const uint16_t* scales, fl
 
 static const tw::TopKKernels& topk_kernels() { return levels().active->topk(); }
 
+#include "attention_api.h"
 #include "expect_api.h"
 #include "expected_api.h"
 #include "linear_api.h"

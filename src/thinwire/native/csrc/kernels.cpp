@@ -15,6 +15,7 @@
 namespace tw {
 namespace TW_NS {
 
+const AttentionKernels& attention_table();  // in attention.cpp
 const LinearKernels& linear_table();  // in linear.cpp
 const WeightKernels& weight_table();  // in weights.cpp
 const ExpectKernels& expect_table();  // in others.cpp, like those that follow
@@ -323,6 +324,6 @@ extern "C" const tw::Kernels* TW_JOIN(tw_kernels_, TW_LEVEL)() {
   static const tw::Kernels table = {TW_STRING(TW_LEVEL), row_nbytes, encode,     decode,    delta_encode,
                                     delta_decode,        energies,   total,      topk_table, tile_table,
                                     expect_table,        cast,       token_table, linear_table,
-                                    weight_table};
+                                    weight_table,        attention_table};
   return &table;
 }

@@ -22,8 +22,9 @@ enum { TW_F32 = 0, TW_BF16 = 1, TW_F16 = 2 };
 
 namespace tw {
 
-struct ExpectKernels;  // expect_types.h
-struct WeightKernels;  // weight_types.h
+struct AttentionKernels;  // attention_types.h
+struct ExpectKernels;     // expect_types.h
+struct WeightKernels;     // weight_types.h
 
 // `count` rows of n values each. Of a single row, values [a, b) may be meant: multiples of 256 and of
 // every group size involved, but at the row's end. Of several it is always all: [0, n).
@@ -76,6 +77,7 @@ struct Kernels {
   const TokenKernels& (*tokens)();
   const LinearKernels& (*linear)();
   const WeightKernels& (*weights)();
+  const AttentionKernels& (*attention)();
 };
 
 }  // namespace tw

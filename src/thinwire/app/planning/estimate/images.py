@@ -25,7 +25,7 @@ def estimate_encoding(fit: SizedRun, images: ImageSet, site: Site) -> dict[str, 
     operations = sum(table.get_layout(image).operations for image in range(len(table)))
     seconds *= operations / count_forward_operations(fit)
     seconds += sum(file.width * file.height for file in images.files) / _PIXELS_PER_S
-    dtype = getattr(torch, choose_tower_dtype(fit.config, site.has_bf16))
+    dtype = getattr(torch, choose_tower_dtype(fit.config, site.fastest))
     values = table.interface.parameters + max(layout.activations for layout in table.layouts)
     return {
         "count": len(table),

@@ -8,10 +8,13 @@ from collections.abc import Sequence
 from thinwire.app.config.choices import Recipe
 from thinwire.app.config.config import QUANTIZED, Config
 from thinwire.app.planning.arrange.sites import Site
+from thinwire.app.tasks.pretrained.meta_model import load_hf_config
 from thinwire.utils import devices
-from thinwire.utils.products import propose_dtype
+from thinwire.utils.products import find_fastest_dtype, propose_dtype
 
 DTYPES = ("float32", "bfloat16", *QUANTIZED)
+#: A CPU compiles a kernel for each shape of a product in bfloat16, which small ones don't repay.
+_MIN_CPU_WIDTH = 256
 
 
 def choose_dtypes(config: Config, recipe: Recipe, sites: Sequence[Site]) -> list[Recipe]:
@@ -32,19 +35,34 @@ def choose_dtypes(config: Config, recipe: Recipe, sites: Sequence[Site]) -> list
     recipes = {dtype: dataclasses.replace(recipe, dtype=dtype) for dtype in DTYPES}
     if accelerators and precision == "auto":  # Each of them chooses its own type of 16 bits.
         recipes["bfloat16"] = dataclasses.replace(recipes["bfloat16"], precision="fastest")
-    if accelerators and is_faster and recipe.prefers_bf16:
+    if not accelerators:
+        is_faster = _gains_on_cpus(config) and all(site.fastest == "bfloat16" for site in sites)
+    if is_faster and recipe.prefers_bf16:
         del recipes["float32"]
     return [*recipes.values()]
 
 
-def assume_sites(config: Config, machines: int) -> list[Site]:
-    """Return the devices that a run on so many ``machines`` assumes if it measures nothing."""
+def _gains_on_cpus(config: Config) -> bool:
+    """Return whether a run takes bfloat16 on CPUs that multiply it faster."""
+    if config.train.precision not in ("auto", "fastest"):
+        return False
+    width = getattr(load_hf_config(config).get_text_config(), "hidden_size", None)
+    return isinstance(width, int) and width >= _MIN_CPU_WIDTH
+
+
+def assume_sites(config: Config, machines: int, tries_cpu: bool = False) -> list[Site]:
+    """Return the devices that a run on so many ``machines`` assumes if it measures nothing.
+
+    If it ``tries_cpu``, which must then be that of all its processes, a product is timed there.
+    """
     sites = [
         Site(
             "", device=device.type, has_bf16=devices.has_bf16(device), fastest=propose_dtype(device)
         )
         for device in devices.choose_all(config.device)
     ]
+    if tries_cpu and sites[0].device == "cpu":
+        return [dataclasses.replace(sites[0], fastest=find_fastest_dtype(devices.CPU))]
     if machines > 1 and sites[0].device == "cuda":  # Another machine may have a faster card.
         sites.append(Site("", device="cuda", has_bf16=True, fastest="bfloat16"))
     return sites

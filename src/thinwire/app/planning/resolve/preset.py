@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import math
+import os
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -55,9 +56,13 @@ def choose_recipe(
     config = _resolve_alone(given, recipe)
     if KINDS[config.model.kind] == CAUSAL:  # The tokens are cached with the examples' prompts.
         examples = given.get("train.examples", _EXAMPLES)
-        recipe = dataclasses.replace(recipe, others=others | {"train.examples": examples})
+        is_exact = given.get("train.exact_validation", False)
+        causal = {"train.examples": examples, "train.exact_validation": is_exact}
+        recipe = dataclasses.replace(recipe, others=others | causal)
     if not is_measured:
-        recipe = choose_dtypes(config, recipe, assume_sites(config, nodes))[0]
+        # Under torchrun, only the environment tells of other machines.
+        is_alone = nodes == 1 and os.getenv("WORLD_SIZE") == os.getenv("LOCAL_WORLD_SIZE")
+        recipe = choose_dtypes(config, recipe, assume_sites(config, nodes, tries_cpu=is_alone))[0]
     target_lines: Sequence[str] = ()
     if recipe.rank and not given.keys() & {"lora.targets", "lora.adapter", "lora.layout"}:
         recipe, target_lines = _choose_targets(config, recipe, is_measured, scratch)

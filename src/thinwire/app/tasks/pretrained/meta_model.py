@@ -24,6 +24,7 @@ from thinwire.app.tasks.pretrained.hf_tokenizer import choose_pad_token, load_hf
 from thinwire.models import find_adapter
 from thinwire.models.attention_kernels import prefer_fused_kernels
 from thinwire.models.attention_sinks import fuse_attention_with_sinks
+from thinwire.models.cpu_attention import allow_cpu_kernel
 from thinwire.models.experts import mark_mxfp4
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
@@ -107,6 +108,8 @@ def build_meta_model(config: Config, classes: Sequence[str] = (), example: Any =
             # An adapter can be exported when its base is gone.
             mark_mxfp4(model, Files(source if read_model_json(source) else config.model.files))
     prefer_fused_kernels()
+    if switches(config.data.rules).has_cpu_attention:
+        allow_cpu_kernel(model)
     if switches(config.data.rules).fuses_attention_sinks:
         fuse_attention_with_sinks(model)
     return model

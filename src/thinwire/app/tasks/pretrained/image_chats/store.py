@@ -30,6 +30,7 @@ from thinwire.utils.console.bar import tracked
 from thinwire.utils.console.errors import blame
 from thinwire.utils.console.words import counted
 from thinwire.utils.disk import write_atomically
+from thinwire.utils.products import find_fastest_dtype
 from thinwire.utils.units import bytes_text
 
 
@@ -38,10 +39,10 @@ def choose_row_dtype(config: Config) -> torch.dtype:
     return torch.float32 if config.model.dtype == "float32" else torch.bfloat16
 
 
-def choose_tower_dtype(config: Config, has_bf16: bool) -> str:
-    """Return the name of the dtype in which the tower runs on a device."""
+def choose_tower_dtype(config: Config, fastest: str | None) -> str:
+    """Return the name of the dtype in which the tower runs on a device with a ``fastest`` one."""
     # Towers overflow float16.
-    is_narrow = has_bf16 and config.model.dtype != "float32"
+    is_narrow = fastest == "bfloat16" and config.model.dtype != "float32"
     return "bfloat16" if is_narrow else "float32"
 
 
@@ -112,7 +113,7 @@ class RowStore:
     def _run_tower(self, images: Sequence[int], device: torch.device) -> None:
         config = self._config
         source = config.model.source
-        dtype = choose_tower_dtype(config, devices.has_bf16(device))
+        dtype = choose_tower_dtype(config, find_fastest_dtype(device))
         unquantized = dataclasses.replace(config.model, dtype=dtype)
         model = build_meta_model(ResolvedConfig.freeze(config, model=unquantized))
         with wrap_model_errors(source):
