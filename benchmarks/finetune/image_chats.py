@@ -1,7 +1,8 @@
 """``thinwire finetune`` beside TRL's ``SFTTrainer``, on chats with images.
 
 SmolVLM learns to read generated receipts of uneven lengths, without image splitting. All runs
-train the same LoRA adapters of the language model in float32, with one thread for each process.
+train the same LoRA adapters of the language model, with one thread for each process. TRL runs in
+each precision that the CPU has, and the fastest counts; ``finetune`` chooses its own dtype.
 TRL's time is that of ``train()``, without activation checkpointing or validation. The time of
 ``finetune`` is that of encoding the images, also the held-out ones, plus that of its steps.
 
@@ -30,6 +31,8 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common.runs import document, download_model, read_run
+from benchmarks.finetune.trl_runs import DTYPES, list_precisions
+from thinwire.utils import devices
 
 MODEL = "HuggingFaceTB/SmolVLM-256M-Instruct"
 RANK = 16
@@ -67,7 +70,7 @@ def write_chats(path: Path, count: int, seed: int) -> None:
             print(json.dumps({"messages": messages, "images": [str(image_path)]}), file=file)
 
 
-def train_with_trl(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
+def train_with_trl(folder: Path, options: argparse.Namespace, precision: str) -> dict[str, Any]:
     """Train with TRL in this process, and return its seconds and steps."""
     import datasets
     import peft
@@ -86,8 +89,8 @@ def train_with_trl(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
         max_length=None,
         assistant_only_loss=True,
         activation_checkpointing=False,
-        model_init_kwargs={"dtype": "float32", "device_map": {"": "cpu"}},
-        bf16=False,
+        model_init_kwargs={"dtype": DTYPES[precision], "device_map": {"": "cpu"}},
+        bf16=precision == "bf16",
         use_cpu=True,
         save_strategy="no",
         report_to=[],
@@ -103,7 +106,8 @@ def train_with_trl(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
         )
         began = time.perf_counter()
         result = trainer.train()
-    return {"seconds": time.perf_counter() - began, "steps": result.global_step}
+    seconds = time.perf_counter() - began
+    return {"seconds": seconds, "steps": result.global_step, "precision": precision}
 
 
 def train_with_thinwire(folder: Path, name: str, options: argparse.Namespace) -> dict[str, Any]:
@@ -111,7 +115,7 @@ def train_with_thinwire(folder: Path, name: str, options: argparse.Namespace) ->
     line = f"finetune {MODEL} chats.jsonl --data.validation held-out.jsonl --out {name}"
     line += f" --train.epochs {options.epochs} --train.batch {options.batch}"
     line += f" --train.lr {LEARNING_RATE} --lora.rank {RANK} --lora.targets {TARGETS}"
-    line += " --model.dtype float32 --device cpu --threads 1 --link.rate none"
+    line += " --device cpu --threads 1 --link.rate none"
     line += f" --train.examples 0 --train.load-best-model-at-end false {RUNS[name]}"
     subprocess.run(
         [sys.executable, "-m", "thinwire", *line.split()],
@@ -124,24 +128,27 @@ def train_with_thinwire(folder: Path, name: str, options: argparse.Namespace) ->
     return {
         "seconds": summary["images"]["seconds"] + sum(step["step_ms"] for step in steps) / 1e3,
         "steps": len(steps),
+        "precision": summary["config"]["model"]["dtype"],
         "images": summary["images"],
         "val_loss": summary["val_loss"],
     }
 
 
-def measure_run(folder: Path, name: str, options: argparse.Namespace) -> dict[str, Any]:
+def measure_run(
+    folder: Path, name: str, options: argparse.Namespace, precision: str | None = None
+) -> dict[str, Any]:
     """Return a run's row. Each has a new process, so its wall time includes imports and loading."""
     began = time.perf_counter()
     if name == "trl":
         with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
-            row = pool.submit(train_with_trl, folder, options).result()
+            row = pool.submit(train_with_trl, folder, options, precision).result()
     else:
         row = train_with_thinwire(folder, name, options)
     return {"run": name, **row, "wall_seconds": time.perf_counter() - began}
 
 
 def describe_row(row: dict[str, Any]) -> str:
-    line = f"{row['run']:8}{row['seconds']:7.1f} s for {row['steps']} steps"
+    line = f"{row['run']:8}{row['seconds']:7.1f} s for {row['steps']} steps in {row['precision']}"
     if "images" in row:
         line += f", with {row['images']['seconds']:.1f} s to encode {row['images']['encoded']}"
         line += f" images; validation loss {row['val_loss']:.4f}"
@@ -195,7 +202,9 @@ def main() -> None:
         write_chats(folder / "chats.jsonl", options.chats, seed=0)
         write_chats(folder / "held-out.jsonl", options.held_out, seed=1)
         for name in options.runs:
-            rows[name] = measure_run(folder, name, options)
+            precisions = list_precisions(devices.CPU) if name == "trl" else [None]
+            tried = [measure_run(folder, name, options, precision) for precision in precisions]
+            rows[name] = min(tried, key=lambda row: row["seconds"])
             print(describe_row(rows[name]), flush=True)
         comparisons = compare_runs(rows)
     if options.json:

@@ -2,8 +2,8 @@
 
 Both train the same LoRA adapters of a random model for one epoch. A pair's prompt and its two
 answers are equally long, so TRL has no padding. It runs without activation checkpointing, and
-with each number of pairs in a pass; the fastest counts. Computing its reference beforehand would
-only move that time.
+with each precision and number of pairs in a pass; the fastest counts. Computing its reference
+beforehand would only move that time.
 
 python -m benchmarks.finetune.preferences
 python -m benchmarks.finetune.preferences --family qwen3.5
@@ -13,6 +13,7 @@ python -m benchmarks.finetune.preferences --like HuggingFaceTB/SmolLM2-135M-Inst
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import os
 import random
@@ -29,9 +30,10 @@ import torch
 from benchmarks.common.runs import document, read_run
 from benchmarks.finetune import families
 from benchmarks.finetune.against_trl import FAMILY
-from benchmarks.finetune.trl_runs import find_lora_targets, load_model
+from benchmarks.finetune.trl_runs import find_lora_targets, list_precisions, load_model
+from thinwire.utils import devices
 
-STEPS = 4  # of which the first is not timed
+STEPS = 11  # of which the first is not timed
 
 
 def write_pairs(path: Path, count: int, tokens: int) -> None:
@@ -48,7 +50,7 @@ def write_pairs(path: Path, count: int, tokens: int) -> None:
             print(json.dumps(pair), file=file)
 
 
-def time_trl(folder: Path, batch: int, pairs_a_pass: int) -> float:
+def time_trl(folder: Path, batch: int, pairs_a_pass: int, precision: str, steps: int = -1) -> float:
     """Return the pairs that TRL trains in a second."""
     import datasets
     import peft
@@ -64,18 +66,19 @@ def time_trl(folder: Path, batch: int, pairs_a_pass: int) -> float:
     settings = trl.DPOConfig(
         str(folder / "trl"),
         num_train_epochs=1,
+        max_steps=steps,
         per_device_train_batch_size=pairs_a_pass,
         gradient_accumulation_steps=batch // pairs_a_pass,
         max_length=None,
         activation_checkpointing=False,
-        bf16=False,
+        bf16=precision == "bf16",
         use_cpu=True,
         save_strategy="no",
         report_to=[],
         disable_tqdm=True,
     )
     trainer = trl.DPOTrainer(
-        load_model(folder),
+        load_model(folder, precision),
         args=settings,
         train_dataset=datasets.Dataset.from_json(str(folder / "pairs.jsonl"), cache_dir=folder),
         processing_class=transformers.AutoTokenizer.from_pretrained(folder / "model"),
@@ -118,18 +121,21 @@ def main() -> None:
         families.save_model(model, folder / "model")
         write_pairs(folder / "pairs.jsonl", STEPS * batch, options.tokens)
         passes = [count for count in (1, 2, 4, 8, 16) if count <= batch]
-        best = max(passes, key=lambda count: time_trl(folder, batch, count))
+        settings = itertools.product(passes, list_precisions(devices.CPU))
+        pairs, precision = max(settings, key=lambda x: time_trl(folder, batch, *x, steps=3))
         rows = []
         for _ in range(options.turns):
-            rates = {"trl": time_trl(folder, batch, best), "thinwire": time_thinwire(folder, batch)}
+            rates = {"trl": time_trl(folder, batch, pairs, precision)}
+            rates["thinwire"] = time_thinwire(folder, batch)
             rows.append(rates | {"ratio": rates["thinwire"] / rates["trl"]})
     if options.json:
-        print(json.dumps(document("finetune.preferences", rows) | {"trl_pairs": best}, indent=1))
+        setting = {"trl_pairs": pairs, "trl_precision": precision}
+        print(json.dumps(document("finetune.preferences", rows) | setting, indent=1))
         return
     for row in rows:
         print(
             f"{row['thinwire']:.2f} pairs a second, {row['ratio']:.2f} times TRL's "
-            f"{row['trl']:.2f} with {best} in a pass"
+            f"{row['trl']:.2f} in {precision}, with {pairs} in a pass"
         )
 
 

@@ -5,9 +5,10 @@
 
 By default, ``finetune`` trains SmolLM2-135M-Instruct on chats whose texts are from Python's manual,
 and whose lengths are log-uniform. TRL gets the same tokens in the same steps, and first tries
-several settings. There are two parts:
+its precisions and layouts. There are two parts:
 
 * In ``steps``, the runs take turns, and leave out all that is no part of a step.
+  Their share of a core's peak counts only the operations that the model needs.
 * In ``command``, each runs once for longer, and ``finetune`` has its defaults but for the steps.
 
 A host is one core. Two hosts are network namespaces, which need root. Their link has 2 Mbit/s and a
@@ -19,6 +20,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import functools
 import hashlib
 import itertools
 import json
@@ -33,12 +35,14 @@ import subprocess
 import sys
 import tempfile
 import time
+import timeit
 from collections.abc import Sequence
 from pathlib import Path
 from pydoc_data.topics import topics
 from typing import Any
 
 import torch
+import transformers
 
 from benchmarks.common import runs
 from benchmarks.finetune import trl_runs
@@ -48,6 +52,7 @@ from thinwire.app.runs.stored_run import StoredRun
 from thinwire.app.tasks.base import IGNORED
 from thinwire.app.tasks.registry import task_of
 from thinwire.app.tools.bench.pipeline import shaped
+from thinwire.models.attention_kernels import get_heads
 from thinwire.network.tls.key import Key
 from thinwire.utils import devices
 from thinwire.utils.console.errors import ConfigError
@@ -70,8 +75,6 @@ Row = dict[str, Any]
 
 def write_chats(file: Path, model: str, count: int, shortest: int, longest: int) -> None:
     """Write chats in which the answer continues a passage. Their lengths include the template."""
-    import transformers
-
     tokenizer = transformers.AutoTokenizer.from_pretrained(model)
     parts = (part for name in sorted(topics) for part in topics[name].split("\n\n"))
     paragraphs = dict.fromkeys(" ".join(part.split()) for part in parts if part[:1].isalpha())
@@ -172,6 +175,7 @@ def measure_finetune(name: str, words: Sequence[str], run: Path, log: Path) -> R
         "command_mb": sent / 1e6,
         "sent_mb": {x["kind"]: x["sent_bytes"] / 1e6 for x in summary["traffic"]["kinds"]},
         "val_loss": summary.get("val_loss"),
+        "dtype": summary["config"]["model"]["dtype"],
     }
     if planned := re.search(r"about ([\d.]+) s a step", log.read_text()):
         samples, sampler = load_samples(run)
@@ -191,14 +195,46 @@ def measure_trl(setting: Sequence[Any], batch: int, folder: Path, log: Path) -> 
 
 def find_trl_setting(folder: Path, batch: int, fixed_rows: int | None) -> Sequence[Any]:
     """Return the setting with which TRL is fastest in the second step."""
-    if fixed_rows:
-        return trl_runs.TrlSetting(fixed_rows, is_padding_free=False)
     torch.set_num_threads(1)
 
     def train(setting: trl_runs.TrlSetting) -> trl_runs.TrlResult:
         return trl_runs.with_trl(folder, devices.CPU, setting, WARM_UP, WARM_UP + 1, batch)
 
-    return trl_runs.fastest_trl(folder, devices.CPU, train, batch=batch)[0]
+    return trl_runs.fastest_trl(folder, devices.CPU, train, fixed_rows, batch)[0]
+
+
+def count_token_operations(folder: Path) -> float:
+    """Return the operations that training needs for a token of the samples, on average.
+
+    A frozen weight takes two in each pass, but in the head only at a target. Attention takes twelve
+    for each feature of a pair of tokens. Adapters and shared prefixes are left out.
+    """
+    with torch.device("meta"):
+        model = transformers.AutoModelForCausalLM.from_config(trl_runs.load_config(folder))
+    head = model.get_output_embeddings()
+    layers = [x for x in model.modules() if isinstance(x, torch.nn.Linear) and x is not head]
+    config = model.config.get_text_config()
+    features = config.num_hidden_layers * config.num_attention_heads * get_heads(config).key_size
+    operations = 0.0
+    tokens = 0
+    for line in (folder / trl_runs.SAMPLES).read_text().splitlines():
+        labels = json.loads(line)["labels"]
+        tokens += len(labels)
+        operations += 4 * len(labels) * sum(layer.weight.numel() for layer in layers)
+        operations += 4 * (len(labels) - labels.count(IGNORED)) * head.weight.numel()
+        operations += 12 * features * len(labels) ** 2 / 2
+    return operations / tokens
+
+
+def measure_peak() -> float:
+    """Return the operations a second of a core's fastest large matrix product, in any precision."""
+    torch.set_num_threads(1)
+    size = 1024
+    seconds = []
+    for precision in trl_runs.list_precisions(devices.CPU):
+        x = torch.randn(size, size).to(getattr(torch, trl_runs.DTYPES[precision]))
+        seconds += timeit.repeat(functools.partial(torch.mm, x, x), number=1, repeat=50)
+    return 2 * size**3 / min(seconds)
 
 
 def measure_parts(options: argparse.Namespace, folder: Path, file: Path) -> list[Row]:
@@ -232,6 +268,9 @@ def measure_parts(options: argparse.Namespace, folder: Path, file: Path) -> list
                 row = measure_finetune(name, [*words, *more], run, log)
                 if name == "one":
                     row["batch"] = write_samples(run, steps, samples)
+                    shutil.copy(samples, folder / trl_runs.SAMPLES)
+                    row["token_operations"] = count_token_operations(folder)
+                    row["peak"] = measure_peak()
             rows.append(key | row)
             write_atomically(file, json.dumps(runs.document("finetune.real_model", rows), indent=1))
     return rows
@@ -240,12 +279,20 @@ def measure_parts(options: argparse.Namespace, folder: Path, file: Path) -> list
 def print_results(rows: Sequence[Row]) -> None:
     """Print the medians of the steps, and the times of the whole commands."""
     rates: dict[str, float] = {}
+    alone = [row for row in rows if (row["part"], row["run"]) == ("steps", "one")]
+    peak = max((row["peak"] for row in alone), default=0)
+    if peak:
+        print(f"A core's largest matrix products reach {peak / 1e9:.0f} G operations a second.")
     for name in ("TRL", *HOSTS):
         turns = [row for row in rows if (row["part"], row["run"]) == ("steps", name)]
         if not turns:
             continue
         rate = statistics.median(row["rate"] for row in turns)
-        line = f"steps, {name}: {rate:,.0f} tokens a second"
+        precision = turns[0].get("dtype") or trl_runs.DTYPES[turns[0]["setting"][2]]
+        line = f"steps, {name}: {rate:,.0f} tokens a second in {precision}"
+        if peak:
+            share = rate * alone[0]["token_operations"] / peak / HOSTS.get(name, 1)
+            line += f", {share:.0%} of the peak"
         line += "".join(f", {rate / x:.2f} times {other}" for other, x in rates.items())
         if planned := [row["planned"] for row in turns if "planned" in row]:
             line += f"; the plan expected {statistics.median(planned):.2f} times this rate"
@@ -271,7 +318,7 @@ def parse_options() -> tuple[argparse.ArgumentParser, argparse.Namespace]:
     parser.add_argument("--chats", type=int, default=680, help="of the manual")
     parser.add_argument("--lengths", nargs=2, type=int, default=(30, 700), metavar="TOKENS")
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=[*PARTS])
-    parser.add_argument("--steps", type=int, default=4, help="of a run in the part steps")
+    parser.add_argument("--steps", type=int, default=11, help="of a run in the part steps")
     parser.add_argument("--turns", type=int, default=3, help="how often that part is repeated")
     parser.add_argument("--command-steps", type=int, default=40, help="of a whole command")
     parser.add_argument("--runs", nargs="+", choices=(*HOSTS, "TRL"), default=[*HOSTS, "TRL"])

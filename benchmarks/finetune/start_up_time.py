@@ -20,15 +20,20 @@ from pathlib import Path
 
 from benchmarks.finetune.against_trl import write_inputs
 from benchmarks.finetune.trl_runs import BATCH
+from thinwire.utils import devices
+from thinwire.utils.products import find_fastest_dtype
 
+DTYPE = find_fastest_dtype(devices.CPU)
+IS_BF16 = DTYPE == "bfloat16"
 #: One chat a pass is TRL's fastest configuration for chats of uneven lengths on a CPU.
 SCRIPT = f"""
 import sys, datasets, peft, trl
 
 settings = trl.SFTConfig(
     sys.argv[1], num_train_epochs=1, max_steps=int(sys.argv[2]), per_device_train_batch_size=1,
-    gradient_accumulation_steps={BATCH}, gradient_checkpointing=False, bf16=False, use_cpu=True,
-    assistant_only_loss=True, report_to=[],
+    gradient_accumulation_steps={BATCH}, gradient_checkpointing=False, use_cpu=True,
+    assistant_only_loss=True, report_to=[], bf16={IS_BF16},
+    model_init_kwargs=dict(dtype="{DTYPE}"),
 )
 trainer = trl.SFTTrainer(
     "model", settings, train_dataset=datasets.Dataset.from_json("chats.jsonl", cache_dir="."),

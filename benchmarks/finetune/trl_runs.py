@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import torch
 
 from thinwire.utils import devices
+from thinwire.utils._torch_internals import has_fast_cpu_products
 from thinwire.utils.console.words import one_line
 
 BATCH = 16
@@ -48,12 +49,12 @@ def load_config(folder: Path) -> Any:
     return transformers.AutoConfig.from_pretrained(folder / "model")
 
 
-def load_model(folder: Path) -> Any:
+def load_model(folder: Path, precision: str = "fp32") -> Any:
     """Load the model in its published class, as TRL does."""
     import transformers
 
     architecture = getattr(transformers, load_config(folder).architectures[0])
-    return architecture.from_pretrained(folder / "model", dtype=torch.float32)
+    return architecture.from_pretrained(folder / "model", dtype=DTYPES[precision])
 
 
 def find_lora_targets(folder: Path) -> str | list[str]:
@@ -172,7 +173,8 @@ def with_trl(
 def list_precisions(device: torch.device) -> list[str]:
     """Return the precisions in which TRL may be fastest on a device."""
     if device.type == "cpu":
-        return ["fp32"]
+        # Without oneDNN, a step in bfloat16 would take hours. Emulated, it is only slower.
+        return ["bf16", "fp32"] if has_fast_cpu_products(torch.bfloat16) else ["fp32"]
     if torch.cuda.get_device_capability(device) >= (8, 0) and not torch.version.hip:
         return ["bf16"]
     return ["fp16", "fp32"]  # A card without tensor cores can be slower in float16.
@@ -214,6 +216,8 @@ def fastest_trl(
     for precision in list_precisions(device):
         first = warm_up_trl(folder, device, TrlSetting(fixed_rows or 1, False, precision))
         rates[first] = measure(first)
+        if rates[first] < 0.7 * max(rates.values()):  # No layout makes up for that much.
+            continue
         for is_padding_free in layouts:
             before = rates[first]
             for rows in (n for n in (2, 4, 8, 16) if batch % n == 0):

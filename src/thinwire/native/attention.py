@@ -7,6 +7,7 @@ This one skips them, and computes in float32. It keeps the same tensors for the 
 from __future__ import annotations
 
 import ctypes
+import functools
 from typing import Any
 
 import torch
@@ -100,11 +101,16 @@ class _Attention(torch.autograd.Function):
             of_output = of_output.contiguous()
         of_query, of_key, of_value = (_allocate_like(query) for _ in range(3))
         _run_kernel(ctx, *saved, of_output, of_query, of_key, of_value)
-        key_heads = key.shape[1]
-        if key_heads < query.shape[1]:
-            of_key = of_key.unflatten(1, (key_heads, -1)).sum(2)
-            of_value = of_value.unflatten(1, (key_heads, -1)).sum(2)
+        of_key, of_value = (_add_groups(x, key.shape[1]) for x in (of_key, of_value))
         return of_query, of_key, of_value, None, None, None
+
+
+def _add_groups(gradient: Tensor, key_heads: int) -> Tensor:
+    """Add up the gradients of the query heads that share a key head."""
+    if gradient.shape[1] == key_heads:
+        return gradient
+    members = gradient.float().unflatten(1, (key_heads, -1)).unbind(2)
+    return functools.reduce(torch.add, members).to(gradient.dtype)  # sum takes thrice as long.
 
 
 def _allocate_like(query: Tensor) -> Tensor:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor, nn
@@ -66,13 +66,20 @@ class ChunkedHead:
         self._layer, self._scale, self._cap = layer, scale, cap
         #: The number of positions in a chunk.
         self.rows: Internal[int] = max(1, LOGITS_A_CHUNK // vocabulary)
+        #: Whether ``cross_entropy`` without gradients undoes the rounding of bfloat16 logits.
+        self.evaluates_wide: Internal[bool] = False
         self._autocast: torch.dtype | None = None
 
     def logits(self, hidden: Tensor) -> Tensor:
         """Return the model's logits for hidden states [..., width]."""
+        return self._compute_logits(hidden)
+
+    def _compute_logits(self, hidden: Tensor, is_unrounded: bool = False) -> Tensor:
         autocast = self._autocast and torch.autocast(hidden.device.type, self._autocast)
         with autocast or contextlib.nullcontext():
             logits: Tensor = self._layer(hidden)
+            if is_unrounded:
+                logits = _undo_rounding(self._layer, hidden, logits)
         if self._scale != 1:
             logits = logits * self._scale
         return logits if self._cap is None else torch.tanh(logits / self._cap) * self._cap
@@ -99,9 +106,11 @@ class ChunkedHead:
         if not len(target):
             return self._make_zero_loss(hidden)
         learned = self._list_learned()
+        is_unrounded = self.evaluates_wide and not torch.is_grad_enabled()
         losses, of_hidden, of_learned = [], [], list[Tensor]()
         for x, y in zip(hidden.detach().split(self.rows), target.split(self.rows), strict=True):
-            token_losses, gradients, _ = self._chunk(x.requires_grad_(), y, learned)
+            x.requires_grad_()
+            token_losses, gradients, _ = self._chunk(x, y, learned, is_unrounded=is_unrounded)
             losses.append(token_losses.sum())
             of_hidden += gradients[:1]
             for total, gradient in zip(of_learned, gradients[1:], strict=False):
@@ -159,8 +168,8 @@ class ChunkedHead:
         inputs = [hidden, *self._list_learned()]
         return _attach_gradients(zero, [*map(torch.zeros_like, inputs)], *inputs)
 
-    def _compute_wide_logits(self, hidden: Tensor) -> Tensor:
-        logits = self.logits(hidden)
+    def _compute_wide_logits(self, hidden: Tensor, is_unrounded: bool = False) -> Tensor:
+        logits = self._compute_logits(hidden, is_unrounded)
         wide = torch.promote_types(logits.dtype, torch.float32)
         # Without a layer, the logits are the caller's, and must not be overwritten.
         return logits.to(wide, copy=logits is hidden)
@@ -174,6 +183,7 @@ class ChunkedHead:
         target: Tensor,
         learned: Sequence[Tensor],
         with_statistics: bool = False,
+        is_unrounded: bool = False,
     ) -> tuple[Tensor, list[Tensor], list[Tensor]]:
         """Compute the losses of a chunk while its logits exist.
 
@@ -181,7 +191,7 @@ class ChunkedHead:
             The loss of each token, [tokens, 1]. In training, the gradients of their sum: for
             ``hidden``, and then for ``learned``. The ``statistics`` of ``TokenScores``.
         """
-        logits = self._compute_wide_logits(hidden)
+        logits = self._compute_wide_logits(hidden, is_unrounded)
         largest = logits.detach().amax(1, keepdim=True)
         # The backward pass does not read the logits, so they are overwritten.
         shifted = logits.detach().sub_(largest)
@@ -203,6 +213,19 @@ class ChunkedHead:
 
 
 _attach_gradients: Callable[..., Tensor] = _WithGradients.apply
+
+
+def _undo_rounding(layer: nn.Module, hidden: Tensor, logits: Tensor) -> Tensor:
+    """Return the ``logits`` of a plain layer in float32, if they were rounded to bfloat16.
+
+    A logit of 20 is rounded to an eighth, which is half of the noise in the loss of such a model.
+    """
+    is_plain = type(layer) is nn.Linear and layer.bias is None
+    if not (is_plain and logits.dtype == layer.weight.dtype == torch.bfloat16):
+        return logits
+    # A product is added up in float32, so this gives what its rounding has lost.
+    lost = torch.addmm(logits, hidden, cast(Tensor, layer.weight).T, beta=-1)
+    return logits.float().add_(lost)
 
 
 def _select_targets(

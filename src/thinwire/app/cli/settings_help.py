@@ -139,6 +139,7 @@ FINETUNE_HELP = SettingsHelp(
         "train.load_best_model_at_end": "true from 50 validation samples on",
         "train.save_best": "true with fewer than 50 validation samples",
         "train.examples": "3",
+        "train.exact_validation": "false",
         "train.recompute": _IF_NEEDED,
         "train.offload": _IF_NEEDED,
         "train.offload_embeddings": _IF_NEEDED,

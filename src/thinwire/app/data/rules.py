@@ -205,7 +205,7 @@ class Switches:
     #: In bfloat16, a CPU may take thinwire's kernel for attention, which rounds differently.
     has_cpu_attention: bool = _since(10)
     #: A validation does not round the logits of a head in bfloat16.
-    validates_with_wide_logits: bool = _since(10)
+    widens_logits: bool = _since(10)
 
 
 @functools.cache  # Readers ask for each row.

@@ -18,8 +18,8 @@ from thinwire.app.train.bad_steps import BadSteps
 from thinwire.app.train.build import Run
 from thinwire.app.train.checkpoint.checkpoints import Checkpoints
 from thinwire.app.train.checkpoint.resume import load_weights
-from thinwire.app.train.evaluation import evaluate_splits
 from thinwire.app.train.examples import BeforeAfterAnswers
+from thinwire.app.train.final_validation import FinalValidation
 from thinwire.app.train.report.journal import Journal
 from thinwire.app.train.report.metric_names import read_scores
 from thinwire.app.train.report.overview import write_report
@@ -36,6 +36,7 @@ def finish_run(
     screen: Console,
     examples: BeforeAfterAnswers,
     bad_steps: BadSteps,
+    final_validation: FinalValidation,
 ) -> dict[str, Any]:
     """Evaluate the run's model, release its resources, and write its summary (collective)."""
     keeps_best = run.config.train.keeps_best
@@ -48,11 +49,13 @@ def finish_run(
     if run.config.is_rearranged and best_step in (0, journal.step):
         _rewrite_last_if_moved(run, journal.step, checkpoints, run_folder)
 
-    with contextlib.closing(journal.loggers), waiting(screen, "validating …"):
-        scores = evaluate_splits(run, validation)
+    with contextlib.closing(journal.loggers):
+        with waiting(screen, "validating …"):
+            scores = final_validation.evaluate_splits(validation)
         bad_steps.check_final_loss_finite(scores)
         answers = examples.compare_answers()
-        summary = build_summary(run, journal, scores)
+        how = {"validation": final_validation.summarize()} if "val_loss" in scores else {}
+        summary = build_summary(run, journal, scores) | how
         if answers:
             summary["examples"] = answers
         if explanation := _explain_validation(run, scores):

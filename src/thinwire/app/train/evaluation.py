@@ -70,25 +70,3 @@ def try_float16(run: Run, samples: Samples) -> None:
     batch = next(iter(iter_eval_batches(samples, rows, run.microbatching.min_samples, 0, 0)))
     with run.pipeline.preserve_step_state():
         run.evaluate_batch(batch, samples, codec=False)
-
-
-def evaluate_splits(run: Run, validation: Evaluation | None = None) -> dict[str, float]:
-    """Return the scores of the validation and test splits, named as in the summary (collective).
-
-    Each split is evaluated without the codecs and with them. ``validation`` is the validation of
-    the present weights with the codecs, if it has been made already.
-    """
-    scores: dict[str, float] = {}
-    plan = run.config.plan
-    is_raw = plan.forward in ("raw", "off") and not plan.edges
-    exact = (is_raw or run.config.num_stages == 1) and run.tensor_shards is None
-    for name, samples in run.samples.eval_splits.items():
-        if not len(samples):
-            continue
-        on = validation if name == "val" else None
-        off = on if on and exact else evaluate(run, samples, codec=False)
-        if on is None:
-            on = off if exact else evaluate(run, samples, codec=True)
-        for suffix, evaluation in (("", off), ("_codec", on)):
-            scores |= {f"{name}_{key}{suffix}": x for key, x in evaluation.scores.items()}
-    return scores

@@ -70,7 +70,8 @@ class BeforeAfterAnswers:
 
     def compare_answers(self) -> list[dict[str, Any]]:
         """Return the prompts with their answers, on the first rank (collective in a pipeline)."""
-        after = self._generate_answers()
+        with waiting(self._screen, "answering some prompts …"):
+            after = self._generate_answers()
         if self._answerer is not None:
             self._answerer.close()
         if not after:

@@ -6,7 +6,10 @@ pass again, and the links then send the errors that they have made.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import math
+from collections.abc import Iterator
 
 import torch
 from rich.console import Console
@@ -52,27 +55,32 @@ def list_probed_steps(steps: int, batch: int) -> range:
 
 
 class LinkProbes:
-    """Each replica probes its own links, and all its ranks come to the same bits."""
+    """Each replica probes its own links, and all its ranks come to the same bits.
+
+    Attributes:
+        harm: The results of the probes so far.
+        plan: The run's present plan, without the added bits.
+    """
 
     def __init__(self, run: Run, journal: Journal, screen: Console) -> None:
         self._run = run
         self._journal = journal
         self._screen = screen
-        self._harm = journal.link_harm
+        self.harm = journal.link_harm
         self._steps = range(0)
         if run.config.train.probe_links and probe.can_probe(run) and not run.needs_closure:
             self._steps = list_probed_steps(run.steps, run.config.replica_batch)
-        self._plan = run.config.plan  # without added bits
-        if self._harm.added_bits:
+        self.plan = run.config.plan
+        if self.harm.added_bits:
             if not (self._steps and self._max_bits):  # The run was resumed with other settings.
-                self._harm.added_bits = 0.0
+                self.harm.added_bits = 0.0
             self._recode(journal.step)
 
     def rebase(self, step: int, plan: PlanConfig) -> None:
         """Add the bits to another plan, which ``auto`` has chosen after ``step``."""
-        self._plan = plan
-        self._harm.weight = 0
-        if self._harm.added_bits:
+        self.plan = plan
+        self.harm.weight = 0
+        if self.harm.added_bits:
             self._recode(step)
 
     def begin_step(self, step: int, batch: ReplicaBatch) -> probe.Probe | None:
@@ -95,12 +103,12 @@ class LinkProbes:
         if finished is None or finished.result is None:
             return
         result = finished.result
-        harm = self._harm
+        harm = self.harm
         before = dataclasses.replace(harm)
         self._journal.record_probe(step, dataclasses.asdict(result))
         visit = min(batch.epoch, STEADY_VISIT) if self._run.pipeline.link_schemes.needs_keys else 0
         harm.add_probe(result.kl, result.tokens, visit)
-        bound = self._plan.max_kl
+        bound = self.plan.max_kl
         if bound is None or not self._max_bits or step == self._run.steps:
             return
         measured = harm.estimate
@@ -110,10 +118,21 @@ class LinkProbes:
         if harm.is_short and not before.is_short:
             say(self._screen, describe_shortfall(measured, bound, harm.added_bits))
 
+    @contextlib.contextmanager
+    def use_all_bits(self) -> Iterator[None]:
+        """Give the default budgets of activations as many bits as their codec takes."""
+        pipeline = self._run.pipeline
+        before = pipeline.plan
+        pipeline.recode(build_plan(add_bits(self.plan, math.inf)))
+        try:
+            yield
+        finally:
+            pipeline.recode(before)
+
     @property
     def _max_bits(self) -> float:
         """The most bits that may be added, which is 0 unless the plan has a default budget."""
-        can_add = self._plan.max_kl is not None and add_bits(self._plan, 1) != self._plan
+        can_add = self.plan.max_kl is not None and add_bits(self.plan, 1) != self.plan
         return MAX_ADDED_BITS if can_add else 0.0
 
     def _has_lossy_links(self) -> bool:
@@ -124,7 +143,7 @@ class LinkProbes:
         return any(pair and not str(pair[0]).startswith("raw") for pair in pairs)
 
     def _recode(self, step: int, text: str | None = None) -> None:
-        plan = add_bits(self._plan, self._harm.added_bits)
+        plan = add_bits(self.plan, self.harm.added_bits)
         self._run.pipeline.recode(build_plan(plan))
         self._journal.record_plan(step, plan, text)
 

@@ -40,6 +40,7 @@ from thinwire.app.train.checkpoint.stop import Stop, Stopped
 from thinwire.app.train.conclusion import finish_run
 from thinwire.app.train.evaluation import evaluate
 from thinwire.app.train.examples import BeforeAfterAnswers
+from thinwire.app.train.final_validation import FinalValidation
 from thinwire.app.train.learning_rate import compute_lr
 from thinwire.app.train.link_probes import LinkProbes
 from thinwire.app.train.place import RankPlace
@@ -102,6 +103,7 @@ class Trainer:
         if planner is not None:
             planner.begin(run, self.journal)
         self.link_probes = LinkProbes(run, self.journal, screen)
+        self.final_validation = FinalValidation(run, self.link_probes)
         self.cut_check = CutCheck(run, self.journal, run_folder.folder, screen)
         self.checkpoints = Checkpoints(run, run_folder, self.journal, progress.step)
         self.examples = BeforeAfterAnswers(run, run_folder, screen)
@@ -133,7 +135,14 @@ class Trainer:
                     raise
             ram.give_back_heap()
             summary = finish_run(
-                run, journal, self.checkpoints, folder, self.screen, self.examples, self.bad_steps
+                run,
+                journal,
+                self.checkpoints,
+                folder,
+                self.screen,
+                self.examples,
+                self.bad_steps,
+                self.final_validation,
             )
         stop.mark_complete(folder.folder)
         return summary
@@ -371,7 +380,10 @@ class Trainer:
 
     def _validate(self, step: int, epoch: int) -> None:
         """Validate with the codecs on, and keep track of the best model (collective)."""
-        evaluation = evaluate(self.run, self.run.samples.validation, codec=True)
+        if step == self.run.steps:
+            evaluation = self.final_validation.validate_last_step()
+        else:
+            evaluation = evaluate(self.run, self.run.samples.validation, codec=True)
         self.journal.record_validation(step, epoch, evaluation)
         if self.run.config.train.tracks_best:
             self.journal.best.update(self.run, step, evaluation.loss)

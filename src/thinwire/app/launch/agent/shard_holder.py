@@ -17,6 +17,8 @@ from thinwire.utils.console.words import one_line, shell_line
 if TYPE_CHECKING:
     from thinwire.app.runs.checkpoint.reachable import ShardId
 
+_MAX_SHARDS = 4096  # of a replica
+
 
 class ShardHolder(Guest):
     """The part of ``Joiner`` that knows the checkpoint shards on this machine."""
@@ -88,8 +90,12 @@ class ShardHolder(Guest):
         sizes: Any,
         facts: Any,
         is_last: bool,
+        is_early: bool = False,
     ) -> None:
-        """Fetch the weights of ``size`` shards, and answer with the reason if that fails."""
+        """Fetch the weights of ``size`` shards, and answer with the reason if that fails.
+
+        A transfer that ``is_early`` has only some of them, which the next need not send again.
+        """
         from thinwire.app.launch.transfer.backup import BackupStore
 
         if earlier is not None:  # It has to remove its files first.
@@ -97,17 +103,24 @@ class ShardHolder(Guest):
         store = BackupStore(self.folder, self.checkpoint_dir, step, size)
         problem = ""
         try:
-            if self.offer.run is None or not 0 < 2 * size <= len(sizes):
+            most = _MAX_SHARDS if is_early else len(sizes) // 2
+            if self.offer.run is None or not 0 < size <= most:
                 raise OSError("it does not fit this run")
-            requests = store.plan_requests(sizes)
+            requests = store.plan_requests(sizes, is_early)
             with Bar("fetching the backup", sum(sizes.values()), console(True)) as bar:
-                await self.fetch(requests, bar.advance if is_last else int, yields=not is_last)
-            await store.commit(facts)
+                advance = bar.advance if is_last and not is_early else int  # Ranks have a bar.
+                await self.fetch(requests, advance, yields=not is_last)
+            if is_early:
+                store.keep_early_files()
+            else:
+                await store.commit(facts)
         except (OSError, ValueError, TypeError, ArithmeticError) as error:
             problem = one_line(error)
         finally:
             store.discard_staging()
-        if not problem and self.phase_name == "complete" and is_last:
+            if not is_early:
+                store.discard_early_files()
+        if not (problem or is_early) and self.phase_name == "complete" and is_last:
             form = ["--to", "adapter"] if self.config.lora.rank else []
             command = shell_line("thinwire", "export", str(self.folder), *form)
             self.on_say(f"a backup of step {step} is here; get the model with: {command}")

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from typing import Any
 
 from thinwire.app.launch.coordinator.coordinator import Coordinator
 from thinwire.app.launch.coordinator.log import LOG
 from thinwire.app.launch.coordinator.records import Machine
-from thinwire.app.launch.transfer.backup import count_replica_shards, list_backup_files
+from thinwire.app.launch.transfer.backup import (
+    count_replica_shards,
+    list_backup_files,
+    list_early_files,
+)
 from thinwire.app.launch.transfer.pace import TransferPace
 from thinwire.app.runs.checkpoint.checkpoint_part import DamagedError
 from thinwire.app.runs.run_info import RunInfo
+from thinwire.network.tls.sockets import spawn
 from thinwire.utils.units import bytes_text
 
 #: A whole model may take hours to send at the end of a run, and the disk is somebody else's.
@@ -38,6 +44,8 @@ class BackupSender:
         self._is_enabled = run.roster.config.checkpoint.copy_adapter
         self._announced: Machine | None = None
         self._problem = ""
+        self._sending_early: asyncio.Task[None] | None = None
+        self._early_step = 0
         self.step = 0
         self.pace = TransferPace(run.roster.config.checkpoint.minutes)
 
@@ -62,6 +70,27 @@ class BackupSender:
             self._run.agent.on_say(f"{line}, unless --checkpoint.copy-adapter is false")
             LOG.info("%s", line)
 
+    def start_early(self, step: int, shard_root: Path) -> None:
+        """Begin the last backup with this machine's own shards, while the others are fetched."""
+        machine = self.machine
+        if machine is None or (self._sending_early is not None and self._early_step == step):
+            return
+        if self._sending_early is not None:  # The last validation has changed the result.
+            self._sending_early.cancel()
+        self._early_step = step
+        self._sending_early = spawn(self._send_early(machine, step, shard_root))
+
+    async def _send_early(self, machine: Machine, step: int, shard_root: Path) -> None:
+        try:
+            size = count_replica_shards(shard_root, step)
+            machine.backup = list_early_files(shard_root, step, size)
+            sizes = {name: path.stat().st_size for name, path in machine.backup.items()}
+            order = {"step": step, "size": size, "sizes": sizes, "facts": None}
+            problem = await machine.request("backup", **order, is_last=True, is_early=True)
+        except (OSError, DamagedError) as error:  # The whole backup follows, and shows its own.
+            problem = error
+        LOG.info("the first part of the backup on %s: %s", machine.host, problem or "complete")
+
     async def send(self, step: int, parent: Path, is_last: bool = False) -> None:
         """Send the shards of ``step`` in ``parent``. A failure is shown, and ends nothing.
 
@@ -70,6 +99,11 @@ class BackupSender:
         machine = self.machine
         if machine is None:
             return
+        if self._sending_early is not None:
+            try:
+                await self._sending_early
+            finally:  # If this is cancelled, so is that task.
+                self._sending_early = None
         try:
             problem = await self._transfer(machine, step, parent, is_last)
         except (OSError, DamagedError) as error:

@@ -4,7 +4,8 @@ The best model up to a checkpoint is always fetched before that checkpoint. So w
 lost, the run returns to a step from which it can still deliver its best model.
 
 After the last step, an adapter goes before everything else: it is fetched and exported while the
-ranks still validate, and the backup and any optimizer state follow it.
+ranks still validate. The backup travels in the other direction meanwhile, and any optimizer state
+follows.
 """
 
 from __future__ import annotations
@@ -194,6 +195,7 @@ class CheckpointCollector:
     async def _fetch_likely_result(self, machines: Sequence[Machine]) -> int:
         """Fetch the weights that are the result so far, and return their step."""
         step = RunInfo.read(self._folder).result_step
+        self._backups.start_early(step, self._copies.shard_root)
         async with self._transferring:
             await self._copies.fetch_model(step, machines)
         return step

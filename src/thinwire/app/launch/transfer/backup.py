@@ -54,6 +54,12 @@ def list_backup_files(folder: Path, parent: Path, step: int, size: int) -> dict[
     return files
 
 
+def list_early_files(shard_root: Path, step: int, size: int) -> dict[str, Path]:
+    """Return the weights of a backup that are in ``shard_root`` before the others have come."""
+    names = (name for name in _name_shard_files(step, size) if name.endswith(MODEL_FILE))
+    return {f"{BACKUP}/{name}": shard_root / name for name in names if (shard_root / name).exists()}
+
+
 def _name_shard_files(step: int, size: int) -> list[str]:
     return [
         (_shard_folder(Path(), rank, step) / name).as_posix()
@@ -83,14 +89,20 @@ class BackupStore:
         self._size = size
         self._backup_dir = folder / BACKUP
         self._staging = folder / f".{BACKUP}"
+        self._early = folder / f".{BACKUP}-early"  # files whose blocks the next backup takes
 
-    def plan_requests(self, sizes: Any) -> dict[str, FileRequest]:
-        """Return the requests for the offered files. Raises OSError if they are no backup."""
+    def plan_requests(self, sizes: Any, is_early: bool = False) -> dict[str, FileRequest]:
+        """Return the requests for the offered files. Raises OSError if they are no backup.
+
+        If the transfer ``is_early``, a part of one is enough.
+        """
         names = _name_shard_files(self._step, self._size)
         if not json_checks.values_of(json_checks.whole)(sizes):
             raise OSError("the sizes of its files are missing")
         if f"{BACKUP}/{BASE_ROWS}" in sizes:
             names.append(BASE_ROWS)
+        if is_early:
+            names = [name for name in names if f"{BACKUP}/{name}" in sizes]
         if sizes.keys() != {f"{BACKUP}/{name}" for name in names}:
             raise OSError("it has other files than those of a backup")
         self.discard_staging()
@@ -106,6 +118,8 @@ class BackupStore:
         """Return the file here that most likely has the blocks of one that is offered."""
         if not name.endswith(MODEL_FILE):
             return self._backup_dir / name if name == BASE_ROWS else None
+        if (self._early / name).exists():
+            return self._early / name
         (rank,) = (k for k in range(self._size) if name.startswith(f"rank-{k}/"))
         # Replicas have the same weights.
         for own_rank in checkpoint_part.rank_folders(self._shard_root):
@@ -164,6 +178,15 @@ class BackupStore:
                 if not _is_users_copy(path):
                     with contextlib.suppress(OSError):
                         checkpoint_part.delete_shard(path)
+
+    def keep_early_files(self) -> None:
+        """Keep the files that have come for the next backup. Raises OSError."""
+        self.discard_early_files()
+        patiently(self._staging.rename, self._early)
+
+    def discard_early_files(self) -> None:
+        """Delete the files of ``keep_early_files``."""
+        shutil.rmtree(self._early, ignore_errors=True)
 
     def discard_staging(self) -> None:
         """Delete the files of a backup that has not been committed."""

@@ -149,6 +149,15 @@ def add_bits(plan: PlanConfig, bits: float) -> PlanConfig:
     return dataclasses.replace(plan, forward=forward, edges=write_edges(edges))
 
 
+def count_spare_bits(plan: PlanConfig) -> float | None:
+    """Return the bits that all compressed activations can gain; None if one has no default."""
+    specs = {plan.forward, *(forward for forward, _ in read_edges(plan.edges or "").values())}
+    specs -= {"off", "raw"}
+    if not specs or not specs <= _FORWARDS.keys():
+        return None
+    return _MAX_BITS - max(_FORWARDS[spec].bits for spec in specs)
+
+
 def _add_to_budget(spec: str, bits: float) -> str:
     if spec not in _FORWARDS:
         return spec

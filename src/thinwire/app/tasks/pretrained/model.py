@@ -438,6 +438,8 @@ class Pretrained(Model):
                 last.chunk_head()
             except ValueError as error:
                 print(f"note: {error}, so all logits are held in memory", file=sys.stderr)
+            else:
+                last.chunked_head.evaluates_wide = switches(config.data.rules).widens_logits
 
     def meta_input(self, rows: int) -> Tensor:
         return torch.empty(rows, self.context, dtype=torch.int64, device="meta")

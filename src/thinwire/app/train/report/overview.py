@@ -400,11 +400,13 @@ def format_results(summary: Mapping[str, Any]) -> list[str]:
             coded = format_scores(read_scores(summary, split, "_codec"))
             suffix = "" if exact == coded else f"; over compressed links {coded}"
             before = summary.get(f"{split}_loss_before")
+            if before is not None and suffix:  # That loss was measured with the codec on.
+                suffix = f" (over compressed links, where it is now {coded})"
+            if split == "val" and summary.get("validation", {}).get("links") == "compressed":
+                suffix = " (over compressed links; thinwire eval gives it without them)"
             if before is None:
                 lines.append(f"{name} loss {exact}{suffix}")
                 continue
-            if suffix:  # The loss before training was measured with the codec on.
-                suffix = f" (over compressed links, where it is now {coded})"
             lines.append(f"{name} loss {exact} after training, {before:.4f} before{suffix}")
     if "explanation" in summary:
         lines.append(summary["explanation"])

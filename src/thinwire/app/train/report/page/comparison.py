@@ -65,7 +65,10 @@ def _has_compressed_base(run: Mapping[str, Any]) -> bool:
     is_scored = any(x["variant"] == HELD_OUT and x["base"] is not None for x in run["scores"])
     if is_scored or not _read_base_scores(run):
         return False
-    return read_scores(run["summary"], "val", "_codec") != read_scores(run["summary"], "val")
+    summary = run["summary"]
+    if "validation" in summary and summary["validation"]["passes"] == 1:
+        return "link_divergence" in summary  # Only lossy links are probed.
+    return read_scores(summary, "val", "_codec") != read_scores(summary, "val")
 
 
 def _iter_differences(runs: Sequence[Mapping[str, Any]]) -> Iterator[tuple[str, list[str]]]:
