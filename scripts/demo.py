@@ -73,7 +73,7 @@ def run_thinwire(words: Sequence[str], folder: Path, errors: Path | None = None)
 
 
 def time_uncompressed_steps(words: Sequence[str]) -> dict[str, Any]:
-    """Return the summary of a few steps of the same run, whose link carries float32."""
+    """Return the summary of a few steps of the same run, whose link is not compressed."""
     screen = console(to_stderr=True)
     with (
         tempfile.TemporaryDirectory() as name,
@@ -97,9 +97,11 @@ def format_comparison(compressed: Mapping[str, Any], uncompressed: Mapping[str, 
     plain_bytes, plain_seconds = measure_step(uncompressed)
     gain = f"{plain_bytes / nbytes:.1f}x fewer bytes, {plain_seconds / seconds:.1f}x as fast"
     rate = compressed["config"]["link"]["rate"]
+    is_narrow = uncompressed["config"]["model"]["dtype"] == "bfloat16"
+    label = f"uncompressed ({'bf16' if is_narrow else 'fp32'})"
     return (
         f"{f'a step over {rate}':22}{'sent':>8}{'time':>8}\n"
-        f"{'uncompressed (fp32)':22}{bytes_text(plain_bytes):>8}{plain_seconds:>6.1f} s\n"
+        f"{label:22}{bytes_text(plain_bytes):>8}{plain_seconds:>6.1f} s\n"
         f"{'AQ-SGD':22}{bytes_text(nbytes):>8}{seconds:>6.1f} s   {gain}"
     )
 

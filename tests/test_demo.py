@@ -13,7 +13,7 @@ from tests.blocks import ROOT
 
 def make_summary(steps, milliseconds, **sent):
     kinds = [{"kind": kind, "sent_bytes": nbytes} for kind, nbytes in sent.items()]
-    config = {"link": {"rate": "1mbit"}}
+    config = {"link": {"rate": "1mbit"}, "model": {"dtype": "float32"}}
     traffic = {"kinds": kinds}
     return {"steps": steps, "step_ms_median": milliseconds, "traffic": traffic, "config": config}
 

@@ -16,6 +16,7 @@
 #include <string>
 #include <vector>
 
+#include "attention_types.h"
 #include "expected_types.h"
 #include "fuzz_input.h"
 #include "weight_types.h"
@@ -61,6 +62,8 @@ int64_t tw_expected_decode(const tw_format*, const tw_known*, const uint8_t* pay
                            void* y, int threads);
 void tw_measure_columns(const tw::WideMatrix* x, float* largest, int threads);
 void tw_quantize_matrix(const tw::WideMatrix* x, const float* importance, const tw::HeldMatrix* held, int threads);
+int tw_has_attention();
+void tw_attend(const tw::Attention* a, int is_backward, int threads);
 int tw_has_product();
 void tw_add_product(const tw::HeldMatrix* held, const float* x, float* y, int64_t tokens, int threads);
 }
@@ -753,6 +756,29 @@ bool fuzz_product(Random& random) {
   return true;
 }
 
+// Its results are not noted either. Any access beyond a tensor is the fault that this looks for.
+bool fuzz_attention(Random& random) {
+  const int64_t groups = random.within(1, 2), heads = groups * random.within(1, 2);
+  const int64_t positions = random.within(1, 70), features = 16 * random.within(1, 5);
+  const int64_t values = heads * positions * features;
+  Memory x(random, 2 * values, 2), keys(random, 2 * values / groups, 2), y(random, 2 * values, 2);
+  Memory gradient(random, 2 * values, 2), mask(random, positions * positions, 1);
+  Memory log_sums(random, 4 * heads * positions, 4);
+  fill_values(random, x.data(), values, TW_BF16);
+  fill_values(random, keys.data(), values / groups, TW_BF16);
+  for (int64_t j = 0; j < positions * positions; ++j) mask.data()[j] = static_cast<uint8_t>(random.below(2));
+  const auto of = [&](const Memory& m) { return tw::Strided{m.data(), 0, positions * features, features}; };
+  const tw::Strided visible = {random.once_in(2) ? mask.data() : nullptr, 0, 0, positions};
+  const tw::Attention a = {1, heads, groups, positions, features, random.below(2), 0.1, visible,
+                           of(x), of(keys), of(keys), of(y), log_sums.as<float>(),
+                           of(x), of(gradient), of(gradient), of(gradient)};
+  const int threads = static_cast<int>(random.within(1, 2));
+  at_every_level([&](bool) {
+    for (int is_backward = 0; is_backward < 2 && tw_has_attention(); ++is_backward) tw_attend(&a, is_backward, threads);
+  });
+  return true;
+}
+
 // Returns whether the input was accepted.
 struct Target {
   const char* name;
@@ -773,6 +799,7 @@ Target targets[] = {
     {"tokenwise", fuzz_tokenwise, 0, 0},
     {"quantize", fuzz_quantize, 0, 0},
     {"product", fuzz_product, 0, 0},
+    {"attention", fuzz_attention, 0, 0},
 };
 constexpr uint64_t kTargets = sizeof targets / sizeof *targets;
 

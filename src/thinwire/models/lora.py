@@ -47,7 +47,7 @@ class Linear(lora.Linear):
         return result.view(*x.shape[:-1], len(up))
 
     def _forward_rounding_once(self, rows: Tensor, name: str) -> Tensor:
-        """Pass the adapter's product to the base's as its bias.
+        """Let the base's product be added to the adapter's.
 
         Added to a result that is rounded already, any change below half its spacing would be lost.
         In bfloat16, that is half of the effect of a run's first step.
@@ -60,9 +60,9 @@ class Linear(lora.Linear):
         low = functional.linear(self.lora_dropout[name](rows).to(dtype), down) * self.scaling[name]
         if is_quantized:
             return cast(Tensor, base(rows, addend=low @ up.T))
-        if base.bias is None:
-            return functional.linear(rows, base.weight, low @ up.T)
-        return functional.linear(rows, base.weight, torch.addmm(base.bias, low, up.T))
+        addend = low @ up.T if base.bias is None else torch.addmm(base.bias, low, up.T)
+        # On a Mac, the backward pass of ``linear`` expects a bias of one dimension.
+        return torch.addmm(addend, rows, base.weight.T)
 
 
 def _bind_adapter(layer: Any, x: Tensor) -> Forward | None:

@@ -66,6 +66,33 @@ def test_a_backup_replaces_the_last_one_and_has_only_weights(tmp_path, joined, c
     assert sorted(names) == ["manifest.json"] * 2 + ["model.safetensors"] * 2
 
 
+def test_weights_that_were_sent_early_are_not_sent_again(tmp_path, joined):
+    write_shards(tmp_path, 5, ranks=[0])
+    store = backup.BackupStore(joined, joined, 5, 2)
+    early = backup.list_early_files(tmp_path, 5, 2)
+    sizes = {name: path.stat().st_size for name, path in early.items()}
+
+    async def transfer():
+        sender = Machine(tmp_path, 1e9)
+        sender.offered = early
+        await sender.hub.fetch(store.plan_requests(sizes, is_early=True))
+
+    with pytest.raises(OSError, match="other files"):
+        store.plan_requests(sizes)
+    asyncio.run(asyncio.wait_for(transfer(), 30))
+    store.keep_early_files()
+    assert values_in(joined) == [3, 3]  # A part of a backup replaces nothing.
+
+    write_shards(tmp_path, 5, ranks=[1])
+    files = backup.list_backup_files(tmp_path, tmp_path, 5, 2)
+    requests = store.plan_requests({name: path.stat().st_size for name, path in files.items()})
+    (name,) = sizes
+    _, _, earlier = requests[name]
+    assert earlier.read_bytes() == files[name].read_bytes()
+    send(tmp_path, joined, 5)
+    assert values_in(joined) == [5, 5]
+
+
 def test_a_backup_leaves_what_the_user_has_copied_into_its_folder(tmp_path, joined):
     write_shards(joined / "backup", 2)
     (joined / "backup/rank-0/tuned").mkdir()

@@ -60,6 +60,8 @@ def test_the_adapter_is_ready_before_the_checkpoint_and_the_backup(tmp_path, ref
     log = (cluster.run / "coordinator.log").read_text()
     events = re.findall(r"(adapter|result|backup)(?: of|,) step 6", log)
     assert events == ["adapter", "result", "backup"]
+    assert re.search(r"the first part of the backup on .*: complete", log)
+    assert not [*cluster.folder.glob("second/runs/*/.backup*")]
     # A program that has opened the adapter meanwhile is not disturbed.
     final = (cluster.run / "adapter/adapter_model.safetensors").stat()
     assert (final.st_ino, final.st_mtime_ns) == (weights.st_ino, weights.st_mtime_ns)

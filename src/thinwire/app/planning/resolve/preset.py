@@ -62,7 +62,8 @@ def choose_recipe(
     if not is_measured:
         # Under torchrun, only the environment tells of other machines.
         is_alone = nodes == 1 and os.getenv("WORLD_SIZE") == os.getenv("LOCAL_WORLD_SIZE")
-        recipe = choose_dtypes(config, recipe, assume_sites(config, nodes, tries_cpu=is_alone))[0]
+        tries_cpu = is_alone and not given.get("compare")  # Its baseline sends float32.
+        recipe = choose_dtypes(config, recipe, assume_sites(config, nodes, tries_cpu))[0]
     target_lines: Sequence[str] = ()
     if recipe.rank and not given.keys() & {"lora.targets", "lora.adapter", "lora.layout"}:
         recipe, target_lines = _choose_targets(config, recipe, is_measured, scratch)
