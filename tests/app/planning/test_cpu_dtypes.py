@@ -77,6 +77,7 @@ def test_a_run_that_measures_nothing_trusts_only_its_own_cpu(folder, nodes, expe
     paths = {"model.path": str(folder / "256"), "data.path": str(folder / "chats.jsonl")}
     recipe = choose(paths | {"device": "cpu"}, arrange="none", nodes=nodes)
     assert recipe.dtype == expected
+    assert any("--model.dtype bfloat16" in line for line in recipe.reasons) == (nodes == 2)
     assert recipe.others["train.exact_validation"] is False
 
 

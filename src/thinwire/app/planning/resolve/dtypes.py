@@ -36,7 +36,7 @@ def choose_dtypes(config: Config, recipe: Recipe, sites: Sequence[Site]) -> list
     if accelerators and precision == "auto":  # Each of them chooses its own type of 16 bits.
         recipes["bfloat16"] = dataclasses.replace(recipes["bfloat16"], precision="fastest")
     if not accelerators:
-        is_faster = _gains_on_cpus(config) and all(site.fastest == "bfloat16" for site in sites)
+        is_faster = all(site.fastest == "bfloat16" for site in sites) and _gains_on_cpus(config)
     if is_faster and recipe.prefers_bf16:
         del recipes["float32"]
     return [*recipes.values()]
@@ -53,7 +53,7 @@ def _gains_on_cpus(config: Config) -> bool:
 def assume_sites(config: Config, machines: int, tries_cpu: bool = False) -> list[Site]:
     """Return the devices that a run on so many ``machines`` assumes if it measures nothing.
 
-    If it ``tries_cpu``, which must then be that of all its processes, a product is timed there.
+    If it ``tries_cpu``, a product is timed on this CPU, which then stands for all others.
     """
     sites = [
         Site(

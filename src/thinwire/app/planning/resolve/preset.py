@@ -59,11 +59,9 @@ def choose_recipe(
         is_exact = given.get("train.exact_validation", False)
         causal = {"train.examples": examples, "train.exact_validation": is_exact}
         recipe = dataclasses.replace(recipe, others=others | causal)
+    dtype_lines: Sequence[str] = ()
     if not is_measured:
-        # Under torchrun, only the environment tells of other machines.
-        is_alone = nodes == 1 and os.getenv("WORLD_SIZE") == os.getenv("LOCAL_WORLD_SIZE")
-        tries_cpu = is_alone and not given.get("compare")  # Its baseline sends float32.
-        recipe = choose_dtypes(config, recipe, assume_sites(config, nodes, tries_cpu))[0]
+        recipe, dtype_lines = _choose_unmeasured_dtype(config, given, recipe, nodes)
     target_lines: Sequence[str] = ()
     if recipe.rank and not given.keys() & {"lora.targets", "lora.adapter", "lora.layout"}:
         recipe, target_lines = _choose_targets(config, recipe, is_measured, scratch)
@@ -84,6 +82,7 @@ def choose_recipe(
     objective = f"DPO with beta {config.train.beta:g}; " if config.train.dpo else ""
     reasons = [
         f"{Reason.METHOD} {objective}{_describe_tuning_method(config, recipe)}",
+        *dtype_lines,
         *target_lines,
         f"{Reason.DATA} {data_line}",
         *token_lines,
@@ -100,6 +99,24 @@ def _resolve_alone(given: Given, recipe: Recipe) -> Config:
     if KINDS[config.model.kind] not in PRETRAINED:
         raise ConfigError("thinwire finetune is for models of the transformers library; use train")
     return resolve(config)
+
+
+def _choose_unmeasured_dtype(
+    config: Config, given: Given, recipe: Recipe, nodes: int
+) -> tuple[Recipe, Sequence[str]]:
+    """Return the recipe with its dtype, and a line if only other machines rule out a faster one."""
+    assumed = choose_dtypes(config, recipe, assume_sites(config, nodes))[0]
+    tried = choose_dtypes(config, recipe, assume_sites(config, nodes, tries_cpu=True))[0]
+    if tried == assumed or given.get("compare"):  # The baseline of a comparison sends float32.
+        return assumed, []
+    # Under torchrun, only the environment tells of other machines.
+    if nodes == 1 and os.getenv("WORLD_SIZE") == os.getenv("LOCAL_WORLD_SIZE"):
+        return tried, []
+    line = (
+        "note: the run takes float32, since the other machines are not measured; if they are "
+        "faster in bfloat16, as this CPU is, give --model.dtype bfloat16"
+    )
+    return assumed, [line]
 
 
 def _describe_task_data(
