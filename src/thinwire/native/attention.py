@@ -110,7 +110,8 @@ def _add_groups(gradient: Tensor, key_heads: int) -> Tensor:
     if gradient.shape[1] == key_heads:
         return gradient
     members = gradient.float().unflatten(1, (key_heads, -1)).unbind(2)
-    return functools.reduce(torch.add, members).to(gradient.dtype)  # sum takes thrice as long.
+    total: Tensor = functools.reduce(torch.add, members)  # torch's sum takes thrice as long.
+    return total.to(gradient.dtype)
 
 
 def _allocate_like(query: Tensor) -> Tensor:
