@@ -71,6 +71,7 @@ def test_a_pipeline_sends_the_planned_bytes(home):
     plan = json.loads(forks.done("plan", *words, *machines, "--json", cwd=home).stdout)
     settings = plan["best"]["settings"]
     schemes = [f"--forward={settings['forward']}", f"--backward={settings['backward']}"]
+    words.append("--model.dtype=float32")  # A CPU may choose bfloat16, where more steps send zeros.
     out = forks.done("finetune", *words, *schemes, "--nproc=2", "--out=run", cwd=home).stdout
     summary = summary_of(home / "run")
     assert summary["steps"] == plan["steps"]
