@@ -259,15 +259,15 @@ def measure_parts(options: argparse.Namespace, folder: Path, file: Path) -> list
             print(f"{log} shows the progress", file=sys.stderr, flush=True)
             if name == "TRL":
                 shutil.copy(samples, folder / trl_runs.SAMPLES)
-                batch = next(x["batch"] for x in rows if (x["part"], x["run"]) == (part, "one"))
+                batch = next(x["batch"] for x in rows if x["part"] == part)
                 known = next((x["setting"] for x in rows if "setting" in x), None)
                 setting = known or find_trl_setting(folder, batch, options.trl_rows)
                 row = measure_trl(setting, batch, folder, log)
             else:
                 more = shlex.split(options.two) if name == "two" else []
                 row = measure_finetune(name, [*words, *more], run, log)
+                row["batch"] = write_samples(run, steps, samples)
                 if name == "one":
-                    row["batch"] = write_samples(run, steps, samples)
                     shutil.copy(samples, folder / trl_runs.SAMPLES)
                     row["token_operations"] = count_token_operations(folder)
                     row["peak"] = measure_peak()
@@ -328,8 +328,8 @@ def parse_options() -> tuple[argparse.ArgumentParser, argparse.Namespace]:
     parser.add_argument("--json", action="store_true", help="print the results of each run")
     options = parser.parse_args()
     options.runs = [name for name in (*HOSTS, "TRL") if name in options.runs]
-    if "TRL" in options.runs and "one" not in options.runs:
-        parser.error("TRL takes its samples from the run one; add that to --runs")
+    if options.runs == ["TRL"]:
+        parser.error("TRL takes its samples from a run of finetune; add one to --runs")
     if min(options.steps, options.command_steps) <= WARM_UP:
         parser.error("a run needs at least 2 steps, since the first is not timed")
     if min(options.turns, options.chats, *options.lengths) < 1:
