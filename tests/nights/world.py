@@ -100,7 +100,7 @@ class Link:
         is_mute: Whether the process at this end is frozen or dead, though its loop runs.
     """
 
-    sent_bytes = received_bytes = resent_bytes = unconfirmed_bytes = 0
+    sent_bytes = received_bytes = resent_bytes = unconfirmed_bytes = unsent_bytes = 0
     peer = connection = yielding = dials = deliver = error = None
     ended = ""
     silent = down = 0.0

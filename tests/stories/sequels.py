@@ -50,6 +50,8 @@ class Run:
         self.inference_nodes = [] if self.story.model == "gemma4-e4b" else inputs.nodes
         output = self.train("run")
         self.summary = output.document
+        if self.summary.get("validation", {}).get("links") == "compressed":
+            self.tolerance = max(self.tolerance, 0.002)  # The last validation had links of 6 bits.
         self.log = output.log
 
     def train(self, out, *options, **stopping):

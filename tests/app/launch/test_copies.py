@@ -29,7 +29,7 @@ class Wire:
     """One direction of a link to ``peer`` that carries ``rate`` bytes a second."""
 
     ended, unconfirmed_bytes, sent, _free_at = "", 0, 0, 0.0
-    received_bytes = 0
+    received_bytes = unsent_bytes = 0
     yielding = property(lambda self: None, lambda self, window: None)
 
     def __init__(self, peer, rate):

@@ -81,6 +81,11 @@ class Link:
         self._beat()
 
     @property
+    def unsent_bytes(self) -> int:
+        """The bytes of messages that wait for a connection to take them."""
+        return sum(len(record.data) for record in self._messages)
+
+    @property
     def connection(self) -> Connection | None:
         """Its newest connection, if it has any."""
         return self.connections[0] if self.connections else None

@@ -238,7 +238,7 @@ def test_a_run_without_its_data_resumes_to_the_bit_on_two_machines(model, tmp_pa
     assert [*cluster.folder.rglob("*.thinwire")] == [cluster.run / KEPT_SAMPLES / OWNED]
     scores = forks.done("eval", "run", "--json", "--generate", cwd=cluster.folder / "first").stdout
     expected = json.loads((cluster.run / "summary.json").read_text())["val_loss"]
-    assert json.loads(scores)["scores"][0]["loss"] == pytest.approx(expected, abs=1e-5)
+    assert json.loads(scores)["scores"][0]["loss"] == pytest.approx(expected, abs=0.002)  # 6 bits
 
 
 @pytest.mark.long

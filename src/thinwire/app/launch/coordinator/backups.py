@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from pathlib import Path
 from typing import Any
 
 from thinwire.app.launch.coordinator.coordinator import Coordinator
 from thinwire.app.launch.coordinator.log import LOG
 from thinwire.app.launch.coordinator.records import Machine
+from thinwire.app.launch.protocol.conversation import TICK_S
 from thinwire.app.launch.transfer.backup import (
     count_replica_shards,
     list_backup_files,
@@ -23,6 +25,7 @@ from thinwire.utils.units import bytes_text
 #: A whole model may take hours to send at the end of a run, and the disk is somebody else's.
 _MAX_MODEL_BYTES = 10**9
 _SLOT = 1
+_ASSUMED_BANDWIDTH = 2e6  # bit/s, if the run has not measured its links
 
 
 class BackupSender:
@@ -86,10 +89,27 @@ class BackupSender:
             machine.backup = list_early_files(shard_root, step, size)
             sizes = {name: path.stat().st_size for name, path in machine.backup.items()}
             order = {"step": step, "size": size, "sizes": sizes, "facts": None}
-            problem = await machine.request("backup", **order, is_last=True, is_early=True)
+            problem = await self._request_early(machine, order)
         except (OSError, DamagedError) as error:  # The whole backup follows, and shows its own.
             problem = error
         LOG.info("the first part of the backup on %s: %s", machine.host, problem or "complete")
+
+    async def _request_early(self, machine: Machine, order: dict[str, Any]) -> Any:
+        """Leave half of the link to the last validation, which the adapter waits for.
+
+        A transfer that yields would hardly move, since the result delays its confirmations.
+        """
+        bandwidth = RunInfo.read(self._folder).bandwidth or _ASSUMED_BANDWIDTH
+        request = spawn(machine.request("backup", **order, is_last=True, is_early=True))
+        try:
+            machine.upload_limit = bandwidth / 8 / 2
+            while not request.done() and self._run.agent.phase_name not in ("closing", "complete"):
+                await asyncio.wait([request], timeout=TICK_S)
+            machine.upload_limit = math.inf
+            return await request
+        finally:
+            machine.upload_limit = math.inf
+            request.cancel()
 
     async def send(self, step: int, parent: Path, is_last: bool = False) -> None:
         """Send the shards of ``step`` in ``parent``. A failure is shown, and ends nothing.

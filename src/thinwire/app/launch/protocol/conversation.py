@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import itertools
 import json
+import math
 import os
 import secrets
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping
@@ -31,7 +32,7 @@ IDLE_TICK_S = 0.5  # while nothing happens, which may last all night
 _MOST_TICKS = 5  # between two looks at running ranks
 _RUNNING_S_A_TICK = 2.5
 SILENT_S = 5.0  # After this long without a sign of life, the other end counts as silent.
-_WINDOW = 4 << 20  # bytes of files under way, behind which other messages wait
+_WINDOW = 4 << 20  # bytes of files under way
 _MESSAGE_BYTES = 1 << 28  # enough to list two million files
 #: A message of an unknown kind, or with wrong values, raises one of these.
 _MALFORMED = (ArithmeticError, AttributeError, LookupError, TypeError, RecursionError)
@@ -79,10 +80,12 @@ class RpcEndpoint:
 
     Attributes:
         offered: The files that the other end may fetch, by name.
+        upload_limit: The bytes a second with which files are sent, at most.
     """
 
     def __init__(self, link: Link | None = None) -> None:
         self.link = link or make_link()
+        self.upload_limit = math.inf
         self.link.deliver = self._handle_message
         self.link.most_bytes = _MESSAGE_BYTES
         self.offered: dict[str, Path] = {}
@@ -224,6 +227,8 @@ class RpcEndpoint:
                         data = blocks.SAME if is_same else blocks.compress_block(block, path)
                         self.link.send(number, data)
                         self.count_transferred_bytes(name, len(block), len(data), is_received=False)
+                        # Other tasks get a turn even without a limit.
+                        await asyncio.sleep(len(data) / self.upload_limit)
                         if not await self._wait_for_window():
                             return
                 self.link.send(number, b"")
@@ -234,11 +239,16 @@ class RpcEndpoint:
 
     async def _wait_for_window(self) -> bool:
         """Wait until the link can take another block; returns False if it has ended."""
-        link = self.link
-        await asyncio.sleep(0)  # Other tasks get a turn even if the link always has room.
-        while link.unconfirmed_bytes > (2 * link.yielding.window if link.yielding else _WINDOW):
+        while self._is_window_full():
             await asyncio.sleep(0.005)
-        return not link.ended
+        return not self.link.ended
+
+    def _is_window_full(self) -> bool:
+        link = self.link
+        if link.yielding:
+            return link.unconfirmed_bytes > 2 * link.yielding.window
+        # A request would wait behind all blocks that no connection has taken yet.
+        return link.unconfirmed_bytes > _WINDOW or link.unsent_bytes > blocks.BLOCK
 
     def count_transferred_bytes(self, name: str, nbytes: int, sent: int, is_received: bool) -> None:
         """Record that ``nbytes`` of a file have crossed the link as ``sent`` bytes."""
