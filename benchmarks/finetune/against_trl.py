@@ -260,7 +260,7 @@ def read_result(out: Path, bits_a_second: float, warm_up: int) -> Result:
     sent = [link["payload_bytes"] + link["header_bytes"] for link in steps[-1]["links"]]
     busy = 8 * max(sent, default=0) / sum(tokens) * rate / bits_a_second
     result = Result(rate, padding, busy, sum(sent) / sum(tokens))
-    if step := re.search(r"about ([\d.]+) (m?)s a step", out.with_name("0.log").read_text()):
+    if step := re.search(r"about ([\d.]+) (m?)s a step", (out / "details.log").read_text()):
         planned_s = float(step[1]) / (1e3 if step[2] else 1)
         result = result._replace(planned=statistics.fmean(tokens) / planned_s / rate)
     # A probe is no part of a step's time, but it is of its trace.

@@ -177,7 +177,7 @@ def measure_finetune(name: str, words: Sequence[str], run: Path, log: Path) -> R
         "val_loss": summary.get("val_loss"),
         "dtype": summary["config"]["model"]["dtype"],
     }
-    if planned := re.search(r"about ([\d.]+) s a step", log.read_text()):
+    if planned := re.search(r"about ([\d.]+) s a step", (run / "details.log").read_text()):
         samples, sampler = load_samples(run)
         mean = samples.count_tokens(torch.arange(len(samples))) / len(samples)
         row["planned"] = sampler.batch * mean / float(planned[1]) / row["rate"]
