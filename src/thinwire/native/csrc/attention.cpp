@@ -1,8 +1,8 @@
 // Self-attention of bfloat16 tensors, computed in float32. It needs AVX-512.
 //
 // The scores are computed in tiles of kQueries by kKeys, and a tile in which no query sees a key is skipped. As in
-// FlashAttention (arXiv 2205.14135), the backward pass computes the probabilities again. No result crosses a link
-// unchecked, so the arithmetic is fused. It does not depend on the threads.
+// FlashAttention (arXiv 2205.14135), the backward pass computes the probabilities again. Unlike a codec, this need not
+// give the same bits on other machines, so its arithmetic is fused. The results do not depend on the threads.
 #include "names.h"
 
 #include <algorithm>
