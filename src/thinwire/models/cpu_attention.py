@@ -24,7 +24,8 @@ def allow_cpu_kernel(model: nn.Module) -> None:
 def route_to_cpu_kernel(layer: Any, query: Tensor) -> contextlib.AbstractContextManager[Any]:
     """Return a context in which torch's attention runs the kernel, wherever that can take it."""
     is_marked = getattr(layer, "takes_cpu_kernel", False)
-    if not (is_marked and query.is_cpu) or torch.compiler.is_compiling():
+    is_narrow = query.dtype == torch.bfloat16  # The mode costs time even where it changes nothing.
+    if not (is_marked and is_narrow and query.is_cpu) or torch.compiler.is_compiling():
         return contextlib.nullcontext()
     # With AMX, torch's kernel multiplies many times faster than float32 allows.
     if torch.cpu.get_capabilities().get("amx_bf16") or not attention.is_available():
