@@ -35,6 +35,9 @@ _WINDOW_S = 0.8  # for one size of micro-batch in all blocks; several periods of
 _MAX_PASS_S = 0.12  # for a pass of a block, beyond which no larger micro-batch is tried
 _LARGE_BYTES = 300e6  # bytes of weights, beyond which a CPU times only the smallest block
 _SHORT_TOKENS = 16  # A pass of so many tokens shows the seconds that any pass takes.
+#: A trial repeats one shape. Texts of many lengths take so many times as long in bfloat16 on a CPU,
+#: which compiles products for each new shape, and takes more pages from the system.
+_UNEVEN_FACTOR = 1.15
 _UNFIT = BlockTiming((1e3, 1e3), (1e3, 1e3))
 
 
@@ -99,7 +102,10 @@ def time_blocks(
             else:
                 timing = times[smallest].scale(sizes[first] / sizes[smallest])
             times |= dict.fromkeys((first, *others), timing)
-    return [times[index].scale(clock.slowdown) for index in range(len(blocks))]
+    factor = clock.slowdown
+    if device.type == "cpu" and config.model.dtype == "bfloat16" and work.extent.lengths:
+        factor *= _UNEVEN_FACTOR
+    return [times[index].scale(factor) for index in range(len(blocks))]
 
 
 def _block_bits_ratio(config: Config) -> float:
