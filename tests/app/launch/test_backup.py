@@ -2,9 +2,13 @@
 
 import asyncio
 import json
+import math
+import random
 import shutil
 import socket
+import time
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 from safetensors.torch import load_file
@@ -21,6 +25,8 @@ from tests.app.generate.test_chat import (
 from tests.app.launch.scripted import write_shards
 from tests.app.launch.test_copies import Machine
 from tests.chaos import Cluster
+from thinwire.app.config import by_name
+from thinwire.app.launch.coordinator import backups
 from thinwire.app.launch.transfer import backup
 from thinwire.app.runs import result
 from thinwire.app.runs.checkpoint import checkpoint_part
@@ -91,6 +97,53 @@ def test_weights_that_were_sent_early_are_not_sent_again(tmp_path, joined):
     assert earlier.read_bytes() == files[name].read_bytes()
     send(tmp_path, joined, 5)
     assert values_in(joined) == [5, 5]
+
+
+@pytest.mark.parametrize("phase", ["training", "closing"])
+def test_the_early_backup_leaves_half_of_the_link_until_the_ranks_are_done(
+    tmp_path, monkeypatch, phase
+):
+    write_shards(tmp_path, 5, ranks=[0])
+    RunInfo.create(tmp_path, bandwidth=8e6)
+    monkeypatch.setattr(backups, "TICK_S", 0.001)
+    limits = []
+
+    async def request(kind, **order):
+        limits.append(machine.upload_limit)
+        agent.phase_name = phase
+        await asyncio.sleep(0.02)
+        limits.append(machine.upload_limit)
+
+    machine = SimpleNamespace(host="b", request=request, upload_limit=math.inf)
+    agent = SimpleNamespace(phase_name="training")
+    roster = SimpleNamespace(config=by_name.build({}), slots={1: machine})
+    run = SimpleNamespace(agent=agent, roster=roster, is_revoked=lambda _: False)
+
+    async def send_early():
+        sender = backups.BackupSender(run, tmp_path)
+        sender.start_early(5, tmp_path)
+        await sender._sending_early
+
+    asyncio.run(asyncio.wait_for(send_early(), 30))
+    half = 8e6 / 8 / 2
+    assert limits == [half, half if phase == "training" else math.inf]
+    assert machine.upload_limit == math.inf
+
+
+def test_files_are_sent_no_faster_than_the_limit(tmp_path):
+    content = random.Random(0).randbytes(400_000)
+    (tmp_path / "sent").write_bytes(content)
+
+    async def transfer():
+        sender = Machine(tmp_path, 1e9)
+        sender.offered = {"file": tmp_path / "sent"}
+        sender.upload_limit = 4e6
+        await sender.hub.fetch({"file": (tmp_path / "received", len(content), None)})
+
+    began = time.monotonic()
+    asyncio.run(asyncio.wait_for(transfer(), 30))
+    assert time.monotonic() - began >= len(content) / 4e6
+    assert (tmp_path / "received").read_bytes() == content
 
 
 def test_a_backup_leaves_what_the_user_has_copied_into_its_folder(tmp_path, joined):

@@ -54,8 +54,7 @@ def finish_run(
             scores = final_validation.evaluate_splits(validation)
         bad_steps.check_final_loss_finite(scores)
         answers = examples.compare_answers()
-        how = {"validation": final_validation.summarize()} if "val_loss" in scores else {}
-        summary = build_summary(run, journal, scores) | how
+        summary = build_summary(run, journal, scores) | final_validation.summary
         if answers:
             summary["examples"] = answers
         if explanation := _explain_validation(run, scores):

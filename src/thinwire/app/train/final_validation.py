@@ -40,14 +40,26 @@ class _Passes(enum.Enum):
     FINE = enum.auto()  # one, in which the default budgets have all their bits
     EXACT = enum.auto()  # one without compression
 
+    def describe(self) -> dict[str, int | str]:
+        """Return their number, and the links of the one that gives the loss."""
+        return {
+            "passes": 2 if self is _Passes.BOTH else 1,
+            "links": "compressed" if self is _Passes.FINE else "uncompressed",
+        }
+
 
 class FinalValidation:
-    """Evaluates the last step of a run, and its result. All methods are collective."""
+    """Evaluates the last step of a run, and its result. All methods are collective.
+
+    Attributes:
+        summary: The entry of the run's summary that says how ``val_loss`` was taken, once it was.
+    """
 
     def __init__(self, run: Run, probes: LinkProbes) -> None:
         self._run = run
         self._probes = probes
         self._of_last_step: Evaluation | None = None
+        self.summary: dict[str, dict[str, int | str]] = {}
 
     def validate_last_step(self) -> Evaluation:
         """Return the validation by which the last step competes for the best model."""
@@ -65,7 +77,10 @@ class FinalValidation:
             if not len(samples):
                 continue
             passes = self._choose_passes(samples)
-            coded = validation if name == "val" else None
+            coded = None
+            if name == "val":
+                coded = validation
+                self.summary = {"validation": passes.describe()}
             # A run that stops early has validated over the links of training.
             has_other_links = passes in (_Passes.FINE, _Passes.EXACT)
             if coded is None or (has_other_links and coded is not self._of_last_step):
@@ -76,14 +91,6 @@ class FinalValidation:
             for suffix, evaluation in (("", exact), ("_codec", coded)):
                 scores |= {f"{name}_{key}{suffix}": x for key, x in evaluation.scores.items()}
         return scores
-
-    def summarize(self) -> dict[str, int | str]:
-        """Return the entry of the summary that says how ``val_loss`` was taken."""
-        passes = self._choose_passes(self._run.samples.validation)
-        return {
-            "passes": 2 if passes is _Passes.BOTH else 1,
-            "links": "compressed" if passes is _Passes.FINE else "uncompressed",
-        }
 
     def _make_first_pass(self, samples: Samples, passes: _Passes) -> Evaluation:
         if passes is _Passes.FINE:
