@@ -2,7 +2,8 @@
 
 Both train LoRA adapters of a random Qwen3 of 8 million parameters, and save them. With one step on
 short chats, almost all of the time is the start. With one epoch of 128 chats of 40 to 800 tokens,
-``finetune`` has its defaults, so it also validates and writes examples.
+``finetune`` has its defaults, so it also validates and writes examples. TRL runs in each precision
+that the CPU has, and the fastest counts.
 
 python -m benchmarks.finetune.start_up_time
 """
@@ -19,12 +20,9 @@ import tempfile
 from pathlib import Path
 
 from benchmarks.finetune.against_trl import write_inputs
-from benchmarks.finetune.trl_runs import BATCH
+from benchmarks.finetune.trl_runs import BATCH, DTYPES, list_precisions
 from thinwire.utils import devices
-from thinwire.utils.products import find_fastest_dtype
 
-DTYPE = find_fastest_dtype(devices.CPU)
-IS_BF16 = DTYPE == "bfloat16"
 #: One chat a pass is TRL's fastest configuration for chats of uneven lengths on a CPU.
 SCRIPT = f"""
 import sys, datasets, peft, trl
@@ -32,8 +30,8 @@ import sys, datasets, peft, trl
 settings = trl.SFTConfig(
     sys.argv[1], num_train_epochs=1, max_steps=int(sys.argv[2]), per_device_train_batch_size=1,
     gradient_accumulation_steps={BATCH}, gradient_checkpointing=False, use_cpu=True,
-    assistant_only_loss=True, report_to=[], bf16={IS_BF16},
-    model_init_kwargs=dict(dtype="{DTYPE}"),
+    assistant_only_loss=True, report_to=[], bf16=sys.argv[3] == "bfloat16",
+    model_init_kwargs=dict(dtype=sys.argv[3]),
 )
 trainer = trl.SFTTrainer(
     "model", settings, train_dataset=datasets.Dataset.from_json("chats.jsonl", cache_dir="."),
@@ -72,12 +70,13 @@ def main() -> None:
             (folder / "script.py").write_text(SCRIPT)
             finetune = f"-m thinwire finetune model chats.jsonl --train.batch {BATCH} {more}"
             finetune += " --device cpu --threads 1"
-            theirs = []
+            theirs = {DTYPES[precision]: [] for precision in list_precisions(devices.CPU)}
             ours = []
             for turn in range(options.turns):
-                theirs.append(cpu_seconds(f"script.py trl-{turn} {steps}", folder))
+                for dtype, seconds in theirs.items():
+                    seconds.append(cpu_seconds(f"script.py trl-{turn} {steps} {dtype}", folder))
                 ours.append(cpu_seconds(f"{finetune} --out run-{turn}", folder))
-        trl_s = statistics.median(theirs)
+        trl_s = min(map(statistics.median, theirs.values()))
         own_s = statistics.median(ours)
         print(f"{name}: {own_s:.1f} s against TRL's {trl_s:.1f} s, {own_s / trl_s:.2f} times")
 
