@@ -9,7 +9,7 @@ from thinwire import _compat
 from thinwire.utils import broken_packages as _broken_packages
 from thinwire.utils import lazy_imports as _lazy_imports
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 _compat.install()
 
 if TYPE_CHECKING:
