@@ -1,24 +1,26 @@
-"""``make demo``: fine-tunes a small model over a slow link, and compares with uncompressed steps.
+"""``make demo``: fine-tunes a small model over a slow link, and compares with two simpler links.
 
-Further arguments are options of both runs, as in: make demo ARGS="--link.rate 500kbit"
+Further arguments are options of all runs, as in: make demo ARGS="--link.rate 500kbit"
 """
 
 from __future__ import annotations
 
 import functools
+import itertools
 import json
 import shlex
 import signal
 import sys
 import tempfile
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from thinwire.app import cli
 from thinwire.app.launch import preparing
 from thinwire.app.launch.local import processes
+from thinwire.app.runs.metrics import read_metrics
 from thinwire.utils.console import status_line
 from thinwire.utils.console.screen import console, show_torch_loading, waiting
 from thinwire.utils.console.streams import erase_on_output
@@ -27,17 +29,20 @@ from thinwire.utils.units import bytes_text
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 FILES = ("config.json", "tokenizer_config.json", "tokenizer.json", "model.safetensors")
-# With several epochs, the default codec of finetune is AQ-SGD.
+# With several epochs, finetune takes weighted AQ-SGD. Three reach its fewest bits.
 FINETUNE = (
     f"finetune {MODEL} examples/chats.jsonl --nproc 2 --link.rate 1mbit "
-    "--train.lr 2e-3 --train.epochs 2 --train.samples 48 --train.examples 2"
+    "--train.lr 3e-3 --train.epochs 3 --train.samples 32 --train.examples 2"
 )
 BUILT_IN = (
     "train --quick --nproc 2 --link.rate 10mbit --train.epochs 4 --forward delta(int2) "
     "--backward int4"
 )
-#: Uncompressed steps are slow, so only a few are timed.
-UNCOMPRESSED = "--forward raw --backward raw --steps 3"
+BF16 = "bf16"
+#: The paper's baseline quantizes each activation by itself, in about as many bits as AQ-SGD.
+DIRECT = "2 bits, no AQ-SGD"
+#: The demo should end within three minutes, so each rival takes only a few steps.
+FEW_STEPS = "--steps 3"
 ONLY_STEPS = "--data.validation 0 --train.examples 0 --export-to none"
 
 
@@ -72,38 +77,54 @@ def run_thinwire(words: Sequence[str], folder: Path, errors: Path | None = None)
     return dict(json.loads((folder / "summary.json").read_bytes()))
 
 
-def time_uncompressed_steps(words: Sequence[str]) -> dict[str, Any]:
-    """Return the summary of a few steps of the same run, whose link is not compressed."""
+def run_rival(name: str, words: Sequence[str], forward: str, backward: str) -> dict[str, Any]:
+    """Return the summary of a few steps of the same run with other codecs."""
     screen = console(to_stderr=True)
     with (
-        tempfile.TemporaryDirectory() as name,
+        tempfile.TemporaryDirectory() as folder,
         status_line.pulsing(screen),
-        waiting(screen, "timing a few steps without compression …"),
+        waiting(screen, f"timing a few steps with {name} …"),
     ):
-        words = [*words, *UNCOMPRESSED.split()]
-        return run_thinwire(words, Path(name, "run"), Path(name, "errors"))
+        words = [*words, *FEW_STEPS.split(), "--forward", forward, "--backward", backward]
+        return run_thinwire(words, Path(folder, "run"), Path(folder, "errors"))
 
 
-def measure_step(summary: Mapping[str, Any]) -> tuple[float, float]:
-    """Return the mean bytes and the median seconds of a training step."""
+def count_bytes(record: Mapping[str, Any]) -> int:
+    """Return the bytes that a run's steps have sent up to a summary, or a record of its metrics."""
     from thinwire.app.jobs.compare import count_training_bytes  # which imports torch
 
-    return count_training_bytes(summary) / summary["steps"], summary["step_ms_median"] / 1e3
+    return count_training_bytes(record)
 
 
-def format_comparison(compressed: Mapping[str, Any], uncompressed: Mapping[str, Any]) -> str:
-    """Return the table of both runs' steps."""
-    nbytes, seconds = measure_step(compressed)
-    plain_bytes, plain_seconds = measure_step(uncompressed)
-    gain = f"{plain_bytes / nbytes:.1f}x fewer bytes, {plain_seconds / seconds:.1f}x as fast"
-    rate = compressed["config"]["link"]["rate"]
-    is_narrow = uncompressed["config"]["model"]["dtype"] == "bfloat16"
-    label = f"uncompressed ({'bf16' if is_narrow else 'fp32'})"
-    return (
-        f"{f'a step over {rate}':22}{'sent':>8}{'time':>8}\n"
-        f"{label:22}{bytes_text(plain_bytes):>8}{plain_seconds:>6.1f} s\n"
-        f"{'AQ-SGD':22}{bytes_text(nbytes):>8}{seconds:>6.1f} s   {gain}"
-    )
+def format_row(name: str, summary: Mapping[str, Any]) -> str:
+    """Return a run's mean bytes and median time of a step, and the harm that its link does."""
+    from thinwire.app.train.report.divergences import format_kl
+
+    sent = bytes_text(count_bytes(summary) / summary["steps"])
+    divergence = summary.get("link_divergence")
+    error = format_kl(divergence["kl"]) if divergence else "not measured"
+    return f"{name:20}{sent:>8}{summary['step_ms_median'] / 1e3:>6.1f} s   {error}"
+
+
+def format_epochs(records: Iterable[Mapping[str, Any]]) -> str:
+    """Return the line on how the bytes of a step fall once changes are sent."""
+    # The last of an epoch's records has the bytes of all steps until then.
+    ends = {record["epoch"]: record for record in records if "traffic" in record}
+    totals = [(0, 0), *((record["step"], count_bytes(record)) for record in ends.values())]
+    sizes = [
+        bytes_text((sent - sent_before) / (step - step_before))
+        for (step_before, sent_before), (step, sent) in itertools.pairwise(totals)
+    ]
+    return f"a step by epoch, with changes sent after the first: {', '.join(sizes)}"
+
+
+def format_comparison(ours: Mapping[str, Any], rivals: Mapping[str, Mapping[str, Any]]) -> str:
+    """Return the table of the runs' steps."""
+    is_weighted = "weighted" in ours["config"]["plan"]["forward"]
+    runs = {**rivals, "weighted AQ-SGD" if is_weighted else "AQ-SGD": ours}
+    title = f"a step over {ours['config']['link']['rate']}"
+    header = f"{title:20}{'sent':>8}{'time':>8}   error of the predictions (KL)"
+    return "\n".join([header, *itertools.starmap(format_row, runs.items())])
 
 
 def main(arguments: Sequence[str]) -> None:
@@ -115,11 +136,17 @@ def main(arguments: Sequence[str]) -> None:
         print("It trains the small built-in GPT instead, also with AQ-SGD.\n")
     words = [*(BUILT_IN if failure else FINETUNE).split(), *arguments]
     print(f"$ {shlex.join(['thinwire', *words])}")
-    compressed = run_thinwire(words, Path("runs", time.strftime("demo-%Y%m%d-%H%M%S")))
+    folder = Path("runs", time.strftime("demo-%Y%m%d-%H%M%S"))
+    ours = run_thinwire(words, folder)
     print()
     if not failure:
         words += ONLY_STEPS.split()
-    print(format_comparison(compressed, time_uncompressed_steps(words)))
+    rivals = {
+        BF16: run_rival(BF16, words, "bf16", "bf16"),
+        DIRECT: run_rival(DIRECT, words, "int2", ours["config"]["plan"]["backward"]),
+    }
+    print(format_comparison(ours, rivals))
+    print(format_epochs(read_metrics(folder)))
 
 
 if __name__ == "__main__":

@@ -11,19 +11,38 @@ from scripts import demo
 from tests.blocks import ROOT
 
 
-def make_summary(steps, milliseconds, **sent):
-    kinds = [{"kind": kind, "sent_bytes": nbytes} for kind, nbytes in sent.items()]
-    config = {"link": {"rate": "1mbit"}, "model": {"dtype": "float32"}}
-    traffic = {"kinds": kinds}
-    return {"steps": steps, "step_ms_median": milliseconds, "traffic": traffic, "config": config}
+def make_record(**sent):
+    return {"traffic": {"kinds": [{"kind": kind, "sent_bytes": x} for kind, x in sent.items()]}}
+
+
+def make_summary(steps, milliseconds, kl, **sent):
+    plan = {"forward": "delta(entropy:1.4,by=token,weighted)"}
+    return make_record(**sent) | {
+        "steps": steps,
+        "step_ms_median": milliseconds,
+        "link_divergence": kl and {"kl": kl},
+        "config": {"link": {"rate": "1mbit"}, "plan": plan},
+    }
 
 
 def test_the_comparison_counts_the_bytes_of_steps_without_validation():
-    compressed = make_summary(10, 2000, activations=300_000, gradients=200_000, validation=10**6)
-    uncompressed = make_summary(2, 7000, activations=800_000, gradients=800_000)
-    _, plain, ours = demo.format_comparison(compressed, uncompressed).splitlines()
-    assert " ".join(plain.split()) == "uncompressed (fp32) 800 kB 7.0 s"
-    assert " ".join(ours.split()) == "AQ-SGD 50 kB 2.0 s 16.0x fewer bytes, 3.5x as fast"
+    ours = make_summary(10, 2000, 0.002, activations=300_000, gradients=200_000, validation=10**6)
+    bf16 = make_summary(2, 7000, None, activations=400_000, gradients=400_000)
+    _, *rows = demo.format_comparison(ours, {"bf16": bf16}).splitlines()
+    assert [" ".join(row.split()) for row in rows] == [
+        "bf16 400 kB 7.0 s not measured",
+        "weighted AQ-SGD 50 kB 2.0 s 0.002",
+    ]
+
+
+def test_each_epoch_has_the_bytes_of_its_own_steps():
+    records = [
+        {"step": 2, "epoch": 1} | make_record(activations=150_000),
+        {"step": 4, "epoch": 1} | make_record(activations=240_000),
+        {"step": 4, "epoch": 1, "val_loss_codec": 1.0},
+        {"step": 8, "epoch": 2} | make_record(activations=400_000, validation=10**6),
+    ]
+    assert demo.format_epochs(records).endswith(": 60 kB, 40 kB")
 
 
 @pytest.mark.long
@@ -40,5 +59,7 @@ def test_without_the_hub_the_built_in_model_is_trained_with_aq_sgd(tmp_path):
     ).stdout
     assert shown.startswith("The demo can't fetch its model")
     assert "(AQ-SGD), gradients in 4 bits" in shown
-    # Float32 has 32 bits each way, and these codecs have at most 8 and 4, with their scales.
-    assert float(re.search(r"([\d.]+)x fewer bytes, [\d.]+x as fast\n$", shown)[1]) > 5
+    bf16, ours = (float(re.search(rf"^{x} +(\S+) kB", shown, re.M)[1]) for x in ("bf16", "AQ-SGD"))
+    assert bf16 > 2.5 * ours  # These codecs have at most 8 and 4 bits, with their scales.
+    first, second = map(float, re.search(r"after the first: (\S+) kB, (\S+) kB\n$", shown).groups())
+    assert second < 0.7 * first  # The changes have 2 bits instead of 8.

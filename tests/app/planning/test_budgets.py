@@ -97,7 +97,9 @@ def test_twice_the_links_take_half_a_bit_more(more, bits, deep):
 
 def test_the_screen_names_a_budget_by_its_bits(deep):
     plan = choose_defaults(*loaded([*deep, "--nproc=6"])).plan
-    assert abbreviate_budget_spec(plan.forward) == "4.4, 3.2, then 2.6 bits by epoch (AQ-SGD)"
+    assert (
+        abbreviate_budget_spec(plan.forward) == "4.4, 3.2, then 2.6 bits by epoch (weighted AQ-SGD)"
+    )
     assert abbreviate_budget_spec(plan.backward) == "3.5 bits"
 
 
@@ -188,7 +190,7 @@ def test_other_text_models_learn_within_budgets_and_resume_to_the_bit(kind, tmp_
     assert one_process.train(tmp_path / "raw", [*words, *one_process.RAW]).how == "complete"
     assert one_process.train(tmp_path / "whole", words).how == "complete"
     plan = one_process.summary_of(tmp_path / "whole")["config"]["plan"]
-    assert abbreviate_budget_spec(plan["forward"]).endswith("(AQ-SGD)")
+    assert abbreviate_budget_spec(plan["forward"]).endswith("(weighted AQ-SGD)")
     assert plan["backward"] == "tokenwise:3.5"
     assert losses(tmp_path / "whole") == pytest.approx(losses(tmp_path / "raw"), abs=0.02)
     assert one_process.train(tmp_path / "parts", words, stop_at=3).how == "stopped"

@@ -191,4 +191,5 @@ def abbreviate_budget_spec(spec: str) -> str:
     if not is_caching_budget(spec):
         return f"{bits:g} bits"
     second, later = (bits - saved for saved in _SAVED_BITS)
-    return f"{bits:g}, {second:g}, then {later:g} bits by epoch (AQ-SGD)"
+    method = "weighted AQ-SGD" if _FORWARDS[spec].is_weighted else "AQ-SGD"
+    return f"{bits:g}, {second:g}, then {later:g} bits by epoch ({method})"
